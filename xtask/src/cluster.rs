@@ -25,36 +25,38 @@ const BENCH_HELP: &str = "\
 Measurements.
 
 Usage: cargo xtask bench migrate [--json] [--sizes MIB,..] [--dirty PART,..] [--moves N]
-                                 [--storage DIR] [--quick] [--debug]
+                                 [--baseline-moves N] [--saves N] [--storage DIR] [--quick] [--debug]
        cargo xtask bench scale --help
 
 migrate: how long a guest stands still when it is moved. 30 moves each with 256 MiB, 1 GiB and
 4 GiB of filled memory, rewritten at 0, 10, 50 and 90 % of what the same storage gives to a plain
-direct writer in the same run; a quarter as many without pre-copy; saves and restores.
+direct writer in the same run; two without pre-copy; saves and restores.
 
 Options:
-  --json            Print the result as one JSON object on standard output
-  --sizes 256,1024  Other sizes of the VMs' memory, MiB
-  --dirty 0,0.5     Other parts of the plain writer's rate at which it is rewritten
-  --moves N         Other moves of each cell
-  --storage DIR     The storage to measure [default: a directory in /tmp]
-  --quick           4 moves each with 128 MiB and 256 MiB: only to see that it works
-  --debug           Use the debug build: only to see that it works";
+  --json              Print the result as one JSON object on standard output
+  --sizes 256,1024    Other sizes of the VMs' memory, MiB
+  --dirty 0,0.5       Other parts of the plain writer's rate at which it is rewritten
+  --moves N           Other moves of each cell
+  --baseline-moves N  Other moves of each cell without pre-copy
+  --saves N           Saves and restores of each size (4)
+  --storage DIR       The storage to measure [default: a directory in /tmp]
+  --quick             4 moves each with 128 MiB and 256 MiB: only to see that it works
+  --debug             Use the debug build: only to see that it works";
 
 const TORTURE_HELP: &str = "\
-Faults at random moments of moves and saves.
+Faults at random moments of each step of moves and saves.
 
-Usage: cargo xtask torture migrate [--minutes N] [--seed N] [--debug]
+Usage: cargo xtask torture migrate [--minutes N] [--seed N]
 
-Each round begins a move or a save of a busy VM, kills or stops somebody, fills the storage, tears
-the file, takes its directory away, or has it fail or stall (as root, with FUSE) after a random while,
-heals, and checks: one VMM runs the guest, its memory and its journal are whole, a new attempt
-succeeds, no file is left over. The first failure ends it and prints the seed and the round.
+Each round begins a move or a save of a busy VM. In one of its steps it kills or stops somebody, fills
+the storage, tears the file, takes its directory away, or has it fail or stall (as root, with FUSE).
+Then it heals, and checks: one VMM runs the guest, its memory and its journal are whole, a new attempt
+succeeds, no file is left over. Each fault meets each step before any meets one again. The first
+failure ends it and prints the seed and the round. It runs the debug build, which can be held at a step.
 
 Options:
   --minutes N  How long to go on (10)
-  --seed N     Chooses the faults and their moments (from the time of day)
-  --debug      Use the debug build, which is quicker to make and slower to run";
+  --seed N     Chooses the faults and their moments (from the time of day)";
 
 pub fn torture(arguments: &[&str]) -> Result<()> {
     let Some(("migrate", rest)) = arguments.split_first().map(|(name, rest)| (*name, rest)) else {
@@ -64,8 +66,8 @@ pub fn torture(arguments: &[&str]) -> Result<()> {
     };
     let is_option = |word: &&&str| word.parse::<u64>().is_err();
     let words: Vec<&str> = rest.iter().filter(is_option).copied().collect();
-    match options(&words, &["--minutes", "--seed", "--debug"], TORTURE_HELP)? {
-        true => launch("bellwether-torture-migrate", rest),
+    match options(&words, &["--minutes", "--seed"], TORTURE_HELP)? {
+        true => launch("bellwether-torture-migrate", &[rest, &["--debug"]].concat()),
         false => Ok(()),
     }
 }
@@ -102,7 +104,17 @@ pub fn bench(arguments: &[&str]) -> Result<()> {
     if name == "scale" {
         return scale::bench(rest);
     }
-    let known = ["--json", "--quick", "--debug", "--sizes", "--dirty", "--moves", "--storage"];
+    let known = [
+        "--json",
+        "--quick",
+        "--debug",
+        "--sizes",
+        "--dirty",
+        "--moves",
+        "--baseline-moves",
+        "--saves",
+        "--storage",
+    ];
     if !options_with_values(rest, &known, BENCH_HELP)? {
         return Ok(());
     }

@@ -24,6 +24,13 @@ pub enum Line {
     Pattern {
         verified: u64,
     },
+    /// By this time of its own the guest has rewritten so many pages.
+    Stats {
+        ns: u64,
+        written: u64,
+    },
+    /// A rate was changed as asked.
+    Rate,
     Filled,
     FillVerified,
     IoError(String),
@@ -60,6 +67,11 @@ impl Line {
             }
             "journal" => Self::Journal(rest.parse().ok()?),
             "pattern" => Self::Pattern { verified: value(rest, "verified")?.parse().ok()? },
+            "stats" => Self::Stats {
+                ns: value(rest, "ns")?.parse().ok()?,
+                written: value(rest, "written")?.parse().ok()?,
+            },
+            "rate" => Self::Rate,
             "filled" => Self::Filled,
             "verified" => Self::FillVerified,
             "ioerror" => Self::IoError(rest.to_owned()),
@@ -94,6 +106,7 @@ mod tests {
             ("tick 12 3456 1", Line::Tick { number: 12, ns: 3456 }),
             ("tick 12 3456", Line::Other("tick 12 3456".into())),
             ("pause 12 3456", Line::Pause { from_ns: 12, to_ns: 3456 }),
+            ("stats ns=5 late_ns_max=1 written=7", Line::Stats { ns: 5, written: 7 }),
             ("journal 9", Line::Journal(9)),
             ("pattern pages=2048 generation=3 verified=4096", Line::Pattern { verified: 4096 }),
             ("FATAL memory address=0x1", Line::Fatal("memory address=0x1".into())),

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 
-use crate::{Cluster, Watch, wait_for};
+use crate::lines::Line;
+use crate::{Cluster, Watch, vmm, wait_for};
 
 /// Who can be hit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -52,6 +53,29 @@ pub async fn runs_once(cluster: &Cluster, watch: &Watch, limit: Duration) -> Res
     })
     .await?;
     watch.check()
+}
+
+/// Waits until the guest has checked all of its memory: what it rewrites, and what it has filled once.
+pub async fn verifies_all(cluster: &Cluster, watch: &Watch, limit: Duration) -> Result<()> {
+    let is_done = |line: &Line| *line == Line::FillVerified;
+    let fill = ask_guest(cluster, watch, "verify-fill", limit, is_done);
+    tokio::try_join!(fill, watch.verifies_again(limit))?;
+    watch.check()
+}
+
+/// Types a command on the console of a guest that runs, and waits for its answer.
+pub async fn ask_guest(
+    cluster: &Cluster,
+    watch: &Watch,
+    command: &str,
+    limit: Duration,
+    is_answer: impl Fn(&Line) -> bool,
+) -> Result<Line> {
+    let running = cluster.running_instances(watch.vm_id()).await;
+    let (runner, mark) = (running.first().context("no VMM runs the guest")?, watch.mark());
+    let _console = vmm::type_line(&runner.socket, command).await?;
+    let what = format!("the guest's answer to `{command}`");
+    Ok(watch.heard_since(mark, &what, limit, is_answer).await?.line)
 }
 
 /// Waits until no state file is left: one that was not sealed, or that was loaded, goes.

@@ -8,6 +8,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
+use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
@@ -56,6 +57,12 @@ pub async fn connect(socket: &Path) -> Result<VmmClient<Channel>> {
         .await
         .with_context(|| format!("connect to {}", socket.display()))?;
     Ok(VmmClient::new(channel))
+}
+
+/// Types a line on the guest's console. It may be lost if what this gives is dropped before the guest has it.
+pub async fn type_line(socket: &Path, line: &str) -> Result<Streaming<v1::ConsoleOutput>> {
+    let input = v1::ConsoleInput { data: format!("{line}\n").into_bytes() };
+    Ok(connect(socket).await?.console(tokio_stream::once(input)).await?.into_inner())
 }
 
 /// What a VMM says of itself.

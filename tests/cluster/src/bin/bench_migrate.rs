@@ -5,12 +5,14 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use bellwether_cluster_tests::lines::Line;
 use bellwether_cluster_tests::measure::{Plain, load_average, percentile, processor_s};
+use bellwether_cluster_tests::migration::{ask_guest, nothing_left, verifies_all};
 use bellwether_cluster_tests::stalls::Stalls;
 use bellwether_cluster_tests::watch::Pause;
 use bellwether_cluster_tests::{Cluster, Options, StorageKind, Watch, vmm, wait_for};
@@ -45,26 +47,30 @@ struct Cli {
     /// How fast the guests dirty memory, as fractions of the plain writer
     #[arg(long, value_name = "PART,..", value_delimiter = ',', default_value = "0,0.1,0.5,0.9")]
     dirty: Vec<f64>,
-    /// Moves of each cell; of the baseline a quarter of them
+    /// Moves of each cell
     #[arg(long, value_name = "N", default_value_t = 30)]
     moves: usize,
+    /// Moves of each cell without pre-copy
+    #[arg(long, value_name = "N", default_value_t = 2)]
+    baseline_moves: usize,
     /// Saves and restores for each size of memory
-    #[arg(long, value_name = "N", default_value_t = 8)]
+    #[arg(long, value_name = "N", default_value_t = 4)]
     saves: usize,
 }
 
+const VM: &str = "bench";
 const TICK_MS: u64 = 2;
 /// The guest prints where its ticks paused, and this often that they go on: each line takes processor time.
 const QUIET_MS: u64 = 50;
 /// Filling 4 GiB takes a while where every first touch of a page is slow.
 const FILL_TIME: Duration = Duration::from_secs(300);
-const MOVE_TIME: Duration = Duration::from_secs(120);
+const MOVE_TIME: Duration = Duration::from_secs(900);
+const ANSWER_TIME: Duration = Duration::from_secs(30);
 /// For a look at what the cluster takes without a move.
 const REST: Duration = Duration::from_secs(3);
-/// In which a guest has looked at all the memory that it works on, whatever its size.
-const VERIFY_TIME: Duration = Duration::from_secs(30);
-/// A guest looks at so much at least: this takes little of its processor.
+/// How fast a guest reads and checks its memory between its writes, and when all is measured.
 const VERIFY_MIB_S: u64 = 50;
+const VERIFY_AT_LAST_MIB_S: u64 = 10_000;
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -86,12 +92,15 @@ async fn main() -> Result<()> {
         "one plain writer: {:.0} MiB/s, one plain reader: {:.0} MiB/s; load of the machine: {load:.1}",
         plain.writer_mib_s, plain.reader_mib_s
     );
-    let mut run = Run { cluster, plain, stalls, moves: cli.moves, cells: Cells::default() };
+    let Cli { moves, baseline_moves, .. } = cli;
+    let mut run = Run { cluster, plain, stalls, moves, baseline_moves, cells: Cells::default() };
     for &memory_mib in &cli.sizes {
+        let watch = run.start(memory_mib).await?;
         for &fraction in &cli.dirty {
-            run.cell(memory_mib, fraction).await?;
+            run.cell(&watch, memory_mib, fraction).await?;
         }
-        run.save_and_restore(memory_mib, cli.saves).await?;
+        run.save_and_restore(&watch, memory_mib, cli.saves).await?;
+        run.verify_and_remove(&watch).await?;
     }
     let report = run.report(load);
     run.cluster.finish()?;
@@ -107,6 +116,7 @@ struct Run {
     plain: Plain,
     stalls: Option<Stalls>,
     moves: usize,
+    baseline_moves: usize,
     cells: Cells,
 }
 
@@ -127,27 +137,35 @@ struct Moved {
     total_s: f64,
     /// Of both hosts and the controllers, beyond what they take without a move.
     processor_s: f64,
+    /// What the guest really rewrote meanwhile: less than it was told to, if its processor is too slow.
+    dirtied_mib_s: f64,
     measures: BTreeMap<String, u64>,
 }
 
+impl fmt::Display for Moved {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { outage_ms, without_stalls_ms, total_s, measures, .. } = self;
+        let parts = parts(measures);
+        write!(
+            f,
+            "{outage_ms:.1} ms, {without_stalls_ms:.1} without stalls, in {total_s:.1} s {parts}"
+        )
+    }
+}
+
 impl Run {
-    async fn cell(&mut self, memory_mib: u64, fraction: f64) -> Result<()> {
+    async fn cell(&mut self, watch: &Watch, memory_mib: u64, fraction: f64) -> Result<()> {
         let dirty = (self.plain.writer_mib_s * fraction).round() as u64;
-        let name = format!("bench-{memory_mib}-{dirty}");
-        let watch = self.start(&name, memory_mib, dirty).await?;
+        self.set_rate(watch, "dirty_mib_s", dirty).await?;
         let at_rest = self.processors_at_rest().await;
-        let baseline = (self.moves / 4).max(2);
-        for (rule, moves) in [("finish", self.moves), ("never", baseline)] {
-            set_pre_copy(&self.cluster, &name, rule).await?;
+        let rules = [("finish", self.moves), ("never", self.baseline_moves)];
+        for (rule, moves) in rules.into_iter().filter(|(_, moves)| *moves > 0) {
+            set_pre_copy(&self.cluster, rule).await?;
             let mut moved = Vec::new();
             for number in 1..=moves {
-                let one = self.move_once(&watch, &name, at_rest).await?;
+                let one = self.move_once(watch, at_rest).await?;
                 eprintln!(
-                    "{memory_mib:5} MiB, dirty {fraction:.2}, {rule}, move {number:2}: {:.1} ms, {:.1} \
-                     without stalls {}",
-                    one.outage_ms,
-                    one.without_stalls_ms,
-                    parts(&one.measures)
+                    "{memory_mib:5} MiB, dirty {fraction:.2}, {rule}, move {number:2}: {one}"
                 );
                 moved.push(one);
             }
@@ -158,22 +176,40 @@ impl Run {
                 _ => self.cells.pre_copy.push(cell),
             }
         }
-        watch.verifies_again(MOVE_TIME).await?;
-        watch.check()?;
-        self.cluster.remove(&name).await
+        Ok(())
     }
 
-    async fn start(&self, name: &str, memory_mib: u64, dirty: u64) -> Result<Watch> {
+    async fn start(&self, memory_mib: u64) -> Result<Watch> {
         let worked_on_mib = memory_mib / 2;
-        let verify_mib_s = worked_on_mib.div_ceil(VERIFY_TIME.as_secs()).max(VERIFY_MIB_S);
-        let guest = self.cluster.guest(name)?.memory_mib(memory_mib).cmdline(format!(
-            "tick_ms={TICK_MS} tick_quiet_ms={QUIET_MS} mem_mib={worked_on_mib} dirty_mib_s={dirty} \
-             verify_mib_s={verify_mib_s} journal_ms=100 fill=100"
+        let guest = self.cluster.guest(VM)?.memory_mib(memory_mib).cmdline(format!(
+            "tick_ms={TICK_MS} tick_quiet_ms={QUIET_MS} mem_mib={worked_on_mib} dirty_mib_s=0 \
+             verify_mib_s={VERIFY_MIB_S} journal_ms=100 fill=100"
         ));
         let watch = self.cluster.run(&guest).await?;
         let is_filled = |line: &Line| *line == Line::Filled;
         watch.heard_since(0, "the guest to fill its memory", FILL_TIME, is_filled).await?;
         Ok(watch)
+    }
+
+    /// No number counts unless each page is still what the guest wrote.
+    async fn verify_and_remove(&self, watch: &Watch) -> Result<()> {
+        self.set_rate(watch, "verify_mib_s", VERIFY_AT_LAST_MIB_S).await?;
+        verifies_all(&self.cluster, watch, FILL_TIME).await?;
+        self.cluster.remove(VM).await
+    }
+
+    async fn set_rate(&self, watch: &Watch, name: &str, mib_s: u64) -> Result<()> {
+        let (command, is_set) = (format!("rate {name}={mib_s}"), |line: &Line| *line == Line::Rate);
+        ask_guest(&self.cluster, watch, &command, ANSWER_TIME, is_set).await.map(drop)
+    }
+
+    /// The guest's time in seconds, and the MiB that it has rewritten until then.
+    async fn rewritten(&self, watch: &Watch) -> Result<(f64, f64)> {
+        let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
+        match ask_guest(&self.cluster, watch, "stats", ANSWER_TIME, is_stats).await? {
+            Line::Stats { ns, written } => Ok((ns as f64 / 1e9, written as f64 / 256.0)),
+            other => bail!("the guest answers {other:?}"),
+        }
     }
 
     /// How many processors the cluster keeps busy while a guest runs and nothing is moved.
@@ -183,15 +219,20 @@ impl Run {
         (processor_s(self.cluster.root()) - taken_s) / begun.elapsed().as_secs_f64()
     }
 
-    async fn move_once(&self, watch: &Watch, name: &str, at_rest: f64) -> Result<Moved> {
+    async fn move_once(&self, watch: &Watch, at_rest: f64) -> Result<Moved> {
         let cluster = &self.cluster;
-        let home = cluster.home_of(name).await?;
+        let home = cluster.home_of(VM).await?;
         let to = cluster.other_than(&[home])?;
         let taken_s = processor_s(cluster.root());
+        let (from_s, from_mib) = self.rewritten(watch).await?;
         let (mark, begun) = (watch.mark(), Instant::now());
-        let task = cluster.admin().migrate(name, &format!("node{to}")).await?;
+        let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
         let task = cluster.admin().task_done(task, MOVE_TIME).await?;
         let total_s = begun.elapsed().as_secs_f64();
+        let (to_s, to_mib) = self.rewritten(watch).await?;
+        let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
+        // What the guest feels of the clearing up belongs to this move, and not to the next.
+        nothing_left(cluster, MOVE_TIME).await?;
         let pauses = pauses_of_move(watch, mark).await?;
         let inside = |pause: &Pause| pause.inside;
         let outage = pauses.iter().map(inside).max().context("the guest never paused")?;
@@ -212,24 +253,28 @@ impl Run {
                 task.measures
             );
         }
-        loaded(cluster, watch).await?;
         let [outage_ms, without_stalls_ms] =
             [outage, without_stalls].map(|time| time.as_secs_f64() * 1_000.0);
         let resting_s = at_rest * begun.elapsed().as_secs_f64();
         let processor_s = processor_s(cluster.root()) - taken_s - resting_s;
         let measures = task.measures;
-        Ok(Moved { outage_ms, without_stalls_ms, total_s, processor_s, measures })
+        Ok(Moved { outage_ms, without_stalls_ms, total_s, processor_s, dirtied_mib_s, measures })
     }
 
     /// A save while the guest runs, and a restore of which the first instruction counts.
-    async fn save_and_restore(&mut self, memory_mib: u64, saves: usize) -> Result<()> {
-        let name = format!("bench-save-{memory_mib}");
-        let watch = self.start(&name, memory_mib, 0).await?;
+    async fn save_and_restore(
+        &mut self,
+        watch: &Watch,
+        memory_mib: u64,
+        saves: usize,
+    ) -> Result<()> {
+        self.set_rate(watch, "dirty_mib_s", 0).await?;
+        set_pre_copy(&self.cluster, "finish").await?;
         let admin = self.cluster.admin();
         for number in 1..=saves {
             // Beside each save: a storage has its moods.
             let plain = Plain::measure(self.cluster.storage(), memory_mib as usize)?;
-            let task = admin.task_done(admin.save(&name).await?, MOVE_TIME).await?;
+            let task = admin.task_done(admin.save(VM).await?, MOVE_TIME).await?;
             let part = |task: &v1::Task, key: &str| task.measures.get(key).copied().unwrap_or(0);
             let mib = part(&task, "precopy_bytes") as f64 / f64::from(1 << 20);
             let seconds = part(&task, "precopy_us") as f64 / 1e6;
@@ -239,16 +284,15 @@ impl Run {
             );
             self.cells.save_ratios.push(rate / beside);
             let begun = Instant::now();
-            let task = admin.task_done(admin.restore(&name, "").await?, MOVE_TIME).await?;
+            let task = admin.task_done(admin.restore(VM, "").await?, MOVE_TIME).await?;
             let first: u64 =
                 ["load_us", "lock_us", "resume_us"].map(|key| part(&task, key)).iter().sum();
             self.cells.first_instruction_ms.push(first as f64 / 1e3);
-            loaded(&self.cluster, &watch).await?;
+            loaded(&self.cluster, watch).await?;
             self.cells.loaded_mib_s.push(memory_mib as f64 / begun.elapsed().as_secs_f64());
+            nothing_left(&self.cluster, MOVE_TIME).await?;
         }
-        watch.verifies_again(MOVE_TIME).await?;
-        watch.check()?;
-        self.cluster.remove(&name).await
+        Ok(())
     }
 
     fn report(&self, load: f64) -> Value {
@@ -279,8 +323,7 @@ fn cell(memory_mib: u64, dirty_fraction: f64, moved: Vec<Moved>) -> Value {
         let [p50, p99, max] = spread(moved.iter().map(of).collect());
         json!({ "p50": p50, "p99": p99, "max": max })
     };
-    let [total_s, ..] = spread(moved.iter().map(|one| one.total_s).collect());
-    let [processor_s, ..] = spread(moved.iter().map(|one| one.processor_s).collect());
+    let median = |of: fn(&Moved) -> f64| spread(moved.iter().map(of).collect())[0];
     let part = |key: &str| {
         let of = |one: &Moved| one.measures.get(key).copied().unwrap_or(0) as f64;
         spread(moved.iter().map(of).collect())[0]
@@ -292,8 +335,9 @@ fn cell(memory_mib: u64, dirty_fraction: f64, moved: Vec<Moved>) -> Value {
         "moves": moved.len(),
         "outage_ms": outage(|one| one.outage_ms),
         "outage_without_stalls_ms": outage(|one| one.without_stalls_ms),
-        "total_s": total_s,
-        "processor_s": processor_s,
+        "total_s": median(|one| one.total_s),
+        "processor_s": median(|one| one.processor_s),
+        "dirtied_mib_s": median(|one| one.dirtied_mib_s),
         "bytes_written": part("memory_bytes"),
         "parts_us_p50": parts,
     })
@@ -324,9 +368,9 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
 }
 
-async fn set_pre_copy(cluster: &Cluster, vm: &str, rule: &str) -> Result<()> {
+async fn set_pre_copy(cluster: &Cluster, rule: &str) -> Result<()> {
     let changes = v1::VmChanges { pre_copy: rule.into(), ..v1::VmChanges::default() };
-    let request = v1::SetVmRequest { vm: vm.into(), changes: Some(changes), ..Default::default() };
+    let request = v1::SetVmRequest { vm: VM.into(), changes: Some(changes), ..Default::default() };
     cluster.admin().ask(async |mut client| client.set_vm(request.clone()).await).await?;
     Ok(())
 }
@@ -345,7 +389,7 @@ async fn pauses_of_move(watch: &Watch, mark: usize) -> Result<Vec<Pause>> {
     .await
 }
 
-/// Waits until all memory is in place: a move before that would measure the loading of the last.
+/// Waits until all memory is in place.
 async fn loaded(cluster: &Cluster, watch: &Watch) -> Result<()> {
     wait_for("the memory to be loaded", MOVE_TIME, async || {
         for incarnation in cluster.running_instances(watch.vm_id()).await {

@@ -11,7 +11,7 @@ use clap::Parser;
 
 /// Moves and saves of a VM under faults at random moments.
 ///
-/// Each round begins a move or a save, strikes after a random while, heals, and checks: one VMM
+/// Each round begins a move or a save, strikes in one of its steps, heals, and checks: one VMM
 /// runs the guest, its memory and its journal are whole, a new attempt succeeds, no file is left.
 #[derive(Parser)]
 struct Cli {

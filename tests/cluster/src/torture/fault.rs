@@ -7,7 +7,6 @@ use anyhow::{Context, Result};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-use super::Chance;
 use super::faulty::{FaultyDir, Manner};
 use crate::Cluster;
 use crate::migration::{Move, Victim};
@@ -15,8 +14,6 @@ use crate::process::{self, Found, processes_of};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// None: the move alone must go well, too.
-    Nothing,
     /// SIGKILL; started again at once, as a service manager does.
     Kill(Victim),
     /// SIGSTOP, and SIGCONT later. A VMM that stands is a write that stalls.
@@ -37,8 +34,7 @@ use Victim::{DestinationAgent, DestinationVmm, Leader, SourceAgent, SourceVmm};
 const STALL_MS: u64 = 10_000;
 
 /// What is chosen from.
-const MENU: [Fault; 17] = [
-    Fault::Nothing,
+const MENU: [Fault; 16] = [
     Fault::Kill(SourceAgent),
     Fault::Kill(DestinationAgent),
     Fault::Kill(SourceVmm),
@@ -77,17 +73,17 @@ impl Fault {
         )
     }
 
-    /// One of the menu. Without a directory that can fail there is no fault of files.
-    pub fn choose(chance: &mut Chance, files_can_fail: bool) -> Self {
+    /// All that can be tried. Without a directory that can fail there is no fault of files.
+    pub fn menu(files_can_fail: bool) -> Vec<Self> {
         let can_be = |fault: &Self| files_can_fail || !matches!(fault, Self::Files(_));
-        let menu: Vec<Self> = MENU.into_iter().filter(can_be).collect();
-        menu[chance.below(menu.len() as u64) as usize]
+        MENU.into_iter().filter(can_be).collect()
     }
 
     /// How long it lasts, milliseconds, if it was drawn to last so long.
     pub fn lasts_ms(self, drawn_ms: u64) -> u64 {
         match self {
             Self::Files(Manner::Stalls) => STALL_MS,
+            Self::Kill(_) | Self::TornTail => 0,
             _ => drawn_ms,
         }
     }
@@ -100,7 +96,6 @@ impl Fault {
     ) -> Result<Struck> {
         let mut struck = Struck::default();
         match self {
-            Self::Nothing => {}
             Self::Kill(victim) => {
                 at.kill(cluster, victim).await?;
                 cluster.ensure_running()?;

@@ -1,7 +1,7 @@
-//! Moves and saves under faults at random moments, for as long as is asked.
+//! Moves and saves under faults at random moments of each step, for as long as is asked.
 //!
 //! ```text
-//!   begin a move or a save ── a random while ──> fault ── a random while ──> heal
+//!   begin a move or a save ── into one step ───> fault ── a random while ──> heal
 //!        │                                                                    │
 //!        └── the task ends, well or not ── check ── a new attempt succeeds ───┘── nothing is left
 //! ```
@@ -13,6 +13,7 @@
 mod chance;
 mod fault;
 mod faulty;
+mod plan;
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +21,13 @@ use anyhow::{Context, Result, ensure};
 
 pub use chance::Chance;
 pub use fault::Fault;
+use fault::Struck;
 use faulty::FaultyDir;
+use plan::{Plan, Round, Verb};
 
 use crate::journal::Journal;
 use crate::lines::Line;
-use crate::migration::{Move, nothing_left, runs_once};
+use crate::migration::{Move, nothing_left, runs_once, verifies_all};
 use crate::storage::Storage;
 use crate::{Cluster, Guest, Options, StorageKind, Watch};
 
@@ -37,33 +40,22 @@ const REMOVED: Duration = Duration::from_secs(10);
 const STORAGE_MIB: u64 = 768;
 
 /// A cluster with one busy VM.
-pub struct Torture {
+struct Torture {
     /// First, so that nothing stalls any more when the cluster ends. None where it cannot be mounted.
     files: Option<FaultyDir>,
-    pub cluster: Cluster,
+    cluster: Cluster,
     guest: Guest,
     watch: Watch,
-    chance: Chance,
-}
-
-/// What one round has tried, for a line of the log.
-#[derive(Clone, Debug)]
-pub struct Round {
-    pub verb: &'static str,
-    pub fault: Fault,
-    pub after_ms: u64,
-    pub for_ms: u64,
-    /// How the task ended.
-    pub outcome: String,
 }
 
 impl Torture {
-    pub async fn start(seed: u64) -> Result<Self> {
+    async fn start() -> Result<Self> {
         let storage = match Storage::can_mount() {
             true => StorageKind::Tmpfs { mib: STORAGE_MIB },
             false => StorageKind::Directory,
         };
-        let cluster = Cluster::start(Options { storage, ..Options::default() }).await?;
+        let options = Options { storage, failpoints: true, ..Options::default() };
+        let cluster = Cluster::start(options).await?;
         let files = match FaultyDir::can_mount() {
             true => Some(FaultyDir::put_before(&cluster.storage().join("state"))?),
             false => None,
@@ -74,55 +66,49 @@ impl Torture {
         // Slow enough for a fault to meet the rounds, and fast enough for many.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
-        let guest = cluster
-            .guest(VM)?
-            .memory_mib(MEMORY_MIB)
-            .cmdline("tick_ms=10 mem_mib=32 dirty_mib_s=16 verify_mib_s=64 journal_ms=20 fill=100");
+        let guest = cluster.guest(VM)?.memory_mib(MEMORY_MIB).cmdline(
+            "tick_ms=10 mem_mib=32 dirty_mib_s=16 verify_mib_s=256 journal_ms=20 fill=100",
+        );
         let watch = cluster.run(&guest).await?;
         let is_filled = |line: &Line| *line == Line::Filled;
         watch.heard_since(0, "the guest to fill its memory", SOON, is_filled).await?;
-        Ok(Self { files, cluster, guest, watch, chance: Chance::new(seed) })
+        Ok(Self { files, cluster, guest, watch })
     }
 
-    /// One round; an error says what is wrong, and with what it began.
-    pub async fn round(&mut self) -> Result<Round> {
-        let verb = if self.chance.below(5) == 0 { "save" } else { "migrate" };
-        let fault = Fault::choose(&mut self.chance, self.files.is_some());
-        let mut round = Round {
-            verb,
-            fault,
-            after_ms: self.chance.below(1_200),
-            for_ms: fault.lasts_ms(50 + self.chance.below(2_500)),
-            outcome: String::new(),
-        };
-        let told = format!("{round:?}");
-        self.try_round(&mut round).await.with_context(|| told)?;
-        Ok(round)
-    }
-
-    async fn try_round(&mut self, round: &mut Round) -> Result<()> {
+    /// One round; gives how its task ended.
+    async fn round(&mut self, round: &Round) -> Result<String> {
         self.cluster.wait_whole().await?;
         self.cluster.admin().settled(VM, &["running"], SOON).await?;
         let boots = self.watch.record().boots();
-        let home = self.cluster.home_of(VM).await?;
-        let to = self.cluster.other_than(&[home])?;
-        let task = match round.verb {
-            "save" => self.cluster.admin().save(VM).await?,
-            _ => self.cluster.admin().migrate(VM, &format!("node{to}")).await?,
-        };
-        tokio::time::sleep(Duration::from_millis(round.after_ms)).await;
-        let at = Move { home, to, vm_id: self.watch.vm_id().to_owned() };
-        let done = round.fault.strike(&mut self.cluster, &at, self.files.as_ref()).await?;
-        tokio::time::sleep(Duration::from_millis(round.for_ms)).await;
-        done.heal(&mut self.cluster, self.files.as_ref()).await?;
+        let (task, struck) = self.begin_and_strike(round).await?;
+        tokio::time::sleep(round.lasts).await;
+        struck.heal(&mut self.cluster, self.files.as_ref()).await?;
         let task = self.cluster.admin().task_ended(task, SOON).await?;
-        round.outcome = format!("{} {}", task.outcome, task.error);
         self.comes_back().await?;
         if !round.fault.kills_a_vmm() {
             let now = self.watch.record().boots();
             ensure!(now == boots, "the guest booted anew: {:?} {:?}", task.error, task.log);
         }
-        self.new_attempt().await
+        self.new_attempt().await?;
+        Ok(format!("{} {}", task.outcome, task.error))
+    }
+
+    /// Gives the task's number, and what is to be healed.
+    async fn begin_and_strike(&mut self, round: &Round) -> Result<(u64, Struck)> {
+        let home = self.cluster.home_of(VM).await?;
+        let to = self.cluster.other_than(&[home])?;
+        let hold = self.cluster.failpoints()?.hold(round.step.point)?;
+        let task = match round.step.verb {
+            Verb::Save => self.cluster.admin().save(VM).await?,
+            Verb::Migrate => self.cluster.admin().migrate(VM, &format!("node{to}")).await?,
+        };
+        hold.wait_reached(SOON).await?;
+        if let Some(after) = round.after {
+            hold.let_go();
+            tokio::time::sleep(after).await;
+        }
+        let at = Move { home, to, vm_id: self.watch.vm_id().to_owned() };
+        Ok((task, round.fault.strike(&mut self.cluster, &at, self.files.as_ref()).await?))
     }
 
     /// Whatever became of the task, the VM runs once or is saved, and then runs.
@@ -139,7 +125,7 @@ impl Torture {
 
     async fn is_well(&self) -> Result<()> {
         runs_once(&self.cluster, &self.watch, SOON).await?;
-        self.watch.verifies_again(SOON).await?;
+        verifies_all(&self.cluster, &self.watch, SOON).await?;
         let disk = self.guest.disk.as_ref().context("the guest has a disk")?;
         let acknowledged = self.watch.acknowledged();
         let lost = Journal::scan(disk)?.lost(acknowledged);
@@ -164,7 +150,7 @@ impl Torture {
         Ok(())
     }
 
-    pub fn finish(self) -> Result<()> {
+    fn finish(self) -> Result<()> {
         drop(self.watch);
         self.cluster.finish()
     }
@@ -175,20 +161,21 @@ impl Torture {
 pub async fn run(seed: u64, time: Duration) -> Result<usize> {
     eprintln!("seed {seed}");
     let begun = Instant::now();
-    let mut torture = Torture::start(seed).await?;
+    let mut torture = Torture::start().await?;
+    let mut plan = Plan::new(seed, &Fault::menu(torture.files.is_some()));
     let mut rounds = 0;
     while begun.elapsed() < time {
-        let started = Instant::now();
-        let outcome = torture.round().await;
-        let round = outcome.with_context(|| format!("round {rounds} of seed {seed}"))?;
-        let Round { verb, fault, after_ms, for_ms, outcome } = round;
-        eprintln!(
-            "{rounds:4}  {verb:7} {fault:?} after {after_ms} ms for {for_ms} ms: {outcome} ({:.1} s)",
-            started.elapsed().as_secs_f64()
-        );
+        let (round, started) = (plan.draw(), Instant::now());
+        let outcome = torture.round(&round).await;
+        let outcome = outcome.with_context(|| format!("round {rounds} of seed {seed}: {round}"))?;
+        eprintln!("{rounds:4}  {round}: {outcome} ({:.1} s)", started.elapsed().as_secs_f64());
         rounds += 1;
     }
     torture.finish()?;
-    eprintln!("{rounds} rounds in {:.0} s: all well", begun.elapsed().as_secs_f64());
+    eprintln!(
+        "{rounds} rounds in {:.0} s: all well. Each fault meets each step once in {} rounds",
+        begun.elapsed().as_secs_f64(),
+        plan.rounds_per_pass()
+    );
     Ok(rounds)
 }

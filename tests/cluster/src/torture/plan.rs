@@ -1,0 +1,111 @@
+//! What is tried next: every fault at every step, before any of them a second time.
+//!
+//! A guest stands for ten milliseconds of a move that takes a second, and the steps that matter most lie in
+//! them. A fault at any moment of the whole would hardly ever meet one; so it is aimed.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Chance, Fault};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verb {
+    Migrate,
+    Save,
+}
+
+/// A step of a task, by the failpoint at which the leader begins it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Step {
+    pub verb: Verb,
+    pub point: &'static str,
+    /// About how long it takes with the torture's VM.
+    lasts_ms: u64,
+}
+
+const STEPS: [Step; 9] = [
+    Step { verb: Verb::Migrate, point: "task.migrate.prepare.before", lasts_ms: 60 },
+    Step { verb: Verb::Migrate, point: "task.migrate.pre-copy.before", lasts_ms: 500 },
+    Step { verb: Verb::Migrate, point: "task.migrate.seal.before", lasts_ms: 20 },
+    // The commit of seal and claim, and the load beside it.
+    Step { verb: Verb::Migrate, point: "task.migrate.seal.after", lasts_ms: 10 },
+    Step { verb: Verb::Migrate, point: "task.migrate.activate.before", lasts_ms: 10 },
+    // The last commit, the rest of the memory, and the removal of the file.
+    Step { verb: Verb::Migrate, point: "task.migrate.activate.after", lasts_ms: 50 },
+    Step { verb: Verb::Save, point: "task.save.pre-copy.before", lasts_ms: 500 },
+    Step { verb: Verb::Save, point: "task.save.seal.before", lasts_ms: 20 },
+    // The commit of the seal, and the release of the source.
+    Step { verb: Verb::Save, point: "task.save.seal.after", lasts_ms: 20 },
+];
+
+/// What one round tries.
+#[derive(Clone, Copy, Debug)]
+pub struct Round {
+    pub step: Step,
+    pub fault: Fault,
+    /// From the beginning of the step to the fault; none if the leader waits there until it has struck.
+    pub after: Option<Duration>,
+    pub lasts: Duration,
+}
+
+impl fmt::Display for Round {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { step: Step { point, .. }, fault, after, lasts } = self;
+        match after {
+            Some(after) => write!(f, "{fault:?} {after:?} behind {point} for {lasts:?}"),
+            None => write!(f, "{fault:?} at {point} for {lasts:?}"),
+        }
+    }
+}
+
+/// Rounds without an end, under a seed.
+pub struct Plan {
+    chance: Chance,
+    all: Vec<(Step, Fault)>,
+    /// Those that this pass has not tried yet.
+    left: Vec<(Step, Fault)>,
+}
+
+impl Plan {
+    /// There is at least one fault.
+    pub fn new(seed: u64, faults: &[Fault]) -> Self {
+        let with_each = |step| faults.iter().map(move |fault| (step, *fault));
+        let all = STEPS.into_iter().flat_map(with_each).collect();
+        Self { chance: Chance::new(seed), all, left: Vec::new() }
+    }
+
+    /// In so many rounds each fault meets each step once.
+    pub fn rounds_per_pass(&self) -> usize {
+        self.all.len()
+    }
+
+    pub fn draw(&mut self) -> Round {
+        if self.left.is_empty() {
+            self.left.clone_from(&self.all);
+        }
+        let Self { chance, left, .. } = self;
+        let (step, fault) = left.swap_remove(chance.below(left.len() as u64) as usize);
+        let after = Duration::from_micros(chance.below(step.lasts_ms * 1_000));
+        let lasts = Duration::from_millis(fault.lasts_ms(50 + chance.below(2_500)));
+        Round { step, fault, after: (chance.below(2) == 0).then_some(after), lasts }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn each_pass_has_each_fault_at_each_step() {
+        let faults = Fault::menu(true);
+        let mut plan = Plan::new(7, &faults);
+        for _pass in 0..3 {
+            let rounds = (0..plan.rounds_per_pass()).map(|_| plan.draw());
+            let met: HashSet<_> =
+                rounds.map(|round| (round.step.point, format!("{:?}", round.fault))).collect();
+            assert_eq!(met.len(), STEPS.len() * faults.len());
+        }
+    }
+}
