@@ -107,6 +107,8 @@ pub struct Machine {
     pub msrs: Vec<u32>,
     /// What its state files are encrypted with, if they are.
     pub state_key: Option<StateKey>,
+    /// The most that is read a second in the background after a restore on demand.
+    pub fill_bytes_per_s_max: Option<u64>,
 }
 
 impl Machine {
@@ -175,6 +177,7 @@ impl Machine {
             agent,
             msrs,
             state_key: None,
+            fill_bytes_per_s_max: None,
         })
     }
 

@@ -93,6 +93,26 @@ async fn a_saved_guest_goes_on_in_a_new_process() {
     wait_closed(target.child.id(), &file.path).await;
 }
 
+#[tokio::test]
+async fn memory_that_nobody_waits_for_is_read_within_the_limit() {
+    let directory = tempdir().unwrap();
+    let mut config = Config::new();
+    config.spec().cmdline = "tick_ms=10 mem_mib=32".into();
+    let mut source = Vmm::running(directory.path(), &config, 1).await;
+    source.console().await.wait_for("pattern ").await;
+    let file = source.save(directory.path(), 1).await.unwrap().file.unwrap();
+    let mut free = Vmm::created(directory.path(), &config).await;
+    config.request.fill_bytes_per_s_max = 1;
+    let mut limited = Vmm::created(directory.path(), &config).await;
+    limited.load(&file).await.unwrap();
+    // It begins later, and is done when the other has hardly begun.
+    free.load(&file).await.unwrap();
+    free.wait_memory().await;
+    let status = limited.status().await;
+    assert!(status.memory_loaded_bytes + 12 * MIB < status.memory_total_bytes, "{status:?}");
+    assert!(limited.stop().await.success());
+}
+
 /// Waits until a process has a file open no more: until then the storage does not have its room back.
 async fn wait_closed(pid: u32, path: &str) {
     let is_open = || {

@@ -95,8 +95,9 @@ impl Agent for AgentService {
         // Checked here, so that a VMM is never started for a specification that cannot be.
         VmSpec::try_from(spec.clone())?;
         let (storage, state_key) = (request.storage.into(), Secret(request.state_key));
-        let processor = request.processor;
-        let details = Details::Prepare(Box::new(Prepare { spec, storage, state_key, processor }));
+        let (processor, fill_bytes_per_s_max) = (request.processor, request.fill_bytes_per_s_max);
+        let prepare = Prepare { spec, storage, state_key, processor, fill_bytes_per_s_max };
+        let details = Details::Prepare(Box::new(prepare));
         match self.order(request.order, Order::Prepare { arbiter }, details).await? {
             Reply::Answer(Answer::Prepared { prepare_us }) => {
                 Ok(Response::new(v1::PrepareReply { prepare_us }))

@@ -312,6 +312,7 @@ async fn a_lease_vm_starts_only_under_a_grant_of_its_epoch() {
         storage: lab.storage().display().to_string(),
         state_key: vec![5; 32],
         processor: None,
+        fill_bytes_per_s_max: 0,
     };
     lab.client.prepare(request).await.unwrap();
     lab.grant(&vm, 1);

@@ -71,6 +71,7 @@ impl Real {
             storage: self.lab.storage().display().to_string(),
             state_key: vec![5; 32],
             processor: None,
+            fill_bytes_per_s_max: 0,
         };
         self.lab.client.prepare(request).await.map(drop)
     }

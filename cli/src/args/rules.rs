@@ -180,8 +180,8 @@ pub struct ClusterSet {
     /// How long a node in quarantine gets no new VMs
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub quarantine_time: Option<Duration>,
-    /// What moves and saves of running VMs may write a second from one node, MiB; each move of a
-    /// drain gets its part; 0 sets no limit
+    /// A limit for copies while guests run, MiB a second: each move, save, checkpoint and restore gets
+    /// this divided by the controllers' `drain_parallel` (2), however many there are; 0 sets no limit
     #[arg(long, value_name = "MIB")]
     pub pre_copy_mib_s: Option<u32>,
 }

@@ -534,7 +534,10 @@ fn settings(sheet: &mut Sheet, settings: v1::ClusterSettings) {
     };
     sheet.add("Reserve", reserve).add("Quarantine", quarantine);
     if settings.pre_copy_mib_s > 0 {
-        sheet.add("Pre-copy", format!("at most {} MiB/s from a node", settings.pre_copy_mib_s));
+        sheet.add(
+            "Pre-copy",
+            format!("{} MiB/s, divided by drain_parallel for each copy", settings.pre_copy_mib_s),
+        );
     }
 }
 

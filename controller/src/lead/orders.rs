@@ -125,6 +125,7 @@ impl<'a> Orders<'a> {
             storage: self.storage(),
             state_key: self.state_key()?,
             processor: self.to_show.as_ref().map(v1::Processor::from),
+            fill_bytes_per_s_max: self.rate(),
         };
         let mut agent = self.agent(attempt.node)?;
         agent.prepare(within(SHORT, request)).await.map_err(failure)?;
@@ -191,7 +192,7 @@ impl<'a> Orders<'a> {
         Ok(reply.into_inner())
     }
 
-    /// What one copy may write a second; 0 for all that the storage takes.
+    /// What one copy may write, or one restore read, a second; 0 for all that the storage takes.
     fn rate(&self) -> u64 {
         rate_bytes_per_s(self.pre_copy_mib_s, &self.controller.timing).unwrap_or(0)
     }

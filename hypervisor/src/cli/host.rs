@@ -96,6 +96,7 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
         serial: args.serial.clone().map_or(SerialOutput::RingOnly, |serial| serial.0),
         state_key: args.state_key.as_deref().map(key::read).transpose()?,
         processor: None,
+        fill_bytes_per_s_max: None,
     })
 }
 

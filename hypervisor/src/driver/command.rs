@@ -37,6 +37,8 @@ pub struct CreateConfig {
     pub state_key: Option<StateKey>,
     /// What the guest is to see of the processor; without it the specification and the host say.
     pub processor: Option<Processor>,
+    /// The most that is read a second in the background after a restore on demand.
+    pub fill_bytes_per_s_max: Option<u64>,
 }
 
 /// How long an activation took.

@@ -59,6 +59,7 @@ impl Driver {
         let parts = Parts { serial: &config.serial, caching, processor: config.processor, door };
         let mut machine = Machine::build(spec, parts, &on_end)?;
         machine.state_key = config.state_key;
+        machine.fill_bytes_per_s_max = config.fill_bytes_per_s_max;
         let machine = Arc::new(machine);
         machine.wake_with_the_gate();
         let gate = Arc::clone(&machine.gate);

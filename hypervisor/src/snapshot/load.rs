@@ -125,7 +125,11 @@ impl Machine {
         }
         let state = self.decode(sections, devices, &path)?;
         self.check_processor(&state, &path)?;
-        let options = LazyOptions { on_event: Some(on_event), ..Default::default() };
+        let options = LazyOptions {
+            fill_bytes_per_s_max: self.fill_bytes_per_s_max,
+            on_event: Some(on_event),
+            ..Default::default()
+        };
         self.set_devices(&state)?;
         let checked_us = begun.elapsed().as_micros();
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);

@@ -28,7 +28,8 @@ impl Owner {
         let Details::Prepare(details) = &command.details else {
             return Err(Failure::internal("a prepare without its specification"));
         };
-        let Prepare { spec, storage, state_key, processor } = details.as_ref();
+        let Prepare { spec, storage, state_key, processor, fill_bytes_per_s_max } =
+            details.as_ref();
         let begun = Instant::now();
         self.demolish().await?;
         ensure_storage(storage, self.node.cluster).await?;
@@ -46,6 +47,7 @@ impl Owner {
             state_key: state_key.0.clone(),
             claim_lease_ms: 0,
             processor: processor.clone(),
+            fill_bytes_per_s_max: *fill_bytes_per_s_max,
         };
         if let Err(failure) = self.build(command, arbiter, request).await {
             // If even that fails, the process is still there, and the outcome is unknown.

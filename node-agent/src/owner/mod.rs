@@ -92,6 +92,8 @@ pub struct Prepare {
     pub storage: PathBuf,
     pub state_key: Secret,
     pub processor: Option<v1::Processor>,
+    /// 0 sets no limit.
+    pub fill_bytes_per_s_max: u64,
 }
 
 /// Bytes that no log shows.

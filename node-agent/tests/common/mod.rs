@@ -356,6 +356,7 @@ impl Lab {
             storage: self.storage().display().to_string(),
             state_key: vec![5; 32],
             processor: None,
+            fill_bytes_per_s_max: 0,
         };
         Ok(self.client.prepare(request).await?.into_inner().prepare_us)
     }

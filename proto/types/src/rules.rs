@@ -176,7 +176,7 @@ pub struct ClusterSettings {
     pub quarantine_window_s: u64,
     /// How long a quarantine lasts.
     pub quarantine_s: u64,
-    /// What all pre-copies from one node may write a second together, MiB; 0 sets no limit.
+    /// MiB a second; each copy while a guest runs gets this divided by `drain_parallel`; 0 sets no limit.
     pub pre_copy_mib_s: u32,
 }
 
