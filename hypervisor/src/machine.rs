@@ -105,6 +105,8 @@ pub struct Machine {
     pub agent: GuestAgent,
     /// The registers of a vCPU's saved state; asked once, it does not change.
     pub msrs: Vec<u32>,
+    /// What this host can show; asked once, and not while a guest stands for its move.
+    pub host_processor: Processor,
     /// What its state files are encrypted with, if they are.
     pub state_key: Option<StateKey>,
     /// The most that is read a second in the background after a restore on demand.
@@ -154,8 +156,9 @@ impl Machine {
         bus.attach(ConfigPorts::PORTS, Arc::clone(&config_ports) as _);
         chipset.attach(&mut bus);
         let bus: Arc<dyn GuestBus> = Arc::new(bus);
-        let processor = shown_processor(&vm, spec.options.cpu, processor)?;
-        let vcpus = build_vcpus(&vm, (&spec, &processor), &gate, &bus, on_end)?;
+        let (vcpus, host_processor) = build_vcpus(&vm, &spec, processor)?;
+        let vcpus = Vcpus::start(vcpus, &gate, &bus, on_end);
+        let vcpus = vcpus.map_err(self::host("start a vCPU's thread"))?;
         let msrs = vm.msrs_to_save()?;
         Ok(Self {
             spec,
@@ -176,6 +179,7 @@ impl Machine {
             vsock,
             agent,
             msrs,
+            host_processor,
             state_key: None,
             fill_bytes_per_s_max: None,
         })
@@ -368,36 +372,38 @@ fn line(vm: &Vm, irq: u32) -> Result<EventFd, MachineError> {
 
 /// What the guest sees of the processor, if the host has it.
 fn shown_processor(
-    vm: &Vm,
+    host: &Processor,
     model: CpuModel,
     given: Option<Processor>,
 ) -> Result<Processor, MachineError> {
-    let host = vm.processor()?;
     let refusal = match &given {
-        Some(given) => host.refusal(&Processor { tsc_khz: 0, ..given.clone() }),
+        Some(given) => host.refusal(given),
         None => host.lacks(model),
     };
     match refusal {
         Some(refusal) => Err(MachineError::Processor(refusal)),
-        None => Ok(given.unwrap_or_else(|| model.shown(&host, std::iter::empty()))),
+        None => Ok(given.unwrap_or_else(|| model.shown(host, std::iter::empty()))),
     }
 }
 
+/// The vCPUs, and the host's processor, which it takes a vCPU to know.
 fn build_vcpus(
     vm: &Vm,
-    (spec, processor): (&VmSpec, &Processor),
-    gate: &Arc<Gate>,
-    bus: &Arc<dyn GuestBus>,
-    on_end: &EndSink,
-) -> Result<Vcpus, MachineError> {
+    spec: &VmSpec,
+    given: Option<Processor>,
+) -> Result<(Vec<Vcpu>, Processor), MachineError> {
     let count = spec.vcpus as u8;
-    let mut vcpus = Vec::with_capacity(usize::from(count));
-    for id in 0..count {
-        let mut vcpu = vm.create_vcpu(id)?;
-        let mut cpuid = vm.guest_cpuid(id, count)?;
-        cpuid::limit(&mut cpuid, processor);
-        vcpu.set_cpuid(cpuid)?;
-        vcpus.push(vcpu);
+    let first = vm.create_vcpu(0)?;
+    let host = vm.processor(&first)?;
+    let shown = shown_processor(&host, spec.options.cpu, given)?;
+    let mut vcpus = vec![first];
+    for id in 1..count {
+        vcpus.push(vm.create_vcpu(id)?);
     }
-    Vcpus::start(vcpus, gate, bus, on_end).map_err(host("start a vCPU's thread"))
+    for vcpu in &mut vcpus {
+        let mut cpuid = vm.guest_cpuid(vcpu.id, count)?;
+        cpuid::limit(&mut cpuid, &shown);
+        vcpu.set_cpuid(cpuid)?;
+    }
+    Ok((vcpus, host))
 }

@@ -183,6 +183,12 @@ async fn a_processor_that_the_host_does_not_have_is_refused_by_name() {
     other.features.0.iter_mut().for_each(|word| *word = u32::MAX);
     config.request.processor = Some((&other).into());
     assert_refused(vmm.create(&config).await, Code::FailedPrecondition, &["this host lacks"]);
+    if !host.scales_tsc {
+        let mut faster = host.clone();
+        faster.tsc_khz *= 2;
+        config.request.processor = Some((&faster).into());
+        assert_refused(vmm.create(&config).await, Code::FailedPrecondition, &["cannot scale"]);
+    }
     // Without a feature that the host has.
     let mut less = host;
     less.features.0[0] &= !(1 << 25);

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use crate::common::{Config, Vmm, assert_refused, disk, host_processor};
 use crate::own_network::{in_a_network_of_its_own, run};
-use bellwether_proto::v1::{Nic, SaveRequest, StateFile};
+use bellwether_proto::v1::{LoadRequest, Nic, SaveRequest, StateFile};
 use bellwether_statefile::Inspection;
 use bellwether_types::CpuModel;
 use ruzstd::decoding::StreamingDecoder;
@@ -88,6 +88,11 @@ async fn goes_on(packed: &Path, is_ours: bool) {
     }
     match vmm.load(&file).await {
         Err(refused) if is_too_old_a_host(&refused) => return,
+        // The pace of the host that saved it says nothing of the file's form.
+        Err(refused) if refused.message().contains("this host counts time at") => {
+            let request = LoadRequest { file: Some(file.clone()), fit: false, host_tsc: true };
+            vmm.client.load(request).await.unwrap().into_inner()
+        }
         loaded => loaded.unwrap(),
     };
     vmm.start(file.epoch + 1).await.unwrap();

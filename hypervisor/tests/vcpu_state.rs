@@ -124,6 +124,22 @@ fn a_register_that_a_host_does_not_take_is_named_with_its_value() {
     Processors::new().restore(&good).unwrap();
 }
 
+#[test]
+fn a_counter_that_cannot_be_scaled_has_to_be_near_the_pace_of_the_boot() {
+    let mut guest = Processors::new();
+    guest.vm.caps.tsc_control = false;
+    let host = guest.vm.processor(&guest.vcpus[0]).unwrap();
+    let mut states = guest.save();
+    states[0].tsc_khz = Some(host.tsc_khz / 100 * 110);
+    assert!(host.refusal(&states[0].processor()).unwrap().contains("cannot scale"));
+    assert!(guest.restore(&states).unwrap_err().contains("cannot scale"));
+    states[0].tsc_khz = Some(host.tsc_khz / 100 * 104);
+    assert_eq!(host.refusal(&states[0].processor()), None);
+    guest.restore(&states).unwrap();
+    // The next host is held against the same pace as the planner holds it.
+    assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
+}
+
 /// There is nothing on it.
 struct Bus;
 

@@ -38,6 +38,15 @@ impl State {
         }
     }
 
+    /// What the VMM of an attempt is made with, and refuses if its host does not have it. A guest that boots
+    /// takes the pace of the counter as it finds it.
+    pub fn processor_to_prepare(&self, vm: &Vm) -> Option<Processor> {
+        match self.processor_need(vm) {
+            Need::Shown(guest) => Some(guest.clone()),
+            Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.get(&vm.id)?.clone() }),
+        }
+    }
+
     /// What nodes that may own a VM have, as far as they have said.
     fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (&NodeId, &Processor)> {
         let owners = spec.possible_owners.clone();

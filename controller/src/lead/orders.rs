@@ -46,8 +46,8 @@ pub struct Orders<'a> {
     leadership: Leadership,
     task: &'a Task,
     vm: Option<Vm>,
-    /// What its guest sees if it boots in the attempt that is prepared.
-    to_show: Option<Processor>,
+    /// What its guest has seen, or sees if it boots in the attempt that is prepared.
+    processor: Option<Processor>,
     /// Those that the task is about.
     nodes: Vec<Node>,
     storage: String,
@@ -63,14 +63,14 @@ impl<'a> Orders<'a> {
         let concerned = concerned(task, vm.as_ref());
         let nodes = concerned.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
         let (storage, pre_copy_mib_s) = (storage(&state), state.settings.pre_copy_mib_s);
-        let to_show = state.to_show.get(&task.vm).cloned();
+        let processor = vm.as_ref().and_then(|vm| state.processor_to_prepare(vm));
         let checkpoints = state.checkpoints_of(task.vm).iter().map(|it| it.task.0).collect();
         Self {
             controller,
             leadership,
             task,
             vm,
-            to_show,
+            processor,
             nodes,
             storage,
             pre_copy_mib_s,
@@ -124,7 +124,7 @@ impl<'a> Orders<'a> {
             arbiter: vm.arbiter().to_string(),
             storage: self.storage(),
             state_key: self.state_key()?,
-            processor: self.to_show.as_ref().map(v1::Processor::from),
+            processor: self.processor.as_ref().map(v1::Processor::from),
             fill_bytes_per_s_max: self.rate(),
         };
         let mut agent = self.agent(attempt.node)?;

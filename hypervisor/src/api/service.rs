@@ -25,6 +25,7 @@ use crate::clock;
 use crate::driver::{Command, Handle, Reply};
 use crate::guest_agent::AgentError;
 use crate::machine::{Machine, with_names};
+use crate::snapshot::LoadOptions;
 
 /// Nobody waits longer than this for locks; a longer wait is a mistake of units.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
@@ -103,11 +104,12 @@ impl Vmm for Service {
     }
 
     async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadReply>, Status> {
-        let LoadRequest { file, fit } = request.into_inner();
+        let LoadRequest { file, fit, host_tsc } = request.into_inner();
+        let options = LoadOptions { fit, host_tsc };
         let file = file.ok_or_else(|| Status::invalid_argument("the field `file` is missing"))?;
         let file = StateFileRef::try_from(file)?;
         self.handle.load_waits.store(true, Ordering::SeqCst);
-        let load_us = self.ask(|reply| Command::Load { file, fit, reply }).await?;
+        let load_us = self.ask(|reply| Command::Load { file, options, reply }).await?;
         Ok(Response::new(LoadReply { status: Some(Service::status(self)), load_us }))
     }
 

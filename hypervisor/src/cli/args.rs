@@ -166,6 +166,10 @@ pub struct RestoreArgs {
     /// Restore paused: build and load everything, and wait for `resume`.
     #[arg(long)]
     pub paused: bool,
+    /// Let the guest's time stamp counter take the pace of this host, where that would be refused as
+    /// too far off. Its timers are then off by as much, until it boots again.
+    #[arg(long)]
+    pub host_tsc: bool,
     #[command(flatten)]
     pub machine: MachineArgs,
 }

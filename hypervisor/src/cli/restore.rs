@@ -17,6 +17,7 @@ use super::args::RestoreArgs;
 use super::{client, host};
 use crate::api;
 use crate::driver::{Command, CreateConfig, Handle};
+use crate::snapshot::LoadOptions;
 
 /// A destination that is no further behind than this loads the rest faster than the guest notices.
 const BEHIND_BYTES: u64 = 16 << 20;
@@ -49,7 +50,7 @@ fn sealed(args: RestoreArgs, path: &Path) -> Result<ExitCode> {
     host::host(&api_socket, exit_file, move |handle: Handle| async move {
         host::ask(&handle, |reply| Command::Create(Box::new(config), reply)).await?;
         let epoch = file.epoch;
-        host::ask(&handle, |reply| Command::Load { file, fit: false, reply }).await?;
+        load(&args, &handle, file).await?;
         start(&args, &handle, epoch).await
     })
 }
@@ -60,6 +61,11 @@ fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateC
     // The kernel is in the restored memory already.
     let spec = host::to_spec(&args.machine, Some(path.to_path_buf()), memory_mib, String::new());
     host::to_config(&args.machine, header.identity.vm_id, spec)
+}
+
+async fn load(args: &RestoreArgs, handle: &Handle, file: StateFileRef) -> Result<()> {
+    let options = LoadOptions { fit: false, host_tsc: args.host_tsc };
+    host::ask(handle, |reply| Command::Load { file, options, reply }).await.map(drop)
 }
 
 /// Lets the guest go on, unless it is to wait for `resume`.
@@ -93,7 +99,7 @@ fn tail(args: RestoreArgs, socket: &Path) -> Result<ExitCode> {
         let file = StateFileRef::try_from(reply.file.context("the source named no file")?)?;
         let epoch = file.epoch;
         // The source keeps its VM, stopped, until this one has all of it.
-        host::ask(&handle, |reply| Command::Load { file, fit: false, reply }).await?;
+        load(&args, &handle, file).await?;
         source.stop(StopRequest {}).await.map_err(client::explain)?;
         start(&args, &handle, epoch).await
     })

@@ -16,6 +16,7 @@ use crate::kvm::GuestEnd;
 use crate::lease::Arbiter;
 use crate::machine::SerialOutput;
 use crate::precopy::{Options, Watched};
+use crate::snapshot::LoadOptions;
 use crate::units::Devices;
 
 /// Everything that a machine is built from.
@@ -87,8 +88,7 @@ pub enum Command {
     /// Answers with the time that it took, in microseconds.
     Load {
         file: StateFileRef,
-        /// Give the machine the disks and network cards that the guest knows.
-        fit: bool,
+        options: LoadOptions,
         reply: Reply<u64>,
     },
     Start {

@@ -148,7 +148,7 @@ impl Driver {
             Command::LoadAhead { path, epoch, generation, pieces, reply } => {
                 reply.send(self.load_ahead(&path, epoch, generation, &pieces));
             }
-            Command::Load { file, fit, reply } => reply.send(self.load(&file, fit)),
+            Command::Load { file, options, reply } => reply.send(self.load(&file, options)),
             Command::Start { epoch, wait, consume, reply } => {
                 reply.send(self.start(epoch, wait, consume));
                 self.forget_spent();

@@ -19,6 +19,7 @@ use crate::lease::{Arbiter, LeaseGuard};
 use crate::lifecycle::{Phase, Verb};
 use crate::locks::{Claimant, Host, Locks, fresh_nonce};
 use crate::machine::{Machine, Parts, with_names};
+use crate::snapshot::LoadOptions;
 use crate::vcpus::EndSink;
 
 /// The first KVM_RUN follows the opening of the gate within microseconds.
@@ -132,7 +133,11 @@ impl Driver {
         });
     }
 
-    pub(super) fn load(&mut self, file: &StateFileRef, fit: bool) -> Result<u64, VmmError> {
+    pub(super) fn load(
+        &mut self,
+        file: &StateFileRef,
+        options: LoadOptions,
+    ) -> Result<u64, VmmError> {
         self.load_waits.store(false, Ordering::SeqCst);
         let phase = self.next(Verb::Load)?;
         let begun = clock::boottime_ns();
@@ -140,7 +145,7 @@ impl Driver {
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
         let sink = self.memory_sink(&machine.gate);
         let devices = machine.plugs.devices();
-        let loaded = machine.load(vm_id, file, &mut self.ahead, sink, fit);
+        let loaded = machine.load(vm_id, file, &mut self.ahead, sink, options);
         let has_others = machine.plugs.devices() != devices;
         let loaded = loaded.inspect_err(|error| {
             self.is_spoiled = error.is_after_changes() || has_others;

@@ -45,6 +45,8 @@ pub enum KvmError {
     Registers { vcpu: u8, registers: String, source: io::Error },
     #[error("vCPU {vcpu}: MSR {msr:#x} does not take the value {value:#x}")]
     Msr { vcpu: u8, msr: u32, value: u64 },
+    #[error("vCPU {vcpu}: this host cannot scale its TSC from {host_khz} to {guest_khz} kHz")]
+    Tsc { vcpu: u8, host_khz: u32, guest_khz: u32 },
     #[error(
         "the log of dirty pages is still on for an earlier pre-copy, which waits for its storage; try again later"
     )]

@@ -2,7 +2,7 @@
 //! compare.
 
 use kvm_bindings::{Msrs, kvm_cpuid_entry2, kvm_msr_entry};
-use kvm_ioctls::{Cap, Kvm};
+use kvm_ioctls::{Kvm, VcpuFd};
 
 use bellwether_types::feature::{Source, WORDS, Word};
 use bellwether_types::{Features, Processor};
@@ -10,7 +10,7 @@ use bellwether_types::{Features, Processor};
 use super::cpuid::{LEAF1_EDX_HTT, offered};
 use super::msr::MSR_ARCH_CAPABILITIES;
 use super::vm::create_vm;
-use super::{Capabilities, KvmError, Vm, call};
+use super::{Capabilities, KvmError, Vcpu, Vm, call};
 
 /// An address has so many bits where CPUID does not say.
 const ADDRESS_BITS: u32 = 36;
@@ -19,16 +19,16 @@ const ADDRESS_BITS: u32 = 36;
 pub fn probe() -> Result<Processor, KvmError> {
     let kvm = Kvm::new().map_err(|source| KvmError::Open(source.into()))?;
     let caps = Capabilities::probe(&kvm)?;
-    // Only a vCPU tells the pace of its counter.
     let vm = create_vm(&kvm)?;
     let vcpu = vm.create_vcpu(0).map_err(call("create a vCPU"))?;
-    let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
-    let scales_tsc = kvm.check_extension(Cap::TscControl);
-    Ok(Processor { tsc_khz, scales_tsc, ..of_host(&kvm, &caps)? })
+    of_host(&kvm, &caps, &vcpu)
 }
 
-fn of_host(kvm: &Kvm, caps: &Capabilities) -> Result<Processor, KvmError> {
-    Ok(shown(&offered(kvm, caps, 0, 1)?, promises(kvm)))
+/// Only a vCPU tells the pace of the counter.
+fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, KvmError> {
+    let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
+    let shown = shown(&offered(kvm, caps, 0, 1)?, promises(kvm));
+    Ok(Processor { tsc_khz, scales_tsc: caps.tsc_control, ..shown })
 }
 
 /// What the processor promises to be safe from; nothing if KVM does not say.
@@ -42,9 +42,9 @@ fn promises(kvm: &Kvm) -> u64 {
 }
 
 impl Vm {
-    /// The same for a VM's own use, without its time stamp counter.
-    pub fn processor(&self) -> Result<Processor, KvmError> {
-        of_host(&self.kvm, &self.caps)
+    /// The same for a VM's own use, by a vCPU into which nothing was restored.
+    pub fn processor(&self, fresh: &Vcpu) -> Result<Processor, KvmError> {
+        of_host(&self.kvm, &self.caps, &fresh.fd)
     }
 }
 

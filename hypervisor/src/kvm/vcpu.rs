@@ -48,6 +48,8 @@ pub struct Vcpu {
     pub(super) fd: VcpuFd,
     /// What the guest was told of its processor.
     pub(super) cpuid: Vec<kvm_cpuid_entry2>,
+    /// The pace of the counter that a restored guest has booted with, which this host may only come near.
+    pub(super) tsc_khz: Option<u32>,
     run_page: Arc<RunPage>,
     xsave_words: usize,
 }
@@ -60,7 +62,7 @@ impl Vcpu {
             source,
         })?;
         let xsave_words = (xsave_bytes as usize).div_ceil(4);
-        Ok(Self { id, fd, cpuid: vec![], run_page: Arc::new(run_page), xsave_words })
+        Ok(Self { id, fd, cpuid: vec![], tsc_khz: None, run_page: Arc::new(run_page), xsave_words })
     }
 
     /// What the guest was told of its processor.

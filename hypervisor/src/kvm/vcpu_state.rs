@@ -6,6 +6,7 @@
 
 use std::io;
 
+use bellwether_types::Processor;
 use kvm_bindings::{
     KVM_SREGS2_FLAGS_PDPTRS_VALID, Xsave, kvm_cpuid_entry2, kvm_debugregs, kvm_lapic_state,
     kvm_mp_state, kvm_msr_entry, kvm_regs, kvm_sregs, kvm_sregs2, kvm_vcpu_events, kvm_xcrs,
@@ -13,7 +14,7 @@ use kvm_bindings::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Capabilities, KvmError, Vcpu, cpuid, ioctl, msr};
+use super::{Capabilities, KvmError, Vcpu, cpuid, ioctl, msr, processor};
 
 /// One vCPU, stopped. Saved as kind `vcpu`, version 1.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -32,6 +33,19 @@ pub struct VcpuStateV1 {
     pub tsc_khz: Option<u32>,
     pub msrs: Vec<kvm_msr_entry>,
     pub events: kvm_vcpu_events,
+}
+
+impl VcpuStateV1 {
+    /// What its guest has seen.
+    pub fn processor(&self) -> Processor {
+        let promises = self.msr(msr::MSR_ARCH_CAPABILITIES).unwrap_or(0);
+        Processor { tsc_khz: self.tsc_khz.unwrap_or(0), ..processor::shown(&self.cpuid, promises) }
+    }
+
+    /// The value of a model-specific register, if it was saved.
+    pub fn msr(&self, index: u32) -> Option<u64> {
+        self.msrs.iter().find(|msr| msr.index == index).map(|msr| msr.data)
+    }
 }
 
 impl Vcpu {
@@ -58,6 +72,7 @@ impl Vcpu {
     pub fn save(&self, caps: &Capabilities, msrs: &[u32]) -> Result<VcpuStateV1, KvmError> {
         let fd = &self.fd;
         let shown = msrs.iter().copied().filter(|&index| msr::is_shown(index, &self.cpuid));
+        let host_khz = caps.get_tsc_khz.then(|| fd.get_tsc_khz().ok()).flatten();
         Ok(VcpuStateV1 {
             id: self.id,
             cpuid: self.cpuid.clone(),
@@ -69,7 +84,7 @@ impl Vcpu {
             xcrs: fd.get_xcrs().map_err(self.named("read XCRS"))?,
             debug: fd.get_debug_regs().map_err(self.named("read DEBUGREGS"))?,
             lapic: fd.get_lapic().map_err(self.named("read LAPIC"))?,
-            tsc_khz: caps.get_tsc_khz.then(|| fd.get_tsc_khz().ok()).flatten(),
+            tsc_khz: self.tsc_khz.or(host_khz),
             msrs: msr::read(fd, self.id, &shown.collect::<Vec<_>>())?,
             events: fd.get_vcpu_events().map_err(self.named("read VCPU_EVENTS"))?,
         })
@@ -78,8 +93,8 @@ impl Vcpu {
     /// Sets the whole state on a vCPU that has not run.
     pub fn restore(&mut self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         self.set_cpuid(state.cpuid.clone())?;
+        self.set_tsc_khz(state.tsc_khz, caps)?;
         let fd = &self.fd;
-        self.set_tsc_khz(state.tsc_khz, caps);
         let mp_state = state.mp_state.mp_state;
         let refused = self.refused(|| format!("MP_STATE {mp_state}"));
         fd.set_mp_state(state.mp_state).map_err(|error| refused(error.into()))?;
@@ -166,21 +181,20 @@ impl Vcpu {
         unsafe { self.fd.set_xsave2(&xsave) }.map_err(|error| refused(error.into()))
     }
 
-    /// A host that can scale does; on the others the guest's kvm-clock learns the new frequency.
-    fn set_tsc_khz(&self, saved: Option<u32>, caps: &Capabilities) {
-        let Some(saved) = saved.filter(|&khz| khz != 0) else { return };
-        let Ok(host) = self.fd.get_tsc_khz() else { return };
-        if host == saved {
-            return;
+    /// A host that can scale does. The others have to be near, and the guest's kvm-clock learns their pace.
+    fn set_tsc_khz(&mut self, saved: Option<u32>, caps: &Capabilities) -> Result<(), KvmError> {
+        self.tsc_khz = saved.filter(|&khz| khz != 0);
+        let Some(guest_khz) = self.tsc_khz else { return Ok(()) };
+        let Ok(host_khz) = self.fd.get_tsc_khz() else { return Ok(()) };
+        if host_khz == guest_khz || (caps.tsc_control && self.fd.set_tsc_khz(guest_khz).is_ok()) {
+            return Ok(());
         }
-        if !caps.tsc_control || self.fd.set_tsc_khz(saved).is_err() {
-            tracing::warn!(
-                vcpu = self.id,
-                saved,
-                host,
-                "TSC frequency differs and cannot be scaled"
-            );
+        let vcpu = self.id;
+        if Processor::is_other_pace(host_khz, guest_khz) {
+            return Err(KvmError::Tsc { vcpu, host_khz, guest_khz });
         }
+        tracing::warn!(vcpu, guest_khz, host_khz, "TSC frequency differs and cannot be scaled");
+        Ok(())
     }
 }
 

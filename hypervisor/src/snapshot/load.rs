@@ -25,10 +25,9 @@ use crate::devices::saved::SavedError;
 use crate::devices::serial::SerialV1;
 use crate::devices::vsock::Vsock;
 use crate::devices::watchdog::WatchdogV1;
-use crate::kvm::KvmError;
 use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::VcpuStateV1;
-use crate::kvm::{msr, processor};
+use crate::kvm::{KvmError, msr};
 use crate::layout::{SLOT_DISKS, SLOT_NICS};
 use crate::machine::{Machine, MachineError};
 
@@ -71,6 +70,15 @@ impl LoadError {
     }
 }
 
+/// What may differ between a file and the machine that loads it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoadOptions {
+    /// The machine gets the disks and network cards that the guest knows, where it was built with others.
+    pub fit: bool,
+    /// The guest's time stamp counter takes the pace of this host, however far off that is.
+    pub host_tsc: bool,
+}
+
 /// A machine with all state but, perhaps, memory.
 pub struct Loaded {
     pub memory: Arc<LazyRestore>,
@@ -99,16 +107,16 @@ struct State {
 
 impl Machine {
     /// Loads a sealed file into this machine, which has not run. `on_event` hears of its memory. What
-    /// was loaded ahead from the same file is used, once nothing can be refused any more. With `fit` the
-    /// machine gets the disks and network cards that the guest knows, where it was built with others.
+    /// was loaded ahead from the same file is used, once nothing can be refused any more.
     pub fn load(
         &self,
         vm: VmId,
         file: &StateFileRef,
         ahead: &mut Option<Ahead>,
         on_event: EventSink,
-        fit: bool,
+        options: LoadOptions,
     ) -> Result<Loaded, LoadError> {
+        let LoadOptions { fit, host_tsc } = options;
         let expect = Expect { vm_id: vm, epoch: file.epoch, generation: None, hash: file.hash };
         let begun = Instant::now();
         let known = ahead.as_mut().map(Ahead::take_index).unwrap_or_default();
@@ -123,7 +131,10 @@ impl Machine {
         {
             tracing::warn!(devices = ?known.plugged, "the guest knows other devices");
         }
-        let state = self.decode(sections, devices, &path)?;
+        let mut state = self.decode(sections, devices, &path)?;
+        if host_tsc {
+            state.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc_khz = None);
+        }
         self.check_processor(&state, &path)?;
         let options = LazyOptions {
             fill_bytes_per_s_max: self.fill_bytes_per_s_max,
@@ -257,9 +268,7 @@ impl Machine {
     /// What the guest has seen, if this host has all of it.
     fn check_processor(&self, state: &State, path: &str) -> Result<(), LoadError> {
         let Some(first) = state.vcpus.first() else { return Ok(()) };
-        let promises = first.msrs.iter().find(|msr| msr.index == msr::MSR_ARCH_CAPABILITIES);
-        let guest = processor::shown(&first.cpuid, promises.map_or(0, |msr| msr.data));
-        let Some(refusal) = self.vm.processor()?.refusal(&guest) else { return Ok(()) };
+        let Some(refusal) = self.host_processor.refusal(&first.processor()) else { return Ok(()) };
         tracing::warn!(source = ?state.machine.capabilities, host = ?self.vm.caps, "CPU does not fit");
         Err(LoadError::Processor { path: path.to_owned(), refusal })
     }

@@ -19,7 +19,7 @@ mod load;
 mod save;
 mod unit;
 
-pub use load::{LoadError, Loaded};
+pub use load::{LoadError, LoadOptions, Loaded};
 pub use save::{SaveError, SaveTimes, Saved};
 
 use serde::{Deserialize, Serialize};

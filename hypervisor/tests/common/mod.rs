@@ -170,7 +170,7 @@ impl Vmm {
     pub async fn load(&mut self, file: &StateFile) -> Result<LoadReply, Status> {
         Ok(self
             .client
-            .load(LoadRequest { file: Some(file.clone()), fit: false })
+            .load(LoadRequest { file: Some(file.clone()), ..Default::default() })
             .await?
             .into_inner())
     }

@@ -164,7 +164,8 @@ impl Owner {
     async fn load(&mut self, command: &Command, file: &StateFileRef) -> Result<Reply, Failure> {
         let mut client = self.client()?;
         // Who has sealed it may have been cut off in the middle of a change of its devices.
-        let request = v1::LoadRequest { file: Some(v1::StateFile::from(file)), fit: true };
+        let request =
+            v1::LoadRequest { file: Some(v1::StateFile::from(file)), fit: true, host_tsc: false };
         let recall = self.recall(&command.stamped);
         let reply =
             bounded("load", self.node.allow(LOAD_MAX), recall, client.load(request)).await?;

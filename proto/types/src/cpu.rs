@@ -179,15 +179,18 @@ impl Processor {
             return Some(format!("has addresses of {ours} bits, and the guest was shown {theirs}"));
         }
         let (ours, theirs) = (self.tsc_khz, guest.tsc_khz);
-        let off = u64::from(ours.abs_diff(theirs)) * 1_000;
-        let differs =
-            ours > 0 && theirs > 0 && off > u64::from(theirs) * u64::from(TSC_PERMILLE_MAX);
-        (differs && !self.scales_tsc).then(|| {
+        (Self::is_other_pace(ours, theirs) && !self.scales_tsc).then(|| {
             let (ours, theirs) = (ours / 1_000, theirs / 1_000);
             format!(
                 "counts time at {ours} MHz, and cannot scale that to the {theirs} MHz of the guest"
             )
         })
+    }
+
+    /// Whether a host's counter is too far off for a guest, unless it is scaled; 0 is like any pace.
+    pub fn is_other_pace(host_khz: u32, guest_khz: u32) -> bool {
+        let off = u64::from(host_khz.abs_diff(guest_khz)) * 1_000;
+        host_khz > 0 && guest_khz > 0 && off > u64::from(guest_khz) * u64::from(TSC_PERMILLE_MAX)
     }
 
     /// Why no guest of this model can start here.

@@ -63,6 +63,17 @@ fn what_all_nodes_have_can_go_to_each_of_them() {
 }
 
 #[test]
+fn a_vmm_is_asked_for_a_pace_only_if_its_guest_goes_on() {
+    let mut model = nodes(&[CpuModel::V2]);
+    let id = started(&mut model, CpuModel::Common);
+    let mut vm = model.state.vms.get(&id).cloned().unwrap();
+    assert_eq!(model.state.processor_to_prepare(&vm).unwrap().tsc_khz, 2_400_000);
+    vm.place = Place::Stopped;
+    model.state.plan_processor(&vm, NodeId(1));
+    assert_eq!(model.state.processor_to_prepare(&vm).unwrap().tsc_khz, 0);
+}
+
+#[test]
 fn a_move_that_cannot_work_stops_nothing_and_says_what_is_missing() {
     let mut model = nodes(&[CpuModel::V4, CpuModel::V2]);
     let vm = started(&mut model, CpuModel::Host);
