@@ -12,14 +12,20 @@
 
 use std::io;
 use std::mem::replace;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
+
+use bellwether_schedule::be_prompt;
 
 use crate::brake::Brake;
 use crate::gate::{Gate, Hold};
 use crate::kvm::kick::{self, RunPage};
-use crate::kvm::{GuestBus, GuestEnd, RunOutcome, Vcpu};
+use crate::kvm::{GuestBus, GuestEnd, KvmError, RunOutcome, Vcpu};
+
+/// For the state of fewer vCPUs than this no thread is started.
+const VCPUS_PER_THREAD_MIN: usize = 4;
 
 /// Hears how the guest ended.
 pub type EndSink = Arc<dyn Fn(GuestEnd) + Send + Sync>;
@@ -32,6 +38,8 @@ struct Slot {
 /// All vCPUs of one VM and their threads.
 pub struct Vcpus {
     slots: Vec<Slot>,
+    /// How many threads save or restore them, the caller among them.
+    crew: usize,
     brake: Arc<Brake>,
     exits: Arc<AtomicU64>,
 }
@@ -66,7 +74,10 @@ impl Vcpus {
         let _first = threads.set(handles);
         gate.set_kick(kicker(&slots, Arc::clone(&threads)));
         brake.set_kick(kicker(&slots, threads));
-        Ok(Self { slots, brake, exits })
+        // Asking reads files, which a guest that stands is not to wait for.
+        let processors = thread::available_parallelism().map_or(1, usize::from);
+        let crew = (slots.len() / VCPUS_PER_THREAD_MIN).clamp(1, processors);
+        Ok(Self { slots, crew, brake, exits })
     }
 
     /// What slows the guest down.
@@ -82,6 +93,38 @@ impl Vcpus {
     /// All vCPUs in the order of their ids; the gate is closed and they are out.
     pub fn stopped(&self) -> impl Iterator<Item = MutexGuard<'_, Vcpu>> {
         self.slots.iter().map(|slot| slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Does something with each stopped vCPU, side by side if there are many, and answers in the order of
+    /// their ids. What a thread that cannot be started would have done is done by the others.
+    pub fn map_stopped<T: Send>(
+        &self,
+        work: impl Fn(&mut Vcpu) -> Result<T, KvmError> + Sync,
+    ) -> Result<Vec<T>, KvmError> {
+        let next = AtomicUsize::new(0);
+        let share = || {
+            let mut done = Vec::new();
+            while let Some(slot) = self.slots.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let mut vcpu = slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner);
+                done.push((vcpu.id, work(&mut vcpu)));
+            }
+            done
+        };
+        let help = || {
+            be_prompt();
+            share()
+        };
+        thread::scope(|scope| {
+            let spawn =
+                |_| thread::Builder::new().name("state".into()).spawn_scoped(scope, help).ok();
+            let helpers: Vec<_> = (1..self.crew).map_while(spawn).collect();
+            let mut done = share();
+            for helper in helpers {
+                done.extend(helper.join().unwrap_or_else(|panic| resume_unwind(panic)));
+            }
+            done.sort_by_key(|(id, _)| *id);
+            done.into_iter().map(|(_, outcome)| outcome).collect()
+        })
     }
 }
 

@@ -165,6 +165,17 @@ async fn a_guest_moves_many_times_and_never_notices() {
     assert!(stats.contains("ioerrors=0"), "{stats}");
 }
 
+#[tokio::test]
+async fn a_guest_with_many_vcpus_goes_on() {
+    let directory = tempdir().unwrap();
+    let mut config = Config::new();
+    config.spec().vcpus = 9;
+    let mut source = Vmm::running(directory.path(), &config, 1).await;
+    source.console().await.wait_for("tick 2 ").await;
+    let mut target = source.moved(directory.path(), &config).await;
+    assert!(target.console().await.number("tick").await > 2);
+}
+
 /// What the page says that tells a guest of a restore.
 async fn vmclock(vmm: &mut Vmm) -> Vec<String> {
     let mut console = vmm.console().await;

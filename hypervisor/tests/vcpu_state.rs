@@ -1,12 +1,13 @@
 //! The state of a vCPU: what was restored is what is there, and what a host does not take has a name.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bellwether_memory::GuestRam;
 use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::msr::{MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE};
-use bellwether_vmm::kvm::vcpu_state::VcpuStateV1;
+use bellwether_vmm::kvm::vcpu_state::{VcpuStateV1, align_counters};
 use bellwether_vmm::kvm::{GuestBus, GuestEnd, Vcpu, Vm, kick};
 use bellwether_vmm::vcpus::Vcpus;
 use kvm_bindings::{KVM_MP_STATE_HALTED, kvm_msr_entry};
@@ -140,6 +141,18 @@ fn a_counter_that_cannot_be_scaled_has_to_be_near_the_pace_of_the_boot() {
     assert_eq!(guest.save()[0].tsc_khz, states[0].tsc_khz);
 }
 
+#[test]
+fn counters_that_ran_together_go_on_at_the_latest_value() {
+    const LATEST: u64 = 1 << 40;
+    let saved = Processors::new().save().remove(0);
+    let mut states = [LATEST - 9_000, LATEST, 7].map(|data| {
+        let msrs = vec![kvm_msr_entry { index: MSR_IA32_TSC, data, ..Default::default() }];
+        VcpuStateV1 { msrs, ..saved.clone() }
+    });
+    align_counters(&mut states);
+    assert_eq!(states.map(|state| state.msr(MSR_IA32_TSC).unwrap()), [LATEST, LATEST, 7]);
+}
+
 /// There is nothing on it.
 struct Bus;
 
@@ -153,6 +166,25 @@ impl GuestBus for Bus {
     fn memory_read(&self, _: u64, _: &mut [u8]) {}
 
     fn memory_write(&self, _: u64, _: &[u8]) {}
+}
+
+#[test]
+fn many_vcpus_are_worked_on_side_by_side_and_answer_in_order() {
+    let vm = Vm::new(&Arc::new(GuestRam::new(2 << 20).unwrap())).unwrap();
+    let vcpus = (0..8).map(|id| vm.create_vcpu(id).unwrap()).collect();
+    let (gate, bus) = (Arc::new(Gate::new()), Arc::new(Bus) as _);
+    let vcpus = Vcpus::start(vcpus, &gate, &bus, &(Arc::new(|_| {}) as _)).unwrap();
+    let has_help = std::thread::available_parallelism().unwrap().get() > 1;
+    let (is_at_last, until) = (AtomicBool::new(false), Instant::now() + Duration::from_secs(30));
+    let ids = vcpus.map_stopped(|vcpu| {
+        is_at_last.fetch_or(vcpu.id == 7, Ordering::SeqCst);
+        while has_help && vcpu.id == 1 && !is_at_last.load(Ordering::SeqCst) {
+            assert!(Instant::now() < until, "the others wait for this one");
+            std::thread::park_timeout(Duration::from_millis(1));
+        }
+        Ok(vcpu.id)
+    });
+    assert_eq!(ids.unwrap(), [0, 1, 2, 3, 4, 5, 6, 7]);
 }
 
 #[test]

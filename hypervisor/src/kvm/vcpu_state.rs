@@ -48,6 +48,22 @@ impl VcpuStateV1 {
     }
 }
 
+/// Gives time stamp counters that were read one after the other the latest of their values.
+///
+/// KVM takes values within a second for one counter, and keeps that of the vCPU which is restored first;
+/// so none goes back, whichever that is. One that the guest has set further apart stays.
+pub fn align_counters(states: &mut [VcpuStateV1]) {
+    let latest = states.iter().filter_map(|state| state.msr(msr::MSR_IA32_TSC)).max().unwrap_or(0);
+    for state in states {
+        let second = u64::from(state.tsc_khz.unwrap_or(0)) * 1_000;
+        if let Some(tsc) = state.msrs.iter_mut().find(|it| it.index == msr::MSR_IA32_TSC)
+            && latest - tsc.data < second
+        {
+            tsc.data = latest;
+        }
+    }
+}
+
 impl Vcpu {
     fn named(&self, operation: &'static str) -> impl Fn(kvm_ioctls::Error) -> KvmError {
         let vcpu = self.id;

@@ -26,7 +26,7 @@ use crate::devices::serial::SerialV1;
 use crate::devices::vsock::Vsock;
 use crate::devices::watchdog::WatchdogV1;
 use crate::kvm::platform::PlatformStateV1;
-use crate::kvm::vcpu_state::VcpuStateV1;
+use crate::kvm::vcpu_state::{VcpuStateV1, align_counters};
 use crate::kvm::{KvmError, msr};
 use crate::layout::{SLOT_DISKS, SLOT_NICS};
 use crate::machine::{Machine, MachineError};
@@ -132,6 +132,7 @@ impl Machine {
             tracing::warn!(devices = ?known.plugged, "the guest knows other devices");
         }
         let mut state = self.decode(sections, devices, &path)?;
+        align_counters(&mut state.vcpus);
         if host_tsc {
             state.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc_khz = None);
         }
@@ -149,9 +150,8 @@ impl Machine {
         for address in state.vcpus.iter().flat_map(|vcpu| msr::shared_pages(&vcpu.msrs)) {
             memory.wait_page(address)?;
         }
-        for (mut vcpu, state) in self.vcpus.stopped().zip(&state.vcpus) {
-            vcpu.restore(state, &self.vm.caps)?;
-        }
+        let (saved, caps) = (&state.vcpus, &self.vm.caps);
+        self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;
         self.vm.restore_platform(&state.platform)?;
         self.vm.irq.commit()?;
         let all_us = begun.elapsed().as_micros();

@@ -239,8 +239,9 @@ impl Machine {
         for nic in self.plugs.nics() {
             sections.extend(nic.save(Some(nic.number(SLOT_NICS)))?);
         }
-        for (index, vcpu) in self.vcpus.stopped().enumerate() {
-            sections.push(encode(Some(index), &vcpu.save(&self.vm.caps, &self.msrs)?)?);
+        let vcpus = self.vcpus.map_stopped(|vcpu| vcpu.save(&self.vm.caps, &self.msrs))?;
+        for (index, vcpu) in vcpus.iter().enumerate() {
+            sections.push(encode(Some(index), vcpu)?);
         }
         sections.push(encode(None, &self.vm.save_platform()?)?);
         Ok(sections)
