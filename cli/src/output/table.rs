@@ -408,7 +408,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
 }
 
 /// The parts of an outage in the order in which they happen.
-const PARTS: [&str; 7] = ["stop", "save", "seal", "commit", "load", "lock", "resume"];
+const PARTS: [&str; 8] = ["stop", "save", "seal", "keep", "commit", "load", "lock", "resume"];
 
 /// The measured parts in order, then whatever else was measured; the outage itself left out.
 fn measures(task: &v1::Task) -> Vec<String> {

@@ -32,12 +32,13 @@ pub async fn take(
         if disks.done {
             let (file, bytes) = (orders.kept_file(runner, reply.file)?, reply.bytes);
             let timings = reply.timings.unwrap_or_default();
-            let outage = timings.stop_us + timings.save_us + timings.seal_us;
+            let outage = timings.stop_us + timings.save_us + timings.seal_us + reply.keep_us;
             let mut measures = copied(disks);
             measures.extend([
                 ("stop_us".into(), timings.stop_us),
                 ("save_us".into(), timings.save_us),
                 ("seal_us".into(), timings.seal_us),
+                ("keep_us".into(), reply.keep_us),
                 ("outage_us".into(), outage),
             ]);
             return Ok(StepEvent::Kept { file, bytes, measures });

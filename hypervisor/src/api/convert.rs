@@ -180,6 +180,7 @@ pub fn to_taken(taken: &Taken) -> v1::CheckpointReply {
         timings: Some(to_timings(&taken.saved)),
         disks: Some(to_copied(taken.disks)),
         bytes: taken.bytes,
+        keep_us: taken.saved.times.keep_us,
     }
 }
 

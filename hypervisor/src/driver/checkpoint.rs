@@ -10,6 +10,7 @@ use bellwether_types::VmId;
 use super::{Driver, VmmError};
 use crate::board::Sealed;
 use crate::checkpoint::{BringingBack, Copied, Copies, Taking, check_room};
+use crate::clock;
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::machine::Machine;
@@ -58,12 +59,13 @@ impl Driver {
         let identity = self.save_identity(*generation)?;
         let copies = Copies::create(&machine, directory).map_err(host("checkpoint"))?;
         let warm = self.take_warm(directory, identity)?;
-        let saved = match warm {
+        let (mut saved, keep_us) = match warm {
             Some(warm) => {
                 machine.sync_disks()?;
-                let (saved, spent) = held(&machine, &copies, || machine.save_residue(warm))?;
+                let ((saved, spent), keep_us) =
+                    held(&machine, &copies, || machine.save_residue(warm))?;
                 self.spent = Some(spent);
-                saved
+                (saved, keep_us)
             }
             None => {
                 check_room(&machine, directory).map_err(host("checkpoint"))?;
@@ -71,6 +73,7 @@ impl Driver {
                 held(&machine, &copies, || machine.save_into(writer))?
             }
         };
+        saved.times.keep_us = keep_us;
         let saved = Sealed::of(saved, identity);
         tracing::info!(path = %saved.file.path.display(), times = ?saved.times, "the guest goes on after a checkpoint");
         Taking::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
@@ -134,17 +137,19 @@ fn check_file(
     })
 }
 
-/// Saves with the guest standing still, has its disks kept from that instant on, and lets it go on.
+/// Saves with the guest standing still, has its disks kept from that instant on, and lets it go on. Answers
+/// also how many microseconds it stood for the disks.
 fn held<T>(
     machine: &Machine,
     copies: &Copies,
     save: impl FnOnce() -> Result<T, SaveError>,
-) -> Result<T, SaveError> {
+) -> Result<(T, u64), SaveError> {
     machine.gate.hold(Hold::Save);
-    let outcome = save();
-    if outcome.is_ok() {
+    let outcome = save().map(|saved| {
+        let begun = clock::boottime_ns();
         copies.begin();
-    }
+        (saved, clock::us_since(begun))
+    });
     machine.gate.release(Hold::Save);
     outcome
 }

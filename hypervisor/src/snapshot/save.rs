@@ -63,6 +63,8 @@ pub struct SaveTimes {
     pub stop_us: u64,
     pub save_us: u64,
     pub seal_us: u64,
+    /// Of a checkpoint: from the seal until its disks are cloned, or watched for writes.
+    pub keep_us: u64,
     /// CLOCK_BOOTTIME when the last vCPU was out.
     pub stopped_at_ns: u64,
 }

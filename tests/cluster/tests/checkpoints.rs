@@ -50,7 +50,14 @@ fn last_tick(watch: &Watch) -> Result<u64> {
 
 async fn take(cluster: &Cluster, watch: &Watch, name: &str) -> Result<Moment> {
     let before = last_tick(watch)?;
-    cluster.bell().text(&["vm", "checkpoint", "create", VM, "--name", name]).await?;
+    let said = cluster.bell().json(&["vm", "checkpoint", "create", VM, "--name", name]).await?;
+    let measures =
+        cluster.admin().task(said["task_id"].as_u64().context("no task")?).await?.measures;
+    let part = |name: &str| measures.get(name).copied();
+    ensure!(part("precopy_bytes") > Some(0), "it was not pre-copied: {measures:?}");
+    let parts = ["stop_us", "save_us", "seal_us", "keep_us"].map(part);
+    let stood: Option<u64> = parts.into_iter().sum();
+    ensure!(stood.is_some() && stood == part("outage_us"), "a part is left out: {measures:?}");
     watch.ticks_on(SOON).await?;
     Ok(before..=last_tick(watch)?)
 }
