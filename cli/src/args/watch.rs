@@ -11,7 +11,7 @@ pub enum TaskCommand {
         #[arg(long)]
         all: bool,
     },
-    /// Show one task: its steps, its measures, why it failed
+    /// Show one task: its steps, its measures (times in microseconds), why it failed
     #[command(after_help = "Example:\n  bell task show 42")]
     Show {
         /// The task's number, as in `bell task list`

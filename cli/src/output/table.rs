@@ -398,7 +398,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         )
         .add("Took", took(task, now_ms))
         .add("Fence proof", task.fence_proof.clone())
-        .add("Measures", measures(task).join(", "));
+        .add("Measures", exact_measures(task).join(", "));
     let log = task.log.iter().map(|line| format!("  {}  {}\n", local(line.at_ms), line.text));
     let log: String = log.collect();
     match log.is_empty() {
@@ -411,17 +411,30 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
 const PARTS: [&str; 8] = ["stop", "save", "seal", "keep", "commit", "load", "lock", "resume"];
 
 /// The measured parts in order, then whatever else was measured; the outage itself left out.
-fn measures(task: &v1::Task) -> Vec<String> {
+fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -> Vec<String> {
     let rank = |name: &str| PARTS.iter().position(|part| *part == name).unwrap_or(PARTS.len());
     let mut parts: Vec<(&str, String)> = task
         .measures
         .iter()
         .filter(|(key, _)| *key != "outage_us")
-        .map(|(key, value)| measure(key, *value))
+        .map(|(key, value)| show(key, *value))
         .collect();
     // The sort is stable, so that what has no rank stays in the order of its keys.
     parts.sort_by_key(|(name, _)| rank(name));
     parts.into_iter().map(|(name, value)| format!("{} {value}", name.replace('_', " "))).collect()
+}
+
+/// The outage and all other measures, with each microsecond that was measured.
+fn exact_measures(task: &v1::Task) -> Vec<String> {
+    let outage = task.measures.get("outage_us").map(|us| format!("outage {us} us"));
+    outage.into_iter().chain(measures(task, exact_measure)).collect()
+}
+
+fn exact_measure(key: &str, value: u64) -> (&str, String) {
+    match key.strip_suffix("_us") {
+        Some(name) => (name, format!("{value} us")),
+        None => measure(key, value),
+    }
 }
 
 /// Name and value of a measure; its key ends with its unit.
@@ -485,7 +498,7 @@ pub fn migration(task: &v1::Task) -> String {
         Some(us) => format!("outage {}", duration_us(*us)),
         None => "outage not measured".to_owned(),
     };
-    let parts = measures(task);
+    let parts = measures(task, measure);
     let detail = if parts.is_empty() { String::new() } else { format!("\n  {}", parts.join(", ")) };
     format!("VM {} migrated {path}: {outage}{detail}", task.vm_name)
 }

@@ -109,6 +109,13 @@ fn a_migration_shows_its_outage_and_the_parts_in_order() {
 }
 
 #[test]
+fn a_task_shows_each_part_in_microseconds() {
+    let shown = task(&moved(), 90_000);
+    let parts = "outage 18260 us, stop 1200 us, commit 4000 us, resume 900 us, memory 66.5 MiB";
+    assert!(shown.contains(parts), "{shown}");
+}
+
+#[test]
 fn a_measure_is_shown_in_the_unit_of_its_key() {
     for (key, value, shown) in [
         ("wait_ns", 2_500_000, ("wait", "2.5 ms")),
