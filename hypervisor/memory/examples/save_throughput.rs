@@ -1,4 +1,5 @@
-//! Compares a save with a plain O_DIRECT writer: same storage, same run, alternating.
+//! Compares a save with a plain O_DIRECT writer: same storage, same run, alternating. The save is measured
+//! twice: direct, and through the page cache as where a file system refuses O_DIRECT.
 //!
 //! `cargo run --release -p bellwether-memory --example save_throughput -- [dir] [MiB] [rounds] [threads]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
@@ -28,28 +29,35 @@ fn main() -> Outcome<()> {
     let rounds: u64 = arguments.next().map_or(Ok(5), |text| text.parse())?;
     let threads = arguments.next().map_or(Ok(SaveOptions::default().threads), |t| t.parse())?;
     let options = SaveOptions { threads, ..SaveOptions::default() };
+    let fallback = SaveOptions { direct: false, ..options };
     let ram = GuestRam::new(mib << 20)?;
     for kind in ["all pages random", "every other 32 KiB zero"] {
         let used = populate(&ram, kind.starts_with("every"))?;
         println!("{mib} MiB of guest memory, {kind}, {} threads", options.threads);
-        let mut ratios = Vec::new();
+        let mib_s = |seconds: f64| used as f64 / seconds / f64::from(1 << 20);
+        let (mut direct_ratios, mut cached_ratios) = (Vec::new(), Vec::new());
         for round in 0..rounds {
-            let plain = plain_writer(Path::new(&directory), used, options.threads)?;
-            let ours = our_save(Path::new(&directory), &ram, &options, round)?;
-            let (plain, ours) = (used as f64 / plain, used as f64 / ours);
-            let mib = f64::from(1 << 20);
-            ratios.push(ours / plain);
+            let plain = mib_s(plain_writer(Path::new(&directory), used, options.threads)?);
+            let direct = mib_s(our_save(Path::new(&directory), &ram, &options, round)?);
+            let cached = mib_s(our_save(Path::new(&directory), &ram, &fallback, round)?);
+            direct_ratios.push(direct / plain);
+            cached_ratios.push(cached / plain);
             println!(
-                "  plain {:6.0} MiB/s   ours {:6.0} MiB/s   ratio {:.2}",
-                plain / mib,
-                ours / mib,
-                ours / plain
+                "  plain {plain:6.0} MiB/s   direct {direct:6.0} MiB/s, ratio {:.2}   \
+                 page cache {cached:6.0} MiB/s, ratio {:.2}",
+                direct / plain,
+                cached / plain
             );
         }
-        ratios.sort_by(f64::total_cmp);
-        println!("  median ratio {:.2}", ratios[ratios.len() / 2]);
+        let (direct, cached) = (median(direct_ratios), median(cached_ratios));
+        println!("  median ratio: direct {direct:.2}, page cache {cached:.2}");
     }
     Ok(())
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 /// Fills the memory; gives the bytes that are not zero.
@@ -117,7 +125,7 @@ fn our_save(directory: &Path, ram: &GuestRam, options: &SaveOptions, round: u64)
     let stats = save_memory(ram, &mut writer, options)?;
     let sealed = writer.seal()?;
     let seconds = started.elapsed().as_secs_f64();
-    if !stats.direct {
+    if options.direct && !stats.direct {
         println!("  (the file system refuses O_DIRECT)");
     }
     std::fs::remove_file(&sealed.path)?;
