@@ -17,14 +17,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_statefile::{
-    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, Identity, Known,
-    Layout, PAGE_SIZE, PageVersion, Rounds, STRETCH_MAX, Segment, SegmentRef, SparsePages,
-    StateFile, StateFileError, StateKey, TailFile, chunk,
+    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, Identity, Known, Layout,
+    PAGE_SIZE, PageVersion, Rounds, STRETCH_MAX, Segment, SegmentRef, SparsePages, StateFile,
+    StateFileError, StateKey, TailFile, chunk,
 };
 
 use crate::crew::{self, Caller};
 use crate::loader::{self, Wanted};
 use crate::parts;
+use crate::pool::Pool;
 use crate::precopy::Piece;
 use crate::ram::{Content, GuestRam, RamError};
 use crate::restore::RestoreError;
@@ -60,6 +61,7 @@ pub struct Ahead {
     ram: Arc<GuestRam>,
     file: TailFile,
     placed: Mutex<Placed>,
+    buffers: Pool<AlignedBuf>,
 }
 
 /// What is in memory. Pages are put there under its lock, so that the two always agree.
@@ -104,7 +106,8 @@ impl Ahead {
             index: Rounds::new(file.layout().page_count()),
             torn: HashSet::new(),
         };
-        Ok(Self { ram, file, placed: Mutex::new(placed) })
+        let buffers = Pool::new(|| AlignedBuf::for_bulk(STRETCH_MAX));
+        Ok(Self { ram, file, placed: Mutex::new(placed), buffers })
     }
 
     pub fn path(&self) -> &Path {
@@ -136,12 +139,11 @@ impl Ahead {
     fn load_round(&self, pieces: &[Piece], is_cancelled: &(dyn Fn() -> bool + Sync)) -> AheadStats {
         let (next, done) = (AtomicUsize::new(0), Mutex::new(AheadStats::default()));
         let work = || {
-            let mut buffer = AlignedBuf::new((GROUP_CHUNKS * CHUNK_SIZE) as usize);
             while let Some(piece) = pieces.get(next.fetch_add(1, Ordering::Relaxed)) {
                 if is_cancelled() {
                     break;
                 }
-                let loaded = self.load_one(piece, &mut buffer);
+                let loaded = self.buffers.with(|buffer| self.load_one(piece, buffer));
                 let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
                 match loaded {
                     Ok(bytes) => done.bytes += bytes,
@@ -187,9 +189,9 @@ impl Ahead {
                 Ok(entries.iter().map(|entry| entry.page_count() * PAGE_SIZE).sum())
             }
             Piece::Segment(at) => {
-                let (segment, data) = self.file.read_segment(at).map_err(|e| text(&e))?;
-                self.place_segment(&mut self.placed(), segment, &data).map_err(|e| text(&e))?;
-                Ok(data.as_slice().len() as u64)
+                let (segment, data) = self.file.read_segment(at, buffer).map_err(|e| text(&e))?;
+                self.place_segment(&mut self.placed(), segment, data).map_err(|e| text(&e))?;
+                Ok(data.len() as u64)
             }
         }
     }
@@ -230,9 +232,9 @@ impl Ahead {
         &self,
         placed: &mut Placed,
         segment: Segment,
-        data: &AlignedBuf,
+        data: &[u8],
     ) -> Result<(), RamError> {
-        let mut data = data.as_slice().chunks(PAGE);
+        let mut data = data.chunks(PAGE);
         // Until all its pages are there.
         let was_torn = !placed.torn.insert(segment.at.round);
         for version in &segment.pages {
@@ -279,7 +281,7 @@ impl Ahead {
         let mut placed = self.placed.into_inner().unwrap_or_else(PoisonError::into_inner);
         let spoiled = placed.spoiled(file);
         placed.compare(file, &spoiled);
-        Compared { chunks: placed.states }
+        Compared { chunks: placed.states, buffers: self.buffers }
     }
 
     /// Makes the memory fresh again.
@@ -394,6 +396,7 @@ impl ChunkState {
 /// What loading ahead has achieved, chunk by chunk.
 pub(crate) struct Compared {
     pub(crate) chunks: Vec<ChunkState>,
+    buffers: Pool<AlignedBuf>,
 }
 
 impl Compared {
@@ -448,9 +451,9 @@ impl Compared {
         }
         let next = AtomicUsize::new(0);
         let work = || {
-            let mut buffer = AlignedBuf::new(STRETCH_MAX);
             while let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed)) {
-                part.load(ram, file, &mut buffer).map_err(|e| RestoreError::Load(Arc::new(e)))?;
+                let loaded = self.buffers.with(|buffer| part.load(ram, file, buffer));
+                loaded.map_err(|e| RestoreError::Load(Arc::new(e)))?;
             }
             Ok(())
         };

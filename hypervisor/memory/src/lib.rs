@@ -28,6 +28,7 @@ mod free;
 mod loader;
 mod pace;
 mod parts;
+mod pool;
 mod precopy;
 mod ram;
 mod restore;

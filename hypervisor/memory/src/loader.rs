@@ -485,7 +485,7 @@ impl Loader {
         let mut buffer = None;
         while self.wait_turn() {
             let Some((start, end)) = self.next_group() else { return };
-            let buffer = buffer.get_or_insert_with(|| AlignedBuf::new(STRETCH_MAX));
+            let buffer = buffer.get_or_insert_with(|| AlignedBuf::for_bulk(STRETCH_MAX));
             let loaded = self.fill_group(start, end, buffer);
             if let Some(pace) = &self.pace {
                 pace.taken.fetch_add(loaded, Ordering::Relaxed);

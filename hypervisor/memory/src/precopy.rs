@@ -13,7 +13,6 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::{
@@ -25,6 +24,7 @@ use crate::crew::{self, Caller};
 use crate::dirty::{DirtyLog, PageSet};
 use crate::free::FreePages;
 use crate::pace::{RateLimit, StopSignal};
+use crate::pool::Pool;
 use crate::ram::{Content, GuestRam, RamError};
 
 /// Segments that are smaller than this are not worth a thread of their own: 1 MiB.
@@ -61,26 +61,8 @@ pub enum Piece {
 /// Hears of pieces, from several threads.
 pub type PieceSink<'a> = &'a (dyn Fn(Piece) + Sync);
 
-/// Buffers that were used, and are used again: a new one costs a page fault for each of its pages, and the
-/// last segments are written while the guest stands still.
-#[derive(Debug, Default)]
-pub struct Buffers(Mutex<Vec<SegmentBuffer>>);
-
-impl Buffers {
-    /// An empty one.
-    fn take(&self) -> SegmentBuffer {
-        self.lock().pop().unwrap_or_default()
-    }
-
-    fn give(&self, mut buffer: SegmentBuffer) {
-        buffer.clear();
-        self.lock().push(buffer);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<SegmentBuffer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+/// In which the segments of one file are made.
+pub type Buffers = Pool<SegmentBuffer>;
 
 /// How to copy.
 pub struct Copier<'a> {
@@ -133,7 +115,7 @@ impl Copier<'_> {
         let groups = groups(writer.layout());
         let (next, pages) = (Progress::default(), AtomicU64::new(0));
         crew::run("pre-copy", self.threads, Caller::Works, || {
-            let mut buffer = AlignedBuf::new((GROUP_CHUNKS * CHUNK_SIZE) as usize);
+            let mut buffer = AlignedBuf::for_bulk((GROUP_CHUNKS * CHUNK_SIZE) as usize);
             self.take_each(&next, &groups, |group| {
                 let written = self.copy_group(writer, group, &mut buffer)?;
                 pages.fetch_add(written, Ordering::Relaxed);
@@ -167,14 +149,12 @@ impl Copier<'_> {
         let threads = self.threads.min(parts.len());
         let (next, bytes) = (Progress::default(), AtomicU64::new(0));
         crew::run("pre-copy", threads, Caller::Works, || {
-            let mut buffer = self.buffers.take();
-            let outcome = self.take_each(&next, &parts, |part| {
-                let written = self.copy_segment(writer, round, set, part, &mut buffer)?;
+            self.take_each(&next, &parts, |part| {
+                let copy = |buffer: &mut _| self.copy_segment(writer, round, set, part, buffer);
+                let written = self.buffers.with(copy)?;
                 bytes.fetch_add(written, Ordering::Relaxed);
                 Ok(written)
-            });
-            self.buffers.give(buffer);
-            outcome
+            })
         })?;
         let done = next.taken().min(parts.len());
         *set = PageSet::empty(self.ram);

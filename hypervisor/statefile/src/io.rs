@@ -9,35 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
+use crate::buffer::ALIGNMENT;
 use crate::error::{StateFileError, io_error};
-
-/// What O_DIRECT asks of addresses, offsets and lengths, on every file system that we know.
-const ALIGNMENT: usize = 4096;
-
-/// A buffer whose bytes start at a page boundary, as O_DIRECT needs it.
-#[derive(Debug)]
-pub struct AlignedBuf {
-    bytes: Vec<u8>,
-    start: usize,
-    length: usize,
-}
-
-impl AlignedBuf {
-    /// A buffer of this length, filled with zeros.
-    pub fn new(length: usize) -> Self {
-        let bytes = vec![0; length + ALIGNMENT];
-        let start = bytes.as_ptr().addr().wrapping_neg() % ALIGNMENT;
-        Self { bytes, start, length }
-    }
-
-    pub fn as_slice(&self) -> &[u8] {
-        &self.bytes[self.start..self.start + self.length]
-    }
-
-    pub fn as_mut_slice(&mut self) -> &mut [u8] {
-        &mut self.bytes[self.start..self.start + self.length]
-    }
-}
 
 /// A file opened twice: through the page cache, and with O_DIRECT if the file system takes it.
 ///
@@ -193,15 +166,6 @@ fn same_file(one: &File, other: &File) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn buffers_are_aligned() {
-        for length in [0, 1, 4096, 1 << 20] {
-            let mut buffer = AlignedBuf::new(length);
-            assert_eq!(buffer.as_slice().as_ptr().addr() % ALIGNMENT, 0);
-            assert_eq!(buffer.as_mut_slice().len(), length);
-        }
-    }
 
     #[test]
     fn a_full_device_is_an_error_with_operation_and_path() {

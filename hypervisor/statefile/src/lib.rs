@@ -35,6 +35,7 @@
 //! in every future version, so that an old reader can say "newer" instead of "damaged".
 #![forbid(unsafe_code)]
 
+mod buffer;
 mod bytes;
 pub mod chunk;
 mod cipher;
@@ -52,13 +53,13 @@ mod sparse;
 mod tail;
 mod writer;
 
+pub use buffer::AlignedBuf;
 pub use chunk::{CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 pub use cipher::{Secrecy, StateKey};
 pub use error::{FormatError, StateFileError};
 pub use header::{
     FORMAT_ENCRYPTED, FORMAT_FIXED, FORMAT_PACKED, FORMAT_ROUNDS, FORMAT_VERSION, Header, Identity,
 };
-pub use io::AlignedBuf;
 pub use layout::{ChunkPlace, Layout, LayoutError, MemoryRegion, REGIONS_MAX};
 pub use reader::{ChunkFailure, Expect, Inspection, Known, StateFile};
 pub use room::Room;

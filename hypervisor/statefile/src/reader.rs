@@ -9,12 +9,13 @@ use bellwether_types::{Epoch, VmId};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::buffer::AlignedBuf;
 use crate::bytes::Decoder;
 use crate::chunk::{self, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 use crate::cipher::{Cipher, StateKey};
 use crate::error::{FormatError, StateFileError, invalid, io_error};
 use crate::header::{HEADER_AREA, Header, Identity, SLOT, TableRef};
-use crate::io::{AlignedBuf, DirectFile};
+use crate::io::DirectFile;
 use crate::layout::Layout;
 use crate::packed;
 use crate::rounds::{self, Rounds, Segment, Stretch};

@@ -4,11 +4,12 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::thread;
 
+use crate::buffer::AlignedBuf;
 use crate::chunk::PAGE_SIZE;
 use crate::cipher::Cipher;
 use crate::error::{FormatError, StateFileError, invalid};
 use crate::header::Identity;
-use crate::io::{AlignedBuf, DirectFile};
+use crate::io::DirectFile;
 use crate::layout::Layout;
 use crate::segment::{PageVersion, SEGMENT_PAGES_MAX, SegmentRef};
 use crate::sparse::SparsePages;

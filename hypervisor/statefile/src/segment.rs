@@ -23,12 +23,12 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::buffer::AlignedBuf;
 use crate::bytes::{Decoder, Encoder};
 use crate::chunk::{PAGE_SIZE, is_zero};
 use crate::cipher::Cipher;
 use crate::error::FormatError;
 use crate::header::Identity;
-use crate::io::AlignedBuf;
 
 /// The pages of a full segment: its head is 16 KiB then, and all of it 4 MiB.
 pub const SEGMENT_PAGES_MAX: usize = 1020;
@@ -244,7 +244,7 @@ impl Default for SegmentBuffer {
 
 impl SegmentBuffer {
     pub fn new() -> Self {
-        let bytes = AlignedBuf::new(HEAD_MAX + SEGMENT_PAGES_MAX * PAGE);
+        let bytes = AlignedBuf::for_bulk(HEAD_MAX + SEGMENT_PAGES_MAX * PAGE);
         Self { bytes, pages: Vec::with_capacity(SEGMENT_PAGES_MAX), data_pages: 0 }
     }
 
@@ -274,7 +274,7 @@ impl SegmentBuffer {
         if is_zero(bytes) {
             self.pages.push((page | ZERO, 0));
         } else {
-            self.pages.push((page, page_checksum(page, bytes)));
+            self.pages.push((page, 0));
             self.data_pages += 1;
         }
     }
@@ -282,6 +282,16 @@ impl SegmentBuffer {
     /// The bytes of the segment in the file.
     pub(crate) fn length(&self, is_encrypted: bool) -> u64 {
         (head_length(self.pages.len(), is_encrypted) + self.data_pages * PAGE) as u64
+    }
+
+    /// Sums the pages, in a file where no tags stand for that.
+    fn sum_pages(&mut self) {
+        let with_data = self.pages.iter_mut().filter(|(number, _)| number & ZERO == 0);
+        for ((page, checksum), bytes) in
+            with_data.zip(self.bytes.as_slice()[HEAD_MAX..].chunks(PAGE))
+        {
+            *checksum = page_checksum(*page, bytes);
+        }
     }
 
     /// Encrypts the pages, which lie at this offset of the file; gives the rest of their tags.
@@ -311,6 +321,9 @@ impl SegmentBuffer {
     ) -> (&[u8], SegmentRef) {
         let (pages, data_pages) = (self.pages.len() as u32, self.data_pages as u32);
         let length = head_length(self.pages.len(), cipher.is_some());
+        if cipher.is_none() {
+            self.sum_pages();
+        }
         let rests = cipher.map(|cipher| self.seal_pages(cipher, offset + length as u64));
         let mut e = Encoder::default();
         e.raw(&MAGIC).u32(head_version(cipher.is_some())).u32(round);

@@ -6,11 +6,12 @@
 
 use std::path::Path;
 
+use crate::buffer::AlignedBuf;
 use crate::chunk::{CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 use crate::cipher::{Cipher, StateKey};
 use crate::error::{FormatError, StateFileError, invalid};
 use crate::header::{FORMAT_ROUNDS, Header, Identity};
-use crate::io::{AlignedBuf, DirectFile};
+use crate::io::DirectFile;
 use crate::layout::Layout;
 use crate::reader::{self, ChunkFailure};
 use crate::rounds::Segment;
@@ -90,23 +91,27 @@ impl TailFile {
     }
 
     /// Reads a segment that the writer told of, and checks its head and each page. The data of its
-    /// pages that are not zero comes in their order.
-    pub fn read_segment(&self, at: &SegmentRef) -> Result<(Segment, AlignedBuf), StateFileError> {
+    /// pages that are not zero comes in their order, in the buffer of [`STRETCH_MAX`](crate::STRETCH_MAX) bytes.
+    pub fn read_segment<'a>(
+        &self,
+        at: &SegmentRef,
+        buffer: &'a mut AlignedBuf,
+    ) -> Result<(Segment, &'a [u8]), StateFileError> {
         let operation = "reading a segment";
         at.check_place().map_err(invalid(self.path()))?;
         self.file.forget_cached(at.offset, 4 << 20);
         let is_encrypted = self.cipher.is_some();
-        let mut head = AlignedBuf::new(at.head_length(is_encrypted));
-        self.file.read_exact_at(operation, head.as_mut_slice(), at.offset)?;
+        let head = &mut buffer.as_mut_slice()[..at.head_length(is_encrypted)];
+        self.file.read_exact_at(operation, head, at.offset)?;
         let (identity, count) = (&self.header.identity, self.layout.page_count());
-        let pages = at.decode_head(identity, count, is_encrypted, head.as_slice());
+        let pages = at.decode_head(identity, count, is_encrypted, head);
         let pages = pages.map_err(invalid(self.path()))?;
         let data_pages = pages.iter().filter(|version| version.offset.is_some()).count();
-        let mut data = AlignedBuf::new(data_pages * PAGE_SIZE as usize);
+        let data = &mut buffer.as_mut_slice()[..data_pages * PAGE_SIZE as usize];
         let start = at.offset + at.head_length(is_encrypted) as u64;
-        self.file.read_exact_at(operation, data.as_mut_slice(), start)?;
+        self.file.read_exact_at(operation, data, start)?;
         let with_data = pages.iter().filter(|version| version.offset.is_some());
-        for (version, bytes) in with_data.zip(data.as_mut_slice().chunks_mut(PAGE_SIZE as usize)) {
+        for (version, bytes) in with_data.zip(data.chunks_mut(PAGE_SIZE as usize)) {
             version.open(self.cipher.as_ref(), bytes).map_err(invalid(self.path()))?;
         }
         Ok((Segment { at: *at, pages }, data))

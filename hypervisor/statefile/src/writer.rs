@@ -25,6 +25,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::buffer::AlignedBuf;
 use crate::bytes::Encoder;
 use crate::chunk::{self, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 use crate::cipher::{Cipher, Secrecy, StateKey};
@@ -33,7 +34,7 @@ use crate::header::{
     FORMAT_ENCRYPTED, FORMAT_FIXED, FORMAT_PACKED, FORMAT_ROUNDS, HEADER_AREA, Header, Identity,
     SLOT, TableRef,
 };
-use crate::io::{AlignedBuf, DirectFile};
+use crate::io::DirectFile;
 use crate::layout::{Layout, MemoryRegion};
 use crate::packed;
 use crate::room::Room;
@@ -102,7 +103,7 @@ struct EntryCell {
 
 thread_local! {
     /// Where memory is encrypted that is to stay as it is.
-    static COPY: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::new(GROUP_CHUNKS as usize * CHUNK));
+    static COPY: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::for_bulk(GROUP_CHUNKS as usize * CHUNK));
     /// Where a chunk is compressed.
     static PACKED: RefCell<AlignedBuf> = RefCell::new(AlignedBuf::new(packed::room()));
 }

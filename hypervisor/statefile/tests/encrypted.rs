@@ -111,9 +111,9 @@ fn a_destination_reads_along() {
     let mut buffer = AlignedBuf::new(CHUNK_SIZE as usize);
     tail.read_chunks(0, &[entry], &mut buffer).unwrap();
     assert!(buffer.as_slice()[..PAGE] == memories[0][..PAGE]);
-    let (segment, data) = tail.read_segment(&segments[0]).unwrap();
+    let (segment, data) = tail.read_segment(&segments[0], &mut buffer).unwrap();
     assert_eq!(segment.pages.len(), 4);
-    assert!(data.as_slice()[..PAGE] == memories[0][3 * PAGE..4 * PAGE]);
+    assert!(data[..PAGE] == memories[0][3 * PAGE..4 * PAGE]);
     let mut rounds = Rounds::new(tail.layout().page_count());
     rounds.insert(segment).unwrap();
     let known = Known { rounds, ..Known::default() };

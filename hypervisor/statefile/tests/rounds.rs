@@ -124,7 +124,7 @@ fn segments_that_are_known_are_not_read_again_unless_the_table_says_otherwise() 
     let of = |rounds| Known { rounds, ..Known::default() };
     // They come in any order, and twice.
     for (index, at) in open(&sealed).segments().iter().enumerate().rev() {
-        let (mut segment, _) = tail.read_segment(at).unwrap();
+        let (mut segment, _) = tail.read_segment(at, &mut AlignedBuf::new(STRETCH_MAX)).unwrap();
         known.insert(segment.clone()).unwrap();
         known.insert(segment.clone()).unwrap_err();
         segment.at.checksum ^= u64::from(index == 0);
@@ -156,18 +156,18 @@ fn a_tail_reads_what_it_is_told_and_nothing_else() {
     let error = tail.read_chunks(0, &[wrong], &mut buffer).unwrap_err().error;
     assert_eq!(error.problem(), Some(&FormatError::ChunkDamaged { chunk: 0 }));
     assert!(tail.read_chunks(1, &[entry], &mut buffer).is_err());
-    let (read, data) = tail.read_segment(&segment).unwrap();
+    let (read, data) = tail.read_segment(&segment, &mut buffer).unwrap();
     assert_eq!(read.pages.len(), 3);
-    assert_eq!(data.as_slice(), memory(&[7, 8]));
+    assert_eq!(data, memory(&[7, 8]));
     let foreign = Identity { generation: 9, ..identity() };
     let error = TailFile::open(&path, &foreign, None).unwrap_err();
     assert!(matches!(error.problem(), Some(FormatError::OtherGeneration { .. })));
     let torn = SegmentRef { offset: segment.offset + PAGE_SIZE, ..segment };
-    assert!(tail.read_segment(&torn).is_err());
+    assert!(tail.read_segment(&torn, &mut buffer).is_err());
     let beyond = SegmentRef { offset: 1 << 40, ..segment };
-    assert!(tail.read_segment(&beyond).is_err());
+    assert!(tail.read_segment(&beyond, &mut buffer).is_err());
     let absurd = SegmentRef { pages: u32::MAX, offset: u64::MAX, ..segment };
-    assert!(tail.read_segment(&absurd).is_err());
+    assert!(tail.read_segment(&absurd, &mut buffer).is_err());
 }
 
 #[test]

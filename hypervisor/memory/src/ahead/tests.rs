@@ -39,7 +39,7 @@ struct Placing {
 /// Something that was read of a file, and waits to be put in its place.
 enum Read {
     Chunk(u64, ChunkEntry, Vec<u8>),
-    Segment(Segment, AlignedBuf),
+    Segment(Segment, Vec<u8>),
 }
 
 fn identity() -> Identity {
@@ -96,8 +96,9 @@ fn read(file: &TailFile, piece: &Piece) -> Read {
             Read::Chunk(*first, entries[0], buffer.as_slice().to_vec())
         }
         Piece::Segment(at) => {
-            let (segment, data) = file.read_segment(at).unwrap();
-            Read::Segment(segment, data)
+            let mut buffer = AlignedBuf::new(STRETCH_MAX);
+            let (segment, data) = file.read_segment(at, &mut buffer).unwrap();
+            Read::Segment(segment, data.to_vec())
         }
     }
 }

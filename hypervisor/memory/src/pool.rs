@@ -1,0 +1,36 @@
+//! Buffers that were used, and are used again: a new one has to be cleared and mapped first, and the last
+//! pages of a move are written and read while the guest stands still.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// As many buffers as were ever in use at once.
+#[derive(Debug)]
+pub struct Pool<T> {
+    free: Mutex<Vec<T>>,
+    make: fn() -> T,
+}
+
+impl<T> Pool<T> {
+    pub(crate) fn new(make: fn() -> T) -> Self {
+        Self { free: Mutex::default(), make }
+    }
+
+    /// Lends one, with whatever its last user has left in it.
+    pub(crate) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
+        let used = self.free().pop();
+        let mut buffer = used.unwrap_or_else(self.make);
+        let outcome = work(&mut buffer);
+        self.free().push(buffer);
+        outcome
+    }
+
+    fn free(&self) -> MutexGuard<'_, Vec<T>> {
+        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T: Default> Default for Pool<T> {
+    fn default() -> Self {
+        Self::new(T::default)
+    }
+}

@@ -1,0 +1,85 @@
+//! Buffers for requests that go past the page cache.
+
+use memmap2::{Advice, MmapMut};
+
+/// What O_DIRECT asks of addresses, offsets and lengths, on every file system that we know.
+pub(crate) const ALIGNMENT: usize = 4096;
+/// A transparent huge page of x86-64.
+const HUGE_PAGE: usize = 2 << 20;
+
+/// A buffer whose bytes start at a page boundary, as O_DIRECT needs it.
+#[derive(Debug)]
+pub struct AlignedBuf {
+    room: Room,
+    start: usize,
+    length: usize,
+}
+
+#[derive(Debug)]
+enum Room {
+    Heap(Vec<u8>),
+    Mapping(MmapMut),
+}
+
+impl AlignedBuf {
+    /// A buffer of this length, filled with zeros.
+    pub fn new(length: usize) -> Self {
+        let bytes = vec![0; length + ALIGNMENT];
+        let start = bytes.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+        Self { room: Room::Heap(bytes), start, length }
+    }
+
+    /// The same in huge pages, where the host has them: for one that many large requests go through.
+    ///
+    /// A direct request has a segment for each stretch of physical memory: 256 for a MiB of scattered pages, and
+    /// one here (ADR 0034). The first touch clears 2 MiB, so it is not for a buffer that is used once.
+    pub fn for_bulk(length: usize) -> Self {
+        let pages = length.next_multiple_of(HUGE_PAGE);
+        let Ok(mapping) = MmapMut::map_anon(pages + HUGE_PAGE) else { return Self::new(length) };
+        let _small_pages_do_too = mapping.advise(Advice::HugePage);
+        let start = mapping.as_ptr().addr().wrapping_neg() % HUGE_PAGE;
+        Self { room: Room::Mapping(mapping), start, length }
+    }
+
+    pub fn as_slice(&self) -> &[u8] {
+        let room: &[u8] = match &self.room {
+            Room::Heap(bytes) => bytes,
+            Room::Mapping(mapping) => mapping,
+        };
+        &room[self.start..self.start + self.length]
+    }
+
+    pub fn as_mut_slice(&mut self) -> &mut [u8] {
+        let room: &mut [u8] = match &mut self.room {
+            Room::Heap(bytes) => bytes,
+            Room::Mapping(mapping) => mapping,
+        };
+        &mut room[self.start..self.start + self.length]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn buffers_are_aligned() {
+        for length in [0, 1, 4096, 1 << 20, HUGE_PAGE + 1] {
+            let (small, bulk) = (AlignedBuf::new(length), AlignedBuf::for_bulk(length));
+            for (mut buffer, alignment) in [(small, ALIGNMENT), (bulk, HUGE_PAGE)] {
+                assert_eq!(buffer.as_slice().as_ptr().addr() % alignment, 0);
+                assert_eq!(buffer.as_mut_slice().len(), length);
+            }
+        }
+    }
+
+    #[test]
+    fn the_kernel_is_asked_for_huge_pages() {
+        let _buffer = AlignedBuf::for_bulk(1 << 20);
+        let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let is_asked = mappings.lines().any(|it| it.starts_with("VmFlags") && it.contains(" hg"));
+        assert_eq!(is_asked, Path::new("/sys/kernel/mm/transparent_hugepage").exists());
+    }
+}
