@@ -26,6 +26,7 @@ mod dirty;
 mod faults;
 mod free;
 mod loader;
+mod order;
 mod pace;
 mod parts;
 mod pool;

@@ -13,9 +13,10 @@
 use std::convert::Infallible;
 use std::io;
 use std::iter::repeat;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::{
@@ -24,6 +25,7 @@ use bellwether_statefile::{
 use rustix::event::EventfdFlags;
 
 use crate::crew::{self, Caller};
+use crate::order::hottest_first;
 use crate::ram::{Content, GuestRam};
 use crate::restore::{EventSink, LazyEvent, LoadError, LoadPhase, Progress, RestoreError};
 use crate::userfault::Userfaultfd;
@@ -82,8 +84,10 @@ pub(crate) struct Loader {
     chunks: Vec<AtomicU8>,
     /// For each chunk the pages that are to be loaded.
     pub(crate) wanted: Vec<u64>,
-    /// The first chunk that no fill thread has looked at.
-    next: AtomicU64,
+    /// What the fill goes through. It finds that out itself, when the guest no longer waits.
+    groups: OnceLock<Vec<Range<u64>>>,
+    /// The first of them that no fill thread has looked at.
+    next: AtomicUsize,
     status: Mutex<Status>,
     changed: Condvar,
     on_event: Option<EventSink>,
@@ -124,6 +128,8 @@ struct Status {
     urgent: usize,
     /// Who waits for one chunk.
     needing: usize,
+    /// Somebody waits for all of it: no rate holds the fill back.
+    is_hurried: bool,
     /// Somebody makes the memory ordinary, which happens once.
     completing: bool,
     complete: bool,
@@ -158,11 +164,13 @@ impl Loader {
                 remaining: wanted.iter().filter(|pages| **pages != 0).count() as u64,
                 urgent: 0,
                 needing: 0,
+                is_hurried: false,
                 completing: false,
                 complete: false,
                 failed: None,
             }),
-            next: AtomicU64::new(0),
+            groups: OnceLock::new(),
+            next: AtomicUsize::new(0),
             changed: Condvar::new(),
             total_bytes,
             loaded_bytes: AtomicU64::new(total_bytes - bytes(wanted.iter().copied())),
@@ -219,6 +227,11 @@ impl Loader {
             faults_zero: self.faults_zero.load(Ordering::Relaxed),
             fault_micros_max: self.fault_micros_max.load(Ordering::Relaxed),
         }
+    }
+
+    pub(crate) fn hurry(&self) {
+        self.status().is_hurried = true;
+        self.changed.notify_all();
     }
 
     /// Waits for the end of the load; `None` if it has not come in time.
@@ -410,21 +423,11 @@ impl Loader {
         }
     }
 
-    /// Takes the next chunks in a row that have pages and that nobody has loaded.
-    fn next_group(&self) -> Option<(u64, u64)> {
-        let count = self.chunks.len() as u64;
+    /// Takes the next chunks in a row of which pages are wanted.
+    fn next_group(&self) -> Option<Range<u64>> {
         let step = if matches!(self.sink, Sink::Behind(_)) { SPARSE_CHUNKS } else { GROUP_CHUNKS };
-        loop {
-            let start = self.next.fetch_add(step, Ordering::Relaxed);
-            if start >= count {
-                return None;
-            }
-            let end = (start + step).min(count);
-            if (start..end).all(|chunk| self.state(chunk) != UNTOUCHED) {
-                continue;
-            }
-            return Some((start, end));
-        }
+        let groups = self.groups.get_or_init(|| hottest_first(&self.file, &self.wanted, step));
+        groups.get(self.next.fetch_add(1, Ordering::Relaxed)).cloned()
     }
 
     pub(crate) fn is_loaded(&self, chunk: u64) -> bool {
@@ -436,9 +439,9 @@ impl Loader {
     }
 
     /// Loads what is still to be loaded of a stretch.
-    fn fill_group(&self, start: u64, end: u64, buffer: &mut AlignedBuf) -> u64 {
+    fn fill_group(&self, chunks: Range<u64>, buffer: &mut AlignedBuf) -> u64 {
         let (mut row, mut loaded) = (Vec::new(), 0);
-        for chunk in (start..end).filter(|chunk| matches!(self.claim(*chunk), Claim::Ours)) {
+        for chunk in chunks.filter(|chunk| matches!(self.claim(*chunk), Claim::Ours)) {
             if !self.joins(&row, chunk) {
                 loaded += self.load(&row, buffer);
                 row.clear();
@@ -466,7 +469,8 @@ impl Loader {
             if status.failed.is_some() || status.remaining == 0 {
                 return false;
             }
-            let delay = self.pace.as_ref().map_or(Duration::ZERO, Pace::delay);
+            let pace = self.pace.as_ref().filter(|_| !status.is_hurried);
+            let delay = pace.map_or(Duration::ZERO, Pace::delay);
             if status.urgent == 0 && delay.is_zero() {
                 return true;
             }
@@ -484,9 +488,9 @@ impl Loader {
         // It takes milliseconds to make, and a guest may wait for a load that has nothing left to do.
         let mut buffer = None;
         while self.wait_turn() {
-            let Some((start, end)) = self.next_group() else { return };
+            let Some(chunks) = self.next_group() else { return };
             let buffer = buffer.get_or_insert_with(|| AlignedBuf::for_bulk(STRETCH_MAX));
-            let loaded = self.fill_group(start, end, buffer);
+            let loaded = self.fill_group(chunks, buffer);
             if let Some(pace) = &self.pace {
                 pace.taken.fetch_add(loaded, Ordering::Relaxed);
             }

@@ -9,7 +9,8 @@
 //!
 //! - **Fault threads** answer whoever waits for a page: read its chunk (256 KiB), check it, and only
 //!   then hand out its pages. A page that is not in the file is zero, without any reading.
-//! - **Fill threads** load the rest in order, 1 MiB at a time, and stand back while a fault is served.
+//! - **Fill threads** load the rest, what the guest wrote last first, 1 MiB at a time, and stand back
+//!   while a fault is served.
 //! - Faults of vCPUs in KVM, of device threads and of system calls on guest memory are all served
 //!   alike, because all go through the one mapping.
 //!
@@ -77,7 +78,7 @@ pub struct LazyOptions {
     pub fault_threads: usize,
     /// Threads that load the rest, at least one.
     pub fill_threads: usize,
-    /// The most that the fill threads read a second together; faults are not held back.
+    /// The most that the fill threads read a second together while the guest runs; faults are not held back.
     pub fill_bytes_per_s_max: Option<u64>,
     pub userfaultfd: UserfaultSource,
     /// After loading ahead a residue of this size is loaded before the guest runs: it begins with just these
@@ -277,6 +278,7 @@ impl LazyRestore {
             RestoreMode::OnDemand => this.spawn(fault_threads.max(1))?,
             RestoreMode::Eager { reason } => {
                 tracing::warn!(%reason, "guest memory is loaded before the start");
+                this.hurry();
                 loader::fill_all(&this.loader, this.fill_threads);
                 this.wait_done()?;
             }
@@ -308,6 +310,11 @@ impl LazyRestore {
             .find_map(|(region, it)| Some((region, within(it.start, it.length)?)));
         let chunk = place.and_then(|(region, at)| self.loader.file.layout().chunk_at(region, at));
         chunk.map_or(Ok(()), |chunk| self.loader.need(chunk))
+    }
+
+    /// Lifts the limit of the rate, for somebody who needs all of the memory.
+    pub fn hurry(&self) {
+        self.loader.hurry();
     }
 
     /// Waits until all is loaded, or until it has failed.

@@ -459,6 +459,36 @@ fn what_a_guest_writes_while_the_rest_comes_stays() {
     assert!(content(&target) == content(&ram));
 }
 
+#[test]
+fn what_the_guest_wrote_last_is_loaded_first() {
+    let ram = Arc::new(GuestRam::new(8 * MIB).unwrap());
+    let write = |mib| ram.memory().write_obj(7u8, GuestAddress(mib * MIB)).unwrap();
+    (0..8).for_each(write);
+    let mut copying = Copying::new(Arc::clone(&ram));
+    copying.round_zero();
+    for mib in [7, 2, 5] {
+        write(mib);
+        copying.next_round();
+    }
+    let target = Arc::new(GuestRam::new(8 * MIB).unwrap());
+    copying.restored_into(&target, Known::default(), |file| {
+        // One group comes at once, and the next in an hour.
+        let slow =
+            LazyOptions { fill_bytes_per_s_max: Some(1), fill_threads: 1, ..Default::default() };
+        let restore = LazyRestore::start(Arc::clone(&target), file, slow)?;
+        if restore.mode() == &RestoreMode::OnDemand {
+            while restore.progress().loaded_bytes == 0 {
+                thread::yield_now();
+            }
+            restore.wait_page(5 * MIB)?;
+            assert_eq!(restore.progress().loaded_bytes, PAGE, "another page came first");
+        }
+        restore.hurry();
+        restore.wait_done()?;
+        Ok(restore)
+    });
+}
+
 /// Memory of which a destination has all, half of it in an old version.
 fn half_stale() -> (Copying, Arc<GuestRam>, Ahead) {
     let ram = Arc::new(GuestRam::new(96 * MIB).unwrap());

@@ -101,6 +101,7 @@ impl Driver {
     /// meanwhile.
     pub(super) fn wait_memory_whole(&self) -> Result<(), VmmError> {
         let Some(memory) = self.board.view().memory.clone() else { return Ok(()) };
+        memory.hurry();
         loop {
             match memory.wait_done_for(SLICE) {
                 Some(Ok(())) => return Ok(()),

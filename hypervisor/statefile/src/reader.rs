@@ -268,6 +268,12 @@ impl StateFile {
         self.layout.pages(chunk).is_some_and(|pages| self.rounds.has_any(pages))
     }
 
+    /// The last round that wrote a page of a chunk; 0 if no later one did.
+    pub fn last_round(&self, chunk: u64) -> u32 {
+        let newest = self.rounds.among(self.layout.pages(chunk).unwrap_or_default());
+        newest.map(|(_, version)| version.round).max().unwrap_or(0)
+    }
+
     /// The newest versions of these pages, as far as later rounds have them, in few requests.
     pub fn stretches(&self, pages: impl Iterator<Item = u64>) -> Vec<Stretch<'_>> {
         rounds::stretches(pages.filter_map(|page| self.rounds.newest(page)))
