@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_statefile::{
     AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, Identity, Known, Layout,
-    PAGE_SIZE, PageVersion, Rounds, STRETCH_MAX, Segment, SegmentRef, SparsePages, StateFile,
-    StateFileError, StateKey, TailFile, chunk,
+    PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef, SparsePages, StateFile, StateFileError,
+    StateKey, TailFile, chunk,
 };
 
 use crate::crew::{self, Caller};
@@ -106,8 +106,7 @@ impl Ahead {
             index: Rounds::new(file.layout().page_count()),
             torn: HashSet::new(),
         };
-        let buffers = Pool::new(|| AlignedBuf::for_bulk(STRETCH_MAX));
-        Ok(Self { ram, file, placed: Mutex::new(placed), buffers })
+        Ok(Self { ram, file, placed: Mutex::new(placed), buffers: Pool::for_reads() })
     }
 
     pub fn path(&self) -> &Path {
@@ -461,9 +460,13 @@ impl Compared {
     }
 
     /// The pages of each chunk that are still to come.
-    pub(crate) fn wanted(&self) -> Wanted {
+    pub(crate) fn wanted(self) -> Wanted {
         let pages = self.chunks.iter().map(ChunkState::missing).collect();
-        Wanted { pages, total_bytes: loader::bytes(self.chunks.iter().map(|state| state.want)) }
+        Wanted {
+            pages,
+            total_bytes: loader::bytes(self.chunks.iter().map(|state| state.want)),
+            buffers: self.buffers,
+        }
     }
 }
 

@@ -48,6 +48,10 @@ impl PageSet {
         Self { regions: regions.collect() }
     }
 
+    pub(crate) fn clear(&mut self) {
+        self.regions.iter_mut().for_each(|region| region.words.fill(0));
+    }
+
     pub fn count(&self) -> u64 {
         let words = self.regions.iter().flat_map(|region| &region.words);
         words.map(|word| u64::from(word.count_ones())).sum()

@@ -26,6 +26,7 @@ use rustix::event::EventfdFlags;
 
 use crate::crew::{self, Caller};
 use crate::order::hottest_first;
+use crate::pool::Pool;
 use crate::ram::{Content, GuestRam};
 use crate::restore::{EventSink, LazyEvent, LoadError, LoadPhase, Progress, RestoreError};
 use crate::userfault::Userfaultfd;
@@ -88,6 +89,7 @@ pub(crate) struct Loader {
     groups: OnceLock<Vec<Range<u64>>>,
     /// The first of them that no fill thread has looked at.
     next: AtomicUsize,
+    buffers: Pool<AlignedBuf>,
     status: Mutex<Status>,
     changed: Condvar,
     on_event: Option<EventSink>,
@@ -107,6 +109,8 @@ pub(crate) struct Wanted {
     pub(crate) pages: Vec<u64>,
     /// All that the file has, with what is in memory already.
     pub(crate) total_bytes: u64,
+    /// What the fill reads into: those that were used for loading ahead, if there are any.
+    pub(crate) buffers: Pool<AlignedBuf>,
 }
 
 /// The bytes of pages of chunks, a bit each.
@@ -149,7 +153,7 @@ impl Loader {
         file: StateFile,
         sink: Sink,
         how: How,
-        Wanted { pages: wanted, total_bytes }: Wanted,
+        Wanted { pages: wanted, total_bytes, buffers }: Wanted,
     ) -> io::Result<Self> {
         let How { bytes_per_s, patience, on_event } = how;
         let state = |pages: &u64| AtomicU8::new(if *pages == 0 { LOADED } else { UNTOUCHED });
@@ -182,6 +186,7 @@ impl Loader {
             sink,
             chunks: wanted.iter().map(state).collect(),
             wanted,
+            buffers,
             on_event,
             pace,
             patience,
@@ -485,12 +490,9 @@ impl Loader {
     }
 
     fn fill(&self) {
-        // It takes milliseconds to make, and a guest may wait for a load that has nothing left to do.
-        let mut buffer = None;
         while self.wait_turn() {
             let Some(chunks) = self.next_group() else { return };
-            let buffer = buffer.get_or_insert_with(|| AlignedBuf::for_bulk(STRETCH_MAX));
-            let loaded = self.fill_group(chunks, buffer);
+            let loaded = self.buffers.with(|buffer| self.fill_group(chunks, buffer));
             if let Some(pace) = &self.pace {
                 pace.taken.fetch_add(loaded, Ordering::Relaxed);
             }

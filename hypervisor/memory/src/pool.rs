@@ -3,6 +3,8 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bellwether_statefile::{AlignedBuf, STRETCH_MAX};
+
 /// As many buffers as were ever in use at once.
 #[derive(Debug)]
 pub struct Pool<T> {
@@ -11,10 +13,6 @@ pub struct Pool<T> {
 }
 
 impl<T> Pool<T> {
-    pub(crate) fn new(make: fn() -> T) -> Self {
-        Self { free: Mutex::default(), make }
-    }
-
     /// Lends one, with whatever its last user has left in it.
     pub(crate) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
         let used = self.free().pop();
@@ -29,8 +27,21 @@ impl<T> Pool<T> {
     }
 }
 
+impl Pool<AlignedBuf> {
+    /// Of buffers for the longest read. Each is touched before it is lent, and so before its user has claimed
+    /// a chunk for which others may wait.
+    pub(crate) fn for_reads() -> Self {
+        let make = || {
+            let mut buffer = AlignedBuf::for_bulk(STRETCH_MAX);
+            buffer.as_mut_slice()[0] = 1;
+            buffer
+        };
+        Self { free: Mutex::default(), make }
+    }
+}
+
 impl<T: Default> Default for Pool<T> {
     fn default() -> Self {
-        Self::new(T::default)
+        Self { free: Mutex::default(), make: T::default }
     }
 }

@@ -157,7 +157,7 @@ impl Copier<'_> {
             })
         })?;
         let done = next.taken().min(parts.len());
-        *set = PageSet::empty(self.ram);
+        set.clear();
         parts[done..].iter().copied().flatten().for_each(|page| set.insert(*page));
         let pages = parts[..done].iter().map(|part| part.len() as u64).sum();
         let (bytes, busy) = (bytes.into_inner(), next.busy(threads));

@@ -41,6 +41,7 @@ use crate::ahead::Ahead;
 use crate::behind;
 use crate::faults;
 use crate::loader::{self, How, Loader, Sink, Wanted};
+use crate::pool::Pool;
 use crate::ram::{GuestRam, RamError};
 use crate::userfault::Userfaultfd;
 
@@ -99,7 +100,7 @@ impl Default for LazyOptions {
             fill_threads: 2,
             fill_bytes_per_s_max: None,
             userfaultfd: UserfaultSource::default(),
-            at_once_bytes_max: 1 << 20,
+            at_once_bytes_max: 4 << 20,
             at_once_instead_bytes_max: 128 << 20,
             read_patience: Duration::from_secs(30),
             on_event: None,
@@ -213,7 +214,13 @@ impl LazyRestore {
         let chunks = 0..file.layout().chunk_count();
         let all: Vec<u64> = chunks.map(|chunk| file.present(chunk).unwrap_or(0)).collect();
         let total_bytes = loader::bytes(all.iter().copied());
-        Self::begin(ram, file, way, options, Wanted { pages: all, total_bytes })
+        Self::begin(
+            ram,
+            file,
+            way,
+            options,
+            Wanted { pages: all, total_bytes, buffers: Pool::for_reads() },
+        )
     }
 
     /// The same for memory into which the same file was loaded before its seal. What is missing comes
@@ -257,7 +264,8 @@ impl LazyRestore {
             all_us = micros(begun),
             "loaded before the start"
         );
-        let nothing = Wanted { pages: vec![0; compared.chunks.len()], ..compared.wanted() };
+        let mut nothing = compared.wanted();
+        nothing.pages.fill(0);
         Self::begin(ram, file, (Sink::Mapping, RestoreMode::Ahead), options, nothing)
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bellwether_types::{Epoch, VmId};
 use rustix::fs::OFlags;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::buffer::AlignedBuf;
 use crate::bytes::Decoder;
@@ -391,7 +391,7 @@ fn read_chunks(
     table: &TableRef,
     known: Arc<Vec<ChunkEntry>>,
 ) -> Result<Arc<Vec<ChunkEntry>>, StateFileError> {
-    if is_table(&chunk::encode_table(known.iter().copied()), table) {
+    if is_known(&known, |some| chunk::encode_table(some.iter().copied()), table) {
         return Ok(known);
     }
     Ok(Arc::new(chunk::decode_table(&read_table(file, table, "chunk")?)))
@@ -408,7 +408,7 @@ fn read_tags(
         return Err(invalid(file.path())(FormatError::Inconsistent { what: "tags" }));
     }
     let table = TableRef { offset, length, checksum };
-    if is_table(&chunk::encode_rests(chunks.iter().copied()), &table) {
+    if is_known(chunks, |some| chunk::encode_rests(some.iter().copied()), &table) {
         return Ok(());
     }
     let bytes = read_table(file, &table, "tag")?;
@@ -500,14 +500,24 @@ fn read_table(
 ) -> Result<Vec<u8>, StateFileError> {
     let mut bytes = vec![0; table.length as usize];
     file.read_exact_at("reading a table", &mut bytes, table.offset)?;
-    match is_table(&bytes, table) {
+    match xxh3_64(&bytes) == table.checksum {
         true => Ok(bytes),
         false => Err(invalid(file.path())(FormatError::TableDamaged { table: name })),
     }
 }
 
-fn is_table(bytes: &[u8], table: &TableRef) -> bool {
-    bytes.len() as u64 == table.length && xxh3_64(bytes) == table.checksum
+/// Whether these entries make that table. A few at a time: the guest stands, and would wait for fresh memory.
+fn is_known(
+    entries: &[ChunkEntry],
+    encode: fn(&[ChunkEntry]) -> Vec<u8>,
+    table: &TableRef,
+) -> bool {
+    let (mut sum, mut length) = (Xxh3::new(), 0);
+    for bytes in entries.chunks(1024).map(encode) {
+        sum.update(&bytes);
+        length += bytes.len() as u64;
+    }
+    (length, sum.digest()) == (table.length, table.checksum)
 }
 
 /// A right checksum does not make a table right: the pages must exist.

@@ -96,7 +96,7 @@ fn read(file: &TailFile, piece: &Piece) -> Read {
             Read::Chunk(*first, entries[0], buffer.as_slice().to_vec())
         }
         Piece::Segment(at) => {
-            let mut buffer = AlignedBuf::new(STRETCH_MAX);
+            let mut buffer = AlignedBuf::new(bellwether_statefile::STRETCH_MAX);
             let (segment, data) = file.read_segment(at, &mut buffer).unwrap();
             Read::Segment(segment, data.to_vec())
         }
