@@ -6,6 +6,7 @@ use std::future::{Future, pending};
 use std::pin::Pin;
 use std::time::Duration;
 
+use bellwether_converge::catch_up_max;
 use bellwether_core::answer::Failure;
 use bellwether_core::state::Runner;
 use bellwether_core::task::{Measures, Retry};
@@ -24,8 +25,6 @@ const PIECES_MAX: usize = 64;
 /// So long a source that is ready waits for a destination that lags behind and comes no closer; what it has
 /// not read by then comes on demand. One that has not answered for so long is not worth stopping the guest for.
 const LAG_MAX: Duration = Duration::from_secs(5);
-/// The same for one that comes closer: after a minute the source gives up.
-const CATCH_UP_MAX: Duration = Duration::from_secs(45);
 /// A source that has nothing to tell for so long is asked again: its agent may be gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -149,13 +148,14 @@ impl<'a> PreCopy<'a> {
         match self.last.phase.as_str() {
             "copying" => {}
             "ready" if self.lag.is_none() => {
-                self.lag = Some(Lag::new(Instant::now(), pages(&self.waiting)));
+                let took = Duration::from_micros(self.last.elapsed_us);
+                self.lag = Some(Lag::new(Instant::now(), took, pages(&self.waiting)));
             }
             "ready" => {}
             // It was sealed for this very task, on the word of an earlier leader.
             "saving" => {
                 self.waiting.clear();
-                self.lag = Some(Lag::new(Instant::now(), 0));
+                self.lag = Some(Lag::new(Instant::now(), Duration::ZERO, 0));
             }
             _ => {
                 let error = self.last.reason.clone();
@@ -212,15 +212,16 @@ fn pages(pieces: &VecDeque<MemoryPiece>) -> u64 {
 
 /// How far the destination is behind a source that is ready.
 struct Lag {
-    since: Instant,
+    /// Soon after this the source gives up.
+    latest: Instant,
     /// The fewest pages that were left to read, and when that was.
     least: u64,
     closer_at: Instant,
 }
 
 impl Lag {
-    fn new(now: Instant, behind: u64) -> Self {
-        Self { since: now, least: behind, closer_at: now }
+    fn new(now: Instant, until_ready: Duration, behind: u64) -> Self {
+        Self { latest: now + catch_up_max(until_ready), least: behind, closer_at: now }
     }
 
     fn note(&mut self, now: Instant, behind: u64) {
@@ -231,7 +232,7 @@ impl Lag {
 
     /// When the guest is stopped all the same.
     fn until(&self) -> Instant {
-        (self.closer_at + LAG_MAX).min(self.since + CATCH_UP_MAX)
+        (self.closer_at + LAG_MAX).min(self.latest)
     }
 }
 
@@ -274,12 +275,12 @@ mod tests {
     fn a_destination_that_catches_up_is_waited_for() {
         let ready = Instant::now();
         let at = |seconds| ready + Duration::from_secs(seconds);
-        let mut lag = Lag::new(ready, 1000);
+        let mut lag = Lag::new(ready, Duration::from_secs(100), 1000);
         assert_eq!(lag.until(), at(5));
         lag.note(at(4), 900);
         lag.note(at(8), 950);
         assert_eq!(lag.until(), at(9), "it has come no closer since");
-        (9..50).for_each(|second| lag.note(at(second), 900 - second));
-        assert_eq!(lag.until(), at(45), "the source does not wait for ever");
+        (9..400).for_each(|second| lag.note(at(second), 900 - second));
+        assert_eq!(lag.until(), at(345), "the source does not wait for ever");
     }
 }

@@ -33,8 +33,9 @@ pub struct Limits {
     /// Later rounds may append so many times the memory, and at any rate so many bytes.
     pub append_factor: u64,
     pub append_bytes_min: u64,
-    /// The longest time for all rounds.
+    /// The longest time for all rounds; but they may take so many times as long as round 0.
     pub time_max: Duration,
+    pub time_factor: u32,
     /// How long a guest that changes memory too fast may be kept from its processors, percent of the
     /// time; 0: not at all.
     pub brake_max: u8,
@@ -53,6 +54,7 @@ impl Limits {
             append_factor: 4,
             append_bytes_min: 4 << 30,
             time_max: Duration::from_secs(600),
+            time_factor: 5,
             brake_max: 0,
         }
     }
@@ -66,6 +68,12 @@ impl Limits {
             ..self
         }
     }
+}
+
+/// How long a source that took this long to get ready waits for a destination that comes closer. How far one
+/// that reads slowly is behind grows with the memory, and what it has not read makes the outage longer.
+pub fn catch_up_max(until_ready: Duration) -> Duration {
+    until_ready.saturating_mul(3).saturating_add(Duration::from_secs(45))
 }
 
 /// What one round has measured.
@@ -155,6 +163,8 @@ impl Convergence {
 
     /// Round 0 counts neither as a round nor for its bytes: it is the memory itself.
     pub fn after_round_zero(&mut self, round: &Round) -> Verdict {
+        let Limits { time_max, time_factor, .. } = &mut self.limits;
+        *time_max = round.took.saturating_mul(*time_factor).max(*time_max);
         self.measure(round);
         self.verdict()
     }
@@ -275,6 +285,7 @@ mod tests {
             append_factor: 4,
             append_bytes_min: 10_000 * MIB,
             time_max: Duration::from_secs(300),
+            time_factor: 0,
             brake_max: 0,
         }
     }
@@ -305,6 +316,12 @@ mod tests {
             assert_eq!(verdict, Verdict::Converged);
             assert!(rounds <= 16, "{rounds} rounds for {memory} MiB");
         }
+    }
+
+    #[test]
+    fn memory_that_takes_an_hour_to_write_converges_as_well() {
+        let (usual, memory) = (Limits::usual(50 * MS), MIB << 20);
+        assert_eq!(simulate(usual, memory, 125 * MIB, memory, 250 * MIB).1, Verdict::Converged);
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub fn to_options(request: PreCopyRequest) -> Result<Options, Status> {
         limits: Limits {
             rounds_max: if request.rounds_max == 0 { usual.rounds_max } else { request.rounds_max },
             time_max: or(request.time_max_ms, usual.time_max),
+            time_factor: if request.time_max_ms == 0 { usual.time_factor } else { 0 },
             ..usual
         },
         finish_anyway: request.finish_anyway,

@@ -210,7 +210,7 @@ fn pre_copy_kind(error: &JobError) -> Kind {
         JobError::Create(error) => save_kind(error),
         JobError::Log(source) | JobError::Thread(source) => io_kind(source),
         JobError::CannotConverge { .. }
-        | JobError::NoSave
+        | JobError::NoSave(_)
         | JobError::Ended(_)
         | JobError::Used
         | JobError::Kvm(KvmError::LogInUse) => Kind::Precondition,

@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bellwether_converge::catch_up_max;
 use bellwether_memory::{
     Buffers, Copier, PageSet, Piece, PreCopyError, RateLimit, RoundStats, StopSignal, collect_dirty,
 };
@@ -24,8 +25,8 @@ use crate::snapshot::SaveError;
 const THREADS: usize = 4;
 /// How often a pre-copy that is ready looks at what became dirty.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
-/// Nobody keeps a ready pre-copy waiting for longer than this.
-const READY_MAX: Duration = Duration::from_secs(60);
+/// Nobody keeps a ready pre-copy waiting for longer than this, beyond what a destination may take to catch up.
+const ORDER_MAX: Duration = Duration::from_secs(15);
 
 /// What a pre-copy is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +64,8 @@ pub enum JobError {
          finish all the same, allow a longer outage, or calm the guest"
     )]
     CannotConverge { dirty_mib_s: u64, bandwidth_mib_s: u64, outage_ms: u128 },
-    #[error("pre-copy: nobody asked for the save within {} s", READY_MAX.as_secs())]
-    NoSave,
+    #[error("pre-copy: nobody asked for the save within {} s", .0.as_secs())]
+    NoSave(Duration),
     #[error("pre-copy: aborted")]
     Aborted,
     /// Asked again for a file that never came to be.
@@ -384,12 +385,13 @@ impl Run {
     /// Keeps the residue small until somebody saves.
     fn wait_ready(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
-        let until = Instant::now() + READY_MAX;
+        let longest = catch_up_max(self.begun.elapsed()) + ORDER_MAX;
+        let until = Instant::now() + longest;
         // One that did not converge is not written again and again for nothing.
         let usual = self.residue() * 5 / 4;
         while !signals.finish.wait(READY_INTERVAL) {
             if Instant::now() >= until {
-                return Err(JobError::NoSave);
+                return Err(JobError::NoSave(longest));
             }
             let residue = self.collect()?;
             let is_worth_it = !self.convergence.is_small(residue) && residue > usual;
