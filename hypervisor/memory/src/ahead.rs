@@ -409,9 +409,10 @@ impl Compared {
         missing.filter_map(|(chunk, _)| file.layout().place(chunk))
     }
 
-    /// Takes pages out of memory that are not those of the file: they are zero or missing then.
+    /// Takes pages out of memory that are not those of the file: they are zero or missing then. One that
+    /// was never put there may be in memory all the same, as zeros in a huge page, and nobody would wait for it.
     pub(crate) fn take_out_stale(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
-        self.take_out(ram, file, ChunkState::stale)
+        self.take_out(ram, file, |state| state.stale() | state.missing())
     }
 
     /// The same for those that are zero in the file. The others are overwritten, if what is missing

@@ -423,6 +423,24 @@ fn what_is_missing_comes_and_stale_pages_do_not_stay() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
+/// A host that gives shared memory huge pages brings in 511 pages of zeros with one that is loaded ahead.
+#[test]
+fn zeros_that_came_with_a_huge_page_are_not_taken_for_what_is_missing() {
+    let ram = ram();
+    ram.memory().write_obj(7u8, GuestAddress(PAGE)).unwrap();
+    let mut copying = Copying::new(Arc::clone(&ram));
+    copying.round_zero();
+    let (target, ahead) = copying.ahead();
+    target.memory().write_obj(0u8, GuestAddress(PAGE)).unwrap();
+    let lazy = LazyOptions {
+        at_once_bytes_max: 0,
+        at_once_instead_bytes_max: 0,
+        userfaultfd: UserfaultSource::Given(Userfaultfd::open_plain().unwrap()),
+        ..LazyOptions::default()
+    };
+    assert!(copying.restored_by(&target, ahead, lazy) == content(&ram));
+}
+
 /// A guest begins at once and writes while the rest is being read: nothing that it wrote is lost, and
 /// nothing that it has not written is old.
 #[test]
