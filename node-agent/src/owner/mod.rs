@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    Action, Answer, Durable, Machine, Observation, Outcome, Phase, Refusal, RefusalKind, Saved,
-    Stamped, VmmSight, VmmState, observe,
+    Action, Answer, Durable, Machine, Observation, Order, Outcome, Phase, Refusal, RefusalKind,
+    Saved, Stamped, VmmSight, VmmState, observe,
 };
 use bellwether_proto::v1;
 use bellwether_types::{StateFileRef, VmId, VmState};
@@ -202,6 +202,8 @@ impl Owner {
         failpoints::before(&command.stamped.order).await;
         let result = self.obey(&command).await;
         match &result {
+            // Hundreds of them in a move, and none changes a state.
+            Ok(_) if matches!(command.stamped.order, Order::LoadAhead) => {}
             Ok(_) => tracing::info!(vm_id = %self.vm, %epoch, task, order = word, "obeyed"),
             Err(status) => {
                 let reason = status.message();
