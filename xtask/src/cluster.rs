@@ -28,9 +28,10 @@ Usage: cargo xtask bench migrate [--json] [--sizes MIB,..] [--dirty PART,..] [--
                                  [--baseline-moves N] [--saves N] [--storage DIR] [--quick] [--debug]
        cargo xtask bench scale --help
 
-migrate: how long a guest stands still when it is moved. 30 moves each with 256 MiB, 1 GiB and
-4 GiB of filled memory, rewritten at 0, 10, 50 and 90 % of what the same storage gives to a plain
-direct writer in the same run; two without pre-copy; saves and restores.
+migrate: how long a guest stands still when it is moved. 30 moves each with 256 MiB, 1, 4 and
+12 GiB of filled memory, rewritten at 0, 10, 50 and 90 % of what the same storage gives to a plain
+direct writer in the same run; two without pre-copy; checkpoints, saves and restores. All of that takes
+hours. A size that this machine's memory does not hold twice is left out.
 
 Options:
   --json              Print the result as one JSON object on standard output
@@ -38,7 +39,7 @@ Options:
   --dirty 0,0.5       Other parts of the plain writer's rate at which it is rewritten
   --moves N           Other moves of each cell
   --baseline-moves N  Other moves of each cell without pre-copy
-  --saves N           Saves and restores of each size (4)
+  --saves N           Checkpoints, saves and restores of each size (4)
   --storage DIR       The storage to measure [default: a directory in /tmp]
   --quick             4 moves each with 128 MiB and 256 MiB: only to see that it works
   --debug             Use the debug build: only to see that it works";

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use bellwether_statefile::AlignedBuf;
 use rustix::fs::OFlags;
 
 use crate::process::{Found, processes_of};
 
 /// One write: what a good writer of large files uses.
 const BLOCK: usize = 4 << 20;
-const ALIGNMENT: usize = 4096;
 
 /// The value below or at which a part of all values lies, by the nearest rank.
 pub fn percentile(sorted: &[f64], part: f64) -> f64 {
@@ -26,6 +26,13 @@ pub fn load_average() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/loadavg").context("read /proc/loadavg")?;
     let first = text.split(' ').next().unwrap_or_default();
     first.parse().with_context(|| format!("/proc/loadavg says `{text}`"))
+}
+
+/// The memory that programs can have without swapping, MiB.
+pub fn available_mib() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").context("read /proc/meminfo")?;
+    let kib = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")?.strip_suffix("kB"));
+    Ok(kib.context("/proc/meminfo has no MemAvailable")?.trim().parse::<u64>()? >> 10)
 }
 
 /// Seconds of processor time that the programs of a cluster have taken, and those that they have started and
@@ -78,9 +85,10 @@ fn write_and_read(path: &Path, mib: usize) -> Result<Plain> {
         .truncate(true)
         .custom_flags(flags)
         .open(path)?;
-    let mut buffer = vec![0x5a_u8; BLOCK + ALIGNMENT];
-    let start = buffer.as_ptr().align_offset(ALIGNMENT);
-    let block = buffer.get_mut(start..start + BLOCK).context("an aligned block")?;
+    // In small pages the same disk takes half as much or all, as they happen to lie.
+    let mut buffer = AlignedBuf::for_bulk(BLOCK);
+    let block = buffer.as_mut_slice();
+    block.fill(0x5a);
     let blocks = ((mib << 20) / BLOCK) as u64;
     let mut places = (0..blocks).map(|index| index * BLOCK as u64);
     let rate = |begun: Instant| {

@@ -2,7 +2,7 @@
 //!
 //! A machine that is a guest, too, gets no processor when its host has none for it, or when it has used up its
 //! share of a period. A test cannot tell that from a fault of what it measures, unless somebody watches: a thread
-//! on each processor wakes every half millisecond, before all others. Where all of them wake late together, the
+//! on each processor wakes every two milliseconds, before all others. Where all of them wake late together, the
 //! machine stood.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,8 @@ use anyhow::{Context, Result};
 use bellwether_schedule::be_on_time;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-const LOOK: Duration = Duration::from_micros(500);
+/// More often, and the watching itself uses up the share: a host polls for a processor that never sleeps for long.
+const LOOK: Duration = Duration::from_millis(2);
 /// The kernel itself keeps a thread waiting for less.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// Before everything but what moves threads between processors.

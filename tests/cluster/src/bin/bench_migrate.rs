@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use bellwether_cluster_tests::lines::Line;
-use bellwether_cluster_tests::measure::{Plain, load_average, percentile, processor_s};
+use bellwether_cluster_tests::measure::{
+    Plain, available_mib, load_average, percentile, processor_s,
+};
 use bellwether_cluster_tests::migration::{ask_guest, nothing_left, verifies_all};
 use bellwether_cluster_tests::stalls::Stalls;
 use bellwether_cluster_tests::watch::Pause;
@@ -41,8 +43,13 @@ struct Cli {
     /// The storage to measure [default: a directory in /tmp]
     #[arg(long, value_name = "DIR")]
     storage: Option<PathBuf>,
-    /// Sizes of the VMs' memory, MiB
-    #[arg(long, value_name = "MIB,..", value_delimiter = ',', default_value = "256,1024,4096")]
+    /// Sizes of the VMs' memory, MiB; one that this machine has not twice is left out
+    #[arg(
+        long,
+        value_name = "MIB,..",
+        value_delimiter = ',',
+        default_value = "256,1024,4096,12288"
+    )]
     sizes: Vec<u64>,
     /// How fast the guests dirty memory, as fractions of the plain writer
     #[arg(long, value_name = "PART,..", value_delimiter = ',', default_value = "0,0.1,0.5,0.9")]
@@ -53,7 +60,7 @@ struct Cli {
     /// Moves of each cell without pre-copy
     #[arg(long, value_name = "N", default_value_t = 2)]
     baseline_moves: usize,
-    /// Saves and restores for each size of memory
+    /// Checkpoints, saves and restores for each size of memory
     #[arg(long, value_name = "N", default_value_t = 4)]
     saves: usize,
 }
@@ -80,7 +87,9 @@ async fn main() -> Result<()> {
         (cli.moves, cli.saves) = (4, 2);
     }
     let storage = cli.storage.clone().map_or(StorageKind::Directory, StorageKind::Below);
-    let most = cli.sizes.iter().copied().max().unwrap_or(0);
+    let available_mib = available_mib()?;
+    cli.sizes.retain(|memory_mib| fits(*memory_mib, available_mib));
+    let most = cli.sizes.iter().copied().max().context("no VM fits; give smaller --sizes")?;
     let options = Options { memory_mib: most, storage, ..Options::patient(2) };
     let cluster = Cluster::start(options).await?;
     let load = load_average()?;
@@ -99,6 +108,9 @@ async fn main() -> Result<()> {
         for &fraction in &cli.dirty {
             run.cell(&watch, memory_mib, fraction).await?;
         }
+        run.set_rate(&watch, "dirty_mib_s", 0).await?;
+        set_pre_copy(&run.cluster, "finish").await?;
+        run.checkpoints(&watch, memory_mib, cli.saves).await?;
         run.save_and_restore(&watch, memory_mib, cli.saves).await?;
         run.verify_and_remove(&watch).await?;
     }
@@ -108,6 +120,17 @@ async fn main() -> Result<()> {
         println!("{report}");
     }
     Ok(())
+}
+
+/// Source and destination are both here, each with its tables. Says so if they have no room.
+fn fits(memory_mib: u64, available_mib: u64) -> bool {
+    let needed_mib = 2 * memory_mib + memory_mib / 16;
+    if needed_mib > available_mib {
+        eprintln!(
+            "{memory_mib} MiB are left out: a move takes {needed_mib}, and {available_mib} are free"
+        );
+    }
+    needed_mib <= available_mib
 }
 
 /// What was measured so far.
@@ -124,6 +147,7 @@ struct Run {
 struct Cells {
     pre_copy: Vec<Value>,
     stop_and_copy: Vec<Value>,
+    checkpoints: Vec<Value>,
     save_ratios: Vec<f64>,
     first_instruction_ms: Vec<f64>,
     loaded_mib_s: Vec<f64>,
@@ -261,6 +285,31 @@ impl Run {
         Ok(Moved { outage_ms, without_stalls_ms, total_s, processor_s, dirtied_mib_s, measures })
     }
 
+    /// The guest's longest pause while a checkpoint is taken; it tells of none below two ticks.
+    async fn checkpoints(&mut self, watch: &Watch, memory_mib: u64, count: usize) -> Result<()> {
+        let admin = self.cluster.admin();
+        let request =
+            v1::CheckpointRequest { vm: VM.into(), name: "now".into(), node: String::new() };
+        let mut outages = Vec::new();
+        for number in 1..=count {
+            let mark = watch.mark();
+            let taken = admin.ask(async |mut it| it.take_checkpoint(request.clone()).await).await?;
+            admin.task_done(taken.task, MOVE_TIME).await?;
+            let gone =
+                admin.ask(async |mut it| it.delete_checkpoint(request.clone()).await).await?;
+            admin.task_done(gone.task, MOVE_TIME).await?;
+            watch.ticks_on(ANSWER_TIME).await?;
+            let longest = watch.record().pauses(mark).iter().map(|pause| pause.inside).max();
+            let ms = longest.unwrap_or(Duration::from_millis(2 * TICK_MS)).as_secs_f64() * 1e3;
+            eprintln!("{memory_mib:5} MiB, checkpoint {number:2}: {ms:.1} ms");
+            outages.push(ms);
+        }
+        let [p50, _, max] = spread(outages);
+        let cell = json!({ "memory_mib": memory_mib, "outage_ms": { "p50": p50, "max": max } });
+        self.cells.checkpoints.push(cell);
+        Ok(())
+    }
+
     /// A save while the guest runs, and a restore of which the first instruction counts.
     async fn save_and_restore(
         &mut self,
@@ -268,8 +317,6 @@ impl Run {
         memory_mib: u64,
         saves: usize,
     ) -> Result<()> {
-        self.set_rate(watch, "dirty_mib_s", 0).await?;
-        set_pre_copy(&self.cluster, "finish").await?;
         let admin = self.cluster.admin();
         for number in 1..=saves {
             // Beside each save: a storage has its moods.
@@ -287,6 +334,7 @@ impl Run {
             let task = admin.task_done(admin.restore(VM, "").await?, MOVE_TIME).await?;
             let first: u64 =
                 ["load_us", "lock_us", "resume_us"].map(|key| part(&task, key)).iter().sum();
+            eprintln!("{memory_mib:5} MiB, restore {number:2}: first instruction after {first} us");
             self.cells.first_instruction_ms.push(first as f64 / 1e3);
             loaded(&self.cluster, watch).await?;
             self.cells.loaded_mib_s.push(memory_mib as f64 / begun.elapsed().as_secs_f64());
@@ -302,6 +350,7 @@ impl Run {
         json!({
             "cells": pre_copy,
             "stop_and_copy": stop_and_copy,
+            "checkpoints": self.cells.checkpoints,
             "writer_mib_s": self.plain.writer_mib_s,
             "reader_mib_s": self.plain.reader_mib_s,
             "load_average": load,
