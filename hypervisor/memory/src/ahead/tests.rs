@@ -161,7 +161,7 @@ fn check(
     let chunks = 0..sealed.layout().chunk_count();
     chunks.for_each(|chunk| placed.compare_chunk(sealed, chunk, &spoiled));
     assert_eq!(quick, placed.states);
-    let compared = Compared { chunks: quick };
+    let compared = Compared { chunks: quick, buffers: Pool::for_reads() };
     compared.take_out_zero(&ram, sealed).unwrap();
     compared.load_missing(&ram, sealed).unwrap();
     content(&ram)
