@@ -1,4 +1,6 @@
 //! Disks that are block devices. Each lies in memory, which can refuse what is written back to it.
+// Who runs the tests reads what was left out.
+#![allow(clippy::print_stderr)]
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
