@@ -62,15 +62,9 @@ pub struct Struck {
 }
 
 impl Fault {
-    /// Whether the guest's memory may be lost by it.
-    pub fn kills_a_vmm(self) -> bool {
-        // One whose memory cannot be read ends, and never runs on zeros.
-        matches!(
-            self,
-            Self::Kill(SourceVmm | DestinationVmm)
-                | Self::TornTail
-                | Self::Files(Manner::ReadsFail)
-        )
+    pub fn needs_a_destination(self) -> bool {
+        let (Self::Kill(victim) | Self::Stop(victim)) = self else { return false };
+        matches!(victim, DestinationAgent | DestinationVmm)
     }
 
     /// All that can be tried. Without a directory that can fail there is no fault of files.

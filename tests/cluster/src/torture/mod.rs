@@ -8,7 +8,7 @@
 //!
 //! What is tried, and when, comes from a seed; what the processes make of it does not. After each
 //! round exactly one VMM runs the guest, its memory is what it wrote, its journal lost nothing, and,
-//! unless its VMM was killed, it has not booted anew.
+//! unless the VMM that had its memory was killed, it has not booted anew.
 
 mod chance;
 mod fault;
@@ -32,7 +32,7 @@ use crate::storage::Storage;
 use crate::{Cluster, Guest, Options, StorageKind, Watch};
 
 const VM: &str = "tortured";
-const MEMORY_MIB: u64 = 128;
+const MEMORY_MIB: u64 = 32;
 const SOON: Duration = Duration::from_secs(90);
 /// A file goes when the last page of it is loaded.
 const REMOVED: Duration = Duration::from_secs(10);
@@ -66,9 +66,10 @@ impl Torture {
         // Slow enough for a fault to meet the rounds, and fast enough for many.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
-        let guest = cluster.guest(VM)?.memory_mib(MEMORY_MIB).cmdline(
-            "tick_ms=10 mem_mib=32 dirty_mib_s=16 verify_mib_s=256 journal_ms=20 fill=100",
-        );
+        let guest = cluster
+            .guest(VM)?
+            .memory_mib(MEMORY_MIB)
+            .cmdline("tick_ms=10 mem_mib=12 dirty_mib_s=16 verify_mib_s=96 journal_ms=20 fill=100");
         let watch = cluster.run(&guest).await?;
         let is_filled = |line: &Line| *line == Line::Filled;
         watch.heard_since(0, "the guest to fill its memory", SOON, is_filled).await?;
@@ -85,7 +86,7 @@ impl Torture {
         struck.heal(&mut self.cluster, self.files.as_ref()).await?;
         let task = self.cluster.admin().task_ended(task, SOON).await?;
         self.comes_back().await?;
-        if !round.fault.kills_a_vmm() {
+        if !round.may_lose_memory() {
             let now = self.watch.record().boots();
             ensure!(now == boots, "the guest booted anew: {:?} {:?}", task.error, task.log);
         }

@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Chance, Fault};
+use crate::migration::Victim;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verb {
@@ -14,28 +15,42 @@ pub enum Verb {
     Save,
 }
 
+/// Who has the memory that the guest goes on with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Keeper {
+    Source,
+    File,
+    Destination,
+}
+
 /// A step of a task, by the failpoint at which the leader begins it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
     pub verb: Verb,
     pub point: &'static str,
+    /// When it begins.
+    keeper: Keeper,
     /// About how long it takes with the torture's VM.
     lasts_ms: u64,
 }
 
+const fn step(verb: Verb, point: &'static str, keeper: Keeper, lasts_ms: u64) -> Step {
+    Step { verb, point, keeper, lasts_ms }
+}
+
 const STEPS: [Step; 9] = [
-    Step { verb: Verb::Migrate, point: "task.migrate.prepare.before", lasts_ms: 60 },
-    Step { verb: Verb::Migrate, point: "task.migrate.pre-copy.before", lasts_ms: 500 },
-    Step { verb: Verb::Migrate, point: "task.migrate.seal.before", lasts_ms: 20 },
+    step(Verb::Migrate, "task.migrate.prepare.before", Keeper::Source, 60),
+    step(Verb::Migrate, "task.migrate.pre-copy.before", Keeper::Source, 250),
+    step(Verb::Migrate, "task.migrate.seal.before", Keeper::Source, 20),
     // The commit of seal and claim, and the load beside it.
-    Step { verb: Verb::Migrate, point: "task.migrate.seal.after", lasts_ms: 10 },
-    Step { verb: Verb::Migrate, point: "task.migrate.activate.before", lasts_ms: 10 },
+    step(Verb::Migrate, "task.migrate.seal.after", Keeper::File, 10),
+    step(Verb::Migrate, "task.migrate.activate.before", Keeper::File, 10),
     // The last commit, the rest of the memory, and the removal of the file.
-    Step { verb: Verb::Migrate, point: "task.migrate.activate.after", lasts_ms: 50 },
-    Step { verb: Verb::Save, point: "task.save.pre-copy.before", lasts_ms: 500 },
-    Step { verb: Verb::Save, point: "task.save.seal.before", lasts_ms: 20 },
+    step(Verb::Migrate, "task.migrate.activate.after", Keeper::Destination, 50),
+    step(Verb::Save, "task.save.pre-copy.before", Keeper::Source, 250),
+    step(Verb::Save, "task.save.seal.before", Keeper::Source, 20),
     // The commit of the seal, and the release of the source.
-    Step { verb: Verb::Save, point: "task.save.seal.after", lasts_ms: 20 },
+    step(Verb::Save, "task.save.seal.after", Keeper::File, 20),
 ];
 
 /// What one round tries.
@@ -46,6 +61,20 @@ pub struct Round {
     /// From the beginning of the step to the fault; none if the leader waits there until it has struck.
     pub after: Option<Duration>,
     pub lasts: Duration,
+}
+
+impl Round {
+    /// Whether the guest may have to boot anew: only if the one process dies that has its memory.
+    pub fn may_lose_memory(&self) -> bool {
+        match self.fault {
+            Fault::Kill(Victim::SourceVmm) | Fault::TornTail => self.step.keeper == Keeper::Source,
+            // A move that is not held may have come to its end.
+            Fault::Kill(Victim::DestinationVmm) => {
+                self.step.keeper == Keeper::Destination || self.after.is_some()
+            }
+            _ => false,
+        }
+    }
 }
 
 impl fmt::Display for Round {
@@ -70,7 +99,10 @@ impl Plan {
     /// There is at least one fault.
     pub fn new(seed: u64, faults: &[Fault]) -> Self {
         let with_each = |step| faults.iter().map(move |fault| (step, *fault));
-        let all = STEPS.into_iter().flat_map(with_each).collect();
+        let can_be = |(step, fault): &(Step, Fault)| {
+            step.verb == Verb::Migrate || !fault.needs_a_destination()
+        };
+        let all = STEPS.into_iter().flat_map(with_each).filter(can_be).collect();
         Self { chance: Chance::new(seed), all, left: Vec::new() }
     }
 
@@ -105,7 +137,7 @@ mod tests {
             let rounds = (0..plan.rounds_per_pass()).map(|_| plan.draw());
             let met: HashSet<_> =
                 rounds.map(|round| (round.step.point, format!("{:?}", round.fault))).collect();
-            assert_eq!(met.len(), STEPS.len() * faults.len());
+            assert_eq!(met.len(), 6 * 16 + 3 * 12, "a save has no destination");
         }
     }
 }
