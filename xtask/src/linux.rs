@@ -30,6 +30,7 @@ Jobs (all of them, if none is given):
   power-button     the guest hears the power button and shuts down
   restore-1        a guest that checks its memory, registers and clocks is saved and restored, then
   restore-4        once more with pre-copy; 1 or 4 vCPUs
+  day              a guest lies on the storage for a day, then the host's clock goes back by an hour
   disk             a guest that works on its disk without a pause is moved twice in the middle of it
   net              two guests on a bridge and a stream between them, while one and then the other moves
   hotplug          a disk and a network card come while the guest runs, are moved with it, and go again
@@ -50,7 +51,7 @@ It takes some minutes, needs 1.5 GiB of memory, and installs packages that are m
 100 MB more for disk-image; LAB_MIRROR names another mirror. All that was printed is in
 <target>/linux/console.log.";
 
-const JOBS: [&str; 17] = [
+const JOBS: [&str; 18] = [
     "boot-1",
     "boot-4",
     "boot-pvh",
@@ -58,6 +59,7 @@ const JOBS: [&str; 17] = [
     "power-button",
     "restore-1",
     "restore-4",
+    "day",
     "disk",
     "net",
     "hotplug",
