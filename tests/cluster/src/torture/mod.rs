@@ -66,13 +66,7 @@ impl Torture {
         // Slow enough for a fault to meet the rounds, and fast enough for many.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
-        let guest = cluster
-            .guest(VM)?
-            .memory_mib(MEMORY_MIB)
-            .cmdline("tick_ms=10 mem_mib=12 dirty_mib_s=16 verify_mib_s=96 journal_ms=20 fill=100");
-        let watch = cluster.run(&guest).await?;
-        let is_filled = |line: &Line| *line == Line::Filled;
-        watch.heard_since(0, "the guest to fill its memory", SOON, is_filled).await?;
+        let (guest, watch) = start_guest(&cluster).await?;
         Ok(Self { files, cluster, guest, watch })
     }
 
@@ -86,11 +80,19 @@ impl Torture {
         struck.heal(&mut self.cluster, self.files.as_ref()).await?;
         let task = self.cluster.admin().task_ended(task, SOON).await?;
         self.comes_back().await?;
-        if !round.may_lose_memory() {
-            let now = self.watch.record().boots();
-            ensure!(now == boots, "the guest booted anew: {:?} {:?}", task.error, task.log);
-        }
+        let has_booted = self.watch.record().boots() != boots;
+        ensure!(
+            !has_booted || round.may_lose_memory(),
+            "the guest booted anew: {:?} {:?}",
+            task.error,
+            task.log
+        );
         self.new_attempt().await?;
+        if has_booted {
+            // A VM that ends again and again waits up to a minute for its restart, and a new one does not.
+            self.cluster.remove(VM).await?;
+            (self.guest, self.watch) = start_guest(&self.cluster).await?;
+        }
         Ok(format!("{} {}", task.outcome, task.error))
     }
 
@@ -155,6 +157,17 @@ impl Torture {
         drop(self.watch);
         self.cluster.finish()
     }
+}
+
+async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
+    let guest = cluster
+        .guest(VM)?
+        .memory_mib(MEMORY_MIB)
+        .cmdline("tick_ms=10 mem_mib=12 dirty_mib_s=16 verify_mib_s=96 journal_ms=20 fill=100");
+    let watch = cluster.run(&guest).await?;
+    let is_filled = |line: &Line| *line == Line::Filled;
+    watch.heard_since(0, "the guest to fill its memory", SOON, is_filled).await?;
+    Ok((guest, watch))
 }
 
 /// Rounds until the time is over; the line of each goes to standard error, where a failure is told
