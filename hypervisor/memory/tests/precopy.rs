@@ -325,9 +325,20 @@ fn source(seed: u64) -> UserfaultSource {
     }
 }
 
+/// Six seeds in a row give each of those with what is missing read before the start, and on demand.
+fn way(seed: u64) -> LazyOptions {
+    let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
+    LazyOptions {
+        userfaultfd: source(seed),
+        at_once_bytes_max: most,
+        at_once_instead_bytes_max: most,
+        ..LazyOptions::default()
+    }
+}
+
 #[test]
 fn a_destination_that_tails_has_the_stopped_memory_byte_for_byte() {
-    for seed in 200..212 {
+    for seed in 200..218 {
         let mut random = SmallRng::seed_from_u64(seed);
         let ram = ram();
         scribble(&ram, &mut random, 900);
@@ -349,8 +360,7 @@ fn a_destination_that_tails_has_the_stopped_memory_byte_for_byte() {
         }
         scribble(&ram, &mut random, 50);
         copying.next_round();
-        let lazy = LazyOptions { userfaultfd: source(seed), ..LazyOptions::default() };
-        assert!(copying.restored_by(&target, ahead, lazy) == content(&ram), "seed {seed}");
+        assert!(copying.restored_by(&target, ahead, way(seed)) == content(&ram), "seed {seed}");
     }
 }
 
@@ -382,7 +392,7 @@ fn what_was_told_wrongly_is_left_out() {
 /// that was sealed.
 #[test]
 fn nothing_of_a_file_that_was_not_sealed_comes_through() {
-    for seed in 300..306 {
+    for seed in 300..312 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (other, ram) = (ram(), ram());
         let mut wrong = Copying::new(Arc::clone(&other));
@@ -397,7 +407,7 @@ fn nothing_of_a_file_that_was_not_sealed_comes_through() {
         }
         let (target, ahead) = wrong.ahead();
         assert_eq!(ahead.load(&wrong.take_pieces(), &never).left_out, 0);
-        assert!(copying.restored_after(&target, ahead) == content(&ram), "seed {seed}");
+        assert!(copying.restored_by(&target, ahead, way(seed)) == content(&ram), "seed {seed}");
     }
 }
 
