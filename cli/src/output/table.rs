@@ -465,6 +465,10 @@ pub fn copied(task: &v1::Task) -> String {
     if task.step != "pre-copy" {
         return String::new();
     }
+    // Before the end of the first round nothing else has been measured.
+    if outage == 0 {
+        return format!(", round {rounds}: {} written", mebibytes(bytes));
+    }
     let dirty = part("dirty_bytes_per_s").unwrap_or(0);
     format!(
         ", round {rounds}: {} written, the guest dirties {}/s, outage if stopped now {}",

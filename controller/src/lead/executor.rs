@@ -1,8 +1,8 @@
 //! Carries one task out: asks the pure core what is next, does it, and commits what came of it.
 
 use std::future::{Future, pending};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bellwether_core::answer::Failure;
@@ -10,6 +10,7 @@ use bellwether_core::command::Change;
 use bellwether_core::leading::Patience;
 use bellwether_core::saga::{Action, given_up, is_overtaken, own_action, timed_out};
 use bellwether_core::state::{Dirtying, Runner};
+use bellwether_core::task::Measures;
 use bellwether_core::{Attempt, Step, StepEvent, Task};
 use bellwether_failpoint as failpoint;
 use bellwether_raft::StateView;
@@ -24,7 +25,7 @@ use crate::controller::Controller;
 
 /// The pause before an order whose outcome is unknown is given again.
 const AGAIN: Duration = Duration::from_millis(200);
-/// A pre-copy that has to be joined again and again for so long has no more patience shown to it.
+/// A pre-copy that has to be joined again and again for so long, and gets no further, has no more patience shown to it.
 const PRE_COPY_MS_MAX: u64 = 900_000;
 /// An executor that waits looks at the clock this often, although it is woken by every change; one
 /// that has given an order looks this often whether its answer still matters.
@@ -204,9 +205,10 @@ impl Executor {
         let controller = Arc::clone(&self.controller);
         let orders = Orders::new(&controller, self.leadership, task);
         point(task, task.step.name(), "before").await;
-        let heard = AtomicBool::new(false);
-        let on_progress = |measures| {
-            heard.store(true, Ordering::Relaxed);
+        let (first, has_got_on) = (OnceLock::new(), AtomicBool::new(false));
+        let on_progress = |measures: Measures| {
+            has_got_on
+                .store(*first.get_or_init(|| measures.clone()) != measures, Ordering::Relaxed);
             controller.note_progress(task.id, measures);
         };
         let following = PreCopy::new(&orders, load_at, &on_progress).follow(&source);
@@ -217,7 +219,7 @@ impl Executor {
         });
         point(task, task.step.name(), "after").await;
         let waited_ms = self.waiting.waited_ms(task.step_no, self.controller.clock.now_ms());
-        if heard.into_inner() && waited_ms < PRE_COPY_MS_MAX {
+        if has_got_on.into_inner() || (first.get().is_some() && waited_ms < PRE_COPY_MS_MAX) {
             // It went on: only silence from here on counts.
             self.patience = Patience::default();
         }

@@ -58,6 +58,17 @@ pub enum Piece {
     Segment(SegmentRef),
 }
 
+impl Piece {
+    /// The memory that it is about.
+    pub fn bytes(&self) -> u64 {
+        let pages = match self {
+            Self::Chunks { entries, .. } => entries.iter().map(ChunkEntry::page_count).sum(),
+            Self::Segment(segment) => u64::from(segment.pages),
+        };
+        pages * PAGE_SIZE
+    }
+}
+
 /// Hears of pieces, from several threads.
 pub type PieceSink<'a> = &'a (dyn Fn(Piece) + Sync);
 

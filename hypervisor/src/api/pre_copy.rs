@@ -16,8 +16,9 @@ use crate::precopy::{Limits, Options, Phase, Progress, Watched};
 
 /// Messages that wait for a slow reader.
 pub const QUEUE: usize = 4;
-/// The least time between two messages of one phase.
+/// The least time between two messages of one phase, and the same for who wants no pieces.
 const PACE: Duration = Duration::from_millis(20);
+const PACE_OF_NUMBERS: Duration = Duration::from_millis(250);
 /// Pieces in one message: about 100 KiB.
 const PIECES_MAX: usize = 1024;
 
@@ -81,46 +82,49 @@ pub async fn send_progress(
 ) {
     let mut changes = watched.watch();
     let mut told = 0;
-    let mut last = None;
+    let pace = if with_pieces { PACE } else { PACE_OF_NUMBERS };
     loop {
         let progress = changes.borrow_and_update().clone();
-        let mut message = to_progress(&progress);
-        // Pieces come a thousand times a second; who does not want them need not hear of each.
-        let is_news = last.as_ref() != Some(&message);
-        last = Some(message.clone());
-        let mut pieces = if with_pieces { progress.pieces - told } else { 0 };
-        if is_news || pieces > 0 {
-            loop {
-                let part = watched.pieces_from(told, pieces.min(PIECES_MAX));
-                told += part.len();
-                pieces -= part.len();
-                message.pieces = part.into_iter().map(from_piece).collect();
-                if to.send(Ok(message.clone())).await.is_err() {
-                    return;
-                }
-                if pieces == 0 {
-                    break;
-                }
+        let end = if with_pieces { progress.pieces } else { 0 };
+        loop {
+            let part = watched.pieces_from(told, (end - told).min(PIECES_MAX));
+            told += part.len();
+            // Who comes late hears that it is ready when he knows how much there is to read.
+            let phase = match progress.phase {
+                Phase::Ready { .. } if told < end => Phase::Copying,
+                _ => progress.phase.clone(),
+            };
+            let mut message = to_progress(&Progress { phase, ..progress.clone() });
+            message.pieces = part.into_iter().map(from_piece).collect();
+            if to.send(Ok(message)).await.is_err() {
+                return;
+            }
+            if told == end {
+                break;
             }
         }
         if progress.phase.is_last() {
             return;
         }
         tokio::select! {
-            is_open = next_news(&mut changes, &progress) => if !is_open { return },
+            is_open = next_news(&mut changes, &progress, pace) => if !is_open { return },
             () = to.closed() => return,
         }
     }
 }
 
-/// Waits until there is more to tell, and at least [`PACE`], so that pieces come together: a peer
+/// Waits until there is more to tell, and at least the pace, so that pieces come together: a peer
 /// refuses a flood of small messages. A new phase is told at once, and so are the few pieces of the last
 /// rounds: the guest is about to stand still for them. False if no more will come.
-async fn next_news(changes: &mut watch::Receiver<Progress>, told: &Progress) -> bool {
+async fn next_news(
+    changes: &mut watch::Receiver<Progress>,
+    told: &Progress,
+    pace: Duration,
+) -> bool {
     if told.phase == Phase::Copying {
         let is_other_phase = |now: &Progress| now.phase != told.phase;
         // Either outcome ends the pause.
-        drop(tokio::time::timeout(PACE, changes.wait_for(is_other_phase)).await);
+        drop(tokio::time::timeout(pace, changes.wait_for(is_other_phase)).await);
     }
     changes.wait_for(|now| now != told).await.is_ok()
 }
@@ -163,4 +167,37 @@ fn from_piece(piece: Piece) -> MemoryPiece {
         }
     };
     MemoryPiece { piece: Some(piece) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page() -> Piece {
+        Piece::Segment(SegmentRef { offset: 0, round: 1, pages: 1, checksum: 0 })
+    }
+
+    #[tokio::test]
+    async fn what_is_written_is_told_in_the_middle_of_a_round() {
+        let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
+        let sending = send_progress(Arc::clone(&watched), false, to);
+        tokio::join!(sending, async move {
+            assert_eq!(heard.recv().await.unwrap().unwrap().bytes_written, 0);
+            watched.add_piece(page());
+            assert_eq!(heard.recv().await.unwrap().unwrap().bytes_written, 4096);
+        });
+    }
+
+    #[tokio::test]
+    async fn who_comes_late_hears_of_all_pieces_before_it_is_ready() {
+        let (watched, (to, mut heard)) = (Arc::new(Watched::default()), mpsc::channel(QUEUE));
+        (0..=PIECES_MAX).for_each(|_| watched.add_piece(page()));
+        watched.update(|progress| progress.phase = Phase::Ready { converged: true });
+        tokio::join!(send_progress(watched, true, to), async move {
+            for expected in [("copying", PIECES_MAX), ("ready", 1)] {
+                let message = heard.recv().await.unwrap().unwrap();
+                assert_eq!((message.phase.as_str(), message.pieces.len()), expected);
+            }
+        });
+    }
 }

@@ -357,7 +357,6 @@ impl Run {
         let outage = self.convergence.outage(round.residue);
         tracing::debug!(number = self.round, ?round, ?outage, "round");
         self.watched.update(|progress| {
-            progress.bytes_written += round.bytes;
             progress.residue_bytes = round.residue;
             progress.dirty_bytes_per_s = self.convergence.dirty_rate();
             progress.bandwidth_bytes_per_s = self.convergence.bandwidth();

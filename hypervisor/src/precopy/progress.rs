@@ -36,7 +36,7 @@ pub struct Progress {
     pub generation: u64,
     /// The round that is being written, or was last.
     pub round: u32,
-    /// What was written in all rounds.
+    /// What was written so far, in all rounds.
     pub bytes_written: u64,
     /// What was dirty at the end of the last round.
     pub residue_bytes: u64,
@@ -72,12 +72,16 @@ impl Watched {
     }
 
     pub fn add_piece(&self, piece: Piece) {
+        let bytes = piece.bytes();
         let pieces = {
             let mut pieces = self.pieces();
             pieces.push(piece);
             pieces.len()
         };
-        self.update(|progress| progress.pieces = progress.pieces.max(pieces));
+        self.update(|progress| {
+            progress.pieces = progress.pieces.max(pieces);
+            progress.bytes_written += bytes;
+        });
     }
 
     pub fn now(&self) -> Progress {
