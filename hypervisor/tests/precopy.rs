@@ -117,6 +117,23 @@ async fn wait_phase(stream: &mut Streaming<PreCopyProgress>, phase: &str) -> Pre
 }
 
 #[tokio::test]
+async fn a_guest_whose_memory_still_comes_is_copied_when_it_is_there() {
+    let mut busy = Busy::new(0).await;
+    let file = busy.save(1).await.unwrap().file.unwrap();
+    let free = busy.config.request.fill_bytes_per_s_max;
+    busy.config.request.fill_bytes_per_s_max = 1;
+    busy.vmm.stop().await;
+    busy.vmm = Vmm::created(busy.directory.path(), &busy.config).await;
+    busy.config.request.fill_bytes_per_s_max = free;
+    busy.vmm.load(&file).await.unwrap();
+    busy.vmm.start_within(2, 1000, true).await.unwrap();
+    let mut stream = busy.pre_copy(busy.request(2)).await.unwrap();
+    wait_phase(&mut stream, "ready").await;
+    let file = busy.save(2).await.unwrap().file.unwrap();
+    busy.assert_moves(&file, 3).await;
+}
+
+#[tokio::test]
 async fn a_busy_guest_is_saved_with_little_left_to_write() {
     let mut busy = Busy::new(16).await;
     let request = busy.request(2);

@@ -26,15 +26,17 @@ impl Driver {
         if let Some(job) = self.job.as_ref().filter(is_it) {
             return Ok(Arc::clone(&job.watched));
         }
+        let machine = self.owned()?;
         // The file bears the epoch of the locks, which a lapsed lease has taken away for a while.
-        let machine = self.savable()?;
+        self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
             let checked = check_room(&machine, &options.directory);
             checked.map_err(|source| VmmError::Host { what: "checkpoint", source })?;
         }
         let identity = self.save_identity(options.generation)?;
-        let job = Job::start(&machine, identity, options)?;
+        let loading = self.board.view().memory.clone();
+        let job = Job::start(&machine, identity, options, loading)?;
         let watched = Arc::clone(&job.watched);
         self.board.update(|view| view.pre_copy = Some(Arc::clone(&watched)));
         self.job = Some(job);

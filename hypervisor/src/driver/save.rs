@@ -99,7 +99,7 @@ impl Driver {
 
     /// A VM that was restored a moment ago is saved when its memory is here; the guest runs
     /// meanwhile.
-    pub(super) fn wait_memory_whole(&self) -> Result<(), VmmError> {
+    fn wait_memory_whole(&self) -> Result<(), VmmError> {
         let Some(memory) = self.board.view().memory.clone() else { return Ok(()) };
         memory.hurry();
         loop {

@@ -1,5 +1,6 @@
 //! One pre-copy and its thread.
 
+use std::mem::replace;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -8,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use bellwether_converge::catch_up_max;
 use bellwether_memory::{
-    Buffers, Copier, PageSet, Piece, PreCopyError, RateLimit, RoundStats, StopSignal, collect_dirty,
+    Buffers, Copier, LazyRestore, PageSet, Piece, PreCopyError, RateLimit, RoundStats, StopSignal,
+    collect_dirty,
 };
 use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError, StateFileWriter};
 
@@ -25,6 +27,8 @@ use crate::snapshot::SaveError;
 const THREADS: usize = 4;
 /// How often a pre-copy that is ready looks at what became dirty.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
+/// How often one that waits for restored memory looks whether it is to end.
+const LOAD_INTERVAL: Duration = Duration::from_millis(100);
 /// Nobody keeps a ready pre-copy waiting for longer than this, beyond what a destination may take to catch up.
 const ORDER_MAX: Duration = Duration::from_secs(15);
 
@@ -115,11 +119,12 @@ struct Signals {
 }
 
 impl Job {
-    /// Starts to copy.
+    /// Starts to copy, as soon as memory that is still `loading` after a restore is all there.
     pub fn start(
         machine: &Arc<Machine>,
         identity: Identity,
         options: Options,
+        loading: Option<Arc<LazyRestore>>,
     ) -> Result<Self, JobError> {
         let watched = Arc::new(Watched::default());
         let signals = Arc::new(Signals::default());
@@ -148,7 +153,7 @@ impl Job {
         let (told, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
-            let outcome = run.run();
+            let outcome = run.await_memory(loading).and_then(|()| run.run());
             if let Err(error) = &outcome {
                 tracing::warn!(%error, "the pre-copy has ended");
                 watchers.update(|progress| progress.phase = Phase::Ended(error.to_string()));
@@ -235,6 +240,21 @@ struct Run {
 }
 
 impl Run {
+    /// Watchers hear of it for as long as the load gets on. One that has failed round 0 refuses.
+    fn await_memory(&self, loading: Option<Arc<LazyRestore>>) -> Result<(), JobError> {
+        let Some(memory) = loading else { return Ok(()) };
+        memory.hurry();
+        let mut loaded = 0;
+        while memory.wait_done_for(LOAD_INTERVAL).is_none() {
+            self.is_to_end()?;
+            if replace(&mut loaded, memory.progress().loaded_bytes) < loaded {
+                let elapsed_us = self.begun.elapsed().as_micros() as u64;
+                self.watched.update(|progress| progress.elapsed_us = elapsed_us);
+            }
+        }
+        Ok(())
+    }
+
     fn run(mut self) -> Result<Warm, JobError> {
         let rate = self.options.rate_bytes_per_s.map(RateLimit::new);
         let signals = Arc::clone(&self.signals);
