@@ -31,6 +31,8 @@ const READY_INTERVAL: Duration = Duration::from_millis(5);
 const LOAD_INTERVAL: Duration = Duration::from_millis(100);
 /// Nobody keeps a ready pre-copy waiting for longer than this, beyond what a destination may take to catch up.
 const ORDER_MAX: Duration = Duration::from_secs(15);
+/// One that nobody has watched for so long is forgotten: no destination catches up with it.
+const ALONE_MAX: Duration = Duration::from_secs(60);
 
 /// What a pre-copy is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -405,12 +407,16 @@ impl Run {
     fn wait_ready(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
         let longest = catch_up_max(self.begun.elapsed()) + ORDER_MAX;
-        let until = Instant::now() + longest;
+        let ready = Instant::now();
+        let mut watched_at = ready;
         // One that did not converge is not written again and again for nothing.
         let usual = self.residue() * 5 / 4;
         while !signals.finish.wait(READY_INTERVAL) {
-            if Instant::now() >= until {
-                return Err(JobError::NoSave(longest));
+            if self.watched.has_watchers() {
+                watched_at = Instant::now();
+            }
+            if ready.elapsed() >= longest || watched_at.elapsed() >= ALONE_MAX {
+                return Err(JobError::NoSave(ready.elapsed()));
             }
             let residue = self.collect()?;
             let is_worth_it = !self.convergence.is_small(residue) && residue > usual;

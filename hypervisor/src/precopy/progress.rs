@@ -92,6 +92,10 @@ impl Watched {
         self.sender.subscribe()
     }
 
+    pub fn has_watchers(&self) -> bool {
+        self.sender.receiver_count() > 0
+    }
+
     /// Pieces from this one on, at most so many.
     pub fn pieces_from(&self, from: usize, most: usize) -> Vec<Piece> {
         let pieces = self.pieces();
