@@ -53,8 +53,8 @@
 //!
 //! A VM that waits sealed for a node is claimed back as soon as its sealer is heard from again.
 //!
-//! PreCopy changes nothing of who may run the VM, and nothing depends on it: a seal without it
-//! writes all memory. A VM's rule leaves it out.
+//! PreCopy changes nothing of who may run the VM. A seal after one that has broken fails, and the guest
+//! goes on. A VM's rule can leave it out: then the seal writes all memory.
 //!
 //! Commits that change who may run the VM are made by these transitions and by nothing else:
 //! `Sealed` (Runner or Revoked to Sealed), `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof (to
