@@ -4,6 +4,7 @@
 //! is for people: progress, notes, errors and their remedies.
 
 mod json;
+mod measures;
 mod plan;
 mod progress;
 mod table;
@@ -16,11 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 
 pub use json::ToJson;
+pub use measures::copied;
 pub use plan::migration_plan;
 pub use progress::Progress;
 pub use table::{
-    Table, checkpoint_summary, checkpoints, cluster_status, contexts, copied, event_line,
-    finding_line, migration, node, nodes, task, tasks, vm, vms,
+    Table, checkpoint_summary, checkpoints, cluster_status, contexts, event_line, finding_line,
+    migration, node, nodes, task, tasks, vm, vms,
 };
 pub use time::{coarse, local, now_ms};
 pub use why::{forecast, task_explanation, vm_explanation};

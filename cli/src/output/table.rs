@@ -4,6 +4,7 @@ use bellwether_proto::v1;
 use bellwether_types::{Mac, VmId};
 use comfy_table::{ContentArrangement, presets};
 
+use super::measures::{exact_measures, measure, measures, mebibytes};
 use super::time::{ago, coarse, duration_us, local};
 use crate::contexts::Contexts;
 
@@ -404,85 +405,6 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
     match log.is_empty() {
         true => sheet.render(),
         false => format!("{}Log\n{log}", sheet.render()),
-    }
-}
-
-/// The parts of an outage in the order in which they happen.
-const PARTS: [&str; 8] = ["stop", "save", "seal", "keep", "commit", "load", "lock", "resume"];
-
-/// The measured parts in order, then whatever else was measured; the outage itself left out.
-fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -> Vec<String> {
-    let rank = |name: &str| PARTS.iter().position(|part| *part == name).unwrap_or(PARTS.len());
-    let mut parts: Vec<(&str, String)> = task
-        .measures
-        .iter()
-        .filter(|(key, _)| *key != "outage_us")
-        .map(|(key, value)| show(key, *value))
-        .collect();
-    // The sort is stable, so that what has no rank stays in the order of its keys.
-    parts.sort_by_key(|(name, _)| rank(name));
-    parts.into_iter().map(|(name, value)| format!("{} {value}", name.replace('_', " "))).collect()
-}
-
-/// The outage and all other measures, with each microsecond that was measured.
-fn exact_measures(task: &v1::Task) -> Vec<String> {
-    let outage = task.measures.get("outage_us").map(|us| format!("outage {us} us"));
-    outage.into_iter().chain(measures(task, exact_measure)).collect()
-}
-
-fn exact_measure(key: &str, value: u64) -> (&str, String) {
-    match key.strip_suffix("_us") {
-        Some(name) => (name, format!("{value} us")),
-        None => measure(key, value),
-    }
-}
-
-/// Name and value of a measure; its key ends with its unit.
-fn measure(key: &str, value: u64) -> (&str, String) {
-    match key.rsplit_once('_') {
-        Some((name, "ns")) => (name, duration_us(value / 1_000)),
-        Some((name, "us")) => (name, duration_us(value)),
-        Some((name, "ms")) => (name, duration_us(value.saturating_mul(1_000))),
-        Some((name, "bytes")) => (name, mebibytes(value)),
-        Some((name, "percent")) => (name, format!("{value} %")),
-        Some((name, "s")) if name.ends_with("_bytes_per") => {
-            (name.trim_end_matches("_bytes_per"), format!("{}/s", mebibytes(value)))
-        }
-        _ => (key, value.to_string()),
-    }
-}
-
-/// How far a copy of memory or of disks is, to be put behind the name of its step; empty when nothing is
-/// known.
-pub fn copied(task: &v1::Task) -> String {
-    let part = |name: &str| task.measures.get(name).copied();
-    let disks = (part("disk_bytes"), part("disk_total_bytes"));
-    if let ("checkpoint" | "bring-back", (Some(bytes), Some(total))) = (task.step.as_str(), disks) {
-        return format!(", {} of {} of the disks", mebibytes(bytes), mebibytes(total));
-    }
-    let told = (part("precopy_rounds"), part("precopy_bytes"), part("predicted_outage_us"));
-    let (Some(rounds), Some(bytes), Some(outage)) = told else { return String::new() };
-    if task.step != "pre-copy" {
-        return String::new();
-    }
-    // Before the end of the first round nothing else has been measured.
-    if outage == 0 {
-        return format!(", round {rounds}: {} written", mebibytes(bytes));
-    }
-    let dirty = part("dirty_bytes_per_s").unwrap_or(0);
-    format!(
-        ", round {rounds}: {} written, the guest dirties {}/s, outage if stopped now {}",
-        mebibytes(bytes),
-        mebibytes(dirty),
-        duration_us(outage)
-    )
-}
-
-/// A size in MiB, with a decimal where it tells something.
-fn mebibytes(bytes: u64) -> String {
-    match bytes >> 20 {
-        mib @ 100.. => format!("{mib} MiB"),
-        mib => format!("{mib}.{} MiB", ((bytes % (1 << 20)) * 10) >> 20),
     }
 }
 
