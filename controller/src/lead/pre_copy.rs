@@ -170,11 +170,11 @@ impl<'a> PreCopy<'a> {
         let attempt = self.load_at.filter(|_| !self.waiting.is_empty())?;
         // One instant for both: a destination that does not answer this is found out when the wait for it ends.
         let now = Instant::now();
+        let count = self.waiting.len().min(PIECES_MAX);
         if let Some(lag) = &mut self.lag {
-            lag.note(now, pages(&self.waiting));
+            lag.note(now, pages(&self.waiting), pages(self.waiting.range(..count)));
         }
         self.asked_at = Some(now);
-        let count = self.waiting.len().min(PIECES_MAX);
         let pieces = self.waiting.drain(..count).collect();
         let request = request(self.last.clone(), pieces);
         let orders = self.orders;
@@ -199,7 +199,7 @@ impl<'a> PreCopy<'a> {
     }
 }
 
-fn pages(pieces: &VecDeque<MemoryPiece>) -> u64 {
+fn pages<'a>(pieces: impl IntoIterator<Item = &'a MemoryPiece>) -> u64 {
     let of_one = |piece: &MemoryPiece| match &piece.piece {
         Some(Piece::Chunks(chunks)) => {
             chunks.present.iter().map(|pages| u64::from(pages.count_ones())).sum()
@@ -207,27 +207,36 @@ fn pages(pieces: &VecDeque<MemoryPiece>) -> u64 {
         Some(Piece::Segment(segment)) => u64::from(segment.pages),
         None => 0,
     };
-    pieces.iter().map(of_one).sum()
+    pieces.into_iter().map(of_one).sum()
 }
 
 /// How far the destination is behind a source that is ready.
 struct Lag {
     /// Soon after this the source gives up.
     latest: Instant,
-    /// The fewest pages that were left to read, and when that was.
+    /// The fewest pages that were left to read.
     least: u64,
+    /// Those of them that it has not read yet. Only then does it show whether it reads faster than the source
+    /// writes: pages of round 0 take longer than later ones, because the host has to find memory for them.
+    lap: u64,
+    /// Until when it counted as coming closer.
     closer_at: Instant,
 }
 
 impl Lag {
     fn new(now: Instant, until_ready: Duration, behind: u64) -> Self {
-        Self { latest: now + catch_up_max(until_ready), least: behind, closer_at: now }
+        Self { latest: now + catch_up_max(until_ready), least: behind, lap: behind, closer_at: now }
     }
 
-    fn note(&mut self, now: Instant, behind: u64) {
+    /// It has answered, and is asked for so many of the pages that it is behind.
+    fn note(&mut self, now: Instant, behind: u64, asked: u64) {
         if behind < self.least {
-            (self.least, self.closer_at) = (behind, now);
+            (self.least, self.lap) = (behind, behind);
         }
+        if self.lap > 0 {
+            self.closer_at = now;
+        }
+        self.lap = self.lap.saturating_sub(asked);
     }
 
     /// When the guest is stopped all the same.
@@ -272,15 +281,24 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_destination_is_judged_when_it_has_read_all_that_it_was_behind() {
+        let ready = Instant::now();
+        let at = |seconds| ready + Duration::from_secs(seconds);
+        let mut lag = Lag::new(ready, Duration::from_secs(100), 1000);
+        (1..=24).for_each(|second| lag.note(at(second), 1000 + second, 50));
+        assert_eq!(lag.until(), at(25));
+    }
+
+    #[test]
     fn a_destination_that_catches_up_is_waited_for() {
         let ready = Instant::now();
         let at = |seconds| ready + Duration::from_secs(seconds);
         let mut lag = Lag::new(ready, Duration::from_secs(100), 1000);
         assert_eq!(lag.until(), at(5));
-        lag.note(at(4), 900);
-        lag.note(at(8), 950);
+        lag.note(at(4), 900, 900);
+        lag.note(at(8), 950, 900);
         assert_eq!(lag.until(), at(9), "it has come no closer since");
-        (9..400).for_each(|second| lag.note(at(second), 900 - second));
+        (9..400).for_each(|second| lag.note(at(second), 900 - second, 1));
         assert_eq!(lag.until(), at(345), "the source does not wait for ever");
     }
 }
