@@ -151,6 +151,7 @@ impl Driver {
             Command::Load { file, options, reply } => reply.send(self.load(&file, options)),
             Command::Start { epoch, wait, consume, reply } => {
                 reply.send(self.start(epoch, wait, consume));
+                self.close_source();
                 self.forget_spent();
             }
             Command::Pause(reply) => reply.send(self.pause()),
@@ -276,8 +277,12 @@ impl Driver {
         }
     }
 
-    /// Closes the file that memory came from: its room would stay taken after its removal.
+    /// Closes the file that memory came from: its room would stay taken after its removal. Not while the
+    /// guest waits for its start: the index of a large one takes 20 ms to free.
     fn close_source(&self) {
+        if !self.source.is_complete || self.phase == Phase::Loaded {
+            return;
+        }
         let mut memory = None;
         self.board.update(|view| memory = view.memory.take());
         at_leisure(|| drop(memory));
