@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::common::{Config, LONG, Vmm, assert_refused, disk};
 use bellwether_proto::v1::{
-    AbortPreCopyRequest, LoadAheadRequest, PreCopyProgress, PreCopyRequest, SaveReply, SaveRequest,
-    StateFile,
+    AbortPreCopyRequest, AcknowledgeRequest, LoadAheadRequest, PreCopyProgress, PreCopyRequest,
+    SaveReply, SaveRequest, StateFile,
 };
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -234,6 +234,35 @@ async fn what_cannot_converge_gives_up_with_numbers_or_finishes_with_a_predictio
     assert!(!ready.converged && ready.outage_us > 10_000, "{ready:?}");
     let file = busy.save(2).await.unwrap().file.unwrap();
     busy.assert_moves(&file, 2).await;
+}
+
+/// The destination takes so long for round 0 that the guest rewrites all its pattern meanwhile.
+#[tokio::test]
+async fn rounds_wait_for_the_destination_and_do_not_converge_if_it_is_too_slow() {
+    let mut busy = Busy::new(32).await;
+    let request = PreCopyRequest {
+        tell_pieces: true,
+        finish_anyway: false,
+        downtime_ms: 10,
+        time_max_ms: 1000,
+        rate_bytes_per_s: 200 * MIB,
+        ..busy.request(2)
+    };
+    let mut stream = busy.pre_copy(request).await.unwrap();
+    let mut read = AcknowledgeRequest { generation: 2, pieces: 0 };
+    busy.vmm.client.acknowledge(read).await.unwrap();
+    let foreign = AcknowledgeRequest { generation: 1, pieces: u64::MAX };
+    let mut last = PreCopyProgress::default();
+    while last.held_back_us < 1_500_000 {
+        last = timeout(LONG, stream.message()).await.unwrap().unwrap().unwrap();
+        assert_eq!((last.phase.as_str(), last.round), ("copying", 0), "{}", last.reason);
+        read.pieces += last.pieces.len() as u64;
+        busy.vmm.client.acknowledge(foreign).await.unwrap();
+    }
+    busy.vmm.client.acknowledge(read).await.unwrap();
+    let ended = stream_end(&mut stream).await;
+    assert!(ended.reason.contains("cannot converge"), "{ended:?}");
+    busy.assert_no_file().await;
 }
 
 #[tokio::test]

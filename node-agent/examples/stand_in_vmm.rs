@@ -267,6 +267,13 @@ impl Vmm for StandIn {
         Err(Status::unimplemented("the stand-in has no memory to load"))
     }
 
+    async fn acknowledge(
+        &self,
+        _: Request<v1::AcknowledgeRequest>,
+    ) -> Answered<v1::AcknowledgeReply> {
+        Ok(Response::new(v1::AcknowledgeReply {}))
+    }
+
     async fn abort_pre_copy(&self, _: Request<v1::AbortPreCopyRequest>) -> Answered<v1::VmmStatus> {
         Ok(Response::new(self.lock().status()))
     }

@@ -15,6 +15,7 @@ macro_rules! points {
                 Order::Activate { .. } => concat!("agent.activate.", $side),
                 Order::PreCopy => concat!("agent.pre-copy.", $side),
                 Order::EndPreCopy => concat!("agent.end-pre-copy.", $side),
+                Order::Acknowledge => concat!("agent.acknowledge.", $side),
                 Order::LoadAhead => concat!("agent.load-ahead.", $side),
                 Order::Seal => concat!("agent.seal.", $side),
                 Order::Checkpoint => concat!("agent.checkpoint.", $side),

@@ -172,6 +172,13 @@ impl Agent for AgentService {
         Ok(Response::new(v1::EndPreCopyReply {}))
     }
 
+    async fn acknowledge(
+        &self,
+        request: Request<v1::AcknowledgePiecesRequest>,
+    ) -> Answered<v1::AcknowledgeReply> {
+        self.acknowledge_pieces(request.into_inner()).await.map(Response::new)
+    }
+
     async fn load_ahead(
         &self,
         request: Request<v1::LoadPiecesRequest>,

@@ -224,6 +224,16 @@ impl<'a> Orders<'a> {
         }
     }
 
+    /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
+    pub async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
+        let order = self.order(source.node, source.epoch)?;
+        let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });
+        match self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc) {
+            Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
     /// Ends the pre-copy of this task. One that cannot be reached gives up by itself.
     async fn end_pre_copy(&self, source: &Runner) -> Result<()> {
         let order = self.order(source.node, source.epoch)?;

@@ -70,18 +70,12 @@ impl Limits {
     }
 }
 
-/// How long a source that took this long to get ready waits for a destination that comes closer. How far one
-/// that reads slowly is behind grows with the memory, and what it has not read makes the outage longer.
-pub fn catch_up_max(until_ready: Duration) -> Duration {
-    until_ready.saturating_mul(3).saturating_add(Duration::from_secs(45))
-}
-
 /// What one round has measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Round {
     /// What was written.
     pub bytes: u64,
-    /// How long it took, waits for a rate limit included: in this time the residue came up.
+    /// How long it took, waits for a rate limit and for the destination included: in this time the residue came up.
     pub took: Duration,
     /// How long the threads were busy with it, on average.
     pub busy: Duration,
@@ -132,6 +126,9 @@ const PROGRESS: f64 = 0.9;
 const WORTH_IT: f64 = 0.7;
 /// A residue that is written in this time need not be smaller yet: the last rounds see to that.
 const SMALL: Duration = Duration::from_millis(16);
+/// A destination that keeps up is behind by what is written in this time: it hears of pieces, reads them, and
+/// says so.
+const WINDOW: Duration = Duration::from_millis(60);
 /// A residue that is written in this time is as good as none.
 const NOTHING: Duration = Duration::from_micros(500);
 /// A guest is slowed down by this more at a time, percent.
@@ -233,6 +230,16 @@ impl Convergence {
         let took = self.writing(residue) + self.sync;
         let left = self.dirty_rate * took.as_secs_f64();
         self.writing(residue) > NOTHING && left < residue as f64 * WORTH_IT
+    }
+
+    /// How far the destination may be behind at the end of a round, bytes. Of round 0 it has to read all.
+    pub fn window(&self) -> u64 {
+        (self.bandwidth * WINDOW.as_secs_f64()) as u64
+    }
+
+    /// Whether writing so much alone takes longer than the guest may stand still.
+    pub fn exceeds_budget(&self, residue: u64) -> bool {
+        residue >= TELLING_BYTES && self.writing(residue) > self.limits.downtime
     }
 
     /// Whether a waiting pre-copy may append so much more.

@@ -67,6 +67,7 @@ pub fn to_progress(progress: &Progress) -> PreCopyProgress {
         outage_us: progress.outage_us,
         slowed_percent: progress.slowed_percent,
         elapsed_us: progress.elapsed_us,
+        held_back_us: progress.held_back_us,
         pieces: vec![],
         path: progress.path.display().to_string(),
         epoch: progress.epoch,

@@ -1,4 +1,4 @@
-//! The service: each call becomes a command to the driver, but for status and console.
+//! The service: each call becomes a command to the driver, but for status, console and acknowledgements.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use std::time::Duration;
 use bellwether_memory::AheadStats;
 use bellwether_proto::v1::vmm_server::Vmm;
 use bellwether_proto::v1::{
-    AbortPreCopyRequest, AdjustRequest, AgentInfo, AskAgentRequest, BringBackRequest,
-    CheckpointReply, ConsoleInput, CopyProgress, CreateRequest, DiskSize, HandOverRequest,
-    LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest, LockRequest, PauseRequest, PlugReply,
-    PlugRequest, PreCopyProgress, PreCopyRequest, ResumeRequest, SaveReply, SaveRequest,
-    SetBalloonRequest, ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply,
-    StopRequest, TakeCheckpointRequest, VmmStatus,
+    AbortPreCopyRequest, AcknowledgeReply, AcknowledgeRequest, AdjustRequest, AgentInfo,
+    AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
+    DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
+    LockRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
+    ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest, StartReply,
+    StartRequest, StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::{Epoch, StateFileRef, VmSpec};
 use tokio::sync::mpsc;
@@ -232,6 +232,18 @@ impl Vmm for Service {
         _: Request<AbortPreCopyRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         self.ask_status(Command::AbortPreCopy).await
+    }
+
+    async fn acknowledge(
+        &self,
+        request: Request<AcknowledgeRequest>,
+    ) -> Result<Response<AcknowledgeReply>, Status> {
+        let AcknowledgeRequest { generation, pieces } = request.into_inner();
+        let watched = self.handle.board.view().pre_copy.clone();
+        if let Some(watched) = watched.filter(|watched| watched.now().generation == generation) {
+            watched.acknowledge(pieces as usize);
+        }
+        Ok(Response::new(AcknowledgeReply {}))
     }
 
     async fn take_checkpoint(

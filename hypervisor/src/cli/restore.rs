@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use bellwether_proto::v1::vmm_client::VmmClient;
-use bellwether_proto::v1::{PreCopyProgress, PreCopyRequest, SaveReply, SaveRequest, StopRequest};
+use bellwether_proto::v1::{
+    AcknowledgeRequest, PreCopyProgress, PreCopyRequest, SaveReply, SaveRequest, StopRequest,
+};
 use bellwether_statefile::{Header, StateFile};
 use bellwether_types::{Epoch, StateFileRef};
 use tokio::task::JoinHandle;
@@ -114,6 +116,7 @@ async fn load_along(
     save: SaveRequest,
 ) -> Result<SaveReply> {
     let (mut is_created, mut saving, mut ready_since) = (false, None, None);
+    let mut read = AcknowledgeRequest { generation: save.generation, pieces: 0 };
     while let Some(progress) = stream.message().await.map_err(client::explain)? {
         client::show_progress(&progress)?;
         // The guest stands: what is not here yet is read from the sealed file, not piece by piece.
@@ -130,7 +133,12 @@ async fn load_along(
             is_created = true;
         }
         let is_ready = progress.phase == "ready";
+        read.pieces += progress.pieces.len() as u64;
         let loaded = load_pieces(handle, progress).await?;
+        if saving.is_none() {
+            // A source that is gone ends its stream, and one of an earlier build does not wait.
+            let _unheard = source.clone().acknowledge(read).await;
+        }
         if is_ready && saving.is_none() && has_caught_up(loaded, &mut ready_since) {
             let (mut source, save) = (source.clone(), save.clone());
             saving = Some(tokio::spawn(async move { source.save(save).await }));

@@ -210,7 +210,8 @@ fn pre_copy_kind(error: &JobError) -> Kind {
         JobError::Create(error) => save_kind(error),
         JobError::Log(source) | JobError::Thread(source) => io_kind(source),
         JobError::CannotConverge { .. }
-        | JobError::NoSave(_)
+        | JobError::NoSave
+        | JobError::NotRead
         | JobError::Ended(_)
         | JobError::Used
         | JobError::Kvm(KvmError::LogInUse) => Kind::Precondition,

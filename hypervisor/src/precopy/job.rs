@@ -1,5 +1,6 @@
 //! One pre-copy and its thread.
 
+use std::fmt;
 use std::mem::replace;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,7 +8,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bellwether_converge::catch_up_max;
 use bellwether_memory::{
     Buffers, Copier, LazyRestore, PageSet, Piece, PreCopyError, RateLimit, RoundStats, StopSignal,
     collect_dirty,
@@ -27,12 +27,10 @@ use crate::snapshot::SaveError;
 const THREADS: usize = 4;
 /// How often a pre-copy that is ready looks at what became dirty.
 const READY_INTERVAL: Duration = Duration::from_millis(5);
-/// How often one that waits for restored memory looks whether it is to end.
-const LOAD_INTERVAL: Duration = Duration::from_millis(100);
-/// Nobody keeps a ready pre-copy waiting for longer than this, beyond what a destination may take to catch up.
-const ORDER_MAX: Duration = Duration::from_secs(15);
-/// One that nobody has watched for so long is forgotten: no destination catches up with it.
-const ALONE_MAX: Duration = Duration::from_secs(60);
+/// How often one that waits for restored memory or for its destination looks whether it is to end.
+const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+/// One that has waited for so long, for the save or for a word of its destination, is forgotten.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// What a pre-copy is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,12 +64,14 @@ pub enum JobError {
     Thread(#[source] std::io::Error),
     #[error(
         "pre-copy: it cannot converge: the guest dirties {dirty_mib_s} MiB/s, the storage takes \
-         {bandwidth_mib_s} MiB/s; a save now would stop the guest for about {outage_ms} ms. Ask to \
+         {bandwidth_mib_s} MiB/s{held_back}; a save now would stop the guest for about {outage_ms} ms. Ask to \
          finish all the same, allow a longer outage, or calm the guest"
     )]
-    CannotConverge { dirty_mib_s: u64, bandwidth_mib_s: u64, outage_ms: u128 },
-    #[error("pre-copy: nobody asked for the save within {} s", .0.as_secs())]
-    NoSave(Duration),
+    CannotConverge { dirty_mib_s: u64, bandwidth_mib_s: u64, held_back: HeldBack, outage_ms: u128 },
+    #[error("pre-copy: nobody asked for the save within {} s", WAIT_MAX.as_secs())]
+    NoSave,
+    #[error("pre-copy: the destination has read nothing for {} s", WAIT_MAX.as_secs())]
+    NotRead,
     #[error("pre-copy: aborted")]
     Aborted,
     /// Asked again for a file that never came to be.
@@ -79,6 +79,21 @@ pub enum JobError {
     Ended(String),
     #[error("pre-copy: its file went with the save that failed")]
     Used,
+}
+
+/// How much of its time a pre-copy has waited for its destination; worth a word if that is much.
+#[derive(Debug)]
+pub struct HeldBack {
+    percent: u64,
+}
+
+impl fmt::Display for HeldBack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.percent {
+            ..25 => Ok(()),
+            percent => write!(f, ", and the destination was waited for {percent} % of the time"),
+        }
+    }
 }
 
 /// A file that holds all but the residue, and what is needed to write that.
@@ -247,7 +262,7 @@ impl Run {
         let Some(memory) = loading else { return Ok(()) };
         memory.hurry();
         let mut loaded = 0;
-        while memory.wait_done_for(LOAD_INTERVAL).is_none() {
+        while memory.wait_done_for(WAIT_INTERVAL).is_none() {
             self.is_to_end()?;
             if replace(&mut loaded, memory.progress().loaded_bytes) < loaded {
                 let elapsed_us = self.begun.elapsed().as_micros() as u64;
@@ -268,6 +283,10 @@ impl Run {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
             self.last_rounds(verdict == Verdict::Converged)?;
+            // The guest may have become busier since.
+            if self.convergence.exceeds_budget(self.residue()) {
+                self.accept_longer_outage()?;
+            }
         }
         let Self { writer, rest, round, braking, hinting, spent, .. } = self;
         Ok(Warm { writer, rest, round: round + 1, braking, hinting, spent })
@@ -359,9 +378,29 @@ impl Run {
         let syncing = Instant::now();
         self.writer.flush()?;
         let sync = syncing.elapsed();
+        self.await_destination()?;
         let residue = self.collect()?;
         let RoundStats { bytes, busy, .. } = *stats;
         Ok(Round { bytes, took: begun.elapsed(), busy, residue, sync })
+    }
+
+    /// A round lasts until the destination is close behind, so the slower of the two decides whether the rounds
+    /// converge. A save that is asked for waits for nobody.
+    fn await_destination(&self) -> Result<(), JobError> {
+        let mut heard_at = Instant::now();
+        loop {
+            let (backlog, begun) = (self.watched.backlog(), Instant::now());
+            if backlog <= self.convergence.window() || self.is_to_end()? {
+                return Ok(());
+            }
+            if self.watched.wait_backlog_below(backlog, WAIT_INTERVAL) {
+                heard_at = Instant::now();
+            } else if heard_at.elapsed() >= WAIT_MAX {
+                return Err(JobError::NotRead);
+            }
+            let waited_us = begun.elapsed().as_micros() as u64;
+            self.watched.update(|progress| progress.held_back_us += waited_us);
+        }
     }
 
     /// Adds what became dirty, and gives the residue.
@@ -391,32 +430,36 @@ impl Run {
     /// What the measurements mean for whoever asked.
     fn decide(&self, verdict: Verdict) -> Result<(), JobError> {
         let converged = verdict == Verdict::Converged;
-        if !converged && !self.options.finish_anyway {
-            let residue = self.residue();
-            return Err(JobError::CannotConverge {
-                dirty_mib_s: self.convergence.dirty_rate() >> 20,
-                bandwidth_mib_s: self.convergence.bandwidth() >> 20,
-                outage_ms: self.convergence.outage(residue).as_millis(),
-            });
+        if !converged {
+            self.accept_longer_outage()?;
         }
         self.watched.update(|progress| progress.phase = Phase::Ready { converged });
         Ok(())
     }
 
+    /// Gives up, unless it was asked to finish all the same.
+    fn accept_longer_outage(&self) -> Result<(), JobError> {
+        if self.options.finish_anyway {
+            return Ok(());
+        }
+        let so_far = self.watched.now();
+        Err(JobError::CannotConverge {
+            dirty_mib_s: self.convergence.dirty_rate() >> 20,
+            bandwidth_mib_s: self.convergence.bandwidth() >> 20,
+            held_back: HeldBack { percent: so_far.held_back_us * 100 / so_far.elapsed_us.max(1) },
+            outage_ms: self.convergence.outage(self.residue()).as_millis(),
+        })
+    }
+
     /// Keeps the residue small until somebody saves.
     fn wait_ready(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
-        let longest = catch_up_max(self.begun.elapsed()) + ORDER_MAX;
         let ready = Instant::now();
-        let mut watched_at = ready;
         // One that did not converge is not written again and again for nothing.
         let usual = self.residue() * 5 / 4;
         while !signals.finish.wait(READY_INTERVAL) {
-            if self.watched.has_watchers() {
-                watched_at = Instant::now();
-            }
-            if ready.elapsed() >= longest || watched_at.elapsed() >= ALONE_MAX {
-                return Err(JobError::NoSave(ready.elapsed()));
+            if ready.elapsed() >= WAIT_MAX {
+                return Err(JobError::NoSave);
             }
             let residue = self.collect()?;
             let is_worth_it = !self.convergence.is_small(residue) && residue > usual;

@@ -4,6 +4,7 @@
 //! ```text
 //!   driver                          the job's thread
 //!   start ------------------------> log on, file, round 0, round 1, ...   -- progress --> watchers
+//!                                       |  each waits for the destination    <-- acknowledged --
 //!                                       |converged, or stuck and so asked
 //!                                     ready: short rounds keep the residue small
 //!   save: finish ------------------> stops after what it is writing

@@ -1,7 +1,8 @@
 //! What others see of a pre-copy: numbers, and the pieces of the file that are complete.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bellwether_memory::Piece;
 use tokio::sync::watch;
@@ -48,21 +49,33 @@ pub struct Progress {
     pub slowed_percent: u32,
     pub memory_bytes: u64,
     pub elapsed_us: u64,
+    /// How long the rounds have waited for the destination.
+    pub held_back_us: u64,
     /// How many pieces of the file are complete.
     pub pieces: usize,
 }
 
 /// A progress that one thread writes and others watch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Watched {
     sender: watch::Sender<Progress>,
-    /// All pieces in the order in which they became complete, for readers that come late.
-    pieces: Mutex<Vec<Piece>>,
+    pieces: Mutex<Pieces>,
+    acknowledged: Condvar,
 }
 
-impl Default for Watched {
-    fn default() -> Self {
-        Self { sender: watch::Sender::new(Progress::default()), pieces: Mutex::default() }
+#[derive(Debug, Default)]
+struct Pieces {
+    /// In the order in which they became complete, for readers that come late.
+    all: Vec<Piece>,
+    /// How many of them the destination has read; none while nobody has said that there is one.
+    read: Option<usize>,
+    /// The memory in the others.
+    unread_bytes: u64,
+}
+
+impl Pieces {
+    fn backlog(&self) -> u64 {
+        if self.read.is_some() { self.unread_bytes } else { 0 }
     }
 }
 
@@ -75,8 +88,9 @@ impl Watched {
         let bytes = piece.bytes();
         let pieces = {
             let mut pieces = self.pieces();
-            pieces.push(piece);
-            pieces.len()
+            pieces.all.push(piece);
+            pieces.unread_bytes += bytes;
+            pieces.all.len()
         };
         self.update(|progress| {
             progress.pieces = progress.pieces.max(pieces);
@@ -92,17 +106,63 @@ impl Watched {
         self.sender.subscribe()
     }
 
-    pub fn has_watchers(&self) -> bool {
-        self.sender.receiver_count() > 0
-    }
-
     /// Pieces from this one on, at most so many.
     pub fn pieces_from(&self, from: usize, most: usize) -> Vec<Piece> {
         let pieces = self.pieces();
-        pieces.iter().skip(from).take(most).cloned().collect()
+        pieces.all.iter().skip(from).take(most).cloned().collect()
     }
 
-    fn pieces(&self) -> MutexGuard<'_, Vec<Piece>> {
+    /// The destination has read the first `count` pieces. A leader that takes over counts from 0 again.
+    pub fn acknowledge(&self, count: usize) {
+        let mut pieces = self.pieces();
+        let before = pieces.read.unwrap_or(0);
+        let count = count.clamp(before, pieces.all.len());
+        pieces.unread_bytes -= pieces.all[before..count].iter().map(Piece::bytes).sum::<u64>();
+        pieces.read = Some(count);
+        self.acknowledged.notify_all();
+    }
+
+    /// The bytes that the destination has yet to read.
+    pub fn backlog(&self) -> u64 {
+        self.pieces().backlog()
+    }
+
+    /// Waits until the destination has less than `backlog` to read, at most so long; false if it has not.
+    pub fn wait_backlog_below(&self, backlog: u64, longest: Duration) -> bool {
+        let is_behind = |pieces: &mut Pieces| pieces.backlog() >= backlog;
+        let waited = self.acknowledged.wait_timeout_while(self.pieces(), longest, is_behind);
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+
+    fn pieces(&self) -> MutexGuard<'_, Pieces> {
         self.pieces.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_statefile::{PAGE_SIZE, SegmentRef};
+
+    use super::*;
+
+    #[test]
+    fn the_highest_acknowledgement_counts_and_none_for_what_is_not_written() {
+        let watched = Watched::default();
+        let add = |pages| {
+            watched.add_piece(Piece::Segment(SegmentRef {
+                offset: 0,
+                round: 1,
+                pages,
+                checksum: 0,
+            }));
+        };
+        [1, 2, 4].into_iter().for_each(add);
+        assert_eq!(watched.backlog(), 0, "a save has no destination");
+        for (count, pages) in [(0, 7), (2, 4), (1, 4), (usize::MAX, 0)] {
+            watched.acknowledge(count);
+            assert_eq!(watched.backlog(), pages * PAGE_SIZE, "after {count}");
+        }
+        add(8);
+        assert_eq!(watched.backlog(), 8 * PAGE_SIZE);
     }
 }

@@ -332,6 +332,7 @@ impl Machine {
             (Order::PreCopy | Order::Checkpoint, _) => wrong("one that is active"),
             (Order::EndPreCopy, Active) => Ok(Action::EndPreCopy),
             (Order::EndPreCopy, _) => Ok(Action::Answer(Answer::Done)),
+            (Order::Acknowledge, _) => Ok(Action::LoadAhead),
             (Order::Seal, Active) => Ok(Action::Save),
             (Order::Seal, Sealed) => match &current.sealed {
                 Some(sealed) => Ok(Action::Answer(Answer::Sealed(sealed.clone()))),

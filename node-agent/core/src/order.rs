@@ -26,6 +26,8 @@ pub enum Order {
     PreCopy,
     /// End that, and remove the file.
     EndPreCopy,
+    /// Tell the source of a pre-copy how far its destination has read.
+    Acknowledge,
     /// Load parts of a file that is not sealed yet.
     LoadAhead,
     /// Stop the guest and seal its state on the storage.
@@ -64,6 +66,7 @@ impl Order {
             Self::Activate { .. } => "activate",
             Self::PreCopy => "pre-copy",
             Self::EndPreCopy => "end-pre-copy",
+            Self::Acknowledge => "acknowledge",
             Self::LoadAhead => "load-ahead",
             Self::Seal => "seal",
             Self::Checkpoint => "checkpoint",

@@ -203,7 +203,7 @@ impl Owner {
         let result = self.obey(&command).await;
         match &result {
             // Hundreds of them in a move, and none changes a state.
-            Ok(_) if matches!(command.stamped.order, Order::LoadAhead) => {}
+            Ok(_) if matches!(command.stamped.order, Order::LoadAhead | Order::Acknowledge) => {}
             Ok(_) => tracing::info!(vm_id = %self.vm, %epoch, task, order = word, "obeyed"),
             Err(status) => {
                 let reason = status.message();

@@ -15,6 +15,8 @@ use crate::vmm::{CallError, Vmm, bounded};
 
 /// A VM that was restored a moment ago is copied when its memory is here.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
+/// The VMM only notes a number.
+const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
 /// Reading what one order names, on storage that is slow.
 const LOAD_MAX: Duration = Duration::from_secs(60);
 
@@ -45,6 +47,17 @@ impl AgentService {
         };
         let mut client = vmm.client();
         bounded("pre-copy", BEGIN_MAX, None, client.pre_copy(asked)).await.map_err(status)
+    }
+
+    pub(super) async fn acknowledge_pieces(
+        &self,
+        request: v1::AcknowledgePiecesRequest,
+    ) -> Result<v1::AcknowledgeReply, Status> {
+        let v1::AcknowledgePiecesRequest { order, pieces } = request;
+        let generation = order.as_ref().map_or(0, |order| order.task);
+        let mut client = self.connection(order, Order::Acknowledge, Details::Plain).await?.client();
+        let call = client.acknowledge(v1::AcknowledgeRequest { generation, pieces });
+        bounded("acknowledgement", ACKNOWLEDGE_MAX, None, call).await.map_err(status)
     }
 
     pub(super) async fn load_pieces(

@@ -95,6 +95,29 @@ async fn rules_say_whether_and_how() -> Result<()> {
     cluster.finish()
 }
 
+#[tokio::test]
+async fn a_source_waits_for_its_destination() -> Result<()> {
+    let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
+    let (_guest, watch) = busy(&cluster, 4).await?;
+    cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "128"]).await?;
+    let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
+    // By then the destination has said that it can read along.
+    let source = cluster.failpoints()?.hold("agent.pre-copy.before")?;
+    let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
+    source.wait_reached(SOON).await?;
+    let destination = cluster.failpoints()?.hold("agent.load-ahead.before")?;
+    source.let_go();
+    let held = wait_for("the source to be held back", SOON, async || {
+        let task = cluster.admin().task(task).await?;
+        Ok((measure(&task, "held_back_us")? > 300_000).then_some(task))
+    });
+    ensure!(measure(&held.await?, "precopy_rounds")? == 1, "the source has run ahead");
+    destination.let_go();
+    cluster.admin().task_done(task, SOON).await?;
+    watch.verifies_again(SOON).await?;
+    cluster.finish()
+}
+
 /// In the middle of the rounds, not at a step: the limit makes them long enough to be met.
 #[tokio::test]
 async fn kill_anybody_while_rounds_are_written() -> Result<()> {

@@ -134,6 +134,13 @@ impl Agent for Host {
         absent("memory")
     }
 
+    async fn acknowledge(
+        &self,
+        _: Request<v1::AcknowledgePiecesRequest>,
+    ) -> Answered<v1::AcknowledgeReply> {
+        absent("memory")
+    }
+
     async fn load_ahead(&self, _: Request<v1::LoadPiecesRequest>) -> Answered<v1::LoadAheadReply> {
         absent("memory")
     }
