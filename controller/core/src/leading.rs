@@ -16,6 +16,9 @@ const STALL_MS: u64 = 500;
 /// have let a guest run is tried elsewhere, and one that can have is treated as a lost node: the
 /// locks decide.
 const PATIENCE_MS: u64 = 30_000;
+/// What an order to load allows for each MiB: 100 MiB/s. It is given a second time before patience ends,
+/// so half of that speed is enough.
+const READ_MS_PER_MIB: u64 = 10;
 
 /// When this leadership began to listen.
 ///
@@ -85,6 +88,14 @@ impl Patience {
         });
         now.saturating_sub(since)
     }
+}
+
+/// How much longer than other orders a load may take: a host without userfaultfd reads all memory before
+/// it answers. A guest that could go on at its source is not kept standing for that.
+pub fn reading_ms(state: &State, task: &Task) -> u64 {
+    let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Load(_)));
+    let vm = vm.filter(|vm| saga::can_claim_back(state, task, vm).is_none());
+    vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB))
 }
 
 /// Whether the runner writes the state file that a task waits for, by its agent's last report.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_core::answer::Failure;
 use bellwether_core::forecast::rate_bytes_per_s;
+use bellwether_core::leading::reading_ms;
 use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
 use bellwether_core::state::{Node, Runner};
@@ -314,7 +315,8 @@ impl<'a> Orders<'a> {
             file: Some(file.into()),
         };
         let mut agent = self.agent(attempt.node)?;
-        let reply = agent.load_state(within(SHORT, request)).await.map_err(failure)?.into_inner();
+        let time = SHORT + Duration::from_millis(reading_ms(&self.controller.state(), self.task));
+        let reply = agent.load_state(within(time, request)).await.map_err(failure)?.into_inner();
         let measures = Measures::from([("load_us".into(), reply.load_us)]);
         Ok(StepEvent::Loaded { measures })
     }

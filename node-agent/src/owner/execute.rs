@@ -15,8 +15,9 @@ use crate::storage::{self, StorageError};
 use crate::vmm::{CallError, Vmm, bounded};
 use crate::wire;
 
-/// Reading and checking a state file's header and device states, on storage that may be slow.
-const LOAD_MAX: Duration = Duration::from_secs(60);
+/// Without userfaultfd a load reads all memory, and a VMM refuses a second one behind it. So the leader says
+/// how long is too long: its release calls the wait off.
+const LOAD_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The first instruction after the locks are held.
 const START_MAX: Duration = Duration::from_secs(30);
 /// Writing all memory of a large guest to slow storage.
@@ -167,8 +168,7 @@ impl Owner {
         let request =
             v1::LoadRequest { file: Some(v1::StateFile::from(file)), fit: true, host_tsc: false };
         let recall = self.recall(&command.stamped);
-        let reply =
-            bounded("load", self.node.allow(LOAD_MAX), recall, client.load(request)).await?;
+        let reply = bounded("load", LOAD_MAX, recall, client.load(request)).await?;
         Ok(Reply::Answer(Answer::Loaded { load_us: reply.load_us }))
     }
 

@@ -6,6 +6,7 @@ use bellwether_types::{FenceProof, NodeId, StateFileRef, VmId};
 use super::model::{Fate, Model, Phase};
 use super::scenarios::{refused_until, running, until, until_adopted};
 use crate::command::Change;
+use crate::leading::reading_ms;
 use crate::task::TaskRequest;
 use crate::{Outcome, Place, StepEvent, TaskKind, reconcile};
 
@@ -83,6 +84,27 @@ fn a_seal_that_goes_on_is_waited_for_however_long_it_takes() {
     model.end_seal(node, vm, epoch, true);
     model.settle(4);
     assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())));
+}
+
+#[test]
+fn a_load_has_time_for_all_memory_unless_its_source_can_go_on() {
+    let (mut model, vm, node) = running();
+    model.begin(vm, TaskKind::Migrate);
+    until(&mut model, vm, "seal");
+    let task = model.state.vms[&vm].task.unwrap();
+    let allowed_ms = |model: &Model| reading_ms(&model.state, &model.state.tasks[&task]);
+    assert_eq!(allowed_ms(&model), 0, "it is ordered along with the claim");
+
+    let epoch = model.place(vm).runner().unwrap().epoch;
+    let file = StateFileRef { path: "/s/f".into(), hash: [0; 32], epoch, bytes: 1 };
+    let event = StepEvent::Sealed { file, measures: Default::default() };
+    let step_no = model.state.tasks[&task].step_no;
+    model.apply(Change::Advance { task, step_no, event });
+    assert_eq!(allowed_ms(&model), 0, "the source holds the guest");
+
+    let boot_id = model.state.nodes[&node].boot_id.unwrap();
+    model.apply(Change::NodeUnknown { node, boot_id });
+    assert_eq!(allowed_ms(&model), 10 * model.state.vms[&vm].spec.memory_mib);
 }
 
 #[test]
