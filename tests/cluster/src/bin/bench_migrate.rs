@@ -159,7 +159,8 @@ struct Moved {
     /// The same without the time in which the whole machine stood.
     without_stalls_ms: f64,
     total_s: f64,
-    /// Of both hosts and the controllers, beyond what they take without a move.
+    /// Of both hosts and the controllers until the state file is gone. What they take at rest is not subtracted:
+    /// it has the host's work for the guest in it, which is not done while the guest stands or waits.
     processor_s: f64,
     /// What the guest really rewrote meanwhile: less than it was told to, if its processor is too slow.
     dirtied_mib_s: f64,
@@ -187,13 +188,13 @@ impl Run {
             set_pre_copy(&self.cluster, rule).await?;
             let mut moved = Vec::new();
             for number in 1..=moves {
-                let one = self.move_once(watch, at_rest).await?;
+                let one = self.move_once(watch).await?;
                 eprintln!(
                     "{memory_mib:5} MiB, dirty {fraction:.2}, {rule}, move {number:2}: {one}"
                 );
                 moved.push(one);
             }
-            let cell = cell(memory_mib, fraction, moved);
+            let cell = cell(memory_mib, fraction, at_rest, moved);
             eprintln!("{rule}: {cell}");
             match rule {
                 "never" => self.cells.stop_and_copy.push(cell),
@@ -243,7 +244,7 @@ impl Run {
         (processor_s(self.cluster.root()) - taken_s) / begun.elapsed().as_secs_f64()
     }
 
-    async fn move_once(&self, watch: &Watch, at_rest: f64) -> Result<Moved> {
+    async fn move_once(&self, watch: &Watch) -> Result<Moved> {
         let cluster = &self.cluster;
         let home = cluster.home_of(VM).await?;
         let to = cluster.other_than(&[home])?;
@@ -279,8 +280,7 @@ impl Run {
         }
         let [outage_ms, without_stalls_ms] =
             [outage, without_stalls].map(|time| time.as_secs_f64() * 1_000.0);
-        let resting_s = at_rest * begun.elapsed().as_secs_f64();
-        let processor_s = processor_s(cluster.root()) - taken_s - resting_s;
+        let processor_s = processor_s(cluster.root()) - taken_s;
         let measures = task.measures;
         Ok(Moved { outage_ms, without_stalls_ms, total_s, processor_s, dirtied_mib_s, measures })
     }
@@ -367,7 +367,7 @@ fn spread(mut values: Vec<f64>) -> [f64; 3] {
     [0.5, 0.99, 1.0].map(|part| percentile(&values, part))
 }
 
-fn cell(memory_mib: u64, dirty_fraction: f64, moved: Vec<Moved>) -> Value {
+fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Moved>) -> Value {
     let outage = |of: fn(&Moved) -> f64| {
         let [p50, p99, max] = spread(moved.iter().map(of).collect());
         json!({ "p50": p50, "p99": p99, "max": max })
@@ -386,6 +386,7 @@ fn cell(memory_mib: u64, dirty_fraction: f64, moved: Vec<Moved>) -> Value {
         "outage_without_stalls_ms": outage(|one| one.without_stalls_ms),
         "total_s": median(|one| one.total_s),
         "processor_s": median(|one| one.processor_s),
+        "processors_at_rest": at_rest,
         "dirtied_mib_s": median(|one| one.dirtied_mib_s),
         "bytes_written": part("memory_bytes"),
         "parts_us_p50": parts,
