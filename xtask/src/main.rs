@@ -10,6 +10,7 @@ mod lab;
 mod linux;
 mod mutate;
 mod package;
+mod plot;
 mod scale;
 mod setup;
 mod sim;
@@ -33,6 +34,7 @@ Commands:
   test        Set up, build, and run all tests
   verify      What CI runs: formatting, lints, dependency rules, licences, then all tests
   bench       Measurements: `cargo xtask bench migrate`, `cargo xtask bench scale`
+  plot        Draw what `bench migrate --json` has measured, as SVG
   torture     Faults at random moments of moves: `cargo xtask torture migrate`
   sim         Years of failures on the decision code, under seeds
   mutate-sim  Break the product on purpose: the simulator must notice
@@ -64,6 +66,7 @@ fn run(arguments: &[String]) -> Result<()> {
     match command.as_str() {
         "demo" => cluster::demo(&rest),
         "bench" => cluster::bench(&rest),
+        "plot" => plot::run(&rest),
         "test" => verify::test(&rest),
         "verify" => verify::verify(&rest),
         "torture" => cluster::torture(&rest),
