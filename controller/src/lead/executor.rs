@@ -115,10 +115,15 @@ impl Executor {
     /// Commits what came of a step. Should this leader be deposed meanwhile, the next one sees
     /// either the step done or the step to do.
     async fn advance(&self, task: &Task, event: StepEvent) {
+        // A save or a checkpoint has no attempt, and so no step Abandon that would end its pre-copy.
+        let leaves_pre_copy = matches!(event, StepEvent::Failed { .. })
+            && matches!(task.step, Step::PreCopy(None) | Step::Seal(None) | Step::Checkpoint);
         let change = Change::Advance { task: self.id, step_no: task.step_no, event };
         if let Err(error) = self.controller.propose(change).await {
             tracing::warn!(task = self.id.0, %error, "a step was not committed");
             tokio::time::sleep(AGAIN).await;
+        } else if leaves_pre_copy {
+            Orders::new(&self.controller, self.leadership, task).end_pre_copy().await;
         }
     }
 

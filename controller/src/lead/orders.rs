@@ -236,11 +236,16 @@ impl<'a> Orders<'a> {
     }
 
     /// Ends the pre-copy of this task. One that cannot be reached gives up by itself.
-    async fn end_pre_copy(&self, source: &Runner) -> Result<()> {
-        let order = self.order(source.node, source.epoch)?;
-        let request = within(SHORT, v1::EndPreCopyRequest { order });
-        self.agent(source.node)?.end_pre_copy(request).await.map_err(failure)?;
-        Ok(())
+    pub async fn end_pre_copy(&self) {
+        let Some(source) = self.vm.as_ref().and_then(|vm| vm.place.runner()) else { return };
+        let ended = async {
+            let order = self.order(source.node, source.epoch)?;
+            let request = within(SHORT, v1::EndPreCopyRequest { order });
+            self.agent(source.node)?.end_pre_copy(request).await.map_err(failure)
+        };
+        if let Err(failure) = ended.await {
+            tracing::warn!(task = self.task.id.0, ?failure, "a pre-copy may go on for a while");
+        }
     }
 
     pub async fn seal(&self, source: &Runner) -> Result<Sealed> {
@@ -405,17 +410,12 @@ impl<'a> Orders<'a> {
 
     /// Whether the attempt's node answers or not, the task goes on: what is left there is a stray.
     pub async fn abandon(&self, attempt: Attempt) -> Result<StepEvent> {
-        let runner = self.vm()?.place.runner().filter(|_| self.task.kind == TaskKind::Migrate);
         let end_pre_copy = async {
-            match runner {
-                Some(source) => self.end_pre_copy(source).await,
-                None => Ok(()),
+            if self.task.kind == TaskKind::Migrate {
+                self.end_pre_copy().await;
             }
         };
-        let (released, ended) = tokio::join!(self.release(attempt), end_pre_copy);
-        if let Err(failure) = ended {
-            tracing::warn!(task = self.task.id.0, ?failure, "a pre-copy may go on for a while");
-        }
+        let (released, ()) = tokio::join!(self.release(attempt), end_pre_copy);
         match released {
             Ok(released) => Ok(released),
             Err(failure) => {

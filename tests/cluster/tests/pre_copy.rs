@@ -118,6 +118,26 @@ async fn a_source_waits_for_its_destination() -> Result<()> {
     cluster.finish()
 }
 
+/// The agent refuses the seal, so the VMM does not hear of it; by itself it gives up after a minute.
+#[tokio::test]
+async fn a_save_that_fails_ends_its_pre_copy() -> Result<()> {
+    let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
+    let (_guest, watch) = busy(&cluster, 16).await?;
+    let hold = cluster.failpoints()?.hold("task.save.seal.before")?;
+    let task = cluster.admin().save(VM).await?;
+    hold.wait_reached(SOON).await?;
+    let (mark, away) = (cluster.storage().join("cluster.id"), cluster.storage().join("away"));
+    std::fs::rename(&mark, &away)?;
+    hold.let_go();
+    let task = cluster.admin().task_ended(task, SOON).await?;
+    std::fs::rename(&away, &mark)?;
+    ensure!(task.outcome == "failed", "{:?}", task.log);
+    nothing_left(&cluster, SOON / 2).await?;
+    watch.verifies_again(SOON).await?;
+    watch.check()?;
+    cluster.finish()
+}
+
 /// In the middle of the rounds, not at a step: the limit makes them long enough to be met.
 #[tokio::test]
 async fn kill_anybody_while_rounds_are_written() -> Result<()> {
