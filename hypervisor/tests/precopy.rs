@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::common::{Config, LONG, Vmm, assert_refused, disk};
 use bellwether_proto::v1::{
     AbortPreCopyRequest, AcknowledgeRequest, LoadAheadRequest, PreCopyProgress, PreCopyRequest,
-    SaveReply, SaveRequest, StateFile,
+    SampleDirtyRateRequest, SaveReply, SaveRequest, StateFile,
 };
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -151,6 +151,37 @@ async fn a_busy_guest_is_saved_with_little_left_to_write() {
     let written = reply.timings.unwrap().bytes_written;
     assert!(written >= before.bytes_written, "{written} of {before:?}");
     busy.assert_moves(&reply.file.unwrap(), 2).await;
+}
+
+#[tokio::test]
+async fn a_sample_measures_the_dirty_rate_and_gives_way_to_a_pre_copy() {
+    let mut busy = Busy::new(16).await;
+    let client = busy.vmm.client.clone();
+    let sample = || {
+        let mut client = client.clone();
+        async move { client.sample_dirty_rate(SampleDirtyRateRequest {}).await }
+    };
+    // All memory, as a new log has it, would be more.
+    let rate = sample().await.unwrap().into_inner().bytes_per_s;
+    assert!((MIB..100 * MIB).contains(&rate), "{rate}");
+
+    // When one of two is refused, the other one is under way.
+    let mut samples = tokio::task::JoinSet::new();
+    samples.spawn(sample());
+    samples.spawn(sample());
+    let refused = samples.join_next().await.unwrap().unwrap().unwrap_err();
+    assert!(refused.message().contains("another sample"), "{refused}");
+    let mut stream = busy.pre_copy(busy.request(2)).await.unwrap();
+    // On a slow host it may have had its second.
+    if let Err(ended) = samples.join_next().await.unwrap().unwrap() {
+        assert!(ended.message().contains("given way"), "{ended}");
+    }
+
+    wait_phase(&mut stream, "ready").await;
+    let refused = sample().await.unwrap_err();
+    assert!(refused.message().contains("a pre-copy is under way"), "{refused}");
+    let file = busy.save(2).await.unwrap().file.unwrap();
+    busy.assert_moves(&file, 2).await;
 }
 
 #[tokio::test]

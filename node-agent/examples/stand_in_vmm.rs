@@ -253,6 +253,13 @@ impl Vmm for StandIn {
         Err(Status::unimplemented("the stand-in has no disks to bring back"))
     }
 
+    async fn sample_dirty_rate(
+        &self,
+        _: Request<v1::SampleDirtyRateRequest>,
+    ) -> Answered<v1::DirtyRate> {
+        Err(Status::unimplemented("the stand-in has no memory to watch"))
+    }
+
     async fn ask_agent(&self, _: Request<v1::AskAgentRequest>) -> Answered<v1::AgentInfo> {
         Err(Status::failed_precondition("the stand-in has no guest"))
     }

@@ -28,6 +28,7 @@ macro_rules! points {
                 Order::Shutdown => concat!("agent.shutdown.", $side),
                 Order::Adjust => concat!("agent.adjust.", $side),
                 Order::RemoveState => concat!("agent.remove-state.", $side),
+                Order::Sample => concat!("agent.sample.", $side),
                 Order::Console => concat!("agent.console.", $side),
             };
             hold(name).await;

@@ -267,6 +267,10 @@ impl Agent for AgentService {
         }
     }
 
+    async fn sample_vm(&self, request: Request<v1::SampleVmRequest>) -> Answered<v1::DirtyRate> {
+        self.sample(request.into_inner().order).await.map(Response::new)
+    }
+
     async fn checkpoint_vm(
         &self,
         request: Request<v1::CheckpointVmRequest>,

@@ -87,8 +87,9 @@ pub enum VmCommand {
         /// The node, by name or number; otherwise the planner chooses
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
-        /// Move nothing: say where it would go and why, what would refuse it, and by what was measured
-        /// before how much would be written and how long the guest would stand still
+        /// Move nothing: say where it would go and why, what would refuse it, how much would be written
+        /// and how long the guest would stand still. Measures for a second how fast the guest changes its
+        /// memory, which slows it meanwhile as a move does
         #[arg(long)]
         dry_run: bool,
     },

@@ -22,7 +22,8 @@ pub fn migration_plan(plan: &v1::MigrationPlan) -> String {
             .add("Copy", copied(effort))
             .add("Duration", duration_us(effort.duration_ms * 1_000))
             .add("Outage", duration_us(effort.outage_us))
-            .add("Reckoned", basis(effort));
+            .add("Guest", guest(effort))
+            .add("Storage", storage(effort));
     }
     sheet.render()
 }
@@ -43,20 +44,26 @@ fn copied(effort: &v1::MigrationEffort) -> String {
     }
 }
 
-/// What the numbers rest on.
-fn basis(effort: &v1::MigrationEffort) -> String {
-    let bandwidth = effort.bandwidth_bytes_per_s >> 20;
-    match &effort.dirtying {
-        Some(known) => format!(
-            "its guest changed {} MiB/s and the storage took {bandwidth} MiB/s when it was last copied, \
-             {}",
+/// The dirty rate that the numbers rest on, and where it is from.
+fn guest(effort: &v1::MigrationEffort) -> String {
+    match (&effort.sampled, &effort.dirtying) {
+        (Some(now), _) => format!("changes {} MiB/s, measured just now", now.bytes_per_s >> 20),
+        (None, Some(known)) => format!(
+            "not measured now; changed {} MiB/s when it was last copied, {}",
             known.bytes_per_s >> 20,
             local(known.at_ms)
         ),
-        None => format!(
-            "with {bandwidth} MiB/s to the storage; the guest was never copied, and is taken to change \
-             nothing"
-        ),
+        (None, None) => "not measured now and never copied; assumed to change nothing".to_owned(),
+    }
+}
+
+/// The same of the bandwidth.
+fn storage(effort: &v1::MigrationEffort) -> String {
+    let mib = effort.bandwidth_bytes_per_s >> 20;
+    match &effort.dirtying {
+        Some(known) => format!("took {mib} MiB/s in this VM's last copy, {}", local(known.at_ms)),
+        None if effort.bandwidth_assumed => format!("not measured; assumed to take {mib} MiB/s"),
+        None => format!("took {mib} MiB/s, the median of other VMs' copies"),
     }
 }
 
@@ -81,12 +88,22 @@ impl ToJson for v1::MigrationEffort {
             bandwidth_bytes_per_s,
             dirtying,
             slowed_percent,
+            sampled,
+            bandwidth_assumed,
         } = self;
         json!({
             "converges": converges, "rounds": rounds, "bytes": bytes, "duration_ms": duration_ms,
             "outage_us": outage_us, "bandwidth_bytes_per_s": bandwidth_bytes_per_s,
             "dirtying": dirtying.to_json(), "slowed_percent": slowed_percent,
+            "sampled": sampled.to_json(), "bandwidth_assumed": bandwidth_assumed,
         })
+    }
+}
+
+impl ToJson for v1::DirtyRate {
+    fn to_json(&self) -> Value {
+        let Self { bytes_per_s } = self;
+        json!({ "bytes_per_s": bytes_per_s })
     }
 }
 
@@ -105,6 +122,8 @@ mod tests {
             bandwidth_bytes_per_s: 900 << 20,
             dirtying: None,
             slowed_percent: 0,
+            sampled: None,
+            bandwidth_assumed: true,
         };
         let mut plan = v1::MigrationPlan {
             vm: "web".into(),
@@ -114,12 +133,27 @@ mod tests {
             ..Default::default()
         };
         let text = migration_plan(&plan);
-        for said in ["300 MiB in 3 rounds", "1.30 s", "31.4 ms", "900 MiB/s", "never copied"] {
+        for said in [
+            "300 MiB in 3 rounds",
+            "1.30 s",
+            "31.4 ms",
+            "assumed to take 900 MiB/s",
+            "never copied",
+        ] {
             assert!(text.contains(said), "{said}\n{text}");
         }
         assert!(!text.contains("Refused"), "{text}");
         plan.refusals.push("it is paused".into());
         assert!(migration_plan(&plan).contains("Refused   it is paused"));
         assert_eq!(plan.to_json()["effort"]["dirtying"], Value::Null);
+
+        let effort = plan.effort.as_mut().unwrap();
+        effort.sampled = Some(v1::DirtyRate { bytes_per_s: 16 << 20 });
+        effort.bandwidth_assumed = false;
+        let text = migration_plan(&plan);
+        assert!(
+            text.contains("16 MiB/s, measured just now") && !text.contains("assumed"),
+            "{text}"
+        );
     }
 }

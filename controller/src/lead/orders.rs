@@ -572,6 +572,13 @@ pub async fn adjust(
     agent.adjust_vm(within(SHORT, request)).await.map(drop)
 }
 
+/// Has a VM's runner measure how many bytes of its memory the guest changes a second.
+pub async fn sample(controller: &Controller, vm: &Vm) -> std::result::Result<u64, Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
+    Ok(rate.into_inner().bytes_per_s)
+}
+
 /// The agent of a VM's runner, and an order to it on behalf of no task.
 async fn runner_of(
     controller: &Controller,

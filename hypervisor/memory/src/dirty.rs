@@ -6,7 +6,11 @@ use std::io;
 use bellwether_statefile::PAGE_SIZE;
 use vm_memory::bitmap::AtomicBitmap;
 
+use crate::StopSignal;
 use crate::ram::GuestRam;
+
+/// Words of the log that are cleared at once, 64 MiB of memory: vCPUs that fault wait meanwhile.
+const CLEAR_WORDS: usize = 256;
 
 /// Notes the pages that the VMM itself writes. It always does: a write costs one locked `or`, as
 /// much as a test of a switch that no write slips past.
@@ -123,6 +127,21 @@ pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> 
         log.collect(region, &mut set.words)?;
     }
     Ok(())
+}
+
+/// Counts the pages that were written since they were last cleared, and clears them until `stop` is set.
+/// They are lost to any copy: the log must be the caller's own.
+pub fn count_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<u64> {
+    let mut dirty = PageSet::empty(ram);
+    collect_dirty(ram, log, &mut dirty)?;
+    for (region, set) in dirty.regions.iter().enumerate() {
+        for (index, words) in set.words.chunks(CLEAR_WORDS).enumerate() {
+            if !stop.is_set() && words.iter().any(|word| *word != 0) {
+                log.clear(region, index * CLEAR_WORDS, words)?;
+            }
+        }
+    }
+    Ok(dirty.count())
 }
 
 #[cfg(test)]

@@ -10,10 +10,11 @@ use bellwether_proto::v1::vmm_server::Vmm;
 use bellwether_proto::v1::{
     AbortPreCopyRequest, AcknowledgeReply, AcknowledgeRequest, AdjustRequest, AgentInfo,
     AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
-    DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
+    DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
     LockRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
-    ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest, StartReply,
-    StartRequest, StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
+    ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest, SetBalloonRequest,
+    ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply, StopRequest,
+    TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::{Epoch, StateFileRef, VmSpec};
 use tokio::sync::mpsc;
@@ -203,6 +204,14 @@ impl Vmm for Service {
         let wanted = request.into_inner().wanted.map(convert::to_devices).transpose()?;
         let plugged = self.ask(|reply| Command::Plug { wanted, reply }).await?;
         Ok(Response::new(convert::to_plugged(plugged)))
+    }
+
+    async fn sample_dirty_rate(
+        &self,
+        _: Request<SampleDirtyRateRequest>,
+    ) -> Result<Response<DirtyRate>, Status> {
+        let bytes_per_s = self.ask(Command::SampleDirtyRate).await?;
+        Ok(Response::new(DirtyRate { bytes_per_s }))
     }
 
     async fn ask_agent(&self, _: Request<AskAgentRequest>) -> Result<Response<AgentInfo>, Status> {

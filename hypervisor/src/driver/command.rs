@@ -132,6 +132,8 @@ pub enum Command {
         bytes: u64,
         reply: Reply<()>,
     },
+    /// Answers after about a second, in bytes a second; the driver goes on meanwhile.
+    SampleDirtyRate(Reply<u64>),
     /// Answers with the reason, after the locks are released.
     Stop(Reply<String>),
     /// The locks of a guest at rest are to be let go, or taken back.

@@ -79,6 +79,8 @@ pub enum VmmError {
     MemoryIncomplete(String),
     #[error("its memory is lost: {0}. Stop the VM, and start it from its disks")]
     MemoryLost(String),
+    #[error("sample the dirty rate: {0}")]
+    NoSample(&'static str),
     #[error(transparent)]
     Machine(#[from] MachineError),
     #[error(transparent)]
@@ -105,6 +107,7 @@ impl VmmError {
             }
             Self::OtherGeneration { .. }
             | Self::NoListener
+            | Self::NoSample(_)
             | Self::BootDisk { .. }
             | Self::Unlocked
             | Self::NotLocked

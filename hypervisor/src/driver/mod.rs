@@ -12,6 +12,7 @@ mod lapse;
 mod plug;
 mod precopy;
 mod run;
+mod sample;
 mod save;
 mod stop;
 
@@ -28,6 +29,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use bellwether_memory::{Ahead, LazyEvent};
 use bellwether_schedule::{at_leisure, be_prompt};
 use consume::Consumption;
+use sample::Sample;
 
 use crate::board::Board;
 use crate::checkpoint::{BringingBack, Taking};
@@ -69,6 +71,8 @@ pub struct Driver {
     job: Option<Job>,
     /// Of a save or a checkpoint: dropped when the guest runs again and nobody waits for an answer.
     spent: Option<Spent>,
+    /// The last sample of the dirty rate, over or not.
+    sample: Option<Sample>,
     /// The last checkpoint, complete or not.
     taking: Option<Taking>,
     /// Disks on their way back to one.
@@ -123,6 +127,7 @@ impl Driver {
             ahead: None,
             job: None,
             spent: None,
+            sample: None,
             taking: None,
             coming_back: None,
             is_spoiled: false,
@@ -175,6 +180,7 @@ impl Driver {
             Command::Shutdown(reply) => reply.send(self.shutdown()),
             Command::Plug { wanted, reply } => reply.send(self.plug(wanted)),
             Command::Resize { path, bytes, reply } => reply.send(self.resize(&path, bytes)),
+            Command::SampleDirtyRate(reply) => self.sample(reply),
             Command::ReviewLocks => self.review_locks(),
             Command::Memory(event) => self.memory_event(event),
             Command::Ended(end) => return Some(self.guest_ended(&end)),

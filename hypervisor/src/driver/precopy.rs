@@ -44,8 +44,9 @@ impl Driver {
         Ok(watched)
     }
 
-    /// Ends a pre-copy; without one there is nothing to do.
+    /// Ends a pre-copy, or a sample that has the log in its place; without either there is nothing to do.
     pub(super) fn abort_pre_copy(&mut self) {
+        self.end_sample();
         if let Some(job) = self.job.take() {
             job.abort(ABORT_WAIT);
         }

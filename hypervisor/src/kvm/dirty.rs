@@ -1,4 +1,4 @@
-//! KVM's log of the pages that the guest writes, switched on for the time of a pre-copy.
+//! KVM's log of the pages that the guest writes, switched on for the time of a pre-copy or a sample.
 //!
 //! With `KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2` reading the log clears nothing: pages are cleared, and
 //! write-protected again, when the copier asks for it, right before it copies them; and all pages

@@ -359,6 +359,8 @@ impl Machine {
             (Order::Pause | Order::Resume | Order::Shutdown | Order::Adjust, _) => {
                 wrong("one that is active")
             }
+            (Order::Sample, Active) => Ok(Action::Console),
+            (Order::Sample, _) => wrong("one that is active"),
             (Order::Console, Phase::Preparing | Phase::Releasing) => wrong("one that exists"),
             (Order::Console, _) => Ok(Action::Console),
             (Order::Prepare { .. } | Order::Release | Order::RemoveState, _) => {

@@ -50,6 +50,8 @@ pub enum Order {
     Shutdown,
     /// Change what can be changed of a machine that runs.
     Adjust,
+    /// Measure how fast the guest changes its memory.
+    Sample,
     /// Attach to the serial console.
     Console,
     /// Remove state files that nobody needs; this is about the storage more than about a VMM.
@@ -78,6 +80,7 @@ impl Order {
             Self::Resume => "resume",
             Self::Shutdown => "shutdown",
             Self::Adjust => "adjust",
+            Self::Sample => "sample",
             Self::Console => "console",
             Self::RemoveState => "remove-state",
         }
@@ -197,6 +200,7 @@ pub enum Action {
     Resume,
     Shutdown,
     Adjust,
+    /// Hand out the connection to the VMM, for a console or a sample.
     Console,
     RemoveState,
 }

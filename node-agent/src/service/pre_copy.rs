@@ -19,6 +19,8 @@ const BEGIN_MAX: Duration = Duration::from_secs(60);
 const ACKNOWLEDGE_MAX: Duration = Duration::from_secs(10);
 /// Reading what one order names, on storage that is slow.
 const LOAD_MAX: Duration = Duration::from_secs(60);
+/// A second of watching, and switching the log of a large guest on and off.
+const SAMPLE_MAX: Duration = Duration::from_secs(10);
 
 impl AgentService {
     pub(super) async fn start_pre_copy(
@@ -72,6 +74,13 @@ impl AgentService {
         let asked = v1::LoadAheadRequest { path, epoch, generation, pieces };
         let mut client = vmm.client();
         bounded("load ahead", LOAD_MAX, None, client.load_ahead(asked)).await.map_err(status)
+    }
+
+    pub(super) async fn sample(&self, order: Option<v1::Order>) -> Result<v1::DirtyRate, Status> {
+        let vmm = self.connection(order, Order::Sample, Details::Plain).await?;
+        let mut client = vmm.client();
+        let call = client.sample_dirty_rate(v1::SampleDirtyRateRequest {});
+        bounded("sample", SAMPLE_MAX, None, call).await.map_err(status)
     }
 
     pub(super) async fn connection(

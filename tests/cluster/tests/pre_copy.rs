@@ -43,6 +43,12 @@ async fn a_busy_guest_is_moved_to_and_fro_and_saved() -> Result<()> {
         ensure!(plan["destination"] == format!("node{to}"), "{plan}");
         ensure!(plan["refusals"] == serde_json::json!([]), "{plan}");
         ensure!(plan["effort"]["rounds"].as_u64() > Some(0), "{plan}");
+        ensure!(plan["effort"]["bandwidth_assumed"] == (number == 0), "{plan}");
+        // Right after a move memory may still be coming, and then there is no sample.
+        if number == 0 {
+            ensure!(plan["effort"]["sampled"]["bytes_per_s"].as_u64() > Some(0), "{plan}");
+            ensure!(plan["effort"]["dirtying"].is_null(), "a sample was kept: {plan}");
+        }
         let task = cluster.migrate(VM, to).await.with_context(|| format!("move {number}"))?;
         ensure!(measure(&task, "precopy_rounds")? > 0);
         ensure!(measure(&task, "precopy_bytes")? >= ROUND_0_BYTES_MIN, "{:?}", task.measures);

@@ -18,18 +18,19 @@ pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
 }
 
 /// What a VM's next pre-copy will take, if so much memory is to be written. Of a guest that was never
-/// copied nothing is known, and it counts as one that changes nothing.
+/// copied and is not `sampled` (bytes a second) nothing is known, and it counts as one that changes nothing.
 pub(super) fn outlook(
     state: &State,
     timing: &Timing,
     pace: &Pace,
     vm: &Vm,
     memory_bytes: u64,
+    sampled: Option<u64>,
 ) -> Outlook {
     let known = state.dirtying.get(&vm.id);
     let measured = Measured {
         memory_bytes,
-        dirty_bytes_per_s: known.map_or(0, |known| known.bytes_per_s),
+        dirty_bytes_per_s: sampled.or(known.map(|known| known.bytes_per_s)).unwrap_or(0),
         working_set_bytes: u64::MAX,
         bandwidth_bytes_per_s: bandwidth(known, pace),
         rate_bytes_per_s: rate_bytes_per_s(state.settings.pre_copy_mib_s, timing),

@@ -38,22 +38,28 @@ pub struct Effort {
     /// How long the guest stands still.
     pub outage_us: u64,
     pub bandwidth_bytes_per_s: u64,
-    /// None if no copy has measured the guest: then it is taken to change nothing.
+    /// No copy, of this VM or another, has measured that.
+    pub is_bandwidth_assumed: bool,
+    /// What the guest changes now; it counts instead of the rate in `dirtying`.
+    pub sampled_bytes_per_s: Option<u64>,
+    /// What its last copy has measured. Without this and a sample it is taken to change nothing.
     pub dirtying: Option<Dirtying>,
     /// How long the guest is kept from its processors before, percent of the time.
     pub slowed_percent: u8,
 }
 
-/// What would come of a request to move a VM. `now` is the leader's clock.
+/// What would come of a request to move a VM. `sampled` is how many bytes a second its guest was just
+/// seen to change, `now` is the leader's clock.
 pub fn migration(
     state: &State,
     timing: &Timing,
     pace: &Pace,
     request: TaskRequest,
+    sampled: Option<u64>,
     now: u64,
 ) -> Plan {
     let Some(vm) = state.vms.get(&request.vm) else { return Plan::default() };
-    let effort = vm.place.runner().map(|_| effort(state, timing, pace, vm));
+    let effort = vm.place.runner().map(|_| effort(state, timing, pace, vm, sampled));
     let from = vm.place.runner().map(|runner| runner.node);
     let plan = Plan { from, effort, ..Plan::default() };
     match choose(state, request, now) {
@@ -80,8 +86,8 @@ fn choose(state: &State, request: TaskRequest, now: u64) -> Result<(NodeId, Stri
     Ok((choice.node, choice.to_string()))
 }
 
-fn effort(state: &State, timing: &Timing, pace: &Pace, vm: &Vm) -> Effort {
-    let outlook = copy::outlook(state, timing, pace, vm, memory_bytes(state, vm));
+fn effort(state: &State, timing: &Timing, pace: &Pace, vm: &Vm, sampled: Option<u64>) -> Effort {
+    let outlook = copy::outlook(state, timing, pace, vm, memory_bytes(state, vm), sampled);
     let us = u64::try_from(outlook.outage.as_micros()).unwrap_or(u64::MAX);
     // Behind the seal: its commit and the load at the same time, then the locks and the first instruction.
     let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
@@ -95,6 +101,8 @@ fn effort(state: &State, timing: &Timing, pace: &Pace, vm: &Vm) -> Effort {
         duration_ms: running_ms.saturating_add(outage_us / 1_000),
         outage_us,
         bandwidth_bytes_per_s: copy::bandwidth(known, pace),
+        is_bandwidth_assumed: known.is_none() && pace.is_bandwidth_assumed,
+        sampled_bytes_per_s: sampled,
         dirtying: known.copied(),
         slowed_percent: outlook.brake,
     }

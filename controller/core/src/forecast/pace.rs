@@ -14,6 +14,8 @@ pub struct Pace {
     pub sync_us: u64,
     /// What the storage takes of the memory of a VM that was never copied.
     pub bandwidth_bytes_per_s: u64,
+    /// No copy has measured that.
+    pub is_bandwidth_assumed: bool,
     pub load_ms: u64,
     /// From the locks to the first instruction.
     pub activate_ms: u64,
@@ -31,6 +33,7 @@ impl Default for Pace {
             take_over_ms: 20,
             sync_us: 4_000,
             bandwidth_bytes_per_s: 1_000 << 20,
+            is_bandwidth_assumed: true,
             load_ms: 10,
             activate_ms: 20,
             release_ms: 50,
@@ -53,6 +56,7 @@ impl Pace {
             // A seal syncs twice.
             sync_us: parts(&["seal_us"]).map_or(guess.sync_us, |us| us / 2),
             bandwidth_bytes_per_s: bandwidth.unwrap_or(guess.bandwidth_bytes_per_s),
+            is_bandwidth_assumed: bandwidth.is_none(),
             load_ms: parts(&["load_us"]).map_or(guess.load_ms, ms),
             activate_ms: parts(&["lock_us", "resume_us"]).map_or(guess.activate_ms, ms),
             commit_ms: parts(&["commit_us"]).map_or(guess.commit_ms, ms),

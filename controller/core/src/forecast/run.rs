@@ -293,7 +293,7 @@ impl<'a> Run<'a> {
     }
 
     fn outlook(&self, vm: &Vm) -> Outlook {
-        copy::outlook(&self.state, self.timing, self.pace, vm, vm.spec.memory_mib << 20)
+        copy::outlook(&self.state, self.timing, self.pace, vm, vm.spec.memory_mib << 20, None)
     }
 
     /// When something happens next by itself.

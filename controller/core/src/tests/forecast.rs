@@ -7,6 +7,7 @@ use bellwether_types::{ClusterPatch, NodeId, PreCopy, Strength, VmId, VmPatch, V
 use super::model::Model;
 use crate::command::Change;
 use crate::forecast::{Forecast, Pace, Scenario, forecast, migration};
+use crate::state::Dirtying;
 use crate::task::TaskRequest;
 use crate::{StepEvent, TaskKind, Timing, explain};
 
@@ -78,12 +79,31 @@ fn a_drain_takes_its_time_and_keeps_to_its_pace() {
 }
 
 #[test]
+fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
+    let (mut model, vms) = busy(3, 5);
+    let vm = vms[0];
+    let effort = |model: &Model, sampled| {
+        let request = TaskRequest { vm, kind: TaskKind::Migrate, node: None, by: "admin".into() };
+        let (timing, pace) = (Timing::default(), Pace::default());
+        migration(&model.state, &timing, &pace, request, sampled, model.now).effort.unwrap()
+    };
+    let wild = effort(&model, Some(2_000 << 20));
+    assert!(!wild.converges && wild.is_bandwidth_assumed, "{wild:?}");
+    let dirtying =
+        Dirtying { bytes_per_s: 2_000 << 20, bandwidth_bytes_per_s: 500 << 20, at: model.now };
+    model.apply(Change::NoteDirtying { vm, dirtying });
+    assert!(!effort(&model, None).converges);
+    let calm = effort(&model, Some(0));
+    assert!(calm.converges && !calm.is_bandwidth_assumed, "{calm:?}");
+}
+
+#[test]
 fn a_move_is_planned_as_it_is_then_made() {
     let (mut model, vms) = busy(3, 5);
     let vm = vms[0];
     let plan = |model: &Model, node| {
         let request = TaskRequest { vm, kind: TaskKind::Migrate, node, by: "admin".into() };
-        migration(&model.state, &Timing::default(), &Pace::default(), request, model.now)
+        migration(&model.state, &Timing::default(), &Pace::default(), request, None, model.now)
     };
     let before = model.state.clone();
     let told = plan(&model, None);

@@ -1,5 +1,7 @@
 //! One move, looked at before it is made.
 
+use std::time::Duration;
+
 use bellwether_core::forecast::{Effort, Pace, Plan, migration};
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{State, TaskKind, Vm};
@@ -9,6 +11,10 @@ use tonic::Status;
 
 use super::AdminApi;
 use crate::api::view;
+use crate::lead::orders;
+
+/// A sample takes a second. The plan is made without it before `bell` gives up on this controller.
+const SAMPLE_MAX: Duration = Duration::from_secs(2);
 
 impl AdminApi {
     pub(super) async fn migration_plan(
@@ -22,15 +28,23 @@ impl AdminApi {
             name => Some(self.find_node(name)?.id),
         };
         let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
+        let sampled = self.sample(&vm).await;
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
         // A copy of a large cluster's state takes a moment, and the leader has other things to do.
         let work = move || {
-            let plan = migration(&state, &timing, &Pace::measured(&state), request, now);
+            let plan = migration(&state, &timing, &Pace::measured(&state), request, sampled, now);
             to_message(&state, &vm, &plan)
         };
         let plan = tokio::task::spawn_blocking(work).await;
         plan.map_err(|error| Status::internal(format!("the plan broke off: {error}")))
+    }
+
+    /// The guest's dirty rate now, for this plan alone. It slows the guest: only for those who may move it.
+    async fn sample(&self, vm: &Vm) -> Option<u64> {
+        let asked = tokio::time::timeout(SAMPLE_MAX, orders::sample(&self.controller, vm)).await;
+        let rate = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        rate.inspect_err(|error| tracing::debug!(vm_id = %vm.id, %error, "no sample")).ok()
     }
 }
 
@@ -56,5 +70,7 @@ fn effort(effort: Effort) -> v1::MigrationEffort {
         bandwidth_bytes_per_s: effort.bandwidth_bytes_per_s,
         dirtying: effort.dirtying.as_ref().map(view::dirtying),
         slowed_percent: effort.slowed_percent.into(),
+        sampled: effort.sampled_bytes_per_s.map(|bytes_per_s| v1::DirtyRate { bytes_per_s }),
+        bandwidth_assumed: effort.is_bandwidth_assumed,
     }
 }

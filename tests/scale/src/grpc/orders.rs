@@ -190,6 +190,10 @@ impl Agent for Host {
         absent("devices")
     }
 
+    async fn sample_vm(&self, _: Request<v1::SampleVmRequest>) -> Answered<v1::DirtyRate> {
+        absent("samples")
+    }
+
     type ConsoleStream = Empty<Result<v1::ConsoleDown, Status>>;
 
     async fn console(&self, _: Request<Streaming<v1::ConsoleUp>>) -> Answered<Self::ConsoleStream> {

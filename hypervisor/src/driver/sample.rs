@@ -1,0 +1,97 @@
+//! How fast the guest changes its memory, measured on request and without copying any.
+//!
+//! A sample has a thread of its own, and looks at dirty pages only while it has the one log of them. The driver
+//! ends it before a pre-copy, a save, a checkpoint or a stop begins.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bellwether_memory::{StopSignal, count_dirty};
+use bellwether_statefile::PAGE_SIZE;
+
+use super::{Driver, Reply, VmmError};
+use crate::lifecycle::Phase;
+use crate::machine::{Machine, MachineError};
+
+/// How long the guest is watched.
+const LENGTH: Duration = Duration::from_secs(1);
+/// A page counts once in this time, as it does in one of the short rounds that decide a pre-copy. Counted once
+/// in all, a guest that rewrites the same pages fast would look calm.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// A sample that was begun.
+pub(super) struct Sample {
+    /// Set by the driver to end it, and by its thread before it answers.
+    over: Arc<StopSignal>,
+    thread: JoinHandle<()>,
+}
+
+impl Driver {
+    /// Begins a sample, which answers by itself.
+    pub(super) fn sample(&mut self, reply: Reply<u64>) {
+        let machine = match self.measurable() {
+            Ok(machine) => machine,
+            Err(error) => return reply.send(Err(error)),
+        };
+        let over = Arc::new(StopSignal::default());
+        let signal = Arc::clone(&over);
+        let work = move || {
+            let rate = measure(&machine, &signal);
+            signal.set();
+            reply.send(rate);
+        };
+        match thread::Builder::new().name("sample".into()).spawn(work) {
+            Ok(thread) => self.sample = Some(Sample { over, thread }),
+            Err(error) => tracing::warn!(%error, "no thread for a sample of the dirty rate"),
+        }
+    }
+
+    /// Ends a sample and waits until its log is off, which depends on no storage.
+    pub(super) fn end_sample(&mut self) {
+        if let Some(Sample { over, thread }) = self.sample.take() {
+            over.set();
+            let _log_is_off_either_way = thread.join();
+        }
+    }
+
+    fn measurable(&self) -> Result<Arc<Machine>, VmmError> {
+        let machine = self.machine()?;
+        // Switching the log waits for a vCPU that waits for a page, and so would whoever ends the sample.
+        let is_loading = self.board.view().memory.is_some();
+        let why = if self.phase != Phase::Running || !machine.gate.is_open() {
+            "the guest does not run"
+        } else if is_loading {
+            "its memory is still being restored"
+        } else if self.job.as_ref().is_some_and(|job| !job.is_over()) {
+            "a pre-copy is under way"
+        } else if self.sample.as_ref().is_some_and(|sample| !sample.over.is_set()) {
+            "another sample is under way"
+        } else {
+            return Ok(Arc::clone(machine));
+        };
+        Err(VmmError::NoSample(why))
+    }
+}
+
+/// Bytes a second. The log is off again when this returns.
+fn measure(machine: &Machine, over: &StopSignal) -> Result<u64, VmmError> {
+    let log = machine.vm.start_dirty_log().map_err(MachineError::Kvm)?;
+    let failed = |source: io::Error| VmmError::Host { what: "sample the dirty rate", source };
+    let count = || count_dirty(&machine.ram, &log, over).map_err(failed);
+    // At first all pages may count as dirty, and none is watched before it is cleared.
+    count()?;
+    let begun = Instant::now();
+    let mut pages = 0;
+    while begun.elapsed() < LENGTH {
+        if over.wait(INTERVAL) {
+            return Err(VmmError::NoSample("it has given way to a copy or a stop"));
+        }
+        if !machine.gate.is_open() {
+            return Err(VmmError::NoSample("the guest was held meanwhile"));
+        }
+        pages += count()?;
+    }
+    Ok(((pages * PAGE_SIZE) as f64 / begun.elapsed().as_secs_f64()) as u64)
+}
