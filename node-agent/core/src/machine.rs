@@ -324,15 +324,15 @@ impl Machine {
                 Ok(Action::Answer(Answer::Activated(current.activated.unwrap_or_default())))
             }
             (Order::Activate { .. }, _) => wrong("one that is prepared, locked or loaded"),
-            (Order::LoadAhead, Prepared | Locked) => Ok(Action::LoadAhead),
+            (Order::LoadAhead, Prepared | Locked) => Ok(Action::Connect),
             (Order::LoadAhead, _) => wrong("one that is prepared"),
-            (Order::BringBack, Locked) => Ok(Action::LoadAhead),
+            (Order::BringBack, Locked) => Ok(Action::Connect),
             (Order::BringBack, _) => wrong("one that is locked"),
             (Order::PreCopy | Order::Checkpoint, Active) => Ok(Action::PreCopy),
             (Order::PreCopy | Order::Checkpoint, _) => wrong("one that is active"),
             (Order::EndPreCopy, Active) => Ok(Action::EndPreCopy),
             (Order::EndPreCopy, _) => Ok(Action::Answer(Answer::Done)),
-            (Order::Acknowledge, _) => Ok(Action::LoadAhead),
+            (Order::Acknowledge, _) => Ok(Action::Connect),
             (Order::Seal, Active) => Ok(Action::Save),
             (Order::Seal, Sealed) => match &current.sealed {
                 Some(sealed) => Ok(Action::Answer(Answer::Sealed(sealed.clone()))),
@@ -359,10 +359,10 @@ impl Machine {
             (Order::Pause | Order::Resume | Order::Shutdown | Order::Adjust, _) => {
                 wrong("one that is active")
             }
-            (Order::Sample, Active) => Ok(Action::Console),
+            (Order::Sample, Active) => Ok(Action::Connect),
             (Order::Sample, _) => wrong("one that is active"),
             (Order::Console, Phase::Preparing | Phase::Releasing) => wrong("one that exists"),
-            (Order::Console, _) => Ok(Action::Console),
+            (Order::Console, _) => Ok(Action::Connect),
             (Order::Prepare { .. } | Order::Release | Order::RemoveState, _) => {
                 wrong("nothing; it is decided elsewhere")
             }

@@ -181,8 +181,8 @@ pub enum Action {
         replace: Option<Epoch>,
     },
     Lock,
-    /// Hand out the connection: what is asked there takes long, and no guest runs meanwhile.
-    LoadAhead,
+    /// Hand out the connection: what is asked there changes no phase, and may take long.
+    Connect,
     Load,
     Start,
     /// Make sure that the storage is there, and hand out the connection: it takes minutes.
@@ -200,8 +200,6 @@ pub enum Action {
     Resume,
     Shutdown,
     Adjust,
-    /// Hand out the connection to the VMM, for a console or a sample.
-    Console,
     RemoveState,
 }
 

@@ -703,7 +703,7 @@ fn a_pre_copy_leaves_the_guest_as_it_is_and_belongs_to_its_task() {
     assert!(matches!(refused, Err(Refusal::WrongPhase { .. })), "{refused:?}");
     assert_eq!(
         world.machine.admit(&stamped(4, Order::LoadAhead), WELL),
-        Ok(Action::LoadAhead),
+        Ok(Action::Connect),
         "the destination is prepared"
     );
     carry_out(&mut world, 1, BOOT_UP);

@@ -127,7 +127,7 @@ impl Owner {
                 Ok(Reply::Connection(self.connection()?.clone()))
             }
             (Action::EndPreCopy, _) => self.end_pre_copy(command).await,
-            (Action::LoadAhead, _) => Ok(Reply::Connection(self.connection()?.clone())),
+            (Action::Connect, _) => Ok(Reply::Connection(self.connection()?.clone())),
             (Action::Save, Details::Seal { storage, compress }) => {
                 let saved = self.save(command, storage, *compress).await;
                 saved.map_err(|it| Failure { sealing: true, ..it })
@@ -141,7 +141,6 @@ impl Owner {
             (Action::Shutdown, _) => self.shut_down(command).await,
             (Action::Adjust, Details::Adjust(request)) => self.adjust(command, request).await,
             (Action::Adjust, Details::Plug(request)) => self.plug(command, request).await,
-            (Action::Console, _) => Ok(Reply::Connection(self.connection()?.clone())),
             (Action::RemoveState, Details::RemoveState { storage, purge, kept }) => {
                 self.remove_state(command, storage, *purge, kept.as_deref()).await
             }

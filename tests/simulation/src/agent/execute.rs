@@ -40,7 +40,7 @@ impl Owner {
             (Action::Start, Details::Activate { wait_ms }) => self.activate(order, *wait_ms).await,
             (Action::PreCopy, _) => self.pre_copy(order).await,
             // Nothing depends on what was loaded ahead, or on an abort: admission is all there is.
-            (Action::LoadAhead | Action::EndPreCopy, _) => Ok(self.answer(Answer::Done)),
+            (Action::Connect | Action::EndPreCopy, _) => Ok(self.answer(Answer::Done)),
             (Action::Save, _) => self.save(order).await,
             (Action::ClaimBack, Details::ClaimBack { file }) => self.claim_back(order, file).await,
             (Action::HandOver, _) => self.hand_over(order).await,
