@@ -32,7 +32,7 @@ pub struct RuleArgs {
     /// [a new VM: no limit]
     #[arg(long, value_name = "N/TIME", value_parser = parse::restarts)]
     pub restarts: Option<(u32, Duration)>,
-    /// When its memory changes faster than the storage takes it, a move or a save can `finish` with
+    /// When its memory changes faster than it is copied, a move or a save can `finish` with
     /// the outage that was predicted, `slow-down` the guest until it fits, or `give-up`; `never` writes
     /// all memory with the guest stopped [a new VM: finish]
     #[arg(long, value_name = "HOW", value_parser = parse::pre_copy)]

@@ -247,6 +247,12 @@ impl Convergence {
         self.bytes.saturating_add(bytes) <= self.bytes_max
     }
 
+    /// The same for the last rounds, which have half as much again: they do not wait for the destination, and
+    /// may converge where the others have used up their room.
+    pub fn has_room_at_last(&self, bytes: u64) -> bool {
+        self.bytes.saturating_add(bytes) <= self.bytes_max.saturating_add(self.bytes_max / 2)
+    }
+
     /// How long the guest would stand still if it stopped now with so much to write.
     pub fn outage(&self, residue: u64) -> Duration {
         stand_still(residue, self.bandwidth, self.sync)
@@ -420,6 +426,24 @@ mod tests {
         assert!(!after(600).is_worth_a_round(4 * MIB));
         // Less than a sync is worth.
         assert!(!after(100).is_worth_a_round(MIB / 4));
+    }
+
+    #[test]
+    fn rounds_that_a_slow_destination_drew_out_leave_room_for_the_last_ones() {
+        let mut convergence = Convergence::new(limits(), 10_000 * MIB);
+        // The source takes 1,000 MiB/s, the destination 300, and the guest dirties 255.
+        let round = |bytes: u64| {
+            let busy = MS * (bytes / MIB) as u32;
+            Round { bytes, took: busy * 10 / 3, busy, residue: bytes / 100 * 85, sync: MS }
+        };
+        let mut verdict = convergence.after_round_zero(&round(10_000 * MIB));
+        while verdict == Verdict::GoOn {
+            verdict = convergence.after_round(&round(convergence.residue));
+        }
+        let residue = convergence.residue;
+        assert!(verdict == Verdict::Stuck && convergence.exceeds_budget(residue));
+        assert!(!convergence.has_room(residue));
+        assert!(convergence.is_worth_a_round(residue) && convergence.has_room_at_last(2 * residue));
     }
 
     proptest! {

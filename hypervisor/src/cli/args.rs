@@ -271,7 +271,7 @@ pub struct PreCopyArgs {
     /// With a pre-copy: how long the guest may stand still, milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 50)]
     pub downtime_ms: u32,
-    /// With a pre-copy: when the guest dirties memory faster than the storage takes it: `finish` with the longer
+    /// With a pre-copy: when the guest dirties memory faster than it is copied: `finish` with the longer
     /// outage that is predicted, `slow-down` the guest until it fits, or `give-up` and let it run.
     #[arg(long, value_name = "WHAT", default_value = "finish")]
     pub if_stuck: IfStuck,

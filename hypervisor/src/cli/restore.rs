@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bellwether_proto::v1::vmm_client::VmmClient;
@@ -20,11 +20,6 @@ use super::{client, host};
 use crate::api;
 use crate::driver::{Command, CreateConfig, Handle};
 use crate::snapshot::LoadOptions;
-
-/// A destination that is no further behind than this loads the rest faster than the guest notices.
-const BEHIND_BYTES: u64 = 16 << 20;
-/// One that never catches up is not waited for; what it lacks comes on demand.
-const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 pub fn restore(args: RestoreArgs) -> Result<ExitCode> {
     match (&args.state_file, args.tail.clone()) {
@@ -115,7 +110,7 @@ async fn load_along(
     mut stream: Streaming<PreCopyProgress>,
     save: SaveRequest,
 ) -> Result<SaveReply> {
-    let (mut is_created, mut saving, mut ready_since) = (false, None, None);
+    let (mut is_created, mut saving) = (false, None);
     let mut read = AcknowledgeRequest { generation: save.generation, pieces: 0 };
     while let Some(progress) = stream.message().await.map_err(client::explain)? {
         client::show_progress(&progress)?;
@@ -134,12 +129,12 @@ async fn load_along(
         }
         let is_ready = progress.phase == "ready";
         read.pieces += progress.pieces.len() as u64;
-        let loaded = load_pieces(handle, progress).await?;
+        load_pieces(handle, progress).await?;
         if saving.is_none() {
             // A source that is gone ends its stream, and one of an earlier build does not wait.
             let _unheard = source.clone().acknowledge(read).await;
         }
-        if is_ready && saving.is_none() && has_caught_up(loaded, &mut ready_since) {
+        if is_ready && saving.is_none() {
             let (mut source, save) = (source.clone(), save.clone());
             saving = Some(tokio::spawn(async move { source.save(save).await }));
         }
@@ -148,19 +143,12 @@ async fn load_along(
     Ok(saving.await?.map_err(client::explain)?.into_inner())
 }
 
-/// Whether a message of a pre-copy that is ready, with so much to load, is the last one to wait for.
-fn has_caught_up(loaded: u64, ready_since: &mut Option<Instant>) -> bool {
-    let waited = ready_since.get_or_insert_with(Instant::now).elapsed();
-    loaded <= BEHIND_BYTES || waited > CATCH_UP_MAX
-}
-
-/// Gives the bytes that were loaded.
-async fn load_pieces(handle: &Handle, progress: PreCopyProgress) -> Result<u64> {
+async fn load_pieces(handle: &Handle, progress: PreCopyProgress) -> Result<()> {
     if progress.pieces.is_empty() {
-        return Ok(0);
+        return Ok(());
     }
     let (path, epoch) = (progress.path.into(), Epoch(progress.epoch));
     let (pieces, generation) = (api::to_pieces(progress.pieces)?, progress.generation);
     let command = |reply| Command::LoadAhead { path, epoch, generation, pieces, reply };
-    Ok(host::ask(handle, command).await?.bytes)
+    host::ask(handle, command).await.map(drop)
 }

@@ -478,7 +478,7 @@ impl Run {
         let mut last = LastRounds::default();
         let mut residue = self.collect()?;
         let is_hopeless = !converged && !self.convergence.is_worth_a_round(residue);
-        while !is_hopeless && self.convergence.has_room(residue) && last.go_on(residue) {
+        while !is_hopeless && self.convergence.has_room_at_last(residue) && last.go_on(residue) {
             self.is_to_end()?;
             self.next_round(None, &signals.abort)?;
             residue = self.residue();
