@@ -438,6 +438,18 @@ async fn a_destination_that_tails_has_nearly_all_at_the_load() {
 }
 
 #[tokio::test]
+async fn a_destination_follows_a_pre_copy_that_is_begun_anew() {
+    let mut busy = Busy::new(8).await;
+    let mut target = Vmm::created(busy.directory.path(), &busy.config).await;
+    for downtime_ms in [50, 60] {
+        let request = PreCopyRequest { tell_pieces: true, downtime_ms, ..busy.request(2) };
+        let mut stream = busy.pre_copy(request).await.unwrap();
+        let loaded = tail_until_ready(&mut stream, &mut target).await;
+        assert!(loaded > 80 * MIB, "{loaded}");
+    }
+}
+
+#[tokio::test]
 async fn a_load_does_not_wait_for_a_destination_that_is_behind() {
     let mut busy = Busy::new(8).await;
     let mut target = Vmm::created(busy.directory.path(), &busy.config).await;

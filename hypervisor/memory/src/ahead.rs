@@ -109,8 +109,9 @@ impl Ahead {
         Ok(Self { ram, file, placed: Mutex::new(placed), buffers: Pool::for_reads() })
     }
 
-    pub fn path(&self) -> &Path {
-        self.file.path()
+    /// Whether it reads the file that is at this path now, of this save.
+    pub fn reads(&self, path: &Path, identity: Identity) -> bool {
+        self.identity() == identity && self.file.path() == path && !self.file.is_replaced()
     }
 
     pub fn identity(&self) -> Identity {

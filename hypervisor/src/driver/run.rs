@@ -175,8 +175,7 @@ impl Driver {
         let machine = Arc::clone(self.machine()?);
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
         let identity = Identity { vm_id, epoch, generation };
-        let is_same = |ahead: &Ahead| ahead.identity() == identity && ahead.path() == path;
-        if !self.ahead.as_ref().is_some_and(is_same) {
+        if !self.ahead.as_ref().is_some_and(|ahead| ahead.reads(path, identity)) {
             self.discard_ahead()?;
             let (ram, key) = (Arc::clone(&machine.ram), machine.state_key.as_ref());
             self.ahead = Some(Ahead::open(ram, path, &identity, key)?);

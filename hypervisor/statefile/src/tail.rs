@@ -4,6 +4,7 @@
 //! or from what happens to lie in it. What it reads counts for nothing until the sealed tables name
 //! the same checksums.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::buffer::AlignedBuf;
@@ -49,6 +50,13 @@ impl TailFile {
 
     pub fn path(&self) -> &Path {
         self.file.path()
+    }
+
+    /// Whether its name is that of another file now: the writer has begun the same save anew.
+    pub fn is_replaced(&self) -> bool {
+        // NFS tells nothing about a file that another host has removed.
+        let open = self.file.buffered().metadata().ok().map(|open| open.ino());
+        self.path().metadata().is_ok_and(|named| Some(named.ino()) != open)
     }
 
     pub fn header(&self) -> &Header {
