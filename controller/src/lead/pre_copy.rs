@@ -23,6 +23,8 @@ use super::orders::{Orders, Result};
 
 /// Pieces of one order: at most 128 MiB of memory, so that the destination answers again and again.
 const PIECES_MAX: usize = 32;
+/// So many pieces a destination may fail to read, or one in a hundred.
+const LEFT_OUT_MAX: u64 = 16;
 /// So long a source that is ready waits for the destination, which is close behind; what it has not read by
 /// then comes on demand. One that has not answered for so long is not worth stopping the guest for.
 const LAG_MAX: Duration = Duration::from_secs(5);
@@ -142,11 +144,23 @@ impl<'a> PreCopy<'a> {
             message = stream.message() => self.take(message),
             loaded = loaded => {
                 (*load, self.asked_at) = (None, None);
-                self.left_out += loaded?.left_out;
-                self.read.send_replace(self.asked);
-                Ok(())
+                self.note_read(loaded?.left_out)
             }
         }
+    }
+
+    /// A few pieces that were left out are read from the sealed file. A destination that misses many would have
+    /// a guest whose memory it cannot read.
+    fn note_read(&mut self, left_out: u64) -> Result<()> {
+        self.left_out += left_out;
+        if self.left_out > LEFT_OUT_MAX.max(self.asked / 100) {
+            return Err(refused(format!(
+                "the destination could not read {} of {} pieces of {}; check the storage there",
+                self.left_out, self.asked, self.last.path
+            )));
+        }
+        self.read.send_replace(self.asked);
+        Ok(())
     }
 
     fn take(

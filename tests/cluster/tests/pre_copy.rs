@@ -3,9 +3,11 @@
 // The log of a failed run is read by a person.
 #![allow(clippy::print_stderr)]
 
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use bellwether_cluster_tests::failpoints::Hold;
 use bellwether_cluster_tests::lines::Line;
 use bellwether_cluster_tests::migration::{Move, Victim, nothing_left, runs_once};
 use bellwether_cluster_tests::{Cases, Cluster, Guest, Options, Watch, wait_for};
@@ -102,10 +104,31 @@ async fn rules_say_whether_and_how() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_source_waits_for_its_destination() -> Result<()> {
+async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cannot_read()
+-> Result<()> {
     let cluster = Cluster::start(Options { failpoints: true, ..Options::patient(2) }).await?;
     let (_guest, watch) = busy(&cluster, 4).await?;
-    cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "128"]).await?;
+    cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "256"]).await?;
+    let (task, destination) = held_back(&cluster).await?;
+    for file in std::fs::read_dir(cluster.storage().join("state"))? {
+        let file = std::fs::File::options().write(true).open(file?.path())?;
+        file.write_all_at(&vec![0; 64 << 20], 32 << 20)?;
+    }
+    destination.let_go();
+    let task = cluster.admin().task_ended(task, SOON).await?;
+    ensure!(task.error.contains("could not read"), "{:?}", task.log);
+    nothing_left(&cluster, SOON).await?;
+
+    let (task, destination) = held_back(&cluster).await?;
+    destination.let_go();
+    cluster.admin().task_done(task, SOON).await?;
+    watch.verifies_again(SOON).await?;
+    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    cluster.finish()
+}
+
+/// A move whose source has written round 0, and waits for a destination that has read none of it.
+async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
     // By then the destination has said that it can read along.
     let source = cluster.failpoints()?.hold("agent.pre-copy.before")?;
@@ -118,10 +141,7 @@ async fn a_source_waits_for_its_destination() -> Result<()> {
         Ok((measure(&task, "held_back_us")? > 300_000).then_some(task))
     });
     ensure!(measure(&held.await?, "precopy_rounds")? == 1, "the source has run ahead");
-    destination.let_go();
-    cluster.admin().task_done(task, SOON).await?;
-    watch.verifies_again(SOON).await?;
-    cluster.finish()
+    Ok((task, destination))
 }
 
 /// The agent refuses the seal, so the VMM does not hear of it; by itself it gives up after a minute.
