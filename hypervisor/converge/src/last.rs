@@ -2,15 +2,15 @@
 //! and the guest runs; what they leave is written while it stands still.
 //!
 //! ```text
-//! residue  2.0 -> 0.9 -> 0.5 -> 0.4 -> 0.4 MiB   twice hardly smaller, and as small as it gets: stop
+//! residue  2.0 -> 0.9 -> 0.4 -> 0.4 -> 0.4 MiB   twice hardly smaller, and as small as it gets: stop
 //! residue  2.0 -> 6.0 -> 2.2 -> 0.9 -> ...       the storage was busy for a moment: go on
 //! ```
 
-use crate::WORTH_IT;
+use crate::PROGRESS;
 
 /// Together they take some ten milliseconds, and this many on a storage that is busy again and again.
-pub(crate) const ROUNDS_MAX: u32 = 12;
-/// Rounds in a row that may leave hardly less than the one before.
+pub(crate) const ROUNDS_MAX: u32 = 24;
+/// Rounds in a row that may leave hardly less than the least so far.
 const MISSED_MAX: u32 = 2;
 /// So much is written in less time than a round costs, bytes.
 const NOTHING: u64 = 96 << 10;
@@ -20,21 +20,19 @@ const NOTHING: u64 = 96 << 10;
 pub struct LastRounds {
     made: u32,
     missed: u32,
-    before: u64,
     least: u64,
 }
 
 impl Default for LastRounds {
     fn default() -> Self {
-        Self { made: 0, missed: 0, before: u64::MAX, least: u64::MAX }
+        Self { made: 0, missed: 0, least: u64::MAX }
     }
 }
 
 impl LastRounds {
     /// Whether so much, in bytes, is to be written in another round before the guest stops.
     pub fn go_on(&mut self, residue: u64) -> bool {
-        let before = std::mem::replace(&mut self.before, residue);
-        let has_shrunk = residue as f64 <= before as f64 * WORTH_IT;
+        let has_shrunk = residue as f64 <= self.least as f64 * PROGRESS;
         self.missed = if has_shrunk { 0 } else { self.missed + 1 };
         self.least = self.least.min(residue);
         let is_as_small_as_it_gets = self.missed >= MISSED_MAX && residue / 3 <= self.least / 2;
@@ -56,7 +54,8 @@ mod tests {
 
     #[test]
     fn rounds_are_made_until_they_leave_no_less() {
-        assert_eq!(rounds(&[2000, 900, 500, 400, 390, 380]), 4);
+        assert_eq!(rounds(&[2000, 900, 500, 400, 390, 380]), 5);
+        assert_eq!(rounds(&[7000, 6000, 4300, 3400, 2500, 1000, 980, 990]), 7);
         assert_eq!(rounds(&[2000, 300, 90, 10]), 2);
         assert_eq!(rounds(&[40]), 0);
     }

@@ -327,7 +327,7 @@ mod tests {
             let (rounds, verdict) =
                 simulate(limits(), memory * MIB, 500 * MIB, memory * MIB, 1000 * MIB);
             assert_eq!(verdict, Verdict::Converged);
-            assert!(rounds <= 16, "{rounds} rounds for {memory} MiB");
+            assert!(rounds <= 18, "{rounds} rounds for {memory} MiB");
         }
     }
 
