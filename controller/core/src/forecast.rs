@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use bellwether_types::{NodeId, VmId, VmRules, VmSpec};
 
+pub use bellwether_converge::DirtyRate;
 pub use copy::rate_bytes_per_s;
 pub use migration::{Effort, Plan, migration};
 pub use pace::Pace;

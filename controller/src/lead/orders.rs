@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bellwether_core::answer::Failure;
-use bellwether_core::forecast::rate_bytes_per_s;
+use bellwether_core::forecast::{DirtyRate, rate_bytes_per_s};
 use bellwether_core::leading::reading_ms;
 use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
@@ -573,10 +573,11 @@ pub async fn adjust(
 }
 
 /// Has a VM's runner measure how many bytes of its memory the guest changes a second.
-pub async fn sample(controller: &Controller, vm: &Vm) -> std::result::Result<u64, Status> {
+pub async fn sample(controller: &Controller, vm: &Vm) -> std::result::Result<DirtyRate, Status> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
-    Ok(rate.into_inner().bytes_per_s)
+    let v1::DirtyRate { bytes_per_s, working_set_bytes } = rate.into_inner();
+    Ok(DirtyRate { bytes_per_s, working_set_bytes })
 }
 
 /// The agent of a VM's runner, and an order to it on behalf of no task.

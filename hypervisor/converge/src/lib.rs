@@ -21,7 +21,7 @@ mod outlook;
 use std::time::Duration;
 
 pub use last::LastRounds;
-pub use outlook::{Measured, Outlook};
+pub use outlook::{DirtyRate, Measured, Outlook};
 
 /// What a pre-copy may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,6 +5,14 @@ use std::time::Duration;
 
 use crate::{Convergence, LastRounds, Limits, Round, Verdict, stand_still};
 
+/// How a guest changed its memory while it was watched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DirtyRate {
+    pub bytes_per_s: u64,
+    /// It changed so much again and again; none if it went on to other pages all the time.
+    pub working_set_bytes: Option<u64>,
+}
+
 /// A guest and the storage that takes its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measured {

@@ -129,9 +129,9 @@ pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> 
     Ok(())
 }
 
-/// Counts the pages that were written since they were last cleared, and clears them until `stop` is set.
+/// Gives the pages that were written since they were last cleared, and clears them until `stop` is set.
 /// They are lost to any copy: the log must be the caller's own.
-pub fn count_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<u64> {
+pub fn take_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<PageSet> {
     let mut dirty = PageSet::empty(ram);
     collect_dirty(ram, log, &mut dirty)?;
     for (region, set) in dirty.regions.iter().enumerate() {
@@ -141,7 +141,7 @@ pub fn count_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io:
             }
         }
     }
-    Ok(dirty.count())
+    Ok(dirty)
 }
 
 #[cfg(test)]

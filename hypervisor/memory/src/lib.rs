@@ -37,7 +37,7 @@ mod save;
 mod userfault;
 
 pub use ahead::{Ahead, AheadError, AheadStats};
-pub use dirty::{DirtyBitmap, DirtyLog, PageSet, collect_dirty, count_dirty};
+pub use dirty::{DirtyBitmap, DirtyLog, PageSet, collect_dirty, take_dirty};
 pub use free::FreePages;
 pub use pace::{RateLimit, StopSignal};
 pub use precopy::{Buffers, Copier, Piece, PieceSink, PreCopyError, RoundStats};

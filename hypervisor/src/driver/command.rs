@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_converge::DirtyRate;
 use bellwether_memory::{AheadStats, LazyEvent, Piece};
 use bellwether_statefile::StateKey;
 use bellwether_types::{BootId, Epoch, NodeId, Processor, StateFileRef, VmId, VmSpec};
@@ -132,8 +133,8 @@ pub enum Command {
         bytes: u64,
         reply: Reply<()>,
     },
-    /// Answers after about a second, in bytes a second; the driver goes on meanwhile.
-    SampleDirtyRate(Reply<u64>),
+    /// Answers after about a second; the driver goes on meanwhile.
+    SampleDirtyRate(Reply<DirtyRate>),
     /// Answers with the reason, after the locks are released.
     Stop(Reply<String>),
     /// The locks of a guest at rest are to be let go, or taken back.

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use bellwether_memory::{StopSignal, count_dirty};
+use bellwether_converge::DirtyRate;
+use bellwether_memory::{PageSet, StopSignal, take_dirty};
 use bellwether_statefile::PAGE_SIZE;
 
 use super::{Driver, Reply, VmmError};
@@ -19,7 +20,7 @@ use crate::machine::{Machine, MachineError};
 const LENGTH: Duration = Duration::from_secs(1);
 /// A page counts once in this time, as it does in one of the short rounds that decide a pre-copy. Counted once
 /// in all, a guest that rewrites the same pages fast would look calm.
-const INTERVAL: Duration = Duration::from_millis(100);
+const INTERVAL: Duration = Duration::from_millis(25);
 
 /// A sample that was begun.
 pub(super) struct Sample {
@@ -30,7 +31,7 @@ pub(super) struct Sample {
 
 impl Driver {
     /// Begins a sample, which answers by itself.
-    pub(super) fn sample(&mut self, reply: Reply<u64>) {
+    pub(super) fn sample(&mut self, reply: Reply<DirtyRate>) {
         let machine = match self.measurable() {
             Ok(machine) => machine,
             Err(error) => return reply.send(Err(error)),
@@ -75,15 +76,15 @@ impl Driver {
     }
 }
 
-/// Bytes a second. The log is off again when this returns.
-fn measure(machine: &Machine, over: &StopSignal) -> Result<u64, VmmError> {
+/// The log is off again when this returns.
+fn measure(machine: &Machine, over: &StopSignal) -> Result<DirtyRate, VmmError> {
     let log = machine.vm.start_dirty_log().map_err(MachineError::Kvm)?;
     let failed = |source: io::Error| VmmError::Host { what: "sample the dirty rate", source };
-    let count = || count_dirty(&machine.ram, &log, over).map_err(failed);
+    let take = || take_dirty(&machine.ram, &log, over).map_err(failed);
     // At first all pages may count as dirty, and none is watched before it is cleared.
-    count()?;
+    take()?;
     let begun = Instant::now();
-    let mut pages = 0;
+    let (mut pages, mut seen, mut seen_early) = (0, PageSet::empty(&machine.ram), 0);
     while begun.elapsed() < LENGTH {
         if over.wait(INTERVAL) {
             return Err(VmmError::NoSample("it has given way to a copy or a stop"));
@@ -91,7 +92,16 @@ fn measure(machine: &Machine, over: &StopSignal) -> Result<u64, VmmError> {
         if !machine.gate.is_open() {
             return Err(VmmError::NoSample("the guest was held meanwhile"));
         }
-        pages += count()?;
+        let dirty = take()?;
+        pages += dirty.count();
+        dirty.pages().for_each(|page| seen.insert(page));
+        if begun.elapsed() < LENGTH * 2 / 3 {
+            seen_early = seen.count();
+        }
     }
-    Ok(((pages * PAGE_SIZE) as f64 / begun.elapsed().as_secs_f64()) as u64)
+    let is_all_seen = seen.count() <= seen_early + seen_early / 50;
+    Ok(DirtyRate {
+        bytes_per_s: ((pages * PAGE_SIZE) as f64 / begun.elapsed().as_secs_f64()) as u64,
+        working_set_bytes: is_all_seen.then(|| seen.count() * PAGE_SIZE),
+    })
 }

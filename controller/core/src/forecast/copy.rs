@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bellwether_converge::{Limits, Measured, Outlook};
+use bellwether_converge::{DirtyRate, Limits, Measured, Outlook};
 use bellwether_types::PreCopy;
 
 use super::Pace;
@@ -18,20 +18,21 @@ pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
 }
 
 /// What a VM's next pre-copy will take, if so much memory is to be written. Of a guest that was never
-/// copied and is not `sampled` (bytes a second) nothing is known, and it counts as one that changes nothing.
+/// copied and is not `sampled` nothing is known, and it counts as one that changes nothing.
 pub(super) fn outlook(
     state: &State,
     timing: &Timing,
     pace: &Pace,
     vm: &Vm,
     memory_bytes: u64,
-    sampled: Option<u64>,
+    sampled: Option<DirtyRate>,
 ) -> Outlook {
     let known = state.dirtying.get(&vm.id);
+    let known_rate = known.map_or(0, |known| known.bytes_per_s);
     let measured = Measured {
         memory_bytes,
-        dirty_bytes_per_s: sampled.or(known.map(|known| known.bytes_per_s)).unwrap_or(0),
-        working_set_bytes: u64::MAX,
+        dirty_bytes_per_s: sampled.map_or(known_rate, |now| now.bytes_per_s),
+        working_set_bytes: sampled.and_then(|now| now.working_set_bytes).unwrap_or(u64::MAX),
         bandwidth_bytes_per_s: bandwidth(known, pace),
         rate_bytes_per_s: rate_bytes_per_s(state.settings.pre_copy_mib_s, timing),
         sync: Duration::from_micros(pace.sync_us),

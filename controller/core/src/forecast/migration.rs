@@ -4,7 +4,7 @@
 use bellwether_converge::Verdict;
 use bellwether_types::NodeId;
 
-use super::{Pace, copy};
+use super::{DirtyRate, Pace, copy};
 use crate::command::{Change, Command, Outcome};
 use crate::config::Timing;
 use crate::planner::{self, Wish};
@@ -41,21 +41,21 @@ pub struct Effort {
     /// No copy, of this VM or another, has measured that.
     pub is_bandwidth_assumed: bool,
     /// What the guest changes now; it counts instead of the rate in `dirtying`.
-    pub sampled_bytes_per_s: Option<u64>,
+    pub sampled: Option<DirtyRate>,
     /// What its last copy has measured. Without this and a sample it is taken to change nothing.
     pub dirtying: Option<Dirtying>,
     /// How long the guest is kept from its processors before, percent of the time.
     pub slowed_percent: u8,
 }
 
-/// What would come of a request to move a VM. `sampled` is how many bytes a second its guest was just
+/// What would come of a request to move a VM. `sampled` is what its guest was just
 /// seen to change, `now` is the leader's clock.
 pub fn migration(
     state: &State,
     timing: &Timing,
     pace: &Pace,
     request: TaskRequest,
-    sampled: Option<u64>,
+    sampled: Option<DirtyRate>,
     now: u64,
 ) -> Plan {
     let Some(vm) = state.vms.get(&request.vm) else { return Plan::default() };
@@ -86,7 +86,13 @@ fn choose(state: &State, request: TaskRequest, now: u64) -> Result<(NodeId, Stri
     Ok((choice.node, choice.to_string()))
 }
 
-fn effort(state: &State, timing: &Timing, pace: &Pace, vm: &Vm, sampled: Option<u64>) -> Effort {
+fn effort(
+    state: &State,
+    timing: &Timing,
+    pace: &Pace,
+    vm: &Vm,
+    sampled: Option<DirtyRate>,
+) -> Effort {
     let outlook = copy::outlook(state, timing, pace, vm, memory_bytes(state, vm), sampled);
     let us = u64::try_from(outlook.outage.as_micros()).unwrap_or(u64::MAX);
     // Behind the seal: its commit and the load at the same time, then the locks and the first instruction.
@@ -102,7 +108,7 @@ fn effort(state: &State, timing: &Timing, pace: &Pace, vm: &Vm, sampled: Option<
         outage_us,
         bandwidth_bytes_per_s: copy::bandwidth(known, pace),
         is_bandwidth_assumed: known.is_none() && pace.is_bandwidth_assumed,
-        sampled_bytes_per_s: sampled,
+        sampled,
         dirtying: known.copied(),
         slowed_percent: outlook.brake,
     }

@@ -6,7 +6,7 @@ use bellwether_types::{ClusterPatch, NodeId, PreCopy, Strength, VmId, VmPatch, V
 
 use super::model::Model;
 use crate::command::Change;
-use crate::forecast::{Forecast, Pace, Scenario, forecast, migration};
+use crate::forecast::{DirtyRate, Forecast, Pace, Scenario, forecast, migration};
 use crate::state::Dirtying;
 use crate::task::TaskRequest;
 use crate::{StepEvent, TaskKind, Timing, explain};
@@ -87,13 +87,17 @@ fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
         let (timing, pace) = (Timing::default(), Pace::default());
         migration(&model.state, &timing, &pace, request, sampled, model.now).effort.unwrap()
     };
-    let wild = effort(&model, Some(2_000 << 20));
+    let rate = |mib_s: u64, working_set_bytes| {
+        Some(DirtyRate { bytes_per_s: mib_s << 20, working_set_bytes })
+    };
+    assert!(effort(&model, rate(2_000, Some(8 << 20))).converges);
+    let wild = effort(&model, rate(2_000, None));
     assert!(!wild.converges && wild.is_bandwidth_assumed, "{wild:?}");
     let dirtying =
         Dirtying { bytes_per_s: 2_000 << 20, bandwidth_bytes_per_s: 500 << 20, at: model.now };
     model.apply(Change::NoteDirtying { vm, dirtying });
     assert!(!effort(&model, None).converges);
-    let calm = effort(&model, Some(0));
+    let calm = effort(&model, rate(0, None));
     assert!(calm.converges && !calm.is_bandwidth_assumed, "{calm:?}");
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bellwether_core::forecast::{Effort, Pace, Plan, migration};
+use bellwether_core::forecast::{DirtyRate, Effort, Pace, Plan, migration};
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{State, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -41,7 +41,7 @@ impl AdminApi {
     }
 
     /// The guest's dirty rate now, for this plan alone. It slows the guest: only for those who may move it.
-    async fn sample(&self, vm: &Vm) -> Option<u64> {
+    async fn sample(&self, vm: &Vm) -> Option<DirtyRate> {
         let asked = tokio::time::timeout(SAMPLE_MAX, orders::sample(&self.controller, vm)).await;
         let rate = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
         rate.inspect_err(|error| tracing::debug!(vm_id = %vm.id, %error, "no sample")).ok()
@@ -70,7 +70,10 @@ fn effort(effort: Effort) -> v1::MigrationEffort {
         bandwidth_bytes_per_s: effort.bandwidth_bytes_per_s,
         dirtying: effort.dirtying.as_ref().map(view::dirtying),
         slowed_percent: effort.slowed_percent.into(),
-        sampled: effort.sampled_bytes_per_s.map(|bytes_per_s| v1::DirtyRate { bytes_per_s }),
+        sampled: effort.sampled.map(|DirtyRate { bytes_per_s, working_set_bytes }| v1::DirtyRate {
+            bytes_per_s,
+            working_set_bytes,
+        }),
         bandwidth_assumed: effort.is_bandwidth_assumed,
     }
 }
