@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 /// with pre-copy and, as the baseline, without.
 ///
 /// A machine that is a guest itself stands still at times, with all that runs on it. A second number
-/// leaves that time out.
+/// leaves that time out. A third one is of the switchover and what follows, without the rounds before.
 #[derive(Parser)]
 struct Cli {
     /// Print the result as one JSON object on standard output
@@ -158,6 +158,8 @@ struct Moved {
     outage_ms: f64,
     /// The same without the time in which the whole machine stood.
     without_stalls_ms: f64,
+    /// The longest pause that ended at the destination: the change of hosts, or a wait for memory after it.
+    switchover_ms: f64,
     total_s: f64,
     /// Of both hosts and the controllers until the state file is gone. What they take at rest is not subtracted:
     /// it has the host's work for the guest in it, which is not done while the guest stands or waits.
@@ -169,11 +171,11 @@ struct Moved {
 
 impl fmt::Display for Moved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { outage_ms, without_stalls_ms, total_s, measures, .. } = self;
+        let Self { outage_ms, without_stalls_ms, switchover_ms, total_s, measures, .. } = self;
         let parts = parts(measures);
         write!(
             f,
-            "{outage_ms:.1} ms, {without_stalls_ms:.1} without stalls, in {total_s:.1} s {parts}"
+            "{outage_ms:.1} ms, {without_stalls_ms:.1} without stalls, {switchover_ms:.1} at the switchover, in {total_s:.1} s {parts}"
         )
     }
 }
@@ -267,6 +269,8 @@ impl Run {
         };
         let its_own = |pause: &Pause| pause.inside.saturating_sub(stalled(pause));
         let without_stalls = pauses.iter().map(its_own).max().unwrap_or(outage);
+        let source = watch.record().lines[..mark].last().map(|heard| heard.who);
+        let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = STANDING.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
         // The longest pause is the move, or a stall while memory comes after it: both are the
@@ -278,11 +282,20 @@ impl Run {
                 task.measures
             );
         }
-        let [outage_ms, without_stalls_ms] =
-            [outage, without_stalls].map(|time| time.as_secs_f64() * 1_000.0);
+        let [outage_ms, without_stalls_ms, switchover_ms] =
+            [outage, without_stalls, switchover.unwrap_or(outage)]
+                .map(|time| time.as_secs_f64() * 1_000.0);
         let processor_s = processor_s(cluster.root()) - taken_s;
         let measures = task.measures;
-        Ok(Moved { outage_ms, without_stalls_ms, total_s, processor_s, dirtied_mib_s, measures })
+        Ok(Moved {
+            outage_ms,
+            without_stalls_ms,
+            switchover_ms,
+            total_s,
+            processor_s,
+            dirtied_mib_s,
+            measures,
+        })
     }
 
     /// The guest's longest pause while a checkpoint is taken; it tells of none below two ticks.
@@ -384,6 +397,7 @@ fn cell(memory_mib: u64, dirty_fraction: f64, at_rest: f64, moved: Vec<Moved>) -
         "moves": moved.len(),
         "outage_ms": outage(|one| one.outage_ms),
         "outage_without_stalls_ms": outage(|one| one.without_stalls_ms),
+        "switchover_ms": outage(|one| one.switchover_ms),
         "total_s": median(|one| one.total_s),
         "processor_s": median(|one| one.processor_s),
         "processors_at_rest": at_rest,
