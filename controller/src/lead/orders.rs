@@ -1,10 +1,12 @@
 //! Orders to agents.
 
+mod direct;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bellwether_core::answer::Failure;
-use bellwether_core::forecast::{DirtyRate, rate_bytes_per_s};
+use bellwether_core::forecast::rate_bytes_per_s;
 use bellwether_core::leading::reading_ms;
 use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
@@ -15,11 +17,11 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_types::{
     BootId, Epoch, FenceProof, Handover, NodeId, PreCopy, Processor, StateFileRef, TaskId, VmId,
-    VmSpec,
 };
+use tonic::Request;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
 
+pub use self::direct::{adjust, inspect, sample, set_paused};
 use super::Leadership;
 pub use super::answers::is_unknown;
 use super::answers::{UNIMPLEMENTED, failure, refused, uncertain, unless_unknown_rpc};
@@ -533,68 +535,6 @@ pub fn order(
     let unknown = || format!("node {} has never registered; start its agent", node.name);
     let boot_id = node.boot_id.ok_or_else(unknown)?.to_string();
     Ok(v1::Order { term, task: task.0, vm_id: vm.to_string(), epoch: epoch.0, boot_id })
-}
-
-/// Asks a node whether a VM's files are there and good.
-pub async fn inspect(
-    controller: &Controller,
-    node: &Node,
-    spec: &VmSpec,
-) -> std::result::Result<Vec<String>, Status> {
-    let storage = storage(&controller.state());
-    let request = v1::InspectRequest { spec: Some(spec.into()), storage };
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
-    Ok(agent.inspect(within(SHORT, request)).await?.into_inner().problems)
-}
-
-/// Pauses or resumes the guest of a running VM.
-pub async fn set_paused(
-    controller: &Controller,
-    vm: &Vm,
-    paused: bool,
-) -> std::result::Result<(), Status> {
-    let (mut agent, order) = runner_of(controller, vm).await?;
-    match paused {
-        true => agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop),
-        false => agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop),
-    }
-}
-
-/// Changes the machine of a VM that runs: its links as they are in the specification, and the size of a
-/// disk.
-pub async fn adjust(
-    controller: &Controller,
-    vm: &Vm,
-    disk: Option<v1::DiskSize>,
-) -> std::result::Result<(), Status> {
-    let (mut agent, order) = runner_of(controller, vm).await?;
-    let request = v1::AdjustVmRequest { order, spec: Some((&vm.spec).into()), disk };
-    agent.adjust_vm(within(SHORT, request)).await.map(drop)
-}
-
-/// Has a VM's runner measure how many bytes of its memory the guest changes a second.
-pub async fn sample(controller: &Controller, vm: &Vm) -> std::result::Result<DirtyRate, Status> {
-    let (mut agent, order) = runner_of(controller, vm).await?;
-    let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
-    let v1::DirtyRate { bytes_per_s, working_set_bytes } = rate.into_inner();
-    Ok(DirtyRate { bytes_per_s, working_set_bytes })
-}
-
-/// The agent of a VM's runner, and an order to it on behalf of no task.
-async fn runner_of(
-    controller: &Controller,
-    vm: &Vm,
-) -> std::result::Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
-    let Place::Runner(runner) = &vm.place else {
-        return Err(Status::failed_precondition(format!("VM {} is not running", vm.spec.name)));
-    };
-    let confirmed = controller.raft.confirm_leadership().await;
-    let term = confirmed.map_err(|error| Status::unavailable(error.to_string()))?.term;
-    let node = controller.state().nodes.get(&runner.node).cloned();
-    let node = node.ok_or_else(|| Status::unavailable("the VM's node is gone"))?;
-    let agent = controller.links.agent(&node).map_err(Status::unavailable)?;
-    let order = order(term, TaskId(0), vm.id, runner.epoch, &node).map_err(Status::unavailable)?;
-    Ok((agent, Some(order)))
 }
 
 pub fn storage(state: &State) -> String {

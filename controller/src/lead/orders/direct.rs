@@ -1,0 +1,71 @@
+//! Orders on behalf of no task.
+
+use bellwether_core::forecast::DirtyRate;
+use bellwether_core::state::Node;
+use bellwether_core::{Place, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::agent_client::AgentClient;
+use bellwether_types::{TaskId, VmSpec};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{SHORT, order, storage, within};
+use crate::controller::Controller;
+
+/// Asks a node whether a VM's files are there and good.
+pub async fn inspect(
+    controller: &Controller,
+    node: &Node,
+    spec: &VmSpec,
+) -> Result<Vec<String>, Status> {
+    let storage = storage(&controller.state());
+    let request = v1::InspectRequest { spec: Some(spec.into()), storage };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.inspect(within(SHORT, request)).await?.into_inner().problems)
+}
+
+/// Pauses or resumes the guest of a running VM.
+pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    match paused {
+        true => agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop),
+        false => agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop),
+    }
+}
+
+/// Changes the machine of a VM that runs: its links as they are in the specification, and the size of a
+/// disk.
+pub async fn adjust(
+    controller: &Controller,
+    vm: &Vm,
+    disk: Option<v1::DiskSize>,
+) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    let request = v1::AdjustVmRequest { order, spec: Some((&vm.spec).into()), disk };
+    agent.adjust_vm(within(SHORT, request)).await.map(drop)
+}
+
+/// Has a VM's runner measure how many bytes of its memory the guest changes a second.
+pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
+    let v1::DirtyRate { bytes_per_s, working_set_bytes } = rate.into_inner();
+    Ok(DirtyRate { bytes_per_s, working_set_bytes })
+}
+
+/// The agent of a VM's runner, and an order to it on behalf of no task.
+async fn runner_of(
+    controller: &Controller,
+    vm: &Vm,
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+    let Place::Runner(runner) = &vm.place else {
+        return Err(Status::failed_precondition(format!("VM {} is not running", vm.spec.name)));
+    };
+    let confirmed = controller.raft.confirm_leadership().await;
+    let term = confirmed.map_err(|error| Status::unavailable(error.to_string()))?.term;
+    let node = controller.state().nodes.get(&runner.node).cloned();
+    let node = node.ok_or_else(|| Status::unavailable("the VM's node is gone"))?;
+    let agent = controller.links.agent(&node).map_err(Status::unavailable)?;
+    let order = order(term, TaskId(0), vm.id, runner.epoch, &node).map_err(Status::unavailable)?;
+    Ok((agent, Some(order)))
+}
