@@ -119,8 +119,7 @@ fn questions_about_what_would_happen_and_why() {
     assert_eq!(lab.bell("what-if drain n1 -o json").json()["moves"][0]["to"], "n2");
     assert_eq!(lab.bell("what-if add-vm big --memory 1G --kernel /k").code, 0);
     let vm = lab.bell("explain vm web-1");
-    for said in ["n1 had room", "n1    could not      the VM runs there now", "n2    could take it"]
-    {
+    for said in ["n1 had room", "n1    could not      runs the VM now", "n2    could take it"] {
         assert!(vm.stdout.contains(said), "{said}: {vm:?}");
     }
     let task = lab.bell("explain task 12");

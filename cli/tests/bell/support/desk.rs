@@ -329,7 +329,7 @@ impl Admin for Desk {
             reason: reason.into(),
             ..Default::default()
         };
-        let nodes = vec![verdict("n1", "the VM runs there now"), verdict("n2", "")];
+        let nodes = vec![verdict("n1", "runs the VM now"), verdict("n2", "")];
         Ok(Response::new(VmExplanation { vm, placed: Some(placed), nodes, ..Default::default() }))
     }
     async fn explain_task(&self, request: Request<TaskRequest>) -> Answer<TaskExplanation> {

@@ -31,7 +31,7 @@ impl fmt::Display for Reason {
             Self::Cordoned => write!(f, "is draining or in maintenance"),
             Self::Quarantined => write!(f, "is in quarantine, it was lost too often"),
             Self::NotAnOwner => write!(f, "is not among the VM's possible owners"),
-            Self::Leaving => write!(f, "the VM runs there now"),
+            Self::Leaving => write!(f, "runs the VM now"),
             Self::TriedBefore => write!(f, "failed in this task already"),
             Self::NoStorage { why } => write!(f, "does not have the cluster's storage: {why}"),
             Self::Processor { why } => f.write_str(why),
