@@ -43,13 +43,21 @@ pub(super) fn failure(status: Status) -> Failure {
 }
 
 /// The text of a refusal by somebody who does not know the order.
-pub(super) const UNIMPLEMENTED: &str = "it is of an older release, which does not know this order";
+const UNIMPLEMENTED: &str = "it is of an older release, which does not know this order";
 
 /// The same, and tells an order that the other side does not know.
 pub(super) fn unless_unknown_rpc(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => refused(UNIMPLEMENTED.into()),
         _ => failure(status),
+    }
+}
+
+/// For an order that a task can do without: none if [`unless_unknown_rpc`] has found it unknown.
+pub(super) fn if_implemented<T>(outcome: Result<T>) -> Result<Option<T>> {
+    match outcome {
+        Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(None),
+        outcome => outcome.map(Some),
     }
 }
 

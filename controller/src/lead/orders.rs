@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 pub use self::direct::{adjust, inspect, sample, set_paused};
 use super::Leadership;
 pub use super::answers::is_unknown;
-use super::answers::{UNIMPLEMENTED, failure, refused, uncertain, unless_unknown_rpc};
+use super::answers::{failure, if_implemented, refused, uncertain, unless_unknown_rpc};
 use crate::controller::Controller;
 
 /// How long an order may take before its outcome counts as unknown.
@@ -176,10 +176,8 @@ impl<'a> Orders<'a> {
 
     /// Whether the attempt can load ahead; an older agent cannot.
     pub async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
-        match self.load_ahead(attempt, v1::LoadPiecesRequest::default()).await {
-            Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(false),
-            outcome => outcome.map(|_| true),
-        }
+        let reply = self.load_ahead(attempt, v1::LoadPiecesRequest::default()).await;
+        Ok(if_implemented(reply)?.is_some())
     }
 
     /// Loads pieces of the file that the source writes.
@@ -220,21 +218,16 @@ impl<'a> Orders<'a> {
         };
         // Without a deadline: it would be one of the whole stream.
         let mut agent = self.agent(source.node)?;
-        match agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc) {
-            Ok(reply) => Ok(Some(reply.into_inner())),
-            Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(None),
-            Err(failure) => Err(failure),
-        }
+        let reply = agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc);
+        if_implemented(reply.map(tonic::Response::into_inner))
     }
 
     /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
     pub async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
         let order = self.order(source.node, source.epoch)?;
         let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });
-        match self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc) {
-            Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(()),
-            outcome => outcome.map(drop),
-        }
+        let reply = self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc);
+        if_implemented(reply).map(drop)
     }
 
     /// Ends the pre-copy of this task. One that cannot be reached gives up by itself.
