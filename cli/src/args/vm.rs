@@ -88,8 +88,8 @@ pub enum VmCommand {
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
         /// Move nothing: say where it would go and why, what would refuse it, how much would be written
-        /// and how long the guest would stand still. Measures for a second how fast the guest changes its
-        /// memory, which slows it meanwhile as a move does
+        /// and how long the guest would stand still. If the move would begin with a pre-copy, measures for
+        /// a second how fast the guest changes its memory, which slows it meanwhile as a move does
         #[arg(long)]
         dry_run: bool,
     },

@@ -78,6 +78,16 @@ async fn rules_say_whether_and_how() -> Result<()> {
     let home = cluster.home_of(VM).await?;
     let to = cluster.other_than(&[home])?;
 
+    // Before any move: while memory is still coming there would be no sample anyway.
+    for (rule, node) in [("finish", home), ("never", to)] {
+        cluster.bell().text(&["vm", "set", VM, "--pre-copy", rule]).await?;
+        let name = format!("node{node}");
+        let plan = cluster.bell().json(&["vm", "migrate", VM, "--to", &name, "--dry-run"]).await?;
+        ensure!(plan["refusals"][0].is_string() == (node == home), "{plan}");
+        ensure!(plan["effort"].is_object(), "{plan}");
+        ensure!(plan["effort"]["sampled"].is_null(), "the guest was slowed for nothing: {plan}");
+    }
+
     // So little may be written that no round gets ahead of the guest.
     cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "16"]).await?;
     cluster.bell().text(&["vm", "set", VM, "--pre-copy", "give-up", "--downtime-ms", "20"]).await?;

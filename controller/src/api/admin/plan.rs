@@ -6,7 +6,7 @@ use bellwether_core::forecast::{DirtyRate, Effort, Pace, Plan, migration};
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{State, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
+use bellwether_types::{NodeId, PreCopy};
 use tonic::Status;
 
 use super::AdminApi;
@@ -28,7 +28,23 @@ impl AdminApi {
             name => Some(self.find_node(name)?.id),
         };
         let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
-        let sampled = self.sample(&vm).await;
+        let plan = self.plan_with(vm.clone(), request.clone(), None).await?;
+        // Not by its refusals: whether a move that has a destination gives up depends on the rate.
+        if plan.destination.is_empty() || vm.rules.pre_copy == PreCopy::Never {
+            return Ok(plan);
+        }
+        match self.sample(&vm).await {
+            Some(rate) => self.plan_with(vm, request, Some(rate)).await,
+            None => Ok(plan),
+        }
+    }
+
+    async fn plan_with(
+        &self,
+        vm: Vm,
+        request: TaskRequest,
+        sampled: Option<DirtyRate>,
+    ) -> Result<v1::MigrationPlan, Status> {
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
         // A copy of a large cluster's state takes a moment, and the leader has other things to do.
