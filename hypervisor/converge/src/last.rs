@@ -8,7 +8,8 @@
 
 use crate::PROGRESS;
 
-/// Together they take some ten milliseconds, and this many on a storage that is busy again and again.
+/// There are this many on a storage that is busy again and again. Usually they take a few milliseconds
+/// together for an idle guest, and 100 to 200 for a busy one, which runs meanwhile.
 pub(crate) const ROUNDS_MAX: u32 = 24;
 /// Rounds in a row that may leave hardly less than the least so far.
 const MISSED_MAX: u32 = 2;
