@@ -9,10 +9,12 @@ use anyhow::{Context, Result};
 use bellwether_statefile::AlignedBuf;
 use rustix::fs::OFlags;
 
-use crate::process::{Found, processes_of};
+use crate::process::{pids, processes_of};
 
 /// One write: what a good writer of large files uses.
 const BLOCK: usize = 4 << 20;
+/// How often processor time is counted while processes come and go.
+const COUNTS_MAX: usize = 10;
 
 /// The value below or at which a part of all values lies, by the nearest rank.
 pub fn percentile(sorted: &[f64], part: f64) -> f64 {
@@ -35,26 +37,52 @@ pub fn available_mib() -> Result<u64> {
     Ok(kib.context("/proc/meminfo has no MemAvailable")?.trim().parse::<u64>()? >> 10)
 }
 
-/// Seconds of processor time that the programs of a cluster have taken, and those that they have started and
-/// that have ended; what guests have calculated is left out (proc(5), `/proc/PID/stat`).
+/// Seconds for which the threads of a cluster's programs and of their children, living or ended, have run: in
+/// user mode, in the kernel **and in guests**. The kernel's own threads are left out. The count does not fall
+/// as long as the controllers and agents live.
+///
+/// The guests' part cannot be subtracted. The whole is timed by the scheduler, but most kernels charge a guest
+/// with each tick that meets it: one that wakes in step with the ticks gets more than its whole process has run.
 pub fn processor_s(root: &Path) -> f64 {
-    let ticks = |found: &Found| {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", found.pid)).ok()?;
-        processor_ticks(&stat)
+    let programs: Vec<u32> = processes_of(root).iter().map(|found| found.pid).collect();
+    // A VMM that ends has no command line while its memory is freed, and is known only by its parent.
+    let is_ours = |stat: &Stat| programs.contains(&stat.pid) || programs.contains(&stat.parent);
+    let family = || -> Vec<u32> {
+        pids().filter_map(Stat::read).filter(is_ours).map(|stat| stat.pid).collect()
     };
-    let all: i64 = processes_of(root).iter().filter_map(ticks).sum();
-    all as f64 / rustix::param::clock_ticks_per_second() as f64
+    let mut ticks: u64 = 0;
+    for _ in 0..COUNTS_MAX {
+        let counted = family();
+        ticks = counted.iter().copied().filter_map(Stat::read).map(|stat| stat.ticks).sum();
+        // The time of a child that was reaped meanwhile has gone to its parent, and counted twice or never.
+        if family() == counted {
+            break;
+        }
+    }
+    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// Fields 14 to 17 are the time in user and kernel mode, of the process and its ended children; in the first of each
-/// pair is that of guests, fields 43 and 44.
-fn processor_ticks(stat: &str) -> Option<i64> {
-    // A program's name may have spaces and brackets in it.
-    let (_, behind) = stat.rsplit_once(')')?;
-    let fields: Vec<i64> =
-        behind.split_whitespace().skip(1).map(|field| field.parse().unwrap_or(0)).collect();
-    let field = |number: usize| fields.get(number - 4).copied();
-    Some(field(14)? + field(15)? + field(16)? + field(17)? - field(43)? - field(44)?)
+/// From `/proc/PID/stat` (proc(5)).
+#[derive(PartialEq, Eq, Debug)]
+struct Stat {
+    pid: u32,
+    parent: u32,
+    /// In user and kernel mode, of the process and the children that it has reaped.
+    ticks: u64,
+}
+
+impl Stat {
+    fn read(pid: u32) -> Option<Self> {
+        Self::parse(pid, &std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    }
+
+    fn parse(pid: u32, text: &str) -> Option<Self> {
+        // A program's name may have spaces and brackets in it.
+        let (_, behind) = text.rsplit_once(')')?;
+        let field = |number: usize| behind.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let parent = u32::try_from(field(4)?).ok()?;
+        Some(Self { pid, parent, ticks: field(14)? + field(15)? + field(16)? + field(17)? })
+    }
 }
 
 /// What a storage gives to one thread that goes through a large file with O_DIRECT, MiB per second.
@@ -108,14 +136,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_that_of_a_program_without_its_guests() {
+    fn processor_time_is_that_of_a_program_with_its_children_and_guests() {
         let numbers: Vec<String> =
             (4..=52).map(|field| (1_i64 << field.min(50)).to_string()).collect();
         let stat = format!("7 (a) b) S {}", numbers.join(" "));
-        let expected =
-            (1 << 14) + (1 << 15) + (1 << 16) + (1 << 17) - (1_i64 << 43) - (1_i64 << 44);
-        assert_eq!(processor_ticks(&stat), Some(expected));
-        assert_eq!(processor_ticks("7 (a) S 1"), None);
+        let ticks = (1 << 14) + (1 << 15) + (1 << 16) + (1 << 17);
+        assert_eq!(Stat::parse(7, &stat), Some(Stat { pid: 7, parent: 1 << 4, ticks }));
+        assert_eq!(Stat::parse(7, "7 (a) S 1"), None);
     }
 
     #[test]

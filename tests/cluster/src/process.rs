@@ -124,9 +124,13 @@ impl Found {
 
 /// All living programs of Bellwether that belong to a directory: a whole cluster's, or a node's.
 pub fn processes_of(dir: &Path) -> Vec<Found> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    pids.filter_map(|pid| look_at(pid, dir)).collect()
+    pids().filter_map(|pid| look_at(pid, dir)).collect()
+}
+
+/// All processes of the machine.
+pub(crate) fn pids() -> impl Iterator<Item = u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten();
+    entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
 }
 
 fn look_at(pid: u32, dir: &Path) -> Option<Found> {

@@ -162,7 +162,7 @@ struct Moved {
     switchover_ms: f64,
     total_s: f64,
     /// Of both hosts and the controllers until the state file is gone. What they take at rest is not subtracted:
-    /// it has the host's work for the guest in it, which is not done while the guest stands or waits.
+    /// it has the guest's work in it and the host's for it, which are not done while the guest stands or waits.
     processor_s: f64,
     /// What the guest really rewrote meanwhile: less than it was told to, if its processor is too slow.
     dirtied_mib_s: f64,
