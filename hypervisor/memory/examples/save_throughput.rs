@@ -89,7 +89,7 @@ fn plain_writer(directory: &Path, bytes: u64, threads: usize) -> Outcome<f64> {
         .truncate(true)
         .custom_flags(flags)
         .open(&path)?;
-    let mut buffer = AlignedBuf::new(REQUEST);
+    let mut buffer = AlignedBuf::for_bulk(REQUEST);
     SmallRng::seed_from_u64(2).fill_bytes(buffer.as_mut_slice());
     let next = AtomicU64::new(0);
     let started = Instant::now();
