@@ -10,25 +10,28 @@
 //! same checksums: a chunk its entry, a segment the checksum of its head. A segment that was told and
 //! is not in the sealed table spoils its whole round, since it may have overwritten others of it.
 
-use std::collections::HashSet;
+mod states;
+
+use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_statefile::{
-    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, Identity, Known, Layout,
-    PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef, SparsePages, StateFile, StateFileError,
-    StateKey, TailFile, chunk,
+    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, ChunkTable, Differences, Identity,
+    Known, Layout, PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef, SegmentTable, SparsePages,
+    StateFile, StateFileError, StateKey, TailFile, chunk,
 };
 
+use self::states::{ChunkState, States};
 use crate::crew::{self, Caller};
-use crate::loader::{self, Wanted};
 use crate::parts;
 use crate::pool::Pool;
 use crate::precopy::Piece;
 use crate::ram::{Content, GuestRam, RamError};
 use crate::restore::RestoreError;
+use crate::wanted::{self, Wanted};
 
 const PAGE: usize = PAGE_SIZE as usize;
 /// Threads that load pieces: while some wait for the storage, others sum.
@@ -66,17 +69,19 @@ pub struct Ahead {
 
 /// What is in memory. Pages are put there under its lock, so that the two always agree.
 #[derive(Debug)]
-struct Placed {
+pub(crate) struct Placed {
     /// The entries of the chunks whose pages were put in their places; of the others, that of zeros.
-    chunks: Arc<Vec<ChunkEntry>>,
+    chunks: Arc<ChunkTable>,
+    /// Whether the last chunk or a later round was told: then no chunks follow, but for those that were written beside the last.
+    is_at_end: bool,
     /// What there is to say of the chunks if the sealed file has just what was put in place. It is kept
     /// up to date while the guest still runs, so that less is left to compare when it stands still.
-    states: Vec<ChunkState>,
+    states: States,
     /// For each page the later round that was put over it.
     rounds: SparsePages,
-    segments: HashSet<SegmentRef>,
+    segments: SegmentTable,
     /// What these say of their pages, until the reader of the sealed file gets it.
-    index: Rounds,
+    index: Option<Rounds>,
     /// Rounds of which a segment could be put in place only in part.
     torn: HashSet<u32>,
 }
@@ -99,11 +104,12 @@ impl Ahead {
         }
         let chunk_count = file.layout().chunk_count() as usize;
         let placed = Placed {
-            chunks: Arc::new(vec![ChunkEntry::default(); chunk_count]),
-            states: vec![ChunkState::default(); chunk_count],
+            chunks: Arc::new(vec![ChunkEntry::default(); chunk_count].into()),
+            is_at_end: false,
+            states: States::new(chunk_count),
             rounds: SparsePages::new(file.layout().page_count()),
-            segments: HashSet::new(),
-            index: Rounds::new(file.layout().page_count()),
+            segments: SegmentTable::default(),
+            index: Some(Rounds::new(file.layout().page_count())),
             torn: HashSet::new(),
         };
         Ok(Self { ram, file, placed: Mutex::new(placed), buffers: Pool::for_reads() })
@@ -132,6 +138,7 @@ impl Ahead {
             stats.bytes += bytes;
             stats.left_out += left_out;
         }
+        self.placed().sum_up_after(pieces);
         stats
     }
 
@@ -169,7 +176,7 @@ impl Ahead {
                 let chunk = first.checked_add(index).and_then(|at| usize::try_from(at).ok());
                 chunk.and_then(|chunk| placed.chunks.get(chunk)) == Some(entry)
             }),
-            Piece::Segment(at) => placed.segments.contains(at),
+            Piece::Segment(at) => placed.segments.has(at),
         }
     }
 
@@ -214,16 +221,17 @@ impl Ahead {
         let newer = pages.enumerate().filter(|(_, page)| placed.rounds.get(*page) != 0);
         let newer = newer.fold(0u64, |all, (bit, _)| all | 1 << bit);
         let fixed = entry.present & place.full_bitmap() & !newer;
-        let state = &mut placed.states[chunk as usize];
         // Some of them are there even if this fails.
-        state.filled |= fixed;
+        placed.states.change(chunk, |state| state.filled |= fixed);
         for (first, count) in chunk::runs(fixed) {
             let (from, to) = (first * PAGE, (first + count) * PAGE);
             self.ram.copy_in(place.region, place.offset + from as u64, &bytes[from..to])?;
         }
-        state.want |= fixed;
-        state.good |= fixed;
-        Arc::make_mut(&mut placed.chunks)[chunk as usize] = *entry;
+        placed.states.change(chunk, |state| {
+            state.want |= fixed;
+            state.good |= fixed;
+        });
+        Arc::make_mut(&mut placed.chunks).entries_mut()[chunk as usize] = *entry;
         Ok(())
     }
 
@@ -253,7 +261,9 @@ impl Ahead {
         }
         placed.segments.insert(segment.at);
         // Of two that a writer told for the same pages the sealed table names one, which is read then.
-        if let Err(error) = placed.index.insert(segment) {
+        if let Some(index) = &mut placed.index
+            && let Err(error) = index.insert(segment)
+        {
             tracing::debug!(%error, "a segment is not kept");
         }
         Ok(())
@@ -267,8 +277,7 @@ impl Ahead {
     /// the heads of its segments anew.
     pub fn take_index(&mut self) -> Known {
         let placed = self.placed.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let empty = Rounds::new(self.file.layout().page_count());
-        let rounds = std::mem::replace(&mut placed.index, empty);
+        let rounds = placed.index.take().unwrap_or_default();
         Known { chunks: Arc::clone(&placed.chunks), rounds }
     }
 
@@ -279,9 +288,8 @@ impl Ahead {
     /// What of the memory is right by the sealed file.
     pub(crate) fn compare(self, file: &StateFile) -> Compared {
         let mut placed = self.placed.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let spoiled = placed.spoiled(file);
-        placed.compare(file, &spoiled);
-        Compared { chunks: placed.states, buffers: self.buffers }
+        placed.compare(file);
+        Compared { placed, buffers: self.buffers }
     }
 
     /// Makes the memory fresh again.
@@ -295,25 +303,39 @@ impl Ahead {
 }
 
 impl Placed {
+    /// Sums up the chunk table as soon as it may be whole. The guest still runs then.
+    fn sum_up_after(&mut self, pieces: &[Piece]) {
+        let count = self.chunks.len() as u64;
+        self.is_at_end |= pieces.iter().any(|piece| match piece {
+            Piece::Chunks { first, entries } => {
+                first.checked_add(entries.len() as u64) == Some(count)
+            }
+            Piece::Segment(_) => true,
+        });
+        if self.is_at_end {
+            self.chunks.sum_up();
+        }
+    }
+
     /// The rounds of which something is in memory that is not in the sealed file, or not whole.
-    fn spoiled(&self, file: &StateFile) -> HashSet<u32> {
-        let sealed: HashSet<&SegmentRef> = file.segments().iter().collect();
-        let foreign = self.segments.iter().filter(|at| !sealed.contains(at));
-        foreign.map(|at| at.round).chain(self.torn.iter().copied()).collect()
+    fn spoiled(&self, foreign: &BTreeSet<SegmentRef>) -> HashSet<u32> {
+        foreign.iter().map(|at| at.round).chain(self.torn.iter().copied()).collect()
     }
 
     /// Makes the states those by the sealed file. Where it has just what was put in place, they are; so what
     /// this takes depends on what was not loaded ahead.
-    fn compare(&mut self, file: &StateFile, spoiled: &HashSet<u32>) {
-        for chunk in 0..self.chunks.len() {
-            if !spoiled.is_empty() || file.chunk(chunk as u64) != Some(self.chunks[chunk]) {
-                self.compare_chunk(file, chunk as u64, spoiled);
+    fn compare(&mut self, file: &StateFile) {
+        let Differences { foreign, late } = self.segments.differences(file.segments());
+        let spoiled = self.spoiled(&foreign);
+        if !spoiled.is_empty() || !file.has_confirmed(&self.chunks) {
+            for chunk in 0..self.chunks.len() {
+                if !spoiled.is_empty() || file.chunk(chunk as u64) != Some(self.chunks[chunk]) {
+                    self.compare_chunk(file, chunk as u64, &spoiled);
+                }
             }
         }
-        let late = file.heads().iter().filter(|segment| !self.segments.contains(&segment.at));
-        let late: Vec<u64> = late.flat_map(|late| &late.pages).map(|late| late.page).collect();
-        for page in late {
-            self.judge(file.layout(), page, file.newest(page), spoiled);
+        for page in file.pages_of(&late) {
+            self.judge(file.layout(), page, file.newest(page), &spoiled);
         }
     }
 
@@ -322,9 +344,8 @@ impl Placed {
         let (Some(entry), Some(pages)) = (file.chunk(chunk), file.layout().pages(chunk)) else {
             return;
         };
-        let state = &mut self.states[chunk as usize];
-        state.want = entry.present;
-        state.good = if self.chunks[chunk as usize] == entry { entry.present } else { 0 };
+        let good = if self.chunks[chunk as usize] == entry { entry.present } else { 0 };
+        self.states.change(chunk, |state| (state.want, state.good) = (entry.present, good));
         // Most chunks are in no later round, and memory is large.
         if file.is_in_rounds(chunk) || self.rounds.has_any(pages.clone()) {
             for page in pages {
@@ -333,7 +354,7 @@ impl Placed {
         }
     }
 
-    /// Looks at one page: its newest version in the sealed file, and the round in memory.
+    /// Looks at one page, of which the sealed file has this version in a later round.
     fn judge(
         &mut self,
         layout: &Layout,
@@ -345,69 +366,28 @@ impl Placed {
         let Some(chunk) = layout.chunk_at(region, offset) else { return };
         let bit = 1 << (offset / PAGE_SIZE % CHUNK_PAGES);
         let round = self.rounds.get(page);
-        self.states[chunk as usize].judge(bit, newest, round, spoiled);
-    }
-}
-
-/// The pages of a chunk, one bit each.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct ChunkState {
-    /// Not zero in the sealed file.
-    pub(crate) want: u64,
-    /// In memory, right or wrong.
-    pub(crate) filled: u64,
-    /// In memory as in the sealed file.
-    pub(crate) good: u64,
-}
-
-impl ChunkState {
-    fn judge(
-        &mut self,
-        bit: u64,
-        newest: Option<&PageVersion>,
-        round: u32,
-        spoiled: &HashSet<u32>,
-    ) {
-        if newest.is_none() && round == 0 {
-            return;
-        }
-        let is_good =
-            newest.is_some_and(|newest| newest.round == round && !spoiled.contains(&round));
-        if round != 0 {
-            self.filled |= bit;
-        }
-        self.good = if is_good { self.good | bit } else { self.good & !bit };
-        if let Some(newest) = newest {
-            let wanted = if newest.offset.is_some() { bit } else { 0 };
-            self.want = self.want & !bit | wanted;
-        }
-    }
-
-    /// What has to be taken out of memory before anybody sees it.
-    pub(crate) fn stale(&self) -> u64 {
-        self.filled & !self.good
-    }
-
-    pub(crate) fn missing(&self) -> u64 {
-        self.want & !self.good
+        self.states.change(chunk, |state| state.judge(bit, newest, round, spoiled));
     }
 }
 
 /// What loading ahead has achieved, chunk by chunk.
 pub(crate) struct Compared {
-    pub(crate) chunks: Vec<ChunkState>,
+    placed: Placed,
     buffers: Pool<AlignedBuf>,
 }
 
 impl Compared {
+    fn missing(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.placed.states.unsettled(ChunkState::missing)
+    }
+
     pub(crate) fn missing_bytes(&self) -> u64 {
-        loader::bytes(self.chunks.iter().map(ChunkState::missing))
+        wanted::bytes(self.missing())
     }
 
     /// Where there are chunks with pages that are missing.
     pub(crate) fn places_missing(&self, file: &StateFile) -> impl Iterator<Item = ChunkPlace> {
-        let missing = (0..).zip(&self.chunks).filter(|(_, state)| state.missing() != 0);
-        missing.filter_map(|(chunk, _)| file.layout().place(chunk))
+        self.missing().filter_map(|(chunk, _)| file.layout().place(chunk))
     }
 
     /// Takes pages out of memory that are not those of the file: they are zero or missing then. One that
@@ -426,10 +406,9 @@ impl Compared {
         &self,
         ram: &GuestRam,
         file: &StateFile,
-        which: impl Fn(&ChunkState) -> u64,
+        which: fn(&ChunkState) -> u64,
     ) -> Result<(), RamError> {
-        let chunks = (0..).zip(&self.chunks).map(|(chunk, state)| (chunk, which(state)));
-        for (chunk, pages) in chunks.filter(|(_, pages)| *pages != 0) {
+        for (chunk, pages) in self.placed.states.unsettled(which) {
             let Some(place) = file.layout().place(chunk) else { continue };
             for (first, count) in chunk::runs(pages & place.full_bitmap()) {
                 let from = place.offset + (first * PAGE) as u64;
@@ -445,8 +424,7 @@ impl Compared {
         ram: &GuestRam,
         file: &StateFile,
     ) -> Result<(), RestoreError> {
-        let missing = (0..).zip(&self.chunks).map(|(chunk, state)| (chunk, state.missing()));
-        let parts = parts::cut(file, missing);
+        let parts = parts::cut(file, self.missing());
         if parts.is_empty() {
             return Ok(());
         }
@@ -463,11 +441,11 @@ impl Compared {
 
     /// The pages of each chunk that are still to come.
     pub(crate) fn wanted(self) -> Wanted {
-        let pages = self.chunks.iter().map(ChunkState::missing).collect();
         Wanted {
-            pages,
-            total_bytes: loader::bytes(self.chunks.iter().map(|state| state.want)),
+            chunks: self.missing().collect(),
+            total_bytes: self.placed.states.wanted_bytes(),
             buffers: self.buffers,
+            _spent: Some(self.placed),
         }
     }
 }

@@ -97,14 +97,14 @@ impl Loader {
         chunks: &[u64],
         buffer: &mut AlignedBuf,
     ) -> Result<(), LoadError> {
-        let wanted = chunks.iter().map(|chunk| (*chunk, self.wanted[*chunk as usize]));
+        let wanted = chunks.iter().map(|chunk| (*chunk, self.wanted.pages(*chunk)));
         let parts = parts::cut(&self.file, wanted);
         parts.iter().try_for_each(|part| part.load(&self.ram, &self.file, buffer))
     }
 
     /// Whether these chunks leave room for another one in the same batch.
     pub(crate) fn joins_behind(&self, chunks: &[u64]) -> bool {
-        let pages = chunks.iter().map(|chunk| self.wanted[*chunk as usize].count_ones());
+        let pages = chunks.iter().map(|chunk| self.wanted.pages(*chunk).count_ones());
         pages.sum::<u32>() < BATCH_PAGES
     }
 
@@ -114,8 +114,7 @@ impl Loader {
     }
 
     fn right_pages(&self, chunk: u64) -> u64 {
-        let wanted = self.wanted.get(chunk as usize).copied().unwrap_or(u64::MAX);
-        if self.is_loaded(chunk) { u64::MAX } else { !wanted }
+        if self.is_loaded(chunk) { u64::MAX } else { !self.wanted.pages(chunk) }
     }
 
     /// Maps a page that is in memory, and those beside it that are as well.

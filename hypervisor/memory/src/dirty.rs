@@ -1,10 +1,11 @@
 //! Which pages of guest memory were written: the guest's writes from a log that KVM keeps, the VMM's
 //! own from the bit map that guest memory carries.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 
 use bellwether_statefile::PAGE_SIZE;
-use vm_memory::bitmap::AtomicBitmap;
 
 use crate::StopSignal;
 use crate::ram::GuestRam;
@@ -12,16 +13,24 @@ use crate::ram::GuestRam;
 /// Words of the log that are cleared at once, 64 MiB of memory: vCPUs that fault wait meanwhile.
 const CLEAR_WORDS: usize = 256;
 
-/// Notes the pages that the VMM itself writes. It always does: a write costs one locked `or`, as
-/// much as a test of a switch that no write slips past.
-pub type DirtyBitmap = AtomicBitmap;
+/// Those words of a region's bit map that are not zero, ascending: the number of each, and its bits.
+pub type DirtyWords = Vec<(usize, u64)>;
+
+/// Finds them in a whole bit map. Most are zero, and many are looked at with one instruction.
+pub fn dirty_words(bitmap: &[u64]) -> DirtyWords {
+    const TOGETHER: usize = 64;
+    let has_any = |words: &[u64]| words.iter().fold(0, |all, word| all | word) != 0;
+    let groups = bitmap.chunks(TOGETHER).enumerate().filter(|(_, words)| has_any(words));
+    let words = groups.flat_map(|(group, words)| (group * TOGETHER..).zip(words.iter().copied()));
+    words.filter(|(_, word)| *word != 0).collect()
+}
 
 /// The log of the guest's own writes. Regions are those of the guest's memory, and each bit of a word
 /// is a page, the lowest one first.
 pub trait DirtyLog: Sync {
-    /// Adds the pages of a region that were written since they were last cleared. A log that cannot
+    /// The pages of a region that were written since they were last cleared. A log that cannot
     /// clear by itself clears them all now.
-    fn collect(&self, region: usize, words: &mut [u64]) -> io::Result<()>;
+    fn collect(&self, region: usize) -> io::Result<DirtyWords>;
 
     /// Begins to watch these pages anew. The words are those from the word `first` of the region on.
     fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()>;
@@ -35,8 +44,9 @@ pub struct PageSet {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RegionSet {
-    first_page: u64,
-    words: Vec<u64>,
+    pages: Range<u64>,
+    /// Only those that are not zero: a small set of a large memory is quick to go through.
+    words: BTreeMap<usize, u64>,
 }
 
 impl PageSet {
@@ -44,66 +54,66 @@ impl PageSet {
     pub fn empty(ram: &GuestRam) -> Self {
         let mut first_page = 0;
         let regions = ram.regions().into_iter().map(|region| {
-            let pages = region.length / PAGE_SIZE;
-            let set = RegionSet { first_page, words: vec![0; pages.div_ceil(64) as usize] };
-            first_page += pages;
-            set
+            let pages = first_page..first_page + region.length / PAGE_SIZE;
+            first_page = pages.end;
+            RegionSet { pages, words: BTreeMap::new() }
         });
         Self { regions: regions.collect() }
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.regions.iter_mut().for_each(|region| region.words.fill(0));
+    /// These pages of this memory.
+    pub(crate) fn of(ram: &GuestRam, pages: &[u64]) -> Self {
+        let mut set = Self::empty(ram);
+        pages.iter().for_each(|page| set.insert(*page));
+        set
     }
 
     pub fn count(&self) -> u64 {
-        let words = self.regions.iter().flat_map(|region| &region.words);
+        let words = self.regions.iter().flat_map(|region| region.words.values());
         words.map(|word| u64::from(word.count_ones())).sum()
     }
 
     /// The pages, ascending.
     pub fn pages(&self) -> impl Iterator<Item = u64> + '_ {
         self.regions.iter().flat_map(|region| {
-            let words = (region.first_page..).step_by(64).zip(&region.words);
-            words.flat_map(|(first, word)| bits(*word).map(move |bit| first + u64::from(bit)))
+            region.words.iter().flat_map(|(number, word)| {
+                let first = region.pages.start + *number as u64 * 64;
+                bits(*word).map(move |bit| first + u64::from(bit))
+            })
         })
     }
 
     /// Adds a page; one outside of the memory is ignored.
     pub fn insert(&mut self, page: u64) {
-        let Some((region, word, bit)) = self.place(page) else { return };
-        if let Some(word) = self.regions[region].words.get_mut(word) {
-            *word |= 1 << bit;
+        if let Some(region) = self.regions.iter_mut().find(|region| region.pages.contains(&page)) {
+            let index = page - region.pages.start;
+            region.add([((index / 64) as usize, 1 << (index % 64))]);
         }
     }
 
-    /// The region of a page, its word there, and its bit in the word.
-    fn place(&self, page: u64) -> Option<(usize, usize, u64)> {
-        let region = self.regions.partition_point(|r| r.first_page <= page).checked_sub(1)?;
-        let index = page - self.regions[region].first_page;
-        Some((region, (index / 64) as usize, index % 64))
-    }
-
-    /// Calls `with` for each region that has some of these ascending pages: the region, the first
-    /// word and the words.
-    pub(crate) fn words_of(
-        &self,
-        pages: &[u64],
-        mut with: impl FnMut(usize, usize, &[u64]) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut rest = pages;
-        while let Some((region, first, _)) = rest.first().and_then(|page| self.place(*page)) {
-            let end = self.regions.get(region + 1).map_or(u64::MAX, |next| next.first_page);
-            let (here, others) = rest.split_at(rest.partition_point(|page| *page < end));
-            let mut words = Vec::new();
-            for (_, word, bit) in here.iter().filter_map(|page| self.place(*page)) {
-                words.resize(word - first + 1, 0u64);
-                words[word - first] |= 1 << bit;
+    /// Has the log watch these pages anew, a stretch of memory at a time until `stop` is set.
+    pub(crate) fn clear_in(&self, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<()> {
+        for (region, set) in self.regions.iter().enumerate() {
+            let mut from = 0;
+            while let Some((first, _)) = set.words.range(from..).next().filter(|_| !stop.is_set()) {
+                from = first + CLEAR_WORDS;
+                let mut words = Vec::new();
+                for (number, word) in set.words.range(*first..from) {
+                    words.resize(number - first, 0);
+                    words.push(*word);
+                }
+                log.clear(region, *first, &words)?;
             }
-            with(region, first, &words)?;
-            rest = others;
         }
         Ok(())
+    }
+}
+
+impl RegionSet {
+    fn add(&mut self, words: impl IntoIterator<Item = (usize, u64)>) {
+        for (number, word) in words {
+            *self.words.entry(number).or_default() |= word;
+        }
     }
 }
 
@@ -121,10 +131,8 @@ fn bits(mut word: u64) -> impl Iterator<Item = u32> {
 /// right before they are copied.
 pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> io::Result<()> {
     for (region, set) in into.regions.iter_mut().enumerate() {
-        for (word, own) in set.words.iter_mut().zip(ram.take_own_writes(region)) {
-            *word |= own;
-        }
-        log.collect(region, &mut set.words)?;
+        set.add(ram.take_own_writes(region));
+        set.add(log.collect(region)?);
     }
     Ok(())
 }
@@ -134,18 +142,14 @@ pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> 
 pub fn take_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<PageSet> {
     let mut dirty = PageSet::empty(ram);
     collect_dirty(ram, log, &mut dirty)?;
-    for (region, set) in dirty.regions.iter().enumerate() {
-        for (index, words) in set.words.chunks(CLEAR_WORDS).enumerate() {
-            if !stop.is_set() && words.iter().any(|word| *word != 0) {
-                log.clear(region, index * CLEAR_WORDS, words)?;
-            }
-        }
-    }
+    dirty.clear_in(log, stop)?;
     Ok(dirty)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use bellwether_statefile::MemoryRegion;
     use vm_memory::{Bytes, GuestAddress};
 
@@ -157,16 +161,17 @@ mod tests {
             .unwrap()
     }
 
-    /// A log that says that page 3 of each region was written.
-    struct Third;
+    /// A log that says that page 3 of each region was written, and notes what is cleared.
+    #[derive(Default)]
+    struct Third(Mutex<Vec<(usize, usize, Vec<u64>)>>);
 
     impl DirtyLog for Third {
-        fn collect(&self, _: usize, words: &mut [u64]) -> io::Result<()> {
-            words[0] |= 8;
-            Ok(())
+        fn collect(&self, _: usize) -> io::Result<DirtyWords> {
+            Ok(vec![(0, 8)])
         }
 
-        fn clear(&self, _: usize, _: usize, _: &[u64]) -> io::Result<()> {
+        fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
+            self.0.lock().unwrap().push((region, first, words.to_vec()));
             Ok(())
         }
     }
@@ -177,27 +182,24 @@ mod tests {
         ram.memory().write_slice(&[1; 5000], GuestAddress(4000)).unwrap();
         ram.memory().write_obj(1u8, GuestAddress((1 << 32) + 129 * PAGE_SIZE)).unwrap();
         let mut set = PageSet::empty(&ram);
-        collect_dirty(&ram, &Third, &mut set).unwrap();
+        collect_dirty(&ram, &Third::default(), &mut set).unwrap();
         assert_eq!(set.pages().collect::<Vec<_>>(), [0, 1, 2, 3, 70 + 3, 70 + 129]);
         assert_eq!(set.count(), 6);
         let mut again = PageSet::empty(&ram);
-        collect_dirty(&ram, &Third, &mut again).unwrap();
+        collect_dirty(&ram, &Third::default(), &mut again).unwrap();
         assert_eq!(again.pages().collect::<Vec<_>>(), [3, 73]);
     }
 
     #[test]
-    fn words_are_cut_at_regions() {
-        let mut set = PageSet::empty(&ram());
-        let pages = [1, 69, 70, 70 + 64, 70 + 129];
-        pages.iter().for_each(|page| set.insert(*page));
-        set.insert(1000);
-        assert_eq!(set.pages().collect::<Vec<_>>(), pages);
-        let mut seen = vec![];
-        set.words_of(&pages[1..], |region, first, words| {
-            seen.push((region, first, words.to_vec()));
-            Ok(())
-        })
-        .unwrap();
-        assert_eq!(seen, [(0, 1, vec![1 << 5]), (1, 0, vec![1, 1, 2])]);
+    fn the_log_is_cleared_by_regions_and_not_between_distant_pages() {
+        let cleared = |ram: &GuestRam, pages: &[u64]| {
+            let log = Third::default();
+            PageSet::of(ram, pages).clear_in(&log, &StopSignal::default()).unwrap();
+            log.0.into_inner().unwrap()
+        };
+        let near = cleared(&ram(), &[69, 70, 70 + 129, 1000]);
+        assert_eq!(near, [(0, 1, vec![1 << 5]), (1, 0, vec![1, 0, 2])]);
+        let far = cleared(&GuestRam::new(1 << 30).unwrap(), &[1, 64 * CLEAR_WORDS as u64]);
+        assert_eq!(far, [(0, 0, vec![2]), (0, CLEAR_WORDS, vec![1])]);
     }
 }

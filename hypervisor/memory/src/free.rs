@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bellwether_statefile::PAGE_SIZE;
 
+use crate::bitmap;
 use crate::dirty::DirtyLog;
 use crate::ram::{GuestRam, RamError};
 
@@ -41,15 +42,10 @@ impl FreePages {
     /// Notes the whole pages of a range, as a guest names it.
     pub fn insert(&self, ram: &GuestRam, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = ram.whole_pages(address, length)? else { return Ok(()) };
-        let (mut page, end) = (range.start / PAGE_SIZE, range.end / PAGE_SIZE);
-        while page < end {
-            let word_end = (page / 64 + 1) * 64;
-            let count = end.min(word_end) - page;
-            let bits = u64::MAX >> (64 - count) << (page % 64);
-            if let Some(word) = self.word_at(region, (page / 64) as usize) {
+        for (word, bits) in bitmap::words_of(range.start / PAGE_SIZE..range.end / PAGE_SIZE) {
+            if let Some(word) = self.word_at(region, word) {
                 word.fetch_or(bits, Ordering::Relaxed);
             }
-            page += count;
         }
         Ok(())
     }
@@ -77,8 +73,8 @@ mod tests {
     struct Cleared(Mutex<Vec<(usize, usize, usize)>>);
 
     impl DirtyLog for Cleared {
-        fn collect(&self, _: usize, _: &mut [u64]) -> io::Result<()> {
-            Ok(())
+        fn collect(&self, _: usize) -> io::Result<crate::DirtyWords> {
+            Ok(vec![])
         }
 
         fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {

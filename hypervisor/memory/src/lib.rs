@@ -21,12 +21,12 @@
 
 mod ahead;
 mod behind;
+mod bitmap;
 mod crew;
 mod dirty;
 mod faults;
 mod free;
 mod loader;
-mod order;
 mod pace;
 mod parts;
 mod pool;
@@ -35,9 +35,11 @@ mod ram;
 mod restore;
 mod save;
 mod userfault;
+mod wanted;
 
 pub use ahead::{Ahead, AheadError, AheadStats};
-pub use dirty::{DirtyBitmap, DirtyLog, PageSet, collect_dirty, take_dirty};
+pub use bitmap::DirtyBitmap;
+pub use dirty::{DirtyLog, DirtyWords, PageSet, collect_dirty, dirty_words, take_dirty};
 pub use free::FreePages;
 pub use pace::{RateLimit, StopSignal};
 pub use precopy::{Buffers, Copier, Piece, PieceSink, PreCopyError, RoundStats};

@@ -25,11 +25,10 @@ use bellwether_statefile::{
 use rustix::event::EventfdFlags;
 
 use crate::crew::{self, Caller};
-use crate::order::hottest_first;
-use crate::pool::Pool;
 use crate::ram::{Content, GuestRam};
 use crate::restore::{EventSink, LazyEvent, LoadError, LoadPhase, Progress, RestoreError};
 use crate::userfault::Userfaultfd;
+use crate::wanted::{self, Wanted};
 
 const UNTOUCHED: u8 = 0;
 const LOADING: u8 = 1;
@@ -82,40 +81,23 @@ pub(crate) struct Loader {
     pub(crate) sink: Sink,
     /// Readable when the fault threads shall end.
     pub(crate) ended: OwnedFd,
+    pub(crate) wanted: Wanted,
+    /// The state of each chunk that is wanted.
     chunks: Vec<AtomicU8>,
-    /// For each chunk the pages that are to be loaded.
-    pub(crate) wanted: Vec<u64>,
     /// What the fill goes through. It finds that out itself, when the guest no longer waits.
     groups: OnceLock<Vec<Range<u64>>>,
     /// The first of them that no fill thread has looked at.
     next: AtomicUsize,
-    buffers: Pool<AlignedBuf>,
     status: Mutex<Status>,
     changed: Condvar,
     on_event: Option<EventSink>,
     pace: Option<Pace>,
     /// How long a read that the storage fails is repeated.
     patience: Duration,
-    total_bytes: u64,
     loaded_bytes: AtomicU64,
     pub(crate) faults_loaded: AtomicU64,
     pub(crate) faults_zero: AtomicU64,
     pub(crate) fault_micros_max: AtomicU64,
-}
-
-/// What is to be loaded.
-pub(crate) struct Wanted {
-    /// Of each chunk, a bit for each page.
-    pub(crate) pages: Vec<u64>,
-    /// All that the file has, with what is in memory already.
-    pub(crate) total_bytes: u64,
-    /// What the fill reads into: those that were used for loading ahead, if there are any.
-    pub(crate) buffers: Pool<AlignedBuf>,
-}
-
-/// The bytes of pages of chunks, a bit each.
-pub(crate) fn bytes(chunks: impl Iterator<Item = u64>) -> u64 {
-    chunks.map(|pages| u64::from(pages.count_ones())).sum::<u64>() * PAGE_SIZE
 }
 
 /// What a load may take, and who hears of it.
@@ -153,10 +135,10 @@ impl Loader {
         file: StateFile,
         sink: Sink,
         how: How,
-        Wanted { pages: wanted, total_bytes, buffers }: Wanted,
+        wanted: Wanted,
     ) -> io::Result<Self> {
         let How { bytes_per_s, patience, on_event } = how;
-        let state = |pages: &u64| AtomicU8::new(if *pages == 0 { LOADED } else { UNTOUCHED });
+        let missing_bytes = wanted::bytes(wanted.chunks.iter().copied());
         let pace = bytes_per_s.map(|rate| Pace {
             started: Instant::now(),
             bytes_per_s: rate.max(1),
@@ -165,7 +147,7 @@ impl Loader {
         Ok(Self {
             ended: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
             status: Mutex::new(Status {
-                remaining: wanted.iter().filter(|pages| **pages != 0).count() as u64,
+                remaining: wanted.chunks.len() as u64,
                 urgent: 0,
                 needing: 0,
                 is_hurried: false,
@@ -176,17 +158,15 @@ impl Loader {
             groups: OnceLock::new(),
             next: AtomicUsize::new(0),
             changed: Condvar::new(),
-            total_bytes,
-            loaded_bytes: AtomicU64::new(total_bytes - bytes(wanted.iter().copied())),
+            loaded_bytes: AtomicU64::new(wanted.total_bytes - missing_bytes),
             faults_loaded: AtomicU64::new(0),
             faults_zero: AtomicU64::new(0),
             fault_micros_max: AtomicU64::new(0),
             ram,
             file,
             sink,
-            chunks: wanted.iter().map(state).collect(),
+            chunks: wanted.chunks.iter().map(|_| AtomicU8::new(UNTOUCHED)).collect(),
             wanted,
-            buffers,
             on_event,
             pace,
             patience,
@@ -227,7 +207,7 @@ impl Loader {
         Progress {
             phase,
             loaded_bytes: self.loaded_bytes.load(Ordering::Relaxed),
-            total_bytes: self.total_bytes,
+            total_bytes: self.wanted.total_bytes,
             faults_loaded: self.faults_loaded.load(Ordering::Relaxed),
             faults_zero: self.faults_zero.load(Ordering::Relaxed),
             fault_micros_max: self.fault_micros_max.load(Ordering::Relaxed),
@@ -260,7 +240,7 @@ impl Loader {
 
     /// Tries to take a chunk for loading.
     pub(crate) fn claim(&self, chunk: u64) -> Claim {
-        let Some(state) = self.chunks.get(chunk as usize) else { return Claim::Failed };
+        let Some(state) = self.state(chunk) else { return Claim::Loaded };
         match state.compare_exchange(UNTOUCHED, LOADING, Ordering::AcqRel, Ordering::Acquire) {
             Ok(_) => Claim::Ours,
             Err(LOADING) => Claim::Theirs,
@@ -376,9 +356,8 @@ impl Loader {
         let missing = || io::Error::from(io::ErrorKind::NotFound);
         let place = self.file.layout().place(chunk).ok_or_else(missing)?;
         let host = self.ram.host_address(place.region).ok_or_else(missing)?;
-        let wanted = self.wanted.get(chunk as usize).ok_or_else(missing)?;
         let mut placed = 0;
-        for (first, count) in chunk::runs(*wanted) {
+        for (first, count) in chunk::runs(self.wanted.pages(chunk)) {
             let (from, length) = (first * PAGE_SIZE as usize, count * PAGE_SIZE as usize);
             placed += length as u64;
             let pages = || bytes.get(from..from + length).ok_or_else(missing);
@@ -392,8 +371,10 @@ impl Loader {
         Ok(placed)
     }
 
-    fn set_state(&self, chunk: u64, state: u8) {
-        self.chunks[chunk as usize].store(state, Ordering::Release);
+    fn set_state(&self, chunk: u64, to: u8) {
+        if let Some(state) = self.state(chunk) {
+            state.store(to, Ordering::Release);
+        }
     }
 
     /// Notes the first failure and reports it. The memory is not whole, and will not be by itself.
@@ -431,16 +412,17 @@ impl Loader {
     /// Takes the next chunks in a row of which pages are wanted.
     fn next_group(&self) -> Option<Range<u64>> {
         let step = if matches!(self.sink, Sink::Behind(_)) { SPARSE_CHUNKS } else { GROUP_CHUNKS };
-        let groups = self.groups.get_or_init(|| hottest_first(&self.file, &self.wanted, step));
+        let groups = self.groups.get_or_init(|| self.wanted.hottest_first(&self.file, step));
         groups.get(self.next.fetch_add(1, Ordering::Relaxed)).cloned()
     }
 
     pub(crate) fn is_loaded(&self, chunk: u64) -> bool {
-        self.state(chunk) == LOADED
+        self.state(chunk).is_none_or(|state| state.load(Ordering::Acquire) == LOADED)
     }
 
-    fn state(&self, chunk: u64) -> u8 {
-        self.chunks[chunk as usize].load(Ordering::Acquire)
+    /// A chunk of which nothing is wanted has none.
+    fn state(&self, chunk: u64) -> Option<&AtomicU8> {
+        self.chunks.get(self.wanted.position(chunk)?)
     }
 
     /// Loads what is still to be loaded of a stretch.
@@ -492,7 +474,7 @@ impl Loader {
     fn fill(&self) {
         while self.wait_turn() {
             let Some(chunks) = self.next_group() else { return };
-            let loaded = self.buffers.with(|buffer| self.fill_group(chunks, buffer));
+            let loaded = self.wanted.buffers.with(|buffer| self.fill_group(chunks, buffer));
             if let Some(pace) = &self.pace {
                 pace.taken.fetch_add(loaded, Ordering::Relaxed);
             }

@@ -129,6 +129,8 @@ impl Copier<'_> {
             let mut buffer = AlignedBuf::for_bulk((GROUP_CHUNKS * CHUNK_SIZE) as usize);
             self.take_each(&next, &groups, |group| {
                 let written = self.copy_group(writer, group, &mut buffer)?;
+                self.tell_group(writer, group, written.is_none())?;
+                let written = written.unwrap_or(0);
                 pages.fetch_add(written, Ordering::Relaxed);
                 Ok(written * PAGE_SIZE)
             })
@@ -161,18 +163,17 @@ impl Copier<'_> {
         let (next, bytes) = (Progress::default(), AtomicU64::new(0));
         crew::run("pre-copy", threads, Caller::Works, || {
             self.take_each(&next, &parts, |part| {
-                let copy = |buffer: &mut _| self.copy_segment(writer, round, set, part, buffer);
+                let copy = |buffer: &mut _| self.copy_segment(writer, round, part, buffer);
                 let written = self.buffers.with(copy)?;
                 bytes.fetch_add(written, Ordering::Relaxed);
                 Ok(written)
             })
         })?;
         let done = next.taken().min(parts.len());
-        set.clear();
-        parts[done..].iter().copied().flatten().for_each(|page| set.insert(*page));
-        let pages = parts[..done].iter().map(|part| part.len() as u64).sum();
+        let (written, left) = pages.split_at(pages.len().min(done * share));
+        *set = PageSet::of(self.ram, left);
         let (bytes, busy) = (bytes.into_inner(), next.busy(threads));
-        Ok(RoundStats { pages, bytes, busy, is_whole: done == parts.len() })
+        Ok(RoundStats { pages: written.len() as u64, bytes, busy, is_whole: done == parts.len() })
     }
 
     /// Takes items until none is left, the copy is stopped, or one fails. The work says how many
@@ -204,35 +205,32 @@ impl Copier<'_> {
         Ok(())
     }
 
+    /// Gives the pages that were written; none for a group that is free or was never touched.
     fn copy_group(
         &self,
         writer: &StateFileWriter,
         group: &Group,
         buffer: &mut AlignedBuf,
-    ) -> Result<u64, PreCopyError> {
+    ) -> Result<Option<u64>, PreCopyError> {
         let first_word = (group.offset / CHUNK_SIZE) as usize;
         let free = |word| self.free.map_or(0, |free| free.word(group.region, word));
         let words = first_word..first_word + group.length.div_ceil(CHUNK_SIZE) as usize;
         // Looked at once: a page that is called free from now on is copied.
         let words: Vec<u64> = words.map(|word| !free(word)).collect();
         if words.iter().all(|word| *word == 0) {
-            return Ok(0);
+            return Ok(None);
         }
-        self.clear(group.region, first_word, &words).map_err(PreCopyError::Log)?;
+        if let Some(log) = self.log {
+            log.clear(group.region, first_word, &words).map_err(PreCopyError::Log)?;
+        }
         let start = self.ram.mapped()[group.region].file_offset + group.offset;
         let data = self.ram.next_data(start)?;
         if data.is_none_or(|data| data >= start + group.length) {
-            return Ok(0);
+            return Ok(None);
         }
         let bytes = &mut buffer.as_mut_slice()[..group.length as usize];
         self.copy_pages(group, &words, bytes)?;
-        let pages = writer.memory().write_copy(group.first_chunk, bytes)?;
-        let chunks = group.first_chunk..group.first_chunk + words.len() as u64;
-        self.tell(writer, || {
-            let entries = chunks.filter_map(|chunk| writer.chunk_entry(chunk)).collect();
-            Piece::Chunks { first: group.first_chunk, entries }
-        })?;
-        Ok(pages)
+        Ok(Some(writer.memory().write_copy(group.first_chunk, bytes)?))
     }
 
     /// Copies those pages of a group that have a bit; the others are zero in the copy.
@@ -266,12 +264,14 @@ impl Copier<'_> {
         &self,
         writer: &StateFileWriter,
         round: u32,
-        set: &PageSet,
         pages: &[u64],
         buffer: &mut SegmentBuffer,
     ) -> Result<u64, PreCopyError> {
-        set.words_of(pages, |region, first, words| self.clear(region, first, words))
-            .map_err(PreCopyError::Log)?;
+        if let Some(log) = self.log {
+            // What was begun is done.
+            let never = StopSignal::default();
+            PageSet::of(self.ram, pages).clear_in(log, &never).map_err(PreCopyError::Log)?;
+        }
         buffer.clear();
         let layout = writer.layout();
         let mut outcome = Ok(());
@@ -289,8 +289,21 @@ impl Copier<'_> {
         Ok(pages.len() as u64 * PAGE_SIZE)
     }
 
-    fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
-        self.log.map_or(Ok(()), |log| log.clear(region, first, words))
+    /// Of a group that is skipped nobody is told, but for the last one: by it a reader knows that round 0 ends.
+    fn tell_group(
+        &self,
+        writer: &StateFileWriter,
+        group: &Group,
+        is_skipped: bool,
+    ) -> Result<(), PreCopyError> {
+        let chunks = group.first_chunk..group.first_chunk + group.length.div_ceil(CHUNK_SIZE);
+        if is_skipped && chunks.end < writer.layout().chunk_count() {
+            return Ok(());
+        }
+        self.tell(writer, || {
+            let entries = chunks.filter_map(|chunk| writer.chunk_entry(chunk)).collect();
+            Piece::Chunks { first: group.first_chunk, entries }
+        })
     }
 
     /// Tells of a piece, once another host can read it.

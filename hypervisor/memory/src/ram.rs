@@ -15,7 +15,8 @@ use vm_memory::{
     mmap::MmapRegionError,
 };
 
-use crate::dirty::DirtyBitmap;
+use crate::bitmap::DirtyBitmap;
+use crate::dirty::DirtyWords;
 
 /// Guest memory as devices see it.
 pub type GuestMemory = GuestMemoryMmap<DirtyBitmap>;
@@ -183,9 +184,9 @@ impl GuestRam {
 
     /// The words of a region that say which pages the VMM itself has written; they are zero
     /// afterwards.
-    pub(crate) fn take_own_writes(&self, region: usize) -> Vec<u64> {
+    pub(crate) fn take_own_writes(&self, region: usize) -> DirtyWords {
         let region = self.memory.iter().nth(region);
-        region.map_or_else(Vec::new, |region| region.bitmap().get_and_reset())
+        region.map_or_else(Vec::new, |region| region.bitmap().take())
     }
 
     /// Puts bytes into guest memory that nobody uses yet, through the memfd: no page of ours has to

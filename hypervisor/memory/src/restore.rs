@@ -40,10 +40,10 @@ use bellwether_statefile::{ChunkFailure, StateFile};
 use crate::ahead::Ahead;
 use crate::behind;
 use crate::faults;
-use crate::loader::{self, How, Loader, Sink, Wanted};
-use crate::pool::Pool;
+use crate::loader::{self, How, Loader, Sink};
 use crate::ram::{GuestRam, RamError};
 use crate::userfault::Userfaultfd;
+use crate::wanted::Wanted;
 
 /// Where the userfaultfd comes from.
 #[derive(Debug, Default)]
@@ -211,16 +211,8 @@ impl LazyRestore {
             return Err(RestoreError::NotFresh { path: path() });
         }
         let way = choose_sink(&ram, std::mem::take(&mut options.userfaultfd));
-        let chunks = 0..file.layout().chunk_count();
-        let all: Vec<u64> = chunks.map(|chunk| file.present(chunk).unwrap_or(0)).collect();
-        let total_bytes = loader::bytes(all.iter().copied());
-        Self::begin(
-            ram,
-            file,
-            way,
-            options,
-            Wanted { pages: all, total_bytes, buffers: Pool::for_reads() },
-        )
+        let wanted = Wanted::all_of(&file);
+        Self::begin(ram, file, way, options, wanted)
     }
 
     /// The same for memory into which the same file was loaded before its seal. What is missing comes
@@ -265,7 +257,7 @@ impl LazyRestore {
             "loaded before the start"
         );
         let mut nothing = compared.wanted();
-        nothing.pages.fill(0);
+        nothing.chunks.clear();
         Self::begin(ram, file, (Sink::Mapping, RestoreMode::Ahead), options, nothing)
     }
 

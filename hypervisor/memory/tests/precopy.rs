@@ -297,7 +297,7 @@ fn untouched_memory_stays_untouched() {
     let stats = copying.round_zero();
     assert_eq!((stats.pages, stats.bytes), (1, PAGE));
     assert_eq!(ram.resident_bytes().unwrap(), PAGE, "a copy must not allocate holes");
-    assert_eq!(copying.pieces.lock().unwrap().len(), 1);
+    assert_eq!(copying.pieces.lock().unwrap().len(), 2, "the page, and the end");
     assert_eq!(copying.next_round().pages, 0);
 }
 
@@ -386,6 +386,24 @@ fn what_was_told_wrongly_is_left_out() {
     assert_eq!((stats.bytes, stats.left_out), (0, pieces.len() as u64));
     assert_eq!(target.resident_bytes().unwrap(), 0);
     assert!(copying.restored_after(&target, ahead) == content(&ram));
+}
+
+/// The end of this memory was never touched, and its pieces may overtake each other.
+#[test]
+fn the_chunk_table_is_summed_up_when_round_zero_is_read() {
+    let ram = Arc::new(GuestRam::new(8 << 20).unwrap());
+    for mib in [0, 1] {
+        ram.memory().write_obj(1u8, GuestAddress(mib << 20)).unwrap();
+    }
+    let mut copying = Copying::new(ram);
+    copying.round_zero();
+    let (_target, mut ahead) = copying.ahead();
+    let (end, others): (Vec<_>, Vec<_>) =
+        copying.take_pieces().into_iter().partition(|piece| piece.bytes() == 0);
+    for (pieces, is_summed_up) in [(&others[..1], false), (&end, true), (&others[1..], true)] {
+        ahead.load(pieces, &never);
+        assert_eq!(ahead.take_index().chunks.is_summed_up(), is_summed_up);
+    }
 }
 
 /// The worst that can be told: all of it is well-formed, and belongs to a file that is not the one

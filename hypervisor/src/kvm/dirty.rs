@@ -6,17 +6,17 @@
 //! protects all memory, and reading the log clears and protects all that it gives.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use bellwether_memory::{DirtyLog, GuestRam};
+use bellwether_memory::{DirtyLog, DirtyWords, GuestRam, dirty_words};
 use kvm_bindings::{
     KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_DIRTY_LOG_INITIALLY_SET,
     KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, KVM_MEM_LOG_DIRTY_PAGES, kvm_enable_cap,
 };
 use kvm_ioctls::VmFd;
 
-use super::ioctl::clear_dirty_log;
+use super::ioctl::{clear_dirty_log, get_dirty_log};
 use super::vm::{Slot, Vm, set_slot};
 use super::{KvmError, call};
 
@@ -34,6 +34,8 @@ pub struct KvmDirtyLog {
     fd: Arc<VmFd>,
     slots: Vec<Slot>,
     protection: Protection,
+    /// Where KVM puts the log of a slot.
+    copy: Mutex<Vec<u64>>,
     is_on: Arc<AtomicBool>,
     // The slots name its addresses, also when the log is switched off.
     _ram: Arc<GuestRam>,
@@ -63,6 +65,7 @@ impl Vm {
             fd: Arc::clone(&self.fd),
             slots: self.slots(),
             protection: Protection::OnRead,
+            copy: Mutex::default(),
             is_on: Arc::clone(&self.is_logged),
             _ram: Arc::clone(&self.ram),
         };
@@ -95,13 +98,10 @@ impl KvmDirtyLog {
 }
 
 impl DirtyLog for KvmDirtyLog {
-    fn collect(&self, region: usize, words: &mut [u64]) -> io::Result<()> {
+    fn collect(&self, region: usize) -> io::Result<DirtyWords> {
         let slot = self.slot(region)?;
-        let log = self.fd.get_dirty_log(slot.index, slot.length as usize)?;
-        for (word, logged) in words.iter_mut().zip(log) {
-            *word |= logged;
-        }
-        Ok(())
+        let mut copy = self.copy.lock().unwrap_or_else(PoisonError::into_inner);
+        get_dirty_log(&self.fd, slot, &mut copy).map(dirty_words)
     }
 
     fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {

@@ -2,16 +2,22 @@
 
 use std::io;
 
-use kvm_bindings::{KVMIO, kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1, kvm_sregs2};
+use kvm_bindings::{
+    KVMIO, kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1, kvm_dirty_log,
+    kvm_dirty_log__bindgen_ty_1, kvm_sregs2,
+};
 use kvm_ioctls::{VcpuFd, VmFd};
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref};
 use vmm_sys_util::{ioctl_ior_nr, ioctl_iow_nr, ioctl_iowr_nr};
+
+use super::vm::Slot;
 
 /// `KVM_CAP_SREGS2` as a raw number: the enum of kvm-ioctls does not have it.
 pub const CAP_SREGS2: libc::c_ulong = 200;
 
 ioctl_ior_nr!(KVM_GET_SREGS2, KVMIO, 0xcc, kvm_sregs2);
 ioctl_iow_nr!(KVM_SET_SREGS2, KVMIO, 0xcd, kvm_sregs2);
+ioctl_iow_nr!(KVM_GET_DIRTY_LOG, KVMIO, 0x42, kvm_dirty_log);
 ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
 
 /// Reads the special registers with the PAE page-directory pointers.
@@ -29,6 +35,25 @@ pub fn set_sregs2(vcpu: &VcpuFd, sregs: &kvm_sregs2) -> io::Result<()> {
     // SAFETY: the descriptor is a vCPU's, and the kernel reads exactly one kvm_sregs2.
     match unsafe { ioctl_with_ref(vcpu, KVM_SET_SREGS2(), sregs) } {
         0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Reads the dirty log of a slot of this VM into `room`, which grows as needed. kvm-ioctls takes fresh memory each
+/// time, and mapping that takes longer than the reading.
+pub(super) fn get_dirty_log<'a>(
+    vm: &VmFd,
+    slot: &Slot,
+    room: &'a mut Vec<u64>,
+) -> io::Result<&'a [u64]> {
+    let words = (slot.length / 4096).div_ceil(64) as usize;
+    room.resize(room.len().max(words), 0);
+    let bitmap = kvm_dirty_log__bindgen_ty_1 { dirty_bitmap: room.as_mut_ptr().cast() };
+    let log = kvm_dirty_log { slot: slot.index, padding1: 0, __bindgen_anon_1: bitmap };
+    // SAFETY: the descriptor is a VM's; the kernel reads one kvm_dirty_log and, through its pointer, writes a
+    // bit for each page of the slot, rounded up to words: no more than `room` has. Slots keep their size.
+    match unsafe { ioctl_with_ref(vm, KVM_GET_DIRTY_LOG(), &log) } {
+        0 => Ok(&room[..words]),
         _ => Err(io::Error::last_os_error()),
     }
 }

@@ -50,6 +50,7 @@ mod rounds;
 pub mod section;
 pub mod segment;
 mod sparse;
+mod tables;
 mod tail;
 mod writer;
 
@@ -67,5 +68,6 @@ pub use rounds::{Rounds, STRETCH_MAX, Segment, Stretch};
 pub use section::{Section, Sections};
 pub use segment::{PageVersion, SEGMENT_PAGES_MAX, SegmentBuffer, SegmentRef};
 pub use sparse::SparsePages;
+pub use tables::{ChunkTable, Differences, SegmentTable};
 pub use tail::TailFile;
 pub use writer::{Form, GROUP_CHUNKS, MemoryWriter, SealedFile, StateFileWriter, WriteCounts};

@@ -1,5 +1,6 @@
 //! Opening a state file and reading it, with every byte checked before it is given out.
 
+use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 
 use bellwether_types::{Epoch, VmId};
 use rustix::fs::OFlags;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::buffer::AlignedBuf;
 use crate::bytes::Decoder;
@@ -18,9 +19,10 @@ use crate::header::{HEADER_AREA, Header, Identity, SLOT, TableRef};
 use crate::io::DirectFile;
 use crate::layout::Layout;
 use crate::packed;
-use crate::rounds::{self, Rounds, Segment, Stretch};
+use crate::rounds::{self, Rounds, Stretch};
 use crate::section::{self, Record, Section, Sections};
 use crate::segment::{self, PageVersion, SegmentRef};
+use crate::tables::{ChunkTable, SegmentTable};
 use crate::writer::{GAP_PAGES_MAX, GROUP_CHUNKS};
 
 /// Which file is wanted. All of it comes from replicated state, or from [`StateFile::inspect`].
@@ -39,7 +41,7 @@ pub struct Expect {
 /// has the same checksums; the rest is read.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
-    pub chunks: Arc<Vec<ChunkEntry>>,
+    pub chunks: Arc<ChunkTable>,
     pub rounds: Rounds,
 }
 
@@ -73,10 +75,9 @@ pub struct StateFile {
     file: DirectFile,
     header: Header,
     layout: Layout,
-    chunks: Arc<Vec<ChunkEntry>>,
+    chunks: Arc<ChunkTable>,
     /// For each chunk its length if it is compressed, or 0; none at all in most files.
     lengths: Vec<u32>,
-    segments: Vec<SegmentRef>,
     rounds: Rounds,
     sections: Vec<Section>,
     cipher: Option<Cipher>,
@@ -108,24 +109,22 @@ impl StateFile {
         let layout =
             Layout::new(&header.regions).map_err(FormatError::from).map_err(invalid(path))?;
         let cipher = cipher(&header, key).map_err(invalid(path))?;
-        let mut chunks = read_chunks(&file, &header.chunk_table, known.chunks)?;
-        check_chunks(&layout, &chunks).map_err(invalid(path))?;
         let table = read_section_table(&file, &header)?;
-        if let Some(record) = &table.tags {
-            read_tags(&file, record, &mut chunks)?;
-        }
+        let tags = table.tags.as_ref().map(table_of);
+        let chunks = read_chunks(&file, &header.chunk_table, tags, known.chunks)?;
+        check_chunks(&layout, &chunks).map_err(invalid(path))?;
         let lengths = match &table.lengths {
             Some(record) => read_lengths(&file, record, &layout, &chunks)?,
             None => vec![],
         };
         let segments = match &table.rounds {
-            Some(record) => read_segment_table(&file, &header, record)?,
-            None => vec![],
+            Some(record) => read_segment_table(&file, &header, record)?.into(),
+            None => SegmentTable::default(),
         };
         let (identity, is_encrypted) = (&header.identity, cipher.is_some());
         let rounds = rounds::read(&file, identity, &layout, &segments, known.rounds, is_encrypted)?;
         let sections = read_sections(&file, cipher.as_ref(), table.devices)?;
-        Ok(Self { file, header, layout, chunks, lengths, segments, rounds, sections, cipher })
+        Ok(Self { file, header, layout, chunks, lengths, rounds, sections, cipher })
     }
 
     pub fn path(&self) -> &Path {
@@ -170,13 +169,18 @@ impl StateFile {
     }
 
     /// The segments of later rounds, as the sealed table names them.
-    pub fn segments(&self) -> &[SegmentRef] {
-        &self.segments
+    pub fn segments(&self) -> &SegmentTable {
+        self.rounds.table()
     }
 
-    /// The same with their pages, in any order.
-    pub fn heads(&self) -> &[Segment] {
-        self.rounds.segments()
+    /// The pages of some of them, in any order.
+    pub fn pages_of(&self, segments: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
+        self.rounds.pages_of(segments)
+    }
+
+    /// Whether it was opened knowing this very table, and the seal has confirmed all of it.
+    pub fn has_confirmed(&self, chunks: &Arc<ChunkTable>) -> bool {
+        Arc::ptr_eq(&self.chunks, chunks)
     }
 
     /// The newest version of a page, if it is in a later round.
@@ -385,38 +389,30 @@ pub(crate) fn cipher(
     header.secrecy.map(|secrecy| secrecy.cipher(key, &header.identity)).transpose()
 }
 
-/// The chunk table; it is read unless it is known.
+/// The chunk table with the other halves of the tags; the two are read unless they are known.
 fn read_chunks(
     file: &DirectFile,
     table: &TableRef,
-    known: Arc<Vec<ChunkEntry>>,
-) -> Result<Arc<Vec<ChunkEntry>>, StateFileError> {
-    if is_known(&known, |some| chunk::encode_table(some.iter().copied()), table) {
+    tags: Option<TableRef>,
+    known: Arc<ChunkTable>,
+) -> Result<Arc<ChunkTable>, StateFileError> {
+    if known.is(table) && tags.as_ref().is_none_or(|tags| known.has_tags(tags)) {
         return Ok(known);
     }
-    Ok(Arc::new(chunk::decode_table(&read_table(file, table, "chunk")?)))
+    let mut chunks = chunk::decode_table(&read_table(file, table, "chunk")?);
+    if let Some(tags) = tags {
+        if tags.length != chunks.len() as u64 * 8 {
+            return Err(invalid(file.path())(FormatError::Inconsistent { what: "tags" }));
+        }
+        let bytes = read_table(file, &tags, "tag")?;
+        let mut rests = Decoder::new(&bytes);
+        chunks.iter_mut().for_each(|chunk| chunk.tag_rest = rests.u64().unwrap_or_default());
+    }
+    Ok(Arc::new(chunks.into()))
 }
 
-/// Puts the halves of the chunks' tags together, unless they are known.
-fn read_tags(
-    file: &DirectFile,
-    record: &Record,
-    chunks: &mut Arc<Vec<ChunkEntry>>,
-) -> Result<(), StateFileError> {
-    let Record { offset, length, checksum, .. } = *record;
-    if length != chunks.len() as u64 * 8 {
-        return Err(invalid(file.path())(FormatError::Inconsistent { what: "tags" }));
-    }
-    let table = TableRef { offset, length, checksum };
-    if is_known(chunks, |some| chunk::encode_rests(some.iter().copied()), &table) {
-        return Ok(());
-    }
-    let bytes = read_table(file, &table, "tag")?;
-    let mut rests = Decoder::new(&bytes);
-    for chunk in Arc::make_mut(chunks) {
-        chunk.tag_rest = rests.u64().unwrap_or_default();
-    }
-    Ok(())
+fn table_of(record: &Record) -> TableRef {
+    TableRef { offset: record.offset, length: record.length, checksum: record.checksum }
 }
 
 /// The lengths of the chunks that are compressed. A right checksum does not make them right: what is
@@ -428,11 +424,10 @@ fn read_lengths(
     chunks: &[ChunkEntry],
 ) -> Result<Vec<u32>, StateFileError> {
     let inconsistent = || invalid(file.path())(FormatError::Inconsistent { what: "lengths" });
-    let Record { offset, length, checksum, .. } = *record;
-    if length != layout.chunk_count() * 4 {
+    if record.length != layout.chunk_count() * 4 {
         return Err(inconsistent());
     }
-    let bytes = read_table(file, &TableRef { offset, length, checksum }, "length")?;
+    let bytes = read_table(file, &table_of(record), "length")?;
     let mut words = Decoder::new(&bytes);
     let lengths: Vec<u32> = std::iter::from_fn(|| words.u32()).collect();
     let fits = |(length, chunk): (&u32, &ChunkEntry)| {
@@ -506,20 +501,6 @@ fn read_table(
     }
 }
 
-/// Whether these entries make that table. A few at a time: the guest stands, and would wait for fresh memory.
-fn is_known(
-    entries: &[ChunkEntry],
-    encode: fn(&[ChunkEntry]) -> Vec<u8>,
-    table: &TableRef,
-) -> bool {
-    let (mut sum, mut length) = (Xxh3::new(), 0);
-    for bytes in entries.chunks(1024).map(encode) {
-        sum.update(&bytes);
-        length += bytes.len() as u64;
-    }
-    (length, sum.digest()) == (table.length, table.checksum)
-}
-
 /// A right checksum does not make a table right: the pages must exist.
 fn check_chunks(layout: &Layout, chunks: &[ChunkEntry]) -> Result<(), FormatError> {
     let inconsistent = FormatError::Inconsistent { what: "chunk table" };
@@ -552,8 +533,7 @@ fn read_segment_table(
     header: &Header,
     record: &Record,
 ) -> Result<Vec<SegmentRef>, StateFileError> {
-    let Record { offset, length, checksum, .. } = *record;
-    let bytes = read_table(file, &TableRef { offset, length, checksum }, "segment")?;
+    let bytes = read_table(file, &table_of(record), "segment")?;
     let between = header.data_offset + header.data_length..header.section_table.offset;
     let segments = segment::decode_table(&bytes, between, header.secrecy.is_some());
     segments.map_err(invalid(file.path()))

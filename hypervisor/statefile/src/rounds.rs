@@ -1,6 +1,6 @@
 //! The later rounds of a file: from a page to its newest version.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::thread;
 
@@ -13,6 +13,7 @@ use crate::io::DirectFile;
 use crate::layout::Layout;
 use crate::segment::{PageVersion, SEGMENT_PAGES_MAX, SegmentRef};
 use crate::sparse::SparsePages;
+use crate::tables::{Differences, SegmentTable};
 use crate::writer::GAP_PAGES_MAX;
 
 /// Threads that read the heads of segments: a head is small, so most of the time is waiting.
@@ -31,7 +32,9 @@ pub struct Segment {
 /// The segments of later rounds, and from each page the way to its newest version.
 #[derive(Clone, Debug, Default)]
 pub struct Rounds {
+    /// In the order in which they came.
     segments: Vec<Segment>,
+    table: SegmentTable,
     /// For each page of the memory one more than the place of its newest version.
     newest: SparsePages,
 }
@@ -42,14 +45,15 @@ const PLACES: usize = SEGMENT_PAGES_MAX.next_power_of_two();
 impl Rounds {
     /// For a memory of so many pages.
     pub fn new(page_count: u64) -> Self {
-        Self { segments: vec![], newest: SparsePages::new(page_count) }
+        Self { newest: SparsePages::new(page_count), ..Self::default() }
     }
 
     /// Takes a segment of this memory, in any order. One that has a page which another one of its round has
     /// is refused, and nothing is changed.
     pub fn insert(&mut self, segment: Segment) -> Result<(), FormatError> {
         let round = segment.at.round;
-        if segment.pages.iter().any(|version| self.round(version.page) == Some(round)) {
+        let is_twice = |version: &PageVersion| self.round(version.page) == Some(round);
+        if self.table.has(&segment.at) || segment.pages.iter().any(is_twice) {
             return Err(FormatError::Inconsistent { what: "a page twice in one round" });
         }
         let first = self.segments.len() * PLACES + 1;
@@ -60,24 +64,30 @@ impl Rounds {
                 self.newest.set(version.page, place);
             }
         }
+        self.table.insert(segment.at);
         self.segments.push(segment);
         Ok(())
     }
 
-    /// What is left if only the segments of this table count: mostly all, and then nothing is done anew.
-    fn named_by(self, table: &[SegmentRef], page_count: u64) -> Result<Self, FormatError> {
-        let named: HashSet<&SegmentRef> = table.iter().collect();
-        let counts = |segment: &Segment| named.contains(&segment.at);
-        if !self.is_empty() && self.segments.iter().all(counts) {
+    /// What is left without these segments: mostly all, and then nothing is done anew.
+    fn without(self, foreign: &BTreeSet<SegmentRef>, page_count: u64) -> Result<Self, FormatError> {
+        if foreign.is_empty() && self.newest.page_count() == page_count {
             return Ok(self);
         }
         let mut anew = Self::new(page_count);
-        self.segments.into_iter().filter(counts).try_for_each(|segment| anew.insert(segment))?;
+        let mut others = self.segments.into_iter().filter(|segment| !foreign.contains(&segment.at));
+        others.try_for_each(|segment| anew.insert(segment))?;
         Ok(anew)
     }
 
-    pub(crate) fn segments(&self) -> &[Segment] {
-        &self.segments
+    pub(crate) fn table(&self) -> &SegmentTable {
+        &self.table
+    }
+
+    /// The pages of these segments. Those that came last are found first.
+    pub(crate) fn pages_of(&self, some: &BTreeSet<SegmentRef>) -> impl Iterator<Item = u64> {
+        let found = self.segments.iter().rev().filter(|segment| some.contains(&segment.at));
+        found.take(some.len()).flat_map(|segment| &segment.pages).map(|version| version.page)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -119,13 +129,13 @@ pub(crate) fn read(
     file: &DirectFile,
     identity: &Identity,
     layout: &Layout,
-    table: &[SegmentRef],
+    table: &SegmentTable,
     known: Rounds,
     is_encrypted: bool,
 ) -> Result<Rounds, StateFileError> {
-    let mut rounds = known.named_by(table, layout.page_count()).map_err(invalid(file.path()))?;
-    let known: HashSet<SegmentRef> = rounds.segments.iter().map(|segment| segment.at).collect();
-    let unknown: Vec<SegmentRef> = table.iter().filter(|at| !known.contains(at)).copied().collect();
+    let Differences { foreign, late } = known.table.differences(table);
+    let mut rounds = known.without(&foreign, layout.page_count()).map_err(invalid(file.path()))?;
+    let unknown = Vec::from_iter(late);
     for at in &unknown {
         file.ask_for(at.offset, at.head_length(is_encrypted) as u64);
     }

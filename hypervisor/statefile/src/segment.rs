@@ -50,12 +50,12 @@ const ZERO: u64 = 1 << 63;
 const OFFSET_MAX: u64 = 1 << 60;
 
 /// Where a segment lies, and the checksum of its head: what the segment table says of it, and what
-/// a source tells of one that it has just written.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+/// a source tells of one that it has just written. They are ordered as the table has them: by round, then by place.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SegmentRef {
-    pub offset: u64,
     /// The round that wrote it, 1 or higher.
     pub round: u32,
+    pub offset: u64,
     /// The pages that it is about, those of zeros included.
     pub pages: u32,
     /// XXH3-64 of the head, which holds the checksum of each page.
@@ -188,17 +188,17 @@ pub(crate) fn decode_table(
     between: std::ops::Range<u64>,
     is_encrypted: bool,
 ) -> Result<Vec<SegmentRef>, FormatError> {
-    let bad = FormatError::Inconsistent { what: "segment table" };
+    let bad = || FormatError::Inconsistent { what: "segment table" };
     let mut d = Decoder::new(bytes);
-    let mut rows: Vec<SegmentRef> = Vec::new();
+    let mut rows: Vec<SegmentRef> = Vec::with_capacity(bytes.len() / ROW_SIZE as usize);
     while !d.rest().is_empty() {
-        let row = decode_row(&mut d).ok_or(bad.clone())?;
-        row.check_place().map_err(|_| bad.clone())?;
+        let row = decode_row(&mut d).ok_or_else(bad)?;
+        row.check_place().map_err(|_| bad())?;
         let end = row.offset + row.head_length(is_encrypted) as u64;
         let inside = row.offset >= between.start && end <= between.end;
         let ordered = rows.last().is_none_or(|last| last.round <= row.round);
         if !(inside && ordered) {
-            return Err(bad);
+            return Err(bad());
         }
         rows.push(row);
     }

@@ -19,8 +19,8 @@ impl SparsePages {
         Self { numbers: vec![0; pages], marks: vec![false; pages.div_ceil(TOGETHER)] }
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.numbers.is_empty()
+    pub fn page_count(&self) -> u64 {
+        self.numbers.len() as u64
     }
 
     /// 0 for a page that does not exist, too.
@@ -60,6 +60,6 @@ mod tests {
         assert!(pages.has_any(0..71) && pages.has_any(70..71) && pages.has_any(128..200));
         assert!(!pages.has_any(0..70) && !pages.has_any(71..199) && !pages.has_any(70..70));
         assert!(!pages.has_any(190..201), "not all of them exist");
-        assert!(SparsePages::default().is_empty() && !SparsePages::default().has_any(0..1));
+        assert!(!SparsePages::default().has_any(0..1));
     }
 }

@@ -40,6 +40,7 @@ use crate::packed;
 use crate::room::Room;
 use crate::section::{self, Record, SECTIONS_MAX};
 use crate::segment::{SegmentBuffer, SegmentRef};
+use crate::tables::SegmentTable;
 
 /// The chunks that one request transfers at most: 1 MiB.
 pub const GROUP_CHUNKS: u64 = 4;
@@ -119,7 +120,7 @@ pub struct StateFileWriter {
     cipher: Option<Cipher>,
     entries: Vec<EntryCell>,
     records: Vec<Record>,
-    segments: Mutex<Vec<SegmentRef>>,
+    segments: Mutex<SegmentTable>,
     /// Behind everything that has a place in the file.
     tail: AtomicU64,
     /// The checksum of the chunk table, once it is written and no chunk may change any more.
@@ -254,7 +255,7 @@ impl StateFileWriter {
         self.header.version == FORMAT_PACKED
     }
 
-    /// What the chunk table will say of a chunk.
+    /// What the chunk table will say of a chunk, until [`Self::freeze_fixed`].
     pub fn chunk_entry(&self, chunk: u64) -> Option<ChunkEntry> {
         Some(self.entries.get(usize::try_from(chunk).ok()?)?.load())
     }
@@ -262,9 +263,11 @@ impl StateFileWriter {
     /// Ends the writing of chunks: writes their table, so that the seal need not. Later versions of
     /// pages go into segments.
     pub fn freeze_fixed(&mut self) -> Result<(), StateFileError> {
+        if self.fixed.is_some() {
+            return Ok(());
+        }
         let table = chunk::encode_table(self.entries.iter().map(EntryCell::load));
         self.put("writing the chunk table", &table, HEADER_AREA)?;
-        self.fixed = Some(xxh3_64(&table));
         if self.cipher.is_some() {
             let rests = chunk::encode_rests(self.entries.iter().map(EntryCell::load));
             self.tags = Some(self.append_table("writing the tags", &rests)?);
@@ -276,6 +279,9 @@ impl StateFileWriter {
             });
             self.lengths = Some(self.append_table("writing the lengths", &e.into_bytes())?);
         }
+        self.fixed = Some(xxh3_64(&table));
+        // Freed with the seal, they would keep the guest standing.
+        self.entries = Vec::new();
         Ok(())
     }
 
@@ -292,9 +298,7 @@ impl StateFileWriter {
     /// Makes the file complete and durable. After an error the file is gone and the VM's state is
     /// still only in memory.
     pub fn seal(mut self) -> Result<SealedFile, StateFileError> {
-        if self.fixed.is_none() {
-            self.freeze_fixed()?;
-        }
+        self.freeze_fixed()?;
         self.header.chunk_table.checksum = self.fixed.unwrap_or_default();
         let rounds = self.write_segment_table()?;
         let mut sections = section::encode_table(&self.header, rounds.as_ref(), &self.records);
@@ -324,11 +328,8 @@ impl StateFileWriter {
         if self.header.version < FORMAT_ROUNDS {
             return Ok(None);
         }
-        let mut segments = self.segments().clone();
-        // Of two versions of a page the one in the later round counts.
-        segments.sort_by_key(|segment| (segment.round, segment.offset));
         let mut e = Encoder::default();
-        segments.iter().for_each(|segment| segment.encode(&mut e));
+        self.segments().iter().for_each(|segment| segment.encode(&mut e));
         self.append_table("writing the segment table", &e.into_bytes()).map(Some)
     }
 
@@ -353,7 +354,7 @@ impl StateFileWriter {
         place(tail)
     }
 
-    fn segments(&self) -> MutexGuard<'_, Vec<SegmentRef>> {
+    fn segments(&self) -> MutexGuard<'_, SegmentTable> {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -498,7 +499,7 @@ impl MemoryWriter<'_> {
         let offset = self.writer.reserve(buffer.length(cipher.is_some()), PAGE_SIZE);
         let (bytes, segment) = buffer.finish(&header.identity, round, offset, cipher);
         self.writer.put("writing memory", bytes, offset)?;
-        self.writer.segments().push(segment);
+        self.writer.segments().insert(segment);
         Ok(segment)
     }
 

@@ -128,8 +128,9 @@ fn a_chunk_table_that_is_known_is_not_read_unless_the_seal_says_otherwise() {
     let file = open(&sealed, Some(&key())).unwrap();
     let chunks: Vec<_> = (0..).map_while(|chunk| file.chunk(chunk)).collect();
     let open_knowing = |change: fn(&mut ChunkEntry)| {
-        let mut chunks = chunks.clone();
-        change(&mut chunks[0]);
+        let mut chunks = ChunkTable::from(chunks.clone());
+        chunks.sum_up();
+        change(&mut chunks.entries_mut()[0]);
         let known = Known { chunks: Arc::new(chunks), ..Known::default() };
         let key = Some(&key());
         StateFile::open_knowing(&sealed.path, &expect(&sealed), key, known)

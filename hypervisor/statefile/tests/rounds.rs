@@ -149,7 +149,7 @@ fn a_tail_reads_what_it_is_told_and_nothing_else() {
     let path = model.writer.path().to_owned();
     let tail = TailFile::open(&path, &identity(), None).unwrap();
     let mut buffer = AlignedBuf::new(CHUNK_SIZE as usize);
-    let entry = model.writer.chunk_entry(0).unwrap();
+    let entry = ChunkEntry::of(0, &memory(&[1, 0, 3]));
     tail.read_chunks(0, &[entry], &mut buffer).unwrap();
     assert_eq!(&buffer.as_slice()[..PAGE], &memory(&[1])[..]);
     let wrong = ChunkEntry { checksum: 5, ..entry };

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_statefile::{Expect, Form, MemoryRegion, SegmentBuffer, StateFileWriter};
+use bellwether_statefile::{
+    Expect, Form, MemoryRegion, SealedFile, SegmentBuffer, StateFileWriter,
+};
 use bellwether_types::{Epoch, VmId};
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -115,11 +117,9 @@ fn place(ahead: &Ahead, read: Read, is_torn: bool) {
         }
         Read::Segment(mut segment, data) => {
             let (at, last) = (segment.at, segment.pages.pop().unwrap());
-            let was_placed = placed.segments.contains(&at);
+            let before = (placed.segments.clone(), placed.index.clone());
             ahead.place_segment(placed, segment, &data).unwrap();
-            if !was_placed {
-                placed.segments.remove(&at);
-            }
+            (placed.segments, placed.index) = before;
             if placed.rounds.get(last.page) < at.round {
                 placed.rounds.set(last.page, at.round);
                 placed.judge(ahead.file.layout(), last.page, Some(&last), &HashSet::new());
@@ -143,25 +143,28 @@ fn content(ram: &GuestRam) -> Vec<u8> {
 
 /// Loads ahead, compares in both ways, then loads what is missing: this has to give the memory of the save.
 fn check(
-    sealed: &StateFile,
+    sealed: &SealedFile,
     pieces: [&[Piece]; 2],
     foreign: &TailFile,
     placings: &[Placing],
 ) -> Vec<u8> {
     let ram = Arc::new(GuestRam::with_regions(&regions()).unwrap());
-    let ahead = Ahead::open(Arc::clone(&ram), sealed.path(), &identity(), None).unwrap();
+    let mut ahead = Ahead::open(Arc::clone(&ram), &sealed.path, &identity(), None).unwrap();
     for Placing { is_foreign, piece, is_torn } in placings {
         let file = if *is_foreign { foreign } else { &ahead.file };
         place(&ahead, read(file, piece.get(pieces[usize::from(*is_foreign)])), *is_torn);
     }
-    let mut placed = ahead.placed.into_inner().unwrap();
-    let spoiled = placed.spoiled(sealed);
-    placed.compare(sealed, &spoiled);
+    let Identity { vm_id, epoch, .. } = identity();
+    let expect = Expect { vm_id, epoch, generation: None, hash: sealed.hash };
+    let sealed = &StateFile::open_knowing(&sealed.path, &expect, None, ahead.take_index()).unwrap();
+    let mut compared = ahead.compare(sealed);
+    let placed = &mut compared.placed;
     let quick = placed.states.clone();
+    let spoiled = placed.spoiled(&placed.segments.differences(sealed.segments()).foreign);
     let chunks = 0..sealed.layout().chunk_count();
     chunks.for_each(|chunk| placed.compare_chunk(sealed, chunk, &spoiled));
     assert_eq!(quick, placed.states);
-    let compared = Compared { chunks: quick, buffers: Pool::for_reads() };
+    assert_eq!(quick.wanted_bytes(), Wanted::all_of(sealed).total_bytes);
     compared.take_out_zero(&ram, sealed).unwrap();
     compared.load_missing(&ram, sealed).unwrap();
     content(&ram)
@@ -216,11 +219,8 @@ proptest! {
         let (foreign, foreign_pieces) = other.write(directories[1].path());
         let foreign = TailFile::open(foreign.path(), &identity(), None).unwrap();
         let sealed = writer.seal().unwrap();
-        let Identity { vm_id, epoch, .. } = identity();
-        let expect = Expect { vm_id, epoch, generation: None, hash: sealed.hash };
-        let file = StateFile::open(&sealed.path, &expect).unwrap();
         for placings in &all {
-            let found = check(&file, [&pieces, &foreign_pieces], &foreign, placings);
+            let found = check(&sealed, [&pieces, &foreign_pieces], &foreign, placings);
             prop_assert_eq!(found, save.memory());
         }
     }

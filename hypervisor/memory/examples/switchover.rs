@@ -1,7 +1,7 @@
-//! What the destination of a move still does when the source has sealed the file: by the size of the memory.
-//! The guest stands still for it, so it should not grow.
+//! What both hosts of a move do with memory and its tables while the guest stands still, by the size of the memory.
+//! It should not grow. There is no guest, and so no log of KVM.
 //!
-//! `cargo run --release -p bellwether-memory --example load_after -- [dir] [MiB,..] [rounds] [pages of each] [pages not loaded ahead]`
+//! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages of each] [pages of the residue]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
 
 #[path = "../tests/common/mod.rs"]
@@ -10,14 +10,14 @@ mod common;
 use std::error::Error;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bellwether_memory::{
     Ahead, Buffers, Copier, GuestRam, LazyOptions, LazyRestore, PageSet, Piece, StopSignal,
     collect_dirty,
 };
 use bellwether_statefile::{
-    CHUNK_SIZE, Expect, Form, Identity, PAGE_SIZE, StateFile, StateFileWriter, StateKey,
+    Expect, Form, Identity, PAGE_SIZE, StateFile, StateFileWriter, StateKey,
 };
 use bellwether_types::{Epoch, VmId};
 use common::NoGuest;
@@ -27,27 +27,30 @@ use vm_memory::{Bytes, GuestAddress};
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const REPEATS: u64 = 7;
+/// So many pages are in use, evenly spread: the tables are as long as of full memory, and it is written sooner.
+const PAGES_IN_USE: u64 = 4096;
+const PARTS: [&str; 4] = ["residue", "seal", "open", "start"];
 
 fn main() -> Outcome<()> {
     let mut arguments = std::env::args().skip(1);
     let directory = arguments.next().unwrap_or_else(|| "/tmp".to_owned());
-    let sizes = arguments.next().unwrap_or_else(|| "256,1024,4096".to_owned());
+    let sizes = arguments.next().unwrap_or_else(|| "256,4096,65536,1048576".to_owned());
     let mut number = |default: u64| arguments.next().map_or(Ok(default), |text| text.parse());
-    let amounts = Amounts { rounds: number(4)?, pages: number(500)?, late: number(0)? };
+    let amounts = Amounts { rounds: number(4)?, pages: number(500)?, late: number(64)? };
     println!("{amounts:?}, medians of {REPEATS}, microseconds");
     for mib in sizes.split(',') {
         let mib: u64 = mib.parse()?;
         let ram = Arc::new(GuestRam::new(mib << 20)?);
-        // One page of each chunk: the tables are as long as of full memory, and it is written sooner.
-        write(&ram, mib, CHUNK_SIZE, 1)?;
+        write(&ram, PAGES_IN_USE, 1)?;
         let times = (1..=REPEATS)
             .map(|generation| measure(Path::new(&directory), &ram, generation, amounts));
-        let mut times: Vec<[u128; 2]> = times.collect::<Outcome<_>>()?;
+        let mut times: Vec<[u128; 4]> = times.collect::<Outcome<_>>()?;
         let mut median = |part: usize| {
             times.sort_by_key(|time| time[part]);
             times[times.len() / 2][part]
         };
-        println!("{mib:6} MiB  open {:6}  start {:6}", median(0), median(1));
+        let parts = (0..).zip(PARTS).map(|(part, name)| format!("  {name} {:6}", median(part)));
+        println!("{mib:7} MiB{}", parts.collect::<String>());
     }
     Ok(())
 }
@@ -62,22 +65,23 @@ struct Amounts {
     late: u64,
 }
 
-fn write(ram: &GuestRam, mib: u64, step: u64, byte: u8) -> Outcome<()> {
+fn write(ram: &GuestRam, pages: u64, byte: u8) -> Outcome<()> {
+    let step = (ram.size() / pages.max(1)).next_multiple_of(PAGE_SIZE);
     for region in ram.regions() {
-        for at in (0..region.length).step_by(step.min(mib << 20) as usize) {
+        for at in (0..region.length).step_by(step as usize) {
             ram.memory().write_obj(byte, GuestAddress(region.start + at))?;
         }
     }
     Ok(())
 }
 
-/// A pre-copy that is tailed; how long the sealed file takes to open, and its memory to be usable.
+/// A pre-copy that is tailed; what the [`PARTS`] of its end take.
 fn measure(
     directory: &Path,
     ram: &Arc<GuestRam>,
     generation: u64,
     Amounts { rounds, pages, late }: Amounts,
-) -> Outcome<[u128; 2]> {
+) -> Outcome<[u128; 4]> {
     let identity =
         Identity { vm_id: VmId::from_uuid(Uuid::from_u128(3)), epoch: Epoch(1), generation };
     let key = StateKey::new([5; 32]);
@@ -101,27 +105,28 @@ fn measure(
     };
     copier.round_zero(&writer)?;
     writer.freeze_fixed()?;
-    let mib = ram.regions().iter().map(|region| region.length).sum::<u64>() >> 20;
     let mut set = PageSet::empty(ram);
-    let mut next_round = |round: u64, pages: u64| -> Outcome<()> {
-        write(ram, mib, (mib << 20) / pages / PAGE_SIZE * PAGE_SIZE, round as u8)?;
+    let mut next_round = |round: u64, pages: u64| -> Outcome<Duration> {
+        write(ram, pages, round as u8)?;
+        let begun = Instant::now();
         collect_dirty(ram, &NoGuest, &mut set)?;
         copier.round(&writer, round as u32, &mut set)?;
-        Ok(())
+        Ok(begun.elapsed())
     };
-    (1..=rounds).try_for_each(|round| next_round(round, pages))?;
-    let target = Arc::new(GuestRam::new(mib << 20)?);
+    (1..=rounds).try_for_each(|round| next_round(round, pages).map(drop))?;
+    let target = Arc::new(GuestRam::new(ram.size())?);
     let mut ahead = Ahead::open(target, writer.path(), &identity, Some(&key))?;
     ahead.load(&pieces.lock().map_err(|_| "a thread has panicked")?, &|| false);
-    if late > 0 {
-        next_round(rounds + 1, late)?;
-    }
+    writer.flush()?;
+    let residue = next_round(rounds + 1, late)?;
     // What a VM with four vCPUs has: 12 KiB for each, and small devices.
     for section in 0..24 {
         let length = if section < 4 { 12 << 10 } else { 200 };
         writer.add_section(&format!("device.{section}"), 1, &vec![1; length])?;
     }
+    let begun = Instant::now();
     let sealed = writer.seal()?;
+    let seal = begun.elapsed();
     // Another host has nothing of it in its page cache.
     let file = std::fs::File::open(&sealed.path)?;
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
@@ -135,5 +140,5 @@ fn measure(
     let started = begun.elapsed() - opened;
     restore.wait_done()?;
     std::fs::remove_file(&sealed.path)?;
-    Ok([opened.as_micros(), started.as_micros()])
+    Ok([residue, seal, opened, started].map(|time| time.as_micros()))
 }

@@ -1,0 +1,97 @@
+//! Which pages in memory are right, chunk by chunk.
+
+use std::collections::{BTreeSet, HashSet};
+
+use bellwether_statefile::{PAGE_SIZE, PageVersion};
+
+/// The pages of a chunk, one bit each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct ChunkState {
+    /// Not zero in the sealed file.
+    pub(super) want: u64,
+    /// In memory, right or wrong.
+    pub(super) filled: u64,
+    /// In memory as in the sealed file.
+    pub(super) good: u64,
+}
+
+impl ChunkState {
+    /// Looks at one page: its newest version in the sealed file, and the round in memory.
+    pub(super) fn judge(
+        &mut self,
+        bit: u64,
+        newest: Option<&PageVersion>,
+        round: u32,
+        spoiled: &HashSet<u32>,
+    ) {
+        if newest.is_none() && round == 0 {
+            return;
+        }
+        let is_good =
+            newest.is_some_and(|newest| newest.round == round && !spoiled.contains(&round));
+        if round != 0 {
+            self.filled |= bit;
+        }
+        self.good = if is_good { self.good | bit } else { self.good & !bit };
+        if let Some(newest) = newest {
+            let wanted = if newest.offset.is_some() { bit } else { 0 };
+            self.want = self.want & !bit | wanted;
+        }
+    }
+
+    /// What has to be taken out of memory before anybody sees it.
+    pub(super) fn stale(&self) -> u64 {
+        self.filled & !self.good
+    }
+
+    pub(super) fn missing(&self) -> u64 {
+        self.want & !self.good
+    }
+}
+
+/// The states of all chunks. What is asked about them while the guest stands is kept up to date with each
+/// change, so that nobody goes through them all then.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct States {
+    all: Vec<ChunkState>,
+    /// The chunks with pages that are stale or missing.
+    unsettled: BTreeSet<u64>,
+    wanted_pages: u64,
+}
+
+impl States {
+    pub(super) fn new(chunks: usize) -> Self {
+        Self {
+            all: vec![ChunkState::default(); chunks],
+            unsettled: BTreeSet::new(),
+            wanted_pages: 0,
+        }
+    }
+
+    /// The chunk must exist.
+    pub(super) fn change(&mut self, chunk: u64, change: impl FnOnce(&mut ChunkState)) {
+        let state = &mut self.all[chunk as usize];
+        self.wanted_pages -= u64::from(state.want.count_ones());
+        change(state);
+        self.wanted_pages += u64::from(state.want.count_ones());
+        match state.stale() | state.missing() {
+            0 => self.unsettled.remove(&chunk),
+            _ => self.unsettled.insert(chunk),
+        };
+    }
+
+    /// The chunks that have such pages among their stale and missing ones, ascending, each with these pages.
+    pub(super) fn unsettled(
+        &self,
+        which: fn(&ChunkState) -> u64,
+    ) -> impl Iterator<Item = (u64, u64)> {
+        let chunks =
+            self.unsettled.iter().map(move |chunk| (*chunk, which(&self.all[*chunk as usize])));
+        chunks.filter(|(_, pages)| *pages != 0)
+    }
+
+    /// All memory that is not zero.
+    pub(super) fn wanted_bytes(&self) -> u64 {
+        self.wanted_pages * PAGE_SIZE
+    }
+}

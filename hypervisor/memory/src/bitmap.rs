@@ -1,0 +1,136 @@
+//! The pages of a region that the VMM itself has written.
+
+use std::iter::repeat_with;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bellwether_statefile::PAGE_SIZE;
+use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
+
+use crate::dirty::DirtyWords;
+
+/// Words that share a mark: 16 MiB of memory.
+const GROUP_WORDS: usize = 64;
+
+/// Notes the pages that the VMM itself writes. It always does: a write costs two locked instructions, little
+/// more than a test of a switch that no write slips past.
+///
+/// Unlike vm-memory's `AtomicBitmap` it is emptied without a look at each word, which a guest would stand
+/// still for (ADR 0035). A writer sets bits and then their mark; a taker clears the mark and then the bits. So
+/// no bit is left behind without a mark.
+#[derive(Debug, Default)]
+pub struct DirtyBitmap {
+    pages: u64,
+    words: Vec<AtomicU64>,
+    marks: Vec<AtomicBool>,
+}
+
+impl DirtyBitmap {
+    /// Takes all that was written before the call; what is written meanwhile comes now or next time.
+    pub(crate) fn take(&self) -> DirtyWords {
+        let mut taken = DirtyWords::new();
+        let groups = self.marks.iter().zip(self.words.chunks(GROUP_WORDS));
+        for (group, (mark, words)) in groups.enumerate() {
+            if mark.load(Ordering::Relaxed) && mark.swap(false, Ordering::AcqRel) {
+                let words = words.iter().map(|word| word.swap(0, Ordering::AcqRel));
+                taken.extend((group * GROUP_WORDS..).zip(words).filter(|(_, word)| *word != 0));
+            }
+        }
+        taken
+    }
+}
+
+/// The words of a bit map that have these pages: the number of each, and its bits.
+pub(crate) fn words_of(pages: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
+    let words = if pages.is_empty() { 0..0 } else { pages.start / 64..pages.end.div_ceil(64) };
+    words.map(move |word| {
+        let (from, to) = (pages.start.max(word * 64), pages.end.min((word + 1) * 64));
+        (word as usize, u64::MAX >> (64 - (to - from)) << (from % 64))
+    })
+}
+
+impl NewBitmap for DirtyBitmap {
+    fn with_len(len: usize) -> Self {
+        let pages = (len as u64).div_ceil(PAGE_SIZE);
+        let words = pages.div_ceil(64) as usize;
+        Self {
+            pages,
+            words: repeat_with(AtomicU64::default).take(words).collect(),
+            marks: repeat_with(AtomicBool::default).take(words.div_ceil(GROUP_WORDS)).collect(),
+        }
+    }
+}
+
+impl<'a> WithBitmapSlice<'a> for DirtyBitmap {
+    type S = RefSlice<'a, Self>;
+}
+
+impl Bitmap for DirtyBitmap {
+    fn mark_dirty(&self, offset: usize, len: usize) {
+        if len == 0 {
+            return;
+        }
+        let end = (offset.saturating_add(len) as u64).div_ceil(PAGE_SIZE).min(self.pages);
+        for (word, bits) in words_of(offset as u64 / PAGE_SIZE..end) {
+            self.words[word].fetch_or(bits, Ordering::AcqRel);
+            self.marks[word / GROUP_WORDS].swap(true, Ordering::AcqRel);
+        }
+    }
+
+    fn dirty_at(&self, offset: usize) -> bool {
+        let page = offset / PAGE_SIZE as usize;
+        let word = self.words.get(page / 64).map_or(0, |word| word.load(Ordering::Acquire));
+        word >> (page % 64) & 1 == 1
+    }
+
+    fn slice_at(&self, offset: usize) -> RefSlice<'_, Self> {
+        RefSlice::new(self, offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use vm_memory::bitmap::AtomicBitmap;
+
+    use super::*;
+
+    const PAGE: usize = PAGE_SIZE as usize;
+    /// The last word and the last group are short.
+    const PAGES: usize = 2 * 64 * GROUP_WORDS + 70;
+
+    #[test]
+    fn no_write_is_lost_while_it_is_emptied() {
+        let bitmap = DirtyBitmap::with_len(100 * PAGES * PAGE);
+        let take = || bitmap.take().iter().map(|(_, word)| word.count_ones()).sum::<u32>();
+        let mut taken = 0;
+        std::thread::scope(|scope| {
+            let write = || (0..100 * PAGES).for_each(|page| bitmap.mark_dirty(page * PAGE, 1));
+            let writer = scope.spawn(write);
+            while !writer.is_finished() {
+                taken += take();
+            }
+        });
+        assert_eq!((taken + take()) as usize, 100 * PAGES);
+    }
+
+    proptest! {
+        #[test]
+        fn it_notes_what_the_bitmap_of_vm_memory_notes(
+            writes in proptest::collection::vec(
+                (0..(PAGES + 99) * PAGE, prop_oneof![0..2usize, 0..200 * PAGE, Just(usize::MAX)]),
+                0..4,
+            ),
+        ) {
+            let ours = DirtyBitmap::with_len(PAGES * PAGE);
+            let theirs = AtomicBitmap::with_len(PAGES * PAGE);
+            for (offset, len) in writes {
+                ours.slice_at(offset).mark_dirty(0, len);
+                theirs.mark_dirty(offset, len);
+                prop_assert_eq!(ours.dirty_at(offset), theirs.dirty_at(offset));
+            }
+            prop_assert_eq!(ours.take(), crate::dirty_words(&theirs.get_and_reset()));
+            prop_assert_eq!(ours.take(), []);
+        }
+    }
+}
