@@ -51,6 +51,9 @@ struct Cli {
         default_value = "256,1024,4096,12288"
     )]
     sizes: Vec<u64>,
+    /// Guests fill and rewrite only so many MiB, and never touch the rest: for VMs larger than this machine
+    #[arg(long, value_name = "MIB")]
+    in_use: Option<u64>,
     /// How fast the guests dirty memory, as fractions of the plain writer
     #[arg(long, value_name = "PART,..", value_delimiter = ',', default_value = "0,0.1,0.5,0.9")]
     dirty: Vec<f64>,
@@ -88,7 +91,11 @@ async fn main() -> Result<()> {
     }
     let storage = cli.storage.clone().map_or(StorageKind::Directory, StorageKind::Below);
     let available_mib = available_mib()?;
-    cli.sizes.retain(|memory_mib| fits(*memory_mib, available_mib));
+    let Cli { moves, baseline_moves, in_use: in_use_mib, .. } = cli;
+    if let Some(memory_mib) = cli.sizes.iter().find(|mib| in_use_mib > Some(**mib / 2)) {
+        bail!("--in-use is more than half of {memory_mib} MiB; give less, or larger --sizes");
+    }
+    cli.sizes.retain(|memory_mib| fits(*memory_mib, in_use_mib, available_mib));
     let most = cli.sizes.iter().copied().max().context("no VM fits; give smaller --sizes")?;
     let options = Options { memory_mib: most, storage, ..Options::patient(2) };
     let cluster = Cluster::start(options).await?;
@@ -101,8 +108,8 @@ async fn main() -> Result<()> {
         "one plain writer: {:.0} MiB/s, one plain reader: {:.0} MiB/s; load of the machine: {load:.1}",
         plain.writer_mib_s, plain.reader_mib_s
     );
-    let Cli { moves, baseline_moves, .. } = cli;
-    let mut run = Run { cluster, plain, stalls, moves, baseline_moves, cells: Cells::default() };
+    let mut run =
+        Run { cluster, plain, stalls, moves, baseline_moves, in_use_mib, cells: Cells::default() };
     for &memory_mib in &cli.sizes {
         let watch = run.start(memory_mib).await?;
         for &fraction in &cli.dirty {
@@ -123,8 +130,8 @@ async fn main() -> Result<()> {
 }
 
 /// Source and destination are both here, each with its tables. Says so if they have no room.
-fn fits(memory_mib: u64, available_mib: u64) -> bool {
-    let needed_mib = 2 * memory_mib + memory_mib / 16;
+fn fits(memory_mib: u64, in_use_mib: Option<u64>, available_mib: u64) -> bool {
+    let needed_mib = 2 * in_use_mib.unwrap_or(memory_mib) + memory_mib / 16;
     if needed_mib > available_mib {
         eprintln!(
             "{memory_mib} MiB are left out: a move takes {needed_mib}, and {available_mib} are free"
@@ -140,6 +147,8 @@ struct Run {
     stalls: Option<Stalls>,
     moves: usize,
     baseline_moves: usize,
+    /// None if guests fill all their memory.
+    in_use_mib: Option<u64>,
     cells: Cells,
 }
 
@@ -207,13 +216,16 @@ impl Run {
     }
 
     async fn start(&self, memory_mib: u64) -> Result<Watch> {
-        let worked_on_mib = memory_mib / 2;
+        let (worked_on_mib, fill) = self.in_use_mib.map_or((memory_mib / 2, 100), |mib| (mib, 0));
         let guest = self.cluster.guest(VM)?.memory_mib(memory_mib).cmdline(format!(
             "tick_ms={TICK_MS} tick_quiet_ms={QUIET_MS} mem_mib={worked_on_mib} dirty_mib_s=0 \
-             verify_mib_s={VERIFY_MIB_S} journal_ms=100 fill=100"
+             verify_mib_s={VERIFY_MIB_S} journal_ms=100 fill={fill}"
         ));
         let watch = self.cluster.run(&guest).await?;
-        let is_filled = |line: &Line| *line == Line::Filled;
+        let is_filled = |line: &Line| match fill {
+            0 => matches!(line, Line::Pattern { .. }),
+            _ => *line == Line::Filled,
+        };
         watch.heard_since(0, "the guest to fill its memory", FILL_TIME, is_filled).await?;
         Ok(watch)
     }
@@ -221,7 +233,13 @@ impl Run {
     /// No number counts unless each page is still what the guest wrote.
     async fn verify_and_remove(&self, watch: &Watch) -> Result<()> {
         self.set_rate(watch, "verify_mib_s", VERIFY_AT_LAST_MIB_S).await?;
-        verifies_all(&self.cluster, watch, FILL_TIME).await?;
+        match self.in_use_mib {
+            None => verifies_all(&self.cluster, watch, FILL_TIME).await?,
+            Some(_) => {
+                watch.verifies_again(FILL_TIME).await?;
+                watch.check()?;
+            }
+        }
         self.cluster.remove(VM).await
     }
 
@@ -260,7 +278,8 @@ impl Run {
         let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
         // What the guest feels of the clearing up belongs to this move, and not to the next.
         nothing_left(cluster, MOVE_TIME).await?;
-        let pauses = pauses_of_move(watch, mark).await?;
+        let source = watch.record().lines[..mark].last().map(|heard| heard.who);
+        let pauses = pauses_of_move(watch, mark, source).await?;
         let inside = |pause: &Pause| pause.inside;
         let outage = pauses.iter().map(inside).max().context("the guest never paused")?;
         let stalled = |pause: &Pause| {
@@ -269,7 +288,6 @@ impl Run {
         };
         let its_own = |pause: &Pause| pause.inside.saturating_sub(stalled(pause));
         let without_stalls = pauses.iter().map(its_own).max().unwrap_or(outage);
-        let source = watch.record().lines[..mark].last().map(|heard| heard.who);
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = STANDING.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
@@ -331,9 +349,10 @@ impl Run {
         saves: usize,
     ) -> Result<()> {
         let admin = self.cluster.admin();
+        let in_use_mib = self.in_use_mib.unwrap_or(memory_mib);
         for number in 1..=saves {
             // Beside each save: a storage has its moods.
-            let plain = Plain::measure(self.cluster.storage(), memory_mib as usize)?;
+            let plain = Plain::measure(self.cluster.storage(), in_use_mib as usize)?;
             let task = admin.task_done(admin.save(VM).await?, MOVE_TIME).await?;
             let part = |task: &v1::Task, key: &str| task.measures.get(key).copied().unwrap_or(0);
             let mib = part(&task, "precopy_bytes") as f64 / f64::from(1 << 20);
@@ -350,7 +369,7 @@ impl Run {
             eprintln!("{memory_mib:5} MiB, restore {number:2}: first instruction after {first} us");
             self.cells.first_instruction_ms.push(first as f64 / 1e3);
             loaded(&self.cluster, watch).await?;
-            self.cells.loaded_mib_s.push(memory_mib as f64 / begun.elapsed().as_secs_f64());
+            self.cells.loaded_mib_s.push(in_use_mib as f64 / begun.elapsed().as_secs_f64());
             nothing_left(&self.cluster, MOVE_TIME).await?;
         }
         Ok(())
@@ -366,6 +385,7 @@ impl Run {
             "checkpoints": self.cells.checkpoints,
             "writer_mib_s": self.plain.writer_mib_s,
             "reader_mib_s": self.plain.reader_mib_s,
+            "in_use_mib": self.in_use_mib,
             "load_average": load,
             "save_ratio": median(&self.cells.save_ratios),
             "restore_first_instruction_ms": { "p50": p50, "p99": p99 },
@@ -440,10 +460,9 @@ async fn set_pre_copy(cluster: &Cluster, rule: &str) -> Result<()> {
 }
 
 /// All of the guest's pauses, when it has told of the one that the move was, and has ticked on.
-async fn pauses_of_move(watch: &Watch, mark: usize) -> Result<Vec<Pause>> {
+async fn pauses_of_move(watch: &Watch, mark: usize, source: Option<usize>) -> Result<Vec<Pause>> {
     wait_for("the guest's ticks after the move", MOVE_TIME, async || {
         let record = watch.record();
-        let source = record.lines[..mark].last().map(|heard| heard.who);
         let pauses = record.pauses(mark);
         let is_behind = |who: usize| Some(who) != source;
         let has_moved = pauses.iter().any(|pause| is_behind(pause.who))
