@@ -48,21 +48,45 @@ impl Drop for Consumption {
 
 fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
-    let metadata = file.metadata()?;
     // A checkpoint has the same file under its own name, and keeps what is in it.
-    let mut left = if metadata.nlink() == 1 { metadata.len() } else { 0 };
-    let rate = RateLimit::new(BYTES_PER_S);
-    while left > 0 && rate.take(STEP_BYTES, hurry) {
-        left = left.saturating_sub(STEP_BYTES);
-        file.set_len(left)?;
+    if file.metadata()?.nlink() == 1 {
+        let rate = RateLimit::new(BYTES_PER_S);
+        shrink(&file, |freed| rate.take(freed, hurry))?;
     }
     drop(file);
     remove_file(path)
 }
 
+/// `go_on` hears how many bytes each step has freed: the holes of a large VM that uses little take no time.
+fn shrink(file: &File, mut go_on: impl FnMut(u64) -> bool) -> io::Result<()> {
+    let room = || file.metadata().map(|metadata| metadata.blocks() * 512);
+    for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {
+        let before = room()?;
+        file.set_len(step * STEP_BYTES)?;
+        if !go_on(before.saturating_sub(room()?)) {
+            break;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn holes_are_not_waited_for() {
+        let (file, mut counted) = (tempfile::tempfile().unwrap(), 0);
+        io::Write::write_all(&mut &file, &[1; 8192]).unwrap();
+        file.set_len(100 * STEP_BYTES).unwrap();
+        shrink(&file, |freed| {
+            counted += freed;
+            true
+        })
+        .unwrap();
+        assert_eq!(file.metadata().unwrap().len(), 0);
+        assert!((1..STEP_BYTES).contains(&counted), "{counted}");
+    }
 
     #[test]
     fn what_has_another_name_keeps_its_content() {
