@@ -36,13 +36,17 @@ impl Room {
         }
         self.unseen.store(0, Ordering::Relaxed);
         let left = rustix::fs::fstatvfs(file)?;
-        match left.f_bavail.saturating_mul(left.f_frsize) < self.kept.saturating_add(bytes) {
+        let left = left.f_bavail.saturating_mul(left.f_frsize);
+        match left < self.kept.saturating_add(bytes) {
             false => Ok(()),
             true => Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 format!(
-                    "No space left: the last {} MiB are kept for the disks of VMs",
-                    self.kept >> 20
+                    "No space left: the last {} MiB are kept for the disks of VMs; {} MiB are \
+                     free, and up to {} are to be written",
+                    self.kept >> 20,
+                    left >> 20,
+                    bytes.div_ceil(1 << 20)
                 ),
             )),
         }
@@ -62,6 +66,7 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         let text = refused.to_string();
         assert!(text.starts_with("No space left: the last ") && text.contains("disks of VMs"));
+        assert!(text.ends_with(&format!("up to {} are to be written", 1u64 << 43)), "{text}");
         // Small steps add up.
         let room = room(1 << 60);
         let steps = (0..64).filter(|_| room.take(&file, 1 << 55).is_err()).count();
