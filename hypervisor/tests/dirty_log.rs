@@ -65,13 +65,12 @@ impl Guest {
 
     /// The pages from 256 on that the log says were written.
     fn logged(&self, log: &KvmDirtyLog) -> Vec<u64> {
-        let words = log.collect(0).unwrap();
-        let is_logged = |page: &u64| {
-            words
-                .iter()
-                .any(|(number, word)| *number as u64 == page / 64 && word >> (page % 64) & 1 == 1)
-        };
-        (256..1024).filter(is_logged).collect()
+        let mut words = vec![0u64; (self.ram.size() / 4096 / 64) as usize];
+        log.collect(0).unwrap().into_iter().for_each(|(number, word)| words[number] = word);
+        (256..1024)
+            .filter(|page| words[page / 64] >> (page % 64) & 1 == 1)
+            .map(|p| p as u64)
+            .collect()
     }
 }
 
