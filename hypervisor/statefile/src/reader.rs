@@ -118,7 +118,7 @@ impl StateFile {
             None => vec![],
         };
         let segments = match &table.rounds {
-            Some(record) => read_segment_table(&file, &header, record)?.into(),
+            Some(record) => read_segment_table(&file, &header, record)?,
             None => SegmentTable::default(),
         };
         let (identity, is_encrypted) = (&header.identity, cipher.is_some());
@@ -532,7 +532,7 @@ fn read_segment_table(
     file: &DirectFile,
     header: &Header,
     record: &Record,
-) -> Result<Vec<SegmentRef>, StateFileError> {
+) -> Result<SegmentTable, StateFileError> {
     let bytes = read_table(file, &table_of(record), "segment")?;
     let between = header.data_offset + header.data_length..header.section_table.offset;
     let segments = segment::decode_table(&bytes, between, header.secrecy.is_some());

@@ -29,6 +29,7 @@ use crate::chunk::{PAGE_SIZE, is_zero};
 use crate::cipher::Cipher;
 use crate::error::FormatError;
 use crate::header::Identity;
+use crate::tables::SegmentTable;
 
 /// The pages of a full segment: its head is 16 KiB then, and all of it 4 MiB.
 pub const SEGMENT_PAGES_MAX: usize = 1020;
@@ -181,13 +182,13 @@ fn decode_pages(d: &mut Decoder<'_>, fixed: &Fixed, data: u64) -> Option<Vec<Pag
     (next == u64::from(fixed.data_pages)).then_some(pages)
 }
 
-/// The rows of a segment table, checked against the file: whole, in order of rounds, each in the
+/// The rows of a segment table, checked against the file: whole, in order of rounds, each once and in the
 /// part of the file that lies between the memory and the section table.
 pub(crate) fn decode_table(
     bytes: &[u8],
     between: std::ops::Range<u64>,
     is_encrypted: bool,
-) -> Result<Vec<SegmentRef>, FormatError> {
+) -> Result<SegmentTable, FormatError> {
     let bad = || FormatError::Inconsistent { what: "segment table" };
     let mut d = Decoder::new(bytes);
     let mut rows: Vec<SegmentRef> = Vec::with_capacity(bytes.len() / ROW_SIZE as usize);
@@ -202,7 +203,8 @@ pub(crate) fn decode_table(
         }
         rows.push(row);
     }
-    Ok(rows)
+    let (count, table) = (rows.len(), SegmentTable::from(rows));
+    if table.len() == count { Ok(table) } else { Err(bad()) }
 }
 
 fn decode_row(d: &mut Decoder<'_>) -> Option<SegmentRef> {
@@ -422,10 +424,11 @@ mod tests {
             e.into_bytes()
         };
         let good = [row(8192, 1), row(4096, 2)];
-        assert_eq!(decode_table(&table(&good), 4096..20000, false).unwrap(), good);
+        assert_eq!(*decode_table(&table(&good), 4096..20000, false).unwrap(), good);
         assert!(decode_table(&table(&good)[1..], 4096..20000, false).is_err());
         let bad = |rows: &[SegmentRef]| decode_table(&table(rows), 4096..20000, false).is_err();
         assert!(bad(&[row(8192, 2), row(4096, 1)]), "rounds go back");
+        assert!(bad(&[row(8192, 1), row(4096, 1), row(8192, 1)]), "a row twice");
         assert!(bad(&[row(0, 1)]) && bad(&[row(16384, 1)]) && bad(&[row(4097, 1)]));
         assert!(bad(&[row(8192, 0)]) && bad(&[SegmentRef { pages: 0, ..row(8192, 1) }]));
         assert!(bad(&[row(u64::MAX - 4095, 1)]));
