@@ -267,6 +267,27 @@ async fn what_cannot_converge_gives_up_with_numbers_or_finishes_with_a_predictio
     busy.assert_moves(&file, 2).await;
 }
 
+#[tokio::test]
+async fn round_zero_waits_in_its_middle_but_not_long_for_a_silent_destination() {
+    let mut busy = Busy::new(0).await;
+    let request = PreCopyRequest { rate_bytes_per_s: 48 * MIB, ..busy.request(2) };
+    let mut stream = busy.pre_copy(request).await.unwrap();
+    busy.vmm.client.acknowledge(AcknowledgeRequest { generation: 2, pieces: 0 }).await.unwrap();
+    let mut written_when = async |is_reached: fn(&PreCopyProgress) -> bool| loop {
+        let progress = timeout(LONG, stream.message()).await.unwrap().unwrap().unwrap();
+        if is_reached(&progress) {
+            break progress.bytes_written / MIB;
+        }
+    };
+    // The window, and a piece of each thread.
+    let held = written_when(|progress| progress.held_back_us > 0).await;
+    assert!((64..=68).contains(&held), "{held} MiB");
+    let later = written_when(|progress| progress.held_back_us > 1_300_000).await;
+    assert!(later > 72, "{later} MiB");
+    let file = busy.save(2).await.unwrap().file.unwrap();
+    busy.assert_moves(&file, 2).await;
+}
+
 /// The destination takes so long for round 0 that the guest rewrites all its pattern meanwhile.
 #[tokio::test]
 async fn rounds_wait_for_the_destination_and_do_not_converge_if_it_is_too_slow() {

@@ -138,6 +138,15 @@ const STALLED_MAX: u32 = 2;
 /// Rounds smaller than this say more about latency than about bandwidth.
 const TELLING_BYTES: u64 = 1 << 20;
 
+/// How far the source may be ahead within round 0, bytes, of a destination that has `read` so many in the time
+/// `elapsed`. It grows with the destination's mean speed, so that a fast one has enough to read.
+pub fn window_in_round_zero(read: u64, elapsed: Duration) -> u64 {
+    /// Two orders of the leader: one is read while the next is written.
+    const LEAST: u64 = 64 << 20;
+    let lead = 3 * WINDOW;
+    LEAST.max((read as f64 * lead.div_duration_f64(elapsed.max(lead))) as u64)
+}
+
 impl Convergence {
     pub fn new(limits: Limits, memory_bytes: u64) -> Self {
         let bytes_max = memory_bytes.saturating_mul(limits.append_factor);
@@ -301,6 +310,22 @@ mod tests {
             time_factor: 0,
             brake_max: 0,
         }
+    }
+
+    #[test]
+    fn the_window_of_round_zero_opens_for_a_fast_destination() {
+        // Each window is acknowledged after the usual delay, or when the destination is through with it.
+        let speed = |destination: u64| {
+            let (mut read, mut elapsed) = (0, Duration::ZERO);
+            while elapsed < 3000 * MS {
+                let window = window_in_round_zero(read, elapsed);
+                elapsed += WINDOW.max(Duration::from_secs_f64(window as f64 / destination as f64));
+                read += window;
+            }
+            read as f64 / elapsed.as_secs_f64() / destination as f64
+        };
+        assert!(speed(300 * MIB) > 0.99 && speed(5000 * MIB) > 0.85);
+        assert_eq!(window_in_round_zero(3000 * MIB, 10_000 * MS), 64 * MIB);
     }
 
     /// A guest that dirties at `dirty` bytes/s within `set` bytes.

@@ -98,7 +98,7 @@ fn measure(
         log: Some(&NoGuest),
         threads: 2,
         buffers: &Buffers::default(),
-        rate: None,
+        pace: &|_| (),
         stop: &stop,
         on_piece: Some(&on_piece),
         free: None,

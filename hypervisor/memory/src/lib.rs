@@ -42,7 +42,7 @@ pub use bitmap::DirtyBitmap;
 pub use dirty::{DirtyLog, DirtyWords, PageSet, collect_dirty, dirty_words, take_dirty};
 pub use free::FreePages;
 pub use pace::{RateLimit, StopSignal};
-pub use precopy::{Buffers, Copier, Piece, PieceSink, PreCopyError, RoundStats};
+pub use precopy::{Buffers, Copier, Pace, Piece, PieceSink, PreCopyError, RoundStats};
 pub use ram::{
     GuestMemory, GuestRam, MEMORY_STEP, RAM_ABOVE_4G_START, RAM_BELOW_4G_MAX, RamError, ram_regions,
 };

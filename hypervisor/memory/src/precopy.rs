@@ -23,7 +23,7 @@ use bellwether_statefile::{
 use crate::crew::{self, Caller};
 use crate::dirty::{DirtyLog, PageSet};
 use crate::free::FreePages;
-use crate::pace::{RateLimit, StopSignal};
+use crate::pace::StopSignal;
 use crate::pool::Pool;
 use crate::ram::{Content, GuestRam, RamError};
 
@@ -72,6 +72,9 @@ impl Piece {
 /// Hears of pieces, from several threads.
 pub type PieceSink<'a> = &'a (dyn Fn(Piece) + Sync);
 
+/// Hears how many bytes a thread has just written, and returns when it may write more.
+pub type Pace<'a> = &'a (dyn Fn(u64) + Sync);
+
 /// In which the segments of one file are made.
 pub type Buffers = Pool<SegmentBuffer>;
 
@@ -84,7 +87,7 @@ pub struct Copier<'a> {
     pub threads: usize,
     /// The same for all rounds of a file.
     pub buffers: &'a Buffers,
-    pub rate: Option<&'a RateLimit>,
+    pub pace: Pace<'a>,
     /// Ends a round early.
     pub stop: &'a StopSignal,
     /// Who tails the file, if somebody does.
@@ -99,7 +102,7 @@ pub struct RoundStats {
     /// The pages that it was about, those of zeros included.
     pub pages: u64,
     pub bytes: u64,
-    /// How long the threads worked, on average; waits for the rate limit do not count.
+    /// How long the threads worked, on average; waits for the pace do not count.
     pub busy: Duration,
     /// False if it was stopped before its end.
     pub is_whole: bool,
@@ -177,7 +180,7 @@ impl Copier<'_> {
     }
 
     /// Takes items until none is left, the copy is stopped, or one fails. The work says how many
-    /// bytes it wrote; the rate holds back the next item.
+    /// bytes it wrote; the pace holds back the next item.
     fn take_each<T>(
         &self,
         progress: &Progress,
@@ -192,10 +195,7 @@ impl Copier<'_> {
             let outcome = work(item);
             progress.busy_ns.fetch_add(begun.elapsed().as_nanos() as u64, Ordering::Relaxed);
             match outcome {
-                // What was begun is done: a stop only ends the waiting.
-                Ok(bytes) => {
-                    let _stopped = self.rate.is_some_and(|rate| !rate.take(bytes, self.stop));
-                }
+                Ok(bytes) => (self.pace)(bytes),
                 Err(error) => {
                     progress.next.store(items.len(), Ordering::Relaxed);
                     return Err(error);

@@ -116,7 +116,7 @@ impl Copying {
             log: Some(&NoGuest),
             threads: 3,
             buffers: &self.buffers,
-            rate: None,
+            pace: &|_| (),
             stop: &self.stop,
             on_piece: Some(&on_piece),
             free: self.free.as_ref(),

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::mem::replace;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use bellwether_memory::{
 use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError, StateFileWriter};
 
 use super::progress::{Phase, Watched};
-use super::{Convergence, LastRounds, Limits, Round, Verdict};
+use super::{Convergence, LastRounds, Limits, Round, Verdict, window_in_round_zero};
 use crate::brake::Braking;
 use crate::devices::balloon::Hinting;
 use crate::kvm::KvmError;
@@ -31,6 +31,8 @@ const READY_INTERVAL: Duration = Duration::from_millis(5);
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 /// One that has waited for so long, for the save or for a word of its destination, is forgotten.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Round 0 goes on without a destination that has read nothing for so long.
+const SILENCE: Duration = Duration::from_secs(1);
 
 /// What a pre-copy is asked for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,6 +135,15 @@ struct Signals {
     abort: Arc<StopSignal>,
     /// Ends the rounds, once round 0 is written.
     finish: StopSignal,
+}
+
+impl Signals {
+    fn is_to_end(&self) -> Result<bool, JobError> {
+        if self.abort.is_set() {
+            return Err(JobError::Aborted);
+        }
+        Ok(self.finish.is_set())
+    }
 }
 
 impl Job {
@@ -263,7 +274,7 @@ impl Run {
         memory.hurry();
         let mut loaded = 0;
         while memory.wait_done_for(WAIT_INTERVAL).is_none() {
-            self.is_to_end()?;
+            self.signals.is_to_end()?;
             if replace(&mut loaded, memory.progress().loaded_bytes) < loaded {
                 let elapsed_us = self.begun.elapsed().as_micros() as u64;
                 self.watched.update(|progress| progress.elapsed_us = elapsed_us);
@@ -276,10 +287,10 @@ impl Run {
         let rate = self.options.rate_bytes_per_s.map(RateLimit::new);
         let signals = Arc::clone(&self.signals);
         let mut verdict = self.round_zero(rate.as_ref())?;
-        while verdict == Verdict::GoOn && !self.is_to_end()? {
+        while verdict == Verdict::GoOn && !self.signals.is_to_end()? {
             verdict = self.next_round(rate.as_ref(), &signals.finish)?;
         }
-        if !self.is_to_end()? {
+        if !self.signals.is_to_end()? {
             self.decide(verdict)?;
             self.wait_ready(rate.as_ref())?;
             self.last_rounds(verdict == Verdict::Converged)?;
@@ -290,13 +301,6 @@ impl Run {
         }
         let Self { writer, rest, round, braking, hinting, spent, .. } = self;
         Ok(Warm { writer, rest, round: round + 1, braking, hinting, spent })
-    }
-
-    fn is_to_end(&self) -> Result<bool, JobError> {
-        if self.signals.abort.is_set() {
-            return Err(JobError::Aborted);
-        }
-        Ok(self.signals.finish.is_set())
     }
 
     fn round_zero(&mut self, rate: Option<&RateLimit>) -> Result<Verdict, JobError> {
@@ -360,12 +364,19 @@ impl Run {
     ) -> Result<RoundStats, JobError> {
         let watched = &self.watched;
         let on_piece = |piece: Piece| watched.add_piece(piece);
+        let flow = FlowControl::new(watched, &self.signals);
+        let pace = |bytes| {
+            let _stopped = rate.is_some_and(|rate| !rate.take(bytes, stop));
+            if self.round == 0 {
+                flow.keep_close();
+            }
+        };
         let copier = Copier {
             ram: &self.machine.ram,
             log: Some(&self.spent.log),
             threads: THREADS,
             buffers: &self.spent.buffers,
-            rate,
+            pace: &pace,
             stop,
             on_piece: Some(&on_piece),
             free: self.hinting.as_ref().map(Hinting::pages),
@@ -378,29 +389,12 @@ impl Run {
         let syncing = Instant::now();
         self.writer.flush()?;
         let sync = syncing.elapsed();
-        self.await_destination()?;
+        // So the slower of the two hosts decides whether the rounds converge.
+        let flow = FlowControl::new(&self.watched, &self.signals);
+        flow.await_destination(self.convergence.window(), WAIT_MAX)?;
         let residue = self.collect()?;
         let RoundStats { bytes, busy, .. } = *stats;
         Ok(Round { bytes, took: begun.elapsed(), busy, residue, sync })
-    }
-
-    /// A round lasts until the destination is close behind, so the slower of the two decides whether the rounds
-    /// converge. A save that is asked for waits for nobody.
-    fn await_destination(&self) -> Result<(), JobError> {
-        let mut heard_at = Instant::now();
-        loop {
-            let (backlog, begun) = (self.watched.backlog(), Instant::now());
-            if backlog <= self.convergence.window() || self.is_to_end()? {
-                return Ok(());
-            }
-            if self.watched.wait_backlog_below(backlog, WAIT_INTERVAL) {
-                heard_at = Instant::now();
-            } else if heard_at.elapsed() >= WAIT_MAX {
-                return Err(JobError::NotRead);
-            }
-            let waited_us = begun.elapsed().as_micros() as u64;
-            self.watched.update(|progress| progress.held_back_us += waited_us);
-        }
     }
 
     /// Adds what became dirty, and gives the residue.
@@ -479,11 +473,56 @@ impl Run {
         let mut residue = self.collect()?;
         let is_hopeless = !converged && !self.convergence.is_worth_a_round(residue);
         while !is_hopeless && self.convergence.has_room_at_last(residue) && last.go_on(residue) {
-            self.is_to_end()?;
+            self.signals.is_to_end()?;
             self.next_round(None, &signals.abort)?;
             residue = self.residue();
         }
-        self.is_to_end().map(drop)
+        self.signals.is_to_end().map(drop)
+    }
+}
+
+/// How the destination holds the source back (ADR 0013).
+struct FlowControl<'a> {
+    watched: &'a Watched,
+    signals: &'a Signals,
+    begun: Instant,
+    /// What the destination had read when it fell silent. One thread waits with this lock, the others for it.
+    silent_at: Mutex<Option<u64>>,
+}
+
+impl<'a> FlowControl<'a> {
+    fn new(watched: &'a Watched, signals: &'a Signals) -> Self {
+        Self { watched, signals, begun: Instant::now(), silent_at: Mutex::default() }
+    }
+
+    /// Within round 0: to run far ahead takes processors and storage from guests, and the move ends no sooner.
+    /// No move fails for it: a destination that is silent is left behind until it is heard again.
+    fn keep_close(&self) {
+        let mut silent_at = self.silent_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = self.watched.bytes_read();
+        let window = window_in_round_zero(read, self.begun.elapsed());
+        if *silent_at != Some(read) && self.await_destination(window, SILENCE).is_err() {
+            *silent_at = Some(self.watched.bytes_read());
+        }
+    }
+
+    /// Waits until no more than `window` bytes are unread, and fails if none are read for the time of its
+    /// `patience`. A save that is asked for waits for nobody.
+    fn await_destination(&self, window: u64, patience: Duration) -> Result<(), JobError> {
+        let mut heard_at = Instant::now();
+        loop {
+            let (backlog, begun) = (self.watched.backlog(), Instant::now());
+            if backlog <= window || self.signals.is_to_end()? {
+                return Ok(());
+            }
+            if self.watched.wait_backlog_below(backlog, WAIT_INTERVAL) {
+                heard_at = Instant::now();
+            } else if heard_at.elapsed() >= patience {
+                return Err(JobError::NotRead);
+            }
+            let waited_us = begun.elapsed().as_micros() as u64;
+            self.watched.update(|progress| progress.held_back_us += waited_us);
+        }
     }
 }
 

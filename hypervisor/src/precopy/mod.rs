@@ -20,6 +20,8 @@
 mod job;
 mod progress;
 
-pub use bellwether_converge::{Convergence, LastRounds, Limits, Round, Verdict};
+pub use bellwether_converge::{
+    Convergence, LastRounds, Limits, Round, Verdict, window_in_round_zero,
+};
 pub use job::{Job, JobError, Options, Spent, Warm};
 pub use progress::{Phase, Progress, Watched};

@@ -69,7 +69,8 @@ struct Pieces {
     all: Vec<Piece>,
     /// How many of them the destination has read; none while nobody has said that there is one.
     read: Option<usize>,
-    /// The memory in the others.
+    /// The memory in those, and in the others.
+    read_bytes: u64,
     unread_bytes: u64,
 }
 
@@ -117,9 +118,16 @@ impl Watched {
         let mut pieces = self.pieces();
         let before = pieces.read.unwrap_or(0);
         let count = count.clamp(before, pieces.all.len());
-        pieces.unread_bytes -= pieces.all[before..count].iter().map(Piece::bytes).sum::<u64>();
+        let bytes: u64 = pieces.all[before..count].iter().map(Piece::bytes).sum();
+        pieces.unread_bytes -= bytes;
+        pieces.read_bytes += bytes;
         pieces.read = Some(count);
         self.acknowledged.notify_all();
+    }
+
+    /// The bytes that the destination has read.
+    pub fn bytes_read(&self) -> u64 {
+        self.pieces().read_bytes
     }
 
     /// The bytes that the destination has yet to read.
@@ -161,6 +169,7 @@ mod tests {
         for (count, pages) in [(0, 7), (2, 4), (1, 4), (usize::MAX, 0)] {
             watched.acknowledge(count);
             assert_eq!(watched.backlog(), pages * PAGE_SIZE, "after {count}");
+            assert_eq!(watched.bytes_read(), (7 - pages) * PAGE_SIZE);
         }
         add(8);
         assert_eq!(watched.backlog(), 8 * PAGE_SIZE);

@@ -131,7 +131,7 @@ impl Machine {
                 log: None,
                 threads: SaveOptions::default().threads,
                 buffers: &spent.buffers,
-                rate: None,
+                pace: &|_| (),
                 stop: &StopSignal::default(),
                 on_piece: None,
                 free: None,

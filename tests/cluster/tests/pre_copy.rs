@@ -122,7 +122,7 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     let (task, destination) = held_back(&cluster).await?;
     for file in std::fs::read_dir(cluster.storage().join("state"))? {
         let file = std::fs::File::options().write(true).open(file?.path())?;
-        file.write_all_at(&vec![0; 64 << 20], 32 << 20)?;
+        file.write_all_at(&vec![0; 48 << 20], 8 << 20)?;
     }
     destination.let_go();
     let task = cluster.admin().task_ended(task, SOON).await?;
@@ -137,7 +137,7 @@ async fn a_source_waits_for_its_destination_and_is_not_stopped_for_one_that_cann
     cluster.finish()
 }
 
-/// A move whose source has written round 0, and waits for a destination that has read none of it.
+/// A move whose source has begun round 0, and waits for a destination that has read none of it.
 async fn held_back(cluster: &Cluster) -> Result<(u64, Hold)> {
     let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
     // By then the destination has said that it can read along.
