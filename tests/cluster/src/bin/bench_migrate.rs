@@ -51,7 +51,7 @@ struct Cli {
         default_value = "256,1024,4096,12288"
     )]
     sizes: Vec<u64>,
-    /// Guests fill and rewrite only so many MiB, and never touch the rest: for VMs larger than this machine
+    /// Guests fill and rewrite only so many MiB, at most half of each size, and never touch the rest: for VMs larger than this machine
     #[arg(long, value_name = "MIB")]
     in_use: Option<u64>,
     /// How fast the guests dirty memory, as fractions of the plain writer
