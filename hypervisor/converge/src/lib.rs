@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! after a round:  the residue fits the budget, and is small or no longer shrinks fast -> Converged
-//!                 it has not shrunk, twice in a row;
+//!                 it has not shrunk, four times in a row;
 //!                 or too many rounds, too much, too long                              -> Stuck
 //!                 else                                                                -> GoOn
 //! ```
@@ -133,8 +133,8 @@ const WINDOW: Duration = Duration::from_millis(60);
 const NOTHING: Duration = Duration::from_micros(500);
 /// A guest is slowed down by this more at a time, percent.
 const BRAKE_STEP: u8 = 25;
-/// One round without progress can be chance.
-const STALLED_MAX: u32 = 2;
+/// A few rounds without progress can be chance, and to believe them costs the guest a long outage.
+const STALLED_MAX: u32 = 4;
 /// Rounds smaller than this say more about latency than about bandwidth.
 const TELLING_BYTES: u64 = 1 << 20;
 
@@ -366,8 +366,26 @@ mod tests {
     fn more_than_the_bandwidth_is_stuck_soon_unless_the_working_set_is_small() {
         let (rounds, verdict) = simulate(limits(), 1024 * MIB, 2000 * MIB, 800 * MIB, 1000 * MIB);
         assert_eq!(verdict, Verdict::Stuck);
-        assert!(rounds <= 3, "{rounds}");
+        assert!(rounds <= 4, "{rounds}");
         let (_, verdict) = simulate(limits(), 1024 * MIB, 2000 * MIB, 16 * MIB, 1000 * MIB);
+        assert_eq!(verdict, Verdict::Converged);
+    }
+
+    #[test]
+    fn a_storage_that_is_slow_for_three_rounds_does_not_end_them() {
+        let mut convergence = Convergence::new(limits(), 1024 * MIB);
+        // The guest rewrites 512 MiB at 300 MiB/s.
+        let round = |bytes: u64, storage_mib_s: u64| {
+            let took = Duration::from_millis(bytes * 1000 / MIB / storage_mib_s);
+            let residue = (bytes * 300 / storage_mib_s).min(512 * MIB);
+            Round { bytes, took, busy: took, residue, sync: MS }
+        };
+        let mut verdict = convergence.after_round_zero(&round(1024 * MIB, 600));
+        let mut slow = [300; 3].into_iter();
+        while verdict == Verdict::GoOn {
+            let next = round(convergence.residue, slow.next().unwrap_or(600));
+            verdict = convergence.after_round(&next);
+        }
         assert_eq!(verdict, Verdict::Converged);
     }
 
