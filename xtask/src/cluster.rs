@@ -25,7 +25,8 @@ const BENCH_HELP: &str = "\
 Measurements.
 
 Usage: cargo xtask bench migrate [--json] [--sizes MIB,..] [--dirty PART,..] [--moves N]
-                                 [--baseline-moves N] [--saves N] [--storage DIR] [--quick] [--debug]
+                                 [--baseline-moves N] [--saves N] [--in-use MIB] [--storage DIR]
+                                 [--quick] [--debug]
        cargo xtask bench scale --help
 
 migrate: how long a guest stands still when it is moved. 30 moves each with 256 MiB, 1, 4 and
@@ -40,6 +41,7 @@ Options:
   --moves N           Other moves of each cell
   --baseline-moves N  Other moves of each cell without pre-copy
   --saves N           Checkpoints, saves and restores of each size (4)
+  --in-use MIB        Guests use only so much, at most half of each size: for VMs larger than this machine
   --storage DIR       The storage to measure [default: a directory in /tmp]
   --quick             4 moves each with 128 MiB and 256 MiB: only to see that it works
   --debug             Use the debug build: only to see that it works";
@@ -47,7 +49,7 @@ Options:
 const TORTURE_HELP: &str = "\
 Faults at random moments of each step of moves and saves.
 
-Usage: cargo xtask torture migrate [--minutes N] [--seed N]
+Usage: cargo xtask torture migrate [--minutes N] [--seed N] [--clusters N]
 
 Each round begins a move or a save of a busy VM. In one of its steps it kills or stops somebody, fills
 the storage, tears the file, takes its directory away, or has it fail or stall (as root, with FUSE).
@@ -56,8 +58,10 @@ succeeds, no file is left over. Each fault meets each step before any meets one 
 failure ends it and prints the seed and the round. It runs the debug build, which can be held at a step.
 
 Options:
-  --minutes N  How long to go on (10)
-  --seed N     Chooses the faults and their moments (from the time of day)";
+  --minutes N   How long to go on (10)
+  --seed N      Chooses the faults and their moments (from the time of day)
+  --clusters N  Clusters side by side, which share the rounds out (1). A round waits for most of its
+                time, so two or three for each processor get more done";
 
 pub fn torture(arguments: &[&str]) -> Result<()> {
     let Some(("migrate", rest)) = arguments.split_first().map(|(name, rest)| (*name, rest)) else {
@@ -65,9 +69,7 @@ pub fn torture(arguments: &[&str]) -> Result<()> {
         let asked = arguments.iter().any(|word| matches!(*word, "-h" | "--help"));
         return if asked { Ok(()) } else { bail!("say what is to be tortured: migrate") };
     };
-    let is_option = |word: &&&str| word.parse::<u64>().is_err();
-    let words: Vec<&str> = rest.iter().filter(is_option).copied().collect();
-    match options(&words, &["--minutes", "--seed"], TORTURE_HELP)? {
+    match options_with_values(rest, &["--minutes", "--seed", "--clusters"], TORTURE_HELP)? {
         true => launch("bellwether-torture-migrate", &[rest, &["--debug"]].concat()),
         false => Ok(()),
     }
@@ -110,6 +112,7 @@ pub fn bench(arguments: &[&str]) -> Result<()> {
         "--quick",
         "--debug",
         "--sizes",
+        "--in-use",
         "--dirty",
         "--moves",
         "--baseline-moves",

@@ -3,6 +3,7 @@
 // A person reads what this prints.
 #![allow(clippy::print_stderr)]
 
+use std::num::NonZero;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -21,12 +22,14 @@ struct Cli {
     /// Chooses the faults and their moments [default: from the time of day]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
+    /// Clusters side by side, which share the rounds out: a round waits for most of its time
+    #[arg(long, value_name = "N", default_value = "1")]
+    clusters: NonZero<usize>,
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
+fn main() -> Result<()> {
     let cli = Cli::parse();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
     let seed = cli.seed.unwrap_or(now.as_secs());
-    torture::run(seed, Duration::from_secs(cli.minutes * 60)).await.map(drop)
+    torture::run(seed, Duration::from_secs(cli.minutes * 60), cli.clusters).map(drop)
 }

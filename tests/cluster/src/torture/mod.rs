@@ -15,6 +15,11 @@ mod fault;
 mod faulty;
 mod plan;
 
+use std::num::NonZero;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -60,9 +65,6 @@ impl Torture {
             true => Some(FaultyDir::put_before(&cluster.storage().join("state"))?),
             false => None,
         };
-        if files.is_none() {
-            eprintln!("without root and /dev/fuse state files neither fail nor stall");
-        }
         // Slow enough for a fault to meet the rounds, and fast enough for many.
         let limit = ["cluster", "set", "--pre-copy-mib-s", "256"];
         cluster.bell().text(&limit).await?;
@@ -170,26 +172,61 @@ async fn start_guest(cluster: &Cluster) -> Result<(Guest, Watch)> {
     Ok((guest, watch))
 }
 
-/// Rounds until the time is over; the line of each goes to standard error, where a failure is told
-/// with what is needed to run it again.
-pub async fn run(seed: u64, time: Duration) -> Result<usize> {
-    eprintln!("seed {seed}");
-    let begun = Instant::now();
-    let mut torture = Torture::start().await?;
-    let mut plan = Plan::new(seed, &Fault::menu(torture.files.is_some()));
-    let mut rounds = 0;
-    while begun.elapsed() < time {
-        let (round, started) = (plan.draw(), Instant::now());
-        let outcome = torture.round(&round).await;
-        let outcome = outcome.with_context(|| format!("round {rounds} of seed {seed}: {round}"))?;
-        eprintln!("{rounds:4}  {round}: {outcome} ({:.1} s)", started.elapsed().as_secs_f64());
-        rounds += 1;
+/// What the clusters of one run share: together they meet each fault at each step before any a second time.
+struct Run {
+    seed: u64,
+    until: Instant,
+    plan: Mutex<Plan>,
+    has_failed: AtomicBool,
+}
+
+impl Run {
+    /// The next round with its number; none when the time is over, or a round has failed.
+    fn draw(&self) -> Option<(usize, Round)> {
+        let goes_on = Instant::now() < self.until && !self.has_failed.load(Ordering::Relaxed);
+        goes_on.then(|| self.plan.lock().unwrap_or_else(PoisonError::into_inner).draw())
     }
-    torture.finish()?;
+
+    /// One cluster, on a runtime of its own: some faults keep the thread that strikes waiting.
+    fn torture_one(&self) -> Result<()> {
+        let runtime = tokio::runtime::Runtime::new().context("start a runtime");
+        let outcome = runtime.and_then(|runtime| runtime.block_on(self.rounds()));
+        outcome.inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
+    }
+
+    async fn rounds(&self) -> Result<()> {
+        let mut torture = Torture::start().await?;
+        while let Some((number, round)) = self.draw() {
+            let started = Instant::now();
+            let outcome = torture.round(&round).await;
+            let outcome = outcome
+                .with_context(|| format!("round {number} of seed {}: {round}", self.seed))?;
+            eprintln!("{number:4}  {round}: {outcome} ({:.1} s)", started.elapsed().as_secs_f64());
+        }
+        torture.finish()
+    }
+}
+
+/// Rounds on so many clusters side by side until the time is over; gives how many there were. The line of
+/// each goes to standard error, and a failure is told with what is needed to run it again.
+pub fn run(seed: u64, time: Duration, clusters: NonZero<usize>) -> Result<usize> {
+    eprintln!("seed {seed}");
+    if !FaultyDir::can_mount() {
+        eprintln!("without root and /dev/fuse state files neither fail nor stall");
+    }
+    let begun = Instant::now();
+    let plan = Mutex::new(Plan::new(seed, &Fault::menu(FaultyDir::can_mount())));
+    let run = Run { seed, until: begun + time, plan, has_failed: AtomicBool::new(false) };
+    thread::scope(|scope| {
+        let all: Vec<_> = (0..clusters.get()).map(|_| scope.spawn(|| run.torture_one())).collect();
+        all.into_iter().try_for_each(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })?;
+    let plan = run.plan.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let (rounds, per_pass) = (plan.drawn(), plan.rounds_per_pass());
     eprintln!(
-        "{rounds} rounds in {:.0} s: all well. Each fault meets each step once in {} rounds",
+        "{rounds} rounds in {:.0} s: all well. Each fault has met each step {} times; once takes {per_pass} rounds",
         begun.elapsed().as_secs_f64(),
-        plan.rounds_per_pass()
+        rounds / per_pass,
     );
     Ok(rounds)
 }

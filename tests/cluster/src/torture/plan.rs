@@ -93,6 +93,7 @@ pub struct Plan {
     all: Vec<(Step, Fault)>,
     /// Those that this pass has not tried yet.
     left: Vec<(Step, Fault)>,
+    drawn: usize,
 }
 
 impl Plan {
@@ -103,7 +104,7 @@ impl Plan {
             step.verb == Verb::Migrate || !fault.needs_a_destination()
         };
         let all = STEPS.into_iter().flat_map(with_each).filter(can_be).collect();
-        Self { chance: Chance::new(seed), all, left: Vec::new() }
+        Self { chance: Chance::new(seed), all, left: Vec::new(), drawn: 0 }
     }
 
     /// In so many rounds each fault meets each step once.
@@ -111,7 +112,13 @@ impl Plan {
         self.all.len()
     }
 
-    pub fn draw(&mut self) -> Round {
+    /// How many rounds it has given.
+    pub fn drawn(&self) -> usize {
+        self.drawn
+    }
+
+    /// The next round, and its number from 0.
+    pub fn draw(&mut self) -> (usize, Round) {
         if self.left.is_empty() {
             self.left.clone_from(&self.all);
         }
@@ -119,7 +126,9 @@ impl Plan {
         let (step, fault) = left.swap_remove(chance.below(left.len() as u64) as usize);
         let after = Duration::from_micros(chance.below(step.lasts_ms * 1_000));
         let lasts = Duration::from_millis(fault.lasts_ms(50 + chance.below(2_500)));
-        Round { step, fault, after: (chance.below(2) == 0).then_some(after), lasts }
+        let after = (chance.below(2) == 0).then_some(after);
+        self.drawn += 1;
+        (self.drawn - 1, Round { step, fault, after, lasts })
     }
 }
 
@@ -134,7 +143,7 @@ mod tests {
         let faults = Fault::menu(true);
         let mut plan = Plan::new(7, &faults);
         for _pass in 0..3 {
-            let rounds = (0..plan.rounds_per_pass()).map(|_| plan.draw());
+            let rounds = (0..plan.rounds_per_pass()).map(|_| plan.draw().1);
             let met: HashSet<_> =
                 rounds.map(|round| (round.step.point, format!("{:?}", round.fault))).collect();
             assert_eq!(met.len(), 6 * 16 + 3 * 12, "a save has no destination");
