@@ -162,8 +162,9 @@ async fn a_sample_measures_the_dirty_rate_and_gives_way_to_a_pre_copy() {
         async move { client.sample_dirty_rate(SampleDirtyRateRequest {}).await }
     };
     // All memory, as a new log has it, would be more.
-    let rate = sample().await.unwrap().into_inner().bytes_per_s;
-    assert!((MIB..100 * MIB).contains(&rate), "{rate}");
+    let rate = sample().await.unwrap().into_inner();
+    assert!((MIB..100 * MIB).contains(&rate.bytes_per_s), "{rate:?}");
+    assert!(rate.in_use_bytes > Some(MIB), "{rate:?}");
 
     // When one of two is refused, the other one is under way.
     let mut samples = tokio::task::JoinSet::new();

@@ -102,8 +102,11 @@ impl ToJson for v1::MigrationEffort {
 
 impl ToJson for v1::DirtyRate {
     fn to_json(&self) -> Value {
-        let Self { bytes_per_s, working_set_bytes } = self;
-        json!({ "bytes_per_s": bytes_per_s, "working_set_bytes": working_set_bytes })
+        let Self { bytes_per_s, working_set_bytes, in_use_bytes } = self;
+        json!({
+            "bytes_per_s": bytes_per_s, "working_set_bytes": working_set_bytes,
+            "in_use_bytes": in_use_bytes,
+        })
     }
 }
 
@@ -148,7 +151,7 @@ mod tests {
         assert_eq!(plan.to_json()["effort"]["dirtying"], Value::Null);
 
         let effort = plan.effort.as_mut().unwrap();
-        effort.sampled = Some(v1::DirtyRate { bytes_per_s: 16 << 20, working_set_bytes: None });
+        effort.sampled = Some(v1::DirtyRate { bytes_per_s: 16 << 20, ..Default::default() });
         effort.bandwidth_assumed = false;
         let text = migration_plan(&plan);
         assert!(

@@ -11,6 +11,8 @@ pub struct DirtyRate {
     pub bytes_per_s: u64,
     /// It changed so much again and again; none if it went on to other pages all the time.
     pub working_set_bytes: Option<u64>,
+    /// The memory that it has touched, if its VMM says so: no more is copied once.
+    pub in_use_bytes: Option<u64>,
 }
 
 /// A guest and the storage that takes its memory.

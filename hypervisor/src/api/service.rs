@@ -210,9 +210,9 @@ impl Vmm for Service {
         &self,
         _: Request<SampleDirtyRateRequest>,
     ) -> Result<Response<DirtyRate>, Status> {
-        let bellwether_converge::DirtyRate { bytes_per_s, working_set_bytes } =
+        let bellwether_converge::DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes } =
             self.ask(Command::SampleDirtyRate).await?;
-        Ok(Response::new(DirtyRate { bytes_per_s, working_set_bytes }))
+        Ok(Response::new(DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes }))
     }
 
     async fn ask_agent(&self, _: Request<AskAgentRequest>) -> Result<Response<AgentInfo>, Status> {

@@ -103,5 +103,6 @@ fn measure(machine: &Machine, over: &StopSignal) -> Result<DirtyRate, VmmError> 
     Ok(DirtyRate {
         bytes_per_s: ((pages * PAGE_SIZE) as f64 / begun.elapsed().as_secs_f64()) as u64,
         working_set_bytes: is_all_seen.then(|| seen.count() * PAGE_SIZE),
+        in_use_bytes: machine.ram.resident_bytes().ok(),
     })
 }

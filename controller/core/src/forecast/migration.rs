@@ -10,7 +10,7 @@ use crate::config::Timing;
 use crate::planner::{self, Wish};
 use crate::reconcile::too_fast;
 use crate::state::{Dirtying, State, Vm};
-use crate::task::{TaskKind, TaskRequest};
+use crate::task::TaskRequest;
 
 /// What a move would come to.
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -93,7 +93,7 @@ fn effort(
     vm: &Vm,
     sampled: Option<DirtyRate>,
 ) -> Effort {
-    let outlook = copy::outlook(state, timing, pace, vm, memory_bytes(state, vm), sampled);
+    let outlook = copy::outlook(state, timing, pace, vm, memory_bytes(vm, sampled), sampled);
     let us = u64::try_from(outlook.outage.as_micros()).unwrap_or(u64::MAX);
     // Behind the seal: its commit and the load at the same time, then the locks and the first instruction.
     let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
@@ -114,12 +114,9 @@ fn effort(
     }
 }
 
-/// Pages that a guest has never written are not copied. How many there are nobody knows before; but
-/// they are no more than all rounds of its last copy have written.
-fn memory_bytes(state: &State, vm: &Vm) -> u64 {
+/// Pages that a guest has never touched are not copied. Only a sample tells how many there are: an earlier
+/// copy does not, since the guest may have filled its memory meanwhile.
+fn memory_bytes(vm: &Vm, sampled: Option<DirtyRate>) -> u64 {
     let all = vm.spec.memory_mib << 20;
-    let copies = state.tasks.values().rev().filter(|task| task.vm == vm.id);
-    let copies = copies.filter(|task| task.kind == TaskKind::Migrate || task.kind.is_save());
-    let mut written = copies.filter_map(|task| task.measures.get("precopy_bytes").copied());
-    written.find(|bytes| *bytes > 0).map_or(all, |bytes| bytes.min(all))
+    sampled.and_then(|now| now.in_use_bytes).map_or(all, |bytes| bytes.min(all))
 }

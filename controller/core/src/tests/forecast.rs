@@ -88,7 +88,7 @@ fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
         migration(&model.state, &timing, &pace, request, sampled, model.now).effort.unwrap()
     };
     let rate = |mib_s: u64, working_set_bytes| {
-        Some(DirtyRate { bytes_per_s: mib_s << 20, working_set_bytes })
+        Some(DirtyRate { bytes_per_s: mib_s << 20, working_set_bytes, in_use_bytes: None })
     };
     assert!(effort(&model, rate(2_000, Some(8 << 20))).converges);
     let wild = effort(&model, rate(2_000, None));
@@ -99,6 +99,8 @@ fn a_sample_counts_instead_of_what_the_last_copy_has_measured() {
     assert!(!effort(&model, None).converges);
     let calm = effort(&model, rate(0, None));
     assert!(calm.converges && !calm.is_bandwidth_assumed, "{calm:?}");
+    let sparse = rate(0, None).map(|rate| DirtyRate { in_use_bytes: Some(9 << 20), ..rate });
+    assert_eq!((calm.bytes, effort(&model, sparse).bytes), (256 << 20, 9 << 20));
 }
 
 #[test]
@@ -118,7 +120,7 @@ fn a_move_is_planned_as_it_is_then_made() {
     let here = model.place(vm).runner().unwrap().node;
     assert!(plan(&model, Some(here)).refusals[0].contains("already"));
 
-    // What the next one writes is no more than this one has written.
+    // That this one writes little says nothing of the next: the guest may fill its memory meanwhile.
     model.begin(vm, TaskKind::Migrate);
     super::scenarios::until(&mut model, vm, "pre-copy");
     let task = model.state.vms[&vm].task.unwrap();
@@ -134,7 +136,7 @@ fn a_move_is_planned_as_it_is_then_made() {
     let patch = VmPatch { pre_copy: Some(PreCopy::GiveUp), ..VmPatch::default() };
     model.apply(Change::SetVm { vm, patch });
     let told = plan(&model, None);
-    assert!(told.effort.unwrap().bytes <= 4 * (9 << 20), "{told:?}");
+    assert!(told.effort.unwrap().bytes >= 256 << 20, "{told:?}");
     model.apply(Change::SetPaused { vm, paused: true });
     assert!(plan(&model, None).refusals[0].contains("bell vm resume"));
 }

@@ -49,8 +49,8 @@ pub async fn adjust(
 pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Status> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
-    let v1::DirtyRate { bytes_per_s, working_set_bytes } = rate.into_inner();
-    Ok(DirtyRate { bytes_per_s, working_set_bytes })
+    let v1::DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes } = rate.into_inner();
+    Ok(DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes })
 }
 
 /// The agent of a VM's runner, and an order to it on behalf of no task.
