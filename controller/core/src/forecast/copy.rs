@@ -29,12 +29,13 @@ pub(super) fn outlook(
 ) -> Outlook {
     let known = state.dirtying.get(&vm.id);
     let known_rate = known.map_or(0, |known| known.bytes_per_s);
+    let allowed = rate_bytes_per_s(state.settings.pre_copy_mib_s, timing);
     let measured = Measured {
         memory_bytes,
         dirty_bytes_per_s: sampled.map_or(known_rate, |now| now.bytes_per_s),
         working_set_bytes: sampled.and_then(|now| now.working_set_bytes).unwrap_or(u64::MAX),
         bandwidth_bytes_per_s: bandwidth(known, pace),
-        rate_bytes_per_s: rate_bytes_per_s(state.settings.pre_copy_mib_s, timing),
+        rate_bytes_per_s: allowed.into_iter().chain(pace.destination_bytes_per_s).min(),
         sync: Duration::from_micros(pace.sync_us),
     };
     match vm.rules.pre_copy {

@@ -1,7 +1,7 @@
 //! How long orders take: what this cluster has measured itself, or else a guess for a host of today.
 
 use crate::state::State;
-use crate::task::Task;
+use crate::task::{Task, TaskKind};
 
 /// Durations in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -16,6 +16,8 @@ pub struct Pace {
     pub bandwidth_bytes_per_s: u64,
     /// No copy has measured that.
     pub is_bandwidth_assumed: bool,
+    /// What a move gets through when its destination holds it back; none if most moves were not.
+    pub destination_bytes_per_s: Option<u64>,
     pub load_ms: u64,
     /// From the locks to the first instruction.
     pub activate_ms: u64,
@@ -34,6 +36,7 @@ impl Default for Pace {
             sync_us: 4_000,
             bandwidth_bytes_per_s: 1_000 << 20,
             is_bandwidth_assumed: true,
+            destination_bytes_per_s: None,
             load_ms: 10,
             activate_ms: 20,
             release_ms: 50,
@@ -57,12 +60,23 @@ impl Pace {
             sync_us: parts(&["seal_us"]).map_or(guess.sync_us, |us| us / 2),
             bandwidth_bytes_per_s: bandwidth.unwrap_or(guess.bandwidth_bytes_per_s),
             is_bandwidth_assumed: bandwidth.is_none(),
+            destination_bytes_per_s: median(state, held_back_to).filter(|rate| *rate < u64::MAX),
             load_ms: parts(&["load_us"]).map_or(guess.load_ms, ms),
             activate_ms: parts(&["lock_us", "resume_us"]).map_or(guess.activate_ms, ms),
             commit_ms: parts(&["commit_us"]).map_or(guess.commit_ms, ms),
             ..guess
         }
     }
+}
+
+/// The bytes a second of a move over the time in which it wrote or waited for its destination; without a limit
+/// if it never waited. Waits for a rate that was set do not count: that may be another one next time.
+fn held_back_to(task: &Task) -> Option<u64> {
+    let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
+    let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;
+    let writing_s = bytes / part("bandwidth_bytes_per_s")? as f64;
+    let rate = |waited_us: u64| (bytes / (writing_s + waited_us as f64 / 1e6)) as u64;
+    Some(part("held_back_us").map_or(u64::MAX, rate))
 }
 
 /// Microseconds as milliseconds, rounded up: nothing takes no time.

@@ -121,16 +121,12 @@ fn a_move_is_planned_as_it_is_then_made() {
     assert!(plan(&model, Some(here)).refusals[0].contains("already"));
 
     // That this one writes little says nothing of the next: the guest may fill its memory meanwhile.
-    model.begin(vm, TaskKind::Migrate);
-    super::scenarios::until(&mut model, vm, "pre-copy");
-    let task = model.state.vms[&vm].task.unwrap();
-    let step_no = model.state.tasks[&task].step_no;
-    let measures = [("precopy_bytes", 9 << 20), ("dirty_bytes_per_s", 2_000 << 20)];
-    let bandwidth = [("bandwidth_bytes_per_s", 1_000 << 20)];
-    let measures = measures.into_iter().chain(bandwidth);
-    let measures = measures.map(|(name, value)| (name.to_owned(), value)).collect();
-    model.apply(Change::Advance { task, step_no, event: StepEvent::PreCopied { measures } });
-    model.settle(8);
+    let measures = [
+        ("precopy_bytes", 9 << 20),
+        ("dirty_bytes_per_s", 2_000 << 20),
+        ("bandwidth_bytes_per_s", 1_000 << 20),
+    ];
+    move_with(&mut model, vm, &measures);
     assert_eq!(model.place(vm).runner().unwrap().node, told.to.unwrap());
 
     let patch = VmPatch { pre_copy: Some(PreCopy::GiveUp), ..VmPatch::default() };
@@ -139,6 +135,38 @@ fn a_move_is_planned_as_it_is_then_made() {
     assert!(told.effort.unwrap().bytes >= 256 << 20, "{told:?}");
     model.apply(Change::SetPaused { vm, paused: true });
     assert!(plan(&model, None).refusals[0].contains("bell vm resume"));
+}
+
+#[test]
+fn a_destination_that_held_a_move_back_counts_for_the_next() {
+    let after_waiting = |held_back_us| {
+        let (mut model, vms) = busy(3, 5);
+        let vm = vms[0];
+        let measures = [
+            ("precopy_bytes", 1_000 << 20),
+            ("dirty_bytes_per_s", 400 << 20),
+            ("bandwidth_bytes_per_s", 1_000 << 20),
+            ("held_back_us", held_back_us),
+        ];
+        move_with(&mut model, vm, &measures);
+        let request = TaskRequest { vm, kind: TaskKind::Migrate, node: None, by: "admin".into() };
+        let pace = Pace::measured(&model.state);
+        let plan = migration(&model.state, &Timing::default(), &pace, request, None, model.now);
+        (pace.destination_bytes_per_s, plan.effort.unwrap().converges)
+    };
+    assert_eq!(after_waiting(0), (None, true));
+    assert_eq!(after_waiting(3_000_000), (Some(250 << 20), false));
+}
+
+/// Moves a VM, with a pre-copy that measures this.
+fn move_with(model: &mut Model, vm: VmId, measures: &[(&str, u64)]) {
+    model.begin(vm, TaskKind::Migrate);
+    super::scenarios::until(model, vm, "pre-copy");
+    let task = model.state.vms[&vm].task.unwrap();
+    let step_no = model.state.tasks[&task].step_no;
+    let measures = measures.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+    model.apply(Change::Advance { task, step_no, event: StepEvent::PreCopied { measures } });
+    model.settle(8);
 }
 
 #[test]

@@ -86,11 +86,13 @@ fn effort(effort: Effort) -> v1::MigrationEffort {
         bandwidth_bytes_per_s: effort.bandwidth_bytes_per_s,
         dirtying: effort.dirtying.as_ref().map(view::dirtying),
         slowed_percent: effort.slowed_percent.into(),
-        sampled: effort.sampled.map(|DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes }| v1::DirtyRate {
-            bytes_per_s,
-            working_set_bytes,
-            in_use_bytes,
-        }),
+        sampled: effort.sampled.map(
+            |DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes }| v1::DirtyRate {
+                bytes_per_s,
+                working_set_bytes,
+                in_use_bytes,
+            },
+        ),
         bandwidth_assumed: effort.is_bandwidth_assumed,
     }
 }
