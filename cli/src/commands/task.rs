@@ -4,6 +4,7 @@ use bellwether_proto::v1;
 
 use super::Session;
 use crate::args::TaskCommand;
+use crate::client::Cluster;
 use crate::exit::{Failure, Subject};
 use crate::output::{ToJson, now_ms, task as task_sheet, tasks as tasks_table};
 
@@ -21,12 +22,16 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
             session.output.table(&reply.tasks.to_json(), &table, empty)
         }
         TaskCommand::Show { id } => {
-            let task = cluster
-                .ask(&format!("show task {id}"), &Subject::Task(id), async |mut client| {
-                    client.get_task(v1::TaskRequest { id }).await
-                })
-                .await?;
+            let task = get(&cluster, id).await?;
             session.output.result(&task.to_json(), || task_sheet(&task, now_ms()))
         }
     }
+}
+
+pub(super) async fn get(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {
+    cluster
+        .ask(&format!("show task {id}"), &Subject::Task(id), async |mut client| {
+            client.get_task(v1::TaskRequest { id }).await
+        })
+        .await
 }

@@ -289,7 +289,9 @@ fn a_drain_waits_until_the_node_is_empty() {
     assert_eq!((drained.code, drained.stdout.as_str()), (0, "node n1 is in maintenance\n"));
     let progress = "node n1 is draining, still there: web-1; its VMs are moving away\n";
     assert_eq!(drained.stderr, progress);
-    assert_eq!(*calls.lock().unwrap(), ["drain n1", "node n1", "node n1"]);
+    let mut of_the_node = calls.lock().unwrap().clone();
+    of_the_node.retain(|call| call != "task" && !call.starts_with("get "));
+    assert_eq!(of_the_node, ["drain n1", "node n1", "node n1"]);
 
     let json = lab.bell("node drain n1 -o json").json();
     assert_eq!((&json["node"]["phase"], &json["tasks"]), (&"maintenance".into(), &().into()));

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Session, look};
 use crate::client::Cluster;
+use crate::commands::{task, vm};
 use crate::exit::{Exit, Failure};
 use crate::output::{Progress, ToJson};
 use crate::watch::{SILENCE_MAX, before};
@@ -27,10 +28,10 @@ pub async fn wait(
 ) -> Result<(), Failure> {
     let name = reply.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
     let mut progress = Progress::new(session.output);
-    let course = Course::new(reply.node.as_ref());
+    let mut course = Course::new(reply.node.as_ref());
     let mut tasks = BTreeSet::new();
     let emptied =
-        before(cluster.deadline(), watch(cluster, reply, &course, &mut progress, &mut tasks));
+        before(cluster.deadline(), watch(cluster, reply, &mut course, &mut progress, &mut tasks));
     let node = tokio::select! {
         node = emptied => node.unwrap_or_else(|| Err(goes_on("time ran out", &name))),
         _ = tokio::signal::ctrl_c() => Err(goes_on("no longer waiting", &name)),
@@ -45,7 +46,7 @@ pub async fn wait(
 async fn watch(
     cluster: &Cluster,
     mut reply: v1::NodeReply,
-    course: &Course,
+    course: &mut Course,
     progress: &mut Progress,
     tasks: &mut BTreeSet<u64>,
 ) -> Result<v1::Node, Failure> {
@@ -55,8 +56,11 @@ async fn watch(
         match node.phase.as_str() {
             "maintenance" => return Ok(node),
             "online" => return Err(called_off(&node.name)),
-            _ => progress.show_text(&line(&node, &course.so_far(&node, course.begun.elapsed()))),
+            _ => {}
         }
+        let under_way_mib = under_way_mib(cluster, &node, &reply.tasks).await;
+        let so_far = course.so_far(&node, under_way_mib, course.begun.elapsed());
+        progress.show_text(&line(&node, &so_far));
         sleep(LOOK_PAUSE).await;
         reply = look_again(cluster, &node.name).await?;
     }
@@ -79,33 +83,65 @@ async fn look_again(cluster: &Cluster, name: &str) -> Result<v1::NodeReply, Fail
     }
 }
 
+/// How much of the memory that still counts for the node its moves have written, MiB. A move of which nothing
+/// can be learnt counts as not begun.
+async fn under_way_mib(cluster: &Cluster, node: &v1::Node, tasks: &[u64]) -> u64 {
+    let mut all = 0;
+    for id in tasks {
+        let Ok(task) = task::get(cluster, *id).await else { continue };
+        if node.vms.contains(&task.vm_name)
+            && let Ok(vm) = vm::get(cluster, &task.vm_name).await
+        {
+            all += written_mib(&task, vm.spec.map_or(0, |spec| spec.memory_mib));
+        }
+    }
+    all
+}
+
+/// After the first round that is all of it: later ones write the same again, and what is unused is never written.
+fn written_mib(task: &v1::Task, memory_mib: u64) -> u64 {
+    let part = |name: &str| task.measures.get(name).copied().unwrap_or(0);
+    match part("precopy_rounds") {
+        ..=1 => (part("precopy_bytes") >> 20).min(memory_mib),
+        _ => memory_mib,
+    }
+}
+
 /// What there was when the waiting began, so that one can say how much of it has left.
 struct Course {
     begun: Instant,
     vms: usize,
     memory_mib: u64,
+    /// The percent that were told last, and the seconds that were left then. Those are reckoned anew only with
+    /// another percent: in a log each new text is a line.
+    told: (u64, u64),
 }
 
 impl Course {
     fn new(node: Option<&v1::Node>) -> Self {
         let (vms, memory_mib) = node.map_or((0, 0), |node| (node.vms.len(), node.memory_used_mib));
-        Self { begun: Instant::now(), vms, memory_mib }
+        Self { begun: Instant::now(), vms, memory_mib, told: (0, 0) }
     }
 
-    /// How many VMs have left, and how long the others will take if it goes on like this: what a move
+    /// How much has left, and how long the rest will take if it goes on like this: what a move
     /// takes depends on its memory.
-    fn so_far(&self, node: &v1::Node, elapsed: Duration) -> String {
-        let left = self.vms.saturating_sub(node.vms.len());
-        if self.vms < 2 || left == 0 {
+    fn so_far(&mut self, node: &v1::Node, under_way_mib: u64, elapsed: Duration) -> String {
+        let to_come_mib = node.memory_used_mib.saturating_sub(under_way_mib);
+        let done_mib = self.memory_mib.saturating_sub(to_come_mib);
+        let percent = done_mib * 100 / self.memory_mib.max(1);
+        if percent == 0 {
             return String::new();
         }
-        let gone_mib = self.memory_mib.saturating_sub(node.memory_used_mib);
-        let mut text = format!(": {left} of {} VMs have left", self.vms);
-        if gone_mib > 0 && node.memory_used_mib > 0 {
-            let rest = elapsed.as_secs_f64() * node.memory_used_mib as f64 / gone_mib as f64;
-            text.push_str(&format!(", about {} s more", rest.ceil()));
+        if percent != self.told.0 {
+            let rest = elapsed.as_secs_f64() * to_come_mib as f64 / done_mib as f64;
+            self.told = (percent, rest.ceil() as u64);
         }
-        text
+        let left = self.vms.saturating_sub(node.vms.len());
+        let text = format!(": {percent} % of the memory, {left} of {} VMs have left", self.vms);
+        match self.told.1 {
+            0 => text,
+            rest_s => format!("{text}, about {rest_s} s more"),
+        }
     }
 }
 
@@ -151,13 +187,32 @@ mod tests {
 
     #[test]
     fn the_end_is_told_from_the_memory_that_has_left() {
-        let course = Course::new(Some(&node(8, 9000)));
+        let mut course = Course::new(Some(&node(8, 9000)));
         let seconds = Duration::from_secs;
-        assert_eq!(course.so_far(&node(8, 9000), seconds(5)), "");
-        let text = course.so_far(&node(6, 6000), seconds(10));
-        assert_eq!(text, ": 2 of 8 VMs have left, about 20 s more");
-        assert_eq!(course.so_far(&node(0, 0), seconds(30)), ": 8 of 8 VMs have left");
-        assert!(line(&node(6, 6000), &text).starts_with("node n1 is draining: 2 of 8"));
-        assert_eq!(Course::new(None).so_far(&node(0, 0), seconds(1)), "");
+        assert_eq!(course.so_far(&node(8, 9000), 0, seconds(5)), "");
+        let text = course.so_far(&node(6, 6000), 0, seconds(10));
+        assert_eq!(text, ": 33 % of the memory, 2 of 8 VMs have left, about 20 s more");
+        assert_eq!(course.so_far(&node(6, 6000), 10, seconds(11)), text, "a line for nothing");
+        assert!(line(&node(6, 6000), &text).starts_with("node n1 is draining: 33 %"));
+        let text = course.so_far(&node(0, 0), 0, seconds(30));
+        assert_eq!(text, ": 100 % of the memory, 8 of 8 VMs have left");
+        assert_eq!(Course::new(None).so_far(&node(0, 0), 0, seconds(1)), "");
+    }
+
+    #[test]
+    fn a_move_counts_with_what_its_first_round_has_written() {
+        let written = |rounds, mib: u64| {
+            let measures = [("precopy_rounds".into(), rounds), ("precopy_bytes".into(), mib << 20)];
+            written_mib(&v1::Task { measures: measures.into(), ..v1::Task::default() }, 1000)
+        };
+        assert_eq!([written(1, 300), written(2, 300), written(5, 1800)], [300, 1000, 1000]);
+        assert_eq!(written_mib(&v1::Task::default(), 1000), 0);
+    }
+
+    #[test]
+    fn the_only_vm_of_a_node_has_an_end_before_it_has_left() {
+        let mut course = Course::new(Some(&node(1, 64_000)));
+        let text = course.so_far(&node(1, 64_000), 16_000, Duration::from_secs(20));
+        assert_eq!(text, ": 25 % of the memory, 0 of 1 VMs have left, about 60 s more");
     }
 }
