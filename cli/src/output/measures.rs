@@ -24,7 +24,12 @@ pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -
 /// The outage and all other measures, with each microsecond that was measured.
 pub(super) fn exact_measures(task: &v1::Task) -> Vec<String> {
     let outage = task.measures.get("outage_us").map(|us| format!("outage {us} us"));
-    outage.into_iter().chain(measures(task, exact_measure)).collect()
+    let overlap = |part: String| match part.starts_with("load ") {
+        // Who adds the parts up must not count it twice.
+        true if task.measures.contains_key("commit_us") => format!("{part} (within commit)"),
+        _ => part,
+    };
+    outage.into_iter().chain(measures(task, exact_measure).into_iter().map(overlap)).collect()
 }
 
 fn exact_measure(key: &str, value: u64) -> (&str, String) {

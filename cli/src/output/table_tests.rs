@@ -113,6 +113,9 @@ fn a_task_shows_each_part_in_microseconds() {
     let shown = task(&moved(), 90_000);
     let parts = "outage 18260 us, stop 1200 us, commit 4000 us, resume 900 us, memory 66.5 MiB";
     assert!(shown.contains(parts), "{shown}");
+    let mut loaded = moved();
+    loaded.measures.insert("load_us".into(), 1_500);
+    assert!(task(&loaded, 90_000).contains("commit 4000 us, load 1500 us (within commit), resume"));
 }
 
 #[test]
