@@ -126,6 +126,28 @@ fn a_register_that_a_host_does_not_take_is_named_with_its_value() {
 }
 
 #[test]
+fn a_host_without_sregs2_takes_a_guest_with_pae() {
+    const CR0_PE_PG: u64 = 1 | 1 << 31;
+    const CR4_PAE: u64 = 1 << 5;
+    let mut states = Processors::new().save();
+    states[0].sregs.cr0 |= CR0_PE_PG;
+    states[0].sregs.cr4 |= CR4_PAE;
+    states[0].sregs.cr3 = 0x1020;
+    states[0].pdptrs = Some([0; 4]);
+    assert_eq!(states[0].touched_pages().collect::<Vec<_>>(), [0x1000]);
+    let restore = |states: &[VcpuStateV1], sregs2| {
+        let mut host = Processors::new();
+        host.vm.caps.sregs2 = sregs2;
+        host.restore(states)
+    };
+    restore(&states, false).unwrap();
+    // With pointers and without PAE the call fails here as it does there, so that one sees whether it is made.
+    states[0].sregs.cr4 &= !CR4_PAE;
+    restore(&states, true).unwrap_err();
+    restore(&states, false).unwrap();
+}
+
+#[test]
 fn a_counter_that_cannot_be_scaled_has_to_be_near_the_pace_of_the_boot() {
     let mut guest = Processors::new();
     guest.vm.caps.tsc_control = false;

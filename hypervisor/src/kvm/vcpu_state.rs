@@ -42,6 +42,17 @@ impl VcpuStateV1 {
         Processor { tsc_khz: self.tsc_khz.unwrap_or(0), ..processor::shown(&self.cpuid, promises) }
     }
 
+    /// The guest addresses that KVM itself may read or write when this is restored.
+    pub fn touched_pages(&self) -> impl Iterator<Item = u64> {
+        const CR0_PG: u64 = 1 << 31;
+        const CR4_PAE: u64 = 1 << 5;
+        const EFER_LMA: u64 = 1 << 10;
+        let kvm_sregs { cr0, cr3, cr4, efer, .. } = self.sregs;
+        // The page-directory pointers of PAE paging (Intel SDM 3, 4.4.1).
+        let has_pointers = cr0 & CR0_PG != 0 && cr4 & CR4_PAE != 0 && efer & EFER_LMA == 0;
+        msr::shared_pages(&self.msrs).chain(has_pointers.then_some(cr3 & 0xffff_f000))
+    }
+
     /// The value of a model-specific register, if it was saved.
     pub fn msr(&self, index: u32) -> Option<u64> {
         self.msrs.iter().find(|msr| msr.index == index).map(|msr| msr.data)
@@ -114,7 +125,7 @@ impl Vcpu {
         let mp_state = state.mp_state.mp_state;
         let refused = self.refused(|| format!("MP_STATE {mp_state}"));
         fd.set_mp_state(state.mp_state).map_err(|error| refused(error.into()))?;
-        self.write_sregs(state)?;
+        self.write_sregs(state, caps)?;
         fd.set_regs(&state.regs).map_err(self.named("set REGS"))?;
         // A host without XSAVE has none, and refuses even to set none.
         if state.xcrs.nr_xcrs > 0 {
@@ -149,9 +160,11 @@ impl Vcpu {
         Ok(valid.then_some(sregs.pdptrs))
     }
 
-    fn write_sregs(&self, state: &VcpuStateV1) -> Result<(), KvmError> {
+    /// A host without KVM_SET_SREGS2 (before Linux 5.14) reads the page-directory pointers from the guest's memory,
+    /// as the processor does whenever CR3 is loaded.
+    fn write_sregs(&self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         let refused = self.refused(|| name_sregs(&state.sregs));
-        let Some(pdptrs) = state.pdptrs else {
+        let Some(pdptrs) = state.pdptrs.filter(|_| caps.sregs2) else {
             return self.fd.set_sregs(&state.sregs).map_err(|error| refused(error.into()));
         };
         // A pending interrupt, which SREGS2 lacks, is in the events as well.

@@ -25,9 +25,9 @@ use crate::devices::saved::SavedError;
 use crate::devices::serial::SerialV1;
 use crate::devices::vsock::Vsock;
 use crate::devices::watchdog::WatchdogV1;
+use crate::kvm::KvmError;
 use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::{VcpuStateV1, align_counters};
-use crate::kvm::{KvmError, msr};
 use crate::layout::{SLOT_DISKS, SLOT_NICS};
 use crate::machine::{Machine, MachineError};
 
@@ -147,7 +147,7 @@ impl Machine {
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);
         let memory_us = begun.elapsed().as_micros() - checked_us;
         // KVM maps some pages when registers name them, and its wait for a damaged one would never end.
-        for address in state.vcpus.iter().flat_map(|vcpu| msr::shared_pages(&vcpu.msrs)) {
+        for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages) {
             memory.wait_page(address)?;
         }
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
