@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::journal::Journal;
+use bellwether_cluster_tests::lines::Line;
 use bellwether_cluster_tests::migration::nothing_left;
 use bellwether_cluster_tests::{Cluster, Options, Watch};
 use bellwether_proto::v1;
@@ -32,8 +33,8 @@ fn vms_change_places_and_a_node_is_emptied() {
 async fn all() -> Result<()> {
     let cluster = Cluster::start(Options::patient(2)).await?;
     let pair = [
-        Traveller::start(&cluster, "alpha", 1).await?,
-        Traveller::start(&cluster, "beta", 2).await?,
+        Traveller::start(&cluster, "alpha", 1, 0).await?,
+        Traveller::start(&cluster, "beta", 2, 1).await?,
     ];
     for number in 0..SWAPS {
         let begun = Instant::now();
@@ -60,33 +61,41 @@ struct Traveller {
 }
 
 impl Traveller {
-    async fn start(cluster: &Cluster, name: &'static str, node: usize) -> Result<Self> {
+    /// Its guest uses that one of the disks and of the cards, from 0.
+    async fn start(
+        cluster: &Cluster,
+        name: &'static str,
+        node: usize,
+        device: usize,
+    ) -> Result<Self> {
         let guest = cluster.guest(name)?.memory_mib(32);
-        let guest =
-            guest.cmdline("tick_ms=20 mem_mib=4 dirty_mib_s=4 verify_mib_s=16 journal_ms=20");
+        let guest = guest.cmdline(format!(
+            "tick_ms=20 mem_mib=4 dirty_mib_s=4 verify_mib_s=16 journal_ms=20 net=1 device={device}"
+        ));
         let other = cluster.storage().join(format!("{name}-2.raw"));
         std::fs::write(&other, pattern(name))?;
         let mut spec = guest.spec();
         let disk = v1::Disk { path: other.display().to_string(), ..spec.disks[0].clone() };
-        spec.disks.push(disk);
+        spec.disks.insert(1 - device, disk);
         spec.nics = vec![v1::Nic { bridge: "br0".into(), ..v1::Nic::default() }; 2];
-        let vm = cluster.admin().create_vm(&spec, false).await?.vm.context("no VM")?;
-        let watch = Watch::start(cluster.runtime_dirs(), &vm.id);
-        let task = cluster.admin().start(name, &format!("node{node}")).await?;
-        cluster.admin().task_done(task, SOON).await?;
-        watch.verifies_again(SOON).await?;
+        let watch = start_on(cluster, &spec, &format!("node{node}")).await?;
         let journal = guest.disk.context("a small guest has a disk")?;
         Ok(Self { name, watch, journal, other })
     }
 
-    async fn goes_on(&self) -> Result<()> {
-        self.watch.verifies_again(SOON).await?;
-        ensure!(self.watch.record().boots() == 1, "{} booted anew", self.name);
-        self.watch.check()
+    /// At its destination its card asks it to tell the network where it is, and its disk takes records.
+    async fn travel(&self, cluster: &Cluster, to: usize) -> Result<()> {
+        let mark = self.watch.mark();
+        cluster.migrate(self.name, to).await?;
+        let announces = |line: &Line| *line == Line::Other("net announce".into());
+        self.watch.heard_since(mark, "the guest to announce itself", SOON, announces).await?;
+        let is_record = |line: &Line| matches!(line, Line::Journal(_));
+        self.watch.heard_since(self.watch.mark(), "a record", SOON, is_record).await?;
+        goes_on(&self.watch).await.context(self.name)
     }
 
     async fn arrives_whole(&self, cluster: &Cluster) -> Result<()> {
-        self.goes_on().await?;
+        goes_on(&self.watch).await?;
         let acknowledged = self.watch.acknowledged();
         let task = cluster.admin().stop(self.name).await?;
         cluster.admin().task_done(task, SOON).await?;
@@ -97,6 +106,22 @@ impl Traveller {
     }
 }
 
+async fn start_on(cluster: &Cluster, spec: &v1::VmSpec, node: &str) -> Result<Watch> {
+    let vm = cluster.admin().create_vm(spec, false).await?.vm.context("no VM")?;
+    let watch = Watch::start(cluster.runtime_dirs(), &vm.id);
+    let task = cluster.admin().start(&spec.name, node).await?;
+    cluster.admin().task_done(task, SOON).await?;
+    watch.verifies_again(SOON).await?;
+    Ok(watch)
+}
+
+/// With the memory that it has had since its one boot.
+async fn goes_on(watch: &Watch) -> Result<()> {
+    watch.verifies_again(SOON).await?;
+    ensure!(watch.record().boots() == 1, "VM {} booted anew", watch.vm_id());
+    watch.check()
+}
+
 fn pattern(name: &str) -> Vec<u8> {
     name.bytes().cycle().take(1 << 20).collect()
 }
@@ -105,31 +130,29 @@ async fn change_places(cluster: &Cluster, pair: &[Traveller; 2]) -> Result<()> {
     cluster.wait_whole().await?;
     let [one, other] = [cluster.home_of(pair[0].name).await?, cluster.home_of(pair[1].name).await?];
     ensure!(one != other, "both are on node{one}");
-    tokio::try_join!(cluster.migrate(pair[0].name, other), cluster.migrate(pair[1].name, one))?;
+    tokio::try_join!(pair[0].travel(cluster, other), pair[1].travel(cluster, one))?;
     ensure!(cluster.home_of(pair[0].name).await? == other);
-    tokio::try_join!(pair[0].goes_on(), pair[1].goes_on()).map(drop)
+    Ok(())
 }
 
 /// Whoever waits for the drain reads how far it is and how long it will take.
 async fn empty_a_node(cluster: &Cluster) -> Result<()> {
     let home = cluster.home_of("alpha").await?;
     let (node, to) = (format!("node{home}"), format!("node{}", cluster.other_than(&[home])?));
-    let start = async |name: String| -> Result<()> {
+    let start = async |name: String| -> Result<Watch> {
         let guest = cluster.guest(&name)?.memory_mib(32).cmdline("tick_ms=100 mem_mib=4");
-        cluster.admin().create_vm(&guest.spec(), false).await?;
-        let task = cluster.admin().start(&name, &node).await?;
-        cluster.admin().task_done(task, SOON).await.map(drop)
+        start_on(cluster, &guest.spec(), &node).await
     };
-    let (moved, others) = tokio::join!(
+    let (_, others) = tokio::try_join!(
         cluster.migrate("beta", home),
         try_join_all((0..6).map(|number| start(format!("more-{number}"))))
-    );
-    moved.and(others.map(drop))?;
+    )?;
     let told = cluster.bell().run(&["node", "drain", &node]).await?;
     ensure!(told.code == 0 && told.out.contains("maintenance"), "{told:?}");
     let is_course = |line: &str| line.contains("of 8 VMs have left, about");
     ensure!(told.err.lines().any(is_course), "no word on how long it takes: {}", told.err);
     let vms = cluster.admin().node(&to).await?.vms;
     ensure!(vms.len() == 8, "{to} has {vms:?}");
-    Ok(())
+    try_join_all(others.iter().map(goes_on)).await?;
+    nothing_left(cluster, SOON).await
 }

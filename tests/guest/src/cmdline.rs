@@ -24,6 +24,8 @@ pub struct Params {
     pub balloon: u64,
     /// Whether it has an ear for its network card.
     pub net: u64,
+    /// Which of its disks and of its network cards it uses, from 0.
+    pub device: u64,
     /// The port of its host that it calls; 0 for no streams at all.
     pub vsock: u64,
     pub power_off_on_fatal: bool,
@@ -46,6 +48,7 @@ impl Default for Params {
             watchdog_ms: 0,
             balloon: 0,
             net: 0,
+            device: 0,
             vsock: 0,
             power_off_on_fatal: false,
         }
@@ -105,6 +108,7 @@ impl Params {
             "watchdog_ms" => (&mut self.watchdog_ms, 0..=MINUTE_MS),
             "balloon" => (&mut self.balloon, 0..=2),
             "net" => (&mut self.net, 0..=1),
+            "device" => (&mut self.device, 0..=31),
             "vsock" => (&mut self.vsock, 0..=0xffff),
             "cpus" => (&mut self.cpus, 1..=1024),
             _ => return None,

@@ -20,7 +20,7 @@ pub struct Disk {
 impl Disk {
     /// Finds the disk. Says so if there is none, or none that works.
     pub fn start(params: &Params) -> Option<Self> {
-        match Blk::find() {
+        match Blk::find(params.device as usize) {
             Some(Ok(blk)) => Some(Self::new(blk, params)),
             Some(Err(reason)) => {
                 println!("warn disk {reason}");

@@ -100,7 +100,7 @@ impl Machine {
                 None
             },
             balloon: if params.balloon > 0 { make_balloon(&mut ram, &params) } else { None },
-            net: if params.net == 1 { Net::start() } else { None },
+            net: if params.net == 1 { Net::start(params.device as usize) } else { None },
             vsock: if params.vsock > 0 { Vsock::start(params.vsock as u32) } else { None },
             input: LineReader::default(),
             button: PowerButton::find(),

@@ -62,8 +62,9 @@ pub struct Blk {
 
 impl Blk {
     /// `None` without a disk; an error if it cannot be used. Called while there is no other one.
-    pub fn find() -> Option<Result<Self, Reason>> {
-        let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
+    pub fn find(index: usize) -> Option<Result<Self, Reason>> {
+        let function =
+            pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
         Some(Self::start(function))
     }
 

@@ -24,8 +24,9 @@ pub struct Net {
 
 impl Net {
     /// `None` without such a device. Called once.
-    pub fn start() -> Option<Self> {
-        let function = pci::functions().find(|f| f.vendor_device() == VENDOR_DEVICE)?;
+    pub fn start(index: usize) -> Option<Self> {
+        let function =
+            pci::functions().filter(|f| f.vendor_device() == VENDOR_DEVICE).nth(index)?;
         Self::begin(function).inspect_err(|reason| println!("warn net {reason}")).ok()
     }
 
