@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use bellwether_cluster_tests::failpoints::Hold;
 use bellwether_cluster_tests::lines::Line;
-use bellwether_cluster_tests::migration::{Move, Victim, nothing_left, runs_once};
+use bellwether_cluster_tests::migration::{Move, Victim, ask_guest, nothing_left, runs_once};
 use bellwether_cluster_tests::{Cases, Cluster, Guest, Options, Watch, wait_for};
 use bellwether_proto::v1;
 
@@ -103,8 +103,18 @@ async fn rules_say_whether_and_how() -> Result<()> {
     let task = cluster.migrate(VM, to).await?;
     ensure!(measure(&task, "predicted_outage_us")? > 0);
 
+    cluster.bell().text(&["vm", "set", VM, "--pre-copy", "slow-down"]).await?;
+    let task = cluster.admin().migrate(VM, &format!("node{home}")).await?;
+    wait_for("the guest to be slowed down", SOON, async || {
+        Ok(cluster.admin().task(task).await?.measures.get("slowed_percent").copied())
+    })
+    .await?;
+    // How far that goes is the VMM's to show: here the guest calms down, so that the move ends soon.
+    ask_guest(&cluster, &watch, "rate dirty_mib_s=0", SOON, |line| *line == Line::Rate).await?;
+    cluster.admin().task_done(task, SOON).await?;
+
     cluster.bell().text(&["vm", "set", VM, "--pre-copy", "never"]).await?;
-    let task = cluster.migrate(VM, home).await?;
+    let task = cluster.migrate(VM, to).await?;
     ensure!(!task.measures.contains_key("precopy_bytes"), "{:?}", task.measures);
 
     watch.verifies_again(SOON).await?;
