@@ -26,6 +26,7 @@ use bellwether_statefile::{
 
 use self::states::{ChunkState, States};
 use crate::crew::{self, Caller};
+use crate::huge::HugePages;
 use crate::parts;
 use crate::pool::Pool;
 use crate::precopy::Piece;
@@ -64,6 +65,7 @@ pub struct Ahead {
     ram: Arc<GuestRam>,
     file: TailFile,
     placed: Mutex<Placed>,
+    huge: HugePages,
     buffers: Pool<AlignedBuf>,
 }
 
@@ -112,7 +114,8 @@ impl Ahead {
             index: Some(Rounds::new(file.layout().page_count())),
             torn: HashSet::new(),
         };
-        Ok(Self { ram, file, placed: Mutex::new(placed), buffers: Pool::for_reads() })
+        let (placed, huge) = (Mutex::new(placed), HugePages::of(&ram));
+        Ok(Self { ram, file, placed, huge, buffers: Pool::for_reads() })
     }
 
     /// Whether it reads the file that is at this path now, of this save.
@@ -188,6 +191,10 @@ impl Ahead {
         match piece {
             Piece::Chunks { first, entries } => {
                 self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
+                // It takes longer than the filling, and needs no lock: it changes no byte.
+                if let Some(place) = self.file.layout().place(*first) {
+                    self.huge.ensure_for(&self.ram, place, entries);
+                }
                 let mut placed = self.placed();
                 let bytes = buffer.as_slice().chunks(CHUNK_SIZE as usize);
                 for ((chunk, entry), bytes) in (*first..).zip(entries).zip(bytes) {
@@ -246,7 +253,7 @@ impl Ahead {
         // Until all its pages are there.
         let was_torn = !placed.torn.insert(segment.at.round);
         for version in &segment.pages {
-            let bytes = if version.offset.is_some() { data.next() } else { Some(&ZEROS[..]) };
+            let bytes = if version.offset.is_some() { data.next() } else { Some(&ZEROS[..PAGE]) };
             let place = self.file.layout().page_place(version.page);
             // Its round stays torn then.
             let (Some(bytes), Some((region, offset))) = (bytes, place) else { return Ok(()) };
@@ -390,32 +397,47 @@ impl Compared {
         self.missing().filter_map(|(chunk, _)| file.layout().place(chunk))
     }
 
-    /// Takes pages out of memory that are not those of the file: they are zero or missing then. One that
-    /// was never put there may be in memory all the same, as zeros in a huge page, and nobody would wait for it.
-    pub(crate) fn take_out_stale(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
-        self.take_out(ram, file, |state| state.stale() | state.missing())
-    }
-
-    /// The same for those that are zero in the file. The others are overwritten, if what is missing
-    /// is loaded at once: a page costs less than taking it out and back.
-    pub(crate) fn take_out_zero(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
-        self.take_out(ram, file, |state| state.stale() & !state.want)
-    }
-
-    fn take_out(
+    /// Takes the pages that are missing out of memory, so that a guest would wait for them: stale ones, and those
+    /// that were never put there and are zeros in a huge page. False if one is still there, as zeros.
+    pub(crate) fn take_out_missing(
         &self,
         ram: &GuestRam,
         file: &StateFile,
-        which: fn(&ChunkState) -> u64,
-    ) -> Result<(), RamError> {
-        for (chunk, pages) in self.placed.states.unsettled(which) {
-            let Some(place) = file.layout().place(chunk) else { continue };
-            for (first, count) in chunk::runs(pages & place.full_bitmap()) {
-                let from = place.offset + (first * PAGE) as u64;
-                ram.punch(place.region, from, (count * PAGE) as u64)?;
+    ) -> Result<bool, RamError> {
+        for (region, from, length) in self.runs(file, ChunkState::missing) {
+            ram.punch(region, from, length)?;
+            if !ram.is_hole(region, from, length)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Clears the stale pages that are zero in the file. A few in a row are overwritten: to take them out would
+    /// split their huge page.
+    pub(crate) fn clear_zero(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
+        for (region, from, length) in self.runs(file, |state| state.stale() & !state.want) {
+            match ZEROS.get(..length as usize) {
+                Some(zeros) => ram.copy_in(region, from, zeros)?,
+                None => ram.punch(region, from, length)?,
             }
         }
         Ok(())
+    }
+
+    /// Where such pages lie in a row: region, offset and length in bytes.
+    fn runs(
+        &self,
+        file: &StateFile,
+        which: fn(&ChunkState) -> u64,
+    ) -> impl Iterator<Item = (usize, u64, u64)> {
+        let chunks = self.placed.states.unsettled(which);
+        let chunks = chunks.filter_map(|(chunk, pages)| Some((file.layout().place(chunk)?, pages)));
+        chunks.flat_map(|(place, pages)| {
+            chunk::runs(pages & place.full_bitmap()).map(move |(first, count)| {
+                (place.region, place.offset + (first * PAGE) as u64, (count * PAGE) as u64)
+            })
+        })
     }
 
     /// Loads what is missing, on several threads, into memory that nobody uses yet.
@@ -450,7 +472,7 @@ impl Compared {
     }
 }
 
-const ZEROS: [u8; PAGE] = [0; PAGE];
+static ZEROS: [u8; 16 * PAGE] = [0; 16 * PAGE];
 
 #[cfg(test)]
 mod tests;

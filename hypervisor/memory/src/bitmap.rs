@@ -8,6 +8,7 @@ use bellwether_statefile::PAGE_SIZE;
 use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
 
 use crate::dirty::DirtyWords;
+use crate::mapping::Mapping;
 
 /// Words that share a mark: 16 MiB of memory.
 const GROUP_WORDS: usize = 64;
@@ -23,9 +24,17 @@ pub struct DirtyBitmap {
     pages: u64,
     words: Vec<AtomicU64>,
     marks: Vec<AtomicBool>,
+    /// That of its region. vm-memory unmaps only what it has mapped itself, and the bit map is the one thing of ours
+    /// that lives as long as the region does.
+    _mapping: Option<Mapping>,
 }
 
 impl DirtyBitmap {
+    /// For a region of `length` bytes in this mapping.
+    pub(crate) fn keeping(mapping: Mapping, length: usize) -> Self {
+        Self { _mapping: Some(mapping), ..Self::with_len(length) }
+    }
+
     /// Takes all that was written before the call; what is written meanwhile comes now or next time.
     pub(crate) fn take(&self) -> DirtyWords {
         let mut taken = DirtyWords::new();
@@ -57,6 +66,7 @@ impl NewBitmap for DirtyBitmap {
             pages,
             words: repeat_with(AtomicU64::default).take(words).collect(),
             marks: repeat_with(AtomicBool::default).take(words.div_ceil(GROUP_WORDS)).collect(),
+            _mapping: None,
         }
     }
 }

@@ -223,9 +223,7 @@ impl Copier<'_> {
         if let Some(log) = self.log {
             log.clear(group.region, first_word, &words).map_err(PreCopyError::Log)?;
         }
-        let start = self.ram.mapped()[group.region].file_offset + group.offset;
-        let data = self.ram.next_data(start)?;
-        if data.is_none_or(|data| data >= start + group.length) {
+        if self.ram.is_hole(group.region, group.offset, group.length)? {
             return Ok(None);
         }
         let bytes = &mut buffer.as_mut_slice()[..group.length as usize];

@@ -7,23 +7,25 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use bellwether_statefile::MemoryRegion;
+use bellwether_statefile::{MemoryRegion, PAGE_SIZE};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
 use rustix::io::Errno;
 use vm_memory::{
-    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, MmapRegion,
-    mmap::MmapRegionError,
+    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap,
+    mmap::MmapRegionBuilder,
 };
 
 use crate::bitmap::DirtyBitmap;
 use crate::dirty::DirtyWords;
+use crate::huge::HUGE_PAGE;
+use crate::mapping::{self, Mapping};
 
 /// Guest memory as devices see it.
 pub type GuestMemory = GuestMemoryMmap<DirtyBitmap>;
 type GuestRegion = GuestRegionMmap<DirtyBitmap>;
 
 /// Memory comes in steps of a large page.
-pub const MEMORY_STEP: u64 = 2 << 20;
+pub const MEMORY_STEP: u64 = HUGE_PAGE;
 /// Up to this address guest memory is contiguous; device registers follow, up to 4 GiB.
 pub const RAM_BELOW_4G_MAX: u64 = 3 << 30;
 /// What does not fit below lies from here on.
@@ -44,7 +46,7 @@ pub enum RamError {
     #[error("{operation} of {size} bytes of guest memory: {source}")]
     Io { operation: &'static str, size: u64, source: io::Error },
     #[error("mapping of guest memory at {start:#x}: {source}")]
-    Map { start: u64, source: MmapRegionError },
+    Map { start: u64, source: io::Error },
 }
 
 /// Whether the memory is all there. It is not while it is loaded on demand.
@@ -53,6 +55,15 @@ pub(crate) enum Content {
     Whole = 0,
     Loading = 1,
     Failed = 2,
+}
+
+/// Those of madvise(2) that change nothing of what shared memory holds.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+enum Advice {
+    Unmap = libc::MADV_DONTNEED,
+    Populate = libc::MADV_POPULATE_READ,
+    Collapse = libc::MADV_COLLAPSE,
 }
 
 /// The memory of one VM. Share it in an `Arc`; it is unmapped when the last owner lets go.
@@ -196,8 +207,19 @@ impl GuestRam {
         self.memfd.write_all_at(bytes, at).map_err(self.io_error("filling"))
     }
 
+    /// Whether no page of a range of a region is in memory.
+    pub(crate) fn is_hole(
+        &self,
+        region: usize,
+        offset: u64,
+        length: u64,
+    ) -> Result<bool, RamError> {
+        let at = self.regions[region].file_offset + offset;
+        Ok(self.next_data(at)?.is_none_or(|data| data >= at + length))
+    }
+
     /// Takes pages out of memory; whoever touches them next finds zeros, or waits for them if the
-    /// memory is loaded on demand.
+    /// memory is loaded on demand. Those of a huge page that the kernel cannot split stay, as zeros.
     pub(crate) fn punch(&self, region: usize, offset: u64, length: u64) -> Result<(), RamError> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let at = self.regions[region].file_offset + offset;
@@ -208,19 +230,28 @@ impl GuestRam {
     /// Takes the pages of a range of a region out of this process' mapping, and leaves them in memory:
     /// whoever touches one asks the kernel for it again.
     pub(crate) fn unmap_pages(&self, region: usize, range: Range<u64>) -> Result<(), RamError> {
+        self.advise(region, range, Advice::Unmap).map_err(self.io_error("unmapping"))
+    }
+
+    /// Puts one huge page in the place of the small ones and the holes of 2 MiB of a region, from this offset on. What
+    /// was there stays; the holes are zeros then, for which nobody would wait. Fails before Linux 6.1.
+    pub(crate) fn make_huge(&self, region: usize, offset: u64) -> io::Result<()> {
+        // The kernel makes none out of nothing but holes.
+        self.advise(region, offset..offset + PAGE_SIZE, Advice::Populate)?;
+        self.advise(region, offset..offset + HUGE_PAGE, Advice::Collapse)
+    }
+
+    /// Does nothing for a range that is not within the region.
+    fn advise(&self, region: usize, range: Range<u64>, advice: Advice) -> io::Result<()> {
         let place = self.regions.get(region).filter(|place| range.end <= place.guest.length);
         let Some(place) = place else { return Ok(()) };
-        let start = place.host + range.start as usize;
+        let start = std::ptr::with_exposed_provenance_mut(place.host + range.start as usize);
         let length = range.end.saturating_sub(range.start) as usize;
-        // SAFETY: the range is part of a shared mapping of the memfd that lives as long as self. Its pages
-        // stay in the memfd, so no access to it finds anything else than before.
-        let outcome = unsafe {
-            let start = std::ptr::with_exposed_provenance_mut(start);
-            libc::madvise(start, length, libc::MADV_DONTNEED)
-        };
-        match outcome {
+        // SAFETY: the range is part of a shared mapping of the memfd that lives as long as self. Each advice leaves
+        // the memfd's content as it is, so no access to it finds anything else than before.
+        match unsafe { libc::madvise(start, length, advice as libc::c_int) } {
             0 => Ok(()),
-            _ => Err(self.io_error("unmapping")(io::Error::last_os_error())),
+            _ => Err(io::Error::last_os_error()),
         }
     }
 
@@ -330,15 +361,17 @@ fn map_region(
     memfd: Arc<File>,
     file_offset: u64,
 ) -> Result<GuestRegion, RamError> {
-    let mapping = MmapRegion::build(
-        Some(FileOffset::from_arc(memfd, file_offset)),
-        guest.length as usize,
-        libc::PROT_READ | libc::PROT_WRITE,
-        libc::MAP_SHARED | libc::MAP_NORESERVE,
-    )
-    .map_err(|source| RamError::Map { start: guest.start, source })?;
-    // The address leaves the pointer world here: userfaultfd speaks in numbers.
-    mapping.as_ptr().expose_provenance();
+    let failed = |source| RamError::Map { start: guest.start, source };
+    let length = guest.length as usize;
+    let mapping = Mapping::new(&memfd, file_offset, length).map_err(failed)?;
+    let start = mapping.as_ptr();
+    let builder = MmapRegionBuilder::new_with_bitmap(length, DirtyBitmap::keeping(mapping, length))
+        .with_file_offset(FileOffset::from_arc(memfd, file_offset))
+        .with_mmap_prot(mapping::PROTECTION)
+        .with_mmap_flags(mapping::FLAGS);
+    // SAFETY: so many bytes are mapped there as the builder was told, until the region drops its bit map.
+    let region = unsafe { builder.with_raw_mmap_pointer(start) }.build();
+    let mapping = region.map_err(|error| failed(io::Error::other(error)))?;
     GuestRegion::new(mapping, GuestAddress(guest.start))
         .ok_or_else(|| bad_region(&guest, "ends beyond the last address"))
 }

@@ -231,7 +231,7 @@ impl LazyRestore {
         let compared = ahead.compare(&file);
         let (missing_bytes, compare_us) = (compared.missing_bytes(), micros(begun));
         let of_ram = |error| RestoreError::Ram(Arc::new(error));
-        compared.take_out_zero(&ram, &file).map_err(of_ram)?;
+        compared.clear_zero(&ram, &file).map_err(of_ram)?;
         if missing_bytes > options.at_once_bytes_max {
             let source = std::mem::take(&mut options.userfaultfd);
             let source = match behind::hold_back(&ram, compared.places_missing(&file), source) {
@@ -243,8 +243,9 @@ impl LazyRestore {
                 }
                 Err(source) => source,
             };
-            if missing_bytes > options.at_once_instead_bytes_max {
-                compared.take_out_stale(&ram, &file).map_err(of_ram)?;
+            if missing_bytes > options.at_once_instead_bytes_max
+                && compared.take_out_missing(&ram, &file).map_err(of_ram)?
+            {
                 let way = choose_sink(&ram, source);
                 return Self::begin(ram, file, way, options, compared.wanted());
             }

@@ -3,6 +3,7 @@
 
 mod common;
 
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -467,6 +468,63 @@ fn zeros_that_came_with_a_huge_page_are_not_taken_for_what_is_missing() {
         ..LazyOptions::default()
     };
     assert!(copying.restored_by(&target, ahead, lazy) == content(&ram));
+}
+
+/// The KiB of some memory that this process has mapped in huge pages.
+fn huge_kib(ram: &GuestRam) -> u64 {
+    let all = std::fs::read_to_string("/proc/self/smaps").unwrap();
+    let (_, behind) = all.split_once(&format!("\n{:x}-", ram.host_address(0).unwrap())).unwrap();
+    let kib = behind.lines().find_map(|line| line.strip_prefix("ShmemPmdMapped:")).unwrap();
+    kib.trim_end_matches("kB").trim().parse().unwrap()
+}
+
+/// Linux 6.1 or newer, with transparent huge pages; and one that gives none unasked.
+fn host_gives_huge_pages() -> bool {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let release = read("/proc/sys/kernel/osrelease");
+    let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).collect();
+    let policy = read("/sys/kernel/mm/transparent_hugepage/enabled");
+    let shared = read("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    version >= vec![6, 1] && !policy.contains("[never]") && shared.contains("[never]")
+}
+
+/// 4 MiB that are full, and 4 with a page in each, all loaded ahead.
+fn dense_and_sparse() -> (Copying, Arc<GuestRam>, Ahead) {
+    let ram = Arc::new(GuestRam::new(8 * MIB).unwrap());
+    ram.memory().write_slice(&vec![7; 4 * MIB as usize], GuestAddress(0)).unwrap();
+    (4..8).for_each(|at| ram.memory().write_obj(7u8, GuestAddress(at * MIB)).unwrap());
+    let mut copying = Copying::new(ram);
+    copying.round_zero();
+    let (target, ahead) = copying.ahead();
+    assert_eq!(ahead.load(&copying.take_pieces(), &never).left_out, 0);
+    (copying, target, ahead)
+}
+
+#[test]
+fn memory_that_is_full_comes_in_huge_pages_and_other_memory_takes_no_more() {
+    let (copying, target, ahead) = dense_and_sparse();
+    if host_gives_huge_pages() {
+        assert_eq!(huge_kib(&target), 4 << 10);
+        assert_eq!(target.resident_bytes().unwrap(), 4 * MIB + 4 * PAGE);
+    }
+    let ram = Arc::clone(&copying.ram);
+    assert!(copying.restored_after(&target, ahead) == content(&ram));
+}
+
+/// Asked to take a page out of a huge one that somebody else holds, the kernel clears it and leaves it there.
+#[test]
+fn a_stale_page_that_cannot_be_taken_out_does_not_become_zeros() {
+    let (mut copying, target, ahead) = dense_and_sparse();
+    let (_reader, pipe) = std::io::pipe().unwrap();
+    let start = std::ptr::with_exposed_provenance_mut(target.host_address(0).unwrap());
+    let page = libc::iovec { iov_base: start, iov_len: PAGE as usize };
+    // SAFETY: the page is mapped, and is only read.
+    assert_eq!(unsafe { libc::vmsplice(pipe.as_raw_fd(), &page, 1, 0) }, PAGE as isize);
+    let ram = Arc::clone(&copying.ram);
+    ram.memory().write_obj(8u8, GuestAddress(9 * PAGE)).unwrap();
+    copying.next_round();
+    let as_an_old_kernel = LazyOptions { userfaultfd: source(1), ..way(0) };
+    assert!(copying.restored_by(&target, ahead, as_an_old_kernel) == content(&ram));
 }
 
 /// A guest begins at once and writes while the rest is being read: nothing that it wrote is lost, and

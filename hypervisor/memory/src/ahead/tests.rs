@@ -165,7 +165,7 @@ fn check(
     chunks.for_each(|chunk| placed.compare_chunk(sealed, chunk, &spoiled));
     assert_eq!(quick, placed.states);
     assert_eq!(quick.wanted_bytes(), Wanted::all_of(sealed).total_bytes);
-    compared.take_out_zero(&ram, sealed).unwrap();
+    compared.clear_zero(&ram, sealed).unwrap();
     compared.load_missing(&ram, sealed).unwrap();
     content(&ram)
 }

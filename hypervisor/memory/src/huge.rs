@@ -1,0 +1,57 @@
+//! Huge pages for the memory that the destination of a move fills (ADR 0036).
+//!
+//! One of them takes less time to get, to map for the guest, to copy from and to give back than its 512 small ones.
+//! Nothing depends on them: where there is none, the same bytes go into small pages.
+
+use std::sync::Once;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use bellwether_statefile::{CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, PAGE_SIZE};
+
+use crate::ram::GuestRam;
+
+/// A transparent huge page of x86-64.
+pub(crate) const HUGE_PAGE: u64 = 2 << 20;
+/// A piece with so many pages is worth a huge one: seven eighths of the most that it can have. So memory that a
+/// guest has never touched or has given back costs the destination little, too.
+const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
+/// After so many refusals in a row the host is not asked again: before each it may have searched its memory for long.
+const REFUSALS_MAX: u32 = 16;
+const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
+
+/// Which stretches of one guest's memory have been given a huge page, or were refused one.
+#[derive(Debug)]
+pub(crate) struct HugePages {
+    /// One for each 2 MiB of the memfd; none on a host that is to have no huge pages.
+    asked: Vec<Once>,
+    refusals: AtomicU32,
+}
+
+impl HugePages {
+    pub(crate) fn of(ram: &GuestRam) -> Self {
+        // The kernel would give them in spite of that word.
+        let are_wanted = std::fs::read_to_string(POLICY).is_ok_and(|it| !it.contains("[never]"));
+        let count = if are_wanted { ram.size() / HUGE_PAGE } else { 0 };
+        Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
+    }
+
+    /// Puts a huge page behind a piece that is about to be filled, from this chunk on, if it is worth one. Who
+    /// comes with the other half meanwhile waits, so that it is not copied twice.
+    pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
+        let is_dense = entries.iter().map(ChunkEntry::page_count).sum::<u64>() >= DENSE_PAGES;
+        if !is_dense || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
+            return;
+        }
+        let offset = first.offset / HUGE_PAGE * HUGE_PAGE;
+        let number = (ram.mapped()[first.region].file_offset + offset) / HUGE_PAGE;
+        let Some(asked) = self.asked.get(number as usize) else { return };
+        asked.call_once(|| match ram.make_huge(first.region, offset) {
+            Ok(()) => self.refusals.store(0, Ordering::Relaxed),
+            Err(error) => {
+                if self.refusals.fetch_add(1, Ordering::Relaxed) + 1 == REFUSALS_MAX {
+                    tracing::info!(%error, "the rest of the memory comes in small pages");
+                }
+            }
+        });
+    }
+}

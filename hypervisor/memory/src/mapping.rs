@@ -1,0 +1,56 @@
+//! A mapping that begins with a huge page. Only such a one can have them, and the kernel sees to that only on a
+//! host that gives them to all shared memory.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::ptr::{null_mut, with_exposed_provenance_mut};
+
+use crate::huge::HUGE_PAGE;
+
+pub(crate) const PROTECTION: libc::c_int = libc::PROT_READ | libc::PROT_WRITE;
+pub(crate) const FLAGS: libc::c_int = libc::MAP_SHARED | libc::MAP_NORESERVE;
+
+/// A part of a file, mapped shared until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Mapping {
+    /// Addresses that are ours: those of the file, and a huge page's worth around them.
+    reserved: usize,
+    reserved_length: usize,
+}
+
+impl Mapping {
+    pub(crate) fn new(file: &File, offset: u64, length: usize) -> io::Result<Self> {
+        let offset = libc::off_t::try_from(offset).map_err(io::Error::other)?;
+        let reserved_length = length + HUGE_PAGE as usize;
+        let nothing = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        // SAFETY: the kernel chooses addresses that nobody has.
+        let reserved =
+            unsafe { libc::mmap(null_mut(), reserved_length, libc::PROT_NONE, nothing, -1, 0) };
+        let this = Self { reserved: mapped(reserved)?, reserved_length };
+        let (start, fixed) = (this.as_ptr().cast(), FLAGS | libc::MAP_FIXED);
+        // SAFETY: it replaces a part of what was just reserved, which nobody else knows of.
+        mapped(unsafe { libc::mmap(start, length, PROTECTION, fixed, file.as_raw_fd(), offset) })?;
+        Ok(this)
+    }
+
+    /// The first byte of the part.
+    pub(crate) fn as_ptr(&self) -> *mut u8 {
+        with_exposed_provenance_mut(self.reserved.next_multiple_of(HUGE_PAGE as usize))
+    }
+}
+
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: these addresses are ours; whoever uses `as_ptr` keeps this for as long.
+        unsafe { libc::munmap(with_exposed_provenance_mut(self.reserved), self.reserved_length) };
+    }
+}
+
+/// The address leaves the pointer world here: userfaultfd and KVM speak in numbers.
+fn mapped(address: *mut libc::c_void) -> io::Result<usize> {
+    match address == libc::MAP_FAILED {
+        true => Err(io::Error::last_os_error()),
+        false => Ok(address.expose_provenance()),
+    }
+}
