@@ -120,6 +120,17 @@ fn guests_of_earlier_builds_go_on() {
     });
 }
 
+/// A VMM without a key and without a pre-copy writes it to this day, and so the next golden guests are of it, too.
+#[test]
+fn a_guest_of_the_first_format_is_among_them() {
+    let directory = tempdir().unwrap();
+    let is_of_it = |packed: io::Result<std::fs::DirEntry>| {
+        let (_, file) = unpack(&packed.unwrap().path(), directory.path());
+        bellwether_statefile::StateFile::inspect(Path::new(&file.path)).unwrap().header.version == 1
+    };
+    assert!(golden().read_dir().unwrap().any(is_of_it));
+}
+
 /// Saves a guest for the repository: `cargo nextest run --run-ignored only save_a_golden_guest`.
 #[test]
 #[ignore = "writes into the source tree; only for a new form of a device or section"]
@@ -136,7 +147,7 @@ fn save_a_golden_guest() {
             let request = SaveRequest {
                 directory: directory.path().display().to_string(),
                 generation: 1,
-                compress: true,
+                compress: false,
             };
             let saved = vmm.client.save(request).await.unwrap().into_inner().file.unwrap();
             let today = Command::new("date").arg("+%Y-%m-%d").output().unwrap().stdout;
