@@ -67,8 +67,21 @@ pub async fn type_line(socket: &Path, line: &str) -> Result<Streaming<v1::Consol
 
 /// What a VMM says of itself.
 pub async fn status(socket: &Path) -> Result<v1::VmmStatus> {
+    status_over(socket, &mut None).await
+}
+
+/// The same for who asks again and again: a connection that has worked is kept.
+pub async fn status_over(
+    socket: &Path,
+    kept: &mut Option<VmmClient<Channel>>,
+) -> Result<v1::VmmStatus> {
     let ask = async {
-        let reply = connect(socket).await?.status(v1::StatusRequest {}).await?;
+        let mut client = match kept.take() {
+            Some(client) => client,
+            None => connect(socket).await?,
+        };
+        let reply = client.status(v1::StatusRequest {}).await?;
+        *kept = Some(client);
         anyhow::Ok(reply.into_inner())
     };
     tokio::time::timeout(ANSWER, ask).await.context("the VMM does not answer")?

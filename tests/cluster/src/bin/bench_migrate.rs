@@ -76,6 +76,8 @@ const QUIET_MS: u64 = 50;
 const FILL_TIME: Duration = Duration::from_secs(300);
 const MOVE_TIME: Duration = Duration::from_secs(900);
 const ANSWER_TIME: Duration = Duration::from_secs(30);
+/// Between two looks at a task.
+const LOOK: Duration = Duration::from_millis(250);
 /// For a look at what the cluster takes without a move.
 const REST: Duration = Duration::from_secs(3);
 /// How fast a guest reads and checks its memory between its writes, and when all is measured.
@@ -270,10 +272,10 @@ impl Run {
         let to = cluster.other_than(&[home])?;
         let taken_s = processor_s(cluster.root());
         let (from_s, from_mib) = self.rewritten(watch).await?;
-        let (mark, begun) = (watch.mark(), Instant::now());
+        let mark = watch.mark();
         let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
-        let task = cluster.admin().task_done(task, MOVE_TIME).await?;
-        let total_s = begun.elapsed().as_secs_f64();
+        let task = done(cluster, task).await?;
+        let total_s = task.ended_at_ms.saturating_sub(task.created_at_ms) as f64 / 1e3;
         let (to_s, to_mib) = self.rewritten(watch).await?;
         let dirtied_mib_s = (to_mib - from_mib) / (to_s - from_s);
         // What the guest feels of the clearing up belongs to this move, and not to the next.
@@ -325,7 +327,7 @@ impl Run {
         for number in 1..=count {
             let mark = watch.mark();
             let taken = admin.ask(async |mut it| it.take_checkpoint(request.clone()).await).await?;
-            admin.task_done(taken.task, MOVE_TIME).await?;
+            done(&self.cluster, taken.task).await?;
             let gone =
                 admin.ask(async |mut it| it.delete_checkpoint(request.clone()).await).await?;
             admin.task_done(gone.task, MOVE_TIME).await?;
@@ -353,7 +355,7 @@ impl Run {
         for number in 1..=saves {
             // Beside each save: a storage has its moods.
             let plain = Plain::measure(self.cluster.storage(), in_use_mib as usize)?;
-            let task = admin.task_done(admin.save(VM).await?, MOVE_TIME).await?;
+            let task = done(&self.cluster, admin.save(VM).await?).await?;
             let part = |task: &v1::Task, key: &str| task.measures.get(key).copied().unwrap_or(0);
             let mib = part(&task, "precopy_bytes") as f64 / f64::from(1 << 20);
             let seconds = part(&task, "precopy_us") as f64 / 1e6;
@@ -450,6 +452,16 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     };
     let rounds = measures.get("precopy_rounds").copied().unwrap_or(0);
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
+}
+
+/// A task that has succeeded. It is seldom asked for: each question keeps the controllers busy, on the processors of
+/// the guest and before it.
+async fn done(cluster: &Cluster, task: u64) -> Result<v1::Task> {
+    let (begun, mut looks) = (Instant::now(), tokio::time::interval(LOOK));
+    while begun.elapsed() < MOVE_TIME && cluster.admin().task(task).await?.outcome == "running" {
+        looks.tick().await;
+    }
+    cluster.admin().task_done(task, ANSWER_TIME).await
 }
 
 async fn set_pre_copy(cluster: &Cluster, rule: &str) -> Result<()> {

@@ -101,13 +101,12 @@ impl Reader {
 }
 
 async fn sample_status(socket: &Path, who: usize, record: &Shared) {
-    let mut pace = interval(SAMPLE);
+    let (mut pace, mut kept) = (interval(SAMPLE), None);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while may_answer(socket) {
         pace.tick().await;
         let asked = Instant::now();
-        let running = vmm::status(socket).await.is_ok_and(|status| status.state == "running");
-        if running {
+        if vmm::status_over(socket, &mut kept).await.is_ok_and(|status| status.state == "running") {
             lock(record).saw_running(who, asked, Instant::now());
         }
     }
