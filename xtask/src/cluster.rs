@@ -49,19 +49,20 @@ Options:
 const TORTURE_HELP: &str = "\
 Faults at random moments of each step of moves and saves.
 
-Usage: cargo xtask torture migrate [--minutes N] [--seed N] [--clusters N]
+Usage: cargo xtask torture migrate [--minutes N] [--seed N] [--clusters N] [--debug]
 
 Each round begins a move or a save of a busy VM. In one of its steps it kills or stops somebody, fills
 the storage, tears the file, takes its directory away, or has it fail or stall (as root, with FUSE).
 Then it heals, and checks: one VMM runs the guest, its memory and its journal are whole, a new attempt
 succeeds, no file is left over. Each fault meets each step before any meets one again. The first
-failure ends it and prints the seed and the round. It runs the debug build, which can be held at a step.
+failure ends it and prints the seed and the round. It runs a release build of its own, which can be held at a step.
 
 Options:
   --minutes N   How long to go on (10)
   --seed N      Chooses the faults and their moments (from the time of day)
   --clusters N  Clusters side by side, which share the rounds out (1). A round waits for most of its
-                time, so two or three for each processor get more done";
+                time, so two or three for each processor get more done
+  --debug       Use the debug build, which the tests have made already; for one cluster";
 
 pub fn torture(arguments: &[&str]) -> Result<()> {
     let Some(("migrate", rest)) = arguments.split_first().map(|(name, rest)| (*name, rest)) else {
@@ -69,8 +70,12 @@ pub fn torture(arguments: &[&str]) -> Result<()> {
         let asked = arguments.iter().any(|word| matches!(*word, "-h" | "--help"));
         return if asked { Ok(()) } else { bail!("say what is to be tortured: migrate") };
     };
-    match options_with_values(rest, &["--minutes", "--seed", "--clusters"], TORTURE_HELP)? {
-        true => launch("bellwether-torture-migrate", &[rest, &["--debug"]].concat()),
+    match options_with_values(
+        rest,
+        &["--minutes", "--seed", "--clusters", "--debug"],
+        TORTURE_HELP,
+    )? {
+        true => launch("bellwether-torture-migrate", "torture", rest),
         false => Ok(()),
     }
 }
@@ -86,7 +91,7 @@ pub fn demo(arguments: &[&str]) -> Result<()> {
         );
         return demo_in_lab(arguments);
     }
-    launch("bellwether-demo", arguments)
+    launch("bellwether-demo", "release", arguments)
 }
 
 /// The same on hosts of the lab; they need no KVM of this machine.
@@ -123,13 +128,14 @@ pub fn bench(arguments: &[&str]) -> Result<()> {
         return Ok(());
     }
     match name {
-        "migrate" => launch("bellwether-bench-migrate", rest),
+        "migrate" => launch("bellwether-bench-migrate", "release", rest),
         "" => bail!("which benchmark?\n\n{BENCH_HELP}"),
         other => bail!("there is no benchmark `{other}`\n\n{BENCH_HELP}"),
     }
 }
 
-fn launch(program: &str, arguments: &[&str]) -> Result<()> {
+/// Builds in this profile, unless the arguments ask for the debug build.
+fn launch(program: &str, profile: &str, arguments: &[&str]) -> Result<()> {
     setup::ensure_packages()?;
     setup::check_kvm()?;
     build_guest()?;
@@ -138,12 +144,14 @@ fn launch(program: &str, arguments: &[&str]) -> Result<()> {
     for package in PROGRAM_PACKAGES {
         words.extend(["-p", package]);
     }
+    let mut built = target_dir(debug);
     if !debug {
-        words.push("--release");
+        words.extend(["--profile", profile]);
+        built.set_file_name(profile);
     }
     run(&mut cargo(&words))?;
     let rest: Vec<&str> = arguments.iter().copied().filter(|word| *word != "--debug").collect();
-    run(std::process::Command::new(target_dir(debug).join(program)).args(rest))
+    run(std::process::Command::new(built.join(program)).args(rest))
 }
 
 /// The packages whose programs a cluster consists of.
