@@ -51,6 +51,10 @@ pub struct LeaseGuard {
 pub type Changed = Box<dyn Fn() + Send + Sync>;
 
 impl LeaseGuard {
+    pub fn arbiter(&self) -> Arbiter {
+        self.arbiter
+    }
+
     /// Starts the enforcement. Without a page only `Arbiter::Storage` and `Arbiter::None` make sense.
     pub fn start(
         arbiter: Arbiter,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use bellwether_claim::{Claim, ClaimError, ClaimRecord, DiskLock, DiskLockError, ReservationKey};
+use bellwether_claim::{
+    Claim, ClaimError, ClaimRecord, DiskLock, DiskLockError, Purpose, ReservationKey,
+};
 use bellwether_types::{BootId, Epoch, Handover, NodeId, VmId};
 use uuid::Uuid;
 
@@ -99,7 +101,7 @@ impl Locks {
     /// Takes the claim, then the disks in their order; waits at most `wait` in all.
     pub fn acquire(
         claimant: &Claimant,
-        epoch: u64,
+        (epoch, purpose): (u64, Purpose),
         machine: &Machine,
         wait: Duration,
         host: Host<'_>,
@@ -108,7 +110,9 @@ impl Locks {
         let deadline = Instant::now() + wait;
         let record = claimant.record(epoch);
         let claim = claimant.claim_path.as_ref().map(|path| {
-            in_slices(deadline, cancel, |until| Ok(Claim::acquire_within(path, record, until)?))
+            in_slices(deadline, cancel, |until| {
+                Ok(Claim::acquire_within(purpose, path, record, until)?)
+            })
         });
         let claim = claim.transpose()?;
         let key = claimant.key(epoch);

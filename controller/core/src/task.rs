@@ -308,6 +308,11 @@ pub enum StepEvent {
     /// Somebody else than who committed the step `Resume` carries it on, or nobody knows whether the attempt was
     /// told to run.
     Adopted,
+    /// Every lock of the VM is held by the attempt, and the claim says that no guest has run since this file was
+    /// sealed, from which the old runner was to go on.
+    HeldUnresumed {
+        file: StateFileRef,
+    },
 }
 
 /// Whether another node could do better.

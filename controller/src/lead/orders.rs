@@ -12,7 +12,9 @@ use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
 use bellwether_core::state::{Node, Runner};
 use bellwether_core::task::{Measures, Retry};
-use bellwether_core::{Attempt, Place, State, Step, StepEvent, Task, TaskKind, Vm, state_file};
+use bellwether_core::{
+    Attempt, Place, State, Step, StepEvent, Task, TaskKind, Vm, saga, state_file,
+};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_types::{
@@ -158,7 +160,7 @@ impl<'a> Orders<'a> {
             (true, Some(handover)) => {
                 let storage = PathBuf::from(self.storage());
                 let file = state_file::handed_over(&storage, self.task.vm, &handover);
-                StepEvent::HeldWithState { file }
+                saga::held_with(&self.controller.state(), self.task.vm, file)
             }
             (false, _) => {
                 self.note_holder(reply.holder_lives);

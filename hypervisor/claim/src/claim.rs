@@ -69,6 +69,15 @@ pub struct ClaimView {
     pub held: bool,
 }
 
+/// What a claim is taken for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// What was handed over stays in it.
+    Hold,
+    /// A guest is about to run: that is erased in the same write, which spares a moving guest a sync.
+    Run,
+}
+
 /// A VM's claim. It is held until this is dropped or the process ends.
 ///
 /// The lock belongs to the open file, which a child process would inherit with the descriptor; it
@@ -94,23 +103,29 @@ pub fn claim_path(storage: &Path, vm_id: VmId) -> PathBuf {
 impl Claim {
     /// Claims the VM, once, without waiting. When this returns, the record is durable.
     pub fn acquire(path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
+        Self::acquire_for(Purpose::Hold, path, ours)
+    }
+
+    fn acquire_for(purpose: Purpose, path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         let file = lock_file(path, &ours)?;
         // From here on an error closes the file, which lets the lock go.
         let (slot, slot_index) = read_current(path, &file)?;
         let mut claim = Self { path: path.to_owned(), file, slot, slot_index, written_ns: 0 };
         claim.check(&ours)?;
-        claim.write(ours)?;
+        let handover = claim.handover().filter(|_| purpose == Purpose::Hold);
+        claim.put(Slot { handover, ..claim.next(ours) })?;
         Ok(claim)
     }
 
     /// The same, but while somebody else holds the claim it is tried again, until the deadline.
     pub fn acquire_within(
+        purpose: Purpose,
         path: &Path,
         ours: ClaimRecord,
         deadline: Instant,
     ) -> Result<Self, ClaimError> {
         let held = |error: &ClaimError| matches!(error, ClaimError::Held { .. });
-        retry::until(deadline, held, || Self::acquire(path, ours))
+        retry::until(deadline, held, || Self::acquire_for(purpose, path, ours))
     }
 
     /// Takes back, once and without waiting, a claim that its runner let go of while its guest stood

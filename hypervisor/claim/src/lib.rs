@@ -58,7 +58,7 @@ mod retry;
 mod server_lease;
 pub mod trial;
 
-pub use claim::{Claim, ClaimError, ClaimView, claim_path};
+pub use claim::{Claim, ClaimError, ClaimView, Purpose, claim_path};
 pub use disk::{DiskLock, DiskLockError};
 pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
 pub use record::ClaimRecord;

@@ -132,7 +132,10 @@ fn a_killed_holder_lets_go() {
     assert!(holder.got_it());
     let waiter = std::thread::spawn({
         let path = path.clone();
-        move || Claim::acquire_within(&path, record(6, 2), Instant::now() + LONG).unwrap()
+        move || {
+            Claim::acquire_within(Purpose::Hold, &path, record(6, 2), Instant::now() + LONG)
+                .unwrap()
+        }
     });
     holder.kill();
     let claim = waiter.join().unwrap();
@@ -147,7 +150,7 @@ fn waiting_ends_at_the_deadline() {
     let _held = Claim::acquire(&path, record(5, 1)).unwrap();
     let started = Instant::now();
     let deadline = started + Duration::from_millis(50);
-    let error = Claim::acquire_within(&path, record(6, 2), deadline).unwrap_err();
+    let error = Claim::acquire_within(Purpose::Hold, &path, record(6, 2), deadline).unwrap_err();
     assert!(matches!(error, ClaimError::Held { .. }));
     assert!(started.elapsed() >= Duration::from_millis(50) && started.elapsed() < LONG);
 }
@@ -300,6 +303,22 @@ fn the_next_start_finds_the_epoch_of_a_renewed_claim() {
     let refused = Claim::acquire(&path, record(4, 2)).unwrap_err();
     assert!(matches!(refused, ClaimError::Superseded { .. }), "{refused}");
     drop(Claim::acquire(&path, record(6, 2)).unwrap());
+}
+
+#[test]
+fn a_claim_for_a_run_erases_a_handover_in_its_one_write_unless_it_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("vm.claim");
+    let handover = Handover { epoch: Epoch(3), generation: 7, bytes: 99, hash: [8; 32] };
+    Claim::acquire(&path, record(3, 1)).unwrap().hand_over(handover).unwrap();
+    let to_run =
+        |epoch| Claim::acquire_within(Purpose::Run, &path, record(epoch, 1), Instant::now());
+    to_run(2).unwrap_err();
+    assert_eq!(Claim::acquire(&path, record(4, 1)).unwrap().handover(), Some(handover));
+    let before = Claim::serial(&path).unwrap();
+    to_run(5).unwrap().consume_handover().unwrap();
+    assert_eq!(Claim::serial(&path).unwrap(), before + 1);
+    assert_eq!(Claim::acquire(&path, record(6, 1)).unwrap().handover(), None);
 }
 
 /// The record of a handover is carried on by every claim, until one lets a guest run.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bellwether_claim::Purpose;
 use bellwether_claim::server_lease;
 use bellwether_lease::LeasePage;
 use bellwether_memory::{Ahead, AheadStats, EventSink, LazyEvent, Piece};
@@ -93,11 +94,16 @@ impl Driver {
 
     pub(super) fn lock(&mut self, epoch: u64, wait: Duration) -> Result<(), VmmError> {
         self.next(Verb::Lock)?;
-        self.ensure_locks(epoch, wait)
+        self.ensure_locks(epoch, Purpose::Hold, wait)
     }
 
     /// Takes the locks, or raises the epoch of those that are held.
-    fn ensure_locks(&mut self, epoch: u64, wait: Duration) -> Result<(), VmmError> {
+    fn ensure_locks(
+        &mut self,
+        epoch: u64,
+        purpose: Purpose,
+        wait: Duration,
+    ) -> Result<(), VmmError> {
         if epoch == 0 {
             return Err(VmmError::NoEpoch);
         }
@@ -106,7 +112,8 @@ impl Driver {
             None => {
                 let claimant = self.claimant.as_ref().ok_or(VmmError::NoMachine)?;
                 let host = Host { cancel: &self.cancel, board: &self.board };
-                self.locks = Some(Locks::acquire(claimant, epoch, self.machine()?, wait, host)?);
+                self.locks =
+                    Some(Locks::acquire(claimant, (epoch, purpose), self.machine()?, wait, host)?);
             }
         }
         if let Some(lease) = &self.lease {
@@ -217,7 +224,7 @@ impl Driver {
         self.check_epoch(epoch)?;
         let begun = clock::boottime_ns();
         let had_locks = self.locks.is_some();
-        self.ensure_locks(epoch, wait)?;
+        self.ensure_locks(epoch, Purpose::Run, wait)?;
         let lock_us = clock::us_since(begun);
         let resuming = clock::boottime_ns();
         if let Err(error) = self.prepare_start() {

@@ -5,6 +5,7 @@ use bellwether_schedule::be_ordinary;
 use super::Driver;
 use crate::clock;
 use crate::gate::Hold;
+use crate::lease::Arbiter;
 use crate::lifecycle::Phase;
 
 impl Driver {
@@ -16,6 +17,7 @@ impl Driver {
         let begun = clock::boottime_ns();
         self.abort_pre_copy();
         (self.taking, self.coming_back) = (None, None);
+        self.leave_word();
         if let Some(machine) = &self.machine {
             machine.gate.hold(Hold::NotStarted);
             let was_sealed = self.phase == Phase::Sealed;
@@ -43,5 +45,19 @@ impl Driver {
         // The kernel ends the log of dirty pages with the VM, at no cost of its own.
         std::mem::forget(self.spent.take());
         reason.to_owned()
+    }
+
+    /// A sealed VM is left as one that is handed over. If whoever is to go on from its file is lost, the claim
+    /// tells whether it ever did (ADR 0037). Only where the lock keeps everybody else from writing it meanwhile.
+    fn leave_word(&mut self) {
+        let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
+        let is_left = self.board.view().handover.is_some();
+        if self.phase == Phase::Sealed
+            && is_locked
+            && !is_left
+            && let Err(error) = self.hand_over()
+        {
+            tracing::debug!(%error, "the claim does not name the sealed file");
+        }
     }
 }

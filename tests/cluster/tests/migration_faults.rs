@@ -96,6 +96,30 @@ async fn kill_with_an_order_half_done() -> Result<()> {
     matrix.cluster.finish()
 }
 
+/// The source has let go by then, and nobody knows whether the order to run has arrived: only the claim says that
+/// the guest has not run since its seal.
+#[tokio::test]
+async fn a_guest_keeps_its_memory_when_its_destination_is_lost_before_it_runs() -> Result<()> {
+    let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
+    let watch = cluster.run(&cluster.guest(VM)?).await?;
+    let to = cluster.other_than(&[cluster.home_of(VM).await?])?;
+    let hold = cluster.failpoints()?.hold("agent.activate.before")?;
+    let task = cluster.admin().migrate(VM, &format!("node{to}")).await?;
+    hold.wait_reached(SOON).await?;
+    cluster.node(to).kill_agent();
+    hold.let_go();
+    let task = cluster.admin().task_ended(task, SOON).await?;
+    ensure!(task.error.contains("was lost"), "{:?}", task.log);
+    cluster.admin().settled(VM, &["running"], SOON).await?;
+    ensure!(cluster.home_of(VM).await? != to);
+    cluster.ensure_running()?;
+    cluster.wait_whole().await?;
+    watch.verifies_again(SOON).await?;
+    ensure!(watch.record().boots() == 1, "the guest booted anew");
+    watch.check()?;
+    cluster.finish()
+}
+
 struct Matrix {
     cluster: Cluster,
     guest: Guest,

@@ -37,6 +37,11 @@ impl Protocol {
                 agent.floor = agent.floor.max(epoch);
             }
             Some(_) if runs_on && self.config.has(Flaw::ReleasedTooEarly) => {}
+            // A sealed guest is left as one that is handed over. A VMM that dies instead leaves no word.
+            Some(vmm) if vmm.phase == Phase::Sealed && vmm.locked && !vmm.cut => {
+                vm.claim.handed = Some(vmm.epoch);
+                vm.release(node, epoch);
+            }
             _ => vm.release(node, epoch),
         }
         self.answer(s, id, node, epoch, Answer::Released);

@@ -30,6 +30,7 @@ fn moves() {
             Mark::ClaimBackRefused,
             Mark::SealFailed,
             Mark::TakenOver,
+            Mark::HandedOver,
             Mark::Busy,
             Mark::Reinstated,
             Mark::ProvenReleased,

@@ -39,6 +39,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "prepared",
             "held",
             "held-with-state",
+            "held-unresumed",
             "busy",
             "pre-copied",
             "sealed",

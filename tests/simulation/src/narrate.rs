@@ -64,6 +64,7 @@ pub fn name(event: &StepEvent) -> &'static str {
         StepEvent::Prepared => "prepared",
         StepEvent::Held => "held",
         StepEvent::HeldWithState { .. } => "held-with-state",
+        StepEvent::HeldUnresumed { .. } => "held-unresumed",
         StepEvent::Busy { .. } => "busy",
         StepEvent::PreCopied { .. } => "pre-copied",
         StepEvent::Sealed { .. } => "sealed",

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_claim::record;
 use bellwether_core::command::Change;
 use bellwether_core::fence::Promise;
-use bellwether_core::{Attempt, Desired, Outcome, Place, State, Step, StepEvent, Vm};
+use bellwether_core::{Attempt, Desired, Outcome, Place, State, Step, StepEvent, Task, Vm};
 use bellwether_types::{BootId, Epoch, FenceProof, NodeId, VmId};
 
 use crate::kernel::{HostId, Kernel, MS, Nanos, ProcId, SECOND};
@@ -205,7 +205,8 @@ impl Oracle {
             if before.place == after.place {
                 continue;
             }
-            if let Err(problem) = step(before, after, event) {
+            let task = before.task.and_then(|id| self.reference.tasks.get(&id));
+            if let Err(problem) = step(before, after, task, event) {
                 problems.push(format!("4: place of {}: {problem}", before.spec.name));
             }
             if let Some(lost) = self.forgotten(before, after, event) {
@@ -516,7 +517,12 @@ impl Oracle {
 }
 
 /// Whether a place may follow another, as drawn at [`Place`].
-fn step(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String> {
+fn step(
+    before: &Vm,
+    after: &Vm,
+    task: Option<&Task>,
+    event: Option<&StepEvent>,
+) -> Result<(), String> {
     use Place::{Revoked, Runner, Sealed, Stopped};
     let fail = |text: &str| Err(format!("{text} on {event:?}"));
     let proven = matches!(
@@ -526,6 +532,7 @@ fn step(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String
                 | StepEvent::Released { .. }
                 | StepEvent::Held
                 | StepEvent::HeldWithState { .. }
+                | StepEvent::HeldUnresumed { .. }
         )
     );
 
@@ -553,6 +560,11 @@ fn step(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String
         (Sealed { file, .. }, Runner(new)) if new.epoch > file.epoch => Ok(()),
         // A person has given the memory up: no step of a task does that.
         (Sealed { .. }, Stopped) if event.is_none() => Ok(()),
+        // But for a failover that has the locks, and cannot load the file that its lost runner did not resume.
+        (Sealed { .. }, Stopped) => match (task.and_then(|task| task.proof.as_ref()), event) {
+            (Some(FenceProof::Storage { .. }), Some(StepEvent::Failed { .. })) => Ok(()),
+            _ => fail("its memory is given up"),
+        },
         (Revoked(old), Runner(new)) if old == new => match event {
             Some(StepEvent::Reinstated) => Ok(()),
             _ => fail("reinstated"),
@@ -564,6 +576,8 @@ fn step(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String
             {
                 Ok(())
             }
+            // That no guest has run since is checked when one goes on from it.
+            Some(StepEvent::HeldUnresumed { .. }) if file.epoch < old.epoch => Ok(()),
             _ => fail("sealed without its runner's seal"),
         },
         (Revoked(old), Runner(new)) if matches!(event, Some(StepEvent::Sealed { .. })) => {

@@ -3,7 +3,7 @@
 use bellwether_types::{FenceProof, StateFileRef, VmId};
 
 use super::Applied;
-use super::steps::{Next, merge};
+use super::steps::{Next, comes_back, merge};
 use crate::command::Outcome;
 use crate::saga;
 use crate::state::{Desired, Dirtying, Node, Place, Runner, State, Vm};
@@ -67,6 +67,30 @@ impl State {
         Next::Step(Step::Load(attempt))
     }
 
+    /// The attempt holds the locks, and the old runner was lost before its guest went on: the file is the VM still.
+    pub(super) fn unresumed(
+        &mut self,
+        at: u64,
+        task: &mut Task,
+        vm: &mut Vm,
+        attempt: Attempt,
+        file: StateFileRef,
+    ) -> Next {
+        let Place::Revoked(old) = &vm.place else { return Next::Ignore };
+        if vm.desired != Desired::Running {
+            return self.held(at, task, vm, attempt);
+        }
+        let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
+        let (node, path) = (self.node_name(old.node), file.path.display());
+        task.say(
+            at,
+            format!("proof: {proof}; the guest has not run on {node}, and goes on from {path}"),
+        );
+        task.proof = Some(proof);
+        vm.place = Place::Sealed { file, sealer: None };
+        Next::Step(Step::Load(attempt))
+    }
+
     pub(super) fn note_dirtying(&mut self, vm: VmId, dirtying: Dirtying) -> Applied {
         if !self.vms.contains_key(&vm) {
             return Ok(Outcome::Unchanged);
@@ -105,6 +129,12 @@ impl State {
             StepEvent::Loaded { measures } => {
                 merge(task, measures);
                 self.assign(task, vm, attempt)
+            }
+            // No other way leads to a sealed VM with this proof than that of `unresumed`.
+            StepEvent::Failed { error, .. }
+                if matches!(task.proof, Some(FenceProof::Storage { .. })) =>
+            {
+                boot_instead(at, task, vm, attempt, error)
             }
             event => self.not_loaded(at, task, vm, attempt, event),
         }
@@ -172,6 +202,18 @@ impl State {
             (event, _) => self.attempt_failed(at, task, vm, attempt, event),
         }
     }
+}
+
+/// A failover has one try at a file that nobody resumed. Perhaps no node that is left can load it, and the VM must
+/// not wait for that: its old runner is proven gone, so it boots as after any other loss.
+fn boot_instead(at: u64, task: &mut Task, vm: &mut Vm, attempt: Attempt, error: String) -> Next {
+    task.say(at, format!("{error}: the memory is given up"));
+    vm.place = Place::Stopped;
+    let then = if comes_back(at, vm) { Then::Retry } else { Then::Done };
+    if then == Then::Done {
+        vm.desired = Desired::Stopped;
+    }
+    Next::Step(Step::Abandon { attempt, error, then })
 }
 
 pub(super) struct ClaimedBack {

@@ -232,6 +232,7 @@ impl State {
         match event {
             StepEvent::Held => self.held(at, task, vm, attempt),
             StepEvent::HeldWithState { file } => self.handed_over(at, task, vm, attempt, file),
+            StepEvent::HeldUnresumed { file } => self.unresumed(at, task, vm, attempt, file),
             StepEvent::Busy { holder } => {
                 // All else went well: what is left to wait for may be over at any moment.
                 task.failures = 0;

@@ -418,7 +418,7 @@ impl Model {
             Action::Prepare(attempt) => self.prepare(vm, attempt),
             Action::TakeOver(attempt) => match self.lock(vm, attempt) {
                 true => Ok(match self.handovers.get(&vm) {
-                    Some(epoch) => StepEvent::HeldWithState { file: file_of(*epoch) },
+                    Some(epoch) => crate::saga::held_with(&self.state, vm, file_of(*epoch)),
                     None => StepEvent::Held,
                 }),
                 false => {
@@ -746,6 +746,13 @@ impl Model {
 
     fn release(&mut self, vm: VmId, attempt: Attempt) -> StepEvent {
         let node = attempt.node;
+        let holder =
+            self.locks.get(&vm).filter(|(at, epoch)| *at == node && *epoch <= attempt.epoch);
+        if let Some(&(node, epoch)) = holder
+            && self.phase(vm, Attempt { node, epoch }) == Some(Phase::Sealed)
+        {
+            self.handovers.insert(vm, epoch);
+        }
         let host = self.host(node);
         let floor = host.floors.entry(vm).or_insert(attempt.epoch);
         *floor = (*floor).max(attempt.epoch);

@@ -7,8 +7,9 @@ use super::model::{Fate, Model, Phase};
 use super::scenarios::{refused_until, running, until, until_adopted};
 use crate::command::Change;
 use crate::leading::reading_ms;
+use crate::saga::held_with;
 use crate::task::TaskRequest;
-use crate::{Outcome, Place, StepEvent, TaskKind, reconcile};
+use crate::{Outcome, Place, Step, StepEvent, TaskKind, reconcile};
 
 /// Rounds of the model (250 ms) in which patience ends, with some to spare.
 const OUT_OF_PATIENCE: usize = 140;
@@ -324,6 +325,103 @@ fn what_a_node_hands_over_goes_on_elsewhere_with_its_memory() {
     cut(&mut model, node, false);
     model.settle(40);
     assert_eq!(model.memory(vm), Some(memory), "what comes back takes nothing");
+}
+
+/// A move whose destination was to run the guest and has fallen silent; the order has not reached it.
+fn lost_before_it_ran() -> (Model, VmId, NodeId, Option<u64>) {
+    let (mut model, vm, _) = running();
+    let memory = model.memory(vm);
+    model.begin(vm, TaskKind::Migrate);
+    until_adopted(&mut model, vm);
+    let to = model.place(vm).runner().unwrap().node;
+    cut(&mut model, to, true);
+    (model, vm, to, memory)
+}
+
+#[test]
+fn a_guest_whose_destination_is_lost_before_it_ran_goes_on_with_its_memory() {
+    let (mut model, vm, to, memory) = lost_before_it_ran();
+    model.settle(200);
+    assert_ne!(model.place(vm).runner().unwrap().node, to);
+    assert_eq!(model.memory(vm), memory);
+    cut(&mut model, to, false);
+    model.settle(40);
+    assert_eq!(model.memory(vm), memory, "what comes back takes nothing");
+}
+
+#[test]
+fn a_destination_that_is_back_before_the_takeover_costs_no_memory_either() {
+    let (mut model, vm, to, memory) = lost_before_it_ran();
+    let boot_id = model.state.nodes[&to].boot_id.unwrap();
+    model.apply(Change::NodeUnknown { node: to, boot_id });
+    model.step(model.state.vms[&vm].task.unwrap(), Fate::Done);
+    assert!(matches!(model.place(vm), Place::Revoked(_)));
+    cut(&mut model, to, false);
+    model.settle(200);
+    assert_eq!(model.memory(vm), memory, "{:?}", model.state.tasks);
+}
+
+/// A leader that has stood still calls all nodes unknown, so that its failover finds none at first.
+#[test]
+fn a_false_alarm_about_all_nodes_costs_a_moving_guest_no_memory() {
+    let (mut model, vm, _, memory) = lost_before_it_ran();
+    let nodes: Vec<NodeId> = model.state.nodes.keys().copied().collect();
+    for node in nodes.iter().copied() {
+        cut(&mut model, node, true);
+    }
+    model.settle(20);
+    assert!(model.state.vms[&vm].pending.is_some());
+    for node in nodes {
+        cut(&mut model, node, false);
+    }
+    model.settle(200);
+    assert_eq!(model.memory(vm), memory, "{:?}", model.state.tasks);
+}
+
+#[test]
+fn a_vm_whose_unresumed_file_does_not_load_boots() {
+    let (mut model, vm, to, memory) = lost_before_it_ran();
+    while !matches!(model.place(vm), Place::Revoked(_)) {
+        model.settle(1);
+    }
+    let step =
+        |model: &Model| model.state.vms[&vm].task.map(|id| model.state.tasks[&id].step.name());
+    for _ in 0..200 {
+        model.now += 250;
+        model
+            .state
+            .nodes
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|node| model.report(node));
+        model.plan();
+        if let Some(task) = model.state.vms[&vm].task {
+            let fate = if step(&model) == Some("load") { Fate::Refused } else { Fate::Done };
+            model.step(task, fate);
+        }
+    }
+    assert_ne!(model.place(vm).runner().unwrap().node, to);
+    assert!(model.memory(vm).is_some() && model.memory(vm) != memory);
+    let mut log = model.state.tasks.values().flat_map(|task| &task.log);
+    assert!(log.any(|line| format!("{line:?}").contains("the memory is given up")));
+}
+
+#[test]
+fn only_the_file_that_a_lost_runner_was_to_go_on_from_is_resumed() {
+    let (mut model, vm, _, _) = lost_before_it_ran();
+    let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
+    let Step::Activate { file: Some(file), .. } = task.step.clone() else { panic!("{task:?}") };
+    let is_resumed = |model: &Model, file: &StateFileRef| {
+        matches!(held_with(&model.state, vm, file.clone()), StepEvent::HeldUnresumed { .. })
+    };
+    assert!(!is_resumed(&model, &file), "its runner is not revoked");
+    while !matches!(model.place(vm), Place::Revoked(_)) {
+        model.settle(1);
+    }
+    assert!(is_resumed(&model, &file));
+    assert!(!is_resumed(&model, &StateFileRef { hash: [0xee; 32], ..file }));
 }
 
 #[test]

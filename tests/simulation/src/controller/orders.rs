@@ -9,7 +9,7 @@ use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
 use bellwether_core::state::{Dirtying, Runner};
 use bellwether_core::task::{Measures, Retry};
-use bellwether_core::{Attempt, StepEvent, Task, TaskKind, Vm, state_file};
+use bellwether_core::{Attempt, StepEvent, Task, TaskKind, Vm, saga, state_file};
 use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef};
 
 use super::Controller;
@@ -83,7 +83,7 @@ impl<'a> Orders<'a> {
             OrderReply::NotHeld { holder } => StepEvent::Busy { holder },
             OrderReply::Answer(Answer::TakenOver { handover: Some(handover) }) => {
                 let file = state_file::handed_over(Path::new(""), self.task.vm, &handover);
-                StepEvent::HeldWithState { file }
+                saga::held_with(&self.controller.state(), self.task.vm, file)
             }
             _ => StepEvent::Held,
         })

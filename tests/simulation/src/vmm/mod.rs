@@ -175,6 +175,7 @@ async fn drive(this: This) {
         let (call, responder) = this.driver.pop().await;
         this.begin().await;
         if matches!(call, VmmCall::Stop) {
+            this.leave_word().await;
             this.settle().await;
             responder.answer(Ok(Response::Vmm(VmmReply::Done)));
             // The answer is on its way before the process is gone.
@@ -525,6 +526,18 @@ impl Vmm {
         self.record_handover(Some(handover)).await?;
         self.world.oracle.borrow_mut().handed_over(self.vm, epoch);
         Ok(VmmReply::Done)
+    }
+
+    /// A sealed VM that is stopped is left as one that is handed over, if the storage takes that.
+    async fn leave_word(&self) {
+        let is_due = {
+            let state = self.state.borrow();
+            let is_left = state.locks.as_ref().is_some_and(|locks| locks.slot.handover.is_some());
+            state.phase == Phase::Sealed && state.arbiter == Arbiter::Storage && !is_left
+        };
+        if is_due {
+            let _nothing_depends_on_it = self.hand_over().await;
+        }
     }
 
     async fn seal(&self, generation: u64, phase: Phase) -> Result<VmmReply, Status> {
