@@ -71,12 +71,16 @@
 //! the next leader gives it again. A result that arrives late names a `step_no` that has passed
 //! and is ignored.
 
+mod unresumed;
+
 use std::cmp::Ordering;
 
 use bellwether_types::{
-    Arbiter, Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmId, VmState,
+    Arbiter, Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmState,
 };
 
+use self::unresumed::asks_claim_first;
+pub use self::unresumed::held_with;
 use crate::access;
 use crate::apply::is_due;
 use crate::fence::{self, Outlook};
@@ -314,47 +318,6 @@ fn prove(
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
         Liveness::Online => Some(ask_living(observed, task, vm, old)),
         Liveness::Unknown { .. } | Liveness::Joining => by_time(),
-    }
-}
-
-/// Whether a node that is back has not let the guest go on from its file, as far as it reports. A release would prove
-/// it gone and lose the memory; a takeover finds out more. That is tried once, since this node may hold the locks,
-/// and only if some node has room for it now.
-fn asks_claim_first(
-    state: &State,
-    observed: &Observed,
-    task: &Task,
-    vm: &Vm,
-    old: &Runner,
-) -> bool {
-    vm.epoch == old.epoch
-        && (vm.arbiter(), vm.desired) == (Arbiter::Storage, Desired::Running)
-        && reported(observed, vm, old) == Some(VmState::Restoring)
-        && was_to_resume(state, vm, old).is_some()
-        && planner::choose(state, &planner::Wish::of(task, vm)).is_ok()
-}
-
-/// The file from which a runner was to go on when it was lost. Only the task that ended by that knows it.
-fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a StateFileRef> {
-    let failed = |task: &&Task| task.vm == vm.id && matches!(task.outcome, Some(Err(_)));
-    state.tasks.values().rev().filter(failed).find_map(|task| match &task.step {
-        Step::Activate { attempt, file: Some(file), .. } | Step::Resume { attempt, file, .. } => {
-            (attempt.epoch == old.epoch).then_some(file)
-        }
-        _ => None,
-    })
-}
-
-/// What has come of a takeover whose claim says that no guest has run since `file` was sealed. That alone does not
-/// make it the VM, whose memory a person may have given up since ([ADR 0037](../../../docs/adr/0037-a-file-that-nobody-resumed.md)).
-pub fn held_with(state: &State, vm: VmId, file: StateFileRef) -> StepEvent {
-    let promised = state.vms.get(&vm).and_then(|vm| match &vm.place {
-        Place::Revoked(old) => was_to_resume(state, vm, old),
-        _ => None,
-    });
-    match promised.filter(|promised| (promised.epoch, promised.hash) == (file.epoch, file.hash)) {
-        Some(file) => StepEvent::HeldUnresumed { file: file.clone() },
-        None => StepEvent::HeldWithState { file },
     }
 }
 

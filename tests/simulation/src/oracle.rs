@@ -525,17 +525,6 @@ fn step(
 ) -> Result<(), String> {
     use Place::{Revoked, Runner, Sealed, Stopped};
     let fail = |text: &str| Err(format!("{text} on {event:?}"));
-    let proven = matches!(
-        event,
-        Some(
-            StepEvent::Proven(_)
-                | StepEvent::Released { .. }
-                | StepEvent::Held
-                | StepEvent::HeldWithState { .. }
-                | StepEvent::HeldUnresumed { .. }
-        )
-    );
-
     match (&before.place, &after.place) {
         (Stopped, Runner(_)) | (Sealed { .. }, Sealed { .. }) => Ok(()),
         (Runner(old), Sealed { file, .. }) => match event {
@@ -565,6 +554,27 @@ fn step(
             (Some(FenceProof::Storage { .. }), Some(StepEvent::Failed { .. })) => Ok(()),
             _ => fail("its memory is given up"),
         },
+        (Revoked(_), _) => step_of_revoked(before, after, event),
+        (from, to) => fail(&format!("{from:?} -> {to:?}")),
+    }
+}
+
+/// The same for a VM whose runner is lost.
+fn step_of_revoked(before: &Vm, after: &Vm, event: Option<&StepEvent>) -> Result<(), String> {
+    use Place::{Revoked, Runner, Sealed, Stopped};
+    let fail = |text: &str| Err(format!("{text} on {event:?}"));
+    let proven = matches!(
+        event,
+        Some(
+            StepEvent::Proven(_)
+                | StepEvent::Released { .. }
+                | StepEvent::Held
+                | StepEvent::HeldWithState { .. }
+                | StepEvent::HeldUnresumed { .. }
+        )
+    );
+
+    match (&before.place, &after.place) {
         (Revoked(old), Runner(new)) if old == new => match event {
             Some(StepEvent::Reinstated) => Ok(()),
             _ => fail("reinstated"),

@@ -384,22 +384,14 @@ fn a_vm_whose_unresumed_file_does_not_load_boots() {
     while !matches!(model.place(vm), Place::Revoked(_)) {
         model.settle(1);
     }
-    let step =
-        |model: &Model| model.state.vms[&vm].task.map(|id| model.state.tasks[&id].step.name());
+    let nodes: Vec<NodeId> = model.state.nodes.keys().copied().collect();
     for _ in 0..200 {
         model.now += 250;
-        model
-            .state
-            .nodes
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|node| model.report(node));
+        nodes.iter().for_each(|node| model.report(*node));
         model.plan();
         if let Some(task) = model.state.vms[&vm].task {
-            let fate = if step(&model) == Some("load") { Fate::Refused } else { Fate::Done };
-            model.step(task, fate);
+            let loads = matches!(model.state.tasks[&task].step, Step::Load(_));
+            model.step(task, if loads { Fate::Refused } else { Fate::Done });
         }
     }
     assert_ne!(model.place(vm).runner().unwrap().node, to);

@@ -1,0 +1,51 @@
+//! A runner that is lost while it is to go on from a sealed file. Whether its guest has run only the claim can say:
+//! the sealer has named the file there, and every start erases that first (ADR 0037).
+
+use bellwether_types::{Arbiter, StateFileRef, VmId, VmState};
+
+use super::reported;
+use crate::observe::Observed;
+use crate::planner;
+use crate::state::{Desired, Place, Runner, State, Vm};
+use crate::task::{Step, StepEvent, Task};
+
+/// Whether a node that is back has not let the guest go on from its file, as far as it reports. A release would prove
+/// it gone and lose the memory; a takeover finds out more. That is tried once, since this node may hold the locks,
+/// and only if some node has room for it now.
+pub(super) fn asks_claim_first(
+    state: &State,
+    observed: &Observed,
+    task: &Task,
+    vm: &Vm,
+    old: &Runner,
+) -> bool {
+    vm.epoch == old.epoch
+        && (vm.arbiter(), vm.desired) == (Arbiter::Storage, Desired::Running)
+        && reported(observed, vm, old) == Some(VmState::Restoring)
+        && was_to_resume(state, vm, old).is_some()
+        && planner::choose(state, &planner::Wish::of(task, vm)).is_ok()
+}
+
+/// The file from which a runner was to go on when it was lost. Only the task that ended by that knows it.
+fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a StateFileRef> {
+    let failed = |task: &&Task| task.vm == vm.id && matches!(task.outcome, Some(Err(_)));
+    state.tasks.values().rev().filter(failed).find_map(|task| match &task.step {
+        Step::Activate { attempt, file: Some(file), .. } | Step::Resume { attempt, file, .. } => {
+            (attempt.epoch == old.epoch).then_some(file)
+        }
+        _ => None,
+    })
+}
+
+/// What has come of a takeover whose claim says that no guest has run since `file` was sealed. That alone does not
+/// make it the VM, whose memory a person may have given up since.
+pub fn held_with(state: &State, vm: VmId, file: StateFileRef) -> StepEvent {
+    let promised = state.vms.get(&vm).and_then(|vm| match &vm.place {
+        Place::Revoked(old) => was_to_resume(state, vm, old),
+        _ => None,
+    });
+    match promised.filter(|promised| (promised.epoch, promised.hash) == (file.epoch, file.hash)) {
+        Some(file) => StepEvent::HeldUnresumed { file: file.clone() },
+        None => StepEvent::HeldWithState { file },
+    }
+}
