@@ -21,7 +21,7 @@ pub(super) fn asks_claim_first(
 ) -> bool {
     vm.epoch == old.epoch
         && (vm.arbiter(), vm.desired) == (Arbiter::Storage, Desired::Running)
-        && reported(observed, vm, old) == Some(VmState::Restoring)
+        && matches!(reported(observed, vm, old), Some(VmState::Starting | VmState::Restoring))
         && was_to_resume(state, vm, old).is_some()
         && planner::choose(state, &planner::Wish::of(task, vm)).is_ok()
 }
