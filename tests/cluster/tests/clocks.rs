@@ -50,8 +50,9 @@ async fn a_guest_that_was_saved_for_a_day_knows_what_time_it_is() -> Result<()> 
         admin.task_done(admin.save(VM).await?, SOON).await?;
         cluster.nodes().iter().try_for_each(|node| node.set_clock(seconds))?;
         admin.task_done(admin.restore(VM, "").await?, SOON).await?;
-        watch.ticks_on(SOON).await?;
-        let gap = watch.record().gap_at_move(mark).context("the guest never stood still")?;
+        // The first tick that it prints there may be one from before the save.
+        watch.verifies_again(SOON).await?;
+        let gap = watch.largest_gap(mark).context("the guest never stood still")?;
         ensure!((passed..passed + SOON).contains(&gap.inside), "{seconds} s: {gap:?}");
     }
     watch.check()?;
