@@ -60,8 +60,8 @@ failure ends it and prints the seed and the round. It runs a release build of it
 Options:
   --minutes N   How long to go on (10)
   --seed N      Chooses the faults and their moments (from the time of day)
-  --clusters N  Clusters side by side, which share the rounds out (1). A round waits for most of its
-                time, so two or three for each processor get more done
+  --clusters N  Clusters side by side, which share the rounds out (1). A round waits for much of its
+                time: on two processors three get more done than one, and than six
   --debug       Use the debug build, which the tests have made already; for one cluster";
 
 pub fn torture(arguments: &[&str]) -> Result<()> {
