@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::cluster::build_guest;
 use crate::command::{Profile, cargo, root, run};
-use crate::{package, setup, test_disk};
+use crate::{package, qemu, setup, test_disk};
 
 const HELP: &str = "\
 A cluster of real hosts on this machine: each host is a QEMU machine with Debian's kernel and KVM,
@@ -54,8 +54,8 @@ Example:
   cargo xtask lab down
 
 Needs about 3 GiB of memory, and packages that it installs if they are missing (qemu-system-x86,
-mmdebstrap, busybox-static). The first time it downloads 150 MB of Debian packages; LAB_MIRROR names
-another mirror. docs/lab.md explains steps and files.";
+qemu-utils, seabios, mmdebstrap, busybox-static); it removes none. The first time it downloads 150 MB of
+Debian packages; LAB_MIRROR names another mirror. docs/lab.md explains steps and files.";
 
 /// Directories in which the same bytes must be for an image to be the same.
 const RECIPE: &str = "deploy/lab";
@@ -146,6 +146,7 @@ fn status_of(arguments: &[&str]) -> Result<i32> {
     }
     let status = lab
         .args(words)
+        .env("PATH", qemu::search_path()?)
         .env("BELLWETHER_LAB_LAYER", place.join("layer.ext4"))
         .env("BELLWETHER_LAB_DIR", place.join("run"))
         .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use crate::command::{cargo, root, run, target_dir};
-use crate::setup;
+use crate::{qemu, setup};
 
 const HELP: &str = "\
 Boot Debian's kernel under bellwether-vmm, on a host with a standard KVM: a QEMU machine with
@@ -142,7 +142,8 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
     let mut command = Command::new("timeout");
     command
         .args(["--foreground", "--signal=KILL", &longest.as_secs().to_string()])
-        .args(["setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64"])
+        .args(["setpriv", "--pdeathsig", "KILL", qemu::PROGRAM])
+        .env("PATH", qemu::search_path()?)
         // The emulated AMD-V does not intercept XSETBV, so guests would lose what they enable by it. QEMU
         // goes on to offer AVX, which is nothing without it.
         .args(["-accel", "tcg,thread=multi,tb-size=256"])

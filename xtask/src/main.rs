@@ -3,6 +3,7 @@
 // A person reads what this prints.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod apt;
 mod check_deps;
 mod cluster;
 mod command;
@@ -11,6 +12,7 @@ mod linux;
 mod mutate;
 mod package;
 mod plot;
+mod qemu;
 mod scale;
 mod setup;
 mod sim;

@@ -2,11 +2,13 @@
 
 use std::fs::OpenOptions;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+use crate::apt::{self, Changes};
 use crate::command::{cargo, is_installed, options, run as run_command};
+use crate::qemu;
 
 const HELP: &str = "\
 Install what is missing on this machine.
@@ -17,6 +19,10 @@ Installs, only where missing: a C compiler and linker (apt: gcc, libc6-dev), the
 firmware, a boot loader and disk images for tests (acpica-tools, seabios, grub-common, grub-pc-bin,
 e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask demo`, `test` and `verify` do this
 themselves.
+
+It prints which packages apt will install or upgrade, and never removes one. Where installing QEMU for
+`lab` or `linux-guest` would remove a package, QEMU is unpacked into <target>/qemu and runs from there.
+Any other conflict is an error that names the packages.
 
 Options:
   --tools  Also build and install cargo-nextest (runs the tests in parallel) and cargo-deny
@@ -37,17 +43,19 @@ const TEST_PACKAGES: [(&str, &[&str]); 6] = [
 /// Not a program, but a file that is looked for where it is.
 const SEABIOS: (&str, &[&str]) = ("/usr/share/seabios/bios-256k.bin", &["seabios"]);
 /// What only the lab needs.
-const LAB_PACKAGES: [(&str, &[&str]); 6] = [
-    ("qemu-system-x86_64", &["qemu-system-x86"]),
+const LAB_PACKAGES: [(&str, &[&str]); 8] = [
+    (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("mmdebstrap", &["mmdebstrap"]),
     ("busybox", &["busybox-static"]),
     ("mke2fs", &["e2fsprogs"]),
     ("xz", &["xz-utils"]),
     ("setpriv", &["util-linux"]),
+    ("qemu-img", &["qemu-utils"]),
+    SEABIOS,
 ];
 /// What only Linux guests need.
 const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
-    ("qemu-system-x86_64", &["qemu-system-x86"]),
+    (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("busybox", &["busybox-static"]),
     ("lz4", &["lz4"]),
     ("socat", &["socat"]),
@@ -102,43 +110,62 @@ pub fn ensure_linux_packages() -> Result<()> {
 }
 
 fn ensure(packages: &[(&str, &[&str])]) -> Result<()> {
+    let is_present =
+        |program: &str| is_installed(program) || (program == qemu::PROGRAM && qemu::is_unpacked());
     let missing: Vec<&str> = packages
         .iter()
-        .filter(|(program, _)| !is_installed(program))
+        .filter(|(program, _)| !is_present(program))
         .flat_map(|(_, packages)| packages.iter().copied())
         .collect();
-    match missing.is_empty() {
-        true => Ok(()),
-        false => apt_install(&missing),
+    if missing.is_empty() {
+        return Ok(());
     }
-}
-
-fn apt_install(packages: &[&str]) -> Result<()> {
-    let wanted = packages.join(" ");
+    let wanted = missing.join(" ");
     if !is_installed("apt-get") {
         bail!("these packages are missing, and there is no apt-get to install them: {wanted}");
     }
-    eprintln!("installing {wanted}");
-    let by_hand = || format!("install them by hand: apt-get install {wanted}");
-    run_command(&mut apt(&["update", "-q"])).with_context(by_hand)?;
-    let mut words = vec!["install", "-q", "-y", "--no-install-recommends"];
-    words.extend(packages);
-    run_command(&mut apt(&words)).with_context(by_hand)
+    eprintln!("missing packages: {wanted}");
+    provide(&missing)
+        .with_context(|| format!("set up {wanted} (by hand: apt-get install {wanted})"))
 }
 
-/// Only root may install; sudo must not stop to ask for a password.
-fn apt(words: &[&str]) -> Command {
-    let is_root = Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout == b"0\n");
-    let mut command = match is_root {
-        true => Command::new("apt-get"),
-        false => {
-            let mut sudo = Command::new("sudo");
-            sudo.args(["-n", "env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]);
-            sudo
+fn provide(missing: &[&str]) -> Result<()> {
+    apt::update()?;
+    let plan = Plan::choose(missing, apt::simulate)?;
+    if !plan.install.is_empty() {
+        apt::install(&plan.install)?;
+    }
+    match plan.unpack_qemu {
+        true => qemu::unpack(&apt::simulate(&[qemu::PACKAGE])?),
+        false => Ok(()),
+    }
+}
+
+/// How missing packages are provided without removing any.
+#[derive(PartialEq, Eq, Debug)]
+struct Plan<'a> {
+    install: Vec<&'a str>,
+    unpack_qemu: bool,
+}
+
+impl<'a> Plan<'a> {
+    fn choose(missing: &[&'a str], simulate: impl Fn(&[&str]) -> Result<Changes>) -> Result<Self> {
+        let mut plan = Self { install: missing.to_vec(), unpack_qemu: false };
+        let mut removed = simulate(missing)?.removed;
+        if !removed.is_empty() && missing.contains(&qemu::PACKAGE) {
+            plan.install.retain(|package| *package != qemu::PACKAGE);
+            plan.unpack_qemu = true;
+            removed = simulate(&plan.install)?.removed;
         }
-    };
-    command.args(words).env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
-    command
+        if !removed.is_empty() {
+            bail!(
+                "installing {} would remove {}. Set-up removes no package, and has installed none of these",
+                plan.install.join(" "),
+                removed.join(" ")
+            );
+        }
+        Ok(plan)
+    }
 }
 
 /// Adds Rust's own tools. Without rustup a distribution's packages have to bring them, and the
@@ -181,5 +208,36 @@ pub fn check_kvm() -> Result<()> {
     match OpenOptions::new().read(true).write(true).open(device) {
         Ok(_) => Ok(()),
         Err(error) => bail!("cannot use {}: {error}\n{remedy}", device.display()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A machine on which installing `conflicting` removes `qemu-utils`.
+    fn machine(conflicting: &str) -> impl Fn(&[&str]) -> Result<Changes> {
+        move |packages| {
+            let conflicts = packages.contains(&conflicting);
+            Ok(Changes::parse(if conflicts { "Remv qemu-utils [1:10.0.2]" } else { "" }))
+        }
+    }
+
+    #[test]
+    fn without_a_conflict_everything_is_installed() {
+        let plan = Plan::choose(&[qemu::PACKAGE, "lz4"], machine("socat")).unwrap();
+        assert_eq!(plan, Plan { install: vec![qemu::PACKAGE, "lz4"], unpack_qemu: false });
+    }
+
+    #[test]
+    fn qemu_is_unpacked_where_installing_it_would_remove_a_package() {
+        let plan = Plan::choose(&[qemu::PACKAGE, "lz4"], machine(qemu::PACKAGE)).unwrap();
+        assert_eq!(plan, Plan { install: vec!["lz4"], unpack_qemu: true });
+    }
+
+    #[test]
+    fn any_other_removal_is_refused_by_name() {
+        let refused = Plan::choose(&[qemu::PACKAGE, "lz4"], machine("lz4")).unwrap_err();
+        assert!(refused.to_string().contains("lz4 would remove qemu-utils"), "{refused}");
     }
 }

@@ -1,0 +1,75 @@
+//! A private copy of QEMU under the target directory, for machines on which installing it would remove another
+//! package. Debian 12's `qemu-system-x86` conflicts with the `qemu-utils` of its backports, for example.
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::apt::{self, Changes};
+use crate::command::{Profile, output};
+
+pub const PROGRAM: &str = "qemu-system-x86_64";
+pub const PACKAGE: &str = "qemu-system-x86";
+
+/// The directory of the launcher, inside the copy.
+const LAUNCHER_DIR: &str = "launcher";
+/// Libraries and firmware that were installed already are not in the copy, so both places are searched.
+const LAUNCHER: &str = r#"#!/bin/sh
+tree=${0%/*}/..
+export LD_LIBRARY_PATH="$tree/usr/lib/x86_64-linux-gnu:$tree/lib/x86_64-linux-gnu"
+export QEMU_MODULE_DIR="$tree/usr/lib/x86_64-linux-gnu/qemu"
+for firmware in /usr/share/qemu /usr/share/seabios /usr/lib/ipxe/qemu; do
+    set -- "$@" -L "$tree$firmware" -L "$firmware"
+done
+exec "$tree/usr/bin/qemu-system-x86_64" "$@"
+"#;
+
+fn directory() -> PathBuf {
+    Profile::Dev.directory().with_file_name("qemu")
+}
+
+/// Whether there is a copy that runs. One that lacks a library, because the machine has changed, does not count.
+pub fn is_unpacked() -> bool {
+    let version = launcher(&directory()).arg("--version").output();
+    version.is_ok_and(|version| version.status.success())
+}
+
+/// Makes the copy from the packages that apt would have installed.
+pub fn unpack(changes: &Changes) -> Result<()> {
+    let tree = directory();
+    eprintln!(
+        "installing {PACKAGE} would remove {}, so it is not installed: it is unpacked into {} and runs from there",
+        changes.removed.join(" "),
+        tree.display()
+    );
+    if tree.exists() {
+        fs::remove_dir_all(&tree).with_context(|| format!("remove {}", tree.display()))?;
+    }
+    apt::unpack(changes, &tree)?;
+    // The launcher comes last: a copy that was interrupted has none, and is made again.
+    write_launcher(&tree).with_context(|| format!("write the launcher in {}", tree.display()))?;
+    output(launcher(&tree).arg("--version")).map(drop).context("run the unpacked QEMU")
+}
+
+/// PATH for programs that start QEMU. An installed QEMU comes first.
+pub fn search_path() -> Result<OsString> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let copy = std::path::absolute(directory().join(LAUNCHER_DIR))?;
+    let copy = copy.is_dir().then_some(copy);
+    std::env::join_paths(std::env::split_paths(&path).chain(copy)).context("add QEMU to PATH")
+}
+
+fn launcher(tree: &Path) -> Command {
+    Command::new(tree.join(LAUNCHER_DIR).join(PROGRAM))
+}
+
+fn write_launcher(tree: &Path) -> std::io::Result<()> {
+    let directory = tree.join(LAUNCHER_DIR);
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join(PROGRAM), LAUNCHER)?;
+    fs::set_permissions(directory.join(PROGRAM), fs::Permissions::from_mode(0o755))
+}
