@@ -36,6 +36,8 @@ mkdir -p "$tree/export" "$tree/srv/bellwether"
 install -D -m 755 "$here/../nfs/bellwether-nfs-revoke" "$tree/usr/sbin/bellwether-nfs-revoke"
 install -m 755 "$agent" "$tree/usr/lib/lab/agent"
 install -D -m 644 "$guest" "$tree/usr/share/lab/guest.elf"
+# Our packages depend on it; guests without a kernel boot through it.
+install -D -m 644 /usr/share/seabios/bios-256k.bin "$tree/usr/share/seabios/bios-256k.bin"
 mke2fs -q -t ext4 -O ^has_journal,^metadata_csum -m 0 -U 6b5f2c1e-0000-4000-8000-000000000003 \
     -E hash_seed=6b5f2c1e-0000-4000-8000-000000000004,root_owner=0:0 -d "$tree" \
     "$work/layer.ext4" "$(($(du -sm "$tree" | cut -f1) * 12 / 10 + 8))M" >/dev/null

@@ -2,7 +2,9 @@
 # Makes an ordinary disk image of Debian, which boots by itself: a partition, GRUB before it, systemd and a
 # login on the serial port.
 #
-#   disk.sh OUT   ->  OUT/debian.raw
+#   disk.sh OUT [FILES]   ->  OUT/debian.raw
+#
+# FILES: a directory whose contents are copied over the new system.
 #
 # Needs no root and no loop device: mmdebstrap unpacks and configures the packages in a namespace of its
 # own, and there the file system is made from the directory.
@@ -13,6 +15,9 @@ trap 'rm -rf "$work"' EXIT
 # In a namespace its owner is somebody else.
 chmod 777 "$work"
 export work
+mkdir "$work/files"
+[ -z "${2:-}" ] || cp -r "$2/." "$work/files"
+chmod -R a+rX "$work/files"
 
 # What an installer would have done, and then the file system; $1 is the new system.
 cat >"$work/finish" <<'FINISH'
@@ -29,13 +34,15 @@ menuentry "Debian" {
     initrd /initrd.img
 }
 MENU
+cp -r "$work/files/." "$1"
 chroot "$1" grub-mkimage -O i386-pc -p "(hd0,msdos1)/boot/grub" -o /boot/grub/core.img biosdisk part_msdos ext2
 cp "$1/boot/grub/core.img" "$1/usr/lib/grub/i386-pc/boot.img" "$work/"
 rm -rf "$1"/var/cache/apt/*.bin "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/*
 # Without what is mounted in it.
 mkdir "$work/root"
 mount --bind "$1" "$work/root"
-mke2fs -q -t ext4 -d "$work/root" "$work/root.ext4" "$(($(du -smx "$work/root" | cut -f1) * 12 / 10 + 64))M" >/dev/null
+# With the 4 KiB blocks of an ordinary installation, although it is small.
+mke2fs -q -t ext4 -T default -d "$work/root" "$work/root.ext4" "$(($(du -smx "$work/root" | cut -f1) * 12 / 10 + 64))M" >/dev/null
 umount "$work/root"
 FINISH
 

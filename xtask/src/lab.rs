@@ -4,6 +4,7 @@
 //! deploy/lab/image.sh   Debian's packages       ->  <target>/lab-hosts/   kept until the recipe changes
 //! cargo xtask package   our programs            ->  <target>/package/
 //! deploy/lab/layer.sh   ours, over Debian       ->  <target>/lab-hosts/   every time
+//! deploy/lab/debian.sh  a Debian guest's disk   ->  <target>/lab-hosts/   when the lab needs it; kept
 //! bellwether-lab        machines, networks, cluster, scenarios
 //! ```
 
@@ -28,6 +29,7 @@ Commands:
   up         Boot hosts, make a cluster of them, and take commands
              [--nodes N]  hosts beside the storage host, 1 to 5; 3 if nothing is said
              [--keep]     leave it running in the background
+             [--debian]   with the image for the step `vm NAME from a debian image`
   run        Run scenarios: `run power-loss freeze-and-thaw`, `run FILE`, `run --standard`, `run --all`
              [--json]     print what was measured
              [--times N]  run each of them so often
@@ -148,6 +150,7 @@ fn status_of(arguments: &[&str]) -> Result<i32> {
         .args(words)
         .env("PATH", qemu::search_path()?)
         .env("BELLWETHER_LAB_LAYER", place.join("layer.ext4"))
+        .env("BELLWETHER_LAB_DEBIAN_SCRIPT", root().join(RECIPE).join("debian.sh"))
         .env("BELLWETHER_LAB_DIR", place.join("run"))
         .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))
         .status()

@@ -38,6 +38,8 @@ const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 pub struct Plan {
     pub nodes: u8,
     pub image: Image,
+    /// The qcow2 image of the Debian guest, if the nodes are to have it.
+    pub debian: Option<PathBuf>,
     /// For disks and logs; made anew.
     pub directory: PathBuf,
 }
@@ -73,7 +75,8 @@ impl Lab {
         let mut lab = Self::empty(&plan.directory)?;
         lab.add(plan, Spec::of(Role::Storage, STORAGE, 100))?;
         for index in 1..=plan.nodes {
-            lab.add(plan, Spec::of(Role::Node, &format!("node{index}"), index))?;
+            let node = Spec::of(Role::Node, &format!("node{index}"), index);
+            lab.add(plan, Spec { extra_disk: plan.debian.clone(), ..node })?;
         }
         Ok(lab)
     }
@@ -81,8 +84,8 @@ impl Lab {
     /// One host by itself, which has a disk with test programs.
     pub fn for_tests(plan: &Plan, name: &str, programs: &Path) -> Result<Self> {
         let mut lab = Self::empty(&plan.directory)?;
-        let programs = Some(programs.to_owned());
-        lab.add(plan, Spec { programs, ..Spec::of(Role::Tests, name, 1) })?;
+        let extra_disk = Some(programs.to_owned());
+        lab.add(plan, Spec { extra_disk, ..Spec::of(Role::Tests, name, 1) })?;
         Ok(lab)
     }
 

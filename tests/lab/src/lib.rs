@@ -15,6 +15,7 @@
 pub mod channel;
 pub mod cluster;
 pub mod console;
+pub mod debian;
 pub mod door;
 pub mod fabric;
 pub mod failover;

@@ -33,8 +33,8 @@ pub struct Spec {
     pub processors: u32,
     /// The size of its own disk.
     pub disk_mib: u64,
-    /// A disk with test programs. What the host writes on it is forgotten.
-    pub programs: Option<PathBuf>,
+    /// A fourth disk: test programs, or a guest's image. What the host writes on it is forgotten.
+    pub extra_disk: Option<PathBuf>,
 }
 
 impl Spec {
@@ -53,7 +53,7 @@ impl Spec {
             memory_mib,
             processors,
             disk_mib,
-            programs: None,
+            extra_disk: None,
         }
     }
 }
@@ -192,10 +192,10 @@ impl Machine {
     fn drives(&self) -> Vec<String> {
         let shared = "readonly=on,file.locking=off";
         let base = self.image.base.join("root.ext4");
-        let programs = self.spec.programs.iter().map(|disk| (disk, "snapshot=on,file.locking=off"));
+        let extra = self.spec.extra_disk.iter().map(|disk| (disk, "snapshot=on,file.locking=off"));
         [(&base, shared), (&self.image.layer, shared), (&self.disk, "discard=unmap")]
             .into_iter()
-            .chain(programs)
+            .chain(extra)
             .enumerate()
             .flat_map(|(at, (file, options))| {
                 // A comma ends a value here, unless it is doubled.

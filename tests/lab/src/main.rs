@@ -13,8 +13,8 @@ use bellwether_lab::door::{Visit, Wish};
 use bellwether_lab::lab::{Lab, Plan};
 use bellwether_lab::machine::Image;
 use bellwether_lab::programs::{Program, TestHost};
-use bellwether_lab::scenario::{Library, Report, Runner, Scenario};
-use bellwether_lab::{cluster, shell, visitor};
+use bellwether_lab::scenario::{Library, Report, Runner, Scenario, Step};
+use bellwether_lab::{cluster, debian, shell, visitor};
 use clap::{Args, Parser, Subcommand};
 
 #[derive(Parser)]
@@ -29,6 +29,9 @@ struct Arguments {
     /// The file with our programs.
     #[arg(long, env = "BELLWETHER_LAB_LAYER", hide = true)]
     layer: Option<PathBuf>,
+    /// The script that makes the Debian guest's image.
+    #[arg(long, env = "BELLWETHER_LAB_DEBIAN_SCRIPT", hide = true)]
+    debian_script: Option<PathBuf>,
     /// Directory for disks and logs.
     #[arg(long, env = "BELLWETHER_LAB_DIR", hide = true)]
     directory: PathBuf,
@@ -54,6 +57,9 @@ enum Command {
         /// Leave it running in the background; `lab down` ends it.
         #[arg(long)]
         keep: bool,
+        /// Give the nodes the image for the step `vm NAME from a debian image`.
+        #[arg(long)]
+        debian: bool,
         #[arg(long, hide = true, conflicts_with = "keep")]
         background: bool,
     },
@@ -148,13 +154,17 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<i32> {
     let directory = &arguments.directory;
     match &arguments.command {
-        Command::Up { nodes, keep: true, .. } => {
+        Command::Up { nodes, keep: true, debian, .. } => {
             let count = nodes.nodes.to_string();
-            visitor::start(directory, &["up", "--background", "--nodes", &count])?;
+            let mut words = vec!["up", "--background", "--nodes", &count];
+            words.extend(debian.then_some("--debian"));
+            visitor::start(directory, &words)?;
             println!("the lab runs in the background; `cargo xtask lab down` ends it");
             Ok(0)
         }
-        Command::Up { nodes, background, .. } => keep_up(arguments, nodes.nodes, *background),
+        Command::Up { nodes, debian, background, .. } => {
+            keep_up(up(arguments, nodes.nodes, *debian)?, *background)
+        }
         Command::Scenarios => {
             library(arguments)?.print(&mut std::io::stdout())?;
             Ok(0)
@@ -176,11 +186,12 @@ fn library(arguments: &Arguments) -> Result<Library> {
     Library::read(&arguments.scenarios)
 }
 
-fn up(arguments: &Arguments, nodes: u8) -> Result<Lab> {
+fn up(arguments: &Arguments, nodes: u8, with_debian: bool) -> Result<Lab> {
     if let Some(visit) = Visit::find(&arguments.directory)? {
         bail!("a lab is up already (process {}); `lab down` ends it", visit.notice.pid);
     }
-    let mut lab = Lab::make(&plan(arguments, nodes))?;
+    let debian = with_debian.then(|| debian_image(arguments)).transpose()?;
+    let mut lab = Lab::make(&Plan { debian, ..plan(arguments, nodes) })?;
     eprintln!("the timeline of all hosts: {}", lab.timeline.path().display());
     for host in lab.hosts() {
         lab.switch_on(&host)?;
@@ -194,11 +205,18 @@ fn up(arguments: &Arguments, nodes: u8) -> Result<Lab> {
     Ok(lab)
 }
 
+/// Made on first use, because that takes minutes, and kept beside the lab's directory.
+fn debian_image(arguments: &Arguments) -> Result<PathBuf> {
+    let script =
+        arguments.debian_script.as_ref().context("start the lab with `cargo xtask lab`")?;
+    debian::ensure_image(script, arguments.directory.parent().unwrap_or(&arguments.directory))
+}
+
 fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     // Only commands that boot hosts are given them.
     let (base, layer) = (arguments.image.clone(), arguments.layer.clone());
     let image = Image { base: base.unwrap_or_default(), layer: layer.unwrap_or_default() };
-    Plan { nodes, image, directory: arguments.directory.clone() }
+    Plan { nodes, image, debian: None, directory: arguments.directory.clone() }
 }
 
 /// What fails is tried once more, as `cargo xtask test` does on a machine with a KVM: slow hosts miss their times,
@@ -258,8 +276,7 @@ fn say(lab: &Lab, text: &str) {
     eprintln!("{:>7.1} s  {text}", lab.timeline.now().as_secs_f64());
 }
 
-fn keep_up(arguments: &Arguments, nodes: u8, background: bool) -> Result<i32> {
-    let mut lab = up(arguments, nodes)?;
+fn keep_up(mut lab: Lab, background: bool) -> Result<i32> {
     let (sender, requests) = channel();
     if !background {
         println!("{}", shell::HELP);
@@ -289,7 +306,9 @@ fn run_scenarios(arguments: &Arguments) -> Result<i32> {
         bail!("which scenarios? `lab scenarios` names those that come with the source");
     }
     let scenarios: Vec<&Scenario> = (0..*times).flat_map(|_| &once).collect();
-    let mut place = Place::find(arguments, nodes.nodes)?;
+    let mut lines = once.iter().flat_map(|scenario| &scenario.lines);
+    let with_debian = lines.any(|line| matches!(line.step, Step::DebianVm { .. }));
+    let mut place = Place::find(arguments, nodes.nodes, with_debian)?;
     let mut reports = Vec::new();
     for scenario in scenarios {
         let report = place.run(scenario)?;
@@ -309,13 +328,13 @@ enum Place {
 }
 
 impl Place {
-    fn find(arguments: &Arguments, nodes: u8) -> Result<Self> {
+    fn find(arguments: &Arguments, nodes: u8, with_debian: bool) -> Result<Self> {
         match Visit::find(&arguments.directory)? {
             Some(visit) => {
                 eprintln!("in the lab that is up (process {})", visit.notice.pid);
                 Ok(Self::Visited(visit))
             }
-            None => Ok(Self::Own(Box::new(up(arguments, nodes)?))),
+            None => Ok(Self::Own(Box::new(up(arguments, nodes, with_debian)?))),
         }
     }
 

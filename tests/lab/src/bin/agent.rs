@@ -2,13 +2,15 @@
 //! of the machine. It touches no network and no shared storage, so it answers when both are dead.
 //!
 //! Under the name `fence_lab` it is a fence agent: it asks the lab for the power switch of a host,
-//! through the hand in its own host.
+//! through the hand in its own host. With the argument `peer` it is the other end of the Debian guest's
+//! TCP connection.
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stderr)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::ExitStatusExt;
@@ -19,6 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use bellwether_lab::debian::peer;
 use bellwether_lab::wire::{FromHost, Outcome, PORT_NAME, ToHost};
 
 const FENCE_AGENT: &str = "fence_lab";
@@ -32,8 +35,16 @@ fn main() -> Result<ExitCode> {
     let name = std::env::args().next().unwrap_or_default();
     match Path::new(&name).file_name().is_some_and(|name| name == FENCE_AGENT) {
         true => fence(),
+        false if std::env::args().nth(1).is_some_and(|word| word == "peer") => serve_peer(),
         false => hand().map(|()| ExitCode::SUCCESS),
     }
+}
+
+fn serve_peer() -> Result<ExitCode> {
+    let log = File::create(peer::LOG_PATH).with_context(|| format!("create {}", peer::LOG_PATH))?;
+    let listener = TcpListener::bind(peer::ADDRESS);
+    peer::serve(&listener.with_context(|| format!("listen on {}", peer::ADDRESS))?, log)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn hand() -> Result<()> {

@@ -1,5 +1,6 @@
 //! Scenarios: what is done to a cluster, and what must hold. docs/lab.md describes the format.
 
+mod debian;
 mod library;
 mod parse;
 mod run;

@@ -27,6 +27,7 @@ pub struct Line {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     Vm { vm: String, node: Option<String>, form: VmForm },
+    DebianVm { vm: String },
     Let { name: String, value: Value },
     PowerOff { host: String },
     PowerOn { host: String },
@@ -170,6 +171,14 @@ pub enum Expectation {
     NoIoErrors {
         vm: String,
     },
+    /// The Debian guest's first TCP connection is its only one, and carries new records.
+    KeepsConnection {
+        vm: String,
+    },
+    /// The Debian guest has booted again, and has found every record that it had flushed.
+    RecoveredRecords {
+        vm: String,
+    },
     /// The NFS server takes what this node writes.
     StorageTakes {
         node: String,
@@ -216,6 +225,7 @@ impl Step {
             ["vm", vm, "under", "lease"] => Self::vm(vm, None, VmForm::UnderLease),
             ["vm", vm, "on", "a", "lun"] => Self::vm(vm, None, VmForm::OnLun),
             ["vm", vm, "on", node] => Self::vm(vm, Some(host(node)), VmForm::Ordinary),
+            ["vm", vm, "from", "a", "debian", "image"] => Self::DebianVm { vm: host(vm) },
             ["let", name, "=", value @ ..] => {
                 Self::Let { name: host(name), value: Value::parse(value)? }
             }
@@ -324,6 +334,8 @@ impl Expectation {
             ["vm", vm, "never", "rebooted"] => Self::NeverRebooted { vm: owned(vm) },
             ["vm", vm, "keeps", "ticking"] => Self::KeepsTicking { vm: owned(vm) },
             ["vm", vm, "silent", "on", host] => Self::Silent { vm: owned(vm), host: owned(host) },
+            ["vm", vm, "keeps", "its", "connection"] => Self::KeepsConnection { vm: owned(vm) },
+            ["vm", vm, "recovered", "its", "records"] => Self::RecoveredRecords { vm: owned(vm) },
             ["vm", vm, "intact"] => Self::Intact { vm: owned(vm) },
             ["vm", vm, "no", "io", "errors"] => Self::NoIoErrors { vm: owned(vm) },
             ["lun", "of", vm, "refuses", host] => {

@@ -54,9 +54,18 @@ pub(super) struct OwnVm {
     pub boots: usize,
 }
 
+/// What is on the disk of a stopped VM.
+pub(super) struct DiskVerdict {
+    pub records: u64,
+    pub acknowledged: u64,
+    pub faults: Vec<String>,
+}
+
 pub struct Runner<'a> {
     pub(super) lab: &'a mut Lab,
     pub(super) vms: BTreeMap<String, OwnVm>,
+    /// The one of them that runs Debian instead of the test guest.
+    pub(super) debian_vm: Option<String>,
     pub(super) names: BTreeMap<String, String>,
     pub(super) first_fault: Option<Duration>,
     pub(super) last_event: u64,
@@ -70,7 +79,7 @@ const SETTLE: Duration = Duration::from_secs(180);
 impl<'a> Runner<'a> {
     pub fn new(lab: &'a mut Lab) -> Self {
         let (vms, names) = (BTreeMap::new(), BTreeMap::new());
-        Self { lab, vms, names, first_fault: None, last_event: 0, pace_mib_s: 0 }
+        Self { lab, vms, debian_vm: None, names, first_fault: None, last_event: 0, pace_mib_s: 0 }
     }
 
     pub fn lab(&mut self) -> &mut Lab {
@@ -174,24 +183,37 @@ impl<'a> Runner<'a> {
     /// Stops the VM and reads what is on its disk.
     fn judge(&mut self, vm: &str, reports: &mut Vec<VmReport>) -> Result<()> {
         let stopped = cluster::stop_vm(self.lab, vm);
-        let sectors = cluster::read_journal(self.lab, vm)?;
+        let DiskVerdict { records, acknowledged, mut faults } = match self.is_debian(vm) {
+            true => {
+                // The check replays the file system's journal, so the guest must be gone.
+                ensure!(stopped.is_ok(), "VM {vm} could not be stopped: {stopped:?}");
+                self.judge_debian_disk(vm)?
+            }
+            false => self.judge_journal(vm)?,
+        };
         let heard = self.lab.watch.vm(&self.vms[vm].id);
-        let journal = Journal::judge(&sectors, heard.acknowledged);
-        let mut faults: Vec<String> = journal.faults.iter().map(ToString::to_string).collect();
         faults.extend(heard.fatal.iter().map(|line| format!("the guest said {line}")));
         let report = VmReport {
             vm: vm.to_owned(),
             longest_silence_s: heard.longest_silence.as_secs_f64(),
             boots: heard.boots(),
-            records: journal.records,
-            acknowledged: heard.acknowledged,
+            records,
+            acknowledged,
             io_errors: heard.io_errors,
             faults,
         };
         self.lab.note(&format!("judged: {report:?}"));
         reports.push(report);
-        ensure!(journal.records > 0, "VM {vm} wrote no record at all");
+        ensure!(records > 0, "VM {vm} wrote no record at all");
         stopped
+    }
+
+    fn judge_journal(&self, vm: &str) -> Result<DiskVerdict> {
+        let sectors = cluster::read_journal(self.lab, vm)?;
+        let acknowledged = self.lab.watch.vm(&self.vms[vm].id).acknowledged;
+        let journal = Journal::judge(&sectors, acknowledged);
+        let faults = journal.faults.iter().map(ToString::to_string).collect();
+        Ok(DiskVerdict { records: journal.records, acknowledged, faults })
     }
 }
 
@@ -232,6 +254,7 @@ impl Step {
         !matches!(
             self,
             Self::Vm { .. }
+                | Self::DebianVm { .. }
                 | Self::Let { .. }
                 | Self::Wait { .. }
                 | Self::Expect { .. }

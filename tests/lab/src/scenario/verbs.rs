@@ -26,6 +26,7 @@ impl Runner<'_> {
     pub fn step(&mut self, step: &Step) -> Result<()> {
         match step {
             Step::Vm { vm, node, form } => self.vm(vm, node.as_deref(), *form),
+            Step::DebianVm { vm } => self.debian_vm(vm),
             Step::Let { name, value } => self.assign(name, value),
             Step::PowerOff { host } => self.lab.switch_off(&self.name(host)?),
             Step::PowerOn { host } => {
@@ -322,6 +323,8 @@ impl Runner<'_> {
             Expectation::KeepsTicking { vm } => self.keeps_ticking(vm, within),
             Expectation::Silent { vm, host } => self.silent(vm, &self.name(host)?, within),
             Expectation::NeverRebooted { vm } => self.never_rebooted(vm),
+            Expectation::KeepsConnection { vm } => self.keeps_connection(vm, within),
+            Expectation::RecoveredRecords { vm } => self.recovered_records(vm, within),
             Expectation::Intact { vm } => self.intact(vm),
             Expectation::StorageTakes { node, takes } => {
                 let address = cluster::storage_address(&self.name(node)?);
@@ -419,6 +422,7 @@ impl Runner<'_> {
 
     /// While it runs: the newest record may still be under way, so only older ones are judged.
     fn intact(&mut self, vm: &str) -> Result<()> {
+        ensure!(!self.is_debian(vm), "only the test guest's disk can be read while it runs");
         let sectors = cluster::read_journal(self.lab, vm)?;
         let journal = crate::journal::Journal::judge(&sectors, 0);
         match journal.faults.first() {

@@ -1,0 +1,98 @@
+//! A Debian guest in the lab's cluster: its image, its network, and its disk as the storage host sees it.
+//! What runs inside it is in `deploy/lab/debian/`.
+
+pub mod peer;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cluster::{any_well, bell_json, bell_within};
+use crate::lab::{Lab, STORAGE};
+
+/// The qcow2 image, which nodes have as their fourth disk.
+const IMAGE_DEVICE: &str = "/dev/vdd";
+const RECORDS: &str = "/var/lib/lab-records";
+/// Where `tests/linux/disk.sh` puts the partition.
+const PARTITION_OFFSET: &str = "1MiB";
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Puts a node's NIC on the guests' network into a bridge, once for each boot.
+const MAKE_BRIDGE: &str = "
+    set -e
+    [ ! -e /sys/class/net/br0 ] || exit 0
+    modprobe -a tun bridge
+    ip link add br0 type bridge
+    ip link set eth2 master br0
+    ip link set br0 up
+";
+/// Starts the peer with an empty log.
+const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
+
+/// Runs `deploy/lab/debian.sh`, which keeps the image in `directory`. Returns the image's path.
+pub fn ensure_image(script: &Path, directory: &Path) -> Result<PathBuf> {
+    let made = Command::new(script).arg(directory).stderr(Stdio::inherit()).output();
+    let made = made.with_context(|| format!("start {}", script.display()))?;
+    ensure!(made.status.success(), "{} could not make the Debian image", script.display());
+    Ok(String::from_utf8(made.stdout)?.trim_end().into())
+}
+
+/// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
+pub fn create_vm(lab: &mut Lab, name: &str) -> Result<String> {
+    let from = any_well(lab)?;
+    lab.exec_ok(&from, &["test", "-b", IMAGE_DEVICE], COMMAND_TIMEOUT)
+        .context("this lab has no Debian image: end it, and start it with `lab up --debian`")?;
+    lab.exec_ok(STORAGE, &["sh", "-c", START_PEER], COMMAND_TIMEOUT)?;
+    for node in lab.nodes() {
+        lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
+    }
+    let path = format!("/srv/bellwether/{name}.raw");
+    let import = ["disk", "import", IMAGE_DEVICE, "--format", "qcow2", "--to", &path];
+    let imported = bell_within(lab, &from, &import, IMPORT_TIMEOUT)?;
+    lab.note(imported.trim());
+    let disk = format!("path={path},format=raw");
+    let hardware = ["--memory", "256M", "--disk", &disk, "--nic", "bridge=br0"];
+    let made =
+        bell_json(lab, &from, &[&["vm", "create", name, "--start"][..], &hardware].concat())?;
+    let id = made["vm"]["id"].as_str().context("the JSON of `bell vm create` names no id")?;
+    Ok(id.to_owned())
+}
+
+pub fn peer_log(lab: &Lab) -> Result<peer::Log> {
+    peer::Log::parse(&lab.exec_ok(STORAGE, &["cat", peer::LOG_PATH], COMMAND_TIMEOUT)?)
+}
+
+/// The disk of a stopped VM, read on the storage host without the help of the guest or a VMM.
+pub struct Disk {
+    /// What e2fsck has found wrong.
+    pub damage: Option<String>,
+    /// The contents of the guest's file.
+    pub records: String,
+}
+
+impl Disk {
+    /// The disk does not boot afterwards: only its partition is left, because e2fsck cannot replay the journal
+    /// of a file system that begins at an offset.
+    pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
+        let partition = format!("/export/{name}.raw");
+        let cut = ["fallocate", "--collapse-range", "--length", PARTITION_OFFSET, &partition];
+        lab.exec_ok(STORAGE, &cut, COMMAND_TIMEOUT)?;
+        // The guest was switched off with its file system mounted, so the journal is replayed first.
+        let fsck =
+            |options| lab.exec(STORAGE, &["e2fsck", options, &partition], "", COMMAND_TIMEOUT);
+        let (replay, check) = (fsck("-p")?, fsck("-fn")?);
+        // e2fsck(8): 1 is "corrected", 4 "errors left"; from 8 on it could not do its work.
+        for run in [&replay, &check] {
+            ensure!(run.code < 8, "e2fsck ended with {}: {}", run.code, run.stderr.trim());
+        }
+        let damaged = [replay, check].into_iter().find(|run| run.code >= 4);
+        let read = ["debugfs", "-R", &format!("cat {RECORDS}"), &partition];
+        Ok(Self {
+            damage: damaged.map(|run| format!("its file system is damaged: {}", run.stdout.trim())),
+            records: lab.exec_ok(STORAGE, &read, COMMAND_TIMEOUT)?,
+        })
+    }
+}

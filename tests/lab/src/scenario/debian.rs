@@ -1,0 +1,80 @@
+//! The steps and checks of a VM that boots Debian.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+
+use super::Runner;
+use super::run::{DiskVerdict, OwnVm};
+use crate::cluster::retry;
+use crate::debian::{self, Disk, peer::Log};
+
+/// Firmware, GRUB, kernel and systemd under nested emulation. This only ends a boot that hangs.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The first new record may have been in flight already. The guest sends each further one only after the
+/// acknowledgement of the one before, so these prove that data flows in both directions.
+const RECORDS_THAT_PROVE_A_CONNECTION: usize = 5;
+
+impl Runner<'_> {
+    /// Creates the VM, and waits until the peer has acknowledged its first record.
+    pub(super) fn debian_vm(&mut self, vm: &str) -> Result<()> {
+        if let Some(other) = &self.debian_vm {
+            bail!("a scenario can have one Debian VM, and this one has {other}");
+        }
+        let id = debian::create_vm(self.lab, vm)?;
+        self.vms.insert(vm.to_owned(), OwnVm { id, boots: 0 });
+        self.debian_vm = Some(vm.to_owned());
+        // Listening to the console costs the hosts less than polling the peer.
+        self.await_tick(vm, BOOT_TIMEOUT)?;
+        self.await_log("its first record", BOOT_TIMEOUT, |log| log.acknowledged().next().is_some())
+            .map(drop)
+    }
+
+    /// The guest's first connection is its only one, and still carries records.
+    pub(super) fn keeps_connection(&mut self, vm: &str, within: Duration) -> Result<()> {
+        self.ensure_debian(vm)?;
+        let count = |log: &Log| log.only_connection().map(|only| only.flushed.len());
+        let wanted = count(&debian::peer_log(self.lab)?)? + RECORDS_THAT_PROVE_A_CONNECTION;
+        let is_decided = |log: &Log| count(log).ok().is_none_or(|count| count >= wanted);
+        count(&self.await_log("new records on the same connection", within, is_decided)?).map(drop)
+    }
+
+    /// The guest has booted again, and has found every record that the peer acknowledged before.
+    pub(super) fn recovered_records(&mut self, vm: &str, within: Duration) -> Result<()> {
+        self.ensure_debian(vm)?;
+        let log = self.await_log("the records of another boot", within, Log::has_rebooted)?;
+        if let Some(loss) = log.lost_at_boots() {
+            bail!(loss);
+        }
+        let counts: Vec<usize> = log.connections.iter().map(|it| it.flushed.len()).collect();
+        self.lab.note(&format!("no record is lost; acknowledged in each boot: {counts:?}"));
+        Ok(())
+    }
+
+    /// Compares the disk of the stopped VM with what the peer has acknowledged.
+    pub(super) fn judge_debian_disk(&self, vm: &str) -> Result<DiskVerdict> {
+        let log = debian::peer_log(self.lab)?;
+        let disk = Disk::inspect(self.lab, vm)?;
+        let faults = [log.lost_at_boots(), log.lost_from(&disk.records), disk.damage];
+        Ok(DiskVerdict {
+            records: disk.records.lines().count() as u64,
+            acknowledged: log.acknowledged().count() as u64,
+            faults: faults.into_iter().flatten().collect(),
+        })
+    }
+
+    pub(super) fn is_debian(&self, vm: &str) -> bool {
+        self.debian_vm.as_deref() == Some(vm)
+    }
+
+    fn ensure_debian(&self, vm: &str) -> Result<()> {
+        ensure!(self.is_debian(vm), "this needs a VM made with `vm {vm} from a debian image`");
+        Ok(())
+    }
+
+    fn await_log(&self, what: &str, limit: Duration, is_so: impl Fn(&Log) -> bool) -> Result<Log> {
+        retry(&self.lab.timeline, what, limit, || {
+            Ok(Some(debian::peer_log(self.lab)?).filter(&is_so))
+        })
+    }
+}
