@@ -1,4 +1,5 @@
-//! `bellwether-nfs-revoke`, which a fence agent calls on an NFS server, with a stand-in for `exportfs`.
+//! `bellwether-nfs-revoke`, which a fence agent calls on an NFS server, with stand-ins for `exportfs`
+//! and `getent`.
 
 #![allow(clippy::unwrap_used, reason = "all of it is a test")]
 
@@ -27,6 +28,8 @@ impl Server {
         let clients = self.dir.path().join("clients");
         let script = std::fs::read_to_string(script).unwrap();
         let script = script.replace("/proc/fs/nfsd/clients", clients.to_str().unwrap());
+        let records = self.dir.path().join("records");
+        let script = script.replace("/run/bellwether-nfs-revoke", records.to_str().unwrap());
         let path = format!("{}/tests/nfs:{}", here.display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("sh");
         shell.args(["-c", &script, "bellwether-nfs-revoke"]).args(arguments.split(' '));
@@ -35,6 +38,30 @@ impl Server {
 
     fn shuts_out(&self, host: &str) -> bool {
         self.revoke(&format!("-s {host}")) == 3
+    }
+
+    /// What is exported now, sorted.
+    fn exports(&self) -> Vec<String> {
+        let table = std::fs::read_to_string(self.dir.path().join("etab")).unwrap();
+        let mut lines: Vec<String> = table.lines().map(str::to_owned).collect();
+        lines.sort();
+        lines
+    }
+
+    /// Changes what is exported, but not /etc/exports.
+    fn export_by_hand(&self, lines: &str) {
+        std::fs::write(self.dir.path().join("etab"), lines).unwrap();
+    }
+
+    /// Shuts a host out and lets it in again. Returns the entries that were new in between.
+    fn entries_that_shut_out(&self, host: &str) -> Vec<String> {
+        let before = self.exports();
+        assert_eq!(self.revoke(host), 0);
+        assert!(self.shuts_out(host));
+        let new = self.exports().into_iter().filter(|line| !before.contains(line)).collect();
+        assert_eq!(self.revoke(&format!("-u {host}")), 0);
+        assert_eq!(self.exports(), before);
+        new
     }
 }
 
@@ -59,4 +86,85 @@ fn a_path_that_a_host_could_only_ever_read_does_not_shut_it_out() {
     assert_eq!(server.revoke("10.0.0.2"), 0);
     // Its address ends like that of another one.
     assert!(server.shuts_out("10.0.0.2") && !server.shuts_out("0.0.0.2"));
+}
+
+#[test]
+fn a_host_that_is_exported_to_by_name_keeps_its_name_and_its_own_options() {
+    let server = Server::exporting(
+        "/srv  n3.example(rw,root_squash)\n/srv  n2.example(rw,no_root_squash)\n/opt  *(rw)\n",
+    );
+    assert_eq!(
+        server.entries_that_shut_out("10.0.0.2"),
+        ["/opt  n2.example(ro)", "/srv  n2.example(ro,no_root_squash)"]
+    );
+}
+
+#[test]
+fn only_exports_that_let_the_host_write_are_changed() {
+    let server = Server::exporting(
+        "/mask  10.0.0.0/255.255.254.0(rw)\n/wildcard  *.Example(sec=krb5,rw,sec=sys,rw)\n\
+         /netgroup  @hypervisors(rw)\n/with\\0401  *(rw)\n/v6  fd00::/64(rw)\n\
+         /other-network  10.0.0.4/30(rw)\n/other-host  10.0.0.20(rw)\n/other-name  n3.example(rw)\n\
+         /other-wildcard  *.test(rw)\n/other-netgroup  @desktops(rw)\n\
+         /read-only  *(rw)\n/read-only  10.0.0.0/8(ro)\n",
+    );
+    assert_eq!(
+        server.entries_that_shut_out("10.0.0.2"),
+        [
+            "/mask  10.0.0.2(ro)",
+            "/netgroup  10.0.0.2(ro)",
+            "/wildcard  10.0.0.2(sec=krb5,ro,sec=sys,ro)",
+            "/with\\0401  10.0.0.2(ro)"
+        ]
+    );
+    assert_eq!(
+        server.entries_that_shut_out("fd00::2"),
+        ["/read-only  fd00::2(ro)", "/v6  fd00::2(ro)", "/with\\0401  fd00::2(ro)"]
+    );
+}
+
+#[test]
+fn exports_that_differ_from_the_file_stay_as_they_are() {
+    let server = Server::exporting("/srv  10.0.0.0/24(rw)\n/withdrawn  *(rw)\n");
+    server.export_by_hand("/srv  10.0.0.0/24(rw)\n/by-hand  10.0.0.2(rw)\n");
+    assert_eq!(server.entries_that_shut_out("10.0.0.2").len(), 2);
+}
+
+#[test]
+fn an_address_that_no_export_lets_write_is_an_error() {
+    let server = Server::exporting("/srv  10.0.0.0/24(rw)\n");
+    for arguments in ["10.0.1.2", "-s 10.0.1.2", "-u 10.0.1.2"] {
+        assert_eq!(server.revoke(arguments), 1, "{arguments}");
+    }
+    assert_eq!(server.revoke("10.0.0"), 2);
+    assert_eq!(server.exports(), ["/srv  10.0.0.0/24(rw)"]);
+}
+
+#[test]
+fn only_the_locks_of_that_host_are_dropped() {
+    let server = Server::exporting("/srv  *(rw)\n");
+    let client = |number: usize| server.dir.path().join(format!("clients/{number}"));
+    for (number, address) in ["10.0.0.2", "[fd00::2]", "10.0.0.20"].iter().enumerate() {
+        std::fs::create_dir(client(number)).unwrap();
+        let info = format!("clientid: 0x1\naddress: \"{address}:812\"\nstatus: confirmed\n");
+        std::fs::write(client(number).join("info"), info).unwrap();
+    }
+    assert_eq!((server.revoke("10.0.0.2"), server.revoke("FD00:0::2")), (0, 0));
+    assert_eq!([0, 1, 2].map(|number| client(number).join("ctl").exists()), [true, true, false]);
+}
+
+/// It replaced the host's name with the address, on every path, and kept no record.
+#[test]
+fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
+    let server =
+        Server::exporting("/srv  n2.example(rw)\n/srv  n3.example(rw)\n/opt  10.1.0.0/16(rw)\n");
+    server.export_by_hand(
+        "/srv  10.0.0.2(ro)\n/srv  n3.example(ro)\n/opt  10.0.0.2(ro)\n/opt  10.1.0.0/16(rw)\n",
+    );
+    assert!(server.shuts_out("10.0.0.2"));
+    assert_eq!(server.revoke("-u 10.0.0.2"), 0);
+    assert_eq!(
+        server.exports(),
+        ["/opt  10.1.0.0/16(rw)", "/srv  n2.example(rw)", "/srv  n3.example(ro)"]
+    );
 }
