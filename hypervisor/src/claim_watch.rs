@@ -20,7 +20,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
 
-use bellwether_claim::{Claim, ClaimError};
+use bellwether_claim::{Claim, ClaimError, server_lease};
 use bellwether_schedule::be_prompt;
 
 use crate::board::Board;
@@ -29,6 +29,10 @@ use crate::silence::{Heard, Silence};
 
 /// The pause between two renewals: a third of the default lease.
 pub const PERIOD: Duration = Duration::from_secs(1);
+
+/// Assumed of an NFS server until the first lookup, which is kept out of a migration's downtime. Linux's server
+/// allows no shorter lease.
+const INITIAL_LEASE: Duration = Duration::from_secs(10);
 
 /// A claim under watch. It is held until this is dropped or the process ends.
 pub struct WatchedClaim(Arc<Shared>);
@@ -59,13 +63,15 @@ enum Next {
 
 impl WatchedClaim {
     /// Watches over a claim with a thread of its own, and with a second one if a server keeps its
-    /// lock under this lease.
+    /// lock under a lease. `fixed_lease` replaces the lease that the claim's mount reports.
     pub fn start(
         claim: Claim,
-        lease: Option<Duration>,
+        fixed_lease: Option<Duration>,
         gate: Arc<Gate>,
         board: Arc<Board>,
     ) -> io::Result<Self> {
+        let mount = claim.nfs_mount().filter(|_| fixed_lease.is_none());
+        let lease = fixed_lease.or(mount.map(|_| INITIAL_LEASE));
         let silence = lease.map(|lease| Silence::new(lease, claim.written_ns()));
         let (claim, is_over) = (Mutex::new(Some(claim)), Mutex::default());
         let (ended, is_revoked) = (Condvar::new(), AtomicBool::new(false));
@@ -74,9 +80,10 @@ impl WatchedClaim {
         let watched = Self(Arc::new(shared));
         let writer = Arc::clone(&watched.0);
         thread::Builder::new().name("claim".into()).spawn(move || writer.renew())?;
-        if lease.is_some() {
+        if let Some(lease) = lease {
             let listener = Arc::clone(&watched.0);
-            thread::Builder::new().name("silence".into()).spawn(move || listener.listen())?;
+            let listen = move || listener.listen(|| mount.map_or(lease, server_lease));
+            thread::Builder::new().name("silence".into()).spawn(listen)?;
         }
         Ok(watched)
     }
@@ -144,13 +151,18 @@ impl Shared {
         }
     }
 
-    /// The thread that notices when the other one has no answer.
-    fn listen(&self) {
+    /// The thread that notices when the other one has no answer. It looks the lease up every time, because
+    /// the server may have been restarted with another one.
+    fn listen(&self, current_lease: impl Fn() -> Duration) {
         let Some(silence) = &self.silence else { return };
         be_prompt();
         let mut pause = PERIOD;
         while !self.wait(pause) {
             pause = PERIOD;
+            let lease = current_lease();
+            if silence.set_lease(lease) {
+                tracing::info!(lease_s = lease.as_secs(), "using the NFS server's current lease");
+            }
             if self.has_guest()
                 && let Heard::For(left) = silence.check(|heard| self.hold_if_silent(heard))
             {
@@ -263,6 +275,20 @@ mod tests {
             shared.hold_if_silent(Heard::TooLongAgo);
             assert_eq!(shared.gate.is_held(Hold::Claim), !is_over);
         }
+    }
+
+    #[test]
+    fn a_guest_is_paused_by_the_lease_that_the_server_has_now() {
+        let written_ns = boottime_ns() - Duration::from_secs(4).as_nanos() as u64;
+        let silence = Some(Silence::new(Duration::from_secs(90), written_ns));
+        let shared = Shared { silence, ..shared(None) };
+        let lookups = std::cell::Cell::new(0);
+        shared.listen(|| {
+            lookups.set(lookups.get() + 1);
+            *lock(&shared.is_over) = lookups.get() == 2;
+            Duration::from_secs(3)
+        });
+        assert!(shared.gate.is_held(Hold::Claim));
     }
 
     #[test]

@@ -12,6 +12,9 @@
 //! ```
 //!
 //! A write that was begun after the silence, and succeeded, proves that the locks are held still.
+//!
+//! The lease can change when the server restarts. A shorter one applies at once, a longer one from the next
+//! successful write.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -25,9 +28,26 @@ const DRIFT_PERMILLE: u32 = 100;
 
 /// What is known of a server that keeps the locks under a lease.
 pub struct Silence {
-    longest: Duration,
+    state: Mutex<State>,
+}
+
+struct State {
     /// CLOCK_BOOTTIME at which the last write began that the storage took.
-    heard_ns: Mutex<u64>,
+    heard_ns: u64,
+    /// The silence that is tolerated after that write.
+    longest: Duration,
+    /// The server's lease as last reported.
+    lease: Duration,
+}
+
+impl State {
+    fn judge(&self) -> Heard {
+        let silent = Duration::from_nanos(clock::boottime_ns().saturating_sub(self.heard_ns));
+        match self.longest.checked_sub(silent) {
+            Some(left) if !left.is_zero() => Heard::For(left),
+            _ => Heard::TooLongAgo,
+        }
+    }
 }
 
 /// Whether the server may have given the locks away.
@@ -40,39 +60,41 @@ pub enum Heard {
 
 impl Silence {
     pub fn new(lease: Duration, heard_ns: u64) -> Self {
-        Self { longest: longest(lease), heard_ns: Mutex::new(heard_ns) }
+        Self { state: Mutex::new(State { heard_ns, longest: longest(lease), lease }) }
+    }
+
+    /// Records the server's current lease; true if it has changed.
+    pub fn set_lease(&self, lease: Duration) -> bool {
+        let mut state = self.lock();
+        state.longest = state.longest.min(longest(lease));
+        std::mem::replace(&mut state.lease, lease) != lease
     }
 
     /// The storage took a write that was begun at this time. `then` runs before anybody judges anew.
     pub fn hear(&self, begun_ns: u64, then: impl FnOnce(Heard)) {
-        let mut heard_ns = self.lock();
-        *heard_ns = begun_ns.max(*heard_ns);
-        then(self.judge(*heard_ns));
+        let mut state = self.lock();
+        if begun_ns > state.heard_ns {
+            (state.heard_ns, state.longest) = (begun_ns, longest(state.lease));
+        }
+        then(state.judge());
     }
 
     /// The same without news.
     pub fn check(&self, then: impl FnOnce(Heard)) -> Heard {
-        let heard_ns = self.lock();
-        let heard = self.judge(*heard_ns);
+        let state = self.lock();
+        let heard = state.judge();
         then(heard);
         heard
     }
 
     /// Whether a guest may begin on what was heard last: with half of the time before it.
     pub fn is_fresh(&self) -> bool {
-        matches!(self.judge(*self.lock()), Heard::For(left) if left >= self.longest / 2)
+        let state = self.lock();
+        matches!(state.judge(), Heard::For(left) if left >= state.longest / 2)
     }
 
-    fn judge(&self, heard_ns: u64) -> Heard {
-        let silent = Duration::from_nanos(clock::boottime_ns().saturating_sub(heard_ns));
-        match self.longest.checked_sub(silent) {
-            Some(left) if !left.is_zero() => Heard::For(left),
-            _ => Heard::TooLongAgo,
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, u64> {
-        self.heard_ns.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -94,6 +116,18 @@ mod tests {
             assert!(by_the_server + STOP <= lease, "{seconds}");
             assert!(by_the_server + STOP + Duration::from_millis(1) > lease, "{seconds}: no less");
         }
+    }
+
+    #[test]
+    fn a_shorter_lease_applies_at_once_and_a_longer_one_after_the_next_write() {
+        let written_ns = clock::boottime_ns() - Duration::from_secs(4).as_nanos() as u64;
+        let silence = Silence::new(Duration::from_secs(90), written_ns);
+        assert!(matches!(silence.check(|_| {}), Heard::For(_)));
+        for seconds in [3, 90] {
+            assert!(silence.set_lease(Duration::from_secs(seconds)));
+            assert_eq!(silence.check(|_| {}), Heard::TooLongAgo, "{seconds}");
+        }
+        silence.hear(written_ns + 1, |heard| assert!(matches!(heard, Heard::For(_))));
     }
 
     #[test]

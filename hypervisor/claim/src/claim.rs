@@ -10,6 +10,7 @@ use bellwether_types::{Epoch, Handover, VmId};
 use rustix::time::{ClockId, clock_gettime};
 use uuid::Uuid;
 
+use crate::mount::{NFS_MAGIC, mount_of};
 use crate::ofd::{self, Mode};
 use crate::record::{self, ClaimRecord, Denied, FILE_LENGTH, SLOT_OFFSETS, Slot};
 use crate::retry;
@@ -89,6 +90,7 @@ pub struct Claim {
     slot: Slot,
     slot_index: usize,
     written_ns: u64,
+    nfs_mount: Option<u64>,
 }
 
 /// Where the claim file of a VM is: `<storage>/claims/<vm-id>.claim`.
@@ -109,15 +111,20 @@ impl Claim {
     fn acquire_for(purpose: Purpose, path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         let file = lock_file(path, &ours)?;
         // From here on an error closes the file, which lets the lock go.
-        let (slot, slot_index) = read_current(path, &file)?;
-        let mut claim = Self { path: path.to_owned(), file, slot, slot_index, written_ns: 0 };
+        let mut claim = Self::read(path, file)?;
         claim.check(&ours)?;
         let handover = claim.handover().filter(|_| purpose == Purpose::Hold);
         claim.put(Slot { handover, ..claim.next(ours) })?;
         Ok(claim)
     }
 
-    /// The same, but while somebody else holds the claim it is tried again, until the deadline.
+    /// Reads a claim file whose lock is held.
+    fn read(path: &Path, file: File) -> Result<Self, ClaimError> {
+        let (slot, slot_index) = read_current(path, &file)?;
+        Ok(Self { path: path.to_owned(), file, slot, slot_index, written_ns: 0, nfs_mount: None })
+    }
+
+    /// Like [`Self::acquire`], but while somebody else holds the claim it is tried again, until the deadline.
     pub fn acquire_within(
         purpose: Purpose,
         path: &Path,
@@ -134,11 +141,10 @@ impl Claim {
     pub fn retake(path: &Path, ours: ClaimRecord) -> Result<Self, ClaimError> {
         let gone = || io_error("opening", path)(io::ErrorKind::NotFound.into());
         let file = lock_existing(path)?.ok_or_else(gone)?;
-        let (slot, slot_index) = read_current(path, &file)?;
-        if !slot.claimed || slot.record != ours {
-            return Err(ClaimError::lost(path, slot.record, ours));
+        let mut claim = Self::read(path, file)?;
+        if !claim.slot.claimed || claim.slot.record != ours {
+            return Err(ClaimError::lost(path, claim.slot.record, ours));
         }
-        let mut claim = Self { path: path.to_owned(), file, slot, slot_index, written_ns: 0 };
         claim.write(ours)?;
         Ok(claim)
     }
@@ -210,6 +216,12 @@ impl Claim {
         self.written_ns
     }
 
+    /// The id of the claim's mount if that is NFS, for [`crate::server_lease`]. On other storage the lock cannot
+    /// expire while this host runs.
+    pub fn nfs_mount(&self) -> Option<u64> {
+        self.nfs_mount
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -258,6 +270,7 @@ impl Claim {
     /// Writes into the slot that does not count, and makes it durable.
     fn put(&mut self, slot: Slot) -> Result<(), ClaimError> {
         let begun_ns = boottime_ns();
+        self.renew_server_lease().map_err(io_error("statfs", &self.path))?;
         let index = 1 - self.slot_index;
         let offset = SLOT_OFFSETS[index];
         self.file
@@ -265,6 +278,17 @@ impl Claim {
             .map_err(io_error("writing the record", &self.path))?;
         self.file.sync_data().map_err(io_error("fdatasync", &self.path))?;
         (self.slot, self.slot_index, self.written_ns) = (slot, index, begun_ns);
+        Ok(())
+    }
+
+    /// With pNFS, writes go to a data server and do not renew the lease at the metadata server, which keeps
+    /// the locks. A statfs always goes there. It comes before the write, so that the write fails if this
+    /// call made the client discover that its locks are lost.
+    fn renew_server_lease(&mut self) -> io::Result<()> {
+        let is_nfs = rustix::fs::fstatfs(&self.file)?.f_type as u64 == NFS_MAGIC;
+        if is_nfs && self.nfs_mount.is_none() {
+            self.nfs_mount = Some(mount_of(&self.file)?);
+        }
         Ok(())
     }
 }
@@ -288,7 +312,7 @@ fn lock_file(path: &Path, ours: &ClaimRecord) -> Result<File, ClaimError> {
 /// Opens and locks the file that has this name now; nothing if there is none.
 fn lock_existing(path: &Path) -> Result<Option<File>, ClaimError> {
     for _ in 0..VANISHED_MAX {
-        let file = match OpenOptions::new().read(true).write(true).open(path) {
+        let file = match ofd::open(path, OpenOptions::new().read(true).write(true), 0) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error("opening", path)(error)),
@@ -323,11 +347,12 @@ fn still_named(path: &Path, file: &File) -> io::Result<bool> {
 /// theirs is as good.
 fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
     let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
-    let written =
-        OpenOptions::new().write(true).create_new(true).open(&scratch).and_then(|mut file| {
-            file.write_all(&record::unclaimed_file(ours))?;
-            file.sync_all()
-        });
+    // Not `create_new`: an open that is refused for O_DIRECT has already created the file.
+    let opened = ofd::open(&scratch, OpenOptions::new().write(true).create(true), 0);
+    let written = opened.and_then(|mut file| {
+        file.write_all(&record::unclaimed_file(ours))?;
+        file.sync_all()
+    });
     let linked = written.and_then(|()| fs::hard_link(&scratch, path));
     // A scratch file that stays behind does no harm.
     let _removed = fs::remove_file(&scratch);

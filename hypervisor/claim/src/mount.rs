@@ -7,6 +7,7 @@
 //! | NFSv4 with soft, nolock, local_lock, nocto; NFSv3 and older | | refused |
 //! | FUSE, CIFS, 9p, cluster file systems | nobody has proven it to us | unproven: use leases |
 
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
@@ -57,47 +58,38 @@ pub enum MountError {
 }
 
 /// `NFS_SUPER_MAGIC` of statfs(2).
-const NFS_MAGIC: u64 = 0x6969;
+pub(crate) const NFS_MAGIC: u64 = 0x6969;
 /// File systems that one kernel alone mounts.
 const LOCAL: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "zfs"];
 
 /// Finds out what locks under this path are worth; refuses mounts on which they are deceptive.
 pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
-    Ok(Mount::of(path)?.1)
+    let io_error =
+        |operation| move |source| MountError::Io { operation, path: path.to_owned(), source };
+    let refused = |problem| MountError::Refused { path: path.to_owned(), problem };
+    let directory = File::open(path).map_err(io_error("opening"))?;
+    let statfs =
+        rustix::fs::fstatfs(&directory).map_err(|errno| io_error("statfs")(errno.into()))?;
+    let id = mount_of(&directory).map_err(io_error("looking up the mount"))?;
+    let table = std::fs::read_to_string("/proc/self/mountinfo")
+        .map_err(io_error("reading the mount table"))?;
+    let class = classify(&table, id, statfs.f_type as u64).map_err(refused)?;
+    if class == StorageClass::NfsV4 && recovers_lost_locks() {
+        return Err(refused(MountProblem::RecoversLostLocks));
+    }
+    Ok(class)
 }
 
-/// A mount as the kernel lists it.
-pub(crate) struct Mount {
-    table: String,
-    id: u64,
+/// The id in `/proc/self/mountinfo` of the mount that an open file is on.
+pub(crate) fn mount_of(file: &File) -> io::Result<u64> {
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    mount_id(&info).ok_or_else(|| io::Error::other("/proc/self/fdinfo shows no mount id"))
 }
 
-impl Mount {
-    /// The mount of a path, and what its locks are worth.
-    pub(crate) fn of(path: &Path) -> Result<(Self, StorageClass), MountError> {
-        let io_error =
-            |operation| move |source| MountError::Io { operation, path: path.to_owned(), source };
-        let refused = |problem| MountError::Refused { path: path.to_owned(), problem };
-        let directory = std::fs::File::open(path).map_err(io_error("opening"))?;
-        let statfs =
-            rustix::fs::fstatfs(&directory).map_err(|errno| io_error("statfs")(errno.into()))?;
-        let info = format!("/proc/self/fdinfo/{}", directory.as_raw_fd());
-        let info = std::fs::read_to_string(info).map_err(io_error("looking up the mount"))?;
-        let table = std::fs::read_to_string("/proc/self/mountinfo")
-            .map_err(io_error("reading the mount table"))?;
-        let id = mount_id(&info).ok_or_else(|| refused(MountProblem::NotFound))?;
-        let class = classify(&table, id, statfs.f_type as u64).map_err(refused)?;
-        if class == StorageClass::NfsV4 && recovers_lost_locks() {
-            return Err(refused(MountProblem::RecoversLostLocks));
-        }
-        Ok((Self { table, id }, class))
-    }
-
-    /// Where it is mounted, with the kernel's escapes.
-    pub(crate) fn point(&self) -> Option<&str> {
-        line_of(&self.table, self.id)?.split(' ').nth(4)
-    }
+/// Where a mount is attached, with the kernel's escapes.
+pub(crate) fn mount_point(mountinfo: &str, mount: u64) -> Option<&str> {
+    line_of(mountinfo, mount)?.split(' ').nth(4)
 }
 
 fn recovers_lost_locks() -> bool {
@@ -197,6 +189,7 @@ mod tests {
         let fuse = classify(&table("fuse.sshfs", "rw,user_id=0"), 361, 0x6573_5546).unwrap();
         assert_eq!(fuse, StorageClass::Unproven { fs_type: "fuse.sshfs".into() });
         assert!(!fuse.is_arbiter() && StorageClass::NfsV4.is_arbiter());
+        assert_eq!(mount_point(&table("nfs4", NFS4), 361), Some("/srv/with\\040space"));
     }
 
     #[test]

@@ -1,9 +1,13 @@
 //! Open file description locks, which rustix does not have.
 #![allow(unsafe_code)]
 
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 /// What kind of lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,6 +16,27 @@ pub(crate) enum Mode {
     Write,
     /// Excludes writers. The file must be open for reading.
     Read,
+}
+
+/// Opens a file that is going to be locked, with additional open(2) flags, and declines an NFS delegation.
+///
+/// A client with a delegation keeps the file's locks to itself, and another host's `open` blocks until the
+/// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
+/// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
+pub(crate) fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
+    open_undelegated(|extra| options.clone().custom_flags(flags | extra).open(path))
+}
+
+fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> {
+    match open(libc::O_DIRECT) {
+        Ok(file) => {
+            fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::DIRECT)?;
+            Ok(file)
+        }
+        // A file system without direct I/O, and therefore not NFS.
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => open(0),
+        Err(error) => Err(error),
+    }
 }
 
 /// Tries to lock the whole file; false if somebody else has a lock in the way.
@@ -64,6 +89,29 @@ fn fcntl(file: &File, command: libc::c_int, kind: libc::c_int) -> io::Result<lib
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {
             return Err(error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_opened_with_o_direct_and_used_without() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // The null device refuses O_DIRECT.
+        for path in [file.path(), Path::new("/dev/null")] {
+            let asked = RefCell::new(vec![]);
+            let opened = open_undelegated(|flags| {
+                asked.borrow_mut().push(flags);
+                File::options().write(true).custom_flags(flags | libc::O_DSYNC).open(path)
+            });
+            let flags = fcntl_getfl(opened.unwrap()).unwrap().bits().cast_signed();
+            assert_eq!(asked.borrow()[0], libc::O_DIRECT);
+            assert_eq!(flags & (libc::O_DIRECT | libc::O_DSYNC), libc::O_DSYNC, "{path:?}");
         }
     }
 }

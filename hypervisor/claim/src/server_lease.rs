@@ -1,31 +1,29 @@
 //! How long a server leaves its locks to a host that it does not hear from.
 //!
-//! An NFSv4 client learns the server's lease when it mounts, and says so in `/proc/self/mountstats`
-//! (since Linux 5.6):
+//! An NFSv4 client asks for the server's lease when it mounts, and again for every new session, such as
+//! after a restart of the server (`nfs4_setup_state_renewal` in Linux's fs/nfs). It shows the current
+//! value in `/proc/self/mountstats` (since Linux 5.6):
 //!
 //! ```text
 //! device server:/export mounted on /srv/bellwether with fstype nfs4 statvers=1.1
 //!         nfsv4:  bm0=0xfdffbfff,...,sessions,pnfs=not configured,lease_time=90,lease_expired=0
 //! ```
 
-use std::path::Path;
 use std::time::Duration;
 
-use crate::mount::{Mount, MountError, StorageClass};
+use crate::mount::mount_point;
 
 /// The shortest lease that Linux's server can be given: taken where the client does not say.
 const SHORTEST: Duration = Duration::from_secs(10);
 
-/// The lease of the server that keeps the locks under this path. None where they end with this host
-/// itself: nobody can lose them without noticing.
-pub fn server_lease(path: &Path) -> Result<Option<Duration>, MountError> {
-    let (mount, class) = Mount::of(path)?;
-    if class != StorageClass::NfsV4 {
-        return Ok(None);
-    }
-    let statistics = std::fs::read_to_string("/proc/self/mountstats").unwrap_or_default();
-    let told = mount.point().and_then(|point| lease_time(&statistics, point));
-    Ok(Some(told.unwrap_or(SHORTEST)))
+/// The current lease of the server behind an NFS mount ([`crate::Claim::nfs_mount`]). Only reads `/proc`, so it
+/// does not block while the server is unreachable.
+pub fn server_lease(mount: u64) -> Duration {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (mountinfo, statistics) = (read("/proc/self/mountinfo"), read("/proc/self/mountstats"));
+    mount_point(&mountinfo, mount)
+        .and_then(|point| lease_time(&statistics, point))
+        .unwrap_or(SHORTEST)
 }
 
 /// What the client says of the mount at this point; the shortest if several lie over each other.
@@ -63,8 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_storage_of_one_kernel_has_none() {
-        let directory = tempfile::tempdir().unwrap();
-        assert_eq!(server_lease(directory.path()).unwrap(), None);
+    fn an_unknown_mount_has_the_shortest_lease() {
+        assert_eq!(server_lease(u64::MAX), SHORTEST);
     }
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bellwether_claim::Purpose;
-use bellwether_claim::server_lease;
 use bellwether_lease::LeasePage;
 use bellwether_memory::{Ahead, AheadStats, EventSink, LazyEvent, Piece};
 use bellwether_statefile::Identity;
@@ -25,18 +24,6 @@ use crate::vcpus::EndSink;
 
 /// The first KVM_RUN follows the opening of the gate within microseconds.
 const FIRST_RUN: Duration = Duration::from_millis(500);
-
-/// The lease of the server that keeps a claim's lock, if there is one.
-fn lease_of(claim: &Path) -> Option<Duration> {
-    match server_lease(claim.parent()?) {
-        Ok(lease) => lease,
-        Err(error) => {
-            // Whoever checks the storage says more, and so does taking the lock.
-            tracing::warn!(%error, "nobody knows how long locks outlast the storage's silence");
-            None
-        }
-    }
-}
 
 impl Driver {
     pub(super) fn create(&mut self, config: CreateConfig) -> Result<(), VmmError> {
@@ -73,7 +60,7 @@ impl Driver {
             .map_err(|source| VmmError::Host { what: "start the lease's thread", source })?;
         self.claimant = Some(Claimant {
             vm_id: config.vm_id,
-            lease: config.claim_lease.or_else(|| lease_of(config.claim_path.as_deref()?)),
+            lease: config.claim_lease,
             claim_path: config.claim_path,
             node_id: config.node_id,
             boot_id: config.boot_id,
