@@ -5,6 +5,7 @@ use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::Path;
 
+use bellwether_claim::DiskLock;
 use bellwether_image::Qcow2;
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat, DiskSpec, NicSpec, VmSpec};
 
@@ -121,9 +122,7 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
         return Qcow2::open(file).map(drop).map_err(|error| problem(error.to_string()));
     }
     if !disk.read_only {
-        File::options()
-            .write(true)
-            .open(&disk.path)
+        DiskLock::open(&disk.path, false, 0)
             .map_err(|error| problem(format!("cannot be written: {error}")))?;
     }
     let bytes = file.seek(SeekFrom::End(0)).map_err(|error| problem(error.to_string()))?;
@@ -150,14 +149,10 @@ fn open_device(disk: &DiskSpec) -> Result<File, String> {
         return Err(format!("is another device on another host, or after a boot; {remedy}"));
     }
     let file = File::open(&disk.path).map_err(|error| format!("cannot be opened: {error}"))?;
-    match disk.read_only || bellwether_claim::knows_reservations(&file) {
-        true => Ok(file),
-        false => {
-            Err("is a device without persistent reservations (SCSI-3), so no host could be shut \
-                      out of it; give a whole device of a storage network, or a file"
-                .into())
-        }
+    if !disk.read_only {
+        DiskLock::check_lun(&file).map_err(|error| error.to_string())?;
     }
+    Ok(file)
 }
 
 /// Regular files only: opening a FIFO would wait for its other end.
@@ -169,7 +164,7 @@ fn open_file(path: &Path) -> Result<File, String> {
     if !metadata.is_file() {
         return Err("is not a regular file".into());
     }
-    File::open(path).map_err(|error| format!("cannot be opened: {error}"))
+    DiskLock::open(path, true, 0).map_err(|error| format!("cannot be opened: {error}"))
 }
 
 /// Whether the locks of this file system prove anything.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::ofd::{self, Mode};
-use crate::reservation::{self, Reservation, ReservationKey, Taken};
+use crate::reservation::{self, LunError, ReservationKey, ReservedLun, Taken};
 use crate::retry;
 
 /// A disk could not be locked.
@@ -40,10 +40,21 @@ pub enum DiskLockError {
 #[derive(Debug)]
 pub struct DiskLock {
     file: File,
-    reserved: Option<Reservation>,
+    reserved: Option<ReservedLun>,
 }
 
 impl DiskLock {
+    /// Opens a disk that is going to be locked, with additional open(2) flags. On NFS this declines a delegation,
+    /// which would make other hosts' `open` block after this host has died.
+    pub fn open(path: &Path, read_only: bool, flags: i32) -> io::Result<File> {
+        ofd::open(path, File::options().read(true).write(!read_only), flags)
+    }
+
+    /// Checks that a block device can be reserved: it is one whole LUN, with persistent reservations.
+    pub fn check_lun(device: &File) -> Result<(), LunError> {
+        reservation::check_lun(device)
+    }
+
     /// Locks the disk, once, without waiting. The path is for messages only. With a key, which only the
     /// holder of the VM's claim has, a writable device is taken from earlier runners.
     pub fn acquire(
@@ -69,19 +80,23 @@ impl DiskLock {
     }
 
     fn reserve(&mut self, key: ReservationKey, path: &Path) -> Result<(), DiskLockError> {
-        let failed = io_error("reservation", path);
-        match reservation::take(&self.file, key).map_err(&failed)? {
-            Taken::Ours(reservation) => self.reserved = Some(reservation),
-            Taken::Superseded => return Err(DiskLockError::Superseded { path: path.to_owned() }),
-            Taken::Strange => return Err(DiskLockError::Reserved { path: path.to_owned() }),
-        }
-        reservation::forget_cached(&self.file).map_err(failed)
+        let taken = ReservedLun::take(&self.file, key).map_err(io_error("reservation", path))?;
+        self.reserved = Some(taken.map_err(|refusal| match refusal {
+            Taken::Superseded => DiskLockError::Superseded { path: path.to_owned() },
+            _ => DiskLockError::Reserved { path: path.to_owned() },
+        })?);
+        Ok(())
+    }
+
+    /// The LUN that this lock has reserved, if any.
+    pub fn lun(&self) -> Option<ReservedLun> {
+        self.reserved.clone()
     }
 
     /// Takes the lock on to a higher epoch, without letting go.
     pub fn raise(&mut self, key: ReservationKey, path: &Path) -> Result<(), DiskLockError> {
-        let Some(ours) = &mut self.reserved else { return Ok(()) };
-        match reservation::raise(&self.file, ours, key).map_err(io_error("reservation", path))? {
+        let Some(lun) = &self.reserved else { return Ok(()) };
+        match lun.raise(key).map_err(io_error("reservation", path))? {
             true => Ok(()),
             false => Err(DiskLockError::Superseded { path: path.to_owned() }),
         }
@@ -108,10 +123,10 @@ impl DiskLockError {
 
 impl Drop for DiskLock {
     fn drop(&mut self) {
-        if let Some(ours) = self.reserved.take() {
+        if let Some(lun) = self.reserved.take() {
             // What stays reserved is taken over by the next runner. First, because a runner of this host
             // speaks to the device for the same host.
-            let _given_back = reservation::give_back(&self.file, ours);
+            let _given_back = lun.give_back();
         }
         // If this fails, the lock ends with the last descriptor of the file: late, but safe.
         let _unlocked = ofd::unlock(&self.file);

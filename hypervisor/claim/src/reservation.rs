@@ -1,32 +1,46 @@
-//! Persistent reservations: how a device of a storage network shuts a host out.
+//! Persistent reservations: how a SAN LUN shuts a host out.
 //!
-//! An OFD lock on a block device is seen by one kernel only. What all hosts see is in the device itself
-//! (SPC-4, 5.13): each host *registers* a key with it, and one of them *reserves* the device, so that the
+//! An OFD lock on a block device is seen by one kernel only. What all hosts see is in the LUN itself
+//! (SPC-4, 5.13): a host *registers* a key on each of its paths, and *reserves* the LUN, so that the
 //! writes of all others are refused. A later runner *preempts* an earlier one, which from then on writes
 //! nothing more, whether its host lives, sleeps or is cut off.
 //!
 //! ```text
-//!   register our key --> reserve -- done ------------------------------------------> ours
-//!                        ^  | conflict: whose key is there?
-//!         an earlier     |  |-- of the same VM, a later epoch --> superseded
-//!         epoch: preempt |  |-- another key --------------------> a stranger's
-//!         that key       +--+
+//!   who holds it? --> register --> reserve -- done --> preempt all other keys --> ours
+//!     |                            ^  | conflict: who holds it?
+//!     |     an earlier epoch:      |  |
+//!     |     preempt that key       +--+-- a later epoch of the VM --> unregister --> superseded
+//!     |                               +-- another key -------------> unregister --> a stranger's
+//!     +-- a later epoch, or another key: refused without registering
 //! ```
 //!
-//! **The key is the VM and the epoch**, so the device itself puts runners in order. A host that was granted
-//! the claim and stood still before it came here finds a higher epoch when it goes on, at whichever
-//! of these steps it stood: it names the key that it takes away, and that key is gone.
+//! **The key is the VM and the epoch**, so the LUN itself puts runners in order. A host that was granted
+//! the claim and stalled before it came here finds a higher epoch when it continues, at whichever
+//! of these steps it stalled: it names the key that it preempts, and that key is gone.
 //!
-//! **Only a device that was free is given back.** One that somebody else had reserved may have a host behind it
-//! that was killed, hangs or is cut off, with writes on their way. They are refused for as long as the device is
+//! **On a multipath LUN every registered path may write**, and the LUN lets anybody register. Three rules keep
+//! a single writer all the same:
+//!
+//! 1. A runner registers only while it has no I/O in flight.
+//! 2. After its last registration it confirms that it holds the reservation, before it submits any I/O.
+//!    A successor that comes after this confirmation sees all of the runner's registrations.
+//! 3. A new holder preempts every other key, not only the previous holder's.
+//!
+//! **Only a LUN that was free is released.** One that somebody else had reserved may have a host behind it
+//! that was killed, hangs or is cut off, with writes on their way. They are refused for as long as the LUN is
 //! reserved for another host, and no longer. So it stays reserved, and the next runner preempts that as well.
-#![allow(unsafe_code)]
 
-use std::fs::File;
+mod layout;
+mod lun;
+mod multipath;
+mod scsi;
+
 use std::io;
-use std::os::fd::AsRawFd;
 
 use bellwether_types::{Epoch, VmId};
+
+pub(crate) use lun::check_lun;
+pub use lun::{LunError, ReservedLun, knows_reservations};
 
 /// Each turn needs another runner that comes or goes in between.
 const TURNS_MAX: usize = 16;
@@ -44,6 +58,10 @@ impl ReservationKey {
 
     fn is_of_the_same_vm(self, other: Self) -> bool {
         self.0 >> 32 == other.0 >> 32
+    }
+
+    fn is_later_than(self, other: Self) -> bool {
+        self.is_of_the_same_vm(other) && self.0 > other.0
     }
 }
 
@@ -72,51 +90,92 @@ pub(crate) enum Answer {
     Conflict,
 }
 
-/// The commands, as one host gives them.
+/// The commands, as one host gives them: on one path, or on all of them.
 pub(crate) trait Device {
     /// Whatever this host had registered before.
     fn register(&self, key: ReservationKey) -> io::Result<Answer>;
     /// The reservation stays as it is.
     fn change_key(&self, old: ReservationKey, new: Option<ReservationKey>) -> io::Result<Answer>;
+    /// Also done if this host already holds a reservation of the type that it needs.
     fn reserve(&self, key: ReservationKey) -> io::Result<Answer>;
     fn release(&self, key: ReservationKey) -> io::Result<Answer>;
-    /// Takes registration and reservation away from the hosts with the old key, and ends what they have
-    /// under way.
+    /// Takes registration and reservation away from the other paths with the old key, and aborts their commands.
     fn preempt(&self, old: ReservationKey, ours: ReservationKey) -> io::Result<Answer>;
     /// Under which key the device is reserved.
     fn holder(&self) -> io::Result<Option<ReservationKey>>;
+    /// The key of every registered path of every host.
+    fn keys(&self) -> io::Result<Vec<ReservationKey>>;
 }
 
 /// Reserves the device. Whoever is refused leaves nothing behind; what an error leaves is taken by the next runner.
-pub(crate) fn take(device: &impl Device, ours: ReservationKey) -> io::Result<Taken> {
-    // Asked first: what an earlier runner has left on this very host is ours once we are registered.
-    let was_free = device.holder()?.is_none();
-    device.register(ours)?;
-    let taken = contend(device, Reservation { key: ours, was_free })?;
+/// This host must have no I/O in flight, and may submit none unless the result is [`Taken::Ours`].
+pub(crate) fn take(device: &impl Device, key: ReservationKey) -> io::Result<Taken> {
+    // Asked first: to register allows writes, and replaces the key of a reservation that this host holds.
+    let holder = device.holder()?;
+    if let Some(refusal) = holder.and_then(|holder| refusal(holder, key)) {
+        return Ok(refusal);
+    }
+    device.register(key)?;
+    let taken = contend(device, Reservation { key, was_free: holder.is_none() })?;
     if !matches!(taken, Taken::Ours(_)) {
         // A host that was preempted meanwhile is not registered any more, which is as good.
-        device.change_key(ours, None)?;
+        device.change_key(key, None)?;
     }
     Ok(taken)
+}
+
+/// Why a reservation under this key must not be preempted.
+fn refusal(holder: ReservationKey, ours: ReservationKey) -> Option<Taken> {
+    if !holder.is_of_the_same_vm(ours) {
+        return Some(Taken::Strange);
+    }
+    holder.is_later_than(ours).then_some(Taken::Superseded)
 }
 
 fn contend(device: &impl Device, mut ours: Reservation) -> io::Result<Taken> {
     for _ in 0..TURNS_MAX {
         if device.reserve(ours.key)? == Answer::Done {
-            return Ok(Taken::Ours(ours));
-        }
-        match device.holder()? {
-            Some(holder) if !holder.is_of_the_same_vm(ours.key) => return Ok(Taken::Strange),
-            Some(holder) if holder.0 >= ours.key.0 => return Ok(Taken::Superseded),
-            // If that one has gone or was preempted by somebody else, the next turn shows it.
-            Some(earlier) => {
-                ours.was_free = false;
-                device.preempt(earlier, ours.key)?;
+            if !preempt_other_keys(device, ours.key)? {
+                return Ok(Taken::Ours(ours));
             }
-            None => {}
+            continue;
+        }
+        let Some(holder) = device.holder()? else { continue };
+        if let Some(refusal) = refusal(holder, ours.key) {
+            return Ok(refusal);
+        }
+        // If the holder has gone or was preempted by somebody else, the next turn shows it.
+        let answer = device.preempt(holder, ours.key)?;
+        if holder != ours.key {
+            ours.was_free = false;
+        } else if answer == Answer::Done {
+            // Our own key held the LUN with another type, or on a path that is down. Preempting it replaced
+            // the reservation without a gap, and unregistered our other paths.
+            device.register(ours.key)?;
         }
     }
-    Err(io::Error::other("nobody has reserved the device, and it takes no reservation"))
+    Err(io::Error::other("the LUN keeps refusing the reservation; check the array's log"))
+}
+
+/// Removes the registrations that could write beside ours; true if there were any. A later epoch stays: that runner
+/// is about to preempt us.
+fn preempt_other_keys(device: &impl Device, ours: ReservationKey) -> io::Result<bool> {
+    let mut others = device.keys()?;
+    others.retain(|key| *key != ours && !key.is_later_than(ours));
+    for other in &others {
+        device.preempt(*other, ours)?;
+    }
+    Ok(!others.is_empty())
+}
+
+/// Registers the paths that have become available since the device was taken; false if somebody else holds it now.
+/// This host must have no I/O in flight, and may submit none unless the result is true.
+pub(crate) fn register_again(device: &impl Device, ours: Reservation) -> io::Result<bool> {
+    if device.holder()?.is_none() {
+        // An operator has cleared the reservation, and every path can write.
+        return Ok(true);
+    }
+    Ok(matches!(take(device, ours.key)?, Taken::Ours(_)))
 }
 
 /// Takes a device that is ours on to a later epoch; false if it is ours no more.
@@ -125,7 +184,17 @@ pub(crate) fn raise(
     ours: &mut Reservation,
     key: ReservationKey,
 ) -> io::Result<bool> {
-    let is_ours = ours.key == key || device.change_key(ours.key, Some(key))? == Answer::Done;
+    if ours.key == key {
+        return Ok(true);
+    }
+    // The second command finds the key that an earlier, failed attempt has left.
+    if device.change_key(ours.key, Some(key))? == Answer::Conflict
+        && device.change_key(key, Some(key))? == Answer::Conflict
+    {
+        return Ok(false);
+    }
+    // A path that is down keeps the old key, and may be the one that holds the reservation.
+    let is_ours = matches!(contend(device, Reservation { key, ..*ours })?, Taken::Ours(_));
     if is_ours {
         ours.key = key;
     }
@@ -139,247 +208,6 @@ pub(crate) fn give_back(device: &impl Device, ours: Reservation) -> io::Result<(
     }
     device.release(ours.key)?;
     device.change_key(ours.key, None).map(drop)
-}
-
-/// Whether the device knows reservations, which its answer to a question about them shows.
-pub fn knows_reservations(device: &File) -> bool {
-    device.holder().is_ok() && device.release(ReservationKey(0)).is_ok()
-}
-
-/// Makes this host forget what it has read of the device, which another one has written since.
-pub(crate) fn forget_cached(device: &File) -> io::Result<()> {
-    kernel::drop_cache(device)
-}
-
-impl Device for File {
-    fn register(&self, key: ReservationKey) -> io::Result<Answer> {
-        let order = kernel::Registration { old: 0, new: key.0, flags: kernel::IGNORE_KEY, pad: 0 };
-        kernel::command(self, kernel::REGISTER, &order)
-    }
-
-    fn change_key(&self, old: ReservationKey, new: Option<ReservationKey>) -> io::Result<Answer> {
-        let new = new.map_or(0, |key| key.0);
-        let order = kernel::Registration { old: old.0, new, flags: 0, pad: 0 };
-        kernel::command(self, kernel::REGISTER, &order)
-    }
-
-    fn reserve(&self, key: ReservationKey) -> io::Result<Answer> {
-        kernel::command(self, kernel::RESERVE, &kernel::Reservation::of(key.0))
-    }
-
-    fn release(&self, key: ReservationKey) -> io::Result<Answer> {
-        kernel::command(self, kernel::RELEASE, &kernel::Reservation::of(key.0))
-    }
-
-    fn preempt(&self, old: ReservationKey, ours: ReservationKey) -> io::Result<Answer> {
-        let kind = kernel::WRITE_EXCLUSIVE;
-        let order = kernel::Preemption { ours: ours.0, theirs: old.0, kind, flags: 0 };
-        kernel::command(self, kernel::PREEMPT_AND_ABORT, &order)
-    }
-
-    fn holder(&self) -> io::Result<Option<ReservationKey>> {
-        Ok(kernel::read_reservation(self)?.map(ReservationKey))
-    }
-}
-
-/// The kernel's way to it: `linux/pr.h` for what changes something, which a multipath device does on all its
-/// paths, and `scsi/sg.h` for the question, which the former cannot ask in all kernels.
-mod kernel {
-    use super::*;
-
-    pub const REGISTER: u64 = 200;
-    pub const RESERVE: u64 = 201;
-    pub const RELEASE: u64 = 202;
-    pub const PREEMPT_AND_ABORT: u64 = 204;
-
-    /// One host writes and all may read: a host that prepares a VM looks at its disks.
-    pub const WRITE_EXCLUSIVE: u32 = 1;
-    pub const IGNORE_KEY: u32 = 1;
-
-    /// SCSI's RESERVATION CONFLICT.
-    const CONFLICT: i32 = 0x18;
-    /// CHECK CONDITION: a device tells once what has happened to it since the last command. One that goes on
-    /// with it refuses; Linux' own target says so to a host that is not registered (any more).
-    const ATTENTION: i32 = 2;
-    const ATTENTIONS_MAX: usize = 4;
-
-    #[repr(C)]
-    pub struct Registration {
-        pub old: u64,
-        pub new: u64,
-        pub flags: u32,
-        pub pad: u32,
-    }
-
-    #[repr(C)]
-    pub struct Reservation {
-        key: u64,
-        kind: u32,
-        flags: u32,
-    }
-
-    impl Reservation {
-        pub fn of(key: u64) -> Self {
-            Self { key, kind: WRITE_EXCLUSIVE, flags: 0 }
-        }
-    }
-
-    /// `struct pr_preempt`, whose fields are called `old_key` and `new_key` there. The kernel hands them on as the
-    /// key of who asks and the key that is to go.
-    #[repr(C)]
-    pub struct Preemption {
-        pub ours: u64,
-        pub theirs: u64,
-        pub kind: u32,
-        pub flags: u32,
-    }
-
-    /// One command of `linux/pr.h`, by its number there; `T` is the structure that it takes.
-    pub fn command<T>(device: &File, number: u64, order: &T) -> io::Result<Answer> {
-        // _IOW('p', number, T)
-        let request = 1 << 30 | (size_of::<T>() as u64) << 16 | u64::from(b'p') << 8 | number;
-        // SAFETY: the descriptor is open as long as `device` is borrowed, and the kernel only reads the
-        // structure, whose size is part of the request.
-        let answer = || unsafe { libc::ioctl(device.as_raw_fd(), request, order) };
-        match heard(answer)? {
-            0 => Ok(Answer::Done),
-            CONFLICT | ATTENTION => Ok(Answer::Conflict),
-            status => Err(refused(status)),
-        }
-    }
-
-    /// The status that a device answers with, when it has told what else it had to tell.
-    fn heard(mut answer: impl FnMut() -> i32) -> io::Result<i32> {
-        for _ in 0..ATTENTIONS_MAX {
-            match answer() {
-                -1 => return Err(io::Error::last_os_error()),
-                result if status(result) == ATTENTION => {}
-                result => return Ok(status(result)),
-            }
-        }
-        Ok(ATTENTION)
-    }
-
-    /// Some kernels put a message, which nobody uses any more, above the device's status. What stands above
-    /// that is no answer of the device, and stays.
-    fn status(result: i32) -> i32 {
-        result & !0xff00
-    }
-
-    fn refused(status: i32) -> io::Error {
-        io::Error::other(format!("the device answers with SCSI status {status:#x}"))
-    }
-
-    /// `BLKFLSBUF` of `linux/fs.h`.
-    const FLUSH_BUFFERS: u64 = 0x1261;
-
-    pub fn drop_cache(device: &File) -> io::Result<()> {
-        // SAFETY: the descriptor is open as long as `device` is borrowed, and this request has no argument.
-        match unsafe { libc::ioctl(device.as_raw_fd(), FLUSH_BUFFERS, 0) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
-    }
-
-    const SG_IO: u64 = 0x2285;
-    const FROM_DEVICE: i32 = -3;
-    const TIMEOUT_MS: u32 = 10_000;
-    /// PERSISTENT RESERVE IN, READ RESERVATION, into 24 bytes (SPC-4, 6.15).
-    const READ_RESERVATION: [u8; 10] = [0x5e, 1, 0, 0, 0, 0, 0, 0, 24, 0];
-
-    /// `struct sg_io_hdr`.
-    #[repr(C)]
-    struct Transfer {
-        interface: i32,
-        direction: i32,
-        command_bytes: u8,
-        sense_bytes_max: u8,
-        pieces: u16,
-        bytes: u32,
-        data: *mut u8,
-        command: *const u8,
-        sense: *mut u8,
-        timeout_ms: u32,
-        flags: u32,
-        pack_id: i32,
-        user: *mut u8,
-        status: u8,
-        masked_status: u8,
-        message_status: u8,
-        sense_bytes: u8,
-        host_status: u16,
-        driver_status: u16,
-        residue: i32,
-        duration_ms: u32,
-        info: u32,
-    }
-
-    /// The key under which the device is reserved, if it is.
-    pub fn read_reservation(device: &File) -> io::Result<Option<u64>> {
-        let mut data = [0; 24];
-        match heard(|| question(device, &mut data))? {
-            0 => Ok(reserved_by(&data)),
-            status => Err(refused(status)),
-        }
-    }
-
-    fn question(device: &File, data: &mut [u8; 24]) -> i32 {
-        let mut transfer = Transfer {
-            interface: i32::from(b'S'),
-            direction: FROM_DEVICE,
-            command_bytes: READ_RESERVATION.len() as u8,
-            sense_bytes_max: 0,
-            pieces: 0,
-            bytes: data.len() as u32,
-            data: data.as_mut_ptr(),
-            command: READ_RESERVATION.as_ptr(),
-            sense: std::ptr::null_mut(),
-            timeout_ms: TIMEOUT_MS,
-            flags: 0,
-            pack_id: 0,
-            user: std::ptr::null_mut(),
-            status: 0,
-            masked_status: 0,
-            message_status: 0,
-            sense_bytes: 0,
-            host_status: 0,
-            driver_status: 0,
-            residue: 0,
-            duration_ms: 0,
-            info: 0,
-        };
-        // SAFETY: the descriptor is open as long as `device` is borrowed. The kernel reads the ten bytes of the
-        // command, writes at most `bytes` to `data`, which is borrowed for that, and no sense data.
-        match unsafe { libc::ioctl(device.as_raw_fd(), SG_IO, &raw mut transfer) } {
-            0 if transfer.host_status != 0 => ATTENTION,
-            0 => i32::from(transfer.status),
-            error => error,
-        }
-    }
-
-    /// Generation, length of what follows, and the key, if there is one.
-    fn reserved_by(data: &[u8; 24]) -> Option<u64> {
-        let [_, _, _, _, l0, l1, l2, l3, key @ ..] = *data;
-        let key = key.first_chunk().map(|key| u64::from_be_bytes(*key));
-        key.filter(|_| u32::from_be_bytes([l0, l1, l2, l3]) >= 16)
-    }
-
-    #[cfg(test)]
-    #[test]
-    fn a_status_is_read_without_its_message_and_never_without_the_hosts_failure() {
-        assert_eq!((status(0x118), status(0x18)), (CONFLICT, CONFLICT));
-        assert_ne!(status(0x1_0000), 0);
-    }
-
-    #[cfg(test)]
-    #[test]
-    fn an_answer_without_a_reservation_has_no_key() {
-        let mut data = [0; 24];
-        data[15] = 7;
-        assert_eq!(reserved_by(&data), None);
-        data[7] = 16;
-        assert_eq!(reserved_by(&data), Some(7));
-    }
 }
 
 #[cfg(test)]

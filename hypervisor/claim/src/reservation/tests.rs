@@ -3,19 +3,25 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
+use super::scsi::Kind;
 use super::*;
+
+mod multipath;
 
 /// A device by the rules of SPC-4, 5.13: the keys of the hosts, and who has reserved it.
 #[derive(Default)]
 struct Lun {
     keys: BTreeMap<u32, ReservationKey>,
     holder: Option<u32>,
+    kind: Option<Kind>,
 }
 
-/// The way of one host to it.
+/// One path of a host to it.
 struct Host<'a> {
     number: u32,
     lun: &'a RefCell<Lun>,
+    kind: Kind,
+    is_down: Cell<bool>,
     /// Commands that pass until the host stands still for a moment, in which something happens.
     until: Cell<usize>,
     meanwhile: &'a dyn Fn(),
@@ -23,14 +29,22 @@ struct Host<'a> {
 
 impl<'a> Host<'a> {
     fn new(number: u32, lun: &'a RefCell<Lun>) -> Self {
-        Self { number, lun, until: Cell::new(usize::MAX), meanwhile: &|| {} }
+        let (kind, is_down) = (Kind::WriteExclusive, Cell::new(false));
+        Self { number, lun, kind, is_down, until: Cell::new(usize::MAX), meanwhile: &|| {} }
     }
 
     fn may_write(&self) -> bool {
-        self.lun.borrow().holder.is_none_or(|holder| holder == self.number)
+        let lun = self.lun.borrow();
+        lun.holder.is_none_or(|holder| holder == self.number)
+            || lun.kind == Some(Kind::RegistrantsOnly) && lun.keys.contains_key(&self.number)
+    }
+
+    fn connect(&self) -> io::Result<()> {
+        if self.is_down.get() { Err(io::ErrorKind::NotConnected.into()) } else { Ok(()) }
     }
 
     fn step(&self, what: impl FnOnce(&mut Lun) -> Answer) -> io::Result<Answer> {
+        self.connect()?;
         let until = self.until.get();
         self.until.set(until.saturating_sub(1));
         if until == 0 {
@@ -74,9 +88,11 @@ impl Device for Host<'_> {
 
     fn reserve(&self, key: ReservationKey) -> io::Result<Answer> {
         self.with_key(key, |lun| match lun.holder {
-            Some(holder) if holder != self.number => Answer::Conflict,
+            Some(holder) if holder != self.number || lun.kind != Some(self.kind) => {
+                Answer::Conflict
+            }
             _ => {
-                lun.holder = Some(self.number);
+                (lun.holder, lun.kind) = (Some(self.number), Some(self.kind));
                 Answer::Done
             }
         })
@@ -91,20 +107,26 @@ impl Device for Host<'_> {
 
     fn preempt(&self, old: ReservationKey, ours: ReservationKey) -> io::Result<Answer> {
         self.with_key(ours, |lun| {
-            let hit = |host: &u32, key: &ReservationKey| *host != self.number && *key == old;
-            let hosts: Vec<u32> =
-                lun.keys.iter().filter(|(host, key)| hit(host, key)).map(|it| *it.0).collect();
-            if lun.holder.is_some_and(|holder| hosts.contains(&holder)) {
-                lun.holder = Some(self.number);
+            if !lun.keys.values().any(|key| *key == old) {
+                return Answer::Conflict;
             }
-            lun.keys.retain(|host, _| !hosts.contains(host));
-            if hosts.is_empty() { Answer::Conflict } else { Answer::Done }
+            if lun.holder.is_some_and(|holder| lun.keys.get(&holder) == Some(&old)) {
+                (lun.holder, lun.kind) = (Some(self.number), Some(self.kind));
+            }
+            lun.keys.retain(|host, key| *host == self.number || *key != old);
+            Answer::Done
         })
     }
 
     fn holder(&self) -> io::Result<Option<ReservationKey>> {
+        self.connect()?;
         let lun = self.lun.borrow();
         Ok(lun.holder.and_then(|holder| lun.keys.get(&holder)).copied())
+    }
+
+    fn keys(&self) -> io::Result<Vec<ReservationKey>> {
+        self.connect()?;
+        Ok(self.lun.borrow().keys.values().copied().collect())
     }
 }
 
@@ -112,7 +134,7 @@ fn key(vm: u128, epoch: u64) -> ReservationKey {
     ReservationKey::new(VmId::from_uuid(Uuid::from_u128(vm)), Epoch(epoch))
 }
 
-fn ours(host: &Host<'_>, key: ReservationKey) -> Reservation {
+fn ours(host: &impl Device, key: ReservationKey) -> Reservation {
     match take(host, key).unwrap() {
         Taken::Ours(reservation) => reservation,
         taken => panic!("{key:?}: {taken:?}"),
@@ -174,6 +196,16 @@ fn a_device_of_another_vm_cannot_be_taken() {
 }
 
 #[test]
+fn a_reservation_that_another_vm_left_on_this_host_is_not_taken() {
+    let lun = RefCell::default();
+    let host = Host::new(1, &lun);
+    ours(&host, key(7, 4));
+    assert_eq!(take(&host, key(8, 9)).unwrap(), Taken::Strange);
+    assert_eq!(take(&host, key(7, 3)).unwrap(), Taken::Superseded);
+    assert_eq!(host.holder().unwrap(), Some(key(7, 4)));
+}
+
+#[test]
 fn a_killed_runner_does_not_keep_its_own_host_out() {
     let lun = RefCell::default();
     let host = Host::new(1, &lun);
@@ -210,5 +242,5 @@ fn a_runner_that_stood_still_on_its_way_takes_nothing_from_its_successor() {
 fn a_plain_file_knows_no_reservations() {
     let file = tempfile::tempfile().unwrap();
     assert!(!knows_reservations(&file));
-    assert!(take(&file, key(7, 1)).is_err());
+    assert!(ReservedLun::take(&file, key(7, 1)).is_err());
 }

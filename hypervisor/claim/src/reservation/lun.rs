@@ -1,0 +1,156 @@
+//! A LUN as this host sees it: finds its paths, and keeps the reservation that a runner holds.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustix::fs::{major, minor};
+
+use super::layout::{Layout, attribute, running_paths};
+use super::multipath::Paths;
+use super::scsi::{self, Kind, ScsiPath};
+use super::{Device, Reservation, ReservationKey, Taken};
+
+/// Why a block device cannot be a writable disk of a VM that other hosts may take over.
+#[derive(Debug, thiserror::Error)]
+pub enum LunError {
+    #[error(
+        "is {0}, and a persistent reservation always covers a whole LUN, which would block other hosts' \
+         writes to the rest of it; use a whole SAN LUN, or a file"
+    )]
+    Part(&'static str),
+    #[error(
+        "is a device without persistent reservations (SCSI-3), so no host could be shut out of it; use \
+         a whole SAN LUN, or a file"
+    )]
+    NoReservations,
+    #[error("cannot be examined in /sys/dev/block: {0}")]
+    Sysfs(#[from] io::Error),
+}
+
+/// Checks that a block device is one whole LUN with persistent reservations. Changes nothing.
+pub(crate) fn check_lun(device: &File) -> Result<(), LunError> {
+    if let Layout::Part(what) = Lun::of(device)?.layout {
+        return Err(LunError::Part(what));
+    }
+    knows_reservations(device).then_some(()).ok_or(LunError::NoReservations)
+}
+
+/// Whether the device knows reservations, which its answer to a question about them shows.
+pub fn knows_reservations(device: &File) -> bool {
+    let paths = Lun::of(device).and_then(|mut lun| lun.open_paths());
+    paths.is_ok_and(|paths| paths.holder().is_ok() && paths.release(ReservationKey(0)).is_ok())
+}
+
+#[derive(Debug)]
+struct Lun {
+    file: File,
+    layout: Layout,
+    /// The paths of a multipath LUN that the last commands were sent to, in sysfs.
+    paths: BTreeSet<PathBuf>,
+}
+
+impl Lun {
+    fn of(file: &File) -> io::Result<Self> {
+        let sysfs = Path::new("/sys/dev/block").join(device_number(file)?);
+        Ok(Self { file: file.try_clone()?, layout: Layout::of(&sysfs)?, paths: BTreeSet::new() })
+    }
+
+    /// Opens the paths that are up now. With a single path the stricter type of reservation is used.
+    fn open_paths(&mut self) -> io::Result<Paths<ScsiPath>> {
+        let Layout::Multipath(map) = &self.layout else {
+            let file = self.file.try_clone()?;
+            return Ok(Paths(vec![ScsiPath { file, kind: Kind::WriteExclusive }]));
+        };
+        self.paths = running_paths(map)?;
+        let files = self.paths.iter().filter_map(|path| open_path(path));
+        Ok(Paths(files.map(|file| ScsiPath { file, kind: Kind::RegistrantsOnly }).collect()))
+    }
+}
+
+/// `major:minor` of a block device.
+fn device_number(file: &File) -> io::Result<String> {
+    let metadata = file.metadata()?;
+    if !metadata.file_type().is_block_device() {
+        return Err(io::Error::other("not a block device"));
+    }
+    Ok(format!("{}:{}", major(metadata.rdev()), minor(metadata.rdev())))
+}
+
+/// Opens the device node of a path, unless the path has failed or its name belongs to another device by now.
+fn open_path(sysfs: &Path) -> Option<File> {
+    let node = Path::new("/dev").join(sysfs.file_name()?);
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(node).ok()?;
+    (device_number(&file).ok()? == attribute(sysfs, "dev").ok()?).then_some(file)
+}
+
+/// A handle to a LUN that a [`crate::DiskLock`] has reserved. It does nothing once that lock is dropped.
+#[derive(Clone, Debug)]
+pub struct ReservedLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
+
+impl ReservedLun {
+    /// Reserves a block device, or says who has it.
+    pub(crate) fn take(file: &File, key: ReservationKey) -> io::Result<Result<Self, Taken>> {
+        let mut lun = Lun::of(file)?;
+        // Dirty pages that an earlier runner has left on this host must meet the reservation that is there now.
+        scsi::drop_cache(file)?;
+        let reservation = match super::take(&lun.open_paths()?, key)? {
+            Taken::Ours(reservation) => reservation,
+            refusal => return Ok(Err(refusal)),
+        };
+        // Another host may have written what this one has cached.
+        scsi::drop_cache(file)?;
+        Ok(Ok(Self(Arc::new(Mutex::new(Some((lun, reservation)))))))
+    }
+
+    /// Moves the reservation to a later epoch; false if it was preempted.
+    pub(crate) fn raise(&self, key: ReservationKey) -> io::Result<bool> {
+        let mut held = self.lock();
+        let Some((lun, reservation)) = held.as_mut() else { return Ok(false) };
+        let registered = lun.paths.clone();
+        let paths = lun.open_paths();
+        // Paths that came up since the last registration remain to be registered.
+        lun.paths.retain(|path| registered.contains(path));
+        super::raise(&paths?, reservation, key)
+    }
+
+    /// Releases the LUN if it was free before, and ends the use of all handles.
+    pub(crate) fn give_back(&self) -> io::Result<()> {
+        let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };
+        super::give_back(&lun.open_paths()?, reservation)
+    }
+
+    /// Whether the lock that this handle came from still exists.
+    pub fn is_locked(&self) -> bool {
+        self.lock().is_some()
+    }
+
+    /// Whether a path has come up that may not be registered. Only reads sysfs.
+    pub fn has_new_path(&self) -> bool {
+        let mut held = self.lock();
+        let Some((Lun { layout: Layout::Multipath(map), paths, .. }, _)) = held.as_mut() else {
+            return false;
+        };
+        let Ok(running) = running_paths(map) else { return false };
+        paths.retain(|path| running.contains(path));
+        running.len() > paths.len()
+    }
+
+    /// Registers every path that is up; false if somebody else has reserved the LUN.
+    ///
+    /// A registered path can write. So the disk must have no I/O in flight, and must get none until a call has
+    /// returned true.
+    pub fn register_paths(&self) -> io::Result<bool> {
+        let mut held = self.lock();
+        let Some((lun, reservation)) = held.as_mut() else { return Ok(true) };
+        scsi::drop_cache(&lun.file)?;
+        super::register_again(&lun.open_paths()?, *reservation)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(Lun, Reservation)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
