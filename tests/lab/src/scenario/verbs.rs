@@ -22,6 +22,15 @@ const BALLAST: &str = "/export/ballast";
 /// On the storage host, as a user's NFS server would have it.
 const REVOKE: &str = "/usr/sbin/bellwether-nfs-revoke";
 
+/// The guests' cgroup also has a process that keeps it from being empty. Fails if there is no VMM.
+const KILL_VMMS: &str = "
+    vmms=
+    for pid in $(cat /sys/fs/cgroup/system.slice/bellwether-guests.service/cgroup.procs); do
+        if grep -qsx bellwether-vmm /proc/$pid/comm; then vmms=\"$vmms $pid\"; fi
+    done
+    kill -KILL $vmms
+";
+
 impl Runner<'_> {
     pub fn step(&mut self, step: &Step) -> Result<()> {
         match step {
@@ -41,9 +50,7 @@ impl Runner<'_> {
             }
             Step::Heal { network, host } => self.lab.heal(*network, &self.name(host)?),
             Step::HealAll => self.lab.heal_all(),
-            Step::Kill { program, host } => {
-                self.each(host, &["pkill", "-KILL", "-x", &process_name(program)])
-            }
+            Step::Kill { program, host } => self.kill(program, host),
             Step::Stop { program, host } => self.stop(program, host),
             Step::Start { program, host } => self.start(&[program], host),
             Step::Clock { host, seconds } => {
@@ -149,6 +156,15 @@ impl Runner<'_> {
     fn each(&mut self, hosts: &str, argv: &[&str]) -> Result<()> {
         let hosts = self.names(hosts)?;
         hosts.iter().try_for_each(|host| self.lab.exec_ok(host, argv, COMMAND).map(drop))
+    }
+
+    /// By the process ids that systemd has, so that no other process of the same name is hit.
+    fn kill(&mut self, program: &str, hosts: &str) -> Result<()> {
+        if program == "vmm" {
+            return self.each(hosts, &["sh", "-c", KILL_VMMS]);
+        }
+        let unit = format!("bellwether-{program}");
+        self.each(hosts, &["systemctl", "kill", "--kill-who=main", "--signal=KILL", &unit])
     }
 
     /// Without leave to end in order, and it does not come back by itself: a unit that is masked is not
@@ -430,11 +446,6 @@ impl Runner<'_> {
             Some(fault) => bail!("the disk of VM {vm}: {fault}"),
         }
     }
-}
-
-/// The kernel keeps 15 characters of a process's name.
-fn process_name(program: &str) -> String {
-    format!("bellwether-{program}").chars().take(15).collect()
 }
 
 fn has(value: &Json, key: &str, expected: &str) -> Result<bool> {
