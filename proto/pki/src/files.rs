@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bellwether_types::ClusterId;
+use bellwether_types::text::shell_word;
 use rcgen::{KeyPair, PublicKeyData};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
@@ -34,7 +35,7 @@ pub enum FilesError {
              command that makes it (`bell cluster init` or a join with a new token) again", path.display())]
     Missing { path: PathBuf },
     #[error("`{}` may be read by others (mode {mode:04o}): treat the key as leaked if others use \
-             this machine; otherwise run `chmod 600 {}`", path.display(), path.display())]
+             this machine; otherwise run `chmod 600 {}`", path.display(), shell_word(path))]
     Permissions { path: PathBuf, mode: u32 },
     #[error("`{}` is too long for a certificate or a key", path.display())]
     TooLong { path: PathBuf },

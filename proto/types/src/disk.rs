@@ -1,11 +1,12 @@
 //! Virtual disks.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::states::lowercase_names;
+use crate::text::excerpt;
 
 /// The longest serial number of a disk (virtio 1.2, 5.2.6.1).
 pub const SERIAL_LEN_MAX: usize = 20;
@@ -211,6 +212,9 @@ const READ_ONLY_FORMAT: &str = "a qcow2 image is only read here: make a raw disk
 const FORM: &str = "write path=/srv/web.raw,format=raw|qcow2[,readonly][,serial=TEXT]\
     [,on-error=stop|report][,discard=unmap|ignore][,cache=none|host][,mib-s=N][,iops=N][,burst-ms=N]\
     [,slot=N]";
+const COMMA_IN_PATH: &str = "a comma ends the path, so write a comma that is part of the path twice \
+    (path=/srv/a,,b.raw); the other properties are format, readonly, serial, on-error, discard, \
+    cache, mib-s, iops, burst-ms and slot";
 const KEYS: [&str; 11] = [
     "path", "format", "readonly", "serial", "on-error", "discard", "cache", "mib-s", "iops",
     "burst-ms", "slot",
@@ -290,31 +294,55 @@ impl FromStr for DiskFormat {
     type Err = String;
 
     fn from_str(word: &str) -> Result<Self, String> {
-        Self::from_word(word)
-            .ok_or_else(|| format!("the format `{word}` is not known; give raw or qcow2"))
+        Self::from_word(word).ok_or_else(|| {
+            format!("the format `{}` is not known; give raw or qcow2", excerpt(word))
+        })
     }
 }
 
 impl FromStr for DiskSpec {
     type Err = String;
 
-    /// `path=FILE,format=raw` and what else a disk can be given.
+    /// `path=FILE,format=raw` and what else a disk can be given. A comma in the path is written twice.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut words = Words::default();
-        for part in text.split(',') {
-            let (key, value) = part.split_once('=').map_or((part, None), |(k, v)| (k, Some(v)));
+        let mut follows_path = false;
+        for part in split_at_single_commas(text) {
+            let (key, value) = part.split_once('=').map_or((&*part, None), |(k, v)| (k, Some(v)));
             if !KEYS.contains(&key) {
-                return Err(format!("`{key}` is not a property of a disk; {FORM}"));
+                let remedy = if follows_path { COMMA_IN_PATH } else { FORM };
+                return Err(format!("`{}` is not a property of a disk; {remedy}", excerpt(key)));
             }
             let taken = match (key, value) {
                 ("format", Some(word)) => set(&mut words.format, Some(word.parse()?)),
                 _ => words.take(key, value),
             };
-            taken
-                .ok_or_else(|| format!("`{part}` is given twice or has the wrong form; {FORM}"))?;
+            taken.ok_or_else(|| {
+                format!("`{}` is given twice or has the wrong form; {FORM}", excerpt(&part))
+            })?;
+            follows_path = key == "path";
         }
         words.into_disk()
     }
+}
+
+/// Splits a list of properties. Two commas stand for one that is part of a value, as in QEMU.
+fn split_at_single_commas(text: &str) -> Vec<String> {
+    let (mut parts, mut part) = (Vec::new(), String::new());
+    let mut characters = text.chars().peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            ',' if characters.next_if_eq(&',').is_none() => parts.push(std::mem::take(&mut part)),
+            _ => part.push(character),
+        }
+    }
+    parts.push(part);
+    parts
+}
+
+/// The value of `--disk` for a writable raw disk, with the commas in its path doubled.
+pub fn raw_disk_argument(path: &Path) -> String {
+    format!("path={},format=raw", path.to_string_lossy().replace(',', ",,"))
 }
 
 /// Whether a guest can read this as a serial number, and an administrator can type it.
@@ -340,6 +368,16 @@ mod tests {
         assert_eq!(full.options.discard, Discard::Ignore);
         assert_eq!(full.options.cache, DiskCache::Host);
         assert_eq!(full.options.limits, DiskLimits { mib_s: 100, iops: 500, burst_ms: 2000 });
+    }
+
+    #[test]
+    fn a_comma_in_a_path_is_written_twice() {
+        assert_eq!("format=raw,path=/a,,b.raw".parse(), Ok(DiskSpec::raw("/a,b.raw")));
+        for path in ["/a,b.raw", "/ends,", "/a,,b", "/a,readonly", "/a,format=qcow2"] {
+            assert_eq!(raw_disk_argument(Path::new(path)).parse(), Ok(DiskSpec::raw(path)));
+        }
+        let error = "path=/a,b.raw,format=raw".parse::<DiskSpec>().unwrap_err();
+        assert!(error.contains("`b.raw`") && error.contains("a comma ends the path"), "{error}");
     }
 
     #[test]

@@ -12,8 +12,10 @@ pub mod ids;
 pub mod member;
 pub mod nic;
 pub mod rules;
+pub mod size;
 pub mod spec;
 pub mod states;
+pub mod text;
 pub mod watchdog;
 
 pub use cpu::{CpuModel, Features, Processor};

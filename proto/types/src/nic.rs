@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::VmId;
 use crate::states::lowercase_names;
+use crate::text::excerpt;
 
 /// The longest name of a network interface (`IFNAMSIZ` of Linux, less its NUL).
 pub const INTERFACE_LEN_MAX: usize = 15;
@@ -37,28 +38,37 @@ impl fmt::Display for Mac {
     }
 }
 
-/// The text is no address.
+/// The text is not a MAC address that a NIC can have.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("`{0}` is not the address of a network card; give one like 02:00:5e:10:00:01")]
+#[error("{0}")]
 pub struct MacError(String);
 
 impl FromStr for Mac {
     type Err = MacError;
 
+    /// Accepts `00:15:5d:01:02:03`, `00-15-5D-01-02-03`, `0015.5d01.0203` and `00155D010203`.
     fn from_str(text: &str) -> Result<Self, MacError> {
-        let error = || MacError(text.to_owned());
-        let byte = |part: &str| {
-            // The standard library would take a sign, too.
-            let is_hex = part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
-            match u8::from_str_radix(part, 16) {
-                Ok(byte) if is_hex => Ok(byte),
-                _ => Err(error()),
-            }
+        let reason = match parse_octets(text.trim()).map(Self) {
+            Some(mac) if mac.is_unicast() => return Ok(mac),
+            Some(_) => "is a multicast address or all zeros; give a unicast MAC address",
+            None => "is not a MAC address; give 12 hexadecimal digits",
         };
-        let bytes = text.split(':').map(byte).collect::<Result<Vec<_>, _>>()?;
-        let mac = Self(bytes.try_into().map_err(|_| error())?);
-        if mac.is_unicast() { Ok(mac) } else { Err(error()) }
+        Err(MacError(format!("`{}` {reason}, like 02:00:5e:10:00:01", excerpt(text))))
     }
+}
+
+/// Twelve hexadecimal digits, in groups of equal length with one kind of separator.
+fn parse_octets(text: &str) -> Option<[u8; 6]> {
+    let separator = text.chars().find(|character| ":-.".contains(*character)).unwrap_or(':');
+    let groups: Vec<&str> = text.split(separator).collect();
+    let is_even = |group: &&str| group.len() * groups.len() == 12 && group.len().is_multiple_of(2);
+    let digits = groups.concat();
+    // The standard library would take a sign, too.
+    if !groups.iter().all(is_even) || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    let [_, _, octets @ ..] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
+    Some(octets)
 }
 
 /// What a network card can be given besides its bridge and address.
@@ -237,7 +247,7 @@ impl FromStr for NicSpec {
         let mut nic = Self::on("");
         let mut seen = BTreeSet::new();
         for part in text.split(',') {
-            let bad = || format!("`{part}` is not known, or given twice; {FORM}");
+            let bad = || format!("`{}` is not known, or given twice; {FORM}", excerpt(part));
             let (key, value) =
                 part.split_once('=').filter(|(key, _)| seen.insert(*key)).ok_or_else(bad)?;
             let options = &mut nic.options;
@@ -323,11 +333,30 @@ mod tests {
             "2:0:5e:10:0:1",
             "01:00:5e:00:00:01",
             "00:00:00:00:00:00",
-            "02-00-5e-10-00-01",
+            "02-00-5e:10:00:01",
+            "0200.5e10.001",
+            "02005e10000",
             "02:00:5e:10:00:+1",
         ] {
             assert!(bad.parse::<Mac>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_spellings_of_other_products_are_accepted() {
+        for text in [
+            "00-15-5D-01-02-03",
+            "00155D010203",
+            "0015.5d01.0203",
+            "0015-5d01-0203",
+            "00155d-010203",
+            " 00:15:5D:01:02:03 ",
+        ] {
+            assert_eq!(text.parse(), Ok(Mac([0x00, 0x15, 0x5d, 1, 2, 3])), "{text}");
+        }
+        let error = |text: &str| text.parse::<Mac>().unwrap_err().to_string();
+        assert!(error("01-00-5E-00-00-01").contains("multicast"));
+        assert!(error(&"0".repeat(900_000)).len() < 300);
     }
 
     #[test]
