@@ -3,8 +3,10 @@
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use bellwether_input::{from_toml, read_text};
 use bellwether_pki::{IdentityFiles, Role};
 use bellwether_types::spec::NAME_LEN_MAX;
+use bellwether_types::text::{excerpt, shell_word};
 use bellwether_types::{ClusterId, MemberRole, NodeId, Ports};
 use serde::{Deserialize, Serialize};
 
@@ -72,15 +74,15 @@ impl MemberConfig {
     /// Reads and checks `member.toml` of a data directory.
     pub fn load(data_dir: &Path) -> Result<Self, MemberError> {
         let path = data_dir.join(MEMBER_FILE);
-        let text = std::fs::read_to_string(&path).map_err(|source| {
+        let text = read_text(&path).map_err(|source| {
             match source.kind() == std::io::ErrorKind::NotFound {
                 true => MemberError::NotAMember { data_dir: data_dir.to_path_buf() },
                 false => MemberError::io("read", &path, source),
             }
         })?;
-        let config: Self = toml::from_str(&text).map_err(|error| MemberError::BadConfig {
+        let config: Self = from_toml(&text).map_err(|error| MemberError::BadConfig {
             path: path.clone(),
-            reason: error.to_string().trim_end().to_owned(),
+            reason: error.to_string(),
         })?;
         match config.problem() {
             Some(reason) => Err(MemberError::BadConfig { path, reason }),
@@ -100,7 +102,7 @@ impl MemberConfig {
         // user cannot write.
         match data_dir == Path::new("/var/lib/bellwether").join(role) {
             true => format!("systemctl start bellwether-{role}"),
-            false => format!("bellwether-{role} run --data-dir {}", data_dir.display()),
+            false => format!("bellwether-{role} run --data-dir {}", shell_word(data_dir)),
         }
     }
 
@@ -153,7 +155,8 @@ impl MemberConfig {
             return Some(reason);
         }
         if !self.storage.is_absolute() {
-            return Some(format!("storage `{}` is not an absolute path", self.storage.display()));
+            let storage = excerpt(&self.storage.to_string_lossy());
+            return Some(format!("storage `{storage}` is not an absolute path"));
         }
         if self.bootstrap && self.role != MemberRole::Controller {
             return Some("bootstrap is set, but only a controller can start a cluster".into());
@@ -196,8 +199,9 @@ pub fn check_name(name: &str) -> Result<(), String> {
         true => Ok(()),
         // A name of digits only would be taken for a node's number.
         false => Err(format!(
-            "the name `{name}` will not do; use 1 to {NAME_LEN_MAX} letters, digits and hyphens, \
-             starting with a letter or digit, not digits alone"
+            "the name `{}` will not do; use 1 to {NAME_LEN_MAX} letters, digits and hyphens, \
+             starting with a letter or digit, not digits alone",
+            excerpt(name)
         )),
     }
 }

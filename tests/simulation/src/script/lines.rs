@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use bellwether_types::text::{excerpt, shorten};
+
 use super::deeds::{deed, rule, settings};
 use super::expect::{Expectation, expectation};
 use super::words::{FOREVER_MS, Result, Words, duration_ms, memory_mib, number};
@@ -19,6 +21,9 @@ const VMS_MAX: usize = 1_000;
 /// How long a scenario goes on after its last event, if it does not say.
 const AFTERWARDS_MS: u64 = 60_000;
 
+/// The most characters of an error message.
+const ERROR_CHARS_MAX: usize = 600;
+
 /// What is wrong with a file, and how to mend it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ParseError {
@@ -28,7 +33,9 @@ pub struct ParseError {
 
 impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.text)
+        // Messages quote words of the file, which can be of any length.
+        let words: Vec<String> = self.text.split(' ').map(excerpt).collect();
+        write!(f, "line {}: {}", self.line, shorten(&words.join(" "), ERROR_CHARS_MAX))
     }
 }
 
@@ -120,12 +127,13 @@ fn trimmed(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
-/// A comment begins at a `#` that stands first or behind a space.
+/// A comment begins at a `#` that stands first or behind a space or a tab.
 fn without_comment(line: &str) -> &str {
     if line.trim_start().starts_with('#') {
         return "";
     }
-    line.find(" #").map_or(line, |at| &line[..at])
+    let start = [" #", "\t#"].into_iter().filter_map(|mark| line.find(mark)).min();
+    start.map_or(line, |at| &line[..at])
 }
 
 impl Reader {

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use bellwether_input::{has_extension, read_text};
 use bellwether_simulation::script::{Played, Script, with_log};
 use serde_json::json;
 
@@ -12,7 +13,7 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     let paths = chosen(names)?;
     let mut results = Vec::new();
     for path in &paths {
-        let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
         let script = Script::parse(&text).with_context(|| path.display().to_string())?;
         let played = script.play();
         let blessed = bless && write_log(path, &text, &played)?;
@@ -45,7 +46,7 @@ fn chosen(names: &[String]) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(&directory).context("read tests/simulation/golden")?;
     let mut paths: Vec<PathBuf> =
         entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "scenario"));
+    paths.retain(|path| has_extension(path, "scenario"));
     paths.sort();
     match paths.is_empty() {
         true => bail!("there is no scenario in {}", directory.display()),

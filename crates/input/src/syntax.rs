@@ -1,0 +1,121 @@
+//! Parses TOML and JSON, with errors of one short line.
+
+use std::fmt;
+
+use bellwether_types::text::{excerpt, shorten};
+use serde::de::DeserializeOwned;
+
+/// The most characters of a parser's message that can come from the file.
+const FOUND_CHARS_MAX: usize = 120;
+/// The most characters of its list of what it expected.
+const EXPECTED_CHARS_MAX: usize = 600;
+
+/// A file has wrong syntax, an unknown key or a value of the wrong type.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SyntaxError {
+    /// Line and column, from 1.
+    position: Option<(usize, usize)>,
+    message: String,
+    /// An excerpt of the line; empty if it is not to be shown.
+    line: String,
+}
+
+impl SyntaxError {
+    fn new(text: &str, position: Option<(usize, usize)>, message: &str) -> Self {
+        // serde quotes the offending key or value in full, and then lists what it expected.
+        let (found, expected) =
+            message.split_at(message.rfind(", expected ").unwrap_or(message.len()));
+        let message = shorten(found, FOUND_CHARS_MAX) + &shorten(expected, EXPECTED_CHARS_MAX);
+        let line = position.and_then(|(line, _)| text.lines().nth(line.checked_sub(1)?));
+        Self { position, message, line: excerpt(line.unwrap_or_default().trim()) }
+    }
+
+    /// Leaves out the excerpt of the line, for a file that holds secrets.
+    #[must_use]
+    pub fn without_line(self) -> Self {
+        Self { line: String::new(), ..self }
+    }
+}
+
+impl fmt::Display for SyntaxError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some((line, column)) = self.position {
+            write!(f, "line {line}, column {column}: ")?;
+        }
+        f.write_str(&self.message)?;
+        match self.line.as_str() {
+            "" => Ok(()),
+            line => write!(f, "; the line is `{line}`"),
+        }
+    }
+}
+
+impl std::error::Error for SyntaxError {}
+
+/// Parses a TOML document.
+pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxError> {
+    toml::from_str(text).map_err(|error| {
+        // An error about the document as a whole, such as a missing key, has an empty span at its start.
+        let span = error.span().filter(|span| span.end > 0);
+        let position = span.and_then(|span| text.get(..span.start)).map(position_after);
+        SyntaxError::new(text, position, error.message().trim_end())
+    })
+}
+
+/// Parses a JSON document.
+pub fn from_json<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxError> {
+    serde_json::from_str(text).map_err(|error| {
+        let (line, column) = (error.line(), error.column());
+        let message = error.to_string();
+        let suffix = format!(" at line {line} column {column}");
+        let position = (line > 0).then_some((line, column.max(1)));
+        SyntaxError::new(text, position, message.strip_suffix(&suffix).unwrap_or(&message))
+    })
+}
+
+/// Line and column of the character that follows this text.
+fn position_after(before: &str) -> (usize, usize) {
+    let last_line = before.rsplit('\n').next().unwrap_or_default();
+    (before.matches('\n').count() + 1, last_line.chars().count() + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(serde::Deserialize, PartialEq, Debug)]
+    #[serde(deny_unknown_fields)]
+    struct Settings {
+        vcpus: u32,
+    }
+
+    #[test]
+    fn an_error_has_the_position_the_cause_and_the_line() {
+        assert_eq!(from_toml("vcpus = 2"), Ok(Settings { vcpus: 2 }));
+        let error = from_toml::<Settings>("# ä\nvcpus = 'two'\n").unwrap_err();
+        let cause = "invalid type: string \"two\", expected u32";
+        assert_eq!(
+            error.to_string(),
+            format!("line 2, column 9: {cause}; the line is `vcpus = 'two'`")
+        );
+        assert_eq!(error.without_line().to_string(), format!("line 2, column 9: {cause}"));
+        let error = from_json::<Settings>("{\n  \"vcpus\": \"two\"\n}").unwrap_err().to_string();
+        assert!(error.starts_with("line 2, column "), "{error}");
+        assert!(error.ends_with(&format!("{cause}; the line is `\"vcpus\": \"two\"`")), "{error}");
+    }
+
+    #[test]
+    fn a_long_key_or_value_is_quoted_in_part() {
+        let long = "x y".repeat(300_000);
+        for error in [
+            from_toml::<Settings>(&format!("vcpus = '{long}'")),
+            from_toml::<Settings>(&format!("'{long}' = 1")),
+            from_toml::<Settings>(&format!("vcpus = {long}")),
+            from_json::<Settings>(&format!("{{\"vcpus\": \"{long}\"}}")),
+            from_json::<Settings>(&format!("{{\"{long}\": 1}}")),
+        ] {
+            let error = error.unwrap_err().to_string();
+            assert!(error.len() < 400 && error.starts_with("line 1"), "{error:.400}");
+        }
+    }
+}
