@@ -211,8 +211,8 @@ fn after_silence(kind: Kind, what: &str) -> Next {
     }
 }
 
-fn list(reasons: &[(SocketAddr, String)]) -> String {
-    reasons.iter().map(|(endpoint, reason)| format!("\n  {endpoint}: {reason}")).collect()
+fn list(reasons: &[(SocketAddr, String)]) -> Vec<String> {
+    reasons.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect()
 }
 
 /// Some controllers answer and have no leader, and nothing was done.
@@ -221,11 +221,9 @@ fn leaderless(
     (answering, all): (usize, usize),
     reasons: &[(SocketAddr, String)],
 ) -> Failure {
-    let message = format!(
-        "cannot {what}: the controllers have no leader; {answering} of {all} answer:{}",
-        list(reasons)
-    );
-    Failure::new(Exit::Unreachable, message).remedy(
+    let message =
+        format!("cannot {what}: the controllers have no leader; {answering} of {all} answer:");
+    Failure::new(Exit::Unreachable, message).details(list(reasons)).remedy(
         "start controllers, or mend their network, until more than half of them reach each other; \
          VMs go on meanwhile",
     )
@@ -233,7 +231,8 @@ fn leaderless(
 
 /// Some controllers may answer yet, but not within the time that the command has.
 fn out_of_time(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
-    Failure::new(Exit::Unknown, format!("cannot {what}: time ran out:{}", list(reasons)))
+    Failure::new(Exit::Unknown, format!("cannot {what}: time ran out:"))
+        .details(list(reasons))
         .remedy("give it longer with --timeout, or see whether these controllers hang")
 }
 
@@ -241,8 +240,9 @@ fn out_of_time(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
 pub fn unreachable(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
     let message = match reasons.is_empty() {
         true => format!("cannot {what}: the context has no endpoints"),
-        false => format!("cannot {what}: no controller can serve it:{}", list(reasons)),
+        false => format!("cannot {what}: no controller can serve it:"),
     };
     Failure::new(Exit::Unreachable, message)
+        .details(list(reasons))
         .remedy("check that controllers run at these addresses; `bell context add` sets others")
 }

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_input::{from_toml, locate, read_text};
 use bellwether_member::{create_private_dir, write_atomic};
+use bellwether_types::text::excerpt;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
@@ -47,8 +49,11 @@ impl Contexts {
         };
         match self.contexts.get_key_value(name) {
             Some((name, context)) => Ok((name, context)),
-            None => Err(Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
-                .remedy("`bell context list` shows those that exist")),
+            None => Err(Failure::new(
+                Exit::NotFound,
+                format!("there is no context `{}`", excerpt(name)),
+            )
+            .remedy("`bell context list` shows those that exist")),
         }
     }
 }
@@ -63,7 +68,7 @@ impl ContextFile {
     pub fn locate(given: Option<&Path>) -> Result<Self, Failure> {
         let path = match given {
             Some(path) => path.to_path_buf(),
-            None => home()?.join(".config/bellwether/bell.toml"),
+            None => locate(&home()?.join(".config/bellwether/bell.toml")),
         };
         let path = std::path::absolute(&path)
             .map_err(|error| Failure::usage(format!("--config {}: {error}", path.display())))?;
@@ -81,14 +86,14 @@ impl ContextFile {
 
     /// Reads the contexts; a file that is not there has none.
     pub fn load(&self) -> Result<Contexts, Failure> {
-        let text = match std::fs::read_to_string(&self.path) {
+        let text = match read_text(&self.path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Ok(Contexts::default());
             }
             Err(error) => return Err(self.unusable(&error.to_string())),
         };
-        toml::from_str(&text).map_err(|error| self.unusable(error.to_string().trim_end()))
+        from_toml(&text).map_err(|error| self.unusable(&error.to_string()))
     }
 
     /// Changes the file under a lock, so that two commands at once both have their effect.

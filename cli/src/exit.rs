@@ -40,13 +40,16 @@ impl From<Exit> for ExitCode {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
     pub exit: Exit,
+    /// One line: a line feed in it is printed as `\n`.
     pub message: String,
+    /// Further lines, printed indented under the message.
+    pub details: Vec<String>,
     pub remedy: Option<String>,
 }
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into(), remedy: None }
+        Self { exit, message: message.into(), details: Vec::new(), remedy: None }
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
@@ -56,6 +59,24 @@ impl Failure {
     #[must_use]
     pub fn remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
+        self
+    }
+
+    #[must_use]
+    pub fn details(mut self, details: impl IntoIterator<Item = String>) -> Self {
+        self.details.extend(details);
+        self
+    }
+
+    /// Adds global options to each `bell` command that the failure suggests.
+    #[must_use]
+    pub fn with_global_options(mut self, options: &str) -> Self {
+        for text in std::iter::once(&mut self.message).chain(&mut self.remedy) {
+            *text = text.replace("`bell ", &format!("`bell {options}"));
+            if let Some(rest) = text.strip_prefix("bell ") {
+                *text = format!("bell {options}{rest}");
+            }
+        }
         self
     }
 
@@ -83,6 +104,7 @@ impl Failure {
             _ => Self {
                 exit,
                 message: format!("cannot {what}: {said}"),
+                details: Vec::new(),
                 remedy: remedy(status.code(), subject),
             },
         }

@@ -10,6 +10,7 @@
 
 mod args;
 mod client;
+mod command_line;
 mod commands;
 mod console;
 mod contexts;
@@ -21,19 +22,19 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use args::Cli;
 use exit::{Exit, Failure};
 use output::Output;
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = command_line::parse();
+    let global_options = command_line::cluster_options(&cli.global);
     bellwether_pki::install_crypto_provider();
     let output = Output::new(cli.global.output);
     match run(cli, &output) {
         Ok(()) => Exit::Done.into(),
         Err(failure) => {
+            let failure = failure.with_global_options(&global_options);
             output.failure(&failure);
             failure.exit.into()
         }

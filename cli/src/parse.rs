@@ -2,32 +2,38 @@
 
 use std::time::Duration;
 
+use bellwether_types::size::parse_mib;
+use bellwether_types::text::excerpt;
 use bellwether_types::{
     Arbiter, CpuModel, DiskSpec, Failback, LinkState, PreCopy, RestartPolicy, Strength,
 };
 
-/// Guest memory in MiB from `256M`, `1G`, `1200MiB`.
-///
-/// The unit is required and binary: a bare number would be taken for bytes by one reader and for
-/// MiB by the next.
+/// The largest disk size in MiB that needs no unit: 1 TiB.
+const PLAIN_DISK_MIB_MAX: u64 = 1 << 20;
+
+/// Guest memory in MiB from `256M`, `1.5G`, `1200MiB` or a plain number of MiB; never 0.
 pub fn memory_mib(text: &str) -> Result<u64, String> {
-    let (number, unit) = split_unit(text);
-    let number: u64 =
-        number.parse().map_err(|_| format!("`{text}` is not a size; write it like 256M or 1G"))?;
-    let factor: u64 = match unit.to_ascii_lowercase().as_str() {
-        "m" | "mib" => 1,
-        "g" | "gib" => 1024,
-        "t" | "tib" => 1024 * 1024,
-        "" => return Err(format!("`{text}` has no unit; write {number}M or {number}G")),
-        "mb" | "gb" | "tb" => {
-            return Err(format!("`{text}`: sizes are binary here; write MiB, GiB or TiB"));
+    match parse_mib(text)? {
+        0 => Err("a size of 0 means nothing here".into()),
+        _ if text.ends_with(|c: char| c.is_ascii_digit()) => {
+            Err(format!("`{}` has no unit; write it like 256M or 1G", excerpt(text)))
         }
-        _ => return Err(format!("`{text}`: sizes come in whole MiB; write it like 256M or 1G")),
-    };
-    match number.checked_mul(factor) {
-        Some(0) => Err("a size of 0 means nothing here".into()),
-        Some(mib) => Ok(mib),
-        None => Err(format!("`{text}` is too large")),
+        mib => Ok(mib),
+    }
+}
+
+/// The size of a disk in MiB, written like that of memory.
+///
+/// `qemu-img` and `truncate` take a plain number for bytes. A disk cannot shrink again, so a number that
+/// looks like bytes is refused.
+pub fn disk_mib(text: &str) -> Result<u64, String> {
+    let mib = memory_mib(text)?;
+    match mib > PLAIN_DISK_MIB_MAX && text.trim_end().ends_with(|c: char| c.is_ascii_digit()) {
+        true => Err(format!(
+            "`{}` has no unit, and a plain number is MiB, not bytes; write it like 40G or 2T",
+            excerpt(text)
+        )),
+        false => Ok(mib),
     }
 }
 
@@ -38,7 +44,8 @@ pub fn memory_target(text: &str) -> Result<u64, String> {
 
 /// A duration from `500ms`, `30s`, `10m`, `1h`, `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || format!("`{text}` is not a duration; write it like 500ms, 30s, 10m or 1h");
+    let bad =
+        || format!("`{}` is not a duration; write it like 500ms, 30s, 10m or 1h", excerpt(text));
     let (number, unit) = split_unit(text);
     let number: u64 = number.parse().map_err(|_| bad())?;
     let millis: u64 = match unit {
@@ -50,10 +57,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         _ => return Err(bad()),
     };
     match number.checked_mul(millis) {
-        Some(0) => Err(format!("`{text}`: a duration of 0 means nothing here")),
+        Some(0) => Err(format!("`{}`: a duration of 0 means nothing here", excerpt(text))),
         // Clocks cannot count for ever, and nobody waits for more than ten years.
         Some(total) if total <= 3650 * 86_400_000 => Ok(Duration::from_millis(total)),
-        _ => Err(format!("`{text}` is too long; at most 3650d")),
+        _ => Err(format!("`{}` is too long; at most 3650d", excerpt(text))),
     }
 }
 
@@ -70,7 +77,7 @@ pub fn disk(text: &str) -> Result<DiskSpec, String> {
         true => Ok(disk),
         false => Err(format!(
             "the path `{}` is not absolute; the VM may run on any node, so give the path there",
-            disk.path.display()
+            excerpt(&disk.path.to_string_lossy())
         )),
     }
 }
@@ -80,34 +87,38 @@ pub fn restart_policy(word: &str) -> Result<RestartPolicy, String> {
     match word {
         "restart" => Ok(RestartPolicy::Restart),
         "never" => Ok(RestartPolicy::Never),
-        _ => Err(format!("`{word}` is not a policy; give restart or never")),
+        _ => Err(format!("`{}` is not a policy; give restart or never", excerpt(word))),
     }
 }
 
 /// Who decides whether a VM goes on where its node has lost its lease.
 pub fn arbiter(word: &str) -> Result<Arbiter, String> {
     Arbiter::from_word(word)
-        .ok_or_else(|| format!("`{word}` is not an arbiter; give storage or lease"))
+        .ok_or_else(|| format!("`{}` is not an arbiter; give storage or lease", excerpt(word)))
 }
 
 /// What a VM sees of the processor.
 pub fn cpu(word: &str) -> Result<CpuModel, String> {
     CpuModel::from_word(word).ok_or_else(|| {
-        format!("`{word}` is no model; give common, host, x86-64-v2, x86-64-v3 or x86-64-v4")
+        format!(
+            "`{}` is no model; give common, host, x86-64-v2, x86-64-v3 or x86-64-v4",
+            excerpt(word)
+        )
     })
 }
 
 /// Whether a cable is plugged in.
 pub fn link(word: &str) -> Result<LinkState, String> {
     LinkState::from_word(word)
-        .ok_or_else(|| format!("`{word}` is no state of a link; give up or down"))
+        .ok_or_else(|| format!("`{}` is no state of a link; give up or down", excerpt(word)))
 }
 
 /// When a VM goes back to a node that it prefers.
 pub fn failback(word: &str) -> Result<Failback, String> {
     Failback::from_word(word).ok_or_else(|| {
         format!(
-            "`{word}` is no time to go back; give never, immediately, or hours in UTC like 22-6"
+            "`{}` is no time to go back; give never, immediately, or hours in UTC like 22-6",
+            excerpt(word)
         )
     })
 }
@@ -115,7 +126,10 @@ pub fn failback(word: &str) -> Result<Failback, String> {
 /// What follows when memory changes faster than it is written.
 pub fn pre_copy(word: &str) -> Result<PreCopy, String> {
     PreCopy::from_word(word).ok_or_else(|| {
-        format!("`{word}` is no way to pre-copy; give finish, slow-down, give-up or never")
+        format!(
+            "`{}` is no way to pre-copy; give finish, slow-down, give-up or never",
+            excerpt(word)
+        )
     })
 }
 
@@ -128,7 +142,7 @@ pub fn apart(text: &str) -> Result<(String, String), String> {
     let (group, word) = text.split_once(':').unwrap_or((text, ""));
     match (group, strength(word)) {
         ("", _) | (_, None) => {
-            Err(format!("`{text}`: write the group and how, like web:hard or web:soft"))
+            Err(format!("`{}`: write the group and how, like web:hard or web:soft", excerpt(text)))
         }
         (group, Some(strength)) => Ok((group.to_owned(), strength)),
     }
@@ -139,7 +153,7 @@ pub fn restarts(text: &str) -> Result<(u32, Duration), String> {
     if text == "none" {
         return Ok((0, Duration::ZERO));
     }
-    let bad = || format!("`{text}` is no limit; write it like 3/10m, or none");
+    let bad = || format!("`{}` is no limit; write it like 3/10m, or none", excerpt(text));
     let (times, period) = text.split_once('/').ok_or_else(bad)?;
     match times.parse() {
         Ok(0) | Err(_) => Err(bad()),
@@ -150,7 +164,9 @@ pub fn restarts(text: &str) -> Result<(u32, Duration), String> {
 /// A port that can be listened on.
 pub fn port(text: &str) -> Result<u16, String> {
     match text.parse() {
-        Ok(0) | Err(_) => Err(format!("`{text}` is not a port; give a number from 1 to 65535")),
+        Ok(0) | Err(_) => {
+            Err(format!("`{}` is not a port; give a number from 1 to 65535", excerpt(text)))
+        }
         Ok(port) => Ok(port),
     }
 }
@@ -160,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_need_a_binary_unit_and_some_memory() {
+    fn sizes_are_binary_and_never_zero() {
         for (text, mib) in [
             ("256M", 256),
             ("1G", 1024),
@@ -168,26 +184,32 @@ mod tests {
             ("2gib", 2048),
             ("1T", 1_048_576),
             ("512 M", 512),
+            ("1.5G", 1536),
         ] {
             assert_eq!(memory_mib(text), Ok(mib), "{text}");
         }
         for (text, word) in [
-            ("0", "no unit"),
+            ("0", "size of 0"),
             ("0M", "size of 0"),
-            ("3", "no unit"),
             ("3B", "whole MiB"),
             ("3 bytes", "whole MiB"),
             ("1GB", "binary"),
             ("512K", "whole MiB"),
             ("", "not a size"),
             ("-1G", "not a size"),
-            ("1.5G", "whole MiB"),
+            ("1.3G", "whole MiB"),
             ("99999999999999999999G", "not a size"),
             ("18446744073709551615T", "too large"),
         ] {
             let error = memory_mib(text).unwrap_err();
             assert!(error.contains(word), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_disk_size_in_bytes_is_not_taken_for_mib() {
+        assert_eq!((disk_mib("20G"), disk_mib("1.5T")), (Ok(20_480), Ok(1_572_864)));
+        assert!(disk_mib("42949672960").unwrap_err().contains("no unit"));
     }
 
     #[test]

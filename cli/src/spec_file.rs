@@ -1,9 +1,12 @@
 //! The specification of a VM from a file and from options.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use bellwether_input::{from_json, from_toml, has_extension, read_text};
 use bellwether_proto::v1;
+use bellwether_types::text::{excerpt, shorten};
 use bellwether_types::{Arbiter, DiskSpec, NicSpec, RestartPolicy, VmOptions, VmSpec};
 use serde::Deserialize;
 
@@ -11,8 +14,10 @@ use crate::args::{CreateArgs, RuleArgs};
 use crate::exit::{Exit, Failure};
 use crate::parse;
 
-/// A file larger than this is not a specification but something given by mistake.
-const FILE_LEN_MAX: u64 = 1 << 20;
+/// The longest path or name in a specification: `PATH_MAX` of Linux, less its NUL.
+const VALUE_BYTES_MAX: usize = 4095;
+/// The most characters of a refusal. The checks quote the offending value in full.
+const REFUSAL_CHARS_MAX: usize = 300;
 
 /// A specification in which nodes are still the words of the administrator.
 #[derive(Clone, PartialEq, Debug)]
@@ -30,8 +35,8 @@ pub struct Draft {
 #[serde(deny_unknown_fields, default)]
 struct SpecFile {
     name: Option<String>,
-    /// With a unit, like on the command line.
-    memory: Option<String>,
+    /// Like on the command line.
+    memory: Option<NumberOrText>,
     /// Or as `bell vm show -o json` prints it.
     memory_mib: Option<u64>,
     /// 0 for all.
@@ -42,12 +47,12 @@ struct SpecFile {
     cmdline: Option<String>,
     disks: Vec<DiskEntry>,
     nics: Vec<NicEntry>,
-    possible_owners: Vec<NodeWord>,
+    possible_owners: Vec<NumberOrText>,
     priority: Option<u32>,
     restart: Option<RestartPolicy>,
     cpu: Option<String>,
     oem_strings: Vec<String>,
-    preferred_owners: Option<Vec<NodeWord>>,
+    preferred_owners: Option<Vec<NumberOrText>>,
     failback: Option<String>,
     /// Groups, each with `hard` or `soft`.
     anti_affinity: Option<BTreeMap<String, String>>,
@@ -126,10 +131,10 @@ struct NicEntry {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged)]
-enum NodeWord {
+#[serde(untagged, expecting = "expected a whole number or a string")]
+enum NumberOrText {
     Number(u64),
-    Name(String),
+    Text(String),
 }
 
 /// Builds and checks the specification; options go before the file.
@@ -146,7 +151,7 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
         (None, Some(_), Some(_)) => {
             return Err(Failure::usage("the file gives both memory and memory_mib; keep one"));
         }
-        (None, Some(text), None) => parse::memory_mib(text).map_err(Failure::usage)?,
+        (None, Some(size), None) => parse::memory_mib(&size.word()).map_err(Failure::usage)?,
         (None, None, mib) => mib.ok_or_else(missing("memory"))?,
     };
     let spec = VmSpec {
@@ -171,12 +176,36 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
         },
     };
     // What can be known here is said here, with the exit code for a wrong command line.
-    spec.validate().map_err(|error| Failure::usage(error.to_string()))?;
+    spec.validate().map_err(invalid)?;
     let owners = match args.owners.is_empty() {
-        true => file.possible_owners.iter().map(NodeWord::word).collect(),
+        true => file.possible_owners.iter().map(NumberOrText::word).collect(),
         false => args.owners.clone(),
     };
-    Ok(Draft { spec, owners, rules, arbiter: args.arbiter.or(arbiter) })
+    let draft = Draft { spec, owners, rules, arbiter: args.arbiter.or(arbiter) };
+    check_lengths(&draft)?;
+    Ok(draft)
+}
+
+fn invalid(error: impl ToString) -> Failure {
+    Failure::usage(shorten(&error.to_string(), REFUSAL_CHARS_MAX))
+}
+
+/// Refuses overlong values that only the cluster would check, and would quote in full in its answer.
+fn check_lengths(Draft { spec, owners, rules, .. }: &Draft) -> Result<(), Failure> {
+    let disks = spec.disks.iter().map(|disk| &disk.path);
+    let paths = spec.kernel.iter().chain(&spec.initrd).chain(disks).map(|it| it.to_string_lossy());
+    let names = owners
+        .iter()
+        .chain(rules.preferred_owners.iter().flat_map(|list| &list.nodes))
+        .chain(rules.start_after.iter().flat_map(|list| &list.vms))
+        .chain(rules.anti_affinity.iter().flat_map(|list| list.groups.keys()));
+    match paths.chain(names.map(Cow::from)).find(|value| value.len() > VALUE_BYTES_MAX) {
+        Some(value) => Err(Failure::usage(format!(
+            "`{}` is too long; a path or a name has at most {VALUE_BYTES_MAX} bytes",
+            excerpt(&value)
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// A word of the file, read like one of the command line. An empty one says nothing, like none.
@@ -196,7 +225,10 @@ fn given(path: Option<PathBuf>) -> Option<PathBuf> {
 fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
     let apart = |(group, how): (&String, &String)| parse::apart(&format!("{group}:{how}"));
     let from_file = RuleArgs {
-        prefer: file.preferred_owners.as_ref().map(|all| all.iter().map(NodeWord::word).collect()),
+        prefer: file
+            .preferred_owners
+            .as_ref()
+            .map(|all| all.iter().map(NumberOrText::word).collect()),
         failback: word(file.failback.as_deref(), parse::failback)?,
         apart: file
             .anti_affinity
@@ -227,9 +259,7 @@ fn disks(given: &[DiskSpec], file: Vec<DiskEntry>) -> Result<Vec<DiskSpec>, Fail
         return Ok(given.to_vec());
     }
     let disk = |entry| DiskSpec::try_from(v1::Disk::from(entry));
-    file.into_iter()
-        .map(|entry| disk(entry).map_err(|error| Failure::usage(error.to_string())))
-        .collect()
+    file.into_iter().map(|entry| disk(entry).map_err(invalid)).collect()
 }
 
 fn nics(given: &[NicSpec], file: Vec<NicEntry>) -> Result<Vec<NicSpec>, Failure> {
@@ -241,32 +271,29 @@ fn nics(given: &[NicSpec], file: Vec<NicEntry>) -> Result<Vec<NicSpec>, Failure>
         let nic = v1::Nic { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated };
         NicSpec::try_from(nic)
     };
-    file.into_iter()
-        .map(|entry| nic(entry).map_err(|error| Failure::usage(error.to_string())))
-        .collect()
+    file.into_iter().map(|entry| nic(entry).map_err(invalid)).collect()
 }
 
-impl NodeWord {
+impl NumberOrText {
     fn word(&self) -> String {
         match self {
             Self::Number(number) => number.to_string(),
-            Self::Name(name) => name.clone(),
+            Self::Text(text) => text.clone(),
         }
     }
 }
 
 fn read(path: &Path) -> Result<SpecFile, Failure> {
-    let bad = |reason: String| Failure::usage(format!("{}: {}", path.display(), reason.trim_end()));
-    let length = std::fs::metadata(path).map_err(|error| bad(error.to_string()))?.len();
-    if length > FILE_LEN_MAX {
-        return Err(bad(format!("{length} bytes are too many for a specification")));
-    }
-    let text = std::fs::read_to_string(path).map_err(|error| bad(error.to_string()))?;
-    match path.extension().and_then(|extension| extension.to_str()) {
-        Some("toml") => toml::from_str(&text).map_err(|error| bad(error.to_string())),
-        Some("json") => serde_json::from_str(&text).map_err(|error| bad(error.to_string())),
-        _ => Err(bad("name it .toml or .json, so that it is known what it is".into())),
-    }
+    let bad = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
+    let text = read_text(path).map_err(|error| bad(error.to_string()))?;
+    let parsed = if has_extension(path, "toml") {
+        from_toml(&text)
+    } else if has_extension(path, "json") {
+        from_json(&text)
+    } else {
+        return Err(bad("the format is taken from the name; name the file .toml or .json".into()));
+    };
+    parsed.map_err(|error| bad(error.to_string()))
 }
 
 /// Finds the numbers of nodes that are given by name or number.
@@ -274,8 +301,11 @@ pub fn owner_numbers(words: &[String], nodes: &[v1::Node]) -> Result<Vec<u64>, F
     let number = |word: &String| {
         let found = nodes.iter().find(|node| node.name == *word || node.id.to_string() == *word);
         found.map(|node| node.id).ok_or_else(|| {
-            Failure::new(Exit::NotFound, format!("there is no node `{word}` to own the VM"))
-                .remedy("`bell node list` shows the nodes")
+            Failure::new(
+                Exit::NotFound,
+                format!("there is no node `{}` to own the VM", excerpt(word)),
+            )
+            .remedy("`bell node list` shows the nodes")
         })
     };
     words.iter().map(number).collect()

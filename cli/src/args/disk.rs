@@ -14,7 +14,8 @@ pub enum ImageCommand {
     ///
     /// The work is done here, and no node is asked: run this on a machine that has the shared storage mounted.
     /// The disk has its name when all of it is on the storage; what is called off or fails leaves nothing.
-    /// An image that is encrypted, or rests on another one, is refused with what to do.
+    /// An image that is encrypted, or rests on another one, is refused with what to do. So are other
+    /// formats (VMDK, VDI, VHD, VHDX), compressed files and archives (OVA, tar, zip).
     #[command(after_help = "Example:\n  \
         bell disk import debian-12-genericcloud-amd64.qcow2 --format qcow2 \\\n      \
         --to /srv/bellwether/web-1.raw --size 20G")]
@@ -31,7 +32,7 @@ pub struct ImportArgs {
     /// The disk to make, where nothing has this name yet
     #[arg(long, value_name = "PATH")]
     pub to: PathBuf,
-    /// Make it larger than the image, to this size with a binary unit, like 20G
-    #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib)]
+    /// Make it larger than the image, to this size, like 20G or 1.5T
+    #[arg(long, value_name = "SIZE", value_parser = parse::disk_mib)]
     pub size: Option<u64>,
 }

@@ -103,7 +103,7 @@ pub struct SetArgs {
 #[derive(Args, Debug)]
 #[command(next_help_heading = "After the next stop; at once if the VM is off")]
 pub struct HardwareArgs {
-    /// Guest memory with a binary unit, like 256M or 1G
+    /// Guest memory, like 256M or 1.5G; a plain number is MiB
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib)]
     pub memory: Option<u64>,
     /// The number of virtual processors

@@ -207,8 +207,8 @@ pub enum DiskCommand {
         vm: String,
         /// The image, as `bell vm show` names it
         path: String,
-        /// Its new size with a binary unit, like 40G
-        #[arg(value_parser = parse::memory_mib)]
+        /// Its new size, like 40G or 1.5T
+        #[arg(value_parser = parse::disk_mib)]
         size: u64,
     },
     /// Take a disk away, also from a VM that runs: unmount it first
@@ -231,7 +231,7 @@ pub struct DiskArgs {
     /// Name or id of the VM
     pub vm: String,
     /// path=PATH,format=raw (or format=qcow2,readonly), and as wanted readonly, serial=TEXT, on-error=stop|report,
-    /// discard=unmap|ignore, cache=none|host, mib-s=N, iops=N, burst-ms=N, slot=N
+    /// discard=unmap|ignore, cache=none|host, mib-s=N, iops=N, burst-ms=N, slot=N. Write a comma in the path twice
     #[arg(value_parser = parse::disk)]
     pub disk: DiskSpec,
 }
@@ -310,10 +310,10 @@ pub struct CreateArgs {
     /// Letters, digits and hyphens; unique in the cluster
     #[arg(required_unless_present = "file")]
     pub name: Option<String>,
-    /// Read the specification from a .toml or .json file
+    /// Read the specification from a .toml or .json file of at most 1 MiB
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Guest memory with a binary unit, like 256M or 1G
+    /// Guest memory, like 256M or 1.5G; a plain number is MiB
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib, required_unless_present = "file")]
     pub memory: Option<u64>,
     /// What its guest is asked to do with, as with `bell vm set` [default: all]
@@ -344,7 +344,8 @@ pub struct CreateArgs {
     #[arg(long = "oem-string", value_name = "TEXT")]
     pub oem_strings: Vec<String>,
     /// A disk: path=PATH,format=raw (or format=qcow2,readonly), and as wanted readonly, serial=TEXT, on-error=stop|report,
-    /// discard=unmap|ignore, cache=none|host, mib-s=N, iops=N, burst-ms=N, slot=N; may be given several times
+    /// discard=unmap|ignore, cache=none|host, mib-s=N, iops=N, burst-ms=N, slot=N; may be given several times.
+    /// Write a comma in the path twice: path=/srv/a,,b.raw
     #[arg(long = "disk", value_name = "DISK", value_parser = parse::disk)]
     pub disks: Vec<DiskSpec>,
     /// A network card: bridge=NAME or tap=NAME, and as wanted mac=ADDRESS, vlan=N, mbit-s=N,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bellwether_member::{InitOptions, InitReport, MemberError, Ports, init_cluster};
 use bellwether_proto::v1;
+use bellwether_types::text::{Escaped, shell_word};
 use serde_json::json;
 
 use super::{Session, check_path};
@@ -89,9 +90,10 @@ fn add_context(file: &ContextFile, name: &str, report: &InitReport) -> Result<()
     .map_err(|failure| {
         let message = format!("the cluster was made, but not its context: {}", failure.message);
         Failure::new(failure.exit, message).remedy(format!(
-            "bell context add {name} --endpoint {} --identity {} --use",
+            "bell context add {} --endpoint {} --identity {} --use",
+            shell_word(name),
             report.endpoint,
-            report.admin.dir.display()
+            shell_word(&report.admin.dir)
         ))
     })
 }
@@ -111,6 +113,7 @@ fn show_init(
         "identity": report.admin.dir, "context": context, "config": file.path(), "next": next,
     });
     session.output.result(&json, || {
+        let context = Escaped(context);
         format!(
             "Made the cluster {} ({}).\n\
              \x20 first controller  {} at {}, files in {}\n\
@@ -124,10 +127,10 @@ fn show_init(
             report.cluster_id,
             config.name,
             report.endpoint,
-            report.data_dir.display(),
-            config.storage.display(),
-            report.admin.dir.display(),
-            file.path().display(),
+            Escaped(report.data_dir.display()),
+            Escaped(config.storage.display()),
+            Escaped(report.admin.dir.display()),
+            Escaped(file.path().display()),
         )
     })
 }

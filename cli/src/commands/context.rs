@@ -12,7 +12,7 @@ use crate::args::{ContextAdd, ContextCommand};
 use crate::client::Cluster;
 use crate::contexts::{Context, Contexts};
 use crate::exit::{Exit, Failure};
-use crate::output::contexts as contexts_table;
+use crate::output::{contexts as contexts_table, escape};
 
 pub async fn run(session: &Session<'_>, command: ContextCommand) -> Result<(), Failure> {
     match command {
@@ -118,5 +118,7 @@ fn remove(session: &Session<'_>, name: &str) -> Result<(), Failure> {
         all.current.take_if(|current| current == name);
         Ok(())
     })?;
-    session.output.result(&json!({ "removed": name }), || format!("context {name} removed"))
+    session
+        .output
+        .result(&json!({ "removed": name }), || format!("context {} removed", escape(name)))
 }

@@ -1,5 +1,7 @@
 //! `bell disk import`: done on this machine, without a cluster.
 
+mod remedy;
+
 use std::future::Future;
 use std::io;
 use std::ops::ControlFlow;
@@ -10,6 +12,8 @@ use bellwether_image::{ImageError, Import, ImportError, Imported, Source};
 use bellwether_member::storage_owner;
 use bellwether_pki::IdentityFiles;
 use bellwether_types::ClusterId;
+use bellwether_types::disk::raw_disk_argument;
+use bellwether_types::text::shell_word;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -17,20 +21,20 @@ use tokio::sync::watch;
 use super::{Session, check_path};
 use crate::args::{ImageCommand, ImportArgs};
 use crate::exit::{Exit, Failure};
-use crate::output::Progress;
+use crate::output::{Progress, escape};
 
 pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Failure> {
     let ImageCommand::Import(args) = command;
     let target = std::path::absolute(&args.to)
         .map_err(|error| Failure::usage(format!("--to {}: {error}", args.to.display())))?;
     check_path("--to", &target)?;
-    let source =
-        Source::open(&args.source, args.format).map_err(|error| unusable(&args.source, &error))?;
+    let source = Source::open(&args.source, args.format)
+        .map_err(|error| unusable(&args, &target, &error))?;
     if let Some(warning) = elsewhere(session, &target) {
         session.output.warning(&warning);
     }
     let made = import(session, source, &target, &args).await?;
-    let path = target.display();
+    let path = escape(&target.to_string_lossy());
     let json = json!({
         "path": target, "bytes": made.bytes, "written_bytes": made.written_bytes,
     });
@@ -39,14 +43,16 @@ pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Fai
         format!("{path}: a raw disk of {size} MiB, of which {written} MiB are written")
     })?;
     if !session.output.is_json() {
-        session.output.note(&format!("give it to a VM with --disk path={path},format=raw"));
+        let disk = shell_word(raw_disk_argument(&target));
+        session.output.note(&format!("give it to a VM with --disk {disk}"));
     }
     Ok(())
 }
 
-fn unusable(source: &Path, error: &ImageError) -> Failure {
+fn unusable(args: &ImportArgs, target: &Path, error: &ImageError) -> Failure {
     let exit = if matches!(error, ImageError::Io(_)) { Exit::NotFound } else { Exit::Refused };
-    Failure::new(exit, format!("cannot import `{}`: {error}", source.display()))
+    let failure = Failure::new(exit, format!("cannot import `{}`: {error}", args.source.display()));
+    Failure { remedy: remedy::remedy(args, target, error), ..failure }
 }
 
 /// What to say when the nodes may not find the disk.

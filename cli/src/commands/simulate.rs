@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
+use bellwether_input::read_text;
 use bellwether_simulation::script::{Played, Script};
+use bellwether_types::text::shorten;
 use serde_json::{Value, json};
 
 use super::Session;
 use crate::exit::{Exit, Failure};
 
-/// A file larger than this is no scenario but something given by mistake.
-const FILE_LEN_MAX: u64 = 1 << 20;
+/// The most characters of a line of the file that an error quotes.
+const QUOTE_CHARS_MAX: usize = 300;
 
 pub fn run(session: &Session<'_>, path: &Path) -> Result<(), Failure> {
     let script = Script::parse(&read(path)?).map_err(|error| {
@@ -18,21 +20,19 @@ pub fn run(session: &Session<'_>, path: &Path) -> Result<(), Failure> {
     })?;
     let played = script.play();
     let shown = session.output.result(&result(&script, &played), || text(&script, &played));
-    match verdict(&script, &played) {
-        None => shown,
-        Some(message) => Err(Failure::new(Exit::Refused, message)),
+    if script.expectations.is_empty() && script.recorded.is_none() {
+        session.output.warning(
+            "The scenario has no expectation, so its outcome was not checked; add a line such as \
+             `expect web runs on n2 by 40s`.",
+        );
     }
+    verdict(&script, &played).map_or(shown, Err)
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
-    let fail = |error: &dyn std::fmt::Display| {
+    read_text(path).map_err(|error| {
         Failure::new(Exit::NotFound, format!("cannot read {}: {error}", path.display()))
-    };
-    let length = std::fs::metadata(path).map_err(|error| fail(&error))?.len();
-    if length > FILE_LEN_MAX {
-        return Err(fail(&format!("it has {length} bytes; a scenario has at most {FILE_LEN_MAX}")));
-    }
-    std::fs::read_to_string(path).map_err(|error| fail(&error))
+    })
 }
 
 fn text(script: &Script, played: &Played) -> String {
@@ -51,24 +51,30 @@ fn text(script: &Script, played: &Played) -> String {
 }
 
 /// What is not as the file says, if anything is.
-fn verdict(script: &Script, played: &Played) -> Option<String> {
+fn verdict(script: &Script, played: &Played) -> Option<Failure> {
     if let Some(broken) = &played.broken {
-        return Some(format!("an invariant is broken, which is a defect of Bellwether: {broken}"));
+        let message = format!("an invariant is broken, which is a defect of Bellwether: {broken}");
+        return Some(Failure::new(Exit::Refused, message));
     }
+    let quote = |text: &str| shorten(text, QUOTE_CHARS_MAX);
     let mut lines: Vec<String> = played
         .unmet
         .iter()
-        .map(|unmet| format!("line {}: `{}`: {}", unmet.line, unmet.expected, unmet.seen))
+        .map(|unmet| {
+            format!("line {}: `{}`: {}", unmet.line, quote(&unmet.expected), quote(&unmet.seen))
+        })
         .collect();
     if let (Some(differs), Some(_)) = (&played.differs, &script.recorded) {
         let line = |line: &Option<String>| match line {
-            Some(line) => format!("`{}`", line.trim()),
+            Some(line) => format!("`{}`", quote(line.trim())),
             None => "nothing".to_owned(),
         };
         let (recorded, now) = (line(&differs.recorded), line(&differs.now));
         lines.push(format!("line {}: the file says {recorded}; it was {now}", differs.line));
     }
-    (!lines.is_empty()).then(|| format!("not as the file says: {}", lines.join("\n  ")))
+    let mut lines = lines.into_iter();
+    let message = format!("not as the file says: {}", lines.next()?);
+    Some(Failure::new(Exit::Refused, message).details(lines))
 }
 
 fn result(script: &Script, played: &Played) -> Value {

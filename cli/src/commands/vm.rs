@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bellwether_proto::v1;
+use bellwether_types::text::shell_word;
 use bellwether_types::{LinkState, Mac, NodeId};
 use serde_json::json;
 use tonic::{Response, Status};
@@ -16,7 +17,7 @@ use crate::client::{Client, Cluster};
 use crate::console;
 use crate::exit::{Failure, Subject};
 use crate::output::{
-    ToJson, checkpoint_summary, migration, migration_plan, vm as vm_sheet, vms as vms_table,
+    ToJson, checkpoint_summary, escape, migration, migration_plan, vm as vm_sheet, vms as vms_table,
 };
 use crate::spec_file::{draft, owner_numbers};
 
@@ -91,7 +92,7 @@ async fn change(
                 .await
         }
         VmCommand::Stop(args) => {
-            confirm_stop(session, &args, &format!("vm stop {}", args.vm))?;
+            confirm_stop(session, &args, &format!("vm stop {}", shell_word(&args.vm)))?;
             let request = v1::StopVmRequest { vm: args.vm.clone() };
             act(cluster, "stop", &args.vm, request, async |mut c, r| c.stop_vm(r).await).await
         }
@@ -126,10 +127,10 @@ async fn change(
 }
 
 fn confirm_stop(session: &Session<'_>, args: &SureArgs, command: &str) -> Result<(), Failure> {
-    let SureArgs { vm, yes } = args;
+    let (vm, yes) = (shell_word(&args.vm), args.yes);
     let question =
         format!("Switch VM {vm} off without asking the guest? What it has not written is lost.");
-    session.confirm(*yes, command, &question, &format!("`bell vm shutdown {vm}` asks the guest"))
+    session.confirm(yes, command, &question, &format!("`bell vm shutdown {vm}` asks the guest"))
 }
 
 /// The start is a request of its own: whoever ends this before it finds the VM off.
@@ -139,14 +140,15 @@ async fn reboot(
     args: SureArgs,
     stop: bool,
 ) -> Result<(), Failure> {
-    let vm = args.vm.clone();
+    let (vm, word) = (args.vm.clone(), shell_word(&args.vm));
     if session.global.no_wait {
-        return Err(Failure::usage("a reboot has to wait until the VM is off")
-            .remedy(format!("`bell vm shutdown {vm}`, and `bell vm start {vm}` when it is off")));
+        return Err(Failure::usage("a reboot has to wait until the VM is off").remedy(format!(
+            "`bell vm shutdown {word}`, and `bell vm start {word}` when it is off"
+        )));
     }
     let off = match stop {
         true => {
-            confirm_stop(session, &args, &format!("vm reboot {vm} --stop"))?;
+            confirm_stop(session, &args, &format!("vm reboot {word} --stop"))?;
             VmCommand::Stop(SureArgs { yes: true, ..args })
         }
         false => VmCommand::Shutdown(VmName { vm: vm.clone() }),
@@ -343,7 +345,7 @@ async fn set(session: &Session<'_>, request: v1::SetVmRequest) -> Result<(), Fai
     if let Some(task) = ended.first() {
         vm = get(&cluster, &vm.id).await.unwrap_or(vm);
         if let Some(last) = task.log.last().filter(|_| !vm.next_changes.is_empty()) {
-            session.output.note(&last.text);
+            session.output.note(&escape(&last.text));
         }
     }
     let shown = show(session, &cluster, &vm).await;
@@ -391,6 +393,7 @@ fn confirm_forgetting(
     verb: &str,
     question: &str,
 ) -> Result<(), Failure> {
+    let vm = shell_word(vm);
     let question = format!("{question} What it had not written to its disks is lost.");
     let instead = format!("`bell vm restore {vm}` lets it go on with its memory");
     session.confirm(*yes, &format!("vm {verb} {vm}"), &question, &instead)
@@ -414,7 +417,7 @@ async fn discard(session: &Session<'_>, cluster: &Cluster, args: &SureArgs) -> R
                 format!(
                     "VM {} is {}; its state file is still there, and task {task_id} goes on trying to \
                      remove it: {}",
-                    args.vm, vm.state, vm.pending
+                    args.vm, vm.state, escape(&vm.pending)
                 )
             })
         }

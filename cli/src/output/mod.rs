@@ -2,7 +2,13 @@
 //!
 //! Standard output carries results: tables, or JSON and nothing else. Standard error carries what
 //! is for people: progress, notes, errors and their remedies.
+//!
+//! No control character but a line feed reaches either stream, except through [`Output::bytes`]. Tables,
+//! sheets, progress, warnings and errors escape line feeds in their values too. Code that builds a
+//! result, a note or a question by hand passes each value through [`escape`].
 
+#[cfg(test)]
+mod escape_tests;
 mod json;
 mod measures;
 mod plan;
@@ -14,8 +20,10 @@ mod why;
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bellwether_types::text::shorten;
 use serde_json::Value;
 
+pub use bellwether_types::text::escape;
 pub use json::ToJson;
 pub use measures::copied;
 pub use plan::migration_plan;
@@ -29,6 +37,9 @@ pub use why::{forecast, task_explanation, vm_explanation};
 
 use crate::args::Format;
 use crate::exit::Failure;
+
+/// The most characters in a line of an error, whatever a server or a library has put into it.
+const ERROR_CHARS_MAX: usize = 4000;
 
 /// Where results go and how they look.
 pub struct Output {
@@ -81,7 +92,7 @@ impl Output {
 
     /// One line of result.
     pub fn line(&self, text: &str) -> Result<(), Failure> {
-        self.bytes(format!("{}\n", printable(text)).as_bytes())
+        self.bytes(format!("{}\n", escape_lines(text)).as_bytes())
     }
 
     /// Bytes of result, as they are.
@@ -111,12 +122,14 @@ impl Output {
 
     /// Something a person may want to know, which is no result.
     pub fn note(&self, text: &str) {
-        say(text);
+        // A terminal in raw mode needs a carriage return before the line feed.
+        let (text, end) = text.strip_suffix('\r').map_or((text, ""), |text| (text, "\r"));
+        say(&format!("{}{end}", escape_lines(text)));
     }
 
     /// The same, to be overlooked by nobody.
     pub fn warning(&self, text: &str) {
-        say(&self.bold(text));
+        say(&self.bold(&escape(text)));
     }
 
     /// What is wrong and what to do.
@@ -124,9 +137,12 @@ impl Output {
         if failure.message.is_empty() {
             return;
         }
-        say(&format!("{} {}", self.bold("error:"), printable(&failure.message)));
+        say(&format!("{} {}", self.bold("error:"), shorten(&failure.message, ERROR_CHARS_MAX)));
+        for detail in &failure.details {
+            say(&format!("  {}", shorten(detail, ERROR_CHARS_MAX)));
+        }
         if let Some(remedy) = &failure.remedy {
-            say(&format!("{} {remedy}", self.bold("remedy:")));
+            say(&format!("{} {}", self.bold("remedy:"), escape(remedy)));
         }
     }
 
@@ -135,7 +151,7 @@ impl Output {
         if !std::io::stdin().is_terminal() || !self.stderr_is_terminal {
             return None;
         }
-        write_stderr(format!("{text} ").as_bytes());
+        write_stderr(format!("{} ", escape_lines(text)).as_bytes());
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer).ok()?;
         Some(answer.trim().to_owned())
@@ -147,9 +163,9 @@ impl Output {
     }
 }
 
-/// Names and reasons come from elsewhere; none of them may move the cursor.
-fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() && c != '\n' { '\u{fffd}' } else { c }).collect()
+/// Escapes all control characters but line feeds, so that nothing moves the cursor.
+fn escape_lines(text: &str) -> String {
+    text.split('\n').map(escape).collect::<Vec<_>>().join("\n")
 }
 
 /// A line for people.
@@ -168,6 +184,14 @@ mod tests {
 
     #[test]
     fn nothing_that_is_shown_moves_the_cursor() {
-        assert_eq!(printable("a\x1b[2Jb\nc\r"), "a\u{fffd}[2Jb\nc\u{fffd}");
+        assert_eq!(escape_lines("a\x1b[2Jb\nc\r"), "a\\u001b[2Jb\nc\\r");
+    }
+
+    #[test]
+    fn json_keeps_the_exact_value() {
+        let value = Value::from("a\n\\\x7f\u{9b}\u{202e}\x1b");
+        let printed = escape_lines(&value.to_string());
+        assert!(printed.is_ascii(), "{printed}");
+        assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_proto::v1;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use super::Output;
+use super::{Output, escape};
 
 /// No task has this number.
 const NO_TASK: u64 = 0;
@@ -44,20 +44,18 @@ impl Progress {
         if shown.step == step {
             return;
         }
-        let title = title(task);
+        let text = escape(&format!("{}: {step}", title(task)));
         match &shown.bar {
-            Some(bar) if task.outcome != "running" => {
-                bar.finish_with_message(format!("{title}: {step}"))
-            }
-            Some(bar) => bar.set_message(format!("{title}: {step}")),
-            None => super::say(&format!("task {} {title}: {step}", task.id)),
+            Some(bar) if task.outcome != "running" => bar.finish_with_message(text),
+            Some(bar) => bar.set_message(text),
+            None => super::say(&format!("task {} {text}", task.id)),
         }
         shown.step = step;
     }
 
     /// The same for something that is no task; there is one such line.
     pub fn show_text(&mut self, text: &str) {
-        let text = super::printable(text);
+        let text = escape(text);
         let shown = self.tasks.entry(NO_TASK).or_insert_with(|| Shown {
             step: String::new(),
             bar: self.bars.as_ref().map(|bars| bars.add(bar())),

@@ -4,6 +4,7 @@ use bellwether_proto::v1;
 use bellwether_types::{Mac, VmId};
 use comfy_table::{ContentArrangement, presets};
 
+use super::escape;
 use super::measures::{exact_measures, measure, measures, mebibytes};
 use super::time::{ago, coarse, duration_us, local};
 use crate::contexts::Contexts;
@@ -25,7 +26,7 @@ impl Table {
     }
 
     pub(super) fn row(&mut self, cells: Vec<String>) {
-        self.inner.add_row(cells);
+        self.inner.add_row(cells.iter().map(|cell| escape(cell)));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -56,7 +57,7 @@ impl Sheet {
     pub(super) fn add(&mut self, name: &'static str, value: impl Into<String>) -> &mut Self {
         let value = value.into();
         if !value.is_empty() {
-            self.lines.push((name, value));
+            self.lines.push((name, escape(&value)));
         }
         self
     }
@@ -400,7 +401,8 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         .add("Took", took(task, now_ms))
         .add("Fence proof", task.fence_proof.clone())
         .add("Measures", exact_measures(task).join(", "));
-    let log = task.log.iter().map(|line| format!("  {}  {}\n", local(line.at_ms), line.text));
+    let log =
+        task.log.iter().map(|line| format!("  {}  {}\n", local(line.at_ms), escape(&line.text)));
     let log: String = log.collect();
     match log.is_empty() {
         true => sheet.render(),
@@ -410,10 +412,10 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
 
 /// What became of a checkpoint, and what it cost the guest.
 pub fn checkpoint_summary(task: &v1::Task) -> String {
-    let said = task.log.last().map(|line| line.text.as_str()).unwrap_or_default();
+    let said = task.log.last().map(|line| escape(&line.text)).unwrap_or_default();
     match task.measures.get("outage_us") {
         Some(us) => format!("{said}; its guest stood still for {}", duration_us(*us)),
-        None => said.to_owned(),
+        None => said,
     }
 }
 
@@ -509,14 +511,15 @@ pub fn event_line(event: &v1::Event) -> String {
     if event.task != 0 {
         about.push_str(&format!("task={} ", event.task));
     }
-    format!("{:>5}  {}  {:5}  {about}{}", event.seq, local(event.at_ms), event.level, event.text)
+    let v1::Event { seq, level, text, .. } = event;
+    escape(&format!("{seq:>5}  {}  {level:5}  {about}{text}", local(event.at_ms)))
 }
 
 /// One thing that `bell cluster validate` has tried.
 pub fn finding_line(finding: &v1::Finding) -> String {
     let v1::Finding { node, check, verdict, text } = finding;
     let verdict = if verdict == "failed" { "FAILED" } else { verdict };
-    format!("{verdict:6}  {node:10}  {check:11}  {text}")
+    escape(&format!("{verdict:6}  {node:10}  {check:11}  {text}"))
 }
 
 pub fn contexts(all: &Contexts) -> Table {

@@ -5,5 +5,6 @@
 mod cluster;
 mod disk;
 mod init;
+mod input;
 mod support;
 mod terminal;

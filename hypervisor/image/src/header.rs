@@ -4,6 +4,10 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 
+use bellwether_types::DiskFormat;
+
+use crate::Foreign;
+
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
 pub const SECTOR_BYTES: u64 = 512;
 
@@ -33,8 +37,13 @@ pub enum ImageError {
     Io(#[from] io::Error),
     #[error("it is no qcow2 image; give the format that it has")]
     NotQcow2,
-    #[error("it is given as raw and begins like a {0} image; give the format that it has")]
-    OtherFormat(&'static str),
+    #[error("it is given as {given}, but it {found}")]
+    OtherFormat { given: DiskFormat, found: Foreign },
+    #[error(
+        "it has {0} bytes, but a raw disk has one or more whole sectors of 512 bytes; check that it is a \
+         disk image and that the download is complete"
+    )]
+    NotSectors(u64),
     #[error("it has version {0} of qcow2; write it anew (`qemu-img convert -O qcow2`)")]
     Version(u32),
     #[error("it is encrypted; decrypt it first (`qemu-img convert` with its key)")]

@@ -18,7 +18,7 @@ use rustix::fs::{SeekFrom as Place, seek, statvfs};
 use rustix::io::Errno;
 
 use crate::header::{ImageError, SECTOR_BYTES};
-use crate::{Qcow2, Stretch, other_format};
+use crate::{Foreign, Qcow2, Stretch};
 
 /// What is read at once.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -73,18 +73,17 @@ impl Source {
     /// Opens an image of this format, a file or a device.
     pub fn open(path: &Path, format: DiskFormat) -> Result<Self, ImageError> {
         let mut file = File::open(path)?;
-        if format == DiskFormat::Qcow2 {
-            return Ok(Self::Qcow2(Qcow2::open(file)?));
+        if file.metadata()?.is_dir() {
+            return Err(io::Error::from(ErrorKind::IsADirectory).into());
         }
         let bytes = file.seek(SeekFrom::End(0))?;
-        if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
-            return Err(ImageError::Damaged("it is empty or no whole number of sectors"));
-        }
-        let mut start = [0; SECTOR_BYTES as usize];
-        file.read_exact_at(&mut start, 0)?;
-        match other_format(&start) {
-            Some(format) => Err(ImageError::OtherFormat(format)),
-            None => Ok(Self::Raw { file, bytes }),
+        match (format, identify(&file, bytes)?) {
+            (DiskFormat::Qcow2, None | Some(Foreign::QCOW2)) => Ok(Self::Qcow2(Qcow2::open(file)?)),
+            (given, Some(found)) => Err(ImageError::OtherFormat { given, found }),
+            (DiskFormat::Raw, None) if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) => {
+                Err(ImageError::NotSectors(bytes))
+            }
+            (DiskFormat::Raw, None) => Ok(Self::Raw { file, bytes }),
         }
     }
 
@@ -118,6 +117,17 @@ impl Source {
             Self::Qcow2(image) => image.read_exact_at(into, offset),
         }
     }
+}
+
+/// What the file is, if its first or last sector shows that it is not a raw disk.
+fn identify(file: &File, bytes: u64) -> io::Result<Option<Foreign>> {
+    let mut sector = vec![0; bytes.min(SECTOR_BYTES) as usize];
+    file.read_exact_at(&mut sector, 0)?;
+    if let Some(found) = Foreign::of_start(&sector) {
+        return Ok(Some(found));
+    }
+    file.read_exact_at(&mut sector, bytes.saturating_sub(SECTOR_BYTES))?;
+    Ok(Foreign::of_end(&sector, bytes))
 }
 
 /// What to make of an image, and where.

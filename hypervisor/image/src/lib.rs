@@ -5,6 +5,7 @@
 //! makes a raw disk out of it ([ADR 0026](../../../docs/adr/0026-qcow2-is-read-and-never-written.md)).
 //!
 //! ```text
+//! foreign  files that are not raw disks, by their signatures
 //! header   what an image says of itself, and what is refused
 //! qcow2    where the bytes of the disk are, and reading them
 //! packed   clusters that are compressed
@@ -15,11 +16,13 @@
 //! format's largest cluster, and what is damaged is an error and never a guess.
 #![forbid(unsafe_code)]
 
+mod foreign;
 mod header;
 mod import;
 mod packed;
 mod qcow2;
 
+pub use foreign::{Foreign, other_format};
 pub use header::ImageError;
 pub use import::{Import, ImportError, Imported, Source};
 pub use qcow2::Qcow2;
@@ -29,22 +32,4 @@ pub use qcow2::Qcow2;
 pub struct Stretch {
     pub end: u64,
     pub is_data: bool,
-}
-
-/// How images begin whose sectors are not where a raw image has them. A guest would find no file
-/// system in one, and what it writes would destroy the image.
-const OTHER_FORMATS: [(&[u8], &str); 7] = [
-    (&header::MAGIC, "qcow2"),
-    (b"QED\0", "QED"),
-    (b"KDMV", "VMDK"),
-    (b"# Disk DescriptorFile", "VMDK"),
-    (b"vhdxfile", "VHDX"),
-    (b"conectix", "VHD"),
-    (b"<<< Oracle VM VirtualBox Disk Image", "VDI"),
-];
-
-/// The format of an image that begins so, if it is not raw.
-pub fn other_format(start: &[u8]) -> Option<&'static str> {
-    let found = OTHER_FORMATS.iter().find(|(magic, _)| start.starts_with(magic));
-    found.map(|(_, format)| *format)
 }

@@ -75,7 +75,9 @@ async fn look_again(cluster: &Cluster, name: &str) -> Result<v1::NodeReply, Fail
                 return Err(failure);
             }
             Err(failure) if since.elapsed() > SILENCE_MAX => {
-                return Err(goes_on(&failure.message, name));
+                return Err(
+                    goes_on(failure.message.trim_end_matches(':'), name).details(failure.details)
+                );
             }
             Err(_) => sleep(LOOK_PAUSE).await,
             Ok(reply) => return Ok(reply),
