@@ -11,7 +11,7 @@
 //! before it was checked.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, PoisonError};
 
@@ -48,8 +48,9 @@ enum Found {
 
 impl Qcow2 {
     /// Reads what the image says of itself, and refuses what cannot be read as one disk from one file.
-    pub fn open(file: File) -> Result<Self, ImageError> {
-        let file_bytes = file.metadata()?.len();
+    pub fn open(mut file: File) -> Result<Self, ImageError> {
+        // The metadata of a block device gives its length as 0.
+        let file_bytes = file.seek(SeekFrom::End(0))?;
         let header = Header::read(&file, file_bytes)?;
         Ok(Self { file, file_bytes, header, unpacked: Mutex::default() })
     }
