@@ -34,6 +34,7 @@ pub mod lease;
 pub mod locks;
 pub mod machine;
 pub mod precopy;
+pub mod selftest;
 pub mod silence;
 pub mod snapshot;
 pub mod units;

@@ -26,6 +26,7 @@ mod net;
 mod own_network;
 mod plug;
 mod precopy;
+mod selftest;
 mod snapshot;
 mod vcpu_state;
 mod vsock;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bellwether_statefile::{CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, PAGE_SIZE};
 
-use crate::ram::GuestRam;
+use crate::ram::{GuestRam, RamError};
 
 /// A transparent huge page of x86-64.
 pub(crate) const HUGE_PAGE: u64 = 2 << 20;
@@ -18,6 +18,30 @@ const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
 /// After so many refusals in a row the host is not asked again: before each it may have searched its memory for long.
 const REFUSALS_MAX: u32 = 16;
 const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
+
+/// Why guest memory gets no huge pages on this host.
+#[derive(Debug, thiserror::Error)]
+pub enum HugePageError {
+    #[error("transparent huge pages are disabled")]
+    Disabled,
+    #[error("the kernel refused a huge page for guest memory: {0}")]
+    Refused(#[source] std::io::Error),
+    #[error(transparent)]
+    Ram(#[from] RamError),
+}
+
+/// Asks for one huge page, the way the destination of a migration does.
+pub fn probe_huge_pages() -> Result<(), HugePageError> {
+    if !are_enabled() {
+        return Err(HugePageError::Disabled);
+    }
+    GuestRam::new(HUGE_PAGE)?.make_huge(0, 0).map_err(HugePageError::Refused)
+}
+
+/// `MADV_COLLAPSE` ignores the host's policy, so we read it ourselves.
+fn are_enabled() -> bool {
+    std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
+}
 
 /// Which stretches of one guest's memory have been given a huge page, or were refused one.
 #[derive(Debug)]
@@ -29,9 +53,7 @@ pub(crate) struct HugePages {
 
 impl HugePages {
     pub(crate) fn of(ram: &GuestRam) -> Self {
-        // The kernel would give them in spite of that word.
-        let are_wanted = std::fs::read_to_string(POLICY).is_ok_and(|it| !it.contains("[never]"));
-        let count = if are_wanted { ram.size() / HUGE_PAGE } else { 0 };
+        let count = if are_enabled() { ram.size() / HUGE_PAGE } else { 0 };
         Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
     }
 

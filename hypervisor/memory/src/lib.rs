@@ -43,6 +43,7 @@ pub use ahead::{Ahead, AheadError, AheadStats};
 pub use bitmap::DirtyBitmap;
 pub use dirty::{DirtyLog, DirtyWords, PageSet, collect_dirty, dirty_words, take_dirty};
 pub use free::FreePages;
+pub use huge::{HugePageError, probe_huge_pages};
 pub use pace::{RateLimit, StopSignal};
 pub use precopy::{Buffers, Copier, Pace, Piece, PieceSink, PreCopyError, RoundStats};
 pub use ram::{

@@ -63,8 +63,8 @@ impl Userfaultfd {
         Ok(this)
     }
 
-    /// Whether [`Self::register_all`] works.
-    pub(crate) fn holds_back(&self) -> bool {
+    /// Whether it also serves minor faults: pages that are in memory but not mapped yet.
+    pub fn holds_back(&self) -> bool {
         self.holds_back
     }
 

@@ -52,6 +52,9 @@ pub enum Command {
     Restore(RestoreArgs),
     /// Print what this host can show to guests of its processor, as JSON.
     Processor,
+    /// Check that this host can run VMs: boot a built-in guest, save and restore it, and report what
+    /// the host lacks. Exits with 1 if a check failed; warnings do not count.
+    Selftest(SelftestArgs),
     #[command(flatten)]
     Client(ClientCommand),
 }
@@ -172,6 +175,16 @@ pub struct RestoreArgs {
     pub host_tsc: bool,
     #[command(flatten)]
     pub machine: MachineArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub struct SelftestArgs {
+    /// Also probe direct I/O in this directory, such as the cluster's storage. Nothing is left in it.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Print the report as JSON.
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(clap::Args, Debug)]

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use args::Command;
+use args::{Command, SelftestArgs};
 
 /// Parses the arguments and does what they say.
 pub fn main() -> ExitCode {
@@ -25,6 +25,7 @@ pub fn main() -> ExitCode {
         Command::Serve(serve) => host::serve(serve),
         Command::Restore(arguments) => restore::restore(arguments),
         Command::Processor => print_processor(),
+        Command::Selftest(arguments) => selftest(&arguments),
         Command::Client(client) => client::call(client).map(|()| ExitCode::SUCCESS),
     };
     outcome.unwrap_or_else(|error| {
@@ -39,6 +40,15 @@ fn print_processor() -> anyhow::Result<ExitCode> {
     let processor = crate::kvm::processor::probe()?;
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&processor)?)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn selftest(args: &SelftestArgs) -> anyhow::Result<ExitCode> {
+    let report = crate::selftest::run(args.dir.as_deref());
+    match args.json {
+        true => writeln!(std::io::stdout(), "{}", serde_json::to_string(&report)?)?,
+        false => write!(std::io::stdout(), "{report}")?,
+    }
+    Ok(ExitCode::from(if report.ok { crate::exit::CODE_OK } else { crate::exit::CODE_ERROR }))
 }
 
 fn install_log(filter: &str) {

@@ -26,6 +26,7 @@ pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 pub use fault::DiskFaults;
 pub use old::{OldContent, data_from, is_zero};
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
+pub use ring::probe_io_uring;
 pub use saved::BlockV2;
 
 use std::collections::VecDeque;

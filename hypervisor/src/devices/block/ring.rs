@@ -33,17 +33,27 @@ pub struct Ring {
     free: Vec<usize>,
 }
 
+/// Whether this process can get an io_uring with all operations that disks use.
+pub fn probe_io_uring() -> io::Result<()> {
+    open_ring().map(drop)
+}
+
+fn open_ring() -> io::Result<IoUring> {
+    let ring = IoUring::new(SLOTS.next_power_of_two() as u32)?;
+    let mut known = Probe::new();
+    ring.submitter().register_probe(&mut known)?;
+    let needed =
+        [opcode::Read::CODE, opcode::Write::CODE, opcode::Fallocate::CODE, opcode::Fsync::CODE];
+    match needed.iter().all(|code| known.is_supported(*code)) {
+        true => Ok(ring),
+        false => Err(ErrorKind::Unsupported.into()),
+    }
+}
+
 impl Ring {
     /// A ring for an open file, or why the kernel gives none.
     pub fn new(file: &File) -> io::Result<Self> {
-        let ring = IoUring::new(SLOTS.next_power_of_two() as u32)?;
-        let mut known = Probe::new();
-        ring.submitter().register_probe(&mut known)?;
-        let needed =
-            [opcode::Read::CODE, opcode::Write::CODE, opcode::Fallocate::CODE, opcode::Fsync::CODE];
-        if !needed.iter().all(|code| known.is_supported(*code)) {
-            return Err(ErrorKind::Unsupported.into());
-        }
+        let ring = open_ring()?;
         let slots = (0..SLOTS).map(|_| None).collect();
         Ok(Self { ring, file: file.try_clone()?, slots, free: (0..SLOTS).collect() })
     }
