@@ -106,12 +106,11 @@ impl GuestRam {
     pub fn with_regions(regions: &[MemoryRegion]) -> Result<Self, RamError> {
         let size = check_regions(regions)?;
         let memfd = Arc::new(create_memfd(size)?);
-        let (mut mapped, mut places, mut file_offset) = (Vec::new(), Vec::new(), 0);
-        for guest in regions {
+        let (mut mapped, mut places) = (Vec::new(), Vec::new());
+        for (guest, file_offset) in regions.iter().zip(file_offsets(regions)) {
             let region = map_region(*guest, Arc::clone(&memfd), file_offset)?;
             places.push(MappedRegion { guest: *guest, file_offset, host: region.as_ptr().addr() });
             mapped.push(region);
-            file_offset += guest.length;
         }
         let bad = |_| bad_region(&MemoryRegion { start: 0, length: size }, "regions overlap");
         let memory = GuestMemory::from_regions(mapped).map_err(bad)?;
@@ -340,6 +339,20 @@ fn check_regions(regions: &[MemoryRegion]) -> Result<u64, RamError> {
         size = size.saturating_add(region.length);
     }
     if size == 0 || size > RAM_MAX { Err(RamError::BadSize { size }) } else { Ok(size) }
+}
+
+/// Where each region begins in the memfd. A huge page needs a file offset that is a multiple of its
+/// size, so regions of whole huge pages come first and the others, such as the firmware's, last.
+/// There are no gaps, and state files do not depend on this order.
+fn file_offsets(regions: &[MemoryRegion]) -> Vec<u64> {
+    let mut order: Vec<usize> = (0..regions.len()).collect();
+    order.sort_by_key(|index| !regions[*index].length.is_multiple_of(HUGE_PAGE));
+    let (mut offsets, mut next) = (vec![0; regions.len()], 0);
+    for index in order {
+        offsets[index] = next;
+        next += regions[index].length;
+    }
+    offsets
 }
 
 /// A memfd of fixed size: nobody who gets hold of it can make an access to it fail with SIGBUS.

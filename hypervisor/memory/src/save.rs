@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bellwether_statefile::{CHUNK_SIZE, GROUP_CHUNKS, Layout, StateFileError, StateFileWriter};
 
 use crate::crew::{self, Caller};
-use crate::ram::{Content, GuestRam, RamError};
+use crate::ram::{Content, GuestRam, MappedRegion, RamError};
 
 /// How to save.
 #[derive(Clone, Copy, Debug)]
@@ -145,9 +145,9 @@ impl Save<'_> {
         *position = None;
         let Some(data) = self.ram.next_data(from)? else { return Ok(None) };
         let regions = self.ram.mapped();
-        let Some(region) = regions.partition_point(|r| r.file_offset <= data).checked_sub(1) else {
-            return Ok(None);
-        };
+        let holds_data =
+            |it: &MappedRegion| (it.file_offset..it.file_offset + it.guest.length).contains(&data);
+        let Some(region) = regions.iter().position(holds_data) else { return Ok(None) };
         let place = &regions[region];
         let offset = (data - place.file_offset) / CHUNK_SIZE * CHUNK_SIZE;
         let Some(first_chunk) = self.writer.layout().chunk_at(region, offset) else {

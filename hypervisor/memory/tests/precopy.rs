@@ -470,10 +470,11 @@ fn zeros_that_came_with_a_huge_page_are_not_taken_for_what_is_missing() {
     assert!(copying.restored_by(&target, ahead, lazy) == content(&ram));
 }
 
-/// The KiB of some memory that this process has mapped in huge pages.
-fn huge_kib(ram: &GuestRam) -> u64 {
+/// The KiB of a region that this process has mapped in huge pages.
+fn huge_kib(ram: &GuestRam, region: usize) -> u64 {
     let all = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let (_, behind) = all.split_once(&format!("\n{:x}-", ram.host_address(0).unwrap())).unwrap();
+    let (_, behind) =
+        all.split_once(&format!("\n{:x}-", ram.host_address(region).unwrap())).unwrap();
     let kib = behind.lines().find_map(|line| line.strip_prefix("ShmemPmdMapped:")).unwrap();
     kib.trim_end_matches("kB").trim().parse().unwrap()
 }
@@ -504,10 +505,30 @@ fn dense_and_sparse() -> (Copying, Arc<GuestRam>, Ahead) {
 fn memory_that_is_full_comes_in_huge_pages_and_other_memory_takes_no_more() {
     let (copying, target, ahead) = dense_and_sparse();
     if host_gives_huge_pages() {
-        assert_eq!(huge_kib(&target), 4 << 10);
+        assert_eq!(huge_kib(&target, 0), 4 << 10);
         assert_eq!(target.resident_bytes().unwrap(), 4 * MIB + 4 * PAGE);
     }
     let ram = Arc::clone(&copying.ram);
+    assert!(copying.restored_after(&target, ahead) == content(&ram));
+}
+
+/// The three regions of a VM with more than 3 GiB: low RAM, the firmware's ROM, and high RAM.
+#[test]
+fn ram_above_the_firmware_gets_huge_pages_too() {
+    let regions = [(0, 2 * MIB), (0xfffc_0000, MIB / 4), (4096 * MIB, 4 * MIB)];
+    let regions = regions.map(|(start, length)| MemoryRegion { start, length });
+    let ram = Arc::new(GuestRam::with_regions(&regions).unwrap());
+    for (byte, region) in (1..).zip(regions) {
+        let bytes = vec![byte; region.length as usize];
+        ram.memory().write_slice(&bytes, GuestAddress(region.start)).unwrap();
+    }
+    let mut copying = Copying::new(Arc::clone(&ram));
+    copying.round_zero();
+    let (target, ahead) = copying.ahead();
+    assert_eq!(ahead.load(&copying.take_pieces(), &never).left_out, 0);
+    if host_gives_huge_pages() {
+        assert_eq!([0, 2].map(|region| huge_kib(&target, region)), [2 << 10, 4 << 10]);
+    }
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
