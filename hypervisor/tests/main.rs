@@ -18,6 +18,7 @@ mod guest_agent;
 mod hostile;
 mod hostile_engine;
 mod hostile_pci;
+mod large_sectors;
 mod loop_device;
 mod measure;
 mod measure_disk;

@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,9 +13,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_types::{Discard, DiskFormat, DiskSpec};
-use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, statfs};
+use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, major, minor, statfs};
 
-use super::old::OldContent;
+use super::old::{OldContent, data_from};
 
 pub const SECTOR_BYTES: u64 = 512;
 const ID_BYTES: usize = 20;
@@ -154,13 +154,20 @@ impl Disk {
         })
     }
 
-    /// From now on all I/O goes past the host's page cache; an error says why it cannot.
+    /// Switches to direct I/O, unless the storage refuses single sectors, which guests ask for.
+    ///
+    /// The disk is not locked yet, so this cannot probe with a write. Where the checks here miss
+    /// the limit, the ring falls back at the first refused request.
     pub fn bypass_cache(&self) -> io::Result<()> {
+        if let Some(bytes) = logical_block_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
+            return Err(io::Error::other(format!("its storage has sectors of {bytes} bytes")));
+        }
         let flags = fcntl_getfl(&self.file)?;
         fcntl_setfl(&self.file, flags | OFlags::DIRECT)?;
-        // Guests ask for single sectors. Storage with larger blocks refuses them, and not every kernel
-        // says so before it is tried.
-        self.first_sector().map(drop).inspect_err(|_| {
+        // A read of a hole succeeds at any alignment, so read where the file has data.
+        let data = data_from(&self.file, 0).unwrap_or(0) / SECTOR_BYTES * SECTOR_BYTES;
+        let mut sector = AlignedBuf::new(SECTOR_BYTES as usize);
+        self.file.read_exact_at(sector.as_mut_slice(), data).inspect_err(|_| {
             let _cached_again = fcntl_setfl(&self.file, flags);
         })
     }
@@ -345,6 +352,23 @@ impl Disk {
             SyncError::Failed(error)
         })
     }
+}
+
+/// The sector size of the block device that is, or that holds, this file. Network file systems and
+/// others without a single device have none.
+///
+/// `STATX_DIOALIGN` would not do: it needs Linux 6.1, and later kernels report a preferred
+/// alignment in it for files that also accept single sectors.
+fn logical_block_bytes(file: &File) -> Option<u64> {
+    let metadata = file.metadata().ok()?;
+    let is_device = metadata.file_type().is_block_device();
+    let device = if is_device { metadata.rdev() } else { metadata.dev() };
+    let directory = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    // A partition uses the queue of its disk.
+    ["queue", "../queue"].into_iter().find_map(|queue| {
+        let text = std::fs::read_to_string(format!("{directory}/{queue}/logical_block_size"));
+        text.ok()?.trim().parse().ok()
+    })
 }
 
 /// The same file, and not what its path may name by now.

@@ -248,6 +248,15 @@ impl<'a> Executor<'a> {
 }
 
 impl Job {
+    /// A job for tests of the layers below, which only carry it.
+    #[cfg(test)]
+    pub(super) fn placeholder() -> Self {
+        let (kind, status) = (RequestKind::Write { offset: 0 }, GuestAddress(0));
+        let request = Request { kind, data: Vec::new(), status };
+        let origin = Origin { queue: 0, head: 0 };
+        Self { origin, request, range: 0..0, done: 0, is_durable: false, step: Step::Transfer }
+    }
+
     fn len(&self) -> u64 {
         self.range.end - self.range.start
     }

@@ -11,6 +11,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, Probe, opcode, squeue, types};
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::time::Timespec;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -31,6 +32,9 @@ pub struct Ring {
     /// What the kernel works on, by the number that it gives back.
     slots: Vec<Option<Submission>>,
     free: Vec<usize>,
+    /// For each slot, whether its request was submitted while the file used direct I/O.
+    was_direct: [bool; SLOTS],
+    is_direct: bool,
 }
 
 /// Whether this process can get an io_uring with all operations that disks use.
@@ -55,7 +59,8 @@ impl Ring {
     pub fn new(file: &File) -> io::Result<Self> {
         let ring = open_ring()?;
         let slots = (0..SLOTS).map(|_| None).collect();
-        Ok(Self { ring, file: file.try_clone()?, slots, free: (0..SLOTS).collect() })
+        let (file, free) = (file.try_clone()?, (0..SLOTS).collect());
+        Ok(Self { ring, file, slots, free, was_direct: [false; SLOTS], is_direct: true })
     }
 
     pub fn submit(&mut self, submissions: impl Iterator<Item = Submission>) {
@@ -67,6 +72,7 @@ impl Ring {
 
     fn push(&mut self, submission: Submission) {
         let slot = self.free.pop().expect("there are as many slots as submissions");
+        self.was_direct[slot] = self.is_direct;
         let submission = self.slots[slot].insert(submission);
         let entry = entry(&self.file, submission).user_data(slot as u64);
         // SAFETY: the entry names a file that `self` keeps open, and bytes of a buffer that lies in the
@@ -89,6 +95,7 @@ impl Ring {
     }
 
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
+        let mut refused = Vec::new();
         for entry in self.ring.completion() {
             let slot = entry.user_data() as usize;
             let Some(submission) = self.slots.get_mut(slot).and_then(Option::take) else {
@@ -96,8 +103,33 @@ impl Ring {
             };
             self.free.push(slot);
             let result = entry.result();
+            let is_transfer = matches!(submission, Submission::One(_, Io::Read(_) | Io::Write(_)));
+            if result == -libc::EINVAL && is_transfer && self.was_direct[slot] {
+                refused.push(submission);
+                continue;
+            }
             let moved = usize::try_from(result);
             into.push((submission, moved.map_err(|_| io::Error::from_raw_os_error(-result))));
+        }
+        if !refused.is_empty() {
+            self.stop_direct_io();
+            self.submit(refused.into_iter());
+        }
+    }
+
+    /// Storage that needs larger requests than a sector may only say so when one is written. The
+    /// page cache takes any request, and the kernel keeps it coherent with direct ones in flight.
+    fn stop_direct_io(&mut self) {
+        if !std::mem::replace(&mut self.is_direct, false) {
+            return;
+        }
+        let flags = fcntl_getfl(&self.file);
+        match flags.and_then(|flags| fcntl_setfl(&self.file, flags - OFlags::DIRECT)) {
+            Ok(()) => tracing::warn!(
+                "a disk's storage refused a direct request; the disk now uses the host's page cache"
+            ),
+            // The repeated request fails again, and is then handled like any other disk error.
+            Err(error) => tracing::warn!(%error, "a disk cannot be switched to the page cache"),
         }
     }
 
@@ -149,5 +181,40 @@ fn entry(file: &File, submission: &mut Submission) -> squeue::Entry {
             allocate.offset(range.start).mode(how.bits() as i32).build()
         }
         Submission::Sync(_) => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use bellwether_statefile::AlignedBuf;
+
+    use super::super::execute::Job;
+    use super::super::submit::Part;
+    use super::*;
+
+    /// Ordinary storage refuses 100 bytes for the same reason for which 4Kn storage refuses 512.
+    #[test]
+    fn writes_that_are_refused_as_unaligned_go_through_the_page_cache() {
+        // The build directory: a temporary one may be in memory, without direct I/O.
+        let file =
+            tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+        fcntl_setfl(&file, OFlags::DIRECT).unwrap();
+        let mut ring = Ring::new(&file).unwrap();
+        ring.submit([0, 100].into_iter().map(|offset| {
+            let mut part = Part { offset, len: 100, buffer: AlignedBuf::new(100) };
+            part.bytes_mut().fill(7);
+            Submission::One(Job::placeholder(), Io::Write(part))
+        }));
+        let mut done = Vec::new();
+        while done.len() < 2 {
+            ring.wait(None);
+            ring.take_done(&mut done);
+        }
+        assert!(done.iter().all(|(_, outcome)| matches!(outcome, Ok(100))));
+        let mut written = [0; 200];
+        file.read_exact_at(&mut written, 0).unwrap();
+        assert_eq!(written, [7; 200]);
     }
 }
