@@ -401,9 +401,8 @@ fn build_vcpus(
         vcpus.push(vm.create_vcpu(id)?);
     }
     for vcpu in &mut vcpus {
-        let mut cpuid = vm.guest_cpuid(vcpu.id, count)?;
-        cpuid::limit(&mut cpuid, &shown);
-        vcpu.set_cpuid(cpuid)?;
+        // A restore replaces this with what the guest saw when it booted.
+        vcpu.reset(cpuid::for_boot(vm.guest_cpuid(vcpu.id, count)?, &shown))?;
     }
     Ok((vcpus, host))
 }

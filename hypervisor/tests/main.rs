@@ -7,6 +7,7 @@ mod boot;
 mod boot_loaders;
 mod checkpoint;
 mod common;
+mod cpu_reset;
 mod dirty_log;
 mod disk_errors;
 mod disk_queue;

@@ -1,4 +1,14 @@
-//! What the guest sees of the processor.
+//! The guest's CPUID. Apart from asking KVM, each step is a pure function.
+//!
+//! ```text
+//! KVM_GET_SUPPORTED_CPUID
+//!   | `adapt`: our topology; no nested virtualization, SGX, MONITOR or invariant TSC
+//!   v
+//! what the host can show: reported to the cluster, and compared with a guest that is restored
+//!   | `for_boot`: the VM's CPU model, then the allow-list
+//!   v
+//! what a guest that boots sees
+//! ```
 
 use bellwether_types::Processor;
 use bellwether_types::feature::{WORDS, Word};
@@ -7,11 +17,13 @@ use kvm_bindings::{
 };
 use kvm_ioctls::Kvm;
 
-use super::{Capabilities, KvmError, Vm, call};
+use super::{Capabilities, KvmError, Vm, allow_list, call, processor};
 
 /// Performance counters.
 pub(super) const PERFORMANCE: u32 = 0xa;
 const TOPOLOGY: u32 = 0xb;
+const INTEL_CACHES: u32 = 0x4;
+const AMD_CACHES: u32 = 0x8000_001d;
 const LEAF1_ECX_MONITOR: u32 = 1 << 3;
 pub(super) const LEAF1_ECX_VMX: u32 = 1 << 5;
 const LEAF1_ECX_TSC_DEADLINE: u32 = 1 << 24;
@@ -24,7 +36,7 @@ const LEAF7_EBX_SGX: u32 = 1 << 2;
 const LEAF7_ECX_OSPKE: u32 = 1 << 4;
 
 impl Vm {
-    /// The CPUID of vCPU `id` out of `count`: what KVM supports, less what cannot be moved.
+    /// The most that this host can show to vCPU `id` out of `count`; see [`for_boot`].
     pub fn guest_cpuid(&self, id: u8, count: u8) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
         offered(&self.kvm, &self.caps, id, count)
     }
@@ -38,16 +50,39 @@ pub(super) fn offered(
     count: u8,
 ) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
     let supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES);
-    let mut entries = supported.map_err(call("read the supported CPUID"))?.as_slice().to_vec();
+    let supported = supported.map_err(call("read the supported CPUID"))?;
+    Ok(adapt(supported.as_slice().to_vec(), id, count, caps.tsc_deadline_timer))
+}
+
+/// Turns what KVM supports into the table of vCPU `id` out of `count`.
+///
+/// Do not hide a feature here: nodes would stop reporting it, and running guests that have it could
+/// no longer migrate. Take it off the allow-list instead.
+pub(super) fn adapt(
+    mut entries: Vec<kvm_cpuid_entry2>,
+    id: u8,
+    count: u8,
+    tsc_deadline: bool,
+) -> Vec<kvm_cpuid_entry2> {
     let has_topology = entries.first().is_some_and(|leaf0| leaf0.eax >= TOPOLOGY);
     entries.retain(|entry| is_offered(entry.function));
     for entry in &mut entries {
-        filter(entry, id, count, caps.tsc_deadline_timer);
+        filter(entry, id, count, tsc_deadline);
     }
     if has_topology {
         entries.extend((0..3).map(|level| topology(level, id, count)));
     }
-    Ok(entries)
+    entries
+}
+
+/// What a guest that boots sees: the host's table, limited to the VM's CPU model and to the allow-list.
+pub fn for_boot(mut entries: Vec<kvm_cpuid_entry2>, model: &Processor) -> Vec<kvm_cpuid_entry2> {
+    limit(&mut entries, model);
+    let limited = processor::shown(&entries, 0);
+    let allowed = Processor { features: allow_list::features(&limited.features), ..limited };
+    limit(&mut entries, &allowed);
+    allow_list::leaves(&mut entries, &allowed);
+    entries
 }
 
 /// Takes out of a host's CPUID what a guest is not to see.
@@ -87,19 +122,18 @@ fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) 
     }
 }
 
-/// Leaves that describe the host's package (we give our own topology), power and performance counters stay with the host.
+/// Leaves that describe the host's package (we give our own topology) and performance counters stay with the host.
 fn is_offered(function: u32) -> bool {
     !matches!(
         function,
-        0x5 | 0x6 | PERFORMANCE | TOPOLOGY | 0x12 | 0x14 | 0x17 | 0x18 | 0x1f | 0x8000_000a
+        0x5 | PERFORMANCE | TOPOLOGY | 0x12 | 0x14 | 0x17 | 0x18 | 0x1f | 0x8000_000a
     )
 }
 
 fn filter(entry: &mut kvm_cpuid_entry2, id: u8, count: u8, tsc_deadline: bool) {
     match (entry.function, entry.index) {
         (0x1, _) => filter_leaf1(entry, id, count, tsc_deadline),
-        // Cores share no cache in what the guest is told, so that nothing depends on the host.
-        (0x4, _) => entry.eax &= 0x3fff,
+        (INTEL_CACHES | AMD_CACHES, _) => filter_cache(entry, count),
         (0x7, 0) => {
             entry.ebx &= !LEAF7_EBX_SGX;
             entry.ecx &= !LEAF7_ECX_OSPKE;
@@ -133,6 +167,25 @@ fn filter_leaf1(entry: &mut kvm_cpuid_entry2, id: u8, count: u8, tsc_deadline: b
         entry.edx |= LEAF1_EDX_HTT;
     } else {
         entry.edx &= !LEAF1_EDX_HTT;
+    }
+}
+
+/// Each vCPU has its own L1 and L2, and all share the L3, whatever the host's cores do. Linux looks
+/// for an idle CPU only among those that share a cache.
+fn filter_cache(entry: &mut kvm_cpuid_entry2, count: u8) {
+    let (kind, level) = (entry.eax & 0x1f, entry.eax >> 5 & 0x7);
+    entry.eax &= 0x3fff;
+    // The subleaf that ends the list.
+    if kind == 0 {
+        return;
+    }
+    let others = u32::from(count) - 1;
+    if level >= 3 {
+        entry.eax |= others << 14;
+    }
+    if entry.function == INTEL_CACHES {
+        // The cores of the package.
+        entry.eax |= others.min(0x3f) << 26;
     }
 }
 

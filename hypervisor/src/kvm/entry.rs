@@ -1,6 +1,6 @@
 //! The registers with which a cold boot begins.
 
-use kvm_bindings::{kvm_fpu, kvm_msr_entry, kvm_regs, kvm_segment, kvm_sregs};
+use kvm_bindings::{kvm_cpuid_entry2, kvm_fpu, kvm_msr_entry, kvm_regs, kvm_segment, kvm_sregs};
 
 use super::msr::{self, MSR_IA32_MISC_ENABLE, MSR_MTRR_DEF_TYPE};
 use super::{KvmError, Vcpu, call};
@@ -9,6 +9,10 @@ const CR0_PROTECTED: u64 = 1;
 const CR0_PAGING: u64 = 1 << 31;
 const CR4_PAE: u64 = 1 << 5;
 const EFER_LONG_MODE: u64 = 1 << 8 | 1 << 10;
+
+/// Fast strings enabled; branch trace store and PEBS unavailable. SeaBIOS does not set the first bit,
+/// and without it Linux drops ERMS but keeps FSRM, a combination in which its `memmove` corrupts memory.
+const MISC_ENABLE_AT_RESET: u64 = 1 | 1 << 11 | 1 << 12;
 
 const TYPE_CODE: u8 = 0xb;
 const TYPE_DATA: u8 = 0x3;
@@ -28,6 +32,13 @@ pub struct LongMode {
 }
 
 impl Vcpu {
+    /// Gives a new vCPU its CPUID, and the MSR values that a CPU has at power-on and KVM does not set.
+    pub fn reset(&mut self, cpuid: Vec<kvm_cpuid_entry2>) -> Result<(), KvmError> {
+        self.set_cpuid(cpuid)?;
+        let (index, data) = (MSR_IA32_MISC_ENABLE, MISC_ENABLE_AT_RESET);
+        msr::write(&self.fd, self.id, &[kvm_msr_entry { index, data, ..Default::default() }])
+    }
+
     /// The state of PVH's boot processor: 32-bit protected mode without paging, flat segments.
     ///
     /// (Xen: docs/misc/pvh.pandoc; the start info's address is in EBX.)
@@ -79,10 +90,7 @@ impl Vcpu {
         let regs = kvm_regs { rflags: RFLAGS_RESERVED, ..regs };
         self.fd.set_regs(&regs).map_err(call("set REGS"))?;
         let fpu = kvm_fpu { fcw: 0x37f, mxcsr: 0x1f80, ..Default::default() };
-        self.fd.set_fpu(&fpu).map_err(call("set FPU"))?;
-        // Fast string operations, as firmware would have left them.
-        let misc = kvm_msr_entry { index: MSR_IA32_MISC_ENABLE, data: 1, ..Default::default() };
-        msr::write(&self.fd, self.id, &[misc])
+        self.fd.set_fpu(&fpu).map_err(call("set FPU"))
     }
 }
 

@@ -6,6 +6,7 @@
 //! What a KVM can lack without harm (nested state, TSC control, clock flags) is probed once into
 //! [`Capabilities`], recorded in the state file, and never fatal by itself.
 
+mod allow_list;
 pub mod caps;
 pub mod cpuid;
 pub mod dirty;
@@ -16,6 +17,8 @@ pub mod kick;
 pub mod msr;
 pub mod platform;
 pub mod processor;
+#[cfg(test)]
+mod server_cpus;
 pub mod vcpu;
 pub mod vcpu_state;
 pub mod vm;

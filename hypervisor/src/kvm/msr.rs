@@ -5,18 +5,14 @@
 
 use std::ops::RangeInclusive;
 
-use bellwether_types::feature;
 use kvm_bindings::{Msrs, kvm_cpuid_entry2, kvm_msr_entry};
 use kvm_ioctls::VcpuFd;
 
-use super::cpuid::{LEAF1_ECX_VMX, PERFORMANCE};
-use super::{KvmError, Vm, call};
+use super::cpuid::PERFORMANCE;
+use super::{KvmError, Vm, allow_list, call};
 
 pub const MSR_IA32_TSC: u32 = 0x10;
 pub const MSR_ARCH_CAPABILITIES: u32 = 0x10a;
-const MSR_PERF_CAPABILITIES: u32 = 0x345;
-/// From IA32_VMX_BASIC on: what nested guests could use.
-const VMX_CAPABILITIES: RangeInclusive<u32> = 0x480..=0x493;
 pub const MSR_IA32_MISC_ENABLE: u32 = 0x1a0;
 pub const MSR_IA32_TSC_DEADLINE: u32 = 0x6e0;
 pub const MSR_MTRR_DEF_TYPE: u32 = 0x2ff;
@@ -62,15 +58,30 @@ impl Vm {
 /// Whether a register is there for a guest with this CPUID. KVM keeps some for every guest, with values of
 /// the host that another one need not take.
 pub fn is_shown(index: u32, cpuid: &[kvm_cpuid_entry2]) -> bool {
-    let has = |function, is_set: fn(&kvm_cpuid_entry2) -> bool| {
-        cpuid.iter().any(|leaf| (leaf.function, leaf.index) == (function, 0) && is_set(leaf))
-    };
+    let leaf = |function| cpuid.iter().find(|leaf| leaf.function == function);
+    let has = |name| allow_list::is_set(name, cpuid);
     match index {
-        MSR_ARCH_CAPABILITIES => has(0x7, |leaf| leaf.edx & feature::ARCH_CAPABILITIES != 0),
-        MSR_PERF_CAPABILITIES => has(PERFORMANCE, |_| true),
-        index if VMX_CAPABILITIES.contains(&index) => {
-            has(0x1, |leaf| leaf.ecx & LEAF1_ECX_VMX != 0)
-        }
+        0xe1 => has("waitpkg"),
+        MSR_ARCH_CAPABILITIES => has("arch_capabilities"),
+        0x1c4..=0x1c5 => has("xfd"),
+        0x480..=0x493 => has("vmx"),
+        0x560..=0x587 => has("intel_pt"),
+        0x6a0..=0x6a8 => has("user_shstk") || has("ibt"),
+        0xd90 => has("mpx"),
+        // Intel's performance counters, their capabilities and global control, and PEBS.
+        0xc1..=0xc8
+        | 0x186..=0x18d
+        | 0x309..=0x30b
+        | 0x345
+        | 0x38d..=0x390
+        | 0x3f1..=0x3f2
+        | 0x600 => leaf(PERFORMANCE).is_some(),
+        // TSC_RATIO and VM_HSAVE_PA.
+        0xc000_0104 | 0xc001_0117 => has("svm"),
+        // The global control of AMD's counters (PerfMonV2), which is not zero at reset.
+        0xc000_0300..=0xc000_0303 => leaf(0x8000_0022).is_some_and(|leaf| leaf.eax & 1 != 0),
+        0xc001_0200..=0xc001_020b => has("perfctr_core"),
+        // Anything else may hold state, such as AMD's four legacy counters, which have no CPUID bit.
         _ => true,
     }
 }
@@ -133,6 +144,7 @@ fn expect_value(fd: &VcpuFd, vcpu: u8, wanted: &kvm_msr_entry) -> Result<(), Kvm
 
 #[cfg(test)]
 mod tests {
+    use super::super::cpuid::LEAF1_ECX_VMX;
     use super::*;
 
     #[test]

@@ -27,6 +27,7 @@ pub fn probe() -> Result<Processor, KvmError> {
 /// Only a vCPU tells the pace of the counter.
 fn of_host(kvm: &Kvm, caps: &Capabilities, vcpu: &VcpuFd) -> Result<Processor, KvmError> {
     let tsc_khz = if caps.get_tsc_khz { vcpu.get_tsc_khz().unwrap_or(0) } else { 0 };
+    // Not filtered by the allow-list: a running guest may have been shown more than a new one gets.
     let shown = shown(&offered(kvm, caps, 0, 1)?, promises(kvm));
     Ok(Processor { tsc_khz, scales_tsc: caps.tsc_control, ..shown })
 }

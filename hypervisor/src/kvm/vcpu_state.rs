@@ -14,7 +14,7 @@ use kvm_bindings::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Capabilities, KvmError, Vcpu, cpuid, ioctl, msr, processor};
+use super::{Capabilities, KvmError, Vcpu, allow_list, cpuid, ioctl, msr, processor};
 
 /// One vCPU, stopped. Saved as kind `vcpu`, version 1.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -120,6 +120,12 @@ impl Vcpu {
     /// Sets the whole state on a vCPU that has not run.
     pub fn restore(&mut self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         self.set_cpuid(state.cpuid.clone())?;
+        if self.id == 0 && allow_list::is_set("user_shstk", &state.cpuid) {
+            tracing::warn!(
+                "the guest booted with CET shadow stacks, whose pointer is not saved, so processes \
+                 that use them may crash; stop and start the VM to hide the feature"
+            );
+        }
         self.set_tsc_khz(state.tsc_khz, caps)?;
         let fd = &self.fd;
         let mp_state = state.mp_state.mp_state;

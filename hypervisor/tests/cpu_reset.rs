@@ -1,0 +1,53 @@
+//! What each vCPU of a real VMM begins with, read from its state file.
+
+use std::path::Path;
+
+use bellwether_statefile::{Expect, StateFile};
+use bellwether_types::feature::Word;
+use bellwether_vmm::devices::saved::{decode, section_name};
+use bellwether_vmm::kvm::msr::MSR_IA32_MISC_ENABLE;
+use bellwether_vmm::kvm::vcpu_state::VcpuStateV1;
+
+use crate::common::{Config, Vmm, disk, host_processor};
+
+async fn saved_vcpus(directory: &Path, mut config: Config) -> [VcpuStateV1; 2] {
+    config.spec().vcpus = 2;
+    let mut vmm = Vmm::running(directory, &config, 1).await;
+    let file = vmm.save(directory, 1).await.unwrap().file.unwrap();
+    let path = Path::new(&file.path);
+    let found = StateFile::inspect(path).unwrap();
+    let (vm_id, epoch) = (found.header.identity.vm_id, found.header.identity.epoch);
+    let expect = Expect { vm_id, epoch, generation: None, hash: found.hash };
+    let mut sections = StateFile::open(path, &expect).unwrap().take_sections();
+    [0, 1]
+        .map(|id| decode(&sections.take(&section_name::<VcpuStateV1>(Some(id))).unwrap()).unwrap())
+}
+
+#[tokio::test]
+async fn every_vcpu_has_fast_strings_and_only_allowed_leaves_however_it_boots() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut firmware = Config::new().with_disk(&disk(directory.path(), "empty.raw", 1 << 20));
+    (firmware.spec().kernel, firmware.spec().cmdline) = Default::default();
+    for config in [Config::new(), firmware] {
+        for vcpu in saved_vcpus(directory.path(), config).await {
+            assert_eq!(vcpu.msr(MSR_IA32_MISC_ENABLE).unwrap() & 1, 1, "vCPU {}", vcpu.id);
+            let leaf = |function| vcpu.cpuid.iter().find(|leaf| leaf.function == function);
+            assert_eq!(leaf(0x6).unwrap().eax, 1 << 2, "ARAT");
+            // Every KVM lists the leaf of the processor serial number.
+            assert!(leaf(0x3).is_none());
+        }
+    }
+}
+
+/// The cluster plans with what a host reports, and passes a running guest's features to its next VMM.
+#[tokio::test]
+async fn a_host_reports_and_accepts_a_feature_that_new_guests_do_not_get() {
+    /// `kvm_async_pf_vmexit`: every KVM has it, and it serves only nested guests.
+    const HIDDEN: u32 = 1 << 10;
+    let (directory, host) = (tempfile::tempdir().unwrap(), host_processor());
+    assert_ne!(host.features.word(Word::KvmEax) & HIDDEN, 0);
+    let mut config = Config::new();
+    config.request.processor = Some((&host).into());
+    let [vcpu, _] = saved_vcpus(directory.path(), config).await;
+    assert_eq!(vcpu.processor().features.word(Word::KvmEax) & HIDDEN, 0);
+}
