@@ -13,6 +13,8 @@ use bellwether_vmm::vcpus::Vcpus;
 use kvm_bindings::{KVM_MP_STATE_HALTED, kvm_msr_entry};
 use vm_memory::{Bytes, GuestAddress};
 
+use crate::driver::wait_until;
+
 const VCPUS: u8 = 2;
 /// x87 and SSE registers in an XSAVE area.
 const XMM_END: usize = 416;
@@ -173,6 +175,24 @@ fn counters_that_ran_together_go_on_at_the_latest_value() {
     });
     align_counters(&mut states);
     assert_eq!(states.map(|state| state.msr(MSR_IA32_TSC).unwrap()), [LATEST, LATEST, 7]);
+}
+
+/// With reinjection, KVM holds each tick back until the guest has acknowledged the one before.
+#[test]
+fn the_pit_ticks_without_acknowledgements() {
+    let mut guest = Processors::new();
+    let mut states = guest.save();
+    // An enabled APIC whose LINT0 turns each tick into an NMI, which stays pending.
+    (states[0].lapic.regs[0xf1], states[0].lapic.regs[0x351]) = (1, 4);
+    guest.restore(&states).unwrap();
+    let mut platform = guest.vm.save_platform().unwrap();
+    // A rate generator at 1 kHz.
+    (platform.pit.channels[0].mode, platform.pit.channels[0].count) = (2, 1_193);
+    guest.vm.restore_platform(&platform).unwrap();
+    for _ in 0..3 {
+        wait_until("the next tick does not come", || guest.save()[0].events.nmi.pending != 0);
+        guest.restore(&states).unwrap();
+    }
 }
 
 /// There is nothing on it.

@@ -4,11 +4,11 @@ use std::io;
 
 use kvm_bindings::{
     KVMIO, kvm_clear_dirty_log, kvm_clear_dirty_log__bindgen_ty_1, kvm_dirty_log,
-    kvm_dirty_log__bindgen_ty_1, kvm_sregs2,
+    kvm_dirty_log__bindgen_ty_1, kvm_reinject_control, kvm_sregs2,
 };
 use kvm_ioctls::{VcpuFd, VmFd};
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref};
-use vmm_sys_util::{ioctl_ior_nr, ioctl_iow_nr, ioctl_iowr_nr};
+use vmm_sys_util::{ioctl_io_nr, ioctl_ior_nr, ioctl_iow_nr, ioctl_iowr_nr};
 
 use super::vm::Slot;
 
@@ -19,6 +19,17 @@ ioctl_ior_nr!(KVM_GET_SREGS2, KVMIO, 0xcc, kvm_sregs2);
 ioctl_iow_nr!(KVM_SET_SREGS2, KVMIO, 0xcd, kvm_sregs2);
 ioctl_iow_nr!(KVM_GET_DIRTY_LOG, KVMIO, 0x42, kvm_dirty_log);
 ioctl_iowr_nr!(KVM_CLEAR_DIRTY_LOG, KVMIO, 0xc0, kvm_clear_dirty_log);
+ioctl_io_nr!(KVM_REINJECT_CONTROL, KVMIO, 0x71);
+
+/// Has the PIT drop the ticks that a guest misses, instead of delivering them late.
+pub fn disable_pit_reinjection(vm: &VmFd) -> io::Result<()> {
+    let control = kvm_reinject_control { pit_reinject: 0, ..Default::default() };
+    // SAFETY: the descriptor is a VM's, and the kernel reads exactly one kvm_reinject_control.
+    match unsafe { ioctl_with_ref(vm, KVM_REINJECT_CONTROL(), &control) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
 
 /// Reads the special registers with the PAE page-directory pointers.
 pub fn get_sregs2(vcpu: &VcpuFd) -> io::Result<kvm_sregs2> {

@@ -8,7 +8,7 @@ use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_pit_config, kvm_userspace_memory_r
 use kvm_ioctls::{IoEventAddress, Kvm, NoDatamatch, VmFd};
 use vmm_sys_util::eventfd::EventFd;
 
-use super::{Capabilities, KvmError, Vcpu, call, irq::IrqRouter};
+use super::{Capabilities, KvmError, Vcpu, call, ioctl, irq::IrqRouter};
 
 /// Three pages that KVM needs on Intel; the top of the 32-bit space is used by nothing else.
 const TSS_ADDRESS: usize = 0xfffb_d000;
@@ -38,6 +38,11 @@ impl Vm {
         fd.create_irq_chip().map_err(call("create the interrupt chips"))?;
         let pit = kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() };
         fd.create_pit2(pit).map_err(call("create the PIT"))?;
+        // Reinjection keeps AMD's interrupt virtualization (AVIC) off for the whole VM. Guests keep
+        // time by kvm-clock or the TSC, not by counting ticks.
+        if let Err(error) = ioctl::disable_pit_reinjection(&fd) {
+            tracing::warn!(%error, "PIT reinjection stays on, which slows interrupts on AMD hosts");
+        }
         for slot in slots_of(ram) {
             set_slot(&fd, &slot, 0)?;
         }
