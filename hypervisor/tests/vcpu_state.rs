@@ -177,6 +177,31 @@ fn counters_that_ran_together_go_on_at_the_latest_value() {
     assert_eq!(states.map(|state| state.msr(MSR_IA32_TSC).unwrap()), [LATEST, LATEST, 7]);
 }
 
+#[test]
+fn a_timer_that_an_earlier_save_lost_fires_after_the_restore() {
+    const VECTOR: u8 = 0xec;
+    /// Where the vector's bit is in the in-service and the request register.
+    const ISR: usize = 0x171;
+    const IRR: usize = 0x271;
+    const BIT: u8 = 1 << 4;
+    const DEADLINE_MODE: u8 = 0b100;
+    const MASKED: u8 = 1;
+    let fires = |mode: u8, in_service: u8| {
+        let mut states = Processors::new().save();
+        // The APIC is enabled in software, and its timer has no deadline.
+        for (offset, byte) in [(0xf1, 1), (0x320, VECTOR), (0x322, mode), (ISR, in_service)] {
+            states[0].lapic.regs[offset] = byte as _;
+        }
+        let mut restored = Processors::new();
+        restored.restore(&states).unwrap();
+        let after = restored.save().remove(0);
+        after.msr(MSR_IA32_TSC_DEADLINE).unwrap() != 0 || after.lapic.regs[IRR] as u8 & BIT != 0
+    };
+    assert!(fires(DEADLINE_MODE, 0));
+    assert!(!fires(DEADLINE_MODE, BIT), "its handler is running, and sets the next deadline");
+    assert!(!fires(DEADLINE_MODE | MASKED, 0));
+}
+
 /// With reinjection, KVM holds each tick back until the guest has acknowledged the one before.
 #[test]
 fn the_pit_ticks_without_acknowledgements() {

@@ -3,6 +3,10 @@
 //! The order of restore matters: CPUID before MSRs; special before general registers; the local
 //! APIC after the special registers and before the TSC deadline; the TSC before its deadline;
 //! events last, after everything that could raise or clear them.
+//!
+//! So does the order of a save: MP_STATE first, because reading it handles a pending INIT or SIPI,
+//! and the MSRs before the local APIC. With APICv, any vCPU ioctl can turn an expired TSC deadline
+//! into a pending interrupt and clear the MSR. In this order the timer is found in at least one of them.
 
 use std::io;
 
@@ -51,6 +55,25 @@ impl VcpuStateV1 {
         // The page-directory pointers of PAE paging (Intel SDM 3, 4.4.1).
         let has_pointers = cr0 & CR0_PG != 0 && cr4 & CR4_PAE != 0 && efer & EFER_LMA == 0;
         msr::shared_pages(&self.msrs).chain(has_pointers.then_some(cr3 & 0xffff_f000))
+    }
+
+    /// Whether the APIC timer is in TSC-deadline mode with neither a deadline nor an interrupt under
+    /// way. Earlier builds read the APIC before the MSRs, and could miss a timer that expired in
+    /// between. The guest would wait for it indefinitely, whereas an extra interrupt is harmless.
+    fn may_have_lost_its_timer(&self) -> bool {
+        // Offsets of APIC registers, and the mask and mode bits of the timer (Intel SDM 3, 12.5).
+        const ISR: usize = 0x100;
+        const IRR: usize = 0x200;
+        const LVT_TIMER: usize = 0x320;
+        const UNMASKED_DEADLINE_MODE: u8 = 0b100;
+        let byte = |offset: usize| self.lapic.regs[offset] as u8;
+        let vector = usize::from(byte(LVT_TIMER));
+        let has_vector =
+            |base: usize| byte(base + vector / 32 * 16 + vector % 32 / 8) & 1 << (vector % 8) != 0;
+        byte(LVT_TIMER + 2) & 0b111 == UNMASKED_DEADLINE_MODE
+            && self.msr(msr::MSR_IA32_TSC_DEADLINE) == Some(0)
+            && !has_vector(IRR)
+            && !has_vector(ISR)
     }
 
     /// The value of a model-specific register, if it was saved.
@@ -110,9 +133,9 @@ impl Vcpu {
             xsave: self.read_xsave(caps)?,
             xcrs: fd.get_xcrs().map_err(self.named("read XCRS"))?,
             debug: fd.get_debug_regs().map_err(self.named("read DEBUGREGS"))?,
-            lapic: fd.get_lapic().map_err(self.named("read LAPIC"))?,
             tsc_khz: self.tsc_khz.or(host_khz),
             msrs: msr::read(fd, self.id, &shown.collect::<Vec<_>>())?,
+            lapic: fd.get_lapic().map_err(self.named("read LAPIC"))?,
             events: fd.get_vcpu_events().map_err(self.named("read VCPU_EVENTS"))?,
         })
     }
@@ -143,7 +166,13 @@ impl Vcpu {
         fd.set_lapic(&state.lapic).map_err(self.named("set LAPIC"))?;
         // Earlier builds saved all.
         let shown = state.msrs.iter().filter(|msr| msr::is_shown(msr.index, &state.cpuid));
-        msr::write(fd, self.id, &shown.copied().collect::<Vec<_>>())?;
+        let mut msrs: Vec<_> = shown.copied().collect();
+        if state.may_have_lost_its_timer() {
+            let deadline = msrs.iter_mut().find(|it| it.index == msr::MSR_IA32_TSC_DEADLINE);
+            // A deadline in the past: the timer fires at once, and the guest sets the next one.
+            deadline.into_iter().for_each(|deadline| deadline.data = 1);
+        }
+        msr::write(fd, self.id, &msrs)?;
         fd.set_vcpu_events(&state.events).map_err(self.named("set VCPU_EVENTS"))
     }
 
