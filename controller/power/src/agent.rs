@@ -85,13 +85,15 @@ pub struct Switch {
 
 impl Switch {
     /// Asks the agent what it takes, and checks the settings against it.
-    pub fn new(config: SwitchConfig) -> Result<(Self, Metadata), PowerError> {
+    pub fn new(mut config: SwitchConfig) -> Result<(Self, Metadata), PowerError> {
         let agent = config.program();
         let metadata = describe(&agent)?;
-        match metadata.check(&config.parameters) {
-            problems if problems.is_empty() => Ok((Self { agent, config }, metadata)),
-            problems => Err(PowerError::Settings(problems)),
+        let problems = metadata.check(&config.parameters);
+        if !problems.is_empty() {
+            return Err(PowerError::Settings(problems));
         }
+        metadata.omit_unset_flags(&mut config.parameters);
+        Ok((Self { agent, config }, metadata))
     }
 
     /// Whether the host has power. For the hourly test: it changes nothing.

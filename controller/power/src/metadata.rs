@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use crate::parameters::Parameters;
+use crate::parameters::{Parameters, boolean};
 
 /// The longest metadata that is read; the longest of fence-agents has 20 KiB.
 const XML_MAX: usize = 1 << 20;
 /// What power fencing needs.
 const NEEDED: [&str; 2] = ["off", "status"];
+/// The flag that makes an agent report a plug that it cannot find as off.
+const MISSING_AS_OFF: &str = "missing_as_off";
 
 /// An agent, as it describes itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -66,6 +68,11 @@ pub enum Problem {
     Missing { agent: String, name: String, about: String },
     #[error("`{name}` of `{agent}` takes {expected}")]
     Value { agent: String, name: String, expected: String },
+    #[error(
+        "`{agent}` always reports a plug that it cannot find as off, and ignores `{name} = false`; \
+         check the plug's name and remove `{name}`, or use another agent"
+    )]
+    AlwaysOn { agent: String, name: String },
     #[error("`action` is chosen by the cluster; leave it out")]
     Action,
     #[error("`{name}` has a line break in it, or `=` in its name")]
@@ -122,6 +129,18 @@ impl Metadata {
         problems
     }
 
+    /// Removes the flags that are set to false and are off by default.
+    ///
+    /// The agents' library stores `name=0` like any other value, and most agents only test whether a flag is present,
+    /// so sending it would turn the flag on. A flag that is on by default is present anyway. There `0` is the only way
+    /// to turn it off, for the agents that read its value (`lanplus` of `fence_ilo4`, `ssl` of `fence_zvmip`).
+    pub(crate) fn omit_unset_flags(&self, settings: &mut Parameters) {
+        let is_off_by_default = |it: &Parameter| it.kind == Kind::Boolean && !it.is_on_by_default();
+        settings.retain(|name, value| {
+            boolean(value) != Some(false) || !self.find(name).is_some_and(is_off_by_default)
+        });
+    }
+
     fn check_one(&self, name: &str, settings: &Parameters) -> Option<Problem> {
         let agent = self.name.clone();
         if name == "action" || name == "option" {
@@ -132,6 +151,12 @@ impl Metadata {
             return Some(Problem::Unknown { agent, name: name.to_owned(), hint });
         };
         let value = settings.get(name).unwrap_or_default();
+        if alike(name, MISSING_AS_OFF)
+            && parameter.is_on_by_default()
+            && boolean(&value) == Some(false)
+        {
+            return Some(Problem::AlwaysOn { agent, name: name.to_owned() });
+        }
         let expected = parameter.kind.refuses(&value)?;
         Some(Problem::Value { agent, name: name.to_owned(), expected })
     }
@@ -162,6 +187,10 @@ fn alike(one: &str, other: &str) -> bool {
 }
 
 impl Parameter {
+    fn is_on_by_default(&self) -> bool {
+        self.default.as_deref().and_then(boolean) == Some(true)
+    }
+
     fn read(node: &roxmltree::Node<'_, '_>) -> Option<Self> {
         let child = |name: &str| node.children().find(|child| child.has_tag_name(name));
         let content = child("content");
@@ -196,10 +225,9 @@ impl Kind {
 
     /// What would be taken, if this is not.
     fn refuses(&self, value: &str) -> Option<String> {
-        const BOOLEANS: [&str; 8] = ["1", "0", "true", "false", "yes", "no", "on", "off"];
         match self {
             Self::Text => None,
-            Self::Boolean if BOOLEANS.contains(&value.to_ascii_lowercase().as_str()) => None,
+            Self::Boolean if boolean(value).is_some() => None,
             Self::Boolean => Some("true or false".to_owned()),
             Self::Number if value.parse::<i64>().is_ok() => None,
             Self::Number => Some("a whole number".to_owned()),
@@ -223,6 +251,10 @@ mod tests {
             <shortdesc lang="en">Address of the device</shortdesc></parameter>
           <parameter name="ipaddr" required="0" deprecated="1"><content type="string"/></parameter>
           <parameter name="lanplus" required="0"><content type="boolean"/></parameter>
+          <parameter name="ssl_insecure"><content type="boolean" default="0"/></parameter>
+          <parameter name="ssl"><content type="boolean" default="1"/></parameter>
+          <parameter name="missing_as_off"><content type="boolean" default="1"/></parameter>
+          <parameter name="disable_timeout"><content type="string"/></parameter>
           <parameter name="power_wait" required="0"><content type="second" default="0"/></parameter>
           <parameter name="method"><content type="select" default="onoff">
             <option value="onoff"/><option value="cycle"/></content></parameter>
@@ -254,6 +286,30 @@ mod tests {
         ] {
             assert_eq!(problems(&[("ip", "10.0.0.9"), (name, value)]), [expected]);
         }
+    }
+
+    #[test]
+    fn false_is_sent_only_where_leaving_it_out_would_mean_something_else() {
+        for (setting, sent) in [
+            ("lanplus = false", ""),
+            ("lanplus = 0", ""),
+            ("ssl-insecure = 'No'", ""),
+            ("lanplus = true", "lanplus=1\n"),
+            ("ssl = false", "ssl=0\n"),
+            ("disable_timeout = false", "disable_timeout=0\n"),
+            ("power_wait = 0", "power_wait=0\n"),
+        ] {
+            let mut settings: Parameters = toml::from_str(setting).unwrap();
+            Metadata::parse(XML).unwrap().omit_unset_flags(&mut settings);
+            assert_eq!(settings.input("off"), format!("action=off\n{sent}"), "{setting}");
+        }
+    }
+
+    #[test]
+    fn missing_as_off_is_refused_as_false_where_the_agent_cannot_turn_it_off() {
+        let refused = problems(&[("ip", "10.0.0.9"), ("missing-as-off", "false")]);
+        assert!(refused.len() == 1 && refused[0].contains("always reports"), "{refused:?}");
+        assert!(problems(&[("ip", "10.0.0.9"), ("missing-as-off", "true")]).is_empty());
     }
 
     #[test]

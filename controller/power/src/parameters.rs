@@ -48,6 +48,11 @@ impl Parameters {
         self.0.get(name).map(Value::text)
     }
 
+    /// Keeps the parameters for whose name and value `keep` returns true.
+    pub(crate) fn retain(&mut self, keep: impl Fn(&str, &str) -> bool) {
+        self.0.retain(|name, value| keep(name, &value.text()));
+    }
+
     /// What an agent reads: the action first, so that no parameter can be taken for it.
     pub(crate) fn input(&self, action: &str) -> String {
         let lines = self.0.iter().filter(|(name, _)| *name != "action");
@@ -71,6 +76,15 @@ impl Parameters {
         secrets
             .filter(|secret| secret.len() >= SECRET_MIN)
             .fold(text.to_owned(), |text, secret| text.replace(&secret, "[secret]"))
+    }
+}
+
+/// A value as fence agents read a boolean, or `None` if they do not take it for one.
+pub(crate) fn boolean(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "1" | "true" | "yes" | "on" => Some(true),
+        "0" | "false" | "no" | "off" => Some(false),
+        _ => None,
     }
 }
 

@@ -72,6 +72,20 @@ fn off_and_then_a_status_of_off_is_the_proof() {
 }
 
 #[test]
+fn a_plug_that_does_not_exist_is_not_off_when_missing_as_off_is_false() {
+    let host = Host::running();
+    let misspelt = host.plug().with_extension("misspelt");
+    let prove = |missing_as_off| {
+        let (plug, flag) = (misspelt.to_str().unwrap(), ("missing_as_off", missing_as_off));
+        let parameters = Parameters::new([("plug", plug), ("manner", "lie"), flag]);
+        Switch::new(SwitchConfig { parameters, ..host.config("lie") }).unwrap().0.off()
+    };
+    assert!(prove("true").is_ok());
+    let refused = prove("false").unwrap_err();
+    assert!(refused.to_string().contains("no such plug"), "{refused}");
+}
+
+#[test]
 fn a_host_that_takes_a_moment_is_waited_for() {
     let host = Host::running();
     host.switch("slow").off().unwrap();
