@@ -89,6 +89,7 @@ mod tests {
             nowayout: None,
             hardware,
             ends_with_fencer: false,
+            alarm_only: false,
         };
         Facts {
             pid: 7,

@@ -18,12 +18,12 @@ use bellwether_fencer_kernel::{get_timeout_s, set_timeout_s, support};
 use rustix::fs::{OFlags, major, minor};
 use serde::{Deserialize, Serialize};
 
+use crate::driver::{Behaviour, Unopened};
 use crate::journal::{Level, log};
 
 /// What the kernel's own watchdog calls itself (`softdog`).
 const SOFTWARE: &str = "Software Watchdog";
-/// The number of `/dev/watchdog`, which is the same device as `/dev/watchdog0`.
-const MISC: (u32, u32) = (10, 130);
+const SYSFS: &str = "/sys";
 
 /// What is known of a watchdog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,6 +40,9 @@ pub struct WatchdogFacts {
     /// The kernel disarms it when the fencer ends, however that ends.
     #[serde(default)]
     pub ends_with_fencer: bool,
+    /// It raises an alarm or does nothing when it expires; the host keeps running.
+    #[serde(default)]
+    pub alarm_only: bool,
 }
 
 /// Why there is no watchdog.
@@ -84,13 +87,6 @@ pub struct Watchdog {
     facts: WatchdogFacts,
 }
 
-/// What sysfs says about a watchdog that nobody has opened.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Unopened {
-    pub identity: Option<String>,
-    pub nowayout: Option<bool>,
-}
-
 /// Looks a watchdog up without arming it.
 pub fn look_up(path: &Path) -> Result<Unopened, WatchdogError> {
     let metadata = match std::fs::metadata(path) {
@@ -105,16 +101,7 @@ pub fn look_up(path: &Path) -> Result<Unopened, WatchdogError> {
     if !metadata.file_type().is_char_device() {
         return Err(WatchdogError::NotADevice { path: path.into() });
     }
-    let number = (major(metadata.rdev()), minor(metadata.rdev()));
-    let directory = match number == MISC {
-        true => PathBuf::from("/sys/class/watchdog/watchdog0"),
-        false => format!("/sys/dev/char/{}:{}", number.0, number.1).into(),
-    };
-    let attribute = |name: &str| std::fs::read_to_string(directory.join(name)).ok();
-    Ok(Unopened {
-        identity: attribute("identity").map(|text| text.trim().to_owned()),
-        nowayout: attribute("nowayout").map(|text| text.trim() != "0"),
-    })
+    Ok(Unopened::read(Path::new(SYSFS), (major(metadata.rdev()), minor(metadata.rdev()))))
 }
 
 impl Watchdog {
@@ -136,7 +123,8 @@ impl Watchdog {
             Err(source) => return Err(failed("open")(source)),
         };
         let info = support(&file).map_err(failed("ask the identity of"))?;
-        if info.can_set_timeout {
+        let behaviour = Behaviour::of(&info, Path::new(SYSFS));
+        if behaviour.can_set_timeout {
             let seconds = i32::try_from(timeout_s).unwrap_or(i32::MAX);
             // It is armed by now: one that refuses this period keeps its own, which is read back.
             if let Err(error) = set_timeout_s(&file, seconds) {
@@ -146,6 +134,10 @@ impl Watchdog {
                 );
             }
         }
+        if behaviour.starts_on_write {
+            // This also sends the timeout to the BMC, and fails if the driver has found none.
+            rustix::io::write(&file, b".").map_err(|error| failed("start")(error.into()))?;
+        }
         let seconds = get_timeout_s(&file).map_err(failed("read the period of"))?;
         let positive = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0);
         let timeout_ms = positive
@@ -154,7 +146,8 @@ impl Watchdog {
         let facts = WatchdogFacts {
             device: path.into(),
             hardware: info.identity != SOFTWARE,
-            ends_with_fencer: !info.has_magic_close && unopened.nowayout != Some(true),
+            ends_with_fencer: !behaviour.has_magic_close && unopened.nowayout != Some(true),
+            alarm_only: behaviour.alarm_only,
             identity: info.identity,
             firmware_version: info.firmware_version,
             timeout_ms,

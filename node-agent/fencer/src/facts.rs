@@ -46,6 +46,11 @@ pub enum NoProof {
     #[error("its watchdog is the kernel's own, which a kernel that stands still does not reset")]
     Software,
     #[error(
+        "its watchdog does not reset the host: load ipmi_watchdog with `action=reset`, or set \
+         `watchdog_device` in fencer.toml to another watchdog"
+    )]
+    AlarmOnly,
+    #[error(
         "its watchdog did not reset the host when it was tried (`bellwether-fencer drill --yes` tries it again)"
     )]
     DidNotFire,
@@ -79,6 +84,7 @@ impl Facts {
         match &self.watchdog {
             None => Err(NoProof::NotArmed),
             Some(watchdog) if !watchdog.hardware => Err(NoProof::Software),
+            Some(watchdog) if watchdog.alarm_only => Err(NoProof::AlarmOnly),
             Some(watchdog) if watchdog.ends_with_fencer => Err(NoProof::EndsWithFencer),
             Some(_) if self.drill == Some(Drill::Failed) => Err(NoProof::DidNotFire),
             Some(_) if self.drill.is_none() && !self.untried_watchdog => Err(NoProof::Untried),
@@ -127,6 +133,7 @@ mod tests {
             nowayout: Some(false),
             hardware: true,
             ends_with_fencer: false,
+            alarm_only: false,
         };
         Facts {
             pid: 7,
@@ -170,6 +177,7 @@ mod tests {
             facts.proof()
         };
         assert_eq!(with(|watchdog| watchdog.hardware = false), Err(NoProof::Software));
+        assert_eq!(with(|watchdog| watchdog.alarm_only = true), Err(NoProof::AlarmOnly));
         assert_eq!(with(|watchdog| watchdog.ends_with_fencer = true), Err(NoProof::EndsWithFencer));
     }
 }

@@ -18,6 +18,7 @@
 //! | [`roster`] | reads the VMMs of this node |
 //! | [`victim`] | one VMM's process: identity first, then SIGKILL |
 //! | [`device`] | the watchdog |
+//! | [`driver`] | what the watchdog's driver does, where that differs from what it reports |
 //! | [`drill`] | whether the watchdog has been seen to reset this host |
 //! | [`facts`] | what the agent is told |
 //! | [`fencer`] | all of it, step by step |
@@ -28,6 +29,7 @@ pub mod config;
 pub mod control;
 pub mod device;
 pub mod drill;
+pub mod driver;
 pub mod facts;
 pub mod fencer;
 pub mod journal;

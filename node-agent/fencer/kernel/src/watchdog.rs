@@ -12,6 +12,8 @@ use rustix::ioctl::{Getter, Opcode, Updater, ioctl};
 const CAN_SET_TIMEOUT: u32 = 0x0080;
 /// `WDIOF_MAGICCLOSE`: only a close after the letter V stops it.
 const HAS_MAGIC_CLOSE: u32 = 0x0100;
+/// It raises an alarm instead of resetting the host.
+const WDIOF_ALARMONLY: u32 = 0x0400;
 
 /// `struct watchdog_info`.
 #[repr(C)]
@@ -29,6 +31,7 @@ pub struct Support {
     pub firmware_version: u32,
     pub can_set_timeout: bool,
     pub has_magic_close: bool,
+    pub is_alarm_only: bool,
 }
 
 /// Asks a watchdog what it is. Fails with ENOTTY on anything else.
@@ -44,6 +47,7 @@ pub fn support(watchdog: impl AsFd) -> io::Result<Support> {
         firmware_version: info.firmware_version,
         can_set_timeout: info.options & CAN_SET_TIMEOUT != 0,
         has_magic_close: info.options & HAS_MAGIC_CLOSE != 0,
+        is_alarm_only: info.options & WDIOF_ALARMONLY != 0,
     })
 }
 

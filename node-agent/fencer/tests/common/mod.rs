@@ -135,6 +135,7 @@ impl Wire {
             nowayout: None,
             hardware: false,
             ends_with_fencer: false,
+            alarm_only: false,
         };
         (Self { reader: file(reader) }, Watchdog::over(file(writer), facts))
     }
