@@ -78,3 +78,47 @@ async fn a_fence_agent_that_hangs_does_not_keep_a_controller_from_ending() {
     let ended = wait_for("the end", async || controller.try_wait().unwrap()).await;
     assert!(ended.success(), "{ended}");
 }
+
+/// Logs the start and the end of each `status`, which takes as long as a slow login.
+const SLOW_FENCE_AGENT: &str = r#"#!/bin/sh
+if grep -q metadata; then
+    echo '<resource-agent name="fence_slow"><parameters/><actions><action name="off"/><action name="status"/></actions></resource-agent>'
+else
+    printf + >>"$0.log"
+    sleep 0.7
+    printf - >>"$0.log"
+fi
+"#;
+
+#[tokio::test]
+async fn a_new_leader_tests_only_a_few_fence_devices_at_a_time() {
+    const NODES: u8 = 12;
+    let mut cluster = Cluster::start().await;
+    let names = (2..NODES + 2).map(|number| (number, format!("n{number}")));
+    for (number, name) in names.clone() {
+        let token = cluster.token(MemberRole::Agent).await;
+        cluster.join(MemberRole::Agent, &name, number, token).await.unwrap();
+    }
+    cluster.first.0.kill().unwrap();
+    cluster.first.0.wait().unwrap();
+    let agent = cluster.path("fence_slow");
+    write(&agent, 0o700, SLOW_FENCE_AGENT);
+    let power = cluster.report.data_dir.join("power");
+    std::fs::create_dir(&power).unwrap();
+    for (_, name) in names {
+        let settings = format!("agent = '{}'\n", agent.display());
+        write(&power.join(format!("{name}.toml")), 0o600, &settings);
+    }
+    cluster.first = Running::start(&cluster.report.data_dir);
+
+    let log = wait_for("every device to be tested", async || {
+        let log = std::fs::read_to_string(cluster.path("fence_slow.log")).ok()?;
+        (log.matches('-').count() == usize::from(NODES)).then_some(log)
+    })
+    .await;
+    let running = log.chars().scan(0, |running, mark| {
+        *running += if mark == '+' { 1 } else { -1 };
+        Some(*running)
+    });
+    assert!(running.max() <= Some(4), "{log}");
+}

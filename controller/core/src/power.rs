@@ -51,12 +51,14 @@ pub struct PowerSwitch {
     pub said: Option<(u64, Result<bool, String>)>,
     /// When it first said *off* of a host that was online; none once it has said *on* of one.
     denied_at: Option<u64>,
+    /// `said` is the result of a test, not of an attempt to switch.
+    is_from_test: bool,
 }
 
 impl PowerSwitch {
     /// A switch that nobody has asked yet.
     pub fn new(device: String) -> Self {
-        Self { device, is_switching: false, said: None, denied_at: None }
+        Self { device, is_switching: false, said: None, denied_at: None, is_from_test: false }
     }
 
     /// Takes note of its word on a host that is online, or is not. Answers whether it begins to deny that.
@@ -67,8 +69,15 @@ impl PowerSwitch {
             Ok(false) if is_online => self.denied_at = self.denied_at.or(Some(now)),
             _ => {}
         }
-        self.said = Some((now, word));
+        (self.said, self.is_from_test) = (Some((now, word)), false);
         self.denied_at.is_some() && !had_denied
+    }
+
+    /// Like [`Self::hear`], for the result of a test. A failed test does not postpone an attempt to switch.
+    pub fn hear_test(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
+        let begins_to_deny = self.hear(now, word, is_online);
+        self.is_from_test = true;
+        begins_to_deny
     }
 
     /// Why there is no proof by it now; none while there may be one soon.
@@ -86,7 +95,9 @@ impl PowerSwitch {
 
     pub(crate) fn is_due(&self, now: u64) -> bool {
         match &self.said {
-            Some((at, Err(_))) => !self.is_switching && now >= at.saturating_add(AGAIN_MS),
+            Some((at, Err(_))) if !self.is_from_test => {
+                !self.is_switching && now >= at.saturating_add(AGAIN_MS)
+            }
             _ => !self.is_switching,
         }
     }

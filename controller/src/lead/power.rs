@@ -7,6 +7,9 @@
 //!
 //! Fence agents block for as long as their timeouts say, so each call has a thread of its own, and one that
 //! hangs holds up nothing else. A call outlives the leadership that made it; its result does not.
+//! Tests take turns ([`schedule`]); fencing never waits for them.
+
+mod schedule;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::power::{PowerSwitch, is_awaited, is_of_another_host, to_switch_off};
+use bellwether_core::power::{PowerSwitch, is_awaited, to_switch_off};
 use bellwether_core::state::Node;
 use bellwether_core::voters::{Voters, controller_on};
 use bellwether_core::{Observed, gate};
@@ -24,6 +27,7 @@ use bellwether_power::{PowerError, PowerState, Switch, SwitchConfig};
 use bellwether_types::{BootId, NodeId};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
+use self::schedule::TestSchedule;
 use crate::controller::Controller;
 use crate::serve::hand_over;
 
@@ -50,35 +54,27 @@ impl Device {
             Self::Storage => &mut observed.gates,
         }
     }
-
-    /// Between two tests, milliseconds. Whoever cannot say whether a node is shut out is asked soon again: it may
-    /// have to be let in. So is another host's power switch, whose settings somebody may have corrected.
-    fn test_ms(self, said: &Result<bool, String>, is_of_another_host: bool) -> u64 {
-        match (self, said) {
-            (Self::Storage, Err(_)) => LOOK_MS,
-            (Self::Power, _) if is_of_another_host => LOOK_MS,
-            _ => TEST_MS,
-        }
-    }
 }
 
 /// Between two looks at the settings, milliseconds: a new file needs no restart.
 const LOOK_MS: u64 = 10_000;
-/// Between two tests of a switch, milliseconds.
-const TEST_MS: u64 = 3_600_000;
 
 pub struct Switches {
     controller: Arc<Controller>,
     looked_at: Option<u64>,
-    /// The look at the settings that is under way: one that hangs in a test is not joined by others.
+    /// The reading of the settings that is under way.
     look: Option<AbortHandle>,
+    schedule: TestSchedule,
+    /// The tests that are under way.
+    tests: Vec<((Device, NodeId), AbortHandle)>,
     calls: JoinSet<()>,
 }
 
 impl Switches {
     pub fn new(controller: &Arc<Controller>) -> Self {
         let (controller, calls) = (Arc::clone(controller), JoinSet::new());
-        Self { controller, looked_at: None, look: None, calls }
+        let (schedule, tests) = (TestSchedule::default(), Vec::new());
+        Self { controller, looked_at: None, look: None, schedule, tests, calls }
     }
 
     /// Begins whatever is due, and waits for nothing.
@@ -103,6 +99,17 @@ impl Switches {
         for (node, turn) in gates {
             note(&self.controller, Device::Storage, node, |gate| gate.is_switching = true);
             self.calls.spawn(turn_gate(Arc::clone(&self.controller), node, turn));
+        }
+        self.start_test(now);
+    }
+
+    fn start_test(&mut self, now: u64) {
+        self.tests.retain(|(_, test)| !test.is_finished());
+        let running: Vec<(Device, NodeId)> = self.tests.iter().map(|(of, _)| *of).collect();
+        let next = self.schedule.start_next(&self.controller.observed(), &running, now);
+        if let Some((device, node)) = next {
+            let test = self.calls.spawn(test(Arc::clone(&self.controller), device, node));
+            self.tests.push(((device, node), test));
         }
     }
 }
@@ -133,13 +140,24 @@ fn note(
 }
 
 fn said(controller: &Controller, device: Device, node: NodeId, word: Result<bool, String>) {
+    record(controller, device, node, |switch, now, is_online| switch.hear(now, word, is_online));
+}
+
+/// Records a device's answer through `hear`, which gets the time and whether the node is online, and returns
+/// whether the device has begun to call an online host off.
+fn record(
+    controller: &Controller,
+    device: Device,
+    node: NodeId,
+    hear: impl FnOnce(&mut PowerSwitch, u64, bool) -> bool,
+) {
     let now = controller.clock.now_ms();
     let name = controller.state().node_name(node);
     // Whom the storage shuts out may well be online.
     let is_online =
         device == Device::Power && controller.state().nodes.get(&node).is_some_and(Node::is_online);
     note(controller, device, node, |switch| {
-        if switch.hear(now, word, is_online) {
+        if hear(switch, now, is_online) {
             tracing::warn!(
                 node = name,
                 "its power switch says that it is off: is it another host's?"
@@ -148,52 +166,45 @@ fn said(controller: &Controller, device: Device, node: NodeId, word: Result<bool
     });
 }
 
-/// Looks at the settings of all nodes at once: a switch that hangs keeps nobody waiting for the others.
+/// Reads the settings of all nodes. It runs no fence agent, so every device can fence before any is tested.
 async fn refresh(controller: Arc<Controller>) {
-    let mut looks = JoinSet::new();
-    for node in controller.state().nodes.values() {
+    let nodes: Vec<(NodeId, String)> =
+        controller.state().nodes.values().map(|node| (node.id, node.name.clone())).collect();
+    for (node, name) in nodes {
         for device in [Device::Power, Device::Storage] {
-            looks.spawn(refresh_one(Arc::clone(&controller), device, node.id, node.name.clone()));
+            let path = settings(&controller, device, &name);
+            match blocking(move || find(&path)).await {
+                Some(found) => register(&controller, device, node, found),
+                None => drop(device.known(&mut controller.observed()).remove(&node)),
+            }
         }
     }
-    looks.join_all().await;
 }
 
-/// Finds new settings and forgets those that are gone; tests what has not been tested for an hour.
-async fn refresh_one(controller: Arc<Controller>, device: Device, node: NodeId, name: String) {
-    let path = settings(&controller, device, &name);
-    match blocking(move || find(&path)).await {
-        Some(found) => meet(&controller, device, node, found).await,
-        None => drop(device.known(&mut controller.observed()).remove(&node)),
-    }
-}
-
-async fn meet(
+/// Records that a node has this device. With another fence agent it is a new device, which has not been tested.
+fn register(
     controller: &Controller,
     device: Device,
     node: NodeId,
     found: Result<SwitchConfig, String>,
 ) {
-    let now = controller.clock.now_ms();
     let agent = found.as_ref().map_or_else(|_| device.directory().to_owned(), name_of);
-    let known = device.known(&mut controller.observed()).get(&node).cloned();
-    if known.as_ref().is_none_or(|known| known.device != agent) {
-        let switch = PowerSwitch::new(agent);
-        device.known(&mut controller.observed()).insert(node, switch);
+    {
+        let mut observed = controller.observed();
+        let known = device.known(&mut observed);
+        if known.get(&node).is_none_or(|known| known.device != agent) {
+            known.insert(node, PowerSwitch::new(agent));
+        }
     }
-    let config = match found {
-        Ok(config) => config,
-        Err(reason) => return said(controller, device, node, Err(reason)),
-    };
-    let known = known.filter(|known| known.device == name_of(&config));
-    let is_mistaken = is_of_another_host(&controller.observed(), node);
-    let is_tested = |switch: &PowerSwitch| {
-        let test_ms = |word| device.test_ms(word, is_mistaken);
-        let until = switch.said.as_ref().map(|(at, word)| at.saturating_add(test_ms(word)));
-        switch.is_switching || until.is_some_and(|until| now < until)
-    };
-    if !known.as_ref().is_some_and(is_tested) {
-        said(controller, device, node, blocking(move || is_on(config)).await);
+    if let Err(reason) = found {
+        said(controller, device, node, Err(reason));
+    }
+}
+
+async fn test(controller: Arc<Controller>, device: Device, node: NodeId) {
+    let name = controller.state().node_name(node);
+    if ask(&controller, device, node, &name).await.is_none() {
+        device.known(&mut controller.observed()).remove(&node);
     }
 }
 
@@ -204,9 +215,14 @@ pub async fn ask(
     node: NodeId,
     name: &str,
 ) -> Option<Result<bool, String>> {
+    let before = device.known(&mut controller.observed()).get(&node).cloned();
     let path = settings(controller, device, name);
     let word = blocking(move || Some(find(&path)?.and_then(is_on))).await?;
-    said(controller, device, node, word.clone());
+    record(controller, device, node, |switch, now, is_online| {
+        // If the device was switched meanwhile, this answer may be older than what is known.
+        let is_current = !switch.is_switching && before.as_ref() == Some(&*switch);
+        is_current && switch.hear_test(now, word.clone(), is_online)
+    });
     Some(word)
 }
 

@@ -307,6 +307,19 @@ fn a_host_whose_agent_restarts_keeps_its_power() {
 }
 
 #[test]
+fn a_failed_test_of_a_fence_device_does_not_postpone_fencing() {
+    let (mut model, _, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
+    with_switches(&mut model);
+    model.power_off(node);
+    model.settle(80);
+    let (now, failed) = (model.now, || Err("connection reset".to_owned()));
+    model.observed.switches.get_mut(&node).unwrap().hear_test(now, failed(), false);
+    assert_eq!(wanted(&model), [node]);
+    model.observed.switches.get_mut(&node).unwrap().hear(now, failed(), false);
+    assert_eq!(wanted(&model), [], "a failed attempt does");
+}
+
+#[test]
 fn a_switch_that_fails_is_told_of_and_asked_again_after_a_pause() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);

@@ -39,7 +39,10 @@ pub fn learn(this: &This) {
         let there = Rc::clone(this);
         this.world.kernel.spawn(this.process, async move {
             let word = Switch::of(&there, node).status().await;
-            there.said(node, word);
+            let is_online = there.state().nodes.get(&node).is_some_and(Node::is_online);
+            there.note_switch(node, |switch| {
+                switch.hear_test(there.now_ms(), word, is_online);
+            });
         });
     }
 }
