@@ -1,4 +1,7 @@
 //! Connections to agents and to other controllers: made once per address, kept, shared.
+//!
+//! Consoles share them with commands. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console from
+//! delaying a command.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -10,8 +10,8 @@ use bellwether_core::Member;
 use bellwether_core::command::Change;
 use bellwether_member::{MemberConfig, MemberRole, open_member};
 use bellwether_pki::{
-    API_PORT_ROLES, IdentityFiles, RAFT_PORT_ROLES, ServeLimits, ServerTls, StayLimits, caller,
-    join_server_config, serve_tls, server_config,
+    API_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RAFT_PORT_ROLES, ServeLimits,
+    ServerTls, StayLimits, caller, join_server_config, serve_tls, server_config,
 };
 use bellwether_raft::{ControllerNode, RaftConfig, RaftHandle};
 use tokio::net::TcpListener;
@@ -204,6 +204,7 @@ impl Listeners {
         let raft = server().add_service(raft);
         serve_port(tasks, self.raft, server_config(files, RAFT_PORT_ROLES)?, limits(), raft);
         let api = server()
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .layer(ForwardLayer::new(Arc::clone(controller)))
             .add_service(api::admin_server(controller))
             .add_service(api::nodes_server(controller));

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use bellwether_member::{MemberConfig, MemberRole};
 use bellwether_pki::{
-    AGENT_PORT_ROLES, IdentityFiles, RequireRole, Role, ServeLimits, client_config, serve_tls,
-    server_config,
+    AGENT_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RequireRole, Role, ServeLimits,
+    client_config, serve_tls, server_config,
 };
 use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_types::{BootId, NodeId};
@@ -59,6 +59,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         RequireRole::any_of(AGENT_PORT_ROLES),
     );
     let server = Server::builder()
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .add_service(service)

@@ -48,6 +48,7 @@ pub enum CallError {
 #[derive(Clone, Debug)]
 pub struct Vmm {
     client: VmmClient<Channel>,
+    socket: PathBuf,
 }
 
 impl Vmm {
@@ -78,7 +79,17 @@ impl Vmm {
             return Err(refuse(io::Error::other("another process serves there")));
         }
         drop(stream);
-        Ok(Self { client: VmmClient::new(channel(socket)) })
+        Ok(Self::at(socket))
+    }
+
+    fn at(socket: &Path) -> Self {
+        Self { client: VmmClient::new(channel(socket)), socket: socket.into() }
+    }
+
+    /// The same VMM over a connection of its own, for a stream that may stall. One stalled stream uses up the
+    /// flow-control window of a connection to a VMM, and would block every other call on it.
+    pub fn separate_connection(&self) -> Self {
+        Self::at(&self.socket)
     }
 
     /// What the VMM says of itself.

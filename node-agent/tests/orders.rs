@@ -2,7 +2,10 @@
 
 mod common;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, TryRecvError};
+use std::time::Duration;
 
 use bellwether_claim::{Claim, ClaimRecord, claim_path};
 use bellwether_lease::LeasePage;
@@ -10,6 +13,7 @@ use bellwether_pki::Role;
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId};
 use common::{Lab, boot_id, new_vm, order, order_of, spec};
+use futures::{StreamExt, stream};
 use tonic::Code;
 
 #[tokio::test]
@@ -423,4 +427,39 @@ async fn both_consoles_go_through() {
         }
         assert_eq!(echo, b"hello");
     }
+}
+
+/// The stand-in echoes its input, so consoles whose output nobody reads stall in both directions.
+#[tokio::test]
+async fn stalled_consoles_delay_no_command() {
+    /// Enough to use up the default flow-control window of either end of a connection.
+    const CONSOLES: usize = 3;
+    /// They count as stalled when they have accepted no input during this many commands.
+    const QUIET_COMMANDS: usize = 50;
+    let mut lab = Lab::new().await;
+    let vm = new_vm();
+    lab.running(&vm, 1, "").await;
+    let accepted = Arc::new(AtomicUsize::new(0));
+    let work = async {
+        let mut consoles = Vec::new();
+        for _ in 0..CONSOLES {
+            let counter = Arc::clone(&accepted);
+            let hello = v1::ConsoleUp { order: order(&vm, 1), ..Default::default() };
+            let flood = stream::repeat_with(move || {
+                counter.fetch_add(1, Ordering::Relaxed);
+                v1::ConsoleUp { data: vec![b'x'; 64 << 10], ..Default::default() }
+            });
+            consoles.push(lab.client.console(stream::iter([hello]).chain(flood)).await.unwrap());
+        }
+        let (mut seen, mut quiet) = (0, 0);
+        while quiet < QUIET_COMMANDS {
+            lab.client.pause_vm(v1::PauseVmRequest { order: order(&vm, 1) }).await.unwrap();
+            lab.client.resume_vm(v1::ResumeVmRequest { order: order(&vm, 1) }).await.unwrap();
+            let now = accepted.load(Ordering::Relaxed);
+            quiet = if now == seen { quiet + 1 } else { 0 };
+            seen = now;
+        }
+    };
+    let done = tokio::time::timeout(Duration::from_secs(60), work).await;
+    done.expect("a command waits behind a console");
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bellwether_agent_core::{Action, Answer, Outcome, VmmState};
+use bellwether_agent_core::{Action, Answer, Order, Outcome, VmmState};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_types::{Arbiter, ClusterId, Epoch, StateFileRef};
@@ -127,6 +127,9 @@ impl Owner {
                 Ok(Reply::Connection(self.connection()?.clone()))
             }
             (Action::EndPreCopy, _) => self.end_pre_copy(command).await,
+            (Action::Connect, _) if matches!(command.stamped.order, Order::Console) => {
+                Ok(Reply::Connection(self.connection()?.separate_connection()))
+            }
             (Action::Connect, _) => Ok(Reply::Connection(self.connection()?.clone())),
             (Action::Save, Details::Seal { storage, compress }) => {
                 let saved = self.save(command, storage, *compress).await;

@@ -22,6 +22,13 @@ use crate::ca::not_after;
 use crate::identity::{PeerError, ServerIdentity};
 use crate::tls::Reloadable;
 
+/// The HTTP/2 flow-control window of a whole connection between members, for both of its ends.
+///
+/// A stream whose receiver has stopped reading, such as the console of a hung guest, holds up to its own window (1 or
+/// 2 MiB) of the connection's. With the default sizes one to three such streams stall every other call on the
+/// connection; with this size it takes hundreds. It is a limit, not an allocation.
+pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
 /// How soon a channel notices that its peer is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelTimes {
@@ -68,6 +75,7 @@ pub fn connect_channel_with(
         .http2_keep_alive_interval(times.keep_alive_interval)
         .keep_alive_timeout(times.keep_alive_timeout)
         .keep_alive_while_idle(true)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .connect_with_connector_lazy(connector)
 }
 

@@ -30,7 +30,8 @@ mod verify;
 
 pub use ca::{Ca, CaError, CaPin, IssuedCertificate, PinParseError, Validity, days_to_renewal};
 pub use channel::{
-    ChannelTimes, certificate_end, connect_channel, connect_channel_with, refusal_by_peer,
+    CONNECTION_WINDOW_BYTES, ChannelTimes, certificate_end, connect_channel, connect_channel_with,
+    refusal_by_peer,
 };
 pub use csr::{CsrError, KeyAndCsr, VerifiedCsr};
 pub use files::{FilesError, IdentityFiles};

@@ -16,6 +16,7 @@ mod quorum;
 mod removal;
 mod rules;
 mod security;
+mod stalled_console;
 mod state_files;
 mod storage_full;
 mod torture;
