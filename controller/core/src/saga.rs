@@ -71,6 +71,7 @@
 //! the next leader gives it again. A result that arrives late names a `step_no` that has passed
 //! and is ignored.
 
+mod proof_only;
 mod unresumed;
 
 use std::cmp::Ordering;
@@ -79,6 +80,8 @@ use bellwether_types::{
     Arbiter, Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmState,
 };
 
+pub use self::proof_only::proof_only_spec;
+pub(crate) use self::proof_only::without_placement;
 use self::unresumed::asks_claim_first;
 pub use self::unresumed::held_with;
 use crate::access;
@@ -289,7 +292,7 @@ pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> boo
 fn place(state: &State, wish: &planner::Wish<'_>) -> StepEvent {
     match planner::choose(state, wish) {
         Ok(choice) => StepEvent::Placed { node: choice.node, why: choice.to_string() },
-        Err(refusal) => StepEvent::NoNode { reason: refusal.to_string() },
+        Err(none) => without_placement(state, wish, &none),
     }
 }
 

@@ -123,13 +123,17 @@ impl<'a> Orders<'a> {
     pub async fn prepare(&self, attempt: Attempt) -> Result<StepEvent> {
         self.clear_the_way(attempt).await?;
         let vm = self.vm()?;
+        let (spec, processor) = match saga::proof_only_spec(vm) {
+            Some(spec) => ((&spec).into(), None),
+            None => ((&vm.spec).into(), self.processor.as_ref().map(v1::Processor::from)),
+        };
         let request = v1::PrepareRequest {
             order: self.order(attempt.node, attempt.epoch)?,
-            spec: Some((&vm.spec).into()),
+            spec: Some(spec),
             arbiter: vm.arbiter().to_string(),
             storage: self.storage(),
             state_key: self.state_key()?,
-            processor: self.processor.as_ref().map(v1::Processor::from),
+            processor,
             fill_bytes_per_s_max: self.rate(),
         };
         let mut agent = self.agent(attempt.node)?;

@@ -9,7 +9,7 @@ use crate::apply::is_due;
 use crate::command::Change;
 use crate::observe::Observed;
 use crate::planner::{Planner, Wish, urgency};
-use crate::saga::{is_known, needs_node};
+use crate::saga::{is_known, needs_node, without_placement};
 use crate::state::{Place, State, Vm};
 use crate::task::{StepEvent, Task};
 
@@ -49,18 +49,16 @@ fn place<'a>(
     task: &'a Task,
     vm: &'a Vm,
 ) -> Option<Change> {
-    let event = match planner.choose(&Wish::of(task, vm)) {
+    let wish = Wish::of(task, vm);
+    let event = match planner.choose(&wish) {
         Ok(choice) => {
             planner.take(choice.node, vm);
             StepEvent::Placed { node: choice.node, why: choice.to_string() }
         }
-        Err(none) => {
-            let reason = none.to_string();
-            if is_known(state, task, vm, &reason) {
-                return None;
-            }
-            StepEvent::NoNode { reason }
-        }
+        Err(none) => match without_placement(state, &wish, &none) {
+            StepEvent::NoNode { reason } if is_known(state, task, vm, &reason) => return None,
+            event => event,
+        },
     };
     Some(Change::Advance { task: task.id, step_no: task.step_no, event })
 }

@@ -12,6 +12,7 @@ pub mod model;
 mod packing;
 mod pre_copy;
 mod processor;
+mod proof_only;
 mod random;
 mod removal;
 mod rules;

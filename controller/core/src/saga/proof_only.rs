@@ -1,0 +1,63 @@
+//! A failover whose VM was stopped meanwhile. It starts no guest: all it still needs is the fence proof, and any
+//! node that has the cluster's storage can obtain that by taking the VM's locks.
+
+use std::cmp::Reverse;
+
+use bellwether_types::{VmOptions, VmSpec};
+
+use crate::access;
+use crate::planner::{self, NoNode, Wish};
+use crate::state::{Desired, Node, Place, State, Vm};
+use crate::task::StepEvent;
+
+/// The most memory that a VMM is created with when it only takes locks.
+const MEMORY_MIB_MAX: u64 = 64;
+
+/// Whether the VM's old runner must be proven gone, and nothing starts afterwards. This holds until the failover
+/// ends, because a start is refused while a task owns the VM.
+fn is_proof_only(vm: &Vm) -> bool {
+    matches!(vm.place, Place::Revoked(_)) && vm.desired == Desired::Stopped
+}
+
+/// What follows when no node could run the VM: usually the task waits, but a proof needs no such node.
+///
+/// The event is `Chosen`, because `State::apply` checks a `Placed` node against the placement rules again.
+pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -> StepEvent {
+    let (Place::Revoked(old), true) = (&wish.vm.place, is_proof_only(wish.vm)) else {
+        return StepEvent::NoNode { reason: none.to_string() };
+    };
+    let is_eligible = |node: &&Node| {
+        node.id != old.node
+            && node.is_online()
+            && access::refusal(state, node.id).is_none()
+            && !wish.tried.contains(&node.id)
+    };
+    // The attempt counts against the node's capacity while it lasts.
+    let rank = |node: &&Node| {
+        let is_excluded = node.cordoned || node.quarantined_until.is_some();
+        (is_excluded, Reverse(planner::free(state, node).memory_mib), node.id)
+    };
+    match state.nodes.values().filter(is_eligible).min_by_key(rank) {
+        Some(node) => StepEvent::Chosen { node: node.id },
+        None => StepEvent::NoNode {
+            reason: format!(
+                "VM {0} may still be running on {1}, and no other node can take its locks to prove that it is \
+                 not. If {1} is off, confirm that with `bell node confirm-down {1}`",
+                wish.vm.spec.name,
+                state.node_name(old.node)
+            ),
+        },
+    }
+}
+
+/// The machine to prepare for an attempt that only takes the VM's locks, or `None` if a guest may run in the attempt.
+/// It has the VM's disks and nothing that the node could lack: no bridge, CPU feature or large memory.
+pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
+    is_proof_only(vm).then(|| VmSpec {
+        vcpus: 1,
+        memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
+        nics: Vec::new(),
+        options: VmOptions::default(),
+        ..vm.spec.clone()
+    })
+}
