@@ -18,7 +18,7 @@ pub struct RuleArgs {
     /// Nodes that suit it best, the best one first, by name or number
     #[arg(long, value_name = "NODE,..", value_delimiter = ',')]
     pub prefer: Option<Vec<String>>,
-    /// When the cluster moves it back to a node that it prefers, after it had to put it elsewhere:
+    /// When it migrates back to a preferred node, unless an operator chose its current one:
     /// never, immediately, or within hours of the day in UTC like 22-6 [a new VM: never]
     #[arg(long, value_name = "WHEN", value_parser = parse::failback)]
     pub failback: Option<Failback>,

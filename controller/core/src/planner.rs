@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{NodeId, Processor, Strength, TaskId};
 
+pub(crate) use reason::NOT_WANTED;
 pub use reason::{Choice, NoNode, Reason};
 pub use reserve::admit;
 

@@ -302,6 +302,17 @@ pub struct Placed {
     pub why: String,
 }
 
+impl Placed {
+    /// Whether an operator decided where the VM runs: by naming the node, or by migrating the VM off another one.
+    /// A start or restore without a node leaves the choice to the planner.
+    ///
+    /// The task records the named node too, but old tasks are dropped from the state, whereas `why` stays.
+    fn is_operators_choice(&self) -> bool {
+        let named_node = || self.why.contains(crate::planner::NOT_WANTED);
+        self.by != crate::reconcile::BY_CLUSTER && (self.kind == TaskKind::Migrate || named_node())
+    }
+}
+
 /// How `Vm::pending` begins while the VMM holds a guest that is to run.
 pub(crate) const HELD: &str = "paused: ";
 
@@ -349,16 +360,13 @@ impl Vm {
         }
     }
 
-    /// Whether the cluster has put it onto a node that it does not like best, and it is to go back
-    /// at some time. One that a person put there stays.
+    /// Whether the planner placed it on a node other than its most preferred one, and its rules ask for failback.
+    /// A VM whose node an operator chose stays.
     pub(crate) fn is_away(&self) -> bool {
-        let by_cluster = || {
-            let placed = self.placed.as_ref();
-            placed.is_some_and(|placed| placed.by == crate::reconcile::BY_CLUSTER)
-        };
+        let by_planner = || self.placed.as_ref().is_some_and(|it| !it.is_operators_choice());
         let Some(runner) = self.place.runner() else { return false };
         let returns = self.rules.failback != Failback::Never;
-        returns && self.rules.preference(runner.node) > 0 && by_cluster()
+        returns && self.rules.preference(runner.node) > 0 && by_planner()
     }
 
     /// What it was made of at another time, under its name and rules of today.

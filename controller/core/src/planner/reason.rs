@@ -6,6 +6,10 @@ use bellwether_types::NodeId;
 
 use super::Free;
 
+/// How a decision describes every other node when an operator named one. Stored decisions contain this text, and
+/// failback recognises them by it (`Placed::is_operators_choice`), so it must not change.
+pub(crate) const NOT_WANTED: &str = "another node was asked for";
+
 /// Why a node was not chosen.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reason {
@@ -26,7 +30,7 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotWanted => write!(f, "another node was asked for"),
+            Self::NotWanted => f.write_str(NOT_WANTED),
             Self::NotOnline(phase) => write!(f, "is {phase}"),
             Self::Cordoned => write!(f, "is draining or in maintenance"),
             Self::Quarantined => write!(f, "is in quarantine, it was lost too often"),

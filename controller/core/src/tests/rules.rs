@@ -112,6 +112,51 @@ fn a_vm_that_a_person_moved_stays() {
     assert_eq!(node_of(&model, vm), 1);
 }
 
+#[test]
+fn a_start_or_restore_fails_back_unless_the_operator_named_the_node() {
+    for kind in [TaskKind::Start, TaskKind::Restore] {
+        for (node, ends_on) in [(None, 3), (Some(NodeId(1)), 1)] {
+            let mut model = Model::new(3);
+            let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
+            model.begin(vm, if kind == TaskKind::Start { TaskKind::Stop } else { TaskKind::Save });
+            model.settle(8);
+            model.power_off(NodeId(3));
+            model.settle(20);
+            let request = crate::task::TaskRequest { vm, kind, node, by: "kim".into() };
+            model.apply(Change::BeginTask(request));
+            model.settle(8);
+            assert_eq!(node_of(&model, vm), 1);
+            model.power_on(NodeId(3));
+            model.settle(20);
+            assert_eq!(node_of(&model, vm), ends_on, "{kind:?} on {node:?}");
+        }
+    }
+}
+
+#[test]
+fn a_migration_by_an_operator_is_not_undone_even_if_the_planner_chose_the_node() {
+    let mut model = Model::new(3);
+    let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
+    model.begin(vm, TaskKind::Migrate);
+    model.settle(40);
+    assert_eq!(node_of(&model, vm), 1);
+}
+
+/// The text is what version 0.1.0 stored for `bell vm start --on n1`.
+#[test]
+fn a_stored_decision_for_a_named_node_is_recognised() {
+    let mut model = Model::new(2);
+    let vm = started(&mut model, "web", prefers(&[1], Failback::Immediately));
+    let mut vm = model.state.vms[&vm].clone();
+    vm.rules.preferred_owners = vec![NodeId(2)];
+    assert!(vm.is_away());
+    vm.placed.as_mut().unwrap().why =
+        "n1 had 4096 of 4096 MiB and 8 of 8 vCPUs free; no other node \
+                                       could: n2 another node was asked for"
+            .into();
+    assert!(!vm.is_away());
+}
+
 /// The VM's task fails before anything has happened to its guest.
 fn refused(model: &mut Model, vm: VmId) {
     let task = model.state.vms[&vm].task.unwrap();
