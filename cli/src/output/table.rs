@@ -106,9 +106,10 @@ fn phase(node: &v1::Node) -> String {
     }
 }
 
+/// A leader only knows what it has heard since its own election.
 fn heard(ms_ago: Option<u64>) -> String {
     match ms_ago {
-        None => "never".to_owned(),
+        None => "not by this leader".to_owned(),
         Some(passed) => ago(0, passed),
     }
 }

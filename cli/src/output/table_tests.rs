@@ -44,7 +44,7 @@ fn nodes_fit_eighty_columns() {
         [
             "NAME  ID  PHASE    ADDRESS   MEMORY   VCPUS  VMS  HEARD",
             "n1    1   online   10.0.0.1  256M/8G  1/8    1    now",
-            "n2    1   unknown  10.0.0.1  256M/8G  1/8    1    never",
+            "n2    1   unknown  10.0.0.1  256M/8G  1/8    1    not by this leader",
         ]
     );
 }
@@ -200,11 +200,11 @@ fn the_cluster_shows_who_leads_who_lags_and_who_is_missing() {
     let text = cluster_status(&status);
     for line in [
         "Leader   a",
-        "CONTROLLER  ID  ADDRESS   ROLE      HEARD     LOG",
-        "a           1   10.0.0.1  leader    now       40",
-        "b           1   10.0.0.1  follower  now       38 (2 behind)",
-        "c           1   10.0.0.1  silent    12 s ago  31 (9 behind)",
-        "d           1   10.0.0.1  silent    never     -",
+        "CONTROLLER  ID  ADDRESS   ROLE      HEARD               LOG",
+        "a           1   10.0.0.1  leader    now                 40",
+        "b           1   10.0.0.1  follower  now                 38 (2 behind)",
+        "c           1   10.0.0.1  silent    12 s ago            31 (9 behind)",
+        "d           1   10.0.0.1  silent    not by this leader  -",
     ] {
         assert!(lines(&text).contains(&line), "{line}\n{text}");
     }
