@@ -11,32 +11,46 @@ use super::time::{coarse, duration_us, local};
 
 /// So many VMs that would not run are named for people.
 const STUCK_MAX: usize = 50;
+/// How the reason begins for a VM that cannot leave a drained node.
+const KEEPS_RUNNING: &str = "keeps running on ";
 
 pub fn forecast(told: &v1::Forecast) -> String {
     if !told.refused.is_empty() {
         return format!("It would be refused: {}", told.refused);
     }
-    let mut parts = vec![summary(told)];
+    let (staying, down): (Vec<_>, Vec<_>) = told
+        .stuck
+        .iter()
+        .filter(|one| !one.before)
+        .partition(|one| one.reason.starts_with(KEEPS_RUNNING));
+    let mut parts = vec![summary(told, down.len(), staying.len())];
     if !told.moves.is_empty() {
         parts.push(moves(&told.moves));
     }
-    let stuck: Vec<&v1::ForecastStuck> = told.stuck.iter().filter(|one| !one.before).collect();
-    if !stuck.is_empty() {
-        parts.push(not_running(&stuck));
+    if !staying.is_empty() {
+        parts.push(with_reasons("Cannot be migrated:", &staying));
+    }
+    if !down.is_empty() {
+        parts.push(with_reasons("Not running then:", &down));
     }
     parts.push(capacity(&told.nodes));
     parts.join("\n\n")
 }
 
-fn summary(told: &v1::Forecast) -> String {
-    let stuck = told.stuck.iter().filter(|one| !one.before).count();
-    let before = told.stuck.len() - stuck;
+fn summary(told: &v1::Forecast, down: usize, staying: usize) -> String {
+    let before = told.stuck.len() - down - staying;
     let mut text = format!(
         "Comes up elsewhere or anew: {}. Would not run: {}. All is done after {}.",
         vms(told.moves.len()),
-        vms(stuck),
+        vms(down),
         seconds(told.ends_ms)
     );
+    if staying > 0 {
+        text.push_str(&format!(
+            " The drain would not finish: {} cannot be migrated.",
+            vms(staying)
+        ));
+    }
     if before > 0 {
         text.push_str(&format!(" Does not run today either: {}.", vms(before)));
     }
@@ -73,9 +87,9 @@ fn moves(moves: &[v1::ForecastMove]) -> String {
     table.render(None)
 }
 
-/// VMs that would not run, each with its reason.
-fn not_running(stuck: &[&v1::ForecastStuck]) -> String {
-    let mut text = String::from("Not running then:");
+/// VMs under a heading, each with its reason.
+fn with_reasons(heading: &str, stuck: &[&v1::ForecastStuck]) -> String {
+    let mut text = String::from(heading);
     for one in stuck.iter().take(STUCK_MAX) {
         text.push_str(&format!("\n  {}: {}", one.vm, one.reason));
     }
@@ -302,6 +316,18 @@ mod tests {
         }
         let refused = v1::Forecast { refused: "no".into(), ..Default::default() };
         assert_eq!(forecast(&refused), "It would be refused: no");
+    }
+
+    #[test]
+    fn a_vm_that_cannot_leave_a_drained_node_is_listed_and_not_called_down() {
+        let reason = "keeps running on n2: n1 is not among the VM's possible owners";
+        let stuck =
+            vec![v1::ForecastStuck { vm: "db".into(), reason: reason.into(), before: false }];
+        let text = forecast(&v1::Forecast { stuck, finished: true, ..Default::default() });
+        let listed = format!("Cannot be migrated:\n  db: {reason}");
+        for said in ["Would not run: 0 VMs", "would not finish: 1 VM cannot", listed.as_str()] {
+            assert!(text.contains(said), "{said}\n{text}");
+        }
     }
 
     #[test]

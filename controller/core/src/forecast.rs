@@ -21,6 +21,7 @@ pub use pace::Pace;
 
 use crate::config::Timing;
 use crate::planner::{self, Free};
+use crate::reconcile;
 use crate::state::{Desired, Place, State};
 use crate::task::TaskKind;
 
@@ -40,7 +41,7 @@ pub enum Scenario {
 pub struct Forecast {
     /// VMs that run somewhere new, or anew, in the order in which they do.
     pub moves: Vec<Move>,
-    /// VMs that should run and do not.
+    /// VMs that should run and do not, and VMs that cannot leave a node that is drained.
     pub stuck: Vec<Stuck>,
     pub nodes: Vec<NodeAfter>,
     /// The events of the copy, in order.
@@ -91,6 +92,10 @@ pub fn forecast(
     scenario: Scenario,
     now: u64,
 ) -> Forecast {
+    let drained = match &scenario {
+        Scenario::Drain(nodes) => nodes.clone(),
+        Scenario::NodesDown(_) | Scenario::AddVm(_) => BTreeSet::new(),
+    };
     let mut run = run::Run::new(state, timing, pace, now);
     if let Err(refused) = run.begin(scenario) {
         return Forecast { refused: Some(refused), finished: true, ..Forecast::default() };
@@ -98,8 +103,9 @@ pub fn forecast(
     let finished = run.play_out();
     let after = &run.state;
     let new = after.events.iter().filter(|event| event.seq >= state.next_event);
+    let staying = drained.iter().flat_map(|node| staying(after, *node, run.last_change));
     Forecast {
-        stuck: stuck(state, after),
+        stuck: staying.chain(stuck(state, after)).collect(),
         nodes: after.nodes.keys().filter_map(|id| node_after(state, after, *id)).collect(),
         events: new.map(|event| (event.at.saturating_sub(now), event.text.clone())).collect(),
         ends_ms: run.last_change - now,
@@ -118,6 +124,22 @@ fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {
         before: planner::free(before, before.nodes.get(&id)?),
         after: planner::free(after, node),
     })
+}
+
+/// The VMs that still run on a drained node in the end, each with what keeps it there. Clients tell them
+/// from VMs that do not run by the first words of the reason.
+fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
+    let running = after.vms_of(node).filter(|vm| after.is_up(vm.id));
+    let mut staying: Vec<Stuck> = running
+        .map(|vm| {
+            let why = reconcile::why_it_stays(after, vm, now);
+            let why = why.as_deref().unwrap_or("its migration does not finish");
+            let reason = format!("keeps running on {}: {why}", after.node_name(node));
+            Stuck { vm: vm.spec.name.clone(), reason, before: false }
+        })
+        .collect();
+    staying.sort_by(|a, b| a.vm.cmp(&b.vm));
+    staying
 }
 
 fn stuck(before: &State, after: &State) -> Vec<Stuck> {

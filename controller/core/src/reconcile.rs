@@ -6,7 +6,7 @@ mod placing;
 
 use std::collections::BTreeSet;
 
-pub(crate) use moves::too_fast;
+pub(crate) use moves::{too_fast, why_it_stays};
 
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
 

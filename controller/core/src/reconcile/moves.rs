@@ -50,6 +50,13 @@ fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
     is_too_busy(state, vm, now).then(|| too_fast(vm))
 }
 
+/// Why a drain cannot migrate a running VM off its node, or `None` if it can.
+pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
+    let (tried, leaving) = (BTreeSet::new(), vm.place.runner().map(|runner| runner.node));
+    let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
+    obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
+}
+
 /// Why a guest that changes its memory too fast stays if it is to give up then.
 pub(crate) fn too_fast(vm: &Vm) -> String {
     let name = &vm.spec.name;

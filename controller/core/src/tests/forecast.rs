@@ -234,3 +234,26 @@ fn a_failover_is_explained_by_the_loss_of_its_node() {
     let others = format!("VM {}", model.state.vms[&vms[1]].spec.name);
     assert!(!events.iter().any(|text| text.starts_with(&others)), "{events:?}");
 }
+
+#[test]
+fn a_drain_lists_the_vms_that_stay_with_what_keeps_them() {
+    let (mut model, _) = busy(2, 6);
+    let [pinned, paused, free] =
+        model.state.vms_of(NodeId(1)).map(|vm| vm.id).collect::<Vec<_>>()[..]
+    else {
+        panic!("three VMs run on n1");
+    };
+    let patch = VmPatch { possible_owners: Some(nodes(&[1])), ..VmPatch::default() };
+    model.apply(Change::SetVm { vm: pinned, patch });
+    model.apply(Change::SetPaused { vm: paused, paused: true });
+    let told = of(&model, Scenario::Drain(nodes(&[1])));
+    assert_eq!((told.moves.len(), told.stuck.len()), (1, 2), "{told:?}");
+    assert_eq!(told.moves[0].vm, model.state.vm_name(free));
+    for (vm, rule) in [(pinned, "possible owners"), (paused, "bell vm resume")] {
+        let stays = told.stuck.iter().find(|it| it.vm == model.state.vm_name(vm)).unwrap();
+        assert!(
+            stays.reason.starts_with("keeps running on n1: ") && stays.reason.contains(rule),
+            "{stays:?}"
+        );
+    }
+}
