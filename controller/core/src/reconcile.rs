@@ -24,6 +24,8 @@ pub const BY_CLUSTER: &str = "cluster";
 /// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
 /// if a report that came in this long after its last change does not show it alive.
 const REPORT_LAG_MS: u64 = 2_000;
+/// A commit that is stamped further ahead of this leader's clock than this was made by another leader, milliseconds.
+const OTHER_CLOCK_MS: u64 = 60_000;
 
 /// The commands that follow from what is wanted and what is seen. `leading_since` is when this
 /// leader began: it cannot have heard from anybody before.
@@ -144,7 +146,7 @@ fn needed(
             false if vm.desired == Desired::Stopped => {
                 Some(Need::new(TaskKind::Stop, "it is wanted stopped, and runs"))
             }
-            false => ended(observed, vm, runner, leading_since).then(|| {
+            false => ended(observed, vm, runner, leading_since, now).then(|| {
                 let node = state.node_name(runner.node);
                 Need::new(TaskKind::Settle, format!("{node} reports that its VMM has ended"))
             }),
@@ -187,9 +189,11 @@ fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {
 }
 
 /// The agent is there and says that the runner is not.
-fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64) -> bool {
+fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now: u64) -> bool {
     // The last change may carry another leader's clock; this leader's own beginning never does.
-    let settled_at = vm.changed_at.max(leading_since) + REPORT_LAG_MS;
+    let is_other_clock = vm.changed_at.saturating_sub(now) > OTHER_CLOCK_MS;
+    let changed_at = if is_other_clock { leading_since } else { vm.changed_at.max(leading_since) };
+    let settled_at = changed_at + REPORT_LAG_MS;
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => true,
         // A report can be older than the commit that made this runner.

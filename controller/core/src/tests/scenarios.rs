@@ -521,3 +521,21 @@ fn a_delete_during_a_failover_says_what_is_in_the_way() {
     assert!(rejection.text.contains("not proven") && rejection.text.contains("vm stop"));
     assert_eq!(model.state.vms[&vm].desired, Desired::Running, "nothing has changed");
 }
+
+/// Found by seed 4806 of the simulator: the VM stayed down until the new leader's clock had caught up.
+#[test]
+fn a_leader_whose_clock_is_behind_restarts_a_vm_that_is_gone() {
+    const SKEW_MS: u64 = 18 * 60_000;
+    let mut model = Model::new(1);
+    model.now += SKEW_MS;
+    let vm = model.create("web");
+    model.begin(vm, TaskKind::Start);
+    model.settle(3);
+    let (node, epoch) = model.running(vm)[0];
+    model.kill_vmm(node, vm, epoch);
+    model.hosts.get_mut(&node).unwrap().vmms.clear();
+    model.now -= SKEW_MS;
+    model.observed.forget();
+    model.settle(20);
+    assert_eq!(model.running(vm), [(node, epoch.next())]);
+}
