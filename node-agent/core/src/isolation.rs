@@ -22,6 +22,9 @@ use crate::lease::Stamp;
 
 /// A pulse that has not advanced for so long is no sign of a living quorum, nanoseconds.
 const STALE_NS: u64 = 15_000_000_000;
+/// After a longer gap between two looks the host was suspended or the agent stalled, nanoseconds. It is the time
+/// that the storage has to answer a heartbeat.
+const GAP_NS_MAX: u64 = 5_000_000_000;
 
 /// A leader's word that a quorum has just confirmed it. Of two the later one is greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -51,6 +54,8 @@ pub struct Isolation {
     seen: Option<Pulse>,
     /// When it advanced under our eyes: at first, and at last.
     advancing: Option<(Stamp, Stamp)>,
+    /// The time of the previous look, and the last answer of a controller as of then.
+    previous: Option<(Stamp, Option<Stamp>)>,
 }
 
 impl Isolation {
@@ -63,16 +68,26 @@ impl Isolation {
         silent_ns: u64,
         pulse: Result<Option<Pulse>, ()>,
     ) -> Verdict {
+        let (looked_at, known_contact) =
+            self.previous.replace((now, contact)).unwrap_or((now, contact));
         if contact.is_some_and(|at| now.since(&at) < silent_ns) {
-            *self = Self::default();
+            self.restart();
             return Verdict::InTouch;
+        }
+        if contact != known_contact {
+            // A controller answered between two looks that were more than a lease apart. Pulses from before that
+            // answer say nothing about the silence after it.
+            self.restart();
         }
         let Ok(pulse) = pulse else {
             // What was not seen did not advance; and whoever cannot write cannot hand over.
-            *self = Self::default();
+            self.restart();
             return Verdict::Blind;
         };
-        if pulse > self.seen {
+        if now.since(&looked_at) > GAP_NS_MAX {
+            // The pulse may have advanced, or been read, at any time in the gap. The next look is the new baseline.
+            self.seen = None;
+        } else if pulse > self.seen {
             // The first look only shows what there was before.
             if self.seen.is_some() {
                 let first = self.advancing.map_or(now, |(first, _)| first);
@@ -85,6 +100,10 @@ impl Isolation {
             Some((first, _)) => Verdict::CutOff { for_ns: now.since(&first) },
             None => Verdict::NoQuorum,
         }
+    }
+
+    fn restart(&mut self) {
+        (self.seen, self.advancing) = (None, None);
     }
 }
 
@@ -132,5 +151,31 @@ mod tests {
         assert_eq!(look(&mut isolation, 8, Some(at(8)), pulse(1, 5)), Verdict::InTouch);
         assert_eq!(look(&mut isolation, 12, Some(at(8)), pulse(1, 6)), Verdict::NoQuorum);
         assert_eq!(look(&mut isolation, 13, Some(at(8)), Ok(None)), Verdict::NoQuorum);
+    }
+
+    /// Found by seed 2854 of the simulator: the quorum ended while the host was suspended.
+    #[test]
+    fn a_pulse_that_advanced_during_a_suspend_is_no_sign_of_a_quorum() {
+        // The heartbeats may have been read just before the suspend, or after it.
+        for read_first in [1, 9] {
+            let mut isolation = Isolation::default();
+            let mut look = |now, pulse| isolation.look(at(now), Some(at(0)), SILENT, pulse);
+            look(3, pulse(1, 1));
+            assert_eq!(look(23, pulse(1, read_first)), Verdict::NoQuorum);
+            assert_eq!(look(24, pulse(1, 9)), Verdict::NoQuorum);
+            assert_eq!(look(25, pulse(1, 10)), Verdict::CutOff { for_ns: 0 });
+        }
+    }
+
+    #[test]
+    fn an_answer_between_two_looks_restarts_the_count() {
+        let mut isolation = Isolation::default();
+        let mut look =
+            |now, contact, pulse| isolation.look(at(now), Some(at(contact)), SILENT, pulse);
+        look(3, 0, pulse(1, 1));
+        assert_eq!(look(4, 0, pulse(1, 2)), Verdict::CutOff { for_ns: 0 });
+        assert_eq!(look(9, 5, pulse(1, 3)), Verdict::NoQuorum, "it may predate the answer");
+        assert_eq!(look(10, 5, pulse(1, 3)), Verdict::NoQuorum);
+        assert_eq!(look(11, 5, pulse(1, 4)), Verdict::CutOff { for_ns: 0 });
     }
 }
