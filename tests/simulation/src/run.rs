@@ -195,15 +195,27 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
     }
     let Some(settle_ms_max) = scenario.settle_ms_max else { return Ok(()) };
     come_to_rest(world, settle_ms_max)?;
-    let stale = stale_files(world);
-    if stale.is_empty() {
-        return Ok(());
+    // What an earlier fault left goes with the next start. That start can end another VM's wait for this one, and so
+    // bring that VM's files into view.
+    let mut restarted = BTreeSet::new();
+    loop {
+        let stale = stale_files(world);
+        if let Some((_, path)) = stale.iter().find(|(vm, _)| restarted.contains(vm)) {
+            return Err(format!("liveness: nobody needs the state file {path}, and it stays"));
+        }
+        let vms: BTreeSet<VmId> = stale.iter().map(|(vm, _)| *vm).collect();
+        if vms.is_empty() {
+            return Ok(());
+        }
+        restart(world, &vms, settle_ms_max)?;
+        restarted.extend(vms);
     }
-    // What an earlier fault left goes with the next start.
+}
+
+/// Restarts VMs that have old state files, and lets the cluster come to rest.
+fn restart(world: &Shared, vms: &BTreeSet<VmId>, settle_ms_max: u64) -> Result<(), String> {
     world.say("heal", "VMs with old state files are started anew");
-    let there = Rc::clone(world);
-    let vms: BTreeSet<VmId> = stale.iter().map(|(vm, _)| *vm).collect();
-    let anew = admin::start_anew(there, vms.into_iter().collect());
+    let anew = admin::start_anew(Rc::clone(world), vms.iter().copied().collect());
     let done = Rc::new(Cell::new(false));
     let told = Rc::clone(&done);
     spawn_admin(world, async move {
@@ -214,13 +226,7 @@ fn drive(world: &Shared, scenario: &Scenario, timeline: &mut Timeline) -> Result
     while !done.get() && world.kernel.now() < end {
         step(world)?;
     }
-    come_to_rest(world, settle_ms_max)?;
-    match stale_files(world).first() {
-        Some((_, path)) => {
-            Err(format!("liveness: nobody needs the state file {path}, and it stays"))
-        }
-        None => Ok(()),
-    }
+    come_to_rest(world, settle_ms_max)
 }
 
 /// Lets time pass until everything has been at rest for a while.

@@ -14,7 +14,7 @@
 
 mod heartbeats;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::rc::Rc;
@@ -403,16 +403,25 @@ impl Storage {
         under_way: Nanos,
     ) -> Result<(), IoError> {
         let again = self.is_network() && self.state.borrow_mut().rng.permille(20);
+        // A copy of a write that was refused for lack of space gets the same answer, from the server's reply cache.
+        let was_full = Rc::new(Cell::new(false));
         if again && !self.is_mute(host) {
-            let (storage, (path, stamp)) = (self.clone(), at.clone());
+            let (storage, (path, stamp), was_full) = (self.clone(), at.clone(), was_full.clone());
             let late = self.state.borrow_mut().rng.below(20 * SECOND).min(under_way);
             self.kernel.after(late, move |_| {
-                let mut state = storage.state.borrow_mut();
-                let _refused = state.server.write_disk(path, stamp, record);
+                if !was_full.get() {
+                    let _refused =
+                        storage.state.borrow_mut().server.write_disk(path, stamp, record);
+                }
             });
         }
         let (path, stamp) = at;
-        self.ask(host, move |server| server.write_disk(path, stamp, record)).await
+        self.ask(host, move |server| {
+            let written = server.write_disk(path, stamp, record);
+            was_full.set(matches!(written, Err(IoError::Full)));
+            written
+        })
+        .await
     }
 
     /// Writes a state file under its name; it is durable when it was flushed.

@@ -32,6 +32,14 @@ fn one_seed_is_one_run_bit_for_bit() {
     assert_ne!(run(&Scenario::random(1)).trace_hash, run(&Scenario::random(2)).trace_hash);
 }
 
+/// docs/simulation.md says what each of them found.
+#[test]
+fn seeds_that_once_failed_hold() {
+    for seed in [2854, 4593, 4806, 6044, 7740] {
+        assert_eq!(run(&Scenario::random(seed)).verdict, Verdict::Held, "seed {seed}");
+    }
+}
+
 #[test]
 fn threads_change_nothing_but_the_time() {
     let set = |threads| Set { first: 1, count: 8, threads, seconds_max: None, stop: false };
