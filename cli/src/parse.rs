@@ -15,9 +15,6 @@ const PLAIN_DISK_MIB_MAX: u64 = 1 << 20;
 pub fn memory_mib(text: &str) -> Result<u64, String> {
     match parse_mib(text)? {
         0 => Err("a size of 0 means nothing here".into()),
-        _ if text.ends_with(|c: char| c.is_ascii_digit()) => {
-            Err(format!("`{}` has no unit; write it like 256M or 1G", excerpt(text)))
-        }
         mib => Ok(mib),
     }
 }
@@ -184,6 +181,7 @@ mod tests {
             ("2gib", 2048),
             ("1T", 1_048_576),
             ("512 M", 512),
+            ("256", 256),
             ("1.5G", 1536),
         ] {
             assert_eq!(memory_mib(text), Ok(mib), "{text}");
@@ -208,8 +206,8 @@ mod tests {
 
     #[test]
     fn a_disk_size_in_bytes_is_not_taken_for_mib() {
-        assert_eq!((disk_mib("20G"), disk_mib("1.5T")), (Ok(20_480), Ok(1_572_864)));
-        assert!(disk_mib("42949672960").unwrap_err().contains("no unit"));
+        assert_eq!((disk_mib("20480"), disk_mib("1.5T")), (Ok(20_480), Ok(1_572_864)));
+        assert!(disk_mib("42949672960").unwrap_err().contains("not bytes"));
     }
 
     #[test]

@@ -27,7 +27,7 @@ fn write(lab: &Lab, name: &str, bytes: impl AsRef<[u8]>) -> String {
 #[test]
 fn a_specification_is_read_in_any_encoding_and_letter_case() {
     let (lab, calls) = Lab::with(Conduct::Serve);
-    let toml = "# Größe\nname = 'web'\nmemory = '256M'\nkernel = '/k'\n";
+    let toml = "# Größe\nname = 'web'\nmemory = 256\nkernel = '/k'\n";
     let json = "{\n\"name\": \"web\", \"memory\": \"1.5G\", \"kernel\": \"/k\"\n}\n";
     for (name, text) in [("WEB.TOML", toml), ("web.Json", json)] {
         for bytes in encodings(text) {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use bellwether_types::size::parse_mib;
 use bellwether_types::{CpuModel, DiskSpec};
 
 use crate::machine::SerialOutput;
@@ -26,7 +27,7 @@ pub fn absolute(text: &str) -> Result<PathBuf, String> {
     std::path::absolute(text).map_err(|error| format!("path `{text}`: {error}"))
 }
 
-/// `256M`, `4G`, or a plain number of MiB.
+/// `256M`, `1.5G`, `1T`, or a plain number of MiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryMib(pub u64);
 
@@ -34,16 +35,7 @@ impl FromStr for MemoryMib {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("`{text}` is not a size; use for example 256M or 4G");
-        let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let (number, unit) = text.split_at(split);
-        let number: u64 = number.parse().map_err(|_| bad())?;
-        let factor = match unit.to_ascii_lowercase().as_str() {
-            "" | "m" | "mib" => 1,
-            "g" | "gib" => 1024,
-            _ => return Err(bad()),
-        };
-        number.checked_mul(factor).map(Self).ok_or_else(bad)
+        parse_mib(text).map(Self)
     }
 }
 
@@ -87,7 +79,9 @@ mod tests {
     fn sizes_and_disks_are_parsed_and_mistakes_explained() {
         assert_eq!("1200M".parse(), Ok(MemoryMib(1200)));
         assert_eq!("4G".parse(), Ok(MemoryMib(4096)));
-        assert!("4T".parse::<MemoryMib>().unwrap_err().contains("256M"));
+        assert_eq!("1T".parse(), Ok(MemoryMib(1 << 20)));
+        assert_eq!(("1.5G".parse(), "256".parse()), (Ok(MemoryMib(1536)), Ok(MemoryMib(256))));
+        assert!("4X".parse::<MemoryMib>().unwrap_err().contains("256M"));
         let disk: DiskArg = "path=/d.raw,format=raw,readonly".parse().unwrap();
         assert!(disk.0.read_only);
         assert!("path=/d.raw".parse::<DiskArg>().unwrap_err().contains("never guessed"));

@@ -130,19 +130,12 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// MiB from `512M`, `2G`, `1200MiB`.
+/// MiB from `512M`, `1.5G`, `1200MiB` or a plain number of MiB; never 0.
 pub fn memory_mib(text: &str) -> Result<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let bad = || format!("`{text}` is not a size; write it like 512M or 2G");
-    let factor = match unit.to_ascii_lowercase().as_str() {
-        "m" | "mib" => 1,
-        "g" | "gib" => 1_024,
-        "t" | "tib" => 1_048_576,
-        _ => return Err(bad()),
-    };
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    number.checked_mul(factor).filter(|mib| *mib > 0).ok_or_else(bad)
+    match bellwether_types::size::parse_mib(text)? {
+        0 => Err(format!("`{text}` is not a size; write it like 512M or 2G")),
+        mib => Ok(mib),
+    }
 }
 
 /// How [`memory_mib`] reads it.
@@ -185,7 +178,8 @@ mod tests {
         assert_eq!((memory_mib("2G"), memory_mib("512M")), (Ok(2_048), Ok(512)));
         assert_eq!((memory(2_048), memory(1_500)), ("2G".to_owned(), "1500M".to_owned()));
         assert_eq!((permille("5%"), permille("3.7%")), (Ok(50), Ok(37)));
-        assert!(memory_mib("2").is_err() && memory_mib("0G").is_err() && permille("5").is_err());
+        assert_eq!((memory_mib("1.5G"), memory_mib("256")), (Ok(1_536), Ok(256)));
+        assert!(memory_mib("2GB").is_err() && memory_mib("0G").is_err() && permille("5").is_err());
         assert!(permille("101%").is_err());
     }
 }
