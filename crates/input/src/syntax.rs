@@ -27,7 +27,9 @@ impl SyntaxError {
             message.split_at(message.rfind(", expected ").unwrap_or(message.len()));
         let message = shorten(found, FOUND_CHARS_MAX) + &shorten(expected, EXPECTED_CHARS_MAX);
         let line = position.and_then(|(line, _)| text.lines().nth(line.checked_sub(1)?));
-        Self { position, message, line: excerpt(line.unwrap_or_default().trim()) }
+        // Text copied from a web page can have no-break spaces, which look like spaces and are invalid.
+        let line = line.unwrap_or_default().replace('\u{a0}', r"\u00a0");
+        Self { position, message, line: excerpt(line.trim()) }
     }
 
     /// Leaves out the excerpt of the line, for a file that holds secrets.
@@ -102,6 +104,12 @@ mod tests {
         let error = from_json::<Settings>("{\n  \"vcpus\": \"two\"\n}").unwrap_err().to_string();
         assert!(error.starts_with("line 2, column "), "{error}");
         assert!(error.ends_with(&format!("{cause}; the line is `\"vcpus\": \"two\"`")), "{error}");
+    }
+
+    #[test]
+    fn a_no_break_space_is_made_visible() {
+        let error = from_toml::<Settings>("vcpus =\u{a0}2").unwrap_err().to_string();
+        assert!(error.ends_with(r"`vcpus =\u00a02`"), "{error}");
     }
 
     #[test]
