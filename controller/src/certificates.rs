@@ -31,7 +31,7 @@ pub fn renew_own(data_dir: &Path) -> anyhow::Result<IdentityFiles> {
 
 /// A new certificate, in PEM, in place of one that the cluster's CA has issued to anybody.
 pub fn renewed(data_dir: &Path, certificate: &Path) -> anyhow::Result<String> {
-    let old = std::fs::read_to_string(certificate)
+    let old = bellwether_input::read_text(certificate)
         .with_context(|| format!("read {}", certificate.display()))?;
     let new = cluster_ca(data_dir)?.renew(&old, five_years());
     Ok(new.with_context(|| format!("renew {}", certificate.display()))?.pem().to_owned())

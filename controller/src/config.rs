@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bellwether_core::Timing;
 use bellwether_core::config::TimingError;
+use bellwether_input::{SyntaxError, from_toml, locate, read_text};
 use bellwether_raft::Timers;
 use bellwether_types::{WatchdogTiming, WatchdogTimingError};
 use serde::Deserialize;
@@ -52,7 +53,7 @@ pub enum ConfigError {
     #[error("read {path}: {source}")]
     Read { path: PathBuf, source: std::io::Error },
     #[error("{path}: {source}")]
-    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    Parse { path: PathBuf, source: SyntaxError },
     #[error("{path}: {source}")]
     Timing { path: PathBuf, source: TimingError },
     #[error("{path}: {source}")]
@@ -62,8 +63,8 @@ pub enum ConfigError {
 impl ControllerConfig {
     /// Reads the file if there is one, and checks what must hold between the numbers.
     pub fn load(data_dir: &Path) -> Result<Self, ConfigError> {
-        let path = data_dir.join(CONFIG_FILE);
-        let text = match std::fs::read_to_string(&path) {
+        let path = locate(&data_dir.join(CONFIG_FILE));
+        let text = match read_text(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             Err(source) => return Err(ConfigError::Read { path, source }),
@@ -73,10 +74,8 @@ impl ControllerConfig {
 
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         let path = path.to_path_buf();
-        let config: Self = toml::from_str(text).map_err(|source| ConfigError::Parse {
-            path: path.clone(),
-            source: Box::new(source),
-        })?;
+        let config: Self =
+            from_toml(text).map_err(|source| ConfigError::Parse { path: path.clone(), source })?;
         if let Err(source) = config.timing.validate() {
             return Err(ConfigError::Timing { path, source });
         }
@@ -118,5 +117,15 @@ mod tests {
         assert_eq!(parse("").unwrap().watchdog_timing(), Some(WatchdogTiming::default()));
         let slow = parse("[timing]\nlease_ms = 6000\nsuspect_after_ms = 4000\n").unwrap();
         assert_eq!(slow.watchdog_timing(), None);
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_is_found_and_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("controller.TOML");
+        let text = "\u{feff}[raft]\r\nheartbeat_ms = 150\r\n";
+        std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
+        assert_eq!(ControllerConfig::load(directory.path()).unwrap().raft.heartbeat_ms, 150);
     }
 }

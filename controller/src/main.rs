@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bellwether_controller::certificates::{self, cluster_ca};
+use bellwether_log::EscapedFields;
 use bellwether_member::{JoinOptions, MemberConfig, MemberError, MemberRole, Ports, make_admin};
+use bellwether_types::text::Escaped;
 use clap::{Args, Parser, Subcommand};
 
 /// Raft says ten times a second that another controller does not answer; its status says so, too.
@@ -184,7 +186,7 @@ fn last_word(error: &anyhow::Error) -> String {
     let member_error = error.chain().find_map(|cause| cause.downcast_ref::<MemberError>());
     let remedy = member_error.and_then(MemberError::remedy);
     let remedy = remedy.map(|remedy| format!("\nremedy: {remedy}")).unwrap_or_default();
-    format!("bellwether-controller: {error:#}{remedy}")
+    format!("bellwether-controller: {}{remedy}", Escaped(format_args!("{error:#}")))
 }
 
 async fn carry_out(command: Verb) -> anyhow::Result<()> {
@@ -195,6 +197,7 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(color)
+        .fmt_fields(EscapedFields)
         .with_writer(std::io::stderr)
         .init();
     match command {

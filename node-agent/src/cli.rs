@@ -93,7 +93,7 @@ pub struct RunArgs {
 impl RunArgs {
     /// The file with the settings, if there is one.
     pub fn config_file(&self) -> Option<PathBuf> {
-        let default = self.data_dir.join("agent.toml");
+        let default = bellwether_input::locate(&self.data_dir.join("agent.toml"));
         self.config.clone().or_else(|| default.exists().then_some(default))
     }
 }

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bellwether_input::{SyntaxError, from_toml, read_text};
 use bellwether_types::BootId;
+use bellwether_types::text::excerpt;
 use serde::Deserialize;
 
 /// The VMM's executable, as it is named beside the agent's or in PATH.
@@ -65,7 +67,7 @@ pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error("`{}`: {source}", path.display())]
-    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    Parse { path: PathBuf, source: SyntaxError },
     #[error("`{}`: `{setting}` is {value}; {expected}", path.display())]
     Value { path: PathBuf, setting: &'static str, value: String, expected: &'static str },
     #[error(
@@ -81,10 +83,10 @@ impl AgentConfig {
     /// Reads the settings; without a file they are the defaults.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(path) = path else { return Ok(Self::default()) };
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
-        let config: Self = toml::from_str(&text)
-            .map_err(|source| ConfigError::Parse { path: path.into(), source: Box::new(source) })?;
+        let text =
+            read_text(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
+        let config: Self =
+            from_toml(&text).map_err(|source| ConfigError::Parse { path: path.into(), source })?;
         config.check(path)?;
         Ok(config)
     }
@@ -109,7 +111,7 @@ impl AgentConfig {
             return refuse("patience", self.patience.to_string(), "give 1 to 20");
         }
         if !self.runtime_dir.is_absolute() {
-            let value = self.runtime_dir.display().to_string();
+            let value = excerpt(&self.runtime_dir.to_string_lossy());
             return refuse("runtime_dir", value, "give an absolute path");
         }
         Ok(())
@@ -134,8 +136,8 @@ impl AgentConfig {
     /// The id of this boot.
     pub fn boot_id(&self) -> Result<BootId, ConfigError> {
         let path = &self.boot_id_path;
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
+        let text =
+            read_text(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
         text.parse()
             .map_err(|source| ConfigError::BootId { path: path.into(), source: Box::new(source) })
     }
@@ -176,5 +178,15 @@ mod tests {
             let refused = load(text).unwrap_err().to_string();
             assert!(refused.contains(part), "{text}: {refused}");
         }
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_is_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_owned();
+        let text = "\u{feff}# Reserve\r\nmemory_reserve_mib = 64\r\n";
+        std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
+        assert_eq!(AgentConfig::load(Some(&path)).unwrap().memory_reserve_mib, 64);
     }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use bellwether_claim::DiskLock;
 use bellwether_image::Qcow2;
+use bellwether_types::text::shell_word;
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat, DiskSpec, NicSpec, VmSpec};
 
 use crate::storage;
@@ -88,7 +89,8 @@ fn bridge_problem(spec: &VmSpec, nic: &NicSpec) -> Option<String> {
     let problem = |what: String| Some(format!("VM {}: {what}", spec.name));
     let tap = &options.tap;
     if !tap.is_empty() {
-        let remedy = format!("make it (`ip tuntap add {tap} mode tap`), or give another");
+        let remedy =
+            format!("make it (`ip tuntap add {} mode tap`), or give another", shell_word(tap));
         let is_tap = interface(tap).join("tun_flags").exists();
         return if is_tap {
             None
@@ -98,12 +100,13 @@ fn bridge_problem(spec: &VmSpec, nic: &NicSpec) -> Option<String> {
     }
     let bridge_files = interface(bridge).join("bridge");
     if !bridge_files.is_dir() {
-        let remedy = format!("make it (`ip link add {bridge} type bridge`), or give another");
+        let remedy =
+            format!("make it (`ip link add {} type bridge`), or give another", shell_word(bridge));
         return problem(format!("this node has no bridge `{bridge}`; {remedy}"));
     }
     let filters = std::fs::read_to_string(bridge_files.join("vlan_filtering"));
     if options.vlan > 0 && !filters.is_ok_and(|text| text.trim() == "1") {
-        let remedy = format!("`ip link set {bridge} type bridge vlan_filtering 1`");
+        let remedy = format!("`ip link set {} type bridge vlan_filtering 1`", shell_word(bridge));
         return problem(format!("bridge `{bridge}` of this node knows no VLANs; {remedy}"));
     }
     None

@@ -9,6 +9,8 @@ use anyhow::Context;
 use bellwether_agent::cli::{Cli, Command, RunArgs, join};
 use bellwether_agent::config::AgentConfig;
 use bellwether_agent::{agent, launch};
+use bellwether_log::EscapedFields;
+use bellwether_types::text::Escaped;
 use clap::Parser;
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
@@ -30,6 +32,7 @@ fn start(command: Command) -> anyhow::Result<()> {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(std::io::stderr().is_terminal())
+        .fmt_fields(EscapedFields)
         .with_writer(std::io::stderr)
         .init();
     if bellwether_failpoint::active() {
@@ -75,7 +78,7 @@ fn report(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bellwether-agent: {error:#}");
+            eprintln!("bellwether-agent: {}", Escaped(format_args!("{error:#}")));
             ExitCode::FAILURE
         }
     }

@@ -4,6 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bellwether_input::{SyntaxError, from_toml, read_text};
+use bellwether_types::text::{excerpt, shell_word};
 use serde::Deserialize;
 
 use crate::parameters::Parameters;
@@ -47,10 +49,10 @@ pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error("`{}`: {source}", path.display())]
-    Parse { path: PathBuf, source: Box<toml::de::Error> },
-    #[error("`{}` may be read by others (mode {mode:o}), and it has secrets in it: chmod 600", path.display())]
+    Parse { path: PathBuf, source: SyntaxError },
+    #[error("`{}` may be read by others (mode {mode:o}), and it has secrets in it: chmod 600 {}", path.display(), shell_word(path))]
     Exposed { path: PathBuf, mode: u32 },
-    #[error("`{}`: `agent` is `{agent}`; give a name that begins with fence_, or an absolute path", path.display())]
+    #[error("`{}`: `agent` is `{}`; give a name that begins with fence_, or an absolute path", path.display(), excerpt(agent))]
     Agent { path: PathBuf, agent: String },
     #[error("`{}`: `{name}` is {value}; give 100 to 600000", path.display())]
     Time { path: PathBuf, name: &'static str, value: u64 },
@@ -59,18 +61,19 @@ pub enum ConfigError {
 impl SwitchConfig {
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let read = |source| ConfigError::Read { path: path.into(), source };
+        // Read first: the remedy for a directory or a device is not to change its mode.
+        let text = read_text(path).map_err(read)?;
         let mode = std::fs::metadata(path).map_err(read)?.mode() & 0o777;
         if mode & 0o077 != 0 {
             return Err(ConfigError::Exposed { path: path.into(), mode });
         }
-        Self::parse(&std::fs::read_to_string(path).map_err(read)?, path)
+        Self::parse(&text, path)
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let config: Self = toml::from_str(text).map_err(|mut source| {
-            // It would show the line, and the line may be a secret.
-            source.set_input(None);
-            ConfigError::Parse { path: path.into(), source: Box::new(source) }
+        let config: Self = from_toml(text).map_err(|source| {
+            // The line may hold a password.
+            ConfigError::Parse { path: path.into(), source: source.without_line() }
         })?;
         let is_name = config.agent.starts_with("fence_") && !config.agent.contains('/');
         if !is_name && !Path::new(&config.agent).is_absolute() {
@@ -140,5 +143,15 @@ mod tests {
         let refused =
             parse("agent = \"fence_x\"\n[parameters]\npassword = hunter22\n").unwrap_err();
         assert!(!refused.to_string().contains("hunter22"), "{refused}");
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_is_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_owned();
+        let text = "\u{feff}agent = 'fence_x'\r\noff_ms = 900\r\n";
+        std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
+        assert_eq!(SwitchConfig::load(&path).unwrap().off_ms, 900);
     }
 }

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use bellwether_power::agent::describe;
 use bellwether_power::cli::{Cli, Command};
 use bellwether_power::{PowerState, Switch, SwitchConfig};
+use bellwether_types::text::Escaped;
 use clap::Parser;
 use serde_json::{Value, json};
 
@@ -19,7 +20,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("bellwether-power: {error:#}");
+            eprintln!("bellwether-power: {}", Escaped(format_args!("{error:#}")));
             ExitCode::FAILURE
         }
     }

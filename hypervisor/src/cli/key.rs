@@ -11,7 +11,7 @@ pub fn read(path: &Path) -> Result<StateKey> {
     let text = || format!("--state-key {}", path.display());
     let mode = std::fs::metadata(path).with_context(text)?.permissions().mode();
     ensure!(mode & 0o077 == 0, "{}: others may read it; `chmod 600` it", text());
-    parse(&std::fs::read_to_string(path).with_context(text)?).with_context(text)
+    parse(&bellwether_input::read_text(path).with_context(text)?).with_context(text)
 }
 
 fn parse(text: &str) -> Result<StateKey> {

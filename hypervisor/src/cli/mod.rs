@@ -12,6 +12,8 @@ pub use args::Args;
 use std::io::Write;
 use std::process::ExitCode;
 
+use bellwether_log::EscapedFields;
+use bellwether_types::text::Escaped;
 use clap::Parser;
 
 use args::{Command, SelftestArgs};
@@ -30,7 +32,7 @@ pub fn main() -> ExitCode {
     };
     outcome.unwrap_or_else(|error| {
         // A terminal that is gone gets no message.
-        let _told = writeln!(std::io::stderr(), "error: {error:#}");
+        let _told = writeln!(std::io::stderr(), "error: {}", Escaped(format_args!("{error:#}")));
         ExitCode::from(crate::exit::CODE_ERROR)
     })
 }
@@ -56,5 +58,5 @@ fn install_log(filter: &str) {
     let filter = EnvFilter::try_new(filter).unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_env_filter(filter);
     // Another subscriber is there only in tests.
-    let _installed_before = log.with_ansi(false).try_init();
+    let _installed_before = log.with_ansi(false).fmt_fields(EscapedFields).try_init();
 }

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bellwether_input::{SyntaxError, from_toml, locate, read_text};
+use bellwether_types::text::excerpt;
 use serde::Deserialize;
 
 /// The settings of one fencer.
@@ -55,7 +57,7 @@ pub enum ConfigError {
     #[error("read `{}`: {source}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error("`{}`: {source}", path.display())]
-    Parse { path: PathBuf, source: Box<toml::de::Error> },
+    Parse { path: PathBuf, source: SyntaxError },
     #[error("`{}`: `{setting}` is {value}; {expected}", path.display())]
     Value { path: PathBuf, setting: &'static str, value: String, expected: &'static str },
 }
@@ -63,7 +65,9 @@ pub enum ConfigError {
 impl FencerConfig {
     /// Reads the settings; without a file they are the defaults.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        match std::fs::read_to_string(path) {
+        let path = locate(path);
+        let path = path.as_path();
+        match read_text(path) {
             Ok(text) => Self::parse(&text, path),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
             Err(source) => Err(ConfigError::Read { path: path.into(), source }),
@@ -71,8 +75,8 @@ impl FencerConfig {
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let config: Self = toml::from_str(text)
-            .map_err(|source| ConfigError::Parse { path: path.into(), source: Box::new(source) })?;
+        let config: Self =
+            from_toml(text).map_err(|source| ConfigError::Parse { path: path.into(), source })?;
         config.check(path)?;
         Ok(config)
     }
@@ -101,7 +105,8 @@ impl FencerConfig {
         for (setting, value) in [("runtime_dir", &self.runtime_dir), ("state_dir", &self.state_dir)]
         {
             if !value.is_absolute() {
-                let (value, expected) = (value.display().to_string(), "give an absolute path");
+                let (value, expected) =
+                    (excerpt(&value.to_string_lossy()), "give an absolute path");
                 return Err(ConfigError::Value { path: path.into(), setting, value, expected });
             }
         }
@@ -159,5 +164,15 @@ mod tests {
             let refused = parse(text).unwrap_err().to_string();
             assert!(refused.contains(part), "{text}: {refused}");
         }
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_is_found_and_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("fencer.TOML");
+        let text = "\u{feff}# Armed\r\nwatchdog = true\r\n";
+        std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+            .unwrap();
+        assert!(FencerConfig::load(&path.with_extension("toml")).unwrap().watchdog);
     }
 }

@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use bellwether_types::text::Escaped;
+
 use crate::text::Text;
 
 /// As syslog has them.
@@ -18,6 +20,6 @@ pub enum Level {
 
 /// Writes one line.
 pub fn log(level: Level, arguments: fmt::Arguments<'_>) {
-    let line = Text::<600>::new(format_args!("<{}>{arguments}\n", level as u8));
+    let line = Text::<600>::new(format_args!("<{}>{}\n", level as u8, Escaped(arguments)));
     let _lost = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
 }
