@@ -15,6 +15,8 @@
 //! | has no answer, one kernel keeps the locks | runs: they end with this host only |
 //! | has no answer for nearly the lease of the server that keeps them | is held (`storage-silent: …`) until one succeeds ([`crate::silence`]) |
 
+mod luns;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +25,7 @@ use std::{io, thread};
 use bellwether_claim::{Claim, ClaimError, server_lease};
 use bellwether_schedule::be_prompt;
 
+use self::luns::LunWatch;
 use crate::board::Board;
 use crate::gate::{Gate, Hold};
 use crate::silence::{Heard, Silence};
@@ -47,6 +50,8 @@ struct Shared {
     silence: Option<Silence>,
     /// The server that keeps the lock has refused a renewal under it.
     is_revoked: AtomicBool,
+    /// Started when the VM first has a reserved LUN, which only the holder of a claim can have.
+    luns: Mutex<Option<LunWatch>>,
     gate: Arc<Gate>,
     board: Arc<Board>,
 }
@@ -75,7 +80,8 @@ impl WatchedClaim {
         let silence = lease.map(|lease| Silence::new(lease, claim.written_ns()));
         let (claim, is_over) = (Mutex::new(Some(claim)), Mutex::default());
         let (ended, is_revoked) = (Condvar::new(), AtomicBool::new(false));
-        let shared = Shared { claim, is_over, ended, silence, is_revoked, gate, board };
+        let luns = Mutex::default();
+        let shared = Shared { claim, is_over, ended, silence, is_revoked, luns, gate, board };
         // From here on an error ends the threads.
         let watched = Self(Arc::new(shared));
         let writer = Arc::clone(&watched.0);
@@ -118,6 +124,7 @@ impl Drop for WatchedClaim {
     fn drop(&mut self) {
         *lock(&self.0.is_over) = true;
         self.0.ended.notify_all();
+        drop(lock(&self.0.luns).take());
         // Here and not with the thread's own reference: whoever drops this relies on the end.
         drop(self.0.claim().take());
     }
@@ -142,11 +149,22 @@ impl Shared {
             if !self.has_guest() {
                 continue;
             }
+            self.ensure_lun_watch();
             let renew = |claim: &mut Claim| claim.renew().map(|()| claim.written_ns());
             match self.claim().as_mut().map(renew).map(|renewed| self.judge(renewed)) {
                 Some(Next::AfterPeriod) => {}
                 Some(Next::AtOnce) => pause = Duration::ZERO,
                 Some(Next::Never) | None => return,
+            }
+        }
+    }
+
+    fn ensure_lun_watch(&self) {
+        let mut luns = lock(&self.luns);
+        if luns.is_none() && !*lock(&self.is_over) {
+            match LunWatch::start_if_needed(&self.board) {
+                Ok(watch) => *luns = watch,
+                Err(error) => tracing::warn!(%error, "cannot start the thread that watches LUNs"),
             }
         }
     }
@@ -248,6 +266,7 @@ mod tests {
             ended: Condvar::new(),
             silence: lease.map(|lease| Silence::new(lease, 0)),
             is_revoked: AtomicBool::new(false),
+            luns: Mutex::default(),
             gate,
             board: Arc::default(),
         }

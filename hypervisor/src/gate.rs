@@ -1,7 +1,7 @@
 //! The gate: one place that decides whether the guest runs and its disks work.
 //!
 //! ```text
-//! holds: not-started, administrator, lease, superseded, claim, unlocked, io-error, disk-error, save, ended
+//! holds: not-started, administrator, lease, superseded, claim, unlocked, io-error, disk-error, lun-paths, save, ended
 //! open  <=>  no hold is set
 //!
 //!   vCPU thread:  enter (waits while closed, the first one wakes the devices) -> KVM_RUN ... -> kicked -> leave
@@ -43,6 +43,8 @@ pub enum Hold {
     Unlocked = 1 << 8,
     /// The storage refuses a request of a disk.
     DiskError = 1 << 9,
+    /// Paths of a LUN are being registered, and its reservation is not yet confirmed.
+    LunPaths = 1 << 10,
 }
 
 /// What must hold at each disk submission; cheap, no system call but the clock.

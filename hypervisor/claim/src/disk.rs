@@ -88,9 +88,9 @@ impl DiskLock {
         Ok(())
     }
 
-    /// The LUN that this lock has reserved, if any.
-    pub fn lun(&self) -> Option<ReservedLun> {
-        self.reserved.clone()
+    /// The LUNs that the disk locks of this process have reserved.
+    pub fn reserved_luns() -> Vec<ReservedLun> {
+        ReservedLun::all()
     }
 
     /// Takes the lock on to a higher epoch, without letting go.

@@ -87,6 +87,13 @@ fn open_path(sysfs: &Path) -> Option<File> {
     (device_number(&file).ok()? == attribute(sysfs, "dev").ok()?).then_some(file)
 }
 
+/// The LUNs that this process has reserved. They belong to one VM, because a VMM runs one.
+static RESERVED: Mutex<Vec<ReservedLun>> = Mutex::new(Vec::new());
+
+fn reserved() -> MutexGuard<'static, Vec<ReservedLun>> {
+    RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// A handle to a LUN that a [`crate::DiskLock`] has reserved. It does nothing once that lock is dropped.
 #[derive(Clone, Debug)]
 pub struct ReservedLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
@@ -103,7 +110,13 @@ impl ReservedLun {
         };
         // Another host may have written what this one has cached.
         scsi::drop_cache(file)?;
-        Ok(Ok(Self(Arc::new(Mutex::new(Some((lun, reservation)))))))
+        let handle = Self(Arc::new(Mutex::new(Some((lun, reservation)))));
+        reserved().push(handle.clone());
+        Ok(Ok(handle))
+    }
+
+    pub(crate) fn all() -> Vec<Self> {
+        reserved().clone()
     }
 
     /// Moves the reservation to a later epoch; false if it was preempted.
@@ -119,13 +132,9 @@ impl ReservedLun {
 
     /// Releases the LUN if it was free before, and ends the use of all handles.
     pub(crate) fn give_back(&self) -> io::Result<()> {
+        reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
         let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };
         super::give_back(&lun.open_paths()?, reservation)
-    }
-
-    /// Whether the lock that this handle came from still exists.
-    pub fn is_locked(&self) -> bool {
-        self.lock().is_some()
     }
 
     /// Whether a path has come up that may not be registered. Only reads sysfs.

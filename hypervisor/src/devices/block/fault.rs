@@ -53,6 +53,11 @@ impl DiskFaults {
         self.gate.hold(Hold::DiskError);
     }
 
+    /// Holds the guest for a reason that belongs to no request, until [`Self::retry`] or [`Self::mended`].
+    pub fn hold_without_request(&self, slot: usize, why: String) {
+        self.hold(slot, Fault { why, may_repeat: false });
+    }
+
     /// Lets the guest go on, as far as its disks are concerned; each repeats what was refused.
     pub fn retry(&self) {
         let mut faults = self.lock();
