@@ -301,18 +301,23 @@ const JOURNAL_SECTORS: u64 = 4096;
 const LUN: &str = "/usr/lib/lab/lun";
 
 /// Gives all nodes a device whose last sector is nobody's. Returns its name there.
-fn create_lun(lab: &Lab, name: &str) -> Result<String> {
+fn create_lun(lab: &Lab, name: &str, paths: &str) -> Result<String> {
     let bytes = ((JOURNAL_SECTORS + 8) * 512).to_string();
-    lab.exec_ok(STORAGE, &[LUN, "export", name, &bytes], COMMAND)?;
+    lab.exec_ok(STORAGE, &[LUN, "export", name, &bytes, paths], COMMAND)?;
     for node in lab.nodes() {
-        lab.exec_ok(&node, &[LUN, "attach", name], COMMAND)?;
+        lab.exec_ok(&node, &[LUN, "attach", name, paths], COMMAND)?;
     }
     Ok(format!("/dev/disk/by-id/scsi-{name}"))
 }
 
+/// Runs an action of the script for LUNs on a host, which fails if what it checks is not so.
+pub fn on_lun(lab: &Lab, action: &str, name: &str, host: &str) -> Result<()> {
+    lab.exec_ok(host, &[LUN, action, name], COMMAND).map(drop)
+}
+
 /// An error if the device takes what a host writes.
 pub fn lun_refuses(lab: &Lab, name: &str, host: &str) -> Result<()> {
-    lab.exec_ok(host, &[LUN, "refuses", name], COMMAND).map(drop)
+    on_lun(lab, "refuses", name, host)
 }
 
 fn create_disk(lab: &Lab, from: &str, name: &str) -> Result<String> {
@@ -326,7 +331,8 @@ fn create_disk(lab: &Lab, from: &str, name: &str) -> Result<String> {
 pub fn create_vm(lab: &mut Lab, name: &str, form: VmForm) -> Result<String> {
     let from = any_well(lab)?;
     let disk = match form {
-        VmForm::OnLun => create_lun(lab, name)?,
+        VmForm::OnLun => create_lun(lab, name, "1")?,
+        VmForm::OnMultipathLun => create_lun(lab, name, "2")?,
         VmForm::Ordinary | VmForm::UnderLease => create_disk(lab, &from, name)?,
     };
     let cmdline = format!(

@@ -44,6 +44,7 @@ pub enum Step {
     FreeStorage,
     RestartNfs,
     Revoke { host: String },
+    Lun { action: String, vm: String, host: String },
     StorageObeys,
     StorageLease { time: Duration },
     Migrate { vm: String, to: Option<String>, waits: bool },
@@ -69,6 +70,8 @@ pub enum VmForm {
     UnderLease,
     /// Its disk is a device of a storage network, not a file.
     OnLun,
+    /// Its disk is a LUN to which every node has two paths.
+    OnMultipathLun,
 }
 
 /// What a host's fencer is told of watchdogs.
@@ -184,6 +187,11 @@ pub enum Expectation {
         node: String,
         takes: bool,
     },
+    /// The LUN of its disk takes what this host writes, on every path.
+    LunTakes {
+        vm: String,
+        host: String,
+    },
     /// The device of its disk refuses what this host writes.
     ShutOut {
         vm: String,
@@ -224,6 +232,12 @@ impl Step {
             ["vm", vm] => Self::vm(vm, None, VmForm::Ordinary),
             ["vm", vm, "under", "lease"] => Self::vm(vm, None, VmForm::UnderLease),
             ["vm", vm, "on", "a", "lun"] => Self::vm(vm, None, VmForm::OnLun),
+            ["vm", vm, "on", "a", "lun", "with", "two", "paths"] => {
+                Self::vm(vm, None, VmForm::OnMultipathLun)
+            }
+            ["lun", vm, action @ ("path-down" | "path-up" | "type-1"), target] => {
+                Self::Lun { action: host(action), vm: host(vm), host: host(target) }
+            }
             ["vm", vm, "on", node] => Self::vm(vm, Some(host(node)), VmForm::Ordinary),
             ["vm", vm, "from", "a", "debian", "image"] => Self::DebianVm { vm: host(vm) },
             ["let", name, "=", value @ ..] => {
@@ -338,6 +352,7 @@ impl Expectation {
             ["vm", vm, "recovered", "its", "records"] => Self::RecoveredRecords { vm: owned(vm) },
             ["vm", vm, "intact"] => Self::Intact { vm: owned(vm) },
             ["vm", vm, "no", "io", "errors"] => Self::NoIoErrors { vm: owned(vm) },
+            ["lun", "of", vm, "takes", host] => Self::LunTakes { vm: owned(vm), host: owned(host) },
             ["lun", "of", vm, "refuses", host] => {
                 Self::ShutOut { vm: owned(vm), host: owned(host) }
             }

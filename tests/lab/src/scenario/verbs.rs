@@ -70,6 +70,9 @@ impl Runner<'_> {
                 .exec_ok(STORAGE, &["systemctl", "restart", "nfs-server"], COMMAND)
                 .map(drop),
             Step::Revoke { host } => self.revoke(host),
+            Step::Lun { action, vm, host } => {
+                cluster::on_lun(self.lab, action, vm, &self.name(host)?)
+            }
             Step::StorageObeys => cluster::obey(self.lab),
             Step::StorageLease { time } => cluster::set_storage_lease(self.lab, *time),
             Step::Migrate { vm, to, waits } => self.migrate(vm, to.as_deref(), *waits),
@@ -348,6 +351,12 @@ impl Runner<'_> {
                     let said = lab.exec(STORAGE, &[REVOKE, "-s", &address], "", COMMAND)?;
                     ensure!((said.code == 0) == *takes, "it says: {}", said.stdout.trim());
                     Ok(true)
+                })
+            }
+            Expectation::LunTakes { vm, host } => {
+                let host = self.name(host)?;
+                until("the LUN to take that host's writes", self.lab, &mut |lab| {
+                    cluster::on_lun(lab, "takes", vm, &host).map(|()| true)
                 })
             }
             Expectation::ShutOut { vm, host } => {
