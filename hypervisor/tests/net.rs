@@ -254,6 +254,81 @@ fn a_cable_is_pulled_and_plugged_in_again() {
     });
 }
 
+fn sysfs(interface: &str, name: &str) -> String {
+    std::fs::read_to_string(format!("/sys/class/net/{interface}/{name}")).unwrap().trim().into()
+}
+
+#[test]
+fn a_bridge_keeps_its_mtu_and_its_address() {
+    in_a_network_of_its_own("a_bridge_keeps_its_mtu_and_its_address", || {
+        // The host's NIC, with an address above nearly all random ones.
+        ip("tuntap add uplink mode tap");
+        ip("link set uplink address fc:ff:ff:00:00:01 mtu 9000 master br0");
+        for ends in [1, 2, 1] {
+            let taps = Tap::of(&"bridge=br0".parse().unwrap(), ends).unwrap();
+            assert_eq!([sysfs("br0", "mtu"), sysfs(taps[0].name(), "mtu")], ["9000"; 2]);
+            assert_eq!(sysfs("br0", "address"), "fc:ff:ff:00:00:01");
+        }
+        // Guests of one host still exchange standard frames behind a tunnel with a smaller MTU.
+        ip("link set uplink mtu 1450");
+        let tap = Tap::plug("br0", 0).unwrap();
+        assert_eq!([sysfs("br0", "mtu"), sysfs(tap.name(), "mtu")], ["1450", "1500"]);
+    });
+}
+
+#[test]
+fn a_jumbo_frame_arrives_whole_or_not_at_all() {
+    in_a_network_of_its_own("a_jumbo_frame_arrives_whole_or_not_at_all", || {
+        ip("link set br0 mtu 9000");
+        let peer = Tap::plug("br0", 0).unwrap();
+        peer.set_up(true).unwrap();
+        let card = Card::new(&NicOptions::default());
+        let begun = Instant::now();
+        while !peer.is_forwarding() || next_mark(&peer, Instant::now() + SOON) != Some(3) {
+            assert!(begun.elapsed() < LONG, "the bridge does not forward");
+            card.send(&[packet(mac(9), 3)]);
+        }
+        let mut jumbo = packet(mac(1), 1);
+        jumbo.resize(12 + 14 + 9000, 1);
+        let byte =
+            |at: usize| card.ram.memory().read_obj::<u8>(GuestAddress(DATA + at as u64)).unwrap();
+        // Sends a jumbo frame and a small one. Returns the mark of the first that arrives.
+        let receive = |buffer_bytes| {
+            peer.send(&jumbo).unwrap();
+            peer.send(&packet(mac(1), 2)).unwrap();
+            loop {
+                card.serve(0, &[at(DATA, buffer_bytes, WRITE, 0)]);
+                if [byte(24), byte(25)] == [0x88, 0xb5] {
+                    return byte(26);
+                }
+            }
+        };
+        assert_eq!(receive(1526), 2, "a truncated frame was delivered");
+        assert_eq!((receive(9026), byte(jumbo.len() - 1)), (1, 1));
+    });
+}
+
+#[test]
+fn a_nic_is_announced_when_stp_lets_its_port_forward() {
+    in_a_network_of_its_own("a_nic_is_announced_when_stp_lets_its_port_forward", || {
+        let listener = Tap::plug("br0", 0).unwrap();
+        listener.set_up(true).unwrap();
+        ip("link set br0 type bridge forward_delay 3000 stp_state 1");
+        let card = Card::new(&NicOptions::default());
+        card.net.activate(1 << 32, vec![None, None, None]);
+        assert_ne!(sysfs("bw1", "brport/state"), "3", "STP holds a new port");
+        // This stands in for the end of the forward delay.
+        ip("link set br0 type bridge stp_state 0");
+        ip("link set bw1 type bridge_slave state 3");
+        let (begun, mut frame) = (Instant::now(), [0; 2048]);
+        while listener.receive(&mut frame).unwrap().is_none() || frame[24..26] != [0x80, 0x35] {
+            assert!(begun.elapsed() < LONG, "no RARP arrives");
+            std::thread::yield_now();
+        }
+        assert_eq!(frame[18..24], mac(9).0);
+    });
+}
+
 #[test]
 fn a_limited_card_takes_its_time() {
     in_a_network_of_its_own("a_limited_card_takes_its_time", || {

@@ -72,6 +72,8 @@ const QUEUES_WITHOUT_CONTROL: usize = 2;
 const PACKET_BYTES_MAX: usize = HEADER_BYTES + 65_550;
 /// Packets that are moved in one go in one direction, so that neither starves the other.
 const BURST: usize = 64;
+/// How often a bridge port that does not forward yet is checked.
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One network card.
 pub struct Net {
@@ -108,6 +110,7 @@ impl Net {
             let cable = Cable {
                 ends: Arc::clone(&ends),
                 pair,
+                mac,
                 packet: vec![0; PACKET_BYTES_MAX].into_boxed_slice(),
                 is_starved: false,
                 only_from: (options.spoofing == Spoofing::Deny).then_some(mac),
@@ -169,6 +172,7 @@ impl Net {
         let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
         let up = self.has_link.load(Ordering::SeqCst) && self.gate.is_open();
         let connected = self.tap().set_up(up);
+        self.announce.set_awaits_port(up && !self.tap().is_forwarding());
         drop(connecting);
         self.link.notify_config();
         if let Err(error) = connected {
@@ -180,9 +184,7 @@ impl Net {
         }
         self.announce.set_due();
         self.engines.0.iter().for_each(|engine| engine.ring());
-        if let Err(error) = self.tap().send(&announcement(self.mac)) {
-            tracing::warn!(%error, tap = self.tap().name(), "the network is not told of a guest's place");
-        }
+        send_announcement(self.tap(), self.mac);
     }
 
     fn set_offloads(&self, features: u64) {
@@ -249,6 +251,12 @@ fn offloads(features: u64) -> u32 {
     pairs.into_iter().filter(|(needs, _)| features & needs == *needs).map(|(_, bit)| bit).sum()
 }
 
+fn send_announcement(tap: &Tap, mac: Mac) {
+    if let Err(error) = tap.send(&announcement(mac)) {
+        tracing::warn!(%error, tap = tap.name(), "the guest's MAC address could not be announced");
+    }
+}
+
 /// A broadcast from the guest's address, so that bridges and switches learn where it is now: a
 /// request of RARP (RFC 903) for its own address, which nobody needs to answer.
 fn announcement(mac: Mac) -> Vec<u8> {
@@ -269,6 +277,7 @@ fn announcement(mac: Mac) -> Vec<u8> {
 struct Cable {
     ends: Arc<Ends>,
     pair: usize,
+    mac: Mac,
     packet: Box<[u8]>,
     /// The driver has given no buffer for what the host has.
     is_starved: bool,
@@ -286,11 +295,13 @@ impl Backend for Cable {
     }
 
     fn rest(&self) -> Option<Duration> {
-        self.limits.rest(clock::boottime_ns())
+        let port = self.awaits_port().then_some(PORT_POLL_INTERVAL);
+        self.limits.rest(clock::boottime_ns()).into_iter().chain(port).min()
     }
 
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken> {
         self.limits.begin();
+        self.announce_if_forwarding();
         let obeyed = self.obey(queues)?;
         let sent = self.transmit(queues)?;
         let received = self.receive(queues)?;
@@ -301,6 +312,21 @@ impl Backend for Cable {
 impl Cable {
     fn tap(&self) -> &Tap {
         &self.ends.taps[self.pair]
+    }
+
+    /// The first pair's thread watches the bridge port.
+    fn awaits_port(&self) -> bool {
+        self.pair == 0 && self.announce.awaits_port()
+    }
+
+    /// Repeats the announcements that the bridge dropped while STP held the port.
+    fn announce_if_forwarding(&self) {
+        if self.awaits_port() && self.tap().is_forwarding() {
+            self.announce.set_awaits_port(false);
+            send_announcement(self.tap(), self.mac);
+            self.announce.set_due();
+            self.ends.engines.get().into_iter().flatten().for_each(|engine| engine.ring());
+        }
     }
 
     /// Whether the driver takes packets by this pair.
@@ -420,6 +446,11 @@ impl Cable {
             // The number of buffers: without mergeable buffers it is one.
             self.packet[10..HEADER_BYTES].copy_from_slice(&1u16.to_le_bytes());
             let written = chain.scatter(queues.memory, &self.packet[..len])?;
+            if (written as usize) < len {
+                tracing::debug!(len, "a frame that exceeds the guest's buffer is dropped");
+                queues.unpop(RECEIVE);
+                continue;
+            }
             queues.push(RECEIVE, chain.head, written)?;
         }
         Ok(BURST)

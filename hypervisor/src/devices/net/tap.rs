@@ -30,6 +30,16 @@ ioctl_iow_nr!(TUNSETQUEUE, TUNTAP, 217, c_int);
 /// Makes an interface a port of a bridge (linux/sockios.h).
 const SIOCBRADDIF: libc::c_ulong = 0x89a2;
 
+/// The highest unicast address. A bridge without an address of its own takes the lowest one of its
+/// ports, so a tap with this one never replaces that of the host's NIC.
+const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
+/// Guests assume Ethernet's MTU even on a bridge with a smaller one; the most is that of the tun driver.
+const MTU_MIN: c_int = 1_500;
+const MTU_MAX: c_int = 65_521;
+/// `BR_STATE_FORWARDING` and `BR_KERNEL_STP`
+const STATE_FORWARDING: u16 = 3;
+const KERNEL_STP: u16 = 1;
+
 /// What the host may leave undone in packets for the guest.
 pub const OFFLOAD_CHECKSUM: u32 = 1;
 pub const OFFLOAD_TSO4: u32 = 2;
@@ -113,7 +123,17 @@ impl Tap {
             return Err(TapError::NoVlans(bridge.to_owned()));
         }
         let tap = Self::open(control, "bw%d", flags).map_err(TapError::Make)?;
+        tap.set_mac().map_err(tap.failed("set its MAC address"))?;
+        tap.copy_mtu(bridge).map_err(tap.failed("set its MTU"))?;
         tap.join(bridge)?;
+        if setting(bridge, "bridge/stp_state") == Some(KERNEL_STP) {
+            tracing::warn!(
+                bridge,
+                "the bridge runs STP, which blocks this NIC for twice the forward delay (30 s by \
+                 default) after each start and migration; turn it off with `ip link set {bridge} \
+                 type bridge stp_state 0`"
+            );
+        }
         if vlan != 0 {
             let port = index_of(&tap.control, &tap.name).map_err(tap.failed("find its index"))?;
             let default = setting(bridge, "bridge/default_pvid").unwrap_or(0);
@@ -159,6 +179,33 @@ impl Tap {
 
     fn failed(&self, what: &'static str) -> impl Fn(io::Error) -> TapError {
         move |source| TapError::Call { tap: self.name.clone(), what, source }
+    }
+
+    fn set_mac(&self) -> io::Result<()> {
+        let mut address = libc::sockaddr { sa_family: libc::ARPHRD_ETHER, sa_data: [0; 14] };
+        address.sa_data[..6].copy_from_slice(&PORT_MAC.map(|byte| byte as libc::c_char));
+        let mut request = named(&self.name);
+        request.ifr_ifru.ifru_hwaddr = address;
+        // SAFETY: the kernel reads exactly one ifreq.
+        check(unsafe { ioctl_with_ref(&self.control, libc::SIOCSIFHWADDR as _, &request) })
+    }
+
+    /// A bridge takes the smallest MTU of its ports, and drops frames that exceed a port's.
+    fn copy_mtu(&self, bridge: &str) -> io::Result<()> {
+        let mut request = named(bridge);
+        // SAFETY: the kernel writes exactly one ifreq.
+        check(unsafe { ioctl_with_mut_ref(&self.control, libc::SIOCGIFMTU as _, &mut request) })?;
+        // SAFETY: the call has set this member of the union.
+        let mtu = unsafe { request.ifr_ifru.ifru_mtu };
+        let mut request = named(&self.name);
+        request.ifr_ifru.ifru_mtu = mtu.clamp(MTU_MIN, MTU_MAX);
+        // SAFETY: the kernel reads exactly one ifreq.
+        check(unsafe { ioctl_with_ref(&self.control, libc::SIOCSIFMTU as _, &request) })
+    }
+
+    /// False while its bridge drops its frames, as STP does at first. True without a bridge.
+    pub fn is_forwarding(&self) -> bool {
+        setting(&self.name, "brport/state").is_none_or(|state| state == STATE_FORWARDING)
     }
 
     fn join(&self, bridge: &str) -> Result<(), TapError> {
