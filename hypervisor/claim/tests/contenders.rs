@@ -29,6 +29,7 @@ fn record(epoch: u64, node: u64) -> ClaimRecord {
 
 /// Not a test by itself: the program of a contender.
 #[test]
+#[ignore = "the child of another test"]
 fn contender() {
     let Ok(order) = std::env::var("BW_CONTENDER") else { return };
     let mut words = order.splitn(4, ' ');
@@ -60,7 +61,7 @@ struct Contender {
 impl Contender {
     fn start(kind: &str, epoch: u64, node: u64, path: &Path) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "contender", "--nocapture"])
+            .args(["--exact", "contender", "--ignored", "--nocapture"])
             .env("BW_CONTENDER", format!("{kind} {epoch} {node} {}", path.display()))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -12,6 +12,7 @@ const LONG: Duration = Duration::from_secs(20);
 
 /// The other side: it does nothing in an ordinary run of the tests.
 #[test]
+#[ignore = "the child of another test"]
 fn child() {
     let Ok(mode) = std::env::var(MODE) else { return };
     match mode.as_str() {
@@ -48,7 +49,7 @@ fn multi_thread(work: impl Future<Output = ()>) {
 
 fn start(mode: &str, points: &str) -> Child {
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+        .args(["--exact", "child", "--ignored", "--nocapture", "--test-threads=1"])
         .env(MODE, mode)
         .env(ENV, points)
         .stdout(Stdio::piped())
