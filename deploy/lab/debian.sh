@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the lab's Debian guest as a compressed qcow2 image, like a distribution's cloud image, and prints its path:
+# Makes the lab's Debian guest as a qcow2 image, the format of cloud images, and prints its path:
 #
 #   debian.sh OUT    ->  OUT/debian-HASH.qcow2
 #
@@ -19,7 +19,8 @@ if [ ! -f "$image" ]; then
     # Without root, disk.sh works there under another user id.
     chmod 755 "$work"
     "$disk" "$work" debian >&2
-    qemu-img convert -c -f raw -O qcow2 "$work/debian.raw" "$work/debian.qcow2"
+    # Not compressed: that takes minutes to unpack on an emulated host.
+    qemu-img convert -f raw -O qcow2 "$work/debian.raw" "$work/debian.qcow2"
     rm -f "$out"/debian-*.qcow2
     mv "$work/debian.qcow2" "$image"
 fi

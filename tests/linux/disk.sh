@@ -35,6 +35,7 @@ menuentry "Debian" {
 }
 MENU
 cp -r "$work/files/." "$1"
+[ ! -d "$work/files/etc/initramfs-tools" ] || chroot "$1" update-initramfs -u
 chroot "$1" grub-mkimage -O i386-pc -p "(hd0,msdos1)/boot/grub" -o /boot/grub/core.img biosdisk part_msdos ext2
 cp "$1/boot/grub/core.img" "$1/usr/lib/grub/i386-pc/boot.img" "$work/"
 rm -rf "$1"/var/cache/apt/*.bin "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/*

@@ -38,7 +38,7 @@ const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 pub struct Plan {
     pub nodes: u8,
     pub image: Image,
-    /// The qcow2 image of the Debian guest, if the nodes are to have it.
+    /// The qcow2 image of the Debian guest, if the storage host is to have it.
     pub debian: Option<PathBuf>,
     /// For disks and logs; made anew.
     pub directory: PathBuf,
@@ -73,10 +73,10 @@ impl Lab {
             bail!("a lab has 1 to {NODES_MAX} nodes");
         }
         let mut lab = Self::empty(&plan.directory)?;
-        lab.add(plan, Spec::of(Role::Storage, STORAGE, 100))?;
+        let storage = Spec::of(Role::Storage, STORAGE, 100);
+        lab.add(plan, Spec { extra_disk: plan.debian.clone(), ..storage })?;
         for index in 1..=plan.nodes {
-            let node = Spec::of(Role::Node, &format!("node{index}"), index);
-            lab.add(plan, Spec { extra_disk: plan.debian.clone(), ..node })?;
+            lab.add(plan, Spec::of(Role::Node, &format!("node{index}"), index))?;
         }
         Ok(lab)
     }

@@ -57,7 +57,7 @@ enum Command {
         /// Leave it running in the background; `lab down` ends it.
         #[arg(long)]
         keep: bool,
-        /// Give the nodes the image for the step `vm NAME from a debian image`.
+        /// Provide the image for the step `vm NAME from a debian image`.
         #[arg(long)]
         debian: bool,
         #[arg(long, hide = true, conflicts_with = "keep")]

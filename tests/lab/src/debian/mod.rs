@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::cluster::{any_well, bell_json, bell_within};
 use crate::lab::{Lab, STORAGE};
 
-/// The qcow2 image, which nodes have as their fourth disk.
+/// The qcow2 image, which the storage host has as its fourth disk.
 const IMAGE_DEVICE: &str = "/dev/vdd";
 const RECORDS: &str = "/var/lib/lab-records";
 /// Where `tests/linux/disk.sh` puts the partition.
@@ -43,17 +43,18 @@ pub fn ensure_image(script: &Path, directory: &Path) -> Result<PathBuf> {
 /// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
 pub fn create_vm(lab: &mut Lab, name: &str) -> Result<String> {
     let from = any_well(lab)?;
-    lab.exec_ok(&from, &["test", "-b", IMAGE_DEVICE], COMMAND_TIMEOUT)
+    lab.exec_ok(STORAGE, &["test", "-b", IMAGE_DEVICE], COMMAND_TIMEOUT)
         .context("this lab has no Debian image: end it, and start it with `lab up --debian`")?;
     lab.exec_ok(STORAGE, &["sh", "-c", START_PEER], COMMAND_TIMEOUT)?;
     for node in lab.nodes() {
         lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
     }
-    let path = format!("/srv/bellwether/{name}.raw");
+    // On the NFS server itself: through an emulated node and network the import takes seven minutes.
+    let path = format!("/export/{name}.raw");
     let import = ["disk", "import", IMAGE_DEVICE, "--format", "qcow2", "--to", &path];
-    let imported = bell_within(lab, &from, &import, IMPORT_TIMEOUT)?;
+    let imported = bell_within(lab, STORAGE, &import, IMPORT_TIMEOUT)?;
     lab.note(imported.trim());
-    let disk = format!("path={path},format=raw");
+    let disk = format!("path=/srv/bellwether/{name}.raw,format=raw");
     let hardware = ["--memory", "256M", "--disk", &disk, "--nic", "bridge=br0"];
     let made =
         bell_json(lab, &from, &[&["vm", "create", name, "--start"][..], &hardware].concat())?;
