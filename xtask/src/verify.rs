@@ -12,14 +12,17 @@ use crate::{check_deps, cluster, lab, setup, sim};
 const TEST_HELP: &str = "\
 Set up, build, and run all tests.
 
-Usage: cargo xtask test
+Usage: cargo xtask test [--full]
 
 Unit and property tests of all crates, the test guest's own, clusters of real processes on
 /dev/kvm, 2000 seeds of the simulator, and the lab's standard scenarios on hosts under emulation.
 Installs missing packages first. Runs cargo-nextest if it is there, else `cargo test`.
 
-Without /dev/kvm the tests that start VMs run on an emulated host that has one, which takes longer, and
-the lab's scenarios take the place of the clusters of processes.";
+Without /dev/kvm only the lab's scenarios run VMs, and the clusters of processes are not run.
+
+Options:
+  --full  Without /dev/kvm, also run the other tests that start VMs, on an emulated host that has
+          one. That adds half an hour or more";
 
 const VERIFY_HELP: &str = "\
 What CI runs, read-only: formatting, lints, dependency rules, licences, then all tests.
@@ -30,11 +33,11 @@ Options:
   --static  Leave the tests out";
 
 pub fn test(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &[], TEST_HELP)? {
+    if !options(arguments, &["--full"], TEST_HELP)? {
         return Ok(());
     }
     setup::ensure_test_packages()?;
-    run_tests()
+    run_tests(arguments.contains(&"--full"))
 }
 
 pub fn verify(arguments: &[&str]) -> Result<()> {
@@ -49,7 +52,7 @@ pub fn verify(arguments: &[&str]) -> Result<()> {
     if arguments.contains(&"--static") {
         return Ok(());
     }
-    run_tests()
+    run_tests(false)
 }
 
 fn check_statically() -> Result<()> {
@@ -69,7 +72,7 @@ fn check_statically() -> Result<()> {
     }
 }
 
-fn run_tests() -> Result<()> {
+fn run_tests(is_full: bool) -> Result<()> {
     let started = Instant::now();
     let kvm = setup::check_kvm();
     if let Err(error) = &kvm {
@@ -86,22 +89,23 @@ fn run_tests() -> Result<()> {
         true => run_nextest(kvm.is_ok()),
         false => run_cargo_test(kvm.is_ok()),
     }?;
-    if kvm.is_err() {
+    if kvm.is_err() && is_full {
         lab::tests_with_vms()?;
     }
     sim::standard_set()?;
     let lab = Instant::now();
     lab::standard_set()?;
     eprintln!("lab: {} s", lab.elapsed().as_secs());
-    eprintln!("all tests passed in {} s, the build included", started.elapsed().as_secs());
+    let which = if kvm.is_ok() { "all tests" } else { "the tests that were run" };
+    eprintln!("{which} passed in {} s, the build included", started.elapsed().as_secs());
     Ok(())
 }
 
 /// Of `xtask/nextest.toml`: leaves out what needs a KVM.
 const PROFILE_WITHOUT_KVM: &str = "without-kvm";
 const WITHOUT_KVM: &str = "\
-So the tests that start VMs run on an emulated host, whose processors have AMD-V, and the lab's scenarios \
-take the place of the clusters of processes (tests/cluster), which are not run.";
+So VMs run only in the lab's scenarios, on emulated hosts. The other tests that start VMs are SKIPPED unless \
+you give `cargo xtask test --full`, and the clusters of processes (tests/cluster) are not run.";
 
 fn run_nextest(has_kvm: bool) -> Result<()> {
     let config = root().join("xtask/nextest.toml");
