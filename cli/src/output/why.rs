@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bellwether_proto::v1;
 use serde_json::{Value, json};
 
-use super::ToJson;
 use super::table::{Sheet, Table, event_line, memory, or_dash};
 use super::time::{coarse, duration_us, local};
+use super::{ToJson, escape};
 
 /// So many VMs that would not run are named for people.
 const STUCK_MAX: usize = 50;
@@ -16,7 +16,7 @@ const KEEPS_RUNNING: &str = "keeps running on ";
 
 pub fn forecast(told: &v1::Forecast) -> String {
     if !told.refused.is_empty() {
-        return format!("It would be refused: {}", told.refused);
+        return format!("It would be refused: {}", escape(&told.refused));
     }
     let (staying, down): (Vec<_>, Vec<_>) = told
         .stuck
@@ -91,7 +91,7 @@ fn moves(moves: &[v1::ForecastMove]) -> String {
 fn with_reasons(heading: &str, stuck: &[&v1::ForecastStuck]) -> String {
     let mut text = String::from(heading);
     for one in stuck.iter().take(STUCK_MAX) {
-        text.push_str(&format!("\n  {}: {}", one.vm, one.reason));
+        text.push_str(&format!("\n  {}: {}", one.vm, escape(&one.reason)));
     }
     if stuck.len() > STUCK_MAX {
         text.push_str(&format!("\n  and {} more; -o json names them", stuck.len() - STUCK_MAX));
@@ -164,10 +164,11 @@ pub fn task_explanation(told: &v1::TaskExplanation) -> String {
     }
     for (number, line) in task.log.iter().enumerate() {
         let order = (line.at_ms, (told.events.len() + number) as u64);
-        lines.insert(order, format!("step  {}  {}", local(line.at_ms), line.text));
+        lines.insert(order, format!("step  {}  {}", local(line.at_ms), escape(&line.text)));
     }
     let lines: String = lines.into_values().map(|line| format!("  {line}\n")).collect();
-    let error = if task.error.is_empty() { String::new() } else { format!(": {}", task.error) };
+    let error =
+        if task.error.is_empty() { String::new() } else { format!(": {}", escape(&task.error)) };
     format!(
         "Task {}: {} of VM {}, asked for by {}, {}{error}\n{lines}",
         task.id, task.kind, task.vm_name, task.requested_by, task.outcome

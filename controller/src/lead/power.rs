@@ -323,7 +323,7 @@ fn settings(controller: &Controller, device: Device, node: &str) -> PathBuf {
 }
 
 fn settings_in(directory: &Path, node: &str) -> PathBuf {
-    directory.join(format!("{node}.toml"))
+    bellwether_input::locate(&directory.join(format!("{node}.toml")))
 }
 
 /// The settings in a file, if there is one. Where nobody can tell, there may be, so that is an error.
@@ -343,7 +343,7 @@ fn explain(path: &Path, error: &ConfigError) -> String {
         {
             format!(
                 "{error}; it is for the controller: chown -R bellwether {}",
-                directory.display()
+                bellwether_types::text::shell_word(directory)
             )
         }
         _ => error.to_string(),

@@ -16,6 +16,7 @@ use bellwether_fencer::device::{Watchdog, look_up};
 use bellwether_fencer::facts::Facts;
 use bellwether_fencer::fencer::{Fencer, make_punctual};
 use bellwether_fencer::journal::{Level, log};
+use bellwether_types::text::Escaped;
 use clap::Parser;
 use serde_json::{Value, json};
 
@@ -31,7 +32,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bellwether-fencer: {error:#}");
+            eprintln!("bellwether-fencer: {}", Escaped(format_args!("{error:#}")));
             ExitCode::FAILURE
         }
     }

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use bellwether_input::read_text;
 
 use super::Scenario;
 
@@ -19,7 +20,7 @@ pub struct Library {
 impl Library {
     pub fn read(directory: &Path) -> Result<Self> {
         let path = directory.join(STANDARD);
-        let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+        let text = read_text(&path).with_context(|| format!("read {}", path.display()))?;
         let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
         let standard = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
         Ok(Self { directory: directory.to_owned(), standard })
@@ -53,7 +54,7 @@ impl Library {
     pub fn print(&self, output: &mut impl Write) -> Result<()> {
         for name in self.names() {
             let star = if self.standard.contains(&name) { "*" } else { " " };
-            let text = fs::read_to_string(self.path(&name))?;
+            let text = read_text(&self.path(&name))?;
             let about = text.lines().next().and_then(|line| line.strip_prefix("# "));
             writeln!(output, "{star} {name:<28} {}", about.unwrap_or_default())?;
         }

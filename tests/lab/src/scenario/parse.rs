@@ -203,7 +203,7 @@ const DEFAULT_WITHIN: Duration = Duration::from_secs(60);
 
 impl Scenario {
     pub fn read(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path)
+        let text = bellwether_input::read_text(path)
             .with_context(|| format!("read scenario {}", path.display()))?;
         let lines = Self::parse(&text).with_context(|| format!("scenario {}", path.display()))?;
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
