@@ -1,15 +1,16 @@
 //! An open disk. Of a raw one sector n is at byte 512 n of a file or block device; a qcow2 image is only
 //! read (ADR 0026).
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_types::{Discard, DiskFormat, DiskSpec};
@@ -113,11 +114,8 @@ impl Disk {
         let access = if spec.read_only { "reading" } else { "reading and writing" };
         let is_nfs = statfs(&path).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
         let caching = if is_nfs { Caching::None } else { caching };
-        let file = OpenOptions::new()
-            .read(true)
-            .write(!spec.read_only)
-            .custom_flags(if caching == Caching::None { libc::O_DSYNC } else { 0 })
-            .open(&path)
+        let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
+        let file = DiskLock::open(&path, spec.read_only, flags)
             .map_err(|source| DiskError::Open { path: path.clone(), access, source })?;
         let for_syncs = open_again(&file, spec.read_only).map_err(|source| DiskError::Open {
             path: path.clone(),
@@ -374,7 +372,7 @@ fn logical_block_bytes(file: &File) -> Option<u64> {
 /// The same file, and not what its path may name by now.
 fn open_again(file: &File, read_only: bool) -> io::Result<File> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    OpenOptions::new().read(true).write(!read_only).open(path)
+    DiskLock::open(Path::new(&path), read_only, 0)
 }
 
 /// All I/O of an image goes through the disk's own open file, which has the lock.
