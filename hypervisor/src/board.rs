@@ -41,6 +41,8 @@ pub struct View {
     pub reason: String,
     /// Why the guest is held for its claim, or waits for its locks, while it is.
     pub claim_fault: String,
+    /// Names a disk file that was deleted or replaced, and how to rescue it; empty if there is none.
+    pub disk_warning: String,
     pub locked: bool,
     pub sealed: Option<Sealed>,
     /// What the claim says that was handed over.
@@ -87,6 +89,8 @@ impl View {
             self.claim_fault.clone()
         } else if held(Hold::Administrator) {
             "administrator".into()
+        } else if !self.disk_warning.is_empty() {
+            return ("running", format!("disk-file: {}", self.disk_warning));
         } else {
             // A save in progress is still running: it ends in sealed or as if nothing had been.
             return ("running", String::new());
@@ -106,6 +110,7 @@ impl Default for Board {
             phase: Phase::Empty,
             reason: String::new(),
             claim_fault: String::new(),
+            disk_warning: String::new(),
             locked: false,
             sealed: None,
             handover: None,

@@ -53,8 +53,7 @@ pub struct Claimant {
     pub vm_id: VmId,
     /// No claim for a VMM that works alone.
     pub claim_path: Option<PathBuf>,
-    /// How long the claim's storage leaves its locks to a host that it does not hear from; none where
-    /// they end with the host.
+    /// Overrides the lease that the claim's mount reports: how long its server keeps a silent host's locks.
     pub lease: Option<Duration>,
     pub node_id: NodeId,
     pub boot_id: BootId,
@@ -163,8 +162,19 @@ impl Locks {
 
     /// Locks a disk that is to be added, at once or not at all.
     pub fn add(&mut self, disk: &Disk) -> Result<(), LockError> {
-        self.disks.push(lock(disk, self.claimant.key(self.epoch))?);
+        self.disks.push(self.lock_disk(disk)?);
         Ok(())
+    }
+
+    /// Locks a disk without waiting, and without keeping the lock.
+    pub fn lock_disk(&self, disk: &Disk) -> Result<(PathBuf, DiskLock), LockError> {
+        Ok(lock(disk, self.claimant.key(self.epoch))?)
+    }
+
+    /// Keeps a lock in place of the one on the file that had this path before.
+    pub fn replace(&mut self, (path, lock): (PathBuf, DiskLock)) {
+        self.let_go(&path);
+        self.disks.push((path, lock));
     }
 
     /// Locks the disks of a machine that has got others before its guest goes on.

@@ -8,6 +8,7 @@ use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bellwether_claim::console_log::ConsoleKind;
 use bellwether_memory::{GuestRam, RamError};
 use bellwether_statefile::StateKey;
 use bellwether_types::{CpuModel, DiskSpec, Processor, VmId, VmSpec};
@@ -36,6 +37,9 @@ use crate::kvm::{GuestBus, KvmError, LongMode, Vcpu, Vm, cpuid};
 use crate::layout;
 use crate::units::{Devices, Host, Plugs, Unit};
 use crate::vcpus::{EndSink, Vcpus};
+
+/// The name of a VM that belongs to no cluster.
+pub const STANDALONE_NAME: &str = "standalone";
 
 /// Why a machine cannot be built or booted.
 #[derive(Debug, thiserror::Error)]
@@ -272,10 +276,13 @@ impl Machine {
 
     /// Makes a disk larger, and tells the guest.
     pub fn resize_disk(&self, path: &Path, bytes: u64) -> Result<(), DiskError> {
-        let disks = self.plugs.disks();
-        let unit = disks.iter().find(|unit| unit.device.disk().path() == path);
-        let unit = unit.ok_or_else(|| DiskError::Absent { path: path.to_path_buf() })?;
-        unit.device.resize(bytes)
+        self.plugs.disk_at(path)?.0.device.resize(bytes)
+    }
+
+    /// The output of the serial port and of the virtio console.
+    pub fn consoles(&self) -> [(ConsoleKind, &Arc<Console>); 2] {
+        let virtio = self.ports.device.terminal().console();
+        [(ConsoleKind::Serial, self.serial.console()), (ConsoleKind::Virtio, virtio)]
     }
 
     /// Has the devices woken whenever the gate opens.

@@ -198,6 +198,15 @@ impl Plugs {
         self.lock().disks.clone()
     }
 
+    /// The disk with this path, and its specification.
+    pub fn disk_at(&self, path: &Path) -> Result<(Arc<Unit<Block>>, DiskSpec), DiskError> {
+        let plugged = self.lock();
+        let mut disks = plugged.disks.iter().zip(&plugged.devices.disks);
+        let found = disks.find(|(_, spec)| spec.path == path);
+        let (unit, spec) = found.ok_or_else(|| DiskError::Absent { path: path.to_owned() })?;
+        Ok((Arc::clone(unit), spec.clone()))
+    }
+
     pub fn nics(&self) -> Vec<Arc<Unit<Net>>> {
         self.lock().nics.clone()
     }

@@ -10,6 +10,7 @@ mod common;
 mod cpu_reset;
 mod dirty_log;
 mod disk_errors;
+mod disk_files;
 mod disk_queue;
 mod driver;
 mod fencing;

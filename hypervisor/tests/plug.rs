@@ -115,7 +115,11 @@ async fn a_guest_that_goes_on_elsewhere_finds_the_disks_that_it_knows() {
     let mut target = Vmm::created(directory.path(), &config.clone().with_disk(&second)).await;
     // Who takes over looks into the claim first.
     target.client.lock(LockRequest { epoch: 2, wait_ms: 0 }).await.unwrap();
-    target.client.load(LoadRequest { file: Some(file), fit: true, host_tsc: false }).await.unwrap();
+    target
+        .client
+        .load(LoadRequest { file: Some(file), fit: true, ..Default::default() })
+        .await
+        .unwrap();
     target.start(2).await.unwrap();
     assert!(target.console().await.number("journal").await > 2);
     let told = target.client.plug(PlugRequest { wanted: None }).await.unwrap().into_inner();

@@ -253,6 +253,10 @@ impl Vmm for StandIn {
         Err(Status::unimplemented("the stand-in has no disks to bring back"))
     }
 
+    async fn reopen_disk(&self, _: Request<v1::ReopenDiskRequest>) -> Answered<v1::VmmStatus> {
+        Err(Status::unimplemented("the stand-in opens no disks"))
+    }
+
     async fn sample_dirty_rate(
         &self,
         _: Request<v1::SampleDirtyRateRequest>,

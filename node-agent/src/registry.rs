@@ -126,6 +126,10 @@ impl Registry {
         self.node.cluster
     }
 
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
     pub fn boot_id(&self) -> BootId {
         self.node.boot_id
     }

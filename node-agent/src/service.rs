@@ -1,10 +1,12 @@
 //! The Agent service: from the wire to the owners and back. See `agent.proto`.
 
 mod checkpoint;
+mod files;
 mod pre_copy;
+mod selftest;
 mod trial;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +14,20 @@ use std::time::Duration;
 use bellwether_agent_core::{Answer, Order};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
-use bellwether_types::VmSpec;
+use bellwether_types::{ClusterId, VmSpec};
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::inspect;
 use crate::owner::{Command, Details, Prepare, Reply, Secret};
 use crate::registry::Registry;
-use crate::wire;
+use crate::{inspect, storage, wire};
 
 /// The longest that an order may ask to wait for locks.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Looking at kernel, disks and storage; storage that takes longer is a problem of its own.
 const INSPECT_MAX: Duration = Duration::from_secs(10);
+/// How long the storage may take to answer a request that needs no VMM.
+const STORAGE_MAX: Duration = Duration::from_secs(10);
 /// How long a console may take to say which VM it is for.
 const CONSOLE_HELLO_MAX: Duration = Duration::from_secs(10);
 
@@ -64,6 +67,36 @@ fn unexpected(reply: &Reply) -> Status {
 
 fn wait_of(ms: u64) -> Duration {
     Duration::from_millis(ms).min(LOCK_WAIT_MAX)
+}
+
+/// Runs `work` in a thread that the storage may block. `which` names that storage in the error.
+async fn blocking<T: Send + 'static>(
+    which: &str,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    match tokio::time::timeout(STORAGE_MAX, tokio::task::spawn_blocking(work)).await {
+        Ok(Ok(outcome)) => outcome,
+        Ok(Err(error)) => Err(Status::internal(error.to_string())),
+        Err(_) => Err(Status::failed_precondition(format!(
+            "the storage {which} has not answered for {} s; check its mount on this node",
+            STORAGE_MAX.as_secs()
+        ))),
+    }
+}
+
+/// The same, after checking that `root` is the cluster's storage.
+async fn on_storage<T: Send + 'static>(
+    root: PathBuf,
+    cluster: ClusterId,
+    work: impl FnOnce(&Path) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let which = root.display().to_string();
+    let checked = move || {
+        storage::require_dirs(&root, cluster)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        work(&root)
+    };
+    blocking(&which, checked).await
 }
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -265,6 +298,46 @@ impl Agent for AgentService {
             Reply::Plugged(plugged) => Ok(Response::new(plugged)),
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn reopen_vm_disk(
+        &self,
+        request: Request<v1::ReopenVmDiskRequest>,
+    ) -> Answered<v1::ReopenVmDiskReply> {
+        let v1::ReopenVmDiskRequest { order, path } = request.into_inner();
+        let details = Details::ReopenDisk(v1::ReopenDiskRequest { path });
+        match self.order(order, Order::Adjust, details).await? {
+            Reply::Answer(Answer::Done) => Ok(Response::new(v1::ReopenVmDiskReply {})),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn accept_saved_disk(
+        &self,
+        request: Request<v1::AcceptSavedDiskRequest>,
+    ) -> Answered<v1::AcceptSavedDiskReply> {
+        files::accept(request.into_inner(), self.registry.cluster()).await?;
+        Ok(Response::new(v1::AcceptSavedDiskReply {}))
+    }
+
+    async fn identify_disks(
+        &self,
+        request: Request<v1::IdentifyDisksRequest>,
+    ) -> Answered<v1::IdentifyDisksReply> {
+        files::identify(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_console_log(
+        &self,
+        request: Request<v1::ReadConsoleLogRequest>,
+    ) -> Answered<v1::ConsoleLog> {
+        files::read_console_log(request.into_inner(), self.registry.cluster())
+            .await
+            .map(Response::new)
+    }
+
+    async fn selftest(&self, request: Request<v1::SelftestRequest>) -> Answered<v1::SelftestReply> {
+        selftest::run(self.registry.node(), request.into_inner()).await.map(Response::new)
     }
 
     async fn sample_vm(&self, request: Request<v1::SampleVmRequest>) -> Answered<v1::DirtyRate> {

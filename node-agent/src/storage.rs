@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bellwether_claim::identity::ACCEPTED_SUFFIX;
 use bellwether_member::{STORAGE_MARK, storage_owner};
 use bellwether_types::{ClusterId, Epoch, VmId};
 
@@ -132,9 +133,12 @@ pub fn remove_states(
             source,
         })?;
         let path = entry.path();
-        let old = state_file_epoch(vm, &path).is_some_and(|epoch| epoch <= up_to);
-        if old && !in_use.contains(&path) {
+        let is_old = |path: &Path| state_file_epoch(vm, path).is_some_and(|epoch| epoch <= up_to);
+        let accepted_for = path.to_str().and_then(|path| path.strip_suffix(ACCEPTED_SUFFIX));
+        if is_old(&path) && !in_use.contains(&path) {
             removed += u64::from(remove_state(&path)?);
+        } else if accepted_for.is_some_and(|state_file| is_old(Path::new(state_file))) {
+            remove_state(&path)?;
         }
     }
     Ok(removed)
@@ -278,14 +282,16 @@ mod tests {
         let kept = [
             used.clone(),
             name(vm(), "3.1.state"),
+            name(vm(), "3.1.state.accepted"),
             name(other, "1.1.state"),
             name(vm(), "1.1.tmp"),
         ];
-        for path in kept.iter().chain([&old]) {
+        let accepted = name(vm(), "1.1.state.accepted");
+        for path in kept.iter().chain([&old, &accepted]) {
             std::fs::write(path, "x").unwrap();
         }
         assert_eq!(remove_states(storage, vm(), Epoch(2), &[used]).unwrap(), 1);
-        assert!(!old.exists());
+        assert!(!old.exists() && !accepted.exists());
         assert!(kept.iter().all(|path| path.exists()));
     }
 }

@@ -18,8 +18,8 @@ pub use disk::{ImageCommand, ImportArgs};
 pub use node::{ConfirmDown, NodeCommand};
 pub use rules::{ClusterSet, RuleArgs, SetArgs};
 pub use vm::{
-    CheckpointCommand, ConsoleArgs, CreateArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, OnNode,
-    RestoreCheckpoint, SureArgs, VmCommand, VmName,
+    CheckpointCommand, ConsoleArgs, CreateArgs, DiskArgs, DiskCommand, LogArgs, NicArgs,
+    NicCommand, OnNode, RestoreCheckpoint, SureArgs, VmCommand, VmName,
 };
 pub use watch::{EventCommand, EventList, TaskCommand};
 pub use why::{ExplainCommand, WhatIfCommand};

@@ -60,6 +60,8 @@ pub enum VmCommand {
     #[command(after_help = "Example:\n  bell vm stop web-1 --yes")]
     Stop(SureArgs),
     /// Shut a VM down and start it again, on the node that suits best
+    ///
+    /// The guest is asked to shut down. For a guest that hangs, give --stop.
     #[command(
         visible_alias = "restart",
         alias = "reset",
@@ -120,9 +122,21 @@ pub enum VmCommand {
     ///
     /// Without a terminal it copies: standard input to the guest, the guest's output to standard
     /// output, until the console ends, --until is seen, or --for has passed.
+    ///
+    /// The console follows the VM through migrations. When the guest stops, it ends and says why.
     #[command(after_help = "Examples:\n  bell vm console web-1\n  \
         bell vm console web-1 --until login: --for 30s")]
     Console(ConsoleArgs),
+    /// Print the guest's recent console output, including that from before a crash, restart or migration
+    ///
+    /// The log is kept on the shared storage until the VM is deleted: at least the last 128 KiB of each of the
+    /// last 16 starts and migrations, of which this prints at most 1 MiB. At a terminal, control sequences are
+    /// left out. To follow new output, use `bell vm console`.
+    #[command(
+        visible_alias = "logs",
+        after_help = "Examples:\n  bell vm log web-1\n  bell vm log web-1 -n 50"
+    )]
+    Log(LogArgs),
     /// Remove a stopped VM from the cluster; its disks stay where they are
     ///
     /// The memory of a saved VM goes with it; then this asks first.
@@ -151,8 +165,9 @@ pub enum CheckpointCommand {
     List(VmName),
     /// Bring a VM back to a checkpoint, and let it go on from there
     ///
-    /// Everything that it has written since is lost, on all disks that it had then. So this asks first, and a VM
-    /// that runs is left alone, unless you say --stop. The checkpoint stays, and can be restored again.
+    /// Everything that it has written since is lost, on all disks that it had then. Its memory size, CPUs, disks
+    /// and NICs also become what they were. So this lists those changes and asks first, and a running VM is left
+    /// alone unless you give --stop. The checkpoint stays, and can be restored again.
     #[command(after_help = "Examples:\n  bell vm checkpoint restore web-1 before-upgrade\n  \
         bell vm checkpoint restore web-1 before-upgrade --stop --yes")]
     Restore(RestoreCheckpoint),
@@ -210,6 +225,24 @@ pub enum DiskCommand {
         /// Its new size, like 40G or 1.5T
         #[arg(value_parser = parse::disk_mib)]
         size: u64,
+    },
+    /// Accept a disk file that was replaced or changed on purpose
+    ///
+    /// A running VM cannot be saved or migrated once a disk's path names another file than the one it has open.
+    /// This switches the guest to the new file, which must have the same size. Whatever is only in the old file
+    /// is lost, so pause the VM while you copy it.
+    ///
+    /// A saved VM is not restored on a disk that was written or replaced since the save. This allows it for the
+    /// file as it is now. Do that only if the content is the same, for example after moving the storage:
+    /// otherwise the guest corrupts its file systems, and `bell vm discard` is the safe way.
+    ///
+    /// A stopped VM needs neither: it boots from whatever file is there.
+    #[command(after_help = "Example:\n  bell vm disk accept web-1 /srv/bellwether/web-1.raw")]
+    Accept {
+        #[command(flatten)]
+        vm: SureArgs,
+        /// The image, as `bell vm show` names it
+        path: String,
     },
     /// Take a disk away, also from a VM that runs: unmount it first
     ///
@@ -375,6 +408,18 @@ pub struct CreateArgs {
     pub start: bool,
     #[command(flatten)]
     pub rules: RuleArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct LogArgs {
+    /// Name or id
+    pub vm: String,
+    /// The virtio console, for a Linux guest with `console=hvc0`, instead of the serial port
+    #[arg(long)]
+    pub hvc0: bool,
+    /// Print only the last N lines
+    #[arg(short = 'n', long, value_name = "N")]
+    pub lines: Option<usize>,
 }
 
 #[derive(Args, Debug)]

@@ -8,7 +8,7 @@ use super::vm::{act, finish, get, wait_for};
 use crate::args::{CheckpointCommand, RestoreCheckpoint, SureArgs};
 use crate::client::Cluster;
 use crate::exit::{Exit, Failure};
-use crate::output::{ToJson, checkpoints, local};
+use crate::output::{ToJson, checkpoints, escape, local};
 
 pub async fn run(session: &Session<'_>, command: CheckpointCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -97,6 +97,13 @@ fn confirm_restore(
     let place = on.as_ref().map(|node| format!(" --on {node}")).unwrap_or_default();
     let command = format!("vm checkpoint restore {vm} {name}{option}{place}");
     let instead = format!("`bell vm checkpoint list {vm}` shows what there is");
+    // Also with --yes, so that a script's log shows it.
+    if !checkpoint.restore_changes.is_empty() {
+        session.output.note("Restoring this checkpoint also changes the VM:");
+    }
+    for change in &checkpoint.restore_changes {
+        session.output.note(&format!("  {}", escape(change)));
+    }
     session.confirm(*yes, &command, &question, &instead)
 }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod context;
 mod disk;
 mod event;
+mod log;
 mod node;
 mod simulate;
 mod task;

@@ -8,14 +8,14 @@ use bellwether_types::{LinkState, Mac, NodeId};
 use serde_json::json;
 use tonic::{Response, Status};
 
-use super::{Session, check_tasks, checkpoint, node};
+use super::{Session, check_tasks, checkpoint, log, node};
 use crate::args::{
     CreateArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, OnNode, SetArgs, SureArgs, VmCommand,
     VmName,
 };
 use crate::client::{Client, Cluster};
 use crate::console;
-use crate::exit::{Failure, Subject};
+use crate::exit::{Exit, Failure, Subject};
 use crate::output::{
     ToJson, checkpoint_summary, escape, migration, migration_plan, vm as vm_sheet, vms as vms_table,
 };
@@ -50,6 +50,10 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         }
         VmCommand::Reboot { vm, stop } => reboot(session, &cluster, vm, stop).await,
         VmCommand::Console(args) => console::run(session, &cluster, &args).await,
+        VmCommand::Log(args) => log::run(session, &cluster, args).await,
+        VmCommand::Disk(DiskCommand::Accept { vm, path }) => {
+            accept_disk(session, &cluster, vm, path).await
+        }
         VmCommand::Delete(args) => delete(session, &cluster, &args).await,
         VmCommand::Discard(args) => discard(session, &cluster, &args).await,
         VmCommand::Migrate { vm, to, dry_run: true } => {
@@ -121,6 +125,7 @@ async fn change(
         | VmCommand::Reboot { .. }
         | VmCommand::Checkpoint(_)
         | VmCommand::Console(_)
+        | VmCommand::Log(_)
         | VmCommand::Discard(_)
         | VmCommand::Delete(_) => Err(Failure::usage("this verb does not change the VM's state")),
     }
@@ -154,7 +159,16 @@ async fn reboot(
         false => VmCommand::Shutdown(VmName { vm: vm.clone() }),
     };
     let reply = change(session, cluster, off).await?;
-    wait_for(session, cluster, &reply).await?;
+    let force =
+        format!("if the guest hangs, `bell vm reboot {word} --stop` resets it without asking");
+    if !stop && reply.task != 0 && !session.output.is_json() {
+        session.output.note(&format!("waiting for the guest to shut down; {force}"));
+    }
+    let off = wait_for(session, cluster, &reply).await;
+    off.map_err(|failure| match failure.exit {
+        Exit::Refused if !stop => failure.remedy(force),
+        _ => failure,
+    })?;
     let reply = change(session, cluster, VmCommand::Start(OnNode { vm, on: None })).await?;
     finish(session, cluster, reply).await
 }
@@ -285,7 +299,7 @@ fn disk_change(command: &DiskCommand) -> Option<(String, v1::HardwareChanges)> {
         DiskCommand::Remove { vm, path } => {
             (vm, v1::HardwareChanges { remove_disks: vec![path.clone()], ..none })
         }
-        DiskCommand::Resize { .. } => return None,
+        DiskCommand::Resize { .. } | DiskCommand::Accept { .. } => return None,
     };
     Some((vm.clone(), hardware))
 }
@@ -318,6 +332,25 @@ async fn resize(
     let request = v1::ResizeDiskRequest { vm: vm.clone(), disk };
     let reply =
         act(cluster, "change", &vm, request, async |mut c, r| c.resize_disk(r).await).await?;
+    finish(session, cluster, reply).await
+}
+
+async fn accept_disk(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    SureArgs { vm, yes }: SureArgs,
+    path: String,
+) -> Result<(), Failure> {
+    let (name, file) = (shell_word(&vm), shell_word(&path));
+    let question = format!(
+        "Let VM {name} continue on the file that is now at {file}? If its content is not what the guest last \
+         wrote, data is lost and the guest can corrupt its file systems."
+    );
+    let instead = "`bell vm disk accept --help` explains when this is safe";
+    session.confirm(yes, &format!("vm disk accept {name} {file}"), &question, instead)?;
+    let request = v1::AcceptDiskRequest { vm: vm.clone(), path };
+    let call = async |mut c: Client, r| c.accept_disk(r).await;
+    let reply = act(cluster, "accept a disk of", &vm, request, call).await?;
     finish(session, cluster, reply).await
 }
 

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The end of standard input ends only the input: what the guest prints goes on, until its console
-//! ends, the text is seen, the time has passed, or a person types Ctrl-].
+//! ends, the text is seen, the time has passed, or a person types Ctrl-]. The controller follows the VM
+//! through migrations, and says in a notice why the console ends.
 
 mod search;
 mod terminal;
@@ -25,6 +26,7 @@ use crate::args::ConsoleArgs;
 use crate::client::{Cluster, unreachable};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure, Subject};
+use crate::output::escape;
 use search::Search;
 use terminal::RawTerminal;
 
@@ -176,6 +178,10 @@ fn show(
         session.output.note(&format!("[{} bytes of the console were lost here]\r", frame.dropped));
     }
     session.output.bytes(&frame.data)?;
+    if !frame.notice.is_empty() {
+        session.output.end_line()?;
+        session.output.note(&format!("[{}]\r", escape(&frame.notice)));
+    }
     Ok(search.is_some_and(|search| search.feed(&frame.data)))
 }
 

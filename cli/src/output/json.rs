@@ -177,10 +177,10 @@ impl ToJson for v1::Vm {
 
 impl ToJson for v1::Checkpoint {
     fn to_json(&self) -> Value {
-        let Self { name, state, at_ms, bytes, requested_by, task } = self;
+        let Self { name, state, at_ms, bytes, requested_by, task, restore_changes } = self;
         json!({
             "name": name, "state": state, "at_ms": at_ms, "bytes": bytes,
-            "requested_by": requested_by, "task": task,
+            "requested_by": requested_by, "task": task, "restore_changes": restore_changes,
         })
     }
 }

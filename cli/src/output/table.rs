@@ -254,7 +254,7 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
 pub fn checkpoints(checkpoints: &[v1::Checkpoint]) -> Table {
     let mut table = Table::new(&["NAME", "STATE", "TAKEN", "SIZE", "ASKED BY"]);
     for checkpoint in checkpoints {
-        let v1::Checkpoint { name, state, at_ms, bytes, requested_by, task: _ } = checkpoint;
+        let v1::Checkpoint { name, state, at_ms, bytes, requested_by, .. } = checkpoint;
         let is_taken = *at_ms > 0;
         table.row(vec![
             name.clone(),
@@ -520,7 +520,7 @@ pub fn event_line(event: &v1::Event) -> String {
 pub fn finding_line(finding: &v1::Finding) -> String {
     let v1::Finding { node, check, verdict, text } = finding;
     let verdict = if verdict == "failed" { "FAILED" } else { verdict };
-    escape(&format!("{verdict:6}  {node:10}  {check:11}  {text}"))
+    escape(&format!("{verdict:7}  {node:10}  {check:11}  {text}"))
 }
 
 pub fn contexts(all: &Contexts) -> Table {

@@ -259,6 +259,16 @@ fn a_reboot_starts_the_vm_when_it_is_off() {
 }
 
 #[test]
+fn a_reset_of_a_hung_guest_names_the_command_that_works() {
+    let (lab, calls) = Lab::with(Conduct::Serve);
+    let failed = lab.bell("vm reset hung");
+    let remedy = failed.stderr.lines().find(|line| line.starts_with("remedy:"));
+    assert_eq!(failed.code, 1, "{failed:?}");
+    assert!(remedy.is_some_and(|it| it.contains("`bell vm reboot hung --stop`")), "{failed:?}");
+    assert!(!calls.lock().unwrap().iter().any(|call| call.starts_with("start")), "{calls:?}");
+}
+
+#[test]
 fn what_cannot_be_taken_back_is_not_done_without_a_word() {
     let (lab, calls) = Lab::with(Conduct::Serve);
     for line in [
@@ -522,7 +532,7 @@ fn a_vm_is_created_from_words() {
     assert_eq!(calls.lock().unwrap().split_off(2), ["nodes", "create web [1, 2] start=true"]);
     assert_eq!(lab.bell(&line.replace("n2", "n9")).code, 3);
     assert_eq!(lab.bell(&line.replace("256M", "3M")).code, 2);
-    assert_eq!(lab.bell(&line.replace("256M", "256")).code, 2);
+    assert_eq!(lab.bell(&line.replace("256M", "256MB")).code, 2);
     assert_eq!(calls.lock().unwrap().len(), 3, "what cannot be is not sent");
 }
 

@@ -17,6 +17,9 @@
 //! A restart by the cluster makes no change: a VM that has crashed or lost its node comes back as it was,
 //! and finds the room that was kept for it.
 
+mod revert;
+pub mod sharing;
+
 use std::fmt;
 use std::path::{Path, PathBuf};
 

@@ -370,7 +370,7 @@ impl Vm {
     }
 
     /// What it was made of at another time, under its name and rules of today.
-    pub(crate) fn spec_of(&self, then: &VmSpec) -> VmSpec {
+    pub fn spec_of(&self, then: &VmSpec) -> VmSpec {
         let VmSpec { name, possible_owners, priority, restart, .. } = self.spec.clone();
         VmSpec { name, possible_owners, priority, restart, ..then.clone() }
     }

@@ -121,11 +121,16 @@ pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
         balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),
         next_spec: (!waiting.is_empty()).then(|| (&hardware::changed(vm, waiting).spec).into()),
         next_changes: waiting.iter().map(ToString::to_string).collect(),
-        checkpoints: state.checkpoints_of(vm.id).iter().map(checkpoint).collect(),
+        checkpoints: state
+            .checkpoints_of(vm.id)
+            .iter()
+            .map(|it| checkpoint(state, vm, it))
+            .collect(),
     }
 }
 
-fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
+fn checkpoint(state: &State, vm: &Vm, checkpoint: &Checkpoint) -> v1::Checkpoint {
+    let restore_changes = checkpoint.taken.as_ref().map(|taken| state.revert_changes(vm, taken));
     let state = match (&checkpoint.taken, checkpoint.is_coming_back) {
         (None, _) => "taking",
         (Some(_), true) => "restoring",
@@ -138,6 +143,7 @@ fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
         bytes: checkpoint.taken.as_ref().map_or(0, |taken| taken.bytes),
         requested_by: checkpoint.by.clone(),
         task: checkpoint.task.0,
+        restore_changes: restore_changes.unwrap_or_default(),
     }
 }
 

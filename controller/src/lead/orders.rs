@@ -23,7 +23,10 @@ use bellwether_types::{
 use tonic::Request;
 use tonic::transport::Channel;
 
-pub use self::direct::{adjust, inspect, sample, set_paused};
+pub use self::direct::{
+    accept_saved_disk, adjust, console_log, identify_disks, inspect, reopen_disk, sample, selftest,
+    set_paused,
+};
 use super::Leadership;
 pub use super::answers::is_unknown;
 use super::answers::{failure, if_implemented, refused, uncertain, unless_unknown_rpc};

@@ -49,7 +49,9 @@
 #![deny(unsafe_code)]
 
 mod claim;
+pub mod console_log;
 mod disk;
+pub mod identity;
 mod mount;
 mod ofd;
 pub mod record;

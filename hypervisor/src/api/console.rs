@@ -36,15 +36,19 @@ pub fn attach(
     ReceiverStream::new(output)
 }
 
-/// Sends output until the reader goes away.
+/// Sends output until the reader goes away, or the console is closed and all of it has been sent.
 async fn send_output(console: Arc<Console>, to: mpsc::Sender<Result<ConsoleOutput, Status>>) {
     let mut written = console.watch();
     let mut position = 0;
     loop {
         written.mark_unchanged();
+        let is_closed = console.is_closed();
         let chunk = console.read(position, CHUNK_BYTES);
         position = chunk.next;
         if chunk.bytes.is_empty() {
+            if is_closed {
+                return;
+            }
             tokio::select! {
                 changed = written.changed() => if changed.is_err() { return },
                 () = to.closed() => return,

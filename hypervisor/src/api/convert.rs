@@ -68,6 +68,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         arbiter,
         lease_path: path(request.lease_path),
         serial: path(request.serial_path).map_or(SerialOutput::RingOnly, SerialOutput::File),
+        console_log: path(request.console_log_directory),
         state_key: bytes_32("state_key", &request.state_key)?.map(StateKey::new),
         processor: request.processor.map(Processor::try_from).transpose()?,
         fill_bytes_per_s_max: Some(request.fill_bytes_per_s_max).filter(|rate| *rate > 0),

@@ -12,9 +12,9 @@ use bellwether_proto::v1::{
     AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
     DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
     LockRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
-    ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest, SetBalloonRequest,
-    ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply, StopRequest,
-    TakeCheckpointRequest, VmmStatus,
+    ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest,
+    SetBalloonRequest, ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply,
+    StopRequest, TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::{Epoch, StateFileRef, VmSpec};
 use tokio::sync::mpsc;
@@ -105,8 +105,8 @@ impl Vmm for Service {
     }
 
     async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadReply>, Status> {
-        let LoadRequest { file, fit, host_tsc } = request.into_inner();
-        let options = LoadOptions { fit, host_tsc };
+        let LoadRequest { file, fit, host_tsc, accept_disks } = request.into_inner();
+        let options = LoadOptions { fit, host_tsc, accept_disks };
         let file = file.ok_or_else(|| Status::invalid_argument("the field `file` is missing"))?;
         let file = StateFileRef::try_from(file)?;
         self.handle.load_waits.store(true, Ordering::SeqCst);
@@ -204,6 +204,14 @@ impl Vmm for Service {
         let wanted = request.into_inner().wanted.map(convert::to_devices).transpose()?;
         let plugged = self.ask(|reply| Command::Plug { wanted, reply }).await?;
         Ok(Response::new(convert::to_plugged(plugged)))
+    }
+
+    async fn reopen_disk(
+        &self,
+        request: Request<ReopenDiskRequest>,
+    ) -> Result<Response<VmmStatus>, Status> {
+        let path = PathBuf::from(request.into_inner().path);
+        self.ask_status(|reply| Command::ReopenDisk(path, reply)).await
     }
 
     async fn sample_dirty_rate(

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use bellwether_claim::identity::DiskVersion;
 use bellwether_statefile::AlignedBuf;
 use rustix::fs::{FallocateFlags, fallocate, ioctl_ficlone};
 
@@ -51,6 +52,10 @@ impl BringingBack {
             for (unit, file) in disks.iter().zip(&files) {
                 let disk = unit.device.disk();
                 bring_back(disk, file, pace).map_err(about(disk.path()))?;
+                // The content is the checkpoint's again, but the modification time is not.
+                if let Some(version) = DiskVersion::of(disk.file()).map_err(about(disk.path()))? {
+                    version.accept_for(&known_as).map_err(about(&known_as))?;
+                }
             }
             link(&state_file, &known_as)
         })?;

@@ -173,6 +173,10 @@ pub struct RestoreArgs {
     /// too far off. Its timers are then off by as much, until it boots again.
     #[arg(long)]
     pub host_tsc: bool,
+    /// Resume even if a disk was written or replaced since the save. That is safe only if its content is
+    /// the same, for example after you have copied it back.
+    #[arg(long)]
+    pub accept_disks: bool,
     #[command(flatten)]
     pub machine: MachineArgs,
 }

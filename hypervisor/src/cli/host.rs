@@ -1,12 +1,15 @@
 //! Running a VM in this process: the driver on its thread, API and signals on this one.
 
+use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use bellwether_claim::DiskLock;
 use bellwether_schedule::{be_ordinary, be_prompt};
 use bellwether_types::{NodeId, RestartPolicy, VmId, VmOptions, VmSpec};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,7 +26,7 @@ use crate::exit;
 use crate::kvm::kick;
 use crate::lease::Arbiter;
 use crate::locks::host_boot_id;
-use crate::machine::SerialOutput;
+use crate::machine::{STANDALONE_NAME, SerialOutput};
 
 pub fn run(args: RunArgs) -> Result<ExitCode> {
     let vm_id = match &args.vm_id {
@@ -65,7 +68,7 @@ pub fn to_spec(
     cmdline: String,
 ) -> VmSpec {
     VmSpec {
-        name: "standalone".into(),
+        name: STANDALONE_NAME.into(),
         vcpus: args.vcpus,
         memory_mib,
         kernel,
@@ -83,6 +86,12 @@ pub fn to_spec(
 pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<CreateConfig> {
     spec.validate()?;
     let claim = args.claim.as_deref().map(std::path::absolute).transpose().context("--claim")?;
+    if claim.is_some() {
+        spec.disks
+            .iter()
+            .filter(|disk| !disk.read_only)
+            .try_for_each(|disk| check_lun(&disk.path))?;
+    }
     Ok(CreateConfig {
         vm_id,
         spec,
@@ -94,10 +103,20 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
         arbiter: Arbiter::None,
         lease_path: None,
         serial: args.serial.clone().map_or(SerialOutput::RingOnly, |serial| serial.0),
+        console_log: None,
         state_key: args.state_key.as_deref().map(key::read).transpose()?,
         processor: None,
         fill_bytes_per_s_max: None,
     })
+}
+
+/// With a claim a block device is reserved, and that affects its whole LUN.
+fn check_lun(path: &Path) -> Result<()> {
+    if !path.metadata().is_ok_and(|found| found.file_type().is_block_device()) {
+        return Ok(());
+    }
+    let disk = || format!("disk {}", path.display());
+    DiskLock::check_lun(&File::open(path).with_context(disk)?).with_context(disk)
 }
 
 /// Sends a command to the driver and waits for its answer.

@@ -61,7 +61,8 @@ fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateC
 }
 
 async fn load(args: &RestoreArgs, handle: &Handle, file: StateFileRef) -> Result<()> {
-    let options = LoadOptions { fit: false, host_tsc: args.host_tsc };
+    let options =
+        LoadOptions { fit: false, host_tsc: args.host_tsc, accept_disks: args.accept_disks };
     host::ask(handle, |reply| Command::Load { file, options, reply }).await.map(drop)
 }
 

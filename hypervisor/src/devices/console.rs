@@ -19,6 +19,7 @@ pub struct OutputFile {
     pub unbuffered: bool,
 }
 
+#[derive(Default)]
 struct Ring {
     bytes: VecDeque<u8>,
     /// The number of bytes ever written.
@@ -27,6 +28,7 @@ struct Ring {
     line: Vec<u8>,
     /// The last write to the file failed, and the log has it: a guest decides how many there are.
     is_failing: bool,
+    is_closed: bool,
 }
 
 /// The output of a serial port or a console.
@@ -46,8 +48,7 @@ pub struct Chunk {
 
 impl Console {
     pub fn new(file: Option<OutputFile>) -> Self {
-        let ring =
-            Ring { bytes: VecDeque::new(), end: 0, file, line: Vec::new(), is_failing: false };
+        let ring = Ring { file, ..Ring::default() };
         Self { ring: Mutex::new(ring), changed: watch::Sender::new(0) }
     }
 
@@ -70,6 +71,17 @@ impl Console {
     /// Brings the file up to date, although the last line is unfinished.
     pub fn flush(&self) {
         self.lock().flush_line();
+    }
+
+    /// The guest has ended: flushes the file, and tells the readers that nothing more will come.
+    pub fn close(&self) {
+        self.flush();
+        self.lock().is_closed = true;
+        self.changed.send_modify(|_| {});
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.lock().is_closed
     }
 
     pub(crate) fn push(&self, bytes: &[u8]) {

@@ -35,6 +35,8 @@ pub struct CreateConfig {
     pub arbiter: Arbiter,
     pub lease_path: Option<PathBuf>,
     pub serial: SerialOutput,
+    /// The directory for the log of both consoles.
+    pub console_log: Option<PathBuf>,
     /// What its state files are encrypted with.
     pub state_key: Option<StateKey>,
     /// What the guest is to see of the processor; without it the specification and the host say.
@@ -133,6 +135,8 @@ pub enum Command {
         bytes: u64,
         reply: Reply<()>,
     },
+    /// Switches the guest to the file that a disk's path names now.
+    ReopenDisk(PathBuf, Reply<()>),
     /// Answers after about a second; the driver goes on meanwhile.
     SampleDirtyRate(Reply<DirtyRate>),
     /// Answers with the reason, after the locks are released.

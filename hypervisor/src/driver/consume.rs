@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use bellwether_claim::identity::accepted_path;
 use bellwether_memory::{RateLimit, StopSignal};
 
 const STEP_BYTES: u64 = 64 << 20;
@@ -54,6 +55,7 @@ fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
         shrink(&file, |freed| rate.take(freed, hurry))?;
     }
     drop(file);
+    let _usually_absent = remove_file(accepted_path(path));
     remove_file(path)
 }
 

@@ -8,6 +8,7 @@ use bellwether_lease::LeaseError;
 use bellwether_memory::{AheadError, PreCopyError, RestoreError, SaveError as MemoryError};
 use bellwether_statefile::StateFileError;
 
+use super::disk_files::DiskFileError;
 use crate::boot::BootError;
 use crate::devices::block::DiskError;
 use crate::devices::net::TapError;
@@ -16,7 +17,7 @@ use crate::lifecycle::Refused;
 use crate::locks::LockError;
 use crate::machine::MachineError;
 use crate::precopy::JobError;
-use crate::snapshot::{LoadError, SaveError};
+use crate::snapshot::{DiskChange, LoadError, SaveError};
 
 /// Stable kinds; the API maps each to one status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +85,8 @@ pub enum VmmError {
     #[error(transparent)]
     Machine(#[from] MachineError),
     #[error(transparent)]
+    DiskFile(#[from] DiskFileError),
+    #[error(transparent)]
     Lock(#[from] LockError),
     #[error(transparent)]
     Lease(#[from] LeaseError),
@@ -116,6 +119,12 @@ impl VmmError {
             Self::EpochNotHigher { .. } | Self::Superseded => Kind::Aborted,
             Self::MemoryLost(_) => Kind::DataLoss,
             Self::Machine(error) => machine_kind(error),
+            // No other host could resume it either.
+            Self::DiskFile(DiskFileError::Changed { change: DiskChange::Written, .. }) => {
+                Kind::DataLoss
+            }
+            Self::DiskFile(DiskFileError::Examine(error)) => io_kind(&error.source),
+            Self::DiskFile(_) => Kind::Precondition,
             Self::Lock(error) => lock_kind(error),
             Self::Lease(LeaseError::Io { source, .. }) => io_kind(source),
             Self::Lease(_) => Kind::DataLoss,

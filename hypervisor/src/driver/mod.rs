@@ -7,6 +7,7 @@
 mod checkpoint;
 mod command;
 mod consume;
+mod disk_files;
 mod error;
 mod lapse;
 mod plug;
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use bellwether_memory::{Ahead, LazyEvent};
 use bellwether_schedule::{at_leisure, be_prompt};
@@ -33,6 +35,7 @@ use sample::Sample;
 
 use crate::board::Board;
 use crate::checkpoint::{BringingBack, Taking};
+use crate::console_log;
 use crate::devices::vsock::Door;
 use crate::gate::Hold;
 use crate::kvm::GuestEnd;
@@ -41,7 +44,12 @@ use crate::lease::LeaseGuard;
 use crate::lifecycle::{self, Phase, Verb};
 use crate::locks::{Claimant, Locks};
 use crate::machine::Machine;
+use crate::periodic::Periodic;
 use crate::precopy::{Job, Spent};
+use crate::snapshot::DiskFilesV1;
+
+/// How long an ending VMM waits for the storage to take the guest's last output.
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that only the driver has.
 pub struct Driver {
@@ -77,6 +85,10 @@ pub struct Driver {
     taking: Option<Taking>,
     /// Disks on their way back to one.
     coming_back: Option<BringingBack>,
+    /// Where the console log goes once the guest starts.
+    log_directory: Option<PathBuf>,
+    console_log: Option<Periodic>,
+    disk_watch: Option<Periodic>,
     /// A load that failed half-way: this machine can only be stopped.
     is_spoiled: bool,
 }
@@ -85,6 +97,8 @@ pub struct Driver {
 #[derive(Default)]
 struct Source {
     path: Option<PathBuf>,
+    /// The disks that it was saved with.
+    disk_files: DiskFilesV1,
     is_complete: bool,
     consume: bool,
     going: Option<Consumption>,
@@ -130,6 +144,9 @@ impl Driver {
             sample: None,
             taking: None,
             coming_back: None,
+            log_directory: None,
+            console_log: None,
+            disk_watch: None,
             is_spoiled: false,
         };
         (driver, receiver, handle)
@@ -138,12 +155,26 @@ impl Driver {
     /// Serves commands until the VMM is to end; returns the reason.
     pub fn run(mut self, commands: &Receiver<Command>) -> String {
         be_prompt();
-        for command in commands {
-            if let Some(reason) = self.serve(command) {
-                return reason;
-            }
+        let ended = commands.iter().find_map(|command| self.serve(command));
+        let reason = ended.unwrap_or_else(|| self.stop("stopped"));
+        // After the locks are released, so that it adds nothing to the downtime of a migration.
+        if let Some(log) = self.console_log.take() {
+            log.finish(LAST_OUTPUT_TIMEOUT);
         }
-        self.stop("stopped")
+        reason
+    }
+
+    /// Starts the console log and the watch over the disk files once the guest runs, which it does
+    /// without them, too.
+    fn start_periodic_jobs(&mut self, epoch: u64) {
+        let (Some(machine), Phase::Running) = (&self.machine, self.phase) else { return };
+        let warn = |error: &std::io::Error| tracing::warn!(%error, "cannot start a thread");
+        if let Some(directory) = self.log_directory.take() {
+            self.console_log = console_log::start(machine, directory, epoch).inspect_err(warn).ok();
+        }
+        if self.disk_watch.is_none() {
+            self.disk_watch = disk_files::watch(machine, &self.board).inspect_err(warn).ok();
+        }
     }
 
     fn serve(&mut self, command: Command) -> Option<String> {
@@ -156,6 +187,7 @@ impl Driver {
             Command::Load { file, options, reply } => reply.send(self.load(&file, options)),
             Command::Start { epoch, wait, consume, reply } => {
                 reply.send(self.start(epoch, wait, consume));
+                self.start_periodic_jobs(epoch);
                 self.close_source();
                 self.forget_spent();
             }
@@ -180,6 +212,7 @@ impl Driver {
             Command::Shutdown(reply) => reply.send(self.shutdown()),
             Command::Plug { wanted, reply } => reply.send(self.plug(wanted)),
             Command::Resize { path, bytes, reply } => reply.send(self.resize(&path, bytes)),
+            Command::ReopenDisk(path, reply) => reply.send(self.reopen_disk(&path)),
             Command::SampleDirtyRate(reply) => self.sample(reply),
             Command::ReviewLocks => self.review_locks(),
             Command::Memory(event) => self.memory_event(event),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bellwether_statefile::Identity;
 use bellwether_types::Epoch;
 
+use super::disk_files::check_named;
 use super::save::SLICE;
 use super::{Driver, VmmError};
 use crate::checkpoint::check_room;
@@ -33,6 +34,9 @@ impl Driver {
         if options.with_disks {
             let checked = check_room(&machine, &options.directory);
             checked.map_err(|source| VmmError::Host { what: "checkpoint", source })?;
+        } else {
+            // The save would refuse too, but only after all memory has been written.
+            check_named(&machine)?;
         }
         let identity = self.save_identity(options.generation)?;
         let loading = self.board.view().memory.clone();

@@ -11,6 +11,7 @@ use bellwether_memory::{Ahead, AheadStats, EventSink, LazyEvent, Piece};
 use bellwether_statefile::Identity;
 use bellwether_types::{Epoch, StateFileRef};
 
+use super::disk_files::check_unchanged;
 use super::{Activated, Command, CreateConfig, Driver, VmmError};
 use crate::clock;
 use crate::devices::block::Caching;
@@ -72,6 +73,7 @@ impl Driver {
             view.lease = Some(Arc::clone(&lease));
         });
         self.firmware = config.firmware;
+        self.log_directory = config.console_log;
         self.machine = Some(machine);
         self.lease = Some(lease);
         tracing::info!(vm_id = %config.vm_id, took_us = clock::us_since(begun), "machine created");
@@ -147,6 +149,10 @@ impl Driver {
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
+        // Also before the locks are held: in a migration the source can still take its guest back.
+        let unchanged = check_unchanged(&machine, &loaded.disk_files, &file.path);
+        unchanged.inspect_err(|_| self.is_spoiled = true)?;
+        self.source.disk_files = loaded.disk_files;
         self.source.path = Some(file.path.clone());
         self.board.update(|view| view.memory = Some(Arc::clone(&loaded.memory)));
         self.loaded = Some(loaded.platform);
@@ -264,6 +270,9 @@ impl Driver {
                 machine.prepare_boot(vm_id, self.firmware.as_deref())?;
             }
             Phase::Loaded => {
+                if let Some(state_file) = &self.source.path {
+                    check_unchanged(&machine, &self.source.disk_files, state_file)?;
+                }
                 if let Some(platform) = &self.loaded {
                     machine
                         .vm

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bellwether_statefile::Form;
 use bellwether_types::Handover;
 
+use super::disk_files::check_named;
 use super::{Driver, VmmError};
 use crate::board::Sealed;
 use crate::gate::Hold;
@@ -32,6 +33,7 @@ impl Driver {
             return self.sealed_as(generation);
         }
         let machine = self.savable()?;
+        check_named(&machine)?;
         self.taking = None;
         let identity = self.save_identity(generation)?;
         let saved = match self.take_warm(directory, identity)? {

@@ -33,7 +33,7 @@ impl Driver {
                     self.board.update(|view| view.locked = true);
                 }
             }
-            machine.serial.console().flush();
+            machine.consoles().iter().for_each(|(_, console)| console.close());
         }
         self.board.update(|view| view.reason = reason.to_owned());
         tracing::info!(reason, state = %self.phase, took_us = clock::us_since(begun), "the VMM ends");

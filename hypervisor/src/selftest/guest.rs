@@ -142,7 +142,7 @@ impl TestVm {
     }
 
     async fn restore(&self, vm_id: VmId, file: &StateFileRef) -> Result<()> {
-        let options = LoadOptions { fit: false, host_tsc: false };
+        let options = LoadOptions { fit: false, host_tsc: false, accept_disks: false };
         let loaded = self.machine.load(vm_id, file, &mut None, Box::new(|_| {}), options)?;
         self.machine.vm.restore_clock(&loaded.platform)?;
         self.machine.gate.release(Hold::NotStarted);

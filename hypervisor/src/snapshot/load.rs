@@ -12,7 +12,7 @@ use bellwether_statefile::{Expect, Known, Sections, StateFile, StateFileError};
 use bellwether_types::{StateFileRef, VmId};
 
 use super::unit::{UnitState, take, take_if_present};
-use super::{DevicesV1, MachineV1};
+use super::{DevicesV1, DiskFilesV1, MachineV1};
 use crate::devices::balloon::Balloon;
 use crate::devices::block::Block;
 use crate::devices::chipset::ChipsetState;
@@ -77,12 +77,16 @@ pub struct LoadOptions {
     pub fit: bool,
     /// The guest's time stamp counter takes the pace of this host, however far off that is.
     pub host_tsc: bool,
+    /// The guest resumes even if a disk was written or replaced since the save.
+    pub accept_disks: bool,
 }
 
 /// A machine with all state but, perhaps, memory.
 pub struct Loaded {
     pub memory: Arc<LazyRestore>,
     pub platform: PlatformStateV1,
+    /// What the disks must still be when the guest resumes.
+    pub disk_files: DiskFilesV1,
 }
 
 /// All sections of a file, decoded.
@@ -116,7 +120,7 @@ impl Machine {
         on_event: EventSink,
         options: LoadOptions,
     ) -> Result<Loaded, LoadError> {
-        let LoadOptions { fit, host_tsc } = options;
+        let LoadOptions { fit, host_tsc, accept_disks } = options;
         let expect = Expect { vm_id: vm, epoch: file.epoch, generation: None, hash: file.hash };
         let begun = Instant::now();
         let known = ahead.as_mut().map(Ahead::take_index).unwrap_or_default();
@@ -126,6 +130,8 @@ impl Machine {
         self.check_memory(&file, &path)?;
         let mut sections = file.take_sections();
         let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
+        let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
+        let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
         if let Some(known) = devices.as_ref().filter(|_| fit)
             && self.plugs.fit(&known.plugged)?
         {
@@ -156,7 +162,7 @@ impl Machine {
         self.vm.irq.commit()?;
         let all_us = begun.elapsed().as_micros();
         tracing::info!(checked_us, memory_us, all_us, "loaded");
-        Ok(Loaded { memory, platform: state.platform })
+        Ok(Loaded { memory, platform: state.platform, disk_files })
     }
 
     /// Whether a sealed file is this VM's and fits the machine, without changing that. Not looked at are the

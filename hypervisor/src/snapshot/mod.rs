@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `machine` | shape, and what the source's KVM could do |
 //! | `devices` | disks and network cards that were plugged in, and the registers for those that come and go |
+//! | `disk-files` | inode, size and modification time of each disk file |
 //! | `vcpu.N` | one vCPU |
 //! | `platform` | interrupt chips, timer, clock |
 //! | `serial`, `acpi-pm`, `pci-host`, `host-bridge`, `cmos`, `fw-cfg` | devices of which there is one |
@@ -15,10 +16,12 @@
 //! Everything is decoded and checked before anything is changed, so that a file that does not fit
 //! leaves the machine as it was.
 
+mod disks;
 mod load;
 mod save;
 mod unit;
 
+pub use disks::{DiskChange, DiskFilesV1, ExamineError};
 pub use load::{LoadError, LoadOptions, Loaded};
 pub use save::{SaveError, SaveTimes, Saved};
 

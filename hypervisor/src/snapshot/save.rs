@@ -22,7 +22,7 @@ use bellwether_statefile::{
     Form, Identity, SealedFile, Section, StateFile, StateFileError, StateFileWriter,
 };
 
-use super::{DevicesV1, MachineV1};
+use super::{DevicesV1, DiskFilesV1, ExamineError, MachineV1};
 use crate::clock;
 use crate::devices::block::SyncError;
 use crate::devices::saved::{SavedError, encode};
@@ -49,6 +49,8 @@ pub enum SaveError {
     Kvm(#[from] KvmError),
     #[error("save: {0}")]
     Saved(#[from] SavedError),
+    #[error("save: {0}")]
+    Examine(#[from] ExamineError),
     #[error("save: sync disk {path}: {source}")]
     Sync { path: String, source: std::io::Error },
     #[error("{what} after {} s", after.as_secs())]
@@ -224,6 +226,7 @@ impl Machine {
         let mut sections = vec![
             encode(None, &machine)?,
             encode(None, &devices)?,
+            encode(None, &DiskFilesV1::of(self)?)?,
             encode(None, &self.serial.save())?,
             encode(None, &self.acpi_pm.save())?,
             encode(None, &self.config_ports.save())?,

@@ -70,6 +70,8 @@ fn active(sight: Option<&VmmSight>) -> (VmState, String) {
         Some(sight) if sight.state == VmmState::Exited => {
             (exit_state(&sight.reason), sight.reason.clone())
         }
+        // The reason of a running guest is a warning.
+        Some(sight) if sight.state == VmmState::Running => (VmState::Running, sight.reason.clone()),
         _ => (VmState::Running, String::new()),
     }
 }

@@ -144,6 +144,9 @@ impl Owner {
             (Action::Shutdown, _) => self.shut_down(command).await,
             (Action::Adjust, Details::Adjust(request)) => self.adjust(command, request).await,
             (Action::Adjust, Details::Plug(request)) => self.plug(command, request).await,
+            (Action::Adjust, Details::ReopenDisk(request)) => {
+                self.reopen_disk(command, request).await
+            }
             (Action::RemoveState, Details::RemoveState { storage, purge, kept }) => {
                 self.remove_state(command, storage, *purge, kept.as_deref()).await
             }
@@ -167,8 +170,7 @@ impl Owner {
     async fn load(&mut self, command: &Command, file: &StateFileRef) -> Result<Reply, Failure> {
         let mut client = self.client()?;
         // Who has sealed it may have been cut off in the middle of a change of its devices.
-        let request =
-            v1::LoadRequest { file: Some(v1::StateFile::from(file)), fit: true, host_tsc: false };
+        let request = v1::LoadRequest { file: Some(file.into()), fit: true, ..Default::default() };
         let recall = self.recall(&command.stamped);
         let reply = bounded("load", LOAD_MAX, recall, client.load(request)).await?;
         Ok(Reply::Answer(Answer::Loaded { load_us: reply.load_us }))
@@ -343,6 +345,20 @@ impl Owner {
         let call = client.plug(request.clone());
         let plugged = bounded("plug", self.node.allow(SHORT_MAX), recall, call).await?;
         Ok(Reply::Plugged(plugged))
+    }
+
+    async fn reopen_disk(
+        &mut self,
+        command: &Command,
+        request: &v1::ReopenDiskRequest,
+    ) -> Result<Reply, Failure> {
+        let mut client = self.client()?;
+        let recall = self.recall(&command.stamped);
+        let call = client.reopen_disk(request.clone());
+        bounded("reopen a disk", self.node.allow(SHORT_MAX), recall, call).await?;
+        // The warning about the file is over.
+        self.look().await;
+        Ok(Reply::Answer(Answer::Done))
     }
 
     /// An order that was carried out before is refused by the VMM and still answered as before.

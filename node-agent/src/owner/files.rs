@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use bellwether_agent_core::Phase;
-use bellwether_claim::{Claim, ClaimRecord, claim_path};
+use bellwether_claim::{Claim, ClaimRecord, claim_path, console_log};
 use bellwether_types::Epoch;
 
 use super::execute::on_storage;
@@ -11,7 +11,7 @@ use super::{Command, Failure, Owner, Reply};
 use crate::storage::{self, StorageError};
 
 impl Owner {
-    /// Removes old state files; `purge` also removes the claim of a VM that is being deleted.
+    /// Removes old state files; `purge` also removes the claim and the console log of a VM that is being deleted.
     pub(super) async fn remove_state(
         &self,
         command: &Command,
@@ -29,6 +29,11 @@ impl Owner {
                 storage::remove_checkpoints(&root, vm, task, &kept)?;
             }
             let claim = claim.map(|(path, ours)| remove_claim(&path, ours)).transpose()?;
+            if purge {
+                let path = console_log::directory(&root, vm);
+                let removed = console_log::remove(&path);
+                removed.map_err(|source| StorageError::Io { operation: "remove", path, source })?;
+            }
             Ok(states + u64::from(claim.unwrap_or(false)))
         };
         Ok(Reply::Removed { files: on_storage(storage, remove).await? })

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bellwether_agent_core::{Answer, Outcome, Phase};
+use bellwether_claim::console_log;
 use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use tokio::time::{Instant, timeout_at};
@@ -48,6 +49,7 @@ impl Owner {
             claim_lease_ms: 0,
             processor: processor.clone(),
             fill_bytes_per_s_max: *fill_bytes_per_s_max,
+            console_log_directory: console_log::directory(storage, self.vm).display().to_string(),
         };
         if let Err(failure) = self.build(command, arbiter, request).await {
             // If even that fails, the process is still there, and the outcome is unknown.

@@ -82,6 +82,7 @@ pub enum Details {
     },
     Adjust(Box<v1::AdjustRequest>),
     Plug(v1::PlugRequest),
+    ReopenDisk(v1::ReopenDiskRequest),
     Plain,
 }
 

@@ -12,12 +12,10 @@ use tokio::sync::mpsc;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::{clock, storage};
+use crate::clock;
 
 /// A caller that neither hangs up nor goes on is gone.
 const HOLD_MAX: Duration = Duration::from_secs(30);
-/// What the storage may take to answer.
-const STORAGE_MAX: Duration = Duration::from_secs(10);
 
 /// Which trial, on which storage.
 struct Place {
@@ -85,10 +83,7 @@ async fn on_storage<T: Send + 'static>(
     cluster: ClusterId,
     work: impl FnOnce(&Place) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    let path = place.storage.display().to_string();
-    let tried = tokio::task::spawn_blocking(move || {
-        storage::require_dirs(&place.storage, cluster)
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+    super::on_storage(place.storage.clone(), cluster, move |_| {
         work(&place).map_err(|error| {
             let text = format!("{}: {error}", place.file.display());
             match error.kind() {
@@ -96,13 +91,6 @@ async fn on_storage<T: Send + 'static>(
                 _ => Status::failed_precondition(text),
             }
         })
-    });
-    match tokio::time::timeout(STORAGE_MAX, tried).await {
-        Ok(Ok(outcome)) => outcome,
-        Ok(Err(error)) => Err(Status::internal(error.to_string())),
-        Err(_) => Err(Status::failed_precondition(format!(
-            "the storage {path} has not answered for {} s; check its mount on this node",
-            STORAGE_MAX.as_secs()
-        ))),
-    }
+    })
+    .await
 }

@@ -23,16 +23,20 @@ async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()>
     let (code, found) = validate(&cluster).await?;
     ensure!(code == 0 && found["ok"] == true, "{found}");
     for node in ["node1", "node2", "node3"] {
-        for (check, verdict) in
-            [("storage", "ok"), ("clock", "ok"), ("watchdog", "off"), ("power", "off")]
-        {
+        let selftest = [("kvm", "ok"), ("guest", "ok")];
+        let others = [("storage", "ok"), ("clock", "ok"), ("watchdog", "off"), ("power", "off")];
+        ensure!(verdict_of(&found, node, "direct-io")? != "failed", "{found}");
+        for (check, verdict) in selftest.into_iter().chain(others) {
             ensure!(verdict_of(&found, node, check)? == verdict, "{node} {check}: {found}");
         }
     }
-    ensure!(verdict_of(&found, "", "certificate")? == "ok", "{found}");
-    let storage = cluster.storage().join("claims");
-    let left: Vec<_> = std::fs::read_dir(&storage)?.collect::<std::io::Result<_>>()?;
-    ensure!(left.is_empty(), "left on the storage: {left:?}");
+    for check in ["certificate", "mac", "disk"] {
+        ensure!(verdict_of(&found, "", check)? == "ok", "{found}");
+    }
+    for directory in ["claims", "state"] {
+        let left: Vec<_> = std::fs::read_dir(cluster.storage().join(directory))?.collect();
+        ensure!(left.is_empty(), "left on the storage: {left:?}");
+    }
 
     cluster.node(2).set_clock(-3600)?;
     let (code, found) = validate(&cluster).await?;

@@ -235,7 +235,8 @@ impl Admin for Desk {
         self.work("start", &request.get_ref().vm, 12).await
     }
     async fn shutdown_vm(&self, request: Request<StopVmRequest>) -> Answer<VmReply> {
-        self.work("shutdown", &request.get_ref().vm, 12).await
+        let vm = &request.get_ref().vm;
+        self.work("shutdown", vm, if vm == "hung" { 13 } else { 12 }).await
     }
     async fn stop_vm(&self, request: Request<StopVmRequest>) -> Answer<VmReply> {
         self.work("stop", &request.get_ref().vm, 12).await
@@ -377,6 +378,15 @@ impl Admin for Desk {
         Ok(Response::new(Box::pin(tokio_stream::iter(events))))
     }
 
+    async fn get_console_log(&self, request: Request<ConsoleLogRequest>) -> Answer<ConsoleLog> {
+        self.enter(format!("log {}", request.get_ref().vm)).await?;
+        Ok(Response::new(ConsoleLog::default()))
+    }
+
+    async fn accept_disk(&self, request: Request<AcceptDiskRequest>) -> Answer<VmReply> {
+        self.work("accept", &request.get_ref().vm, 0).await
+    }
+
     type ConsoleStream = Stream_<ConsoleOutputFrame>;
     async fn console(
         &self,
@@ -386,7 +396,7 @@ impl Admin for Desk {
         let first = input.message().await?.unwrap_or_default();
         let device = if first.hvc0 { " hvc0" } else { "" };
         self.enter(format!("console {}{device}", first.vm)).await?;
-        let frame = |data: &[u8]| ConsoleOutputFrame { data: data.to_vec(), dropped: 0 };
+        let frame = |data: &[u8]| ConsoleOutputFrame { data: data.to_vec(), ..Default::default() };
         let greeting = tokio_stream::iter([Ok(frame(b"tick 1\ntick")), Ok(frame(b" 2\n"))]);
         // The guest echoes, and its console never ends by itself.
         let echo = input.map(move |typed| typed.map(|typed| frame(&typed.data)));

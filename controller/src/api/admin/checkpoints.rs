@@ -2,8 +2,9 @@
 
 use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
-use bellwether_core::{Outcome, TaskKind};
+use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
+use bellwether_types::VmSpec;
 use tonic::{Response, Status};
 
 use super::{AdminApi, Answer};
@@ -23,6 +24,11 @@ impl AdminApi {
         }
         let vm = self.find_vm(&vm)?;
         let node = if node.is_empty() { None } else { Some(self.find_node(&node)?.id) };
+        let _requested = match self.reverted_spec(&vm, &name).filter(|_| kind == TaskKind::Restore)
+        {
+            Some(spec) => Some(self.check_unshared(vm.id, &spec).await?),
+            None => None,
+        };
         let request = TaskRequest { vm: vm.id, kind, node, by };
         let change = Change::BeginCheckpoint { request, name };
         let task = match commit(&self.controller, change).await? {
@@ -30,5 +36,12 @@ impl AdminApi {
             _ => 0,
         };
         self.vm_reply(&vm, task).map(Response::new)
+    }
+
+    /// A restore can bring back a disk or a NIC that another VM has been given since.
+    fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<VmSpec> {
+        let state = self.controller.state();
+        let checkpoint = state.checkpoints_of(vm.id).iter().find(|it| it.name == checkpoint)?;
+        Some(vm.spec_of(&checkpoint.taken.as_ref()?.spec))
     }
 }

@@ -1,12 +1,14 @@
 //! What changes of a VM's devices while it runs.
 
+use std::path::Path;
+
 use bellwether_core::command::Change;
 use bellwether_core::{Outcome, Place, Vm};
 use bellwether_proto::v1;
-use bellwether_types::LinkState;
+use bellwether_types::{LinkState, TaskId};
 use tonic::Status;
 
-use super::{AdminApi, outcome_unknown};
+use super::{AdminApi, outcome_unknown, why};
 use crate::api::commit;
 use crate::lead::orders;
 
@@ -43,17 +45,49 @@ impl AdminApi {
         if !matches!(vm.place, Place::Runner(_)) {
             return Err(Status::failed_precondition(format!(
                 "VM {name} is not running, so that nobody has the disk's lock; make the image larger \
-                 yourself: truncate -s {} {}",
-                disk.bytes, disk.path
+                 yourself: truncate -c -s '>{}' {}",
+                disk.bytes,
+                bellwether_types::text::shell_word(&disk.path)
             )));
         }
         // A destination that has opened the disk already would not fit the guest.
         if let Some(task) = vm.task {
-            return Err(Status::failed_precondition(format!(
-                "VM {name}: task {task} is working on it; wait for it with `bell task show {task}`"
-            )));
+            return Err(busy(name, task));
         }
         self.adjust(&vm, Some(disk)).await?;
+        self.vm(&vm.id.to_string())
+    }
+
+    /// Accepts the file that is now at a disk's path.
+    pub(super) async fn accept_disk_file(
+        &self,
+        request: v1::AcceptDiskRequest,
+    ) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let (name, path) = (&vm.spec.name, request.path);
+        if !vm.spec.disks.iter().any(|disk| disk.path == Path::new(&path)) {
+            return Err(Status::not_found(format!(
+                "VM {name} has no disk {path}; `bell vm show {name}` shows its disks"
+            )));
+        }
+        self.check_disk_unshared(&vm, Path::new(&path)).await?;
+        let accepted = match (&vm.place, vm.task) {
+            // Also while a restore waits: the next attempt finds the acceptance.
+            (Place::Sealed { file, .. }, _) => {
+                let no_node =
+                    || Status::failed_precondition("no node that may run the VM is online");
+                let node = self.possible_node(&vm.spec).ok_or_else(no_node)?;
+                orders::accept_saved_disk(&self.controller, &node, file, path).await
+            }
+            (_, Some(task)) => return Err(busy(name, task)),
+            (Place::Runner(_), None) => orders::reopen_disk(&self.controller, &vm, path).await,
+            // A guest that boots takes whatever file is there.
+            (Place::Stopped | Place::Revoked(_), None) => Ok(()),
+        };
+        accepted.map_err(|status| match orders::is_unknown(status.code()) {
+            true => outcome_unknown(&format!("accept a disk of VM {name}"), &status),
+            false => Status::failed_precondition(why(&status)),
+        })?;
         self.vm(&vm.id.to_string())
     }
 
@@ -68,4 +102,10 @@ impl AdminApi {
             false => status,
         })
     }
+}
+
+fn busy(vm: &str, task: TaskId) -> Status {
+    Status::failed_precondition(format!(
+        "VM {vm}: task {task} is working on it; wait for it with `bell task show {task}`"
+    ))
 }

@@ -10,6 +10,7 @@ mod nodes;
 mod plan;
 mod removal;
 mod rules;
+mod sharing;
 mod tasks;
 mod validate;
 mod vms;
@@ -27,13 +28,17 @@ use crate::controller::Controller;
 type Answer<T> = Result<Response<T>, Status>;
 type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send + 'static>>;
 
+/// How the reason of a running VM begins if a disk's file was deleted or replaced (`vmm.proto`).
+const DISK_FILE_WARNING: &str = "disk-file: ";
+
 pub struct AdminApi {
     controller: Arc<Controller>,
+    requests: sharing::Requests,
 }
 
 impl AdminApi {
     pub fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+        Self { controller, requests: sharing::Requests::default() }
     }
 }
 
@@ -41,6 +46,14 @@ impl AdminApi {
 fn outcome_unknown(order: &str, status: &Status) -> Status {
     let why = status.message();
     Status::deadline_exceeded(format!("{order}: the outcome is unknown, ask again: {why}"))
+}
+
+/// Why an agent did not carry out a request.
+fn why(status: &Status) -> &str {
+    match status.code() {
+        tonic::Code::Unimplemented => "its agent or VMM is of an older release; upgrade the node",
+        _ => status.message(),
+    }
 }
 
 /// The name of who asks, for the log of tasks and events.
@@ -119,6 +132,10 @@ impl Admin for AdminApi {
 
     async fn resize_disk(&self, request: Request<v1::ResizeDiskRequest>) -> Answer<v1::VmReply> {
         self.grow_disk(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn accept_disk(&self, request: Request<v1::AcceptDiskRequest>) -> Answer<v1::VmReply> {
+        self.accept_disk_file(request.into_inner()).await.map(Response::new)
     }
 
     async fn create_vm(&self, request: Request<v1::CreateVmRequest>) -> Answer<v1::VmReply> {
@@ -278,5 +295,12 @@ impl Admin for AdminApi {
     ) -> Answer<Self::ConsoleStream> {
         let stream = super::console::attach(&self.controller, request.into_inner()).await?;
         Ok(Response::new(stream))
+    }
+
+    async fn get_console_log(
+        &self,
+        request: Request<v1::ConsoleLogRequest>,
+    ) -> Answer<v1::ConsoleLog> {
+        self.console_log(request.into_inner()).await.map(Response::new)
     }
 }

@@ -41,6 +41,7 @@ impl AdminApi {
         let patch = self.patch(changes)?;
         let mut hardware = super::hardware::changes(request.hardware.unwrap_or_default())?;
         let name = Some(request.name).filter(|name| !name.is_empty());
+        let mut _requested = None;
         if !hardware.is_empty() {
             let spec = self
                 .controller
@@ -48,6 +49,7 @@ impl AdminApi {
                 .spec_with(&vm, &hardware)
                 .map_err(|refused| rejected(&refused))?;
             self.inspect(&spec).await?;
+            _requested = Some(self.check_unshared(vm.id, &spec).await?);
         }
         let target = target.map(|mib| Some(mib).filter(|mib| *mib > 0));
         hardware.extend(target.map(HardwareChange::MemoryTarget));

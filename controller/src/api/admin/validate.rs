@@ -3,6 +3,9 @@
 //! Storage in a ring: each node makes a file and holds its lock, the next one looks. So each node's
 //! writes and locks have been seen by another, and all of them see one storage and not copies of it.
 
+mod hosts;
+mod vms;
+
 use std::sync::Arc;
 
 use bellwether_core::fence;
@@ -95,6 +98,8 @@ impl Trial {
             self.tell(&name, "clock", verdict).await;
         }
         self.try_certificates().await;
+        self.run_selftests(online.iter().copied().cloned().collect()).await;
+        self.check_vms(online.first().copied()).await;
         for node in online {
             self.try_proofs(subject.leased.as_deref(), node).await;
         }
@@ -115,6 +120,7 @@ impl Trial {
         let (verdict, text) = match verdict {
             Ok(text) => ("ok", text),
             Err(Fault::Failed(text)) => ("failed", text),
+            Err(Fault::Warning(text)) => ("warning", text),
             Err(Fault::Off(text)) => ("off", text),
         };
         let finding = v1::Finding {
@@ -172,6 +178,8 @@ type Verdict = Result<String, Fault>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Fault {
     Failed(String),
+    /// The cluster works, but worse than it could.
+    Warning(String),
     /// Not set up, and nothing needs it.
     Off(String),
 }

@@ -2,15 +2,18 @@
 
 use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
-use bellwether_core::{Node, Outcome, TaskKind, Vm};
+use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, NodeId, VmId, VmSpec};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use super::{AdminApi, Answer, outcome_unknown};
+use super::{AdminApi, Answer, DISK_FILE_WARNING, outcome_unknown};
 use crate::api::{commit, view};
 use crate::lead::orders;
+
+/// How many nodes are asked for a console log before the request fails.
+const LOG_READERS_MAX: usize = 3;
 
 impl AdminApi {
     pub(super) fn find_vm(&self, name: &str) -> Result<Vm, Status> {
@@ -52,6 +55,11 @@ impl AdminApi {
             self.admit(id, &spec, &rules)?;
         }
         let arbiter = super::hardware::arbiter(&request.arbiter)?.unwrap_or(Arbiter::Storage);
+        // A repeated command is to be told of its name, not of its disks.
+        if self.controller.state().find_vm(&name).is_some_and(|vm| vm.spec.name == name) {
+            return Err(Status::already_exists(format!("there is a VM named {name} already")));
+        }
+        let _requested = self.check_unshared(id, &spec).await?;
         commit(&self.controller, Change::DefineVmUnder { id, spec, rules, arbiter }).await?;
         match request.start {
             true => Ok(self.begin(TaskKind::Start, &name, "", who).await?.into_inner()),
@@ -74,7 +82,7 @@ impl AdminApi {
         }
     }
 
-    fn possible_node(&self, spec: &VmSpec) -> Option<Node> {
+    pub(super) fn possible_node(&self, spec: &VmSpec) -> Option<Node> {
         let state = self.controller.state();
         let may =
             |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
@@ -93,12 +101,55 @@ impl AdminApi {
             "" => None,
             name => Some(self.find_node(name)?.id),
         };
+        match (kind, &vm.place) {
+            (TaskKind::Start, Place::Stopped) => self.check_no_saved_user(&vm).await?,
+            (TaskKind::Shutdown, Place::Runner(runner)) => self.check_disks_named(&vm, runner)?,
+            _ => {}
+        }
         let request = TaskRequest { vm: vm.id, kind, node, by };
         let task = match commit(&self.controller, Change::BeginTask(request)).await? {
             Outcome::Task(task) => task.0,
             _ => 0,
         };
         self.vm_reply(&vm, task).map(Response::new)
+    }
+
+    /// A shutdown promises that nothing is lost, but it would close the only handle on a deleted disk file.
+    fn check_disks_named(&self, vm: &Vm, runner: &Runner) -> Result<(), Status> {
+        let observed = self.controller.observed();
+        let report = observed.report(runner.node, vm.id, runner.epoch);
+        match report.and_then(|report| report.reason.strip_prefix(DISK_FILE_WARNING)) {
+            None => Ok(()),
+            Some(warning) => Err(Status::failed_precondition(format!(
+                "{warning}. To stop the VM and lose the data, use `bell vm stop {}`",
+                vm.spec.name
+            ))),
+        }
+    }
+
+    /// Any node can read the log, so another one is asked if the first cannot.
+    pub(super) async fn console_log(
+        &self,
+        request: v1::ConsoleLogRequest,
+    ) -> Result<v1::ConsoleLog, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let mut nodes: Vec<Node> = self
+            .controller
+            .state()
+            .nodes
+            .values()
+            .filter(|node| node.is_online())
+            .cloned()
+            .collect();
+        nodes.sort_by_key(|node| vm.place.runner().is_none_or(|runner| runner.node != node.id));
+        let mut why = "no node is online".to_owned();
+        for node in nodes.iter().take(LOG_READERS_MAX) {
+            match orders::console_log(&self.controller, node, vm.id, request.hvc0).await {
+                Ok(log) => return Ok(log),
+                Err(status) => why = format!("{}: {}", node.name, super::why(&status)),
+            }
+        }
+        Err(Status::failed_precondition(format!("the log is on the shared storage, and {why}")))
     }
 
     pub(super) async fn delete(&self, vm: &str, by: String) -> Result<v1::DeleteVmReply, Status> {

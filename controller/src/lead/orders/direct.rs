@@ -1,16 +1,21 @@
 //! Orders on behalf of no task.
 
+use std::time::Duration;
+
 use bellwether_core::forecast::DirtyRate;
 use bellwether_core::state::Node;
 use bellwether_core::{Place, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
-use bellwether_types::{TaskId, VmSpec};
+use bellwether_types::{StateFileRef, TaskId, VmId, VmSpec};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{SHORT, order, storage, within};
 use crate::controller::Controller;
+
+/// Longer than the agent's own limit, whose message says more.
+const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Asks a node whether a VM's files are there and good.
 pub async fn inspect(
@@ -22,6 +27,58 @@ pub async fn inspect(
     let request = v1::InspectRequest { spec: Some(spec.into()), storage };
     let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
     Ok(agent.inspect(within(SHORT, request)).await?.into_inner().problems)
+}
+
+/// Asks a node which of the paths name the same file.
+pub async fn identify_disks(
+    controller: &Controller,
+    node: &Node,
+    request: v1::IdentifyDisksRequest,
+) -> Result<Vec<String>, Status> {
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.identify_disks(within(SHORT, request)).await?.into_inner().identities)
+}
+
+/// Has a node record that saved memory may resume on the file at `path`.
+pub async fn accept_saved_disk(
+    controller: &Controller,
+    node: &Node,
+    file: &StateFileRef,
+    path: String,
+) -> Result<(), Status> {
+    let storage = storage(&controller.state());
+    let request = v1::AcceptSavedDiskRequest { storage, file: Some(file.into()), path };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    agent.accept_saved_disk(within(SHORT, request)).await.map(drop)
+}
+
+/// Switches a running guest to the file that a disk's path names now.
+pub async fn reopen_disk(controller: &Controller, vm: &Vm, path: String) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    agent.reopen_vm_disk(within(SHORT, v1::ReopenVmDiskRequest { order, path })).await.map(drop)
+}
+
+/// Has a node read a VM's console log from the storage.
+pub async fn console_log(
+    controller: &Controller,
+    node: &Node,
+    vm: VmId,
+    hvc0: bool,
+) -> Result<v1::ConsoleLog, Status> {
+    let storage = storage(&controller.state());
+    let request = v1::ReadConsoleLogRequest { storage, vm_id: vm.to_string(), hvc0 };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.read_console_log(within(SHORT, request)).await?.into_inner())
+}
+
+/// Has a node run the VMM's self-test.
+pub async fn selftest(
+    controller: &Controller,
+    node: &Node,
+) -> Result<Vec<v1::SelftestCheck>, Status> {
+    let request = v1::SelftestRequest { storage: storage(&controller.state()) };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.selftest(within(SELFTEST_TIMEOUT, request)).await?.into_inner().checks)
 }
 
 /// Pauses or resumes the guest of a running VM.

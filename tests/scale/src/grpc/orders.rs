@@ -190,6 +190,38 @@ impl Agent for Host {
         absent("devices")
     }
 
+    async fn reopen_vm_disk(
+        &self,
+        _: Request<v1::ReopenVmDiskRequest>,
+    ) -> Answered<v1::ReopenVmDiskReply> {
+        absent("disks")
+    }
+
+    async fn accept_saved_disk(
+        &self,
+        _: Request<v1::AcceptSavedDiskRequest>,
+    ) -> Answered<v1::AcceptSavedDiskReply> {
+        absent("disks")
+    }
+
+    async fn identify_disks(
+        &self,
+        _: Request<v1::IdentifyDisksRequest>,
+    ) -> Answered<v1::IdentifyDisksReply> {
+        absent("disks")
+    }
+
+    async fn read_console_log(
+        &self,
+        _: Request<v1::ReadConsoleLogRequest>,
+    ) -> Answered<v1::ConsoleLog> {
+        absent("consoles")
+    }
+
+    async fn selftest(&self, _: Request<v1::SelftestRequest>) -> Answered<v1::SelftestReply> {
+        absent("VMM")
+    }
+
     async fn sample_vm(&self, _: Request<v1::SampleVmRequest>) -> Answered<v1::DirtyRate> {
         absent("samples")
     }

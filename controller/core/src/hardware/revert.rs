@@ -1,0 +1,129 @@
+//! Describes what restoring a checkpoint would change in a VM's specification.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use bellwether_types::VmSpec;
+
+use super::{changed, named_disks, named_nics};
+use crate::checkpoint::Taken;
+use crate::state::{State, Vm};
+
+impl State {
+    /// One line for each change. Pending changes count as made: the stop before the restore makes them.
+    pub fn revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
+        let now = changed(vm, self.changes_of(vm.id));
+        let then = Vm { spec: vm.spec_of(&checkpoint.spec), ..now.clone() };
+        [settings(&now.spec, &then.spec), disks(&now.spec, &then.spec), nics(&now, &then)].concat()
+    }
+}
+
+fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
+    fn or_none(value: Option<impl Display>) -> String {
+        value.map_or_else(|| "none".to_owned(), |value| value.to_string())
+    }
+    let describe = |spec: &VmSpec| {
+        let file = |path: &Option<PathBuf>| or_none(path.as_ref().map(|path| path.display()));
+        let options = &spec.options;
+        [
+            ("memory", format!("{} MiB", spec.memory_mib)),
+            ("balloon target", or_none(options.memory_target_mib.map(|mib| format!("{mib} MiB")))),
+            ("vCPUs", spec.vcpus.to_string()),
+            ("CPU model", options.cpu.to_string()),
+            ("kernel", file(&spec.kernel)),
+            ("initrd", file(&spec.initrd)),
+            ("command line", format!("`{}`", spec.cmdline)),
+            ("OEM strings", format!("{:?}", options.oem_strings)),
+        ]
+    };
+    let pairs = describe(now).into_iter().zip(describe(then)).filter(|(now, then)| now != then);
+    pairs.map(|((what, now), (_, then))| format!("{what}: from {now} to {then}")).collect()
+}
+
+fn disks(now: &VmSpec, then: &VmSpec) -> Vec<String> {
+    let named = |spec: &VmSpec| {
+        let disks = named_disks(&spec.disks).into_iter();
+        disks.map(|disk| (format!("disk {}", disk.path.display()), disk)).collect::<Vec<_>>()
+    };
+    let verbs =
+        ["is detached; its file is kept", "is attached again, and reverted unless it is read-only"];
+    devices(&named(now), &named(then), verbs)
+}
+
+fn nics(now: &Vm, then: &Vm) -> Vec<String> {
+    let named = |vm: &Vm| {
+        let nics = named_nics(vm).into_iter();
+        nics.filter_map(|nic| Some((format!("NIC {}", nic.mac?), nic))).collect::<Vec<_>>()
+    };
+    devices(&named(now), &named(then), ["is removed", "is added again"])
+}
+
+/// Compares two lists of devices by their names.
+fn devices<T: PartialEq>(
+    now: &[(String, T)],
+    then: &[(String, T)],
+    [removed, added]: [&str; 2],
+) -> Vec<String> {
+    let find = |all: &[(String, T)], name: &str| all.iter().position(|(known, _)| known == name);
+    let mut lines = Vec::new();
+    for (name, device) in now {
+        match find(then, name) {
+            None => lines.push(format!("{name} {removed}")),
+            Some(index) if then[index].1 != *device => {
+                lines.push(format!("{name} gets the options that it had at the checkpoint"));
+            }
+            Some(_) => {}
+        }
+    }
+    let back = then.iter().filter(|(name, _)| find(now, name).is_none());
+    lines.extend(back.map(|(name, _)| format!("{name} {added}")));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::{DiskSpec, Epoch, StateFileRef, VmPatch};
+
+    use super::*;
+    use crate::command::Change;
+    use crate::tests::model::Model;
+    use crate::{HardwareChange, Outcome, TaskKind};
+
+    #[test]
+    fn every_later_change_is_listed_even_a_pending_one() {
+        let mut model = Model::new(1);
+        let id = model.create("web");
+        let change = |model: &mut Model, hardware| {
+            let patch = VmPatch::default();
+            assert_eq!(
+                model.apply(Change::Reconfigure { vm: id, name: None, patch, hardware }),
+                Outcome::Done
+            );
+        };
+        let disk = |path: &str| format!("path={path},format=raw").parse::<DiskSpec>().unwrap();
+        change(&mut model, vec![HardwareChange::AddDisk(disk("/s/old.raw"))]);
+        let file =
+            StateFileRef { path: "/s/state".into(), hash: [0; 32], epoch: Epoch(1), bytes: 1 };
+        let spec = model.state.vms[&id].spec.clone();
+        let taken = Taken { at: 0, file, bytes: 1, spec, shown: None };
+        assert_eq!(model.state.revert_changes(&model.state.vms[&id], &taken), [""; 0]);
+
+        let nic = "bridge=br0,mac=02:00:5e:10:00:01".parse().unwrap();
+        let hardware = vec![
+            HardwareChange::RemoveDisk("/s/old.raw".into()),
+            HardwareChange::AddDisk(disk("/s/new.raw")),
+            HardwareChange::AddNic(nic),
+        ];
+        change(&mut model, hardware);
+        model.begin(id, TaskKind::Start);
+        model.settle(3);
+        change(&mut model, vec![HardwareChange::MemoryMib(512)]);
+        let expected = [
+            "memory: from 512 MiB to 256 MiB",
+            "disk /s/new.raw is detached; its file is kept",
+            "disk /s/old.raw is attached again, and reverted unless it is read-only",
+            "NIC 02:00:5e:10:00:01 is removed",
+        ];
+        assert_eq!(model.state.revert_changes(&model.state.vms[&id], &taken), expected);
+    }
+}

@@ -1,0 +1,41 @@
+//! Runs the VMM's self-test on every node.
+
+use bellwether_core::state::Node;
+use bellwether_proto::v1;
+use futures::{StreamExt, stream};
+use tonic::Code;
+
+use super::{Fault, Trial};
+use crate::api::admin::why;
+use crate::lead::orders;
+
+/// Each self-test writes a small state file to the shared storage.
+const NODES_AT_ONCE: usize = 8;
+
+impl Trial {
+    pub(super) async fn run_selftests(&self, nodes: Vec<Node>) {
+        let test = async |node: Node| (orders::selftest(&self.controller, &node).await, node.name);
+        let tests: Vec<_> = nodes.into_iter().map(test).collect();
+        let mut results = stream::iter(tests).buffered(NODES_AT_ONCE);
+        while let Some((result, node)) = results.next().await {
+            match result {
+                Ok(checks) => {
+                    for v1::SelftestCheck { check, verdict, text } in checks {
+                        let verdict = match verdict.as_str() {
+                            "ok" => Ok(text),
+                            "warning" => Err(Fault::Warning(text)),
+                            _ => Err(Fault::Failed(text)),
+                        };
+                        self.tell(&node, &check, verdict).await;
+                    }
+                }
+                Err(status) => {
+                    let text = format!("the self-test did not run: {}", why(&status));
+                    let is_too_old = status.code() == Code::Unimplemented;
+                    let fault = if is_too_old { Fault::Warning(text) } else { Fault::Failed(text) };
+                    self.tell(&node, "selftest", Err(fault)).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Checks of the VMs: MAC addresses and disks that two of them share, and disk files that have vanished.
+
+use bellwether_core::hardware::sharing::{DiskUse, conflicts};
+use bellwether_core::state::Node;
+
+use super::{Fault, Trial};
+use crate::api::admin::sharing::{describe, identify};
+use crate::api::admin::{DISK_FILE_WARNING, why};
+
+impl Trial {
+    /// `node` compares the disk files.
+    pub(super) async fn check_vms(&self, node: Option<&Node>) {
+        let (shared, uses) = {
+            let state = self.controller.state();
+            let uses: Vec<DiskUse> =
+                state.vms.values().flat_map(|vm| state.disk_uses(vm)).collect();
+            (state.shared_macs(), uses)
+        };
+        let shared = shared.into_iter().map(|(mac, vms)| {
+            format!(
+                "the VMs {} have the same MAC address {mac}, so each can take the other's traffic; replace \
+                 the NIC of one with `bell vm nic remove` and `bell vm nic add`",
+                vms.join(", ")
+            )
+        });
+        self.warn_of("mac", shared.collect(), "no two VMs have the same MAC address").await;
+        if let Some(node) = node {
+            self.check_disks(node, &uses).await;
+        }
+        for (node, text) in self.vanished_disks() {
+            self.tell(&node, "disk-file", Err(Fault::Failed(text))).await;
+        }
+    }
+
+    async fn check_disks(&self, node: &Node, uses: &[DiskUse]) {
+        let warnings = match identify(&self.controller, node, uses).await {
+            Ok(identities) => conflicts(uses, &identities).into_iter().map(shared_disk).collect(),
+            Err(status) => {
+                vec![format!("{} could not compare the disks: {}", node.name, why(&status))]
+            }
+        };
+        self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
+    }
+
+    async fn warn_of(&self, check: &str, warnings: Vec<String>, all_well: &str) {
+        if warnings.is_empty() {
+            self.tell("", check, Ok(all_well.to_owned())).await;
+        }
+        for warning in warnings {
+            self.tell("", check, Err(Fault::Warning(warning))).await;
+        }
+    }
+
+    /// The node and the warning of each running VM whose disk file was deleted or replaced.
+    fn vanished_disks(&self) -> Vec<(String, String)> {
+        let (state, observed) = (self.controller.state(), self.controller.observed());
+        let vanished = state.vms.values().filter_map(|vm| {
+            let runner = vm.place.runner()?;
+            let report = observed.report(runner.node, vm.id, runner.epoch)?;
+            let warning = report.reason.strip_prefix(DISK_FILE_WARNING)?;
+            Some((state.node_name(runner.node), format!("VM {}: {warning}", vm.spec.name)))
+        });
+        vanished.collect()
+    }
+}
+
+fn shared_disk((first, second): (&DiskUse, &DiskUse)) -> String {
+    format!(
+        "VM {}: {}. Only one of them can run at a time, and a saved one cannot resume after the other has \
+         run; remove the disk from one with `bell vm disk remove`",
+        first.vm_name,
+        describe(first, second)
+    )
+}

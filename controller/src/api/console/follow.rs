@@ -1,0 +1,79 @@
+//! Decides from the cluster's state where an open console continues, or why it ends.
+
+use bellwether_core::{Node, Place, Runner, State, Step, Task, TaskKind, Vm};
+use bellwether_types::VmId;
+
+pub enum Next {
+    Connect(Runner, Box<Node>),
+    /// The guest is between two nodes.
+    Wait,
+    End(String),
+}
+
+/// `last` is the runner that the console was connected to.
+pub fn next(state: &State, id: VmId, name: &str, last: Option<&Runner>) -> Next {
+    let Some(vm) = state.vms.get(&id) else { return Next::End(format!("VM {name} was deleted")) };
+    if is_switching(state, vm) {
+        return Next::Wait;
+    }
+    match &vm.place {
+        Place::Runner(runner)
+            if last.is_some_and(|last| last != runner) && !has_migrated(state, vm) =>
+        {
+            Next::End(format!("{} and was started again", why_stopped(state, vm)))
+        }
+        Place::Runner(runner) => match state.nodes.get(&runner.node) {
+            Some(node) => Next::Connect(runner.clone(), Box::new(node.clone())),
+            None => Next::Wait,
+        },
+        Place::Revoked(runner) => {
+            Next::End(format!("VM {name} has lost its node {}", state.node_name(runner.node)))
+        }
+        Place::Sealed { .. } => Next::End(format!("VM {name} was saved")),
+        Place::Stopped => Next::End(why_stopped(state, vm)),
+    }
+}
+
+/// Whether a migration is past the point at which the source may stop running the guest.
+pub fn is_switching(state: &State, vm: &Vm) -> bool {
+    let task = vm.task.and_then(|id| state.tasks.get(&id));
+    task.filter(|task| task.kind == TaskKind::Migrate).is_some_and(|task| {
+        let is_early = matches!(task.step, Step::Choose | Step::Prepare(_) | Step::PreCopy(_));
+        !is_early || vm.place.runner().is_none()
+    })
+}
+
+/// The stream from a host without power does not end by itself for a long time.
+pub fn is_lost(vm: &Vm) -> bool {
+    matches!(vm.place, Place::Revoked(_))
+}
+
+/// Whether it was a migration that gave the VM its current runner.
+fn has_migrated(state: &State, vm: &Vm) -> bool {
+    use TaskKind::{Failover, Migrate, Restore, Start};
+    latest(state, vm, &[Migrate, Start, Restore, Failover]).is_some_and(|task| task.kind == Migrate)
+}
+
+fn why_stopped(state: &State, vm: &Vm) -> String {
+    use TaskKind::{Failover, Save, SavePacked, Settle, Shutdown, Stop};
+    let task = latest(state, vm, &[Stop, Shutdown, Settle, Save, SavePacked, Failover]);
+    let what = match task.map(|task| (task.kind, task)) {
+        Some((Shutdown, _)) => "was shut down",
+        Some((Save | SavePacked, _)) => "was saved",
+        Some((Failover, _)) => "has lost its node",
+        // The task's last line has the VMM's exit reason.
+        Some((Settle, task)) => match task.log.last().map_or("", |(_, line)| line) {
+            line if line.contains("(guest-shutdown") => "was powered off by its guest",
+            line if line.contains("(guest-reset") => "was reset by its guest",
+            line if line.contains("(guest-panic") => "has stopped with a guest panic",
+            line if line.contains("(guest-watchdog") => "was stopped by its watchdog",
+            _ => "has crashed",
+        },
+        _ => "was stopped",
+    };
+    format!("VM {} {what}", vm.spec.name)
+}
+
+fn latest<'a>(state: &'a State, vm: &Vm, kinds: &[TaskKind]) -> Option<&'a Task> {
+    state.tasks.values().rev().find(|task| task.vm == vm.id && kinds.contains(&task.kind))
+}

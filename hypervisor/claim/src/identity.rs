@@ -1,0 +1,218 @@
+//! Identifies disk files: whether two paths name one file, whether a path still names an open file, and
+//! whether a file was written since a VM was saved.
+//!
+//! An NFS client caches names and attributes for up to a minute, so every answer here is forced to come
+//! from the server (`AT_STATX_FORCE_SYNC`).
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, statx};
+use rustix::io::Errno;
+
+/// The suffix of the file beside a state file that lists the disk versions accepted for it.
+pub const ACCEPTED_SUFFIX: &str = ".accepted";
+
+/// Identifies a file or a block device on this host. Device numbers differ between hosts, so two of
+/// these can be compared only if one host made both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalId {
+    pub device: u64,
+    /// 0 for a block device, which can have several device nodes.
+    pub inode: u64,
+}
+
+impl LocalId {
+    /// Follows symbolic links.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        let found = fs::metadata(path)?;
+        Ok(match found.file_type().is_block_device() {
+            true => Self { device: found.rdev(), inode: 0 },
+            false => Self { device: found.dev(), inode: found.ino() },
+        })
+    }
+}
+
+/// One version of one disk file. Every NFS client sees the same values, and any write changes them.
+///
+/// The change time is left out: `chown`, `chmod` and a new hard link alter it but not the content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskVersion {
+    pub inode: u64,
+    pub bytes: u64,
+    pub modified_s: i64,
+    pub modified_ns: u32,
+}
+
+impl DiskVersion {
+    /// The version of an open file; `None` for a block device, which records no modification time.
+    pub fn of(file: &File) -> io::Result<Option<Self>> {
+        let found = stat_open(file, StatxFlags::SIZE | StatxFlags::MTIME)?;
+        Ok(is_regular(&found).then_some(Self {
+            inode: found.stx_ino,
+            bytes: found.stx_size,
+            modified_s: found.stx_mtime.tv_sec,
+            modified_ns: found.stx_mtime.tv_nsec,
+        }))
+    }
+
+    /// The version of the file that the path names now.
+    pub fn at(path: &Path) -> io::Result<Option<Self>> {
+        refresh_name(path);
+        // Opening anything else, such as a FIFO, could block.
+        match fs::metadata(path)?.is_file() {
+            true => Self::of(&File::open(path)?),
+            false => Ok(None),
+        }
+    }
+
+    /// Records durably that the memory in `state_file` may resume on this version of a disk.
+    pub fn accept_for(&self, state_file: &Path) -> io::Result<()> {
+        let mut list = File::options().append(true).create(true).open(accepted_path(state_file))?;
+        // The leading line break ends a line that a crash cut short.
+        list.write_all(format!("\n{self}\n").as_bytes())?;
+        list.sync_all()?;
+        File::open(state_file.parent().unwrap_or(Path::new("/")))?.sync_all()
+    }
+
+    /// Whether [`Self::accept_for`] was called with this version and state file, on any host.
+    pub fn is_accepted_for(&self, state_file: &Path) -> io::Result<bool> {
+        let path = accepted_path(state_file);
+        refresh_name(&path);
+        let ours = self.to_string();
+        match fs::read_to_string(path) {
+            Ok(list) => Ok(list.lines().any(|line| line == ours)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl fmt::Display for DiskVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { inode, bytes, modified_s, modified_ns } = self;
+        write!(f, "inode={inode} bytes={bytes} modified={modified_s}.{modified_ns:09}")
+    }
+}
+
+/// The list of disk versions accepted for a state file.
+pub fn accepted_path(state_file: &Path) -> PathBuf {
+    let mut name = state_file.as_os_str().to_owned();
+    name.push(ACCEPTED_SUFFIX);
+    name.into()
+}
+
+/// What a path names now, compared with the file that was opened through it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Naming {
+    SameFile,
+    Nothing,
+    OtherFile,
+}
+
+impl Naming {
+    /// A block device always counts as the same: its data does not depend on its name.
+    pub fn of(path: &Path, file: &File) -> io::Result<Self> {
+        let open = match stat_open(file, StatxFlags::empty()) {
+            Ok(open) if !is_regular(&open) => return Ok(Self::SameFile),
+            Ok(open) => Some(open),
+            // The NFS server has deleted it.
+            Err(Errno::STALE) => None,
+            Err(error) => return Err(error.into()),
+        };
+        refresh_name(path);
+        let id = |it: &Statx| (it.stx_dev_major, it.stx_dev_minor, it.stx_ino);
+        match statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::INO) {
+            Ok(named) if open.as_ref().map(id) == Some(id(&named)) => Ok(Self::SameFile),
+            Ok(_) => Ok(Self::OtherFile),
+            Err(Errno::NOENT | Errno::NOTDIR) => Ok(Self::Nothing),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn stat_open(file: &File, fields: StatxFlags) -> Result<Statx, Errno> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    statx(file.as_fd(), "", flags, StatxFlags::TYPE | StatxFlags::INO | fields)
+}
+
+fn is_regular(found: &Statx) -> bool {
+    FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
+}
+
+/// Makes an NFS client notice that another host has created, removed or replaced the file: the client
+/// trusts a cached name until it sees that the directory has changed.
+pub fn refresh_name(path: &Path) {
+    let target = fs::canonicalize(path).ok().filter(|target| target != path);
+    for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent)
+    {
+        // The lookup that follows reports any error.
+        let _refreshed = statx(CWD, directory, AtFlags::STATX_FORCE_SYNC, StatxFlags::CTIME);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn links_have_the_identity_of_their_file_and_copies_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let [disk, soft, hard, copy] =
+            ["disk", "soft", "hard", "copy"].map(|it| dir.path().join(it));
+        fs::write(&disk, "x").unwrap();
+        symlink(&disk, &soft).unwrap();
+        fs::hard_link(&disk, &hard).unwrap();
+        fs::copy(&disk, &copy).unwrap();
+        let same =
+            [soft, hard, copy].map(|it| LocalId::at(&it).unwrap() == LocalId::at(&disk).unwrap());
+        assert_eq!(same, [true, true, false]);
+    }
+
+    #[test]
+    fn a_deleted_or_replaced_file_is_noticed_also_behind_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [disk, link] = ["disk", "link"].map(|it| dir.path().join(it));
+        fs::write(&disk, "x").unwrap();
+        symlink(&disk, &link).unwrap();
+        let open = File::open(&link).unwrap();
+        let naming = || [&disk, &link].map(|path| Naming::of(path, &open).unwrap());
+        assert_eq!(naming(), [Naming::SameFile; 2]);
+        fs::remove_file(&disk).unwrap();
+        assert_eq!(naming(), [Naming::Nothing; 2]);
+        fs::write(&disk, "x").unwrap();
+        assert_eq!(naming(), [Naming::OtherFile; 2]);
+    }
+
+    #[test]
+    fn a_write_changes_the_version_and_a_new_mode_does_not() {
+        let mut disk = tempfile::tempfile().unwrap();
+        disk.set_len(512).unwrap();
+        disk.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let before = DiskVersion::of(&disk).unwrap().unwrap();
+        disk.set_permissions(fs::Permissions::from_mode(0o640)).unwrap();
+        assert_eq!(DiskVersion::of(&disk).unwrap(), Some(before));
+        disk.write_all(b"x").unwrap();
+        assert_ne!(DiskVersion::of(&disk).unwrap(), Some(before));
+    }
+
+    #[test]
+    fn only_the_accepted_version_is_accepted_even_after_a_torn_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path().join("vm.1.1.state");
+        let version = DiskVersion { inode: 7, bytes: 512, modified_s: 9, modified_ns: 5 };
+        assert!(!version.is_accepted_for(&state).unwrap());
+        fs::write(accepted_path(&state), "inode=3 byt").unwrap();
+        version.accept_for(&state).unwrap();
+        assert!(version.is_accepted_for(&state).unwrap());
+        assert!(!DiskVersion { modified_ns: 6, ..version }.is_accepted_for(&state).unwrap());
+        assert!(!version.is_accepted_for(&dir.path().join("vm.2.1.state")).unwrap());
+    }
+}

@@ -1,0 +1,184 @@
+//! Guards against disk files that were deleted, replaced or written by something else (ADR 0038).
+//!
+//! | when | check | otherwise |
+//! |---|---|---|
+//! | before a save or a migration | each path still names the open file | refused; the guest keeps running |
+//! | every [`WATCH_PERIOD`] | the same | the status carries a warning |
+//! | after a load, and again once the locks are held | each file is as it was saved | refused; the state file stays |
+
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_claim::identity::{Naming, refresh_name};
+use bellwether_types::text::shell_word;
+
+use super::{Driver, VmmError};
+use crate::board::Board;
+use crate::devices::block::{Block, Disk};
+use crate::devices::saved::SavedDevice;
+use crate::gate::Hold;
+use crate::lifecycle::Verb;
+use crate::machine::{Machine, MachineError, STANDALONE_NAME};
+use crate::periodic::Periodic;
+use crate::snapshot::{DiskChange, DiskFilesV1, ExamineError, LoadError};
+use crate::units::Unit;
+
+const WATCH_PERIOD: Duration = Duration::from_secs(2);
+
+/// A disk file is not the one that the guest knows.
+#[derive(Debug, thiserror::Error)]
+pub enum DiskFileError {
+    #[error(
+        "disk {path} {what}, so the guest's data is only in the file that its VMM holds open, and is lost \
+         if the VM stops. {remedy}"
+    )]
+    Unnamed { path: PathBuf, what: &'static str, remedy: String },
+    #[error(
+        "disk {path} {} since the VM was saved, and resuming its memory could corrupt the disk. {remedy}",
+        match change { DiskChange::Written => "was written", DiskChange::Replaced => "was replaced" }
+    )]
+    Changed { path: PathBuf, change: DiskChange, remedy: String },
+    #[error(
+        "disk {path} has {new} sectors and the running guest knows {old}; give the file the old size, or stop \
+         the VM and start it again"
+    )]
+    OtherSize { path: PathBuf, old: u64, new: u64 },
+    #[error(transparent)]
+    Examine(#[from] ExamineError),
+}
+
+/// Refuses if a disk's path no longer names the file that the guest uses.
+pub(super) fn check_named(machine: &Machine) -> Result<(), DiskFileError> {
+    for unit in machine.plugs.disks() {
+        let disk = unit.device.disk();
+        let what = match Naming::of(disk.path(), disk.file()).map_err(ExamineError::of(disk))? {
+            Naming::SameFile => continue,
+            Naming::Nothing => "is gone: the file was deleted or renamed",
+            Naming::OtherFile => "was replaced: the path no longer names the open file",
+        };
+        let remedy = rescue_steps(&machine.spec.name, disk);
+        return Err(DiskFileError::Unnamed { path: disk.path().to_owned(), what, remedy });
+    }
+    Ok(())
+}
+
+fn rescue_steps(vm: &str, disk: &Disk) -> String {
+    let path = shell_word(disk.path());
+    let (pid, fd) = (std::process::id(), disk.file().as_raw_fd());
+    let copy = format!("`cp --sparse=always /proc/{pid}/fd/{fd} {path}`");
+    match vm {
+        STANDALONE_NAME => {
+            format!("To rescue it, pause the VM, run {copy}, then stop the VM and boot it")
+        }
+        _ => format!(
+            "To rescue it: `bell vm pause {vm}`; on the VM's node {copy}; `bell vm disk accept {vm} {path}`; \
+             `bell vm resume {vm}`. To give that data up for a file that you put there on purpose, only accept it"
+        ),
+    }
+}
+
+/// Refuses if a disk is not as it was when `state_file` was sealed.
+pub(super) fn check_unchanged(
+    machine: &Machine,
+    saved: &DiskFilesV1,
+    state_file: &Path,
+) -> Result<(), DiskFileError> {
+    for unit in machine.plugs.disks() {
+        let disk = unit.device.disk();
+        if let Some(change) = saved.change_of(disk, state_file).map_err(ExamineError::of(disk))? {
+            let accept = match machine.spec.name.as_str() {
+                STANDALONE_NAME => "--accept-disks".to_owned(),
+                vm => format!("`bell vm disk accept {vm} {}`", shell_word(disk.path())),
+            };
+            let remedy =
+                format!("If its content is the same as at the save, confirm that with {accept}");
+            return Err(DiskFileError::Changed { path: disk.path().to_owned(), change, remedy });
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the warning in the VMM's status up to date.
+pub(super) fn watch(machine: &Arc<Machine>, board: &Arc<Board>) -> std::io::Result<Periodic> {
+    let (machine, board) = (Arc::downgrade(machine), Arc::clone(board));
+    Periodic::start("disk-files", WATCH_PERIOD, move || {
+        machine.upgrade().iter().for_each(|machine| update_warning(machine, &board));
+    })
+}
+
+fn update_warning(machine: &Machine, board: &Board) {
+    let warning = match check_named(machine) {
+        Ok(()) => String::new(),
+        Err(error @ DiskFileError::Unnamed { .. }) => error.to_string(),
+        // Failing storage is reported by the guest's own requests.
+        Err(_) => return,
+    };
+    if board.view().disk_warning != warning {
+        if !warning.is_empty() {
+            tracing::error!(warning, "a disk file was deleted or replaced");
+        }
+        board.update(|view| view.disk_warning = warning);
+    }
+}
+
+impl Driver {
+    /// Switches a running guest to the file that a disk's path names now. The guest does not notice.
+    pub(super) fn reopen_disk(&mut self, path: &Path) -> Result<(), VmmError> {
+        self.next(Verb::Plug)?;
+        let machine = self.owned()?;
+        let found = machine.plugs.disk_at(path).map_err(MachineError::from)?;
+        let (old, spec) = found;
+        let known = old.device.disk();
+        let naming = Naming::of(path, known.file()).map_err(ExamineError::of(known));
+        if naming.map_err(DiskFileError::from)? == Naming::SameFile {
+            return Ok(());
+        }
+        refresh_name(path);
+        let new = machine.plugs.open(&spec).map_err(MachineError::from)?;
+        if new.sectors() != known.sectors() {
+            let (old, new) = (known.sectors(), new.sectors());
+            return Err(DiskFileError::OtherSize { path: path.to_owned(), old, new }.into());
+        }
+        // The guest takes its earlier writes as durable, and a fresh copy may be only in the page cache.
+        let flushed = if new.is_read_only() { Ok(()) } else { new.sync() };
+        flushed.map_err(|error| VmmError::Host {
+            what: "flush the new disk file",
+            source: error.into(),
+        })?;
+        self.abort_pre_copy();
+        self.taking = None;
+        let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
+        let lock = locks.lock_disk(&new)?;
+        machine.gate.hold(Hold::Save);
+        if let Err(error) = machine.wait_still() {
+            machine.gate.release(Hold::Save);
+            return Err(error.into());
+        }
+        // After a failure the guest has lost its device, so it stays paused.
+        replace_unit(&machine, &old, new, spec).inspect_err(|_| self.is_spoiled = true)?;
+        locks.replace(lock);
+        machine.disk_faults.mended(known.index());
+        machine.gate.release(Hold::Save);
+        update_warning(&machine, &self.board);
+        tracing::warn!(disk = %path.display(), "switched to the file that the path names now");
+        Ok(())
+    }
+}
+
+/// Moves the device's state to a new device on the new file, as a migration would.
+fn replace_unit(
+    machine: &Machine,
+    old: &Unit<Block>,
+    disk: Disk,
+    spec: bellwether_types::DiskSpec,
+) -> Result<(), VmmError> {
+    let state = (old.transport.save(), old.device.save());
+    machine.plugs.detach(old).map_err(MachineError::from)?;
+    machine.plugs.remove(old.slot);
+    let new = machine.plugs.add_disk(disk, spec)?;
+    new.transport.make_way(&state.0).map_err(MachineError::from)?;
+    new.restore(&state, None).map_err(LoadError::from)?;
+    Ok(machine.vm.irq.commit().map_err(MachineError::from)?)
+}

@@ -1,0 +1,75 @@
+//! Saved memory resumes only on the disk files that it was saved with.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use bellwether_proto::v1::{LoadRequest, StateFile};
+use tempfile::tempdir;
+use tonic::Code;
+
+use crate::common::{Config, Vmm, assert_refused, disk};
+
+const BYTES: u64 = 8 << 20;
+
+/// Saves a guest that has written to its disk, and ends its VMM.
+async fn saved(directory: &Path, config: &Config) -> StateFile {
+    let mut source = Vmm::running(directory, config, 1).await;
+    source.console().await.wait_for("journal 2").await;
+    let file = source.save(directory, 1).await.unwrap().file.unwrap();
+    source.stop().await;
+    file
+}
+
+fn replace_by_copy(path: &Path) {
+    let copy: PathBuf = path.with_extension("copy");
+    fs::copy(path, &copy).unwrap();
+    fs::rename(copy, path).unwrap();
+}
+
+/// In a migration the source releases its locks between the destination's load and its start.
+#[tokio::test]
+async fn a_write_between_load_and_start_is_noticed() {
+    let directory = tempdir().unwrap();
+    let path = disk(directory.path(), "disk.raw", BYTES);
+    let config = Config::new().with_disk(&path);
+    let file = saved(directory.path(), &config).await;
+    let mut target = Vmm::created(directory.path(), &config).await;
+    target.load(&file).await.unwrap();
+    File::options().write(true).open(&path).unwrap().write_all_at(b"x", BYTES - 1).unwrap();
+    assert_refused(target.start(2).await, Code::DataLoss, &["disk.raw", "was written"]);
+    let status = target.status().await;
+    assert_eq!((status.vcpu_exits, status.locked), (0, false));
+}
+
+#[tokio::test]
+async fn a_replaced_disk_needs_an_explicit_acceptance() {
+    let directory = tempdir().unwrap();
+    let path = disk(directory.path(), "disk.raw", BYTES);
+    let config = Config::new().with_disk(&path);
+    let file = saved(directory.path(), &config).await;
+    replace_by_copy(&path);
+    let mut refusing = Vmm::created(directory.path(), &config).await;
+    assert_refused(refusing.load(&file).await, Code::FailedPrecondition, &["was replaced"]);
+    assert!(refusing.start(2).await.is_err());
+
+    let mut target = Vmm::created(directory.path(), &config).await;
+    let request = LoadRequest { file: Some(file), accept_disks: true, ..Default::default() };
+    target.client.load(request).await.unwrap();
+    target.start(2).await.unwrap();
+    target.console().await.wait_for("journal ").await;
+}
+
+#[tokio::test]
+async fn a_read_only_image_is_compared_unless_each_host_may_have_its_own() {
+    let (directory, elsewhere) = (tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+    for (place, is_compared) in [(&directory, true), (&elsewhere, false)] {
+        let image = disk(place.path(), "image.raw", BYTES);
+        let mut config = Config::new().with_disk(&disk(directory.path(), "disk.raw", BYTES));
+        config.add_disk(&image, true);
+        let file = saved(directory.path(), &config).await;
+        replace_by_copy(&image);
+        let loaded = Vmm::created(directory.path(), &config).await.load(&file).await;
+        assert_eq!(loaded.is_err(), is_compared, "{loaded:?}");
+    }
+}

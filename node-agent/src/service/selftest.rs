@@ -1,0 +1,62 @@
+//! Runs the VMM's self-test, for `bell cluster validate`.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use bellwether_proto::v1;
+use serde::Deserialize;
+use tokio::process::Command;
+use tonic::Status;
+
+use super::on_storage;
+use crate::node::Node;
+use crate::storage;
+
+/// On an ordinary host the self-test takes less than a second.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The exit status for a command line that the VMM does not understand.
+const EXIT_USAGE: i32 = 2;
+
+/// The output of `bellwether-vmm selftest --json`.
+#[derive(Deserialize)]
+struct Report {
+    checks: Vec<Check>,
+}
+
+#[derive(Deserialize)]
+struct Check {
+    check: String,
+    verdict: String,
+    text: String,
+}
+
+pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::SelftestReply, Status> {
+    let root = PathBuf::from(request.storage);
+    let mut command = Command::new(&node.launcher.vmm);
+    command.args(["selftest", "--json"]).stdin(Stdio::null()).kill_on_drop(true);
+    // The storage check reports storage that is missing; the other checks do not need it.
+    if let Ok(directory) = on_storage(root, node.cluster, |root| Ok(storage::state_dir(root))).await
+    {
+        command.arg("--dir").arg(directory);
+    }
+    let (vmm, timeout) = (node.launcher.vmm.display(), node.allow(TIMEOUT));
+    let failed = |why: String| Status::failed_precondition(format!("`{vmm} selftest` {why}"));
+    let output = tokio::time::timeout(timeout, command.output()).await;
+    let output =
+        output.map_err(|_| failed(format!("did not finish in {} s", timeout.as_secs())))?;
+    let output = output.map_err(|error| failed(format!("cannot be started: {error}")))?;
+    let Ok(Report { checks }) = serde_json::from_slice(&output.stdout) else {
+        let said = String::from_utf8_lossy(&output.stderr);
+        return Err(match output.status.code() {
+            Some(EXIT_USAGE) => Status::unimplemented("the VMM has no self-test"),
+            _ => failed(format!(
+                "ended with {}: {}",
+                output.status,
+                said.lines().last().unwrap_or_default()
+            )),
+        });
+    };
+    let to_message = |Check { check, verdict, text }| v1::SelftestCheck { check, verdict, text };
+    Ok(v1::SelftestReply { checks: checks.into_iter().map(to_message).collect() })
+}
