@@ -24,7 +24,7 @@ use crate::wire;
 /// Between two tries to connect to a VMM that is about to open its socket.
 const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 /// Loading the executable and opening a socket takes milliseconds; a busy host may need longer.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+pub const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// How long a status may take. Nothing a VMM does holds it up.
 const STATUS_MAX: Duration = Duration::from_secs(2);
 
@@ -53,10 +53,14 @@ pub struct Vmm {
 
 impl Vmm {
     /// Connects as soon as the VMM has opened its socket, and checks that it is this process which
-    /// serves there.
-    pub async fn connect(socket: &Path, process: &Process) -> Result<Self, CallError> {
+    /// serves there. Waits at most `timeout` for the socket.
+    pub async fn connect(
+        socket: &Path,
+        process: &Process,
+        timeout: Duration,
+    ) -> Result<Self, CallError> {
         let refuse = |source| CallError::Connect { path: socket.into(), source };
-        let deadline = Instant::now() + CONNECT_MAX;
+        let deadline = Instant::now() + timeout;
         let mut tick = interval(CONNECT_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stream = loop {

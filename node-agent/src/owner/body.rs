@@ -8,7 +8,7 @@ use bellwether_types::{Arbiter, BootId, Epoch, VmId};
 
 use crate::process::{self, Process};
 use crate::runtime_dir::{Home, IncarnationRecord, RuntimeError};
-use crate::vmm::Vmm;
+use crate::vmm::{CONNECT_MAX, Vmm};
 
 /// How long one try to connect to an adopted VMM may hold up its owner.
 const RECONNECT_MAX: Duration = Duration::from_millis(500);
@@ -115,7 +115,7 @@ impl Body {
         if self.vmm.is_none() {
             let process = self.process.as_ref()?;
             let socket = self.home.socket();
-            let connect = Vmm::connect(&socket, process);
+            let connect = Vmm::connect(&socket, process, CONNECT_MAX);
             match tokio::time::timeout(RECONNECT_MAX, connect).await {
                 Ok(Ok(vmm)) => self.vmm = Some(vmm),
                 Ok(Err(error)) => tracing::debug!(%error, "cannot reach the VMM"),

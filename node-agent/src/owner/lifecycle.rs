@@ -13,7 +13,7 @@ use super::execute::definite;
 use super::{Body, Command, Details, Failure, Owner, Prepare, Reply, ensure_storage};
 use crate::launch;
 use crate::process::Process;
-use crate::vmm::{Vmm, bounded};
+use crate::vmm::{CONNECT_MAX, Vmm, bounded};
 
 /// Creating KVM objects and devices takes tens of milliseconds.
 const CREATE_MAX: Duration = Duration::from_secs(20);
@@ -85,7 +85,7 @@ impl Owner {
         tracing::info!(vm_id = %self.vm, %epoch, pid, "started a VMM");
         body.started(process).map_err(|error| Failure::internal(error.to_string()))?;
         let process = body.process().ok_or_else(|| Failure::internal("no process"))?;
-        let connected = Vmm::connect(&home.socket(), process).await;
+        let connected = Vmm::connect(&home.socket(), process, self.node.allow(CONNECT_MAX)).await;
         let vmm = connected.map_err(|error| {
             let last_words = launch::last_words(&home);
             Failure::internal(format!("{error}; its log ends with: {last_words}"))
