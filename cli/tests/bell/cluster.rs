@@ -37,9 +37,9 @@ fn a_validation_shows_each_check_and_fails_with_one_of_them() {
     assert_eq!(
         lines,
         [
-            "ok      n1          storage      storage was tried",
-            "off     n1          watchdog     watchdog was tried",
-            "FAILED  n1          power        power was tried",
+            "ok       n1          storage      storage was tried",
+            "off      n1          watchdog     watchdog was tried",
+            "FAILED   n1          power        power was tried",
         ]
     );
     assert!(told.stderr.contains("1 of 3 checks failed"), "{}", told.stderr);
