@@ -55,6 +55,10 @@ pub enum Command {
     /// Check that this host can run VMs: boot a built-in guest, save and restore it, and report what
     /// the host lacks. Exits with 1 if a check failed; warnings do not count.
     Selftest(SelftestArgs),
+    /// Copy a deleted or replaced disk file out of the VMM that still holds it open.
+    ///
+    /// Pause the VM first. The VM's warning about the file shows this command with the right values.
+    RescueDisk(super::rescue::RescueArgs),
     #[command(flatten)]
     Client(ClientCommand),
 }

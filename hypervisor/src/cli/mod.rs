@@ -5,6 +5,7 @@ mod client;
 mod disk;
 mod host;
 mod key;
+mod rescue;
 mod restore;
 
 pub use args::Args;
@@ -27,6 +28,7 @@ pub fn main() -> ExitCode {
         Command::Serve(serve) => host::serve(serve),
         Command::Restore(arguments) => restore::restore(arguments),
         Command::Processor => print_processor(),
+        Command::RescueDisk(arguments) => rescue::run(arguments),
         Command::Selftest(arguments) => selftest(&arguments),
         Command::Client(client) => client::call(client).map(|()| ExitCode::SUCCESS),
     };

@@ -67,13 +67,13 @@ pub(super) fn check_named(machine: &Machine) -> Result<(), DiskFileError> {
 fn rescue_steps(vm: &str, disk: &Disk) -> String {
     let path = shell_word(disk.path());
     let (pid, fd) = (std::process::id(), disk.file().as_raw_fd());
-    let copy = format!("`cp --sparse=always /proc/{pid}/fd/{fd} {path}`");
+    let copy = format!("`/proc/{pid}/exe rescue-disk --pid {pid} --fd {fd} --to {path}`");
     match vm {
         STANDALONE_NAME => {
             format!("To rescue it, pause the VM, run {copy}, then stop the VM and boot it")
         }
         _ => format!(
-            "To rescue it: `bell vm pause {vm}`; on the VM's node {copy}; `bell vm disk accept {vm} {path}`; \
+            "To rescue it: `bell vm pause {vm}`; on the VM's node {copy}; if that succeeds, `bell vm disk accept {vm} {path}`; \
              `bell vm resume {vm}`. To give that data up for a file that you put there on purpose, only accept it"
         ),
     }
