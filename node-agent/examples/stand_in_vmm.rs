@@ -4,7 +4,8 @@
 //! The VM's kernel command line says what goes wrong: `create=refused`, `start=hang`, `save=full`,
 //! `save=hang`, `stop=hang`, `load=mute` (it loads, makes the file `loaded` beside its exit file, and
 //! never answers), `late=created` and `late=sealed` (a start in that state makes the file `starting`,
-//! and is carried out when the next one comes, which is then refused).
+//! and is carried out when the next one comes, which is then refused), `start=superseded` (after any
+//! `late`, a start is refused because a higher epoch has the claim).
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -149,6 +150,9 @@ impl Vmm for StandIn {
         if self.is_told(&late) && self.lock().late.replace(epoch).is_none() {
             std::fs::write(self.exit_file.with_file_name("starting"), "")?;
             std::future::pending::<()>().await;
+        }
+        if self.is_told("start=superseded") {
+            return Err(Status::aborted("superseded by a higher epoch"));
         }
         let mut state = self.lock();
         if let Some(earlier) = state.late.take() {

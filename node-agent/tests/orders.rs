@@ -110,19 +110,35 @@ async fn a_refused_start_promises_that_the_guest_never_runs() {
     lab.running(&vm, 6, "").await;
 }
 
+/// Restarts the agent while the VMM, which was told `late=created`, holds a start back.
+async fn lose_the_answer_to_a_start(lab: &mut Lab, vm: &str) {
+    let (mut client, order) = (lab.client.clone(), order(vm, 1));
+    let request = v1::ActivateRequest { order, lock_wait_ms: 0, state_hash: Vec::new() };
+    let unanswered = tokio::spawn(async move { client.activate(request).await });
+    lab.until_file(vm, 1, "starting").await;
+    lab.kill_agent();
+    unanswered.await.unwrap().unwrap_err();
+    lab.restart_agent().await;
+}
+
+#[tokio::test]
+async fn a_refusal_promises_nothing_while_an_earlier_start_is_unanswered() {
+    let mut lab = Lab::new().await;
+    let vm = new_vm();
+    lab.prepare(&vm, 1, "late=created start=superseded").await.unwrap();
+    lose_the_answer_to_a_start(&mut lab, &vm).await;
+    let refused = lab.activate(&vm, 1).await.unwrap_err();
+    assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
+    assert!(refused.message().contains("superseded"), "{refused}");
+}
+
 /// The VMM refuses the second start, because it runs: the guest was killed for that once.
 #[tokio::test]
 async fn a_start_that_an_earlier_one_has_overtaken_is_answered_as_done() {
     let mut lab = Lab::new().await;
     let vm = new_vm();
     lab.prepare(&vm, 1, "late=created").await.unwrap();
-    let (mut client, order) = (lab.client.clone(), order(&vm, 1));
-    let request = v1::ActivateRequest { order, lock_wait_ms: 0, state_hash: Vec::new() };
-    let unanswered = tokio::spawn(async move { client.activate(request).await });
-    lab.until_file(&vm, 1, "starting").await;
-    lab.kill_agent();
-    unanswered.await.unwrap().unwrap_err();
-    lab.restart_agent().await;
+    lose_the_answer_to_a_start(&mut lab, &vm).await;
     lab.activate(&vm, 1).await.unwrap();
     lab.until_state(&vm, "running").await;
 }

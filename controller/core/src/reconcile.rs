@@ -11,7 +11,7 @@ pub(crate) use moves::{too_fast, why_it_stays};
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
 
 use crate::access;
-use crate::apply::is_due;
+use crate::apply::{is_due, is_from_another_clock};
 use crate::command::Change;
 use crate::config::Timing;
 use crate::observe::{Observed, Seen};
@@ -24,8 +24,6 @@ pub const BY_CLUSTER: &str = "cluster";
 /// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
 /// if a report that came in this long after its last change does not show it alive.
 const REPORT_LAG_MS: u64 = 2_000;
-/// A commit that is stamped further ahead of this leader's clock than this was made by another leader, milliseconds.
-const OTHER_CLOCK_MS: u64 = 60_000;
 
 /// The commands that follow from what is wanted and what is seen. `leading_since` is when this
 /// leader began: it cannot have heard from anybody before.
@@ -191,8 +189,10 @@ fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {
 /// The agent is there and says that the runner is not.
 fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now: u64) -> bool {
     // The last change may carry another leader's clock; this leader's own beginning never does.
-    let is_other_clock = vm.changed_at.saturating_sub(now) > OTHER_CLOCK_MS;
-    let changed_at = if is_other_clock { leading_since } else { vm.changed_at.max(leading_since) };
+    let changed_at = match is_from_another_clock(vm.changed_at, now) {
+        true => leading_since,
+        false => vm.changed_at.max(leading_since),
+    };
     let settled_at = changed_at + REPORT_LAG_MS;
     match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
         Seen::Ended => true,

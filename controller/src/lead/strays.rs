@@ -15,6 +15,8 @@ use crate::controller::Controller;
 
 /// How long a release may take.
 const RELEASE: Duration = Duration::from_secs(15);
+/// A node can come back before its storage does.
+const REMOVAL_ATTEMPTS: u32 = 20;
 
 /// Releases that are under way. They end with the leadership whose term they carry.
 #[derive(Default)]
@@ -58,10 +60,42 @@ async fn release(controller: Arc<Controller>, leadership: Leadership, stray: Str
                     report.vms.retain(|seen| seen.vm != vm || seen.epoch != stray.epoch);
                 }
             });
+            let is_deleted = !controller.state().vms.contains_key(&vm);
+            if is_deleted {
+                remove_state_files(&controller, leadership, stray).await;
+            }
         }
         Err(status) => {
             tracing::warn!(node_id = node, vm_id = %vm, epoch, %status, "a stray was not released");
             tokio::time::sleep(RELEASE / 15).await;
         }
     }
+}
+
+/// A VMM that was cut off can finish a save after its VM has been deleted. No later start would remove that file.
+async fn remove_state_files(controller: &Controller, leadership: Leadership, stray: Stray) {
+    for _ in 0..REMOVAL_ATTEMPTS {
+        let Err(status) = order_removal(controller, leadership, stray).await else { return };
+        tracing::warn!(vm_id = %stray.vm, %status, "cannot remove the state files of a deleted VM");
+        tokio::time::sleep(RELEASE).await;
+    }
+}
+
+async fn order_removal(
+    controller: &Controller,
+    leadership: Leadership,
+    stray: Stray,
+) -> Result<(), Status> {
+    let node = controller.state().nodes.get(&stray.node).cloned();
+    let node = node.ok_or_else(|| Status::not_found("the node has left the cluster"))?;
+    let order = orders::order(leadership.term, TaskId(0), stray.vm, stray.epoch, &node);
+    let mut request = tonic::Request::new(v1::RemoveStateRequest {
+        order: Some(order.map_err(Status::unavailable)?),
+        storage: orders::storage(&controller.state()),
+        purge: false,
+        checkpoints: None,
+    });
+    request.set_timeout(RELEASE);
+    let mut agent = controller.links.agent(&node).map_err(Status::unavailable)?;
+    agent.remove_state(request).await.map(drop)
 }

@@ -251,8 +251,14 @@ impl Owner {
         };
         let after = self.node.allow(START_MAX).saturating_add(lock_wait);
         let recall = self.recall(&command.stamped);
-        let reply = bounded("start", after, recall, client.start(request)).await?;
-        Ok(reply.timings.unwrap_or_default())
+        match bounded("start", after, recall, client.start(request)).await {
+            Ok(reply) => Ok(reply.timings.unwrap_or_default()),
+            // To the leader ABORTED promises that the guest never ran. Only `give_up` can know that.
+            Err(CallError::Refused(status)) if status.code() == Code::Aborted => {
+                Err(Failure::failed(Status::failed_precondition(status.message())))
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     async fn save(

@@ -140,20 +140,26 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
         let there = Rc::clone(world);
         world.kernel.at(scenario.heal_at_ms * MS, move |_| {
             faults::heal(&there);
-            let nodes = 1..=there.cluster.nodes;
-            nodes.for_each(|node| happen(&there, Event::Request(Request::Undrain { node })));
+            ask_for_each_node(&there, |node| Request::Undrain { node });
+        });
+        // Again, because that request can be lost, or be overtaken by a drain that was under way.
+        let there = Rc::clone(world);
+        world.kernel.at((scenario.heal_at_ms + 60_000) * MS, move |_| {
+            ask_for_each_node(&there, |node| Request::Undrain { node });
         });
         // Nodes that were lost too often, with the last of what was under way.
         for after_ms in [1_000, 60_000] {
             let there = Rc::clone(world);
             world.kernel.at((scenario.heal_at_ms + after_ms) * MS, move |_| {
-                let nodes = 1..=there.cluster.nodes;
-                let lift = |node| happen(&there, Event::Request(Request::Unquarantine { node }));
-                nodes.for_each(lift);
+                ask_for_each_node(&there, |node| Request::Unquarantine { node });
             });
         }
     }
     Ok(())
+}
+
+fn ask_for_each_node(world: &Shared, request: impl Fn(u64) -> Request) {
+    (1..=world.cluster.nodes).for_each(|node| happen(world, Event::Request(request(node))));
 }
 
 /// The guests that began since the times began.

@@ -35,7 +35,7 @@ fn one_seed_is_one_run_bit_for_bit() {
 /// docs/simulation.md says what each of them found.
 #[test]
 fn seeds_that_once_failed_hold() {
-    for seed in [2854, 4593, 4806, 6044, 7740] {
+    for seed in [2854, 4593, 4806, 6044, 7740, 9832, 10309, 10482, 16081] {
         assert_eq!(run(&Scenario::random(seed)).verdict, Verdict::Held, "seed {seed}");
     }
 }

@@ -11,7 +11,7 @@ mod seal;
 mod steps;
 mod vms;
 
-pub(crate) use steps::is_due;
+pub(crate) use steps::{is_due, is_from_another_clock};
 
 use bellwether_types::{TaskId, VmId, VmRules};
 

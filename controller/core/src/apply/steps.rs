@@ -480,7 +480,12 @@ fn end(at: u64, task: &mut Task, vm: &mut Vm, outcome: Result<(), String>, text:
 /// Whether a time to try again has come. The next leader's clock may differ from the one that
 /// wrote it, so a pause that looks longer than any that is given out is over.
 pub(crate) fn is_due(retry_at: u64, now: u64) -> bool {
-    retry_at <= now || retry_at - now > BACKOFF_MS_MAX
+    retry_at <= now || is_from_another_clock(retry_at, now)
+}
+
+/// Whether a stored time lies further in the future than any that this leader could have written.
+pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
+    at.saturating_sub(now) > BACKOFF_MS_MAX
 }
 
 /// 0, 1, 2, 4 … seconds, to a minute: the first crash is mended at once.

@@ -131,8 +131,12 @@ impl Owner {
     async fn start(&self, order: &Order, wait_ms: u64, consume: bool) -> Result<(), Failure> {
         self.connection()?;
         let call = VmmCall::Start { epoch: order.stamped.epoch, wait_ms, consume };
-        self.call(call, START_MAX + wait_ms * MS, self.recall(order)).await?;
-        Ok(())
+        match self.call(call, START_MAX + wait_ms * MS, self.recall(order)).await {
+            Err(VmmError::Refused(status)) if status.code == Code::Aborted => {
+                Err(Failure::failed(Code::FailedPrecondition, status.message))
+            }
+            answer => Ok(answer.map(drop)?),
+        }
     }
 
     /// The storage is there. Nothing has been asked of a VMM yet, so even silence leaves nothing open.

@@ -147,7 +147,8 @@ impl Owner {
     fn promise(&self, order: &Order, result: &Result<OrderReply, Status>) {
         let gone = match result {
             Ok(OrderReply::Released { .. }) => true,
-            Err(status) => status.code == Code::Aborted,
+            // To any other order ABORTED is an ordinary refusal (`agent.proto`).
+            Err(status) => status.code == Code::Aborted && Self::starts(order),
             _ => false,
         };
         if gone {

@@ -14,6 +14,7 @@ use crate::kernel::{Nanos, SECOND};
 use crate::wire::{Details, Order};
 
 const RELEASE: Nanos = 15 * SECOND;
+const REMOVAL_ATTEMPTS: u32 = 20;
 
 /// Releases that are under way.
 #[derive(Default)]
@@ -52,6 +53,22 @@ async fn release(this: &This, leadership: Leadership, stray: Stray) {
                 report.vms.retain(|seen| seen.vm != stray.vm || seen.epoch != stray.epoch);
             }
         }),
-        Err(_) => this.sleep(RELEASE / 15).await,
+        Err(_) => return this.sleep(RELEASE / 15).await,
+    }
+    if !this.state().vms.contains_key(&stray.vm) {
+        remove_state_files(this, leadership, stray).await;
+    }
+}
+
+/// A VMM that was cut off can finish a save after its VM has been deleted.
+async fn remove_state_files(this: &This, leadership: Leadership, stray: Stray) {
+    for _ in 0..REMOVAL_ATTEMPTS {
+        let (term, boot) = (leadership.term, this.boot_of(stray.node));
+        let stamped = Stamped { term, task: 0, epoch: stray.epoch, boot, order: What::RemoveState };
+        let order = Order { vm: stray.vm, stamped, details: Details::RemoveState { purge: false } };
+        if send(this, stray.node, order, RELEASE).await.is_ok() {
+            return;
+        }
+        this.sleep(RELEASE).await;
     }
 }
