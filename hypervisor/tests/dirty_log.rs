@@ -82,10 +82,7 @@ fn every_other(from: u64) -> Vec<u64> {
 fn with_manual_protection_a_page_stays_in_the_log_until_it_is_cleared() {
     let mut guest = Guest::new();
     let log = guest.vm.start_dirty_log().unwrap();
-    if log.protection() == Protection::OnRead {
-        // An older kernel; the other test is about what it does.
-        return;
-    }
+    assert_ne!(log.protection(), Protection::OnRead, "KVM has manual protection since Linux 5.3");
     log.clear(0, 0, &[u64::MAX; 16]).unwrap();
     assert_eq!(guest.logged(&log), NOTHING);
     guest.write_from(256);

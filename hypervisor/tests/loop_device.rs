@@ -1,6 +1,4 @@
 //! Disks that are block devices. Each lies in memory, which can refuse what is written back to it.
-// Who runs the tests reads what was left out.
-#![allow(clippy::print_stderr)]
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -23,19 +21,15 @@ struct Device {
 }
 
 impl Device {
-    /// None where this process may not make one.
-    fn new() -> Option<Self> {
+    fn new() -> Self {
         let flags = MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC;
         let memory = File::from(memfd_create("disk", flags).unwrap());
         memory.set_len(SECTORS * SECTOR_BYTES).unwrap();
         let file = format!("/proc/{}/fd/{}", std::process::id(), memory.as_raw_fd());
-        let made = Command::new("losetup").args(["--find", "--show", &file]).output();
-        let Some(made) = made.ok().filter(|made| made.status.success()) else {
-            eprintln!("skipped: this process may not make a loop device");
-            return None;
-        };
+        let made = Command::new("losetup").args(["--find", "--show", &file]).output().unwrap();
+        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         let path = PathBuf::from(String::from_utf8(made.stdout).unwrap().trim());
-        Some(Self { path, memory })
+        Self { path, memory }
     }
 
     /// From now on it loses what is written.
@@ -55,8 +49,9 @@ impl Drop for Device {
 }
 
 #[test]
+#[ignore = "needs root and loop devices"]
 fn a_device_that_has_grown_serves_the_guests_of_before() {
-    let Some(device) = Device::new() else { return };
+    let device = Device::new();
     let disk = device.open();
     assert!(disk.keep_length(SECTORS / 2));
     assert_eq!(disk.sectors(), SECTORS / 2);
@@ -68,8 +63,9 @@ fn a_device_that_has_grown_serves_the_guests_of_before() {
 }
 
 #[test]
+#[ignore = "needs root and loop devices"]
 fn a_guest_hears_of_a_lost_write_that_another_sync_has_met_before() {
-    let Some(device) = Device::new() else { return };
+    let device = Device::new();
     let disk = device.open();
     disk.file().write_all_at(&[1; 512], 0).unwrap();
     disk.sync().unwrap();
@@ -82,8 +78,9 @@ fn a_guest_hears_of_a_lost_write_that_another_sync_has_met_before() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and loop devices"]
 async fn a_disk_that_has_lost_writes_can_be_removed() {
-    let Some(device) = Device::new() else { return };
+    let device = Device::new();
     let directory = tempdir().unwrap();
     let mut vmm: Vmm = listening(directory.path(), &Config::new()).await;
     let mut wanted = disks(&[&device.path]);

@@ -49,14 +49,17 @@ fn mac(last: u8) -> Mac {
 }
 
 #[test]
+fn a_vlan_is_refused_on_a_bridge_that_does_not_filter() {
+    in_a_network_of_its_own("a_vlan_is_refused_on_a_bridge_that_does_not_filter", || {
+        assert!(matches!(Tap::plug("br0", 7), Err(TapError::NoVlans(_))));
+    });
+}
+
+#[test]
+#[ignore = "needs a kernel with VLAN filtering"]
 fn cards_of_one_vlan_hear_each_other_and_no_other() {
     in_a_network_of_its_own("cards_of_one_vlan_hear_each_other_and_no_other", || {
-        assert!(matches!(Tap::plug("br0", 7), Err(TapError::NoVlans(_))));
-        let switch_on = "link set br0 type bridge vlan_filtering 1".split(' ');
-        if !Command::new("ip").args(switch_on).status().unwrap().success() {
-            // Not tested here: this host's kernel is built without them.
-            return;
-        }
+        ip("link set br0 type bridge vlan_filtering 1");
         let taps = [7, 7, 8, 0].map(|vlan| Tap::plug("br0", vlan).unwrap());
         taps.iter().for_each(|tap| tap.set_up(true).unwrap());
         // A port forwards a moment after it came up.
@@ -82,17 +85,14 @@ fn cards_of_one_vlan_hear_each_other_and_no_other() {
 }
 
 #[test]
+#[ignore = "needs a kernel with isolated bridge ports"]
 fn isolated_cards_hear_all_but_each_other() {
     in_a_network_of_its_own("isolated_cards_hear_all_but_each_other", || {
         let tap = |words: &str| {
             let card: NicSpec = words.parse().unwrap();
             Tap::of(&card, 1).map(|mut taps| taps.remove(0))
         };
-        let first = match tap("bridge=br0,isolated=yes") {
-            // Not tested here: this host's kernel does not know the flag.
-            Err(error @ TapError::NoIsolation) => return eprintln!("{error}"),
-            first => first.unwrap(),
-        };
+        let first = tap("bridge=br0,isolated=yes").unwrap();
         let second = tap("bridge=br0,isolated=yes").unwrap();
         let ordinary = tap("bridge=br0").unwrap();
         let begun = Instant::now();

@@ -366,13 +366,14 @@ async fn the_guest_goes_on_when_a_file_cannot_grow() {
 struct SmallStorage(TempDir);
 
 impl SmallStorage {
-    fn new(bytes: u64) -> Option<Self> {
+    fn new(bytes: u64) -> Self {
         let directory = tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"])
             .arg(directory.path())
             .status();
-        mounted.is_ok_and(|status| status.success()).then(|| Self(directory))
+        assert!(mounted.unwrap().success(), "a tmpfs cannot be mounted");
+        Self(directory)
     }
 }
 
@@ -383,12 +384,9 @@ impl Drop for SmallStorage {
 }
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn the_guest_goes_on_when_the_storage_is_full() {
-    // Mounting needs root, as KVM tests in CI have it; others have the limit on a file's size above.
-    let Some(full) = SmallStorage::new(4 * MIB) else {
-        assert!(!rustix::process::geteuid().is_root(), "root cannot mount a tmpfs");
-        return;
-    };
+    let full = SmallStorage::new(4 * MIB);
     let directory = tempdir().unwrap();
     let disk = disk(directory.path(), "disk.raw", MIB);
     let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&disk), 1).await;

@@ -35,7 +35,7 @@ Commands:
              [--times N]  run each of them so often
   scenarios  Name the scenarios
   tests      Run the tests that start VMs by themselves in a host, which has a KVM; `tests plug boot`
-             runs those of these programs
+             runs those of these modules
   image      Only make what the hosts boot from
 
 With a lab that is up (another terminal, or `up --keep`):

@@ -12,6 +12,7 @@ mod linux;
 mod mutate;
 mod package;
 mod plot;
+mod prerequisites;
 mod qemu;
 mod scale;
 mod setup;

@@ -7,6 +7,7 @@
 //!                       their names               ->  <target>/lab-hosts/tests.json
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::build_guest;
 use crate::command::{cargo, find, output, root, run, target_dir};
-use crate::sim;
+use crate::{prerequisites, sim};
 
 /// Packages whose tests start VMs without a cluster; clusters are the part of the lab's scenarios.
 const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
@@ -33,11 +34,12 @@ const BOOT_LOADER: &str = "/usr/lib/grub/i386-pc";
 /// Room for what the tests write, in a file without anything in it.
 const ROOM_MIB: u64 = 16 << 10;
 
-/// Makes the disk with the programs of these names, or with all if there are none. Returns its path and
-/// that of the list.
+/// Makes the disk, and the list of the test modules with these names, or of all if there are none. Returns
+/// the paths of both.
 pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     build_guest()?;
-    let programs = named(build()?, names)?;
+    let programs = build()?;
+    let modules = named(modules_of(&programs)?, names)?;
     let tree = place.join("tests");
     if tree.exists() {
         fs::remove_dir_all(&tree)?;
@@ -69,19 +71,57 @@ pub fn make(place: &Path, names: &[&str]) -> Result<[PathBuf; 2]> {
     fs::write(tree.join("directories"), roots.concat())?;
     let (disk, list) = (place.join("tests.ext4"), place.join("tests.json"));
     stage.into_disk(&disk)?;
-    fs::write(&list, serde_json::to_vec(&programs)?)?;
+    fs::write(&list, serde_json::to_vec(&modules)?)?;
     Ok([disk, list])
 }
 
-/// The programs of these names, which all have to be there; without names all programs.
-fn named(mut programs: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
-    let known: Vec<&str> = programs.iter().filter_map(|program| program["name"].as_str()).collect();
+/// The modules with these names, which all have to be there; without names all modules.
+fn named(mut modules: Vec<Value>, names: &[&str]) -> Result<Vec<Value>> {
+    let known: Vec<&str> = modules.iter().filter_map(|module| module["name"].as_str()).collect();
     if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
-        bail!("there is no test program `{unknown}`; there are {}", known.join(", "));
+        bail!("there are no tests named `{unknown}`; there are {}", known.join(", "));
     }
-    programs
-        .retain(|program| names.is_empty() || names.iter().any(|name| program["name"] == **name));
-    Ok(programs)
+    modules.retain(|module| names.is_empty() || names.iter().any(|name| module["name"] == **name));
+    Ok(modules)
+}
+
+/// The programs' tests, by module. An emulated host meets the prerequisites of all of them.
+fn modules_of(programs: &[Value]) -> Result<Vec<Value>> {
+    let with_prerequisites = prerequisites::tests()?;
+    let has_prerequisite = |test: &str| {
+        with_prerequisites.iter().any(|it| test.rsplit("::").next() == Some(&it.function))
+    };
+    let mut modules = Vec::new();
+    for program in programs {
+        let list = |more: &[&str]| {
+            output(Command::new(text(program, "path")?).args(["--list"]).args(more))
+        };
+        let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
+        let is_run =
+            |test: &&str| has_prerequisite(test) || !listed(&ignored).any(|it| it == *test);
+        modules.extend(by_module(program, listed(&all).filter(is_run))?);
+    }
+    modules.retain(|module| module["name"] != IN_REAL_TIME);
+    eprintln!("SKIPPED {IN_REAL_TIME}: emulated hosts are too slow for its leases");
+    Ok(modules)
+}
+
+/// The names in the output of a test program's `--list`.
+fn listed(list: &str) -> impl Iterator<Item = &str> {
+    list.lines().filter_map(|line| line.strip_suffix(": test"))
+}
+
+/// Tests outside a module go by the name of their program.
+fn by_module<'a>(program: &'a Value, tests: impl Iterator<Item = &'a str>) -> Result<Vec<Value>> {
+    let own_name = text(program, "name")?;
+    let mut modules = BTreeMap::<&str, Vec<&str>>::new();
+    for test in tests {
+        let module = test.split_once("::").map_or(own_name, |(module, _)| module);
+        modules.entry(module).or_default().push(test);
+    }
+    let (path, directory) = (&program["path"], &program["directory"]);
+    let describe = |(name, tests)| json!({ "name": name, "path": path, "directory": directory, "tests": tests });
+    Ok(modules.into_iter().map(describe).collect())
 }
 
 /// Builds the tests, and says where cargo has left them.
@@ -91,10 +131,8 @@ fn build() -> Result<Vec<Value>> {
     words.push("--message-format=json");
     let messages = output(&mut cargo(&words))?;
     let directories = PACKAGES.map(|name| root().join(name));
-    let mut programs: Vec<Value> =
+    let programs: Vec<Value> =
         messages.lines().filter_map(|line| test_program(line, &directories)).collect();
-    programs.retain(|program| program["name"] != IN_REAL_TIME);
-    eprintln!("not run on emulated hosts, which are too slow for its leases: {IN_REAL_TIME}");
     match programs.is_empty() {
         true => bail!("cargo has named no test program"),
         false => Ok(programs),
@@ -179,6 +217,18 @@ mod tests {
         assert_eq!(named(programs(), &[]).unwrap().len(), 2);
         let unknown = named(programs(), &["plug", "blug"]).unwrap_err().to_string();
         assert!(unknown.contains("`blug`") && unknown.contains("boot, plug"), "{unknown}");
+    }
+
+    #[test]
+    fn the_tests_of_a_program_are_grouped_by_module() {
+        let program = json!({ "name": "vmm", "path": "/p", "directory": "/d" });
+        let list = "boot::a: test\nalone: test\nboot::deep::b: test\n\n3 tests, 0 benchmarks\n";
+        let modules = by_module(&program, listed(list)).unwrap();
+        let found: Vec<_> = modules.iter().map(|it| json!([it["name"], it["tests"]])).collect();
+        assert_eq!(
+            found,
+            [json!(["boot", ["boot::a", "boot::deep::b"]]), json!(["vmm", ["alone"]])]
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, bail};
 
 use crate::command::{cargo, guest_cargo, is_installed, options, root, run};
-use crate::{check_deps, cluster, lab, setup, sim};
+use crate::{check_deps, cluster, lab, prerequisites, setup, sim};
 
 const TEST_HELP: &str = "\
 Set up, build, and run all tests.
@@ -17,6 +17,7 @@ Usage: cargo xtask test [--full]
 Unit and property tests of all crates, the test guest's own, clusters of real processes on
 /dev/kvm, 2000 seeds of the simulator, and the lab's standard scenarios on hosts under emulation.
 Installs missing packages first. Runs cargo-nextest if it is there, else `cargo test`.
+A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
 
 Without /dev/kvm only the lab's scenarios run VMs, and the clusters of processes are not run.
 
@@ -85,10 +86,20 @@ fn run_tests(is_full: bool) -> Result<()> {
     run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;
     eprintln!("build: {} s", started.elapsed().as_secs());
     run(&mut cargo(&["test", "--quiet", "--workspace", "--doc"]))?;
-    match is_installed("cargo-nextest") {
-        true => run_nextest(kvm.is_ok()),
-        false => run_cargo_test(kvm.is_ok()),
-    }?;
+    let run_with = if is_installed("cargo-nextest") {
+        run_nextest
+    } else {
+        eprintln!(
+            "cargo-nextest is not installed (`cargo xtask setup --tools`): using `cargo test`"
+        );
+        run_cargo_test
+    };
+    run_with(kvm.is_ok(), &[])?;
+    let runnable = prerequisites::runnable()?;
+    if !runnable.is_empty() {
+        let names = runnable.iter().map(String::as_str);
+        run_with(kvm.is_ok(), &["--ignored"].into_iter().chain(names).collect::<Vec<_>>())?;
+    }
     if kvm.is_err() && is_full {
         lab::tests_with_vms()?;
     }
@@ -107,14 +118,15 @@ const WITHOUT_KVM: &str = "\
 So VMs run only in the lab's scenarios, on emulated hosts. The other tests that start VMs are SKIPPED unless \
 you give `cargo xtask test --full`, and the clusters of processes (tests/cluster) are not run.";
 
-fn run_nextest(has_kvm: bool) -> Result<()> {
+/// `selection`: arguments of the test harness that choose tests.
+fn run_nextest(has_kvm: bool, selection: &[&str]) -> Result<()> {
     let config = root().join("xtask/nextest.toml");
     let config = config.to_string_lossy();
     let profile = if has_kvm { "default" } else { PROFILE_WITHOUT_KVM };
     let report = sim::target()?.join("nextest").join(profile).join("junit.xml");
     // Many tests wait for most of their time.
     let threads = thread::available_parallelism().map_or(2, NonZero::get) + 1;
-    run(&mut cargo(&[
+    let mut nextest = cargo(&[
         "nextest",
         "run",
         "--test-threads",
@@ -127,7 +139,12 @@ fn run_nextest(has_kvm: bool) -> Result<()> {
         &config,
         "--profile",
         profile,
-    ]))?;
+    ]);
+    if !selection.is_empty() {
+        // Without KVM the profile may leave out all of them.
+        nextest.args(["--no-tests=pass", "--"]).args(selection);
+    }
+    run(&mut nextest)?;
     let report = fs::read_to_string(&report)
         .with_context(|| format!("read the tests' report {}", report.display()))?;
     forgive_no_broken_promise(&report)
@@ -149,18 +166,17 @@ fn forgive_no_broken_promise(report: &str) -> Result<()> {
 }
 
 /// Clusters at the same time would only slow each other down, so their tests come one by one.
-fn run_cargo_test(has_kvm: bool) -> Result<()> {
-    eprintln!("cargo-nextest is not installed (`cargo xtask setup --tools`): using `cargo test`");
+fn run_cargo_test(has_kvm: bool, selection: &[&str]) -> Result<()> {
     let all = ["--bins", "--lib", "--tests"];
     let clusters = "bellwether-cluster-tests";
     if has_kvm {
-        cargo_test(&["--workspace", "--exclude", clusters], &all, &[])?;
-        return cargo_test(&["-p", clusters], &all, &["--test-threads=1"]);
+        cargo_test(&["--workspace", "--exclude", clusters], &all, selection)?;
+        return cargo_test(&["-p", clusters], &all, &[&["--test-threads=1"], selection].concat());
     }
     let [vmm, agent] = ["bellwether-vmm", "bellwether-agent"];
     let others = ["--workspace", "--exclude", clusters, "--exclude", vmm, "--exclude", agent];
-    cargo_test(&others, &all, &[])?;
-    cargo_test(&["-p", vmm, "-p", agent], &["--bins", "--lib"], &[])
+    cargo_test(&others, &all, selection)?;
+    cargo_test(&["-p", vmm, "-p", agent], &["--bins", "--lib"], selection)
 }
 
 fn cargo_test(packages: &[&str], targets: &[&str], harness: &[&str]) -> Result<()> {

@@ -193,12 +193,8 @@ fn what_is_no_agent_is_named() {
 
 /// The package's own agent, in Python, over the library that nearly all agents share.
 #[test]
+#[ignore = "needs the package fence-agents"]
 fn fence_dummy_of_the_distribution() {
-    let agent = Path::new("/usr/sbin/fence_dummy");
-    if !agent.exists() {
-        eprintln!("not run: apt-get install fence-agents, for /usr/sbin/fence_dummy");
-        return;
-    }
     let host = Host::running();
     let plug = host.plug();
     let mut config = SwitchConfig {
@@ -222,15 +218,11 @@ fn fence_dummy_of_the_distribution() {
     assert!(matches!(Switch::new(config).unwrap_err(), PowerError::Settings(_)));
 }
 
-/// The metadata of every agent that is installed here is understood.
 #[test]
+#[ignore = "needs the package fence-agents"]
 fn the_metadata_of_installed_agents_is_read() {
     for name in ["fence_ipmilan", "fence_redfish", "fence_apc", "fence_virsh", "fence_scsi"] {
         let agent = Path::new("/usr/sbin").join(name);
-        if !agent.exists() {
-            eprintln!("not run: {name} is not installed");
-            continue;
-        }
         let metadata = bellwether_power::agent::describe(&agent).unwrap();
         assert_eq!(metadata.name, name);
         assert!(metadata.actions.contains("status") && metadata.parameters.len() > 10);

@@ -38,7 +38,7 @@ impl Storage {
         &self.path
     }
 
-    /// Whether this process may mount file systems: tests that need a full one ask first.
+    /// Whether this process may mount file systems.
     pub fn can_mount() -> bool {
         let dir = std::env::temp_dir().join(format!("bw-mount-{}", uuid::Uuid::new_v4()));
         let tried = std::fs::create_dir(&dir)

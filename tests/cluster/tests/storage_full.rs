@@ -1,24 +1,18 @@
 //! The storage has no room for the state: the guest goes on where it is.
-// Whoever reads the log should know that nothing was tested.
-#![allow(clippy::print_stderr)]
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::lines::Line;
-use bellwether_cluster_tests::storage::Storage;
 use bellwether_cluster_tests::{Cluster, Options, StorageKind, Watch};
 
 const SOON: Duration = Duration::from_secs(60);
 const VM: &str = "big";
 
 #[tokio::test]
+#[ignore = "needs the right to mount"]
 async fn a_full_storage_stops_no_guest() -> Result<()> {
-    if !Storage::can_mount() {
-        eprintln!("skipped: this process may not mount a file system of its own");
-        return Ok(());
-    }
     let storage = StorageKind::Tmpfs { mib: 64 };
     let cluster = Cluster::start(Options { storage, ..Options::patient(2) }).await?;
     let guest = cluster.guest(VM)?.memory_mib(128);

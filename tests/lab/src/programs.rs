@@ -21,8 +21,7 @@ const PREPARE: &str = "
     done </tests/directories
     chmod 1777 /tmp
     cp -an /tests/tools/. /
-    modprobe kvm-amd
-    modprobe tun
+    modprobe -a kvm-amd tun loop
     test -c /dev/kvm
 ";
 const PREPARATION: Duration = Duration::from_secs(60);
@@ -31,13 +30,15 @@ const LONGEST: Duration = Duration::from_secs(1800);
 /// What tests print before it: a guest has lost data, or ran twice.
 const BROKEN_PROMISE: &str = "broken promise: ";
 
-/// A test program, as cargo has built it.
+/// Some tests of a program that cargo has built.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Program {
     pub name: String,
     /// Its package, where cargo would start it.
     pub directory: PathBuf,
     pub path: PathBuf,
+    /// Their full names.
+    pub tests: Vec<String>,
 }
 
 /// How a program ended.
@@ -63,15 +64,17 @@ impl TestHost {
         Ok(Self { lab })
     }
 
-    /// All tests of a program, one after the other.
+    /// Runs the tests one after the other.
     pub fn run(&self, program: &Program) -> Result<Ended> {
         let (Some(directory), Some(path)) = (program.directory.to_str(), program.path.to_str())
         else {
             bail!("{} has a name that is no text", program.path.display());
         };
         let started = self.lab.timeline.now();
-        let script = "cd \"$1\" && exec \"$2\" --test-threads=1 2>&1";
-        let argv = ["sh", "-c", script, "sh", directory, path];
+        let script = "cd \"$1\" && shift && exec \"$@\" 2>&1";
+        let mut argv = vec!["sh", "-c", script, "sh", directory, path];
+        argv.extend(["--test-threads=1", "--include-ignored", "--exact"]);
+        argv.extend(program.tests.iter().map(String::as_str));
         let outcome = self.lab.exec(HOST, &argv, "", LONGEST)?;
         Ok(Ended {
             passed: outcome.code == 0,

@@ -1,0 +1,118 @@
+//! Tests that need something which not every machine has.
+//!
+//! Rust's test harness cannot skip a test at run time. So such a test is marked `#[ignore = "needs WHAT"]`, and
+//! fails if it is run where that is missing. This module finds these tests, and says which can run here.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+
+use crate::command::{output, root};
+
+const MARK: &str = "#[ignore = \"needs ";
+
+#[derive(PartialEq, Eq, Debug)]
+pub struct Prerequisite {
+    /// What follows "needs" in the attribute.
+    pub name: &'static str,
+    /// A shell command that succeeds where it is met, and leaves nothing behind.
+    probe: &'static str,
+}
+
+static PREREQUISITES: [Prerequisite; 5] = [
+    Prerequisite { name: "the right to mount", probe: "unshare --mount mount -t tmpfs tmpfs /tmp" },
+    Prerequisite { name: "root and loop devices", probe: "test -w \"$(losetup --find)\"" },
+    Prerequisite {
+        name: "a kernel with VLAN filtering",
+        probe: "unshare --map-root-user --net ip link add br0 type bridge vlan_filtering 1",
+    },
+    Prerequisite {
+        name: "a kernel with isolated bridge ports",
+        probe: "unshare --map-root-user --mount --net sh -ec 'mount -t sysfs none /sys; \
+                ip link add br0 type bridge; ip tuntap add tap0 mode tap; \
+                ip link set tap0 master br0; test -e /sys/class/net/tap0/brport/isolated'",
+    },
+    Prerequisite { name: "the package fence-agents", probe: "test -x /usr/sbin/fence_dummy" },
+];
+
+impl Prerequisite {
+    fn is_met(&self) -> bool {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", self.probe]).stdout(Stdio::null()).stderr(Stdio::null());
+        shell.status().is_ok_and(|status| status.success())
+    }
+}
+
+/// A test function with a prerequisite.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Test {
+    pub function: String,
+    pub needs: &'static Prerequisite,
+}
+
+/// All such tests of the workspace.
+pub fn tests() -> Result<Vec<Test>> {
+    let mut grep = Command::new("grep");
+    grep.args(["-rlF", "--include=*.rs", "--exclude-dir=target", "--exclude-dir=xtask", MARK, "."]);
+    let mut tests = Vec::new();
+    for file in output(grep.current_dir(root()))?.lines() {
+        let source =
+            fs::read_to_string(root().join(file)).with_context(|| format!("read {file}"))?;
+        tests.extend(tests_in(&source).with_context(|| file.to_owned())?);
+    }
+    Ok(tests)
+}
+
+/// The names of the test functions that can run on this machine. Prints the others.
+pub fn runnable() -> Result<Vec<String>> {
+    let met: Vec<&Prerequisite> = PREREQUISITES.iter().filter(|it| it.is_met()).collect();
+    let (runnable, skipped): (Vec<Test>, _) =
+        tests()?.into_iter().partition(|test| met.contains(&test.needs));
+    for test in skipped {
+        eprintln!("SKIPPED {}: needs {}", test.function, test.needs.name);
+    }
+    Ok(runnable.into_iter().map(|test| test.function).collect())
+}
+
+fn tests_in(source: &str) -> Result<Vec<Test>> {
+    source.split(MARK).skip(1).map(marked_test).collect()
+}
+
+/// Reads what follows a [`MARK`].
+fn marked_test(rest: &str) -> Result<Test> {
+    let (name, rest) = rest.split_once('"').context("an attribute has no end")?;
+    let needs = PREREQUISITES.iter().find(|known| known.name == name).with_context(|| {
+        format!("a test needs `{name}`: add a probe for that to xtask/src/prerequisites.rs")
+    })?;
+    let function = rest.split_once("fn ").and_then(|(_, rest)| rest.split_once('('));
+    let (function, _) = function.context("no function follows `#[ignore]`")?;
+    Ok(Test { function: function.to_owned(), needs })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marked_test_is_found_with_its_prerequisite() {
+        let source = "#[ignore = \"a measurement\"]\nfn slow() {}\n\
+                      #[ignore = \"needs the right to mount\"]\nasync fn full() {}";
+        let full = Test { function: "full".into(), needs: &PREREQUISITES[0] };
+        assert_eq!(tests_in(source).unwrap(), [full]);
+    }
+
+    #[test]
+    fn a_prerequisite_without_a_probe_is_an_error() {
+        let error = tests_in("#[ignore = \"needs a tape drive\"]\nfn rewinds() {}").unwrap_err();
+        assert!(error.to_string().contains("`a tape drive`"), "{error}");
+    }
+
+    #[test]
+    fn every_prerequisite_has_a_test() {
+        let tests = tests().unwrap();
+        for known in &PREREQUISITES {
+            assert!(tests.iter().any(|test| test.needs == known), "{}", known.name);
+        }
+    }
+}
