@@ -43,6 +43,46 @@ async fn a_write_between_load_and_start_is_noticed() {
 }
 
 #[tokio::test]
+async fn a_disk_deleted_during_the_save_is_noticed() {
+    let directory = tempdir().unwrap();
+    let path = disk(directory.path(), "disk.raw", BYTES);
+    let states = directory.path().join("states");
+    fs::create_dir(&states).unwrap();
+    let mut vmm = Vmm::running(directory.path(), &Config::new().with_disk(&path), 1).await;
+    vmm.console().await.wait_for("journal 2").await;
+    // The state file appears after the first check of the disks.
+    let watched = states.clone();
+    let remover = std::thread::spawn(move || {
+        while fs::read_dir(&watched).unwrap().next().is_none() {
+            std::thread::yield_now();
+        }
+        fs::remove_file(path).unwrap();
+    });
+    assert_refused(vmm.save(&states, 1).await, Code::FailedPrecondition, &["is gone"]);
+    remover.join().unwrap();
+    assert_eq!(fs::read_dir(&states).unwrap().count(), 0);
+    assert_eq!(vmm.status().await.state, "running");
+}
+
+#[tokio::test]
+async fn a_replaced_read_only_image_refuses_a_save_and_raises_no_alarm() {
+    let directory = tempdir().unwrap();
+    let [image, data] = ["image.raw", "data.raw"].map(|name| disk(directory.path(), name, BYTES));
+    let mut config = Config::new();
+    config.add_disk(&image, true);
+    config.add_disk(&data, false);
+    config.spec().cmdline = "tick_ms=10".into();
+    let mut vmm = Vmm::running(directory.path(), &config, 1).await;
+    replace_by_copy(&image);
+    let refused = vmm.save(directory.path(), 1).await;
+    assert_refused(refused, Code::FailedPrecondition, &["read-only disk", "was replaced"]);
+    // Disks are checked in order, so a warning about the image would hide this one.
+    fs::remove_file(&data).unwrap();
+    let status = vmm.wait_state("running", "disk-file: ").await;
+    assert!(status.reason.contains("data.raw"), "{}", status.reason);
+}
+
+#[tokio::test]
 async fn a_replaced_disk_needs_an_explicit_acceptance() {
     let directory = tempdir().unwrap();
     let path = disk(directory.path(), "disk.raw", BYTES);

@@ -3,7 +3,7 @@
 //! | when | check | otherwise |
 //! |---|---|---|
 //! | before a save or a migration | each path still names the open file | refused; the guest keeps running |
-//! | every [`WATCH_PERIOD`] | the same | the status carries a warning |
+//! | every [`WATCH_PERIOD`] | the same, for writable disks | the status carries a warning |
 //! | after a load, and again once the locks are held | each file is as it was saved | refused; the state file stays |
 
 use std::os::fd::AsRawFd;
@@ -36,6 +36,11 @@ pub enum DiskFileError {
     )]
     Unnamed { path: PathBuf, what: &'static str, remedy: String },
     #[error(
+        "read-only disk {path} {what}, so the guest's memory could not resume on it. Shut the guest down and \
+         start it again, or remove that disk"
+    )]
+    UnnamedImage { path: PathBuf, what: &'static str },
+    #[error(
         "disk {path} {} since the VM was saved, and resuming its memory could corrupt the disk. {remedy}",
         match change { DiskChange::Written => "was written", DiskChange::Replaced => "was replaced" }
     )]
@@ -51,17 +56,20 @@ pub enum DiskFileError {
 
 /// Refuses if a disk's path no longer names the file that the guest uses.
 pub(super) fn check_named(machine: &Machine) -> Result<(), DiskFileError> {
-    for unit in machine.plugs.disks() {
-        let disk = unit.device.disk();
-        let what = match Naming::of(disk.path(), disk.file()).map_err(ExamineError::of(disk))? {
-            Naming::SameFile => continue,
-            Naming::Nothing => "is gone: the file was deleted or renamed",
-            Naming::OtherFile => "was replaced: the path no longer names the open file",
-        };
-        let remedy = rescue_steps(&machine.spec.name, disk);
-        return Err(DiskFileError::Unnamed { path: disk.path().to_owned(), what, remedy });
+    machine.plugs.disks().iter().try_for_each(|unit| check_disk_named(machine, unit.device.disk()))
+}
+
+fn check_disk_named(machine: &Machine, disk: &Disk) -> Result<(), DiskFileError> {
+    let what = match Naming::of(disk.path(), disk.file()).map_err(ExamineError::of(disk))? {
+        Naming::SameFile => return Ok(()),
+        Naming::Nothing => "is gone: the file was deleted or renamed",
+        Naming::OtherFile => "was replaced: the path no longer names the open file",
+    };
+    let path = disk.path().to_owned();
+    if disk.is_read_only() {
+        return Err(DiskFileError::UnnamedImage { path, what });
     }
-    Ok(())
+    Err(DiskFileError::Unnamed { path, what, remedy: rescue_steps(&machine.spec.name, disk) })
 }
 
 fn rescue_steps(vm: &str, disk: &Disk) -> String {
@@ -109,7 +117,10 @@ pub(super) fn watch(machine: &Arc<Machine>, board: &Arc<Board>) -> std::io::Resu
 }
 
 fn update_warning(machine: &Machine, board: &Board) {
-    let warning = match check_named(machine) {
+    // A read-only image holds nothing of the guest's, and replacing it for the next boot is ordinary.
+    let units = machine.plugs.disks();
+    let mut writable = units.iter().map(|it| it.device.disk()).filter(|disk| !disk.is_read_only());
+    let warning = match writable.try_for_each(|disk| check_disk_named(machine, disk)) {
         Ok(()) => String::new(),
         Err(error @ DiskFileError::Unnamed { .. }) => error.to_string(),
         // Failing storage is reported by the guest's own requests.

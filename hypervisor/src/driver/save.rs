@@ -45,7 +45,7 @@ impl Driver {
             None => {
                 let form = Form { packed, ..Form::default() };
                 let writer = machine.create_state_file(directory, identity, form)?;
-                stopped(&machine, || machine.save_into(writer))?
+                stopped(&machine, || with_disks_still_named(&machine, machine.save_into(writer)?))?
             }
         };
         let sealed = Sealed::of(saved, identity);
@@ -117,6 +117,15 @@ impl Driver {
     }
 }
 
+/// Without a pre-copy the seal takes long enough for a disk file to be deleted meanwhile.
+fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmError> {
+    let Err(error) = check_named(machine) else { return Ok(saved) };
+    if let Err(error) = std::fs::remove_file(&saved.file.path) {
+        tracing::warn!(path = %saved.file.path.display(), %error, "cannot remove the unused state file");
+    }
+    Err(error.into())
+}
+
 /// Seals a file that has all memory but the residue.
 fn seal_warm(machine: &Machine, warm: Warm) -> Result<(Saved, Spent), SaveError> {
     // What is durable now need not become so while the guest stands still.
@@ -125,10 +134,7 @@ fn seal_warm(machine: &Machine, warm: Warm) -> Result<(Saved, Spent), SaveError>
 }
 
 /// Closes the gate, saves, and leaves the guest stopped; after an error it goes on.
-fn stopped<T>(
-    machine: &Machine,
-    save: impl FnOnce() -> Result<T, SaveError>,
-) -> Result<T, SaveError> {
+fn stopped<T, E>(machine: &Machine, save: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     machine.gate.hold(Hold::Save);
     let outcome = save();
     if outcome.is_ok() {
