@@ -8,6 +8,7 @@ use bellwether_proto::v1;
 use bellwether_types::{LinkState, TaskId};
 use tonic::Status;
 
+use super::vms::possible_node;
 use super::{AdminApi, outcome_unknown, why};
 use crate::api::commit;
 use crate::lead::orders;
@@ -76,7 +77,7 @@ impl AdminApi {
             (Place::Sealed { file, .. }, _) => {
                 let no_node =
                     || Status::failed_precondition("no node that may run the VM is online");
-                let node = self.possible_node(&vm.spec).ok_or_else(no_node)?;
+                let node = possible_node(&self.controller, &vm.spec).ok_or_else(no_node)?;
                 orders::accept_saved_disk(&self.controller, &node, file, path).await
             }
             (_, Some(task)) => return Err(busy(name, task)),

@@ -48,7 +48,7 @@ impl AdminApi {
                 .state()
                 .spec_with(&vm, &hardware)
                 .map_err(|refused| rejected(&refused))?;
-            self.inspect(&spec).await?;
+            self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
         }
         let target = target.map(|mib| Some(mib).filter(|mib| *mib > 0));

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
 use bellwether_core::{Node, Place, Vm};
@@ -11,6 +12,7 @@ use bellwether_types::{VmId, VmSpec};
 use tonic::{Code, Status};
 
 use super::AdminApi;
+use super::vms::possible_node;
 use crate::api::rejected;
 use crate::controller::Controller;
 use crate::lead::orders;
@@ -19,6 +21,8 @@ use crate::lead::orders;
 const PATHS_MAX: usize = 4096;
 /// Keeps a request of long paths below gRPC's limit of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// A start must not wait long for a node that it may not even need. The check at the restore remains.
+const START_CHECK_MAX: Duration = Duration::from_secs(3);
 
 /// The specifications that have been requested and not committed yet. A request is checked against the
 /// earlier ones too, so that two concurrent requests cannot take the same address or disk.
@@ -104,8 +108,12 @@ impl AdminApi {
     pub(super) async fn check_no_saved_user(&self, vm: &Vm) -> Result<(), Status> {
         let is_saved =
             |other: &Vm| other.id != vm.id && matches!(other.place, Place::Sealed { .. });
+        if !self.controller.state().vms.values().any(is_saved) {
+            return Ok(());
+        }
         let own = DiskUse::of(vm.id, &vm.spec).collect();
-        match self.first_conflict(&vm.spec, own, Vec::new(), is_saved).await {
+        let conflict = self.first_conflict(&vm.spec, own, Vec::new(), is_saved);
+        match tokio::time::timeout(START_CHECK_MAX, conflict).await.ok().flatten() {
             Some((ours, theirs)) if theirs.vm != vm.id => {
                 Err(Status::failed_precondition(format!(
                     "{}, which is saved and could not resume if the disk were written; remove the disk with `bell vm \
@@ -131,7 +139,7 @@ impl AdminApi {
         if new.is_empty() {
             return None;
         }
-        let node = self.possible_node(spec)?;
+        let node = possible_node(&self.controller, spec)?;
         // A node that cannot answer says nothing about the disks. The locks and the check at a restore remain.
         let warn = |error: &Status| {
             if error.code() != Code::Unimplemented {

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{AdminApi, Answer, DISK_FILE_WARNING, outcome_unknown};
 use crate::api::{commit, view};
+use crate::controller::Controller;
 use crate::lead::orders;
 
 /// How many nodes are asked for a console log before the request fails.
@@ -47,7 +48,7 @@ impl AdminApi {
     ) -> Result<v1::VmReply, Status> {
         let spec = request.spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
         let spec = VmSpec::try_from(spec)?;
-        self.inspect(&spec).await?;
+        self.inspect(&spec, None).await?;
         let id = VmId::from_uuid(Uuid::now_v7());
         let name = spec.name.clone();
         let rules = self.rules(request.rules.unwrap_or_default())?;
@@ -69,24 +70,31 @@ impl AdminApi {
 
     /// Asks one of the VM's possible nodes whether its files are there and good, so that a mistake
     /// is found now and not in the middle of a failover.
-    pub(super) async fn inspect(&self, spec: &VmSpec) -> Result<(), Status> {
-        let Some(node) = self.possible_node(spec) else { return Ok(()) };
-        match orders::inspect(&self.controller, &node, spec).await {
-            Ok(problems) if problems.is_empty() => Ok(()),
-            Ok(problems) => Err(Status::invalid_argument(problems.join("; "))),
-            // A node that cannot be asked now says nothing about the VM.
-            Err(error) => {
-                tracing::warn!(node_id = node.id.0, %error, "a VM's files were not inspected");
-                Ok(())
-            }
+    ///
+    /// A change is not refused for a problem that the VM had `before` it.
+    pub(super) async fn inspect(
+        &self,
+        spec: &VmSpec,
+        before: Option<&VmSpec>,
+    ) -> Result<(), Status> {
+        let mut problems = self.problems_of(spec).await;
+        if let Some(before) = before.filter(|_| !problems.is_empty()) {
+            let known = self.problems_of(before).await;
+            problems.retain(|problem| !known.contains(problem));
+        }
+        match problems.is_empty() {
+            true => Ok(()),
+            false => Err(Status::invalid_argument(problems.join("; "))),
         }
     }
 
-    pub(super) fn possible_node(&self, spec: &VmSpec) -> Option<Node> {
-        let state = self.controller.state();
-        let may =
-            |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
-        state.nodes.values().find(|node| node.is_online() && may(&node.id)).cloned()
+    async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
+        let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
+        // A node that cannot be asked now says nothing about the VM.
+        orders::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
+            tracing::warn!(node_id = node.id.0, %error, "a VM's files were not inspected");
+            Vec::new()
+        })
     }
 
     pub(super) async fn begin(
@@ -193,4 +201,11 @@ impl AdminApi {
             }
         }
     }
+}
+
+/// An online node that may run the VM.
+pub(super) fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
+    let state = controller.state();
+    let may = |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
+    state.nodes.values().find(|node| node.is_online() && may(&node.id)).cloned()
 }

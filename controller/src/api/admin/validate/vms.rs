@@ -2,10 +2,13 @@
 
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
 use bellwether_core::state::Node;
+use bellwether_types::VmSpec;
 
 use super::{Fault, Trial};
 use crate::api::admin::sharing::{describe, identify};
+use crate::api::admin::vms::possible_node;
 use crate::api::admin::{DISK_FILE_WARNING, why};
+use crate::lead::orders;
 
 impl Trial {
     /// `node` compares the disk files.
@@ -27,6 +30,7 @@ impl Trial {
         if let Some(node) = node {
             self.check_disks(node, &uses).await;
         }
+        self.check_block_devices().await;
         for (node, text) in self.vanished_disks() {
             self.tell(&node, "disk-file", Err(Fault::Failed(text))).await;
         }
@@ -40,6 +44,24 @@ impl Trial {
             }
         };
         self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
+    }
+
+    /// A partition or logical volume reserves its whole LUN. Such a disk is refused only if a node could be asked
+    /// when it was added.
+    async fn check_block_devices(&self) {
+        let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
+        let specs: Vec<VmSpec> = {
+            let state = self.controller.state();
+            state.vms.values().map(|vm| &vm.spec).filter(has_device).cloned().collect()
+        };
+        for spec in specs {
+            let Some(owner) = possible_node(&self.controller, &spec) else { continue };
+            for problem in
+                orders::inspect(&self.controller, &owner, &spec).await.unwrap_or_default()
+            {
+                self.tell(&owner.name, "lun", Err(Fault::Warning(problem))).await;
+            }
+        }
     }
 
     async fn warn_of(&self, check: &str, warnings: Vec<String>, all_well: &str) {
