@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::{Isolation, Observation, Order, Pulse, Stamp, Stamped, Verdict};
+use bellwether_claim::open_undelegated;
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId, VmId, VmState};
 use serde::{Deserialize, Serialize};
@@ -323,8 +324,9 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     bytes.resize(HEARTBEAT_BYTES - 1, b' ');
     bytes.push(b'\n');
     let mut options = std::fs::OpenOptions::new();
-    options.write(true).create(true).truncate(false).mode(0o600).custom_flags(libc_nofollow());
-    let file = options.open(path)?;
+    options.write(true).create(true).truncate(false).mode(0o600);
+    // With an NFS delegation, our death would block the heartbeats of all nodes that read ours.
+    let file = open_undelegated(path, &options, libc_nofollow())?;
     file.write_all_at(&bytes, 0)?;
     file.sync_data()
 }
@@ -333,7 +335,7 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
 fn read(path: &Path) -> io::Result<Option<Heartbeat>> {
     // Opened anew each time: that is when NFS looks whether the file has changed.
     let mut options = std::fs::OpenOptions::new();
-    let file = options.read(true).custom_flags(libc_nofollow()).open(path)?;
+    let file = open_undelegated(path, options.read(true), libc_nofollow())?;
     let mut bytes = Vec::with_capacity(HEARTBEAT_BYTES);
     file.take(HEARTBEAT_BYTES as u64).read_to_end(&mut bytes)?;
     let heartbeat: Heartbeat = serde_json::from_slice(bytes.trim_ascii_end())?;

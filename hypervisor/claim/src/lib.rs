@@ -63,6 +63,7 @@ pub mod trial;
 pub use claim::{Claim, ClaimError, ClaimView, Purpose, claim_path};
 pub use disk::{DiskLock, DiskLockError};
 pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
+pub use ofd::open as open_undelegated;
 pub use record::ClaimRecord;
 pub use reservation::{ReservationKey, knows_reservations};
 pub use server_lease::server_lease;

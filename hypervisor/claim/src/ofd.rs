@@ -18,12 +18,12 @@ pub(crate) enum Mode {
     Read,
 }
 
-/// Opens a file that is going to be locked, with additional open(2) flags, and declines an NFS delegation.
+/// Opens a file that several hosts use, with additional open(2) flags, and declines an NFS delegation.
 ///
 /// A client with a delegation keeps the file's locks to itself, and another host's `open` blocks until the
 /// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
 /// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
-pub(crate) fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
+pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
     open_undelegated(|extra| options.clone().custom_flags(flags | extra).open(path))
 }
 
