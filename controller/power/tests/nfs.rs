@@ -168,3 +168,12 @@ fn a_host_that_an_earlier_version_has_shut_out_is_let_in() {
         ["/opt  10.1.0.0/16(rw)", "/srv  n2.example(rw)", "/srv  n3.example(ro)"]
     );
 }
+
+#[test]
+fn a_revocation_that_a_reload_has_ended_restores_nothing_later() {
+    let server = Server::exporting("/a  10.0.0.2(rw)\n/b  10.0.0.2(rw)\n");
+    assert_eq!(server.revoke("10.0.0.2"), 0);
+    server.export_by_hand("/a  10.0.0.2(rw)\n/b  10.0.0.2(ro)\n");
+    assert_eq!((server.revoke("10.0.0.2"), server.revoke("-u 10.0.0.2")), (0, 0));
+    assert_eq!(server.exports(), ["/a  10.0.0.2(rw)", "/b  10.0.0.2(ro)"]);
+}
