@@ -85,6 +85,8 @@ impl View {
         } else if held(Hold::DiskError) {
             let why = self.machine.as_ref().map(|machine| machine.disk_faults.reason());
             format!("disk-error: {}", why.unwrap_or_default())
+        } else if held(Hold::LunPaths) {
+            "lun-paths: waiting for its disk requests to end, to register a path".into()
         } else if held(Hold::Unlocked) {
             self.claim_fault.clone()
         } else if held(Hold::Administrator) {

@@ -134,6 +134,7 @@ impl Vcpu {
             xcrs: fd.get_xcrs().map_err(self.named("read XCRS"))?,
             debug: fd.get_debug_regs().map_err(self.named("read DEBUGREGS"))?,
             tsc_khz: self.tsc_khz.or(host_khz),
+            // Before the LAPIC: a deadline timer that fires in between then shows there as a pending interrupt.
             msrs: msr::read(fd, self.id, &shown.collect::<Vec<_>>())?,
             lapic: fd.get_lapic().map_err(self.named("read LAPIC"))?,
             events: fd.get_vcpu_events().map_err(self.named("read VCPU_EVENTS"))?,
