@@ -43,7 +43,8 @@ impl Bell {
     /// Runs a command to its end, whatever that is.
     pub async fn run(&self, arguments: &[&str]) -> Result<Answer> {
         let mut command = Command::new(&self.program);
-        command.arg("--config").arg(&self.config).args(arguments);
+        // Not `--config`, which `bell` would add to each command that it suggests.
+        command.env("BELLWETHER_CONFIG", &self.config).args(arguments);
         command.stdin(Stdio::null()).kill_on_drop(true);
         let output = tokio::time::timeout(PATIENCE, command.output()).await;
         let output = output.with_context(|| format!("bell {} hangs", arguments.join(" ")))?;

@@ -96,6 +96,7 @@ async fn follows(cluster: &mut Cluster) -> Result<()> {
     let home = cluster.home_of(VM).await?;
     cluster.node(home).kill_agent();
     cluster.node(home).start_agent()?;
+    console.answers().await?;
     cluster.bell().text(&["vm", "migrate", VM]).await?;
     console.answers().await?;
     cluster.bell().text(&["vm", "stop", VM, "--yes"]).await?;
@@ -103,7 +104,7 @@ async fn follows(cluster: &mut Cluster) -> Result<()> {
     check_ticks(lines.iter().map(String::as_str))?;
 
     let log = cluster.bell().text(&["vm", "log", VM]).await?;
-    ensure!(log.starts_with("boot ") && log.matches("hello-").count() == 4, "{log}");
+    ensure!(log.starts_with("boot ") && log.matches("hello-").count() == 5, "{log}");
     check_ticks(log.lines())?;
     let parts = cluster.bell().json(&["vm", "log", VM]).await?;
     ensure!(parts["parts"].as_array().map(Vec::len) == Some(4), "{parts}");
