@@ -234,7 +234,9 @@ impl Runner<'_> {
         if let Some(node) = &to {
             words.extend(["--to", node]);
         }
-        cluster::bell_within(self.lab, &from, &words, 2 * COMMAND).map(drop)
+        // Debian has eight times the memory of the test guest.
+        let limit = COMMAND * if self.is_debian(vm) { 8 } else { 2 };
+        cluster::bell_within(self.lab, &from, &words, limit).map(drop)
     }
 
     /// How fast memory is copied while a guest runs; 0 is as fast as can be.
