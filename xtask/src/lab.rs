@@ -1,10 +1,10 @@
 //! `cargo xtask lab`: makes what the lab's hosts boot from, and starts the lab.
 //!
 //! ```text
-//! deploy/lab/image.sh   Debian's packages       ->  <target>/lab-hosts/   kept until the recipe changes
+//! tests/lab/hosts/image.sh   Debian's packages       ->  <target>/lab-hosts/   kept until the recipe changes
 //! cargo xtask package   our programs            ->  <target>/package/
-//! deploy/lab/layer.sh   ours, over Debian       ->  <target>/lab-hosts/   every time
-//! deploy/lab/debian.sh  a Debian guest's disk   ->  <target>/lab-hosts/   when the lab needs it; kept
+//! tests/lab/hosts/layer.sh   ours, over Debian       ->  <target>/lab-hosts/   every time
+//! tests/lab/hosts/debian.sh  a Debian guest's disk   ->  <target>/lab-hosts/   when the lab needs it; kept
 //! bellwether-lab        machines, networks, cluster, scenarios
 //! ```
 
@@ -60,7 +60,7 @@ qemu-utils, seabios, mmdebstrap, busybox-static); it removes none. The first tim
 Debian packages; LAB_MIRROR names another mirror. docs/lab.md explains steps and files.";
 
 /// Directories in which the same bytes must be for an image to be the same.
-const RECIPE: &str = "deploy/lab";
+const RECIPE: &str = "tests/lab/hosts";
 /// Commands that boot something.
 const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
 const TESTS: &str = "tests";

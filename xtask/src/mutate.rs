@@ -1,6 +1,6 @@
 //! Breaks the product on purpose, one rule at a time, and requires that the simulator notices.
 //!
-//! Each mutation is a small file in `tests/simulation/mutations/`. It is applied to a copy of the tree
+//! Each mutation is a small file in `crates/simulation/mutations/`. It is applied to a copy of the tree
 //! that is kept under the target directory with a target directory of its own, so that only what it
 //! touches is built again.
 
@@ -21,7 +21,7 @@ Break the product on purpose, one rule at a time: the simulator must notice each
 
 Usage: cargo xtask mutate-sim [--list] [--json] [NAME ...]
 
-Each file in tests/simulation/mutations names a source file, the exact text to find in it, what to
+Each file in crates/simulation/mutations names a source file, the exact text to find in it, what to
 put there, how many seeds may be needed, and what breaks. The tool fails if a text is not found
 exactly once any more, if a mutation does not compile, or if the simulator does not catch it within
 its seeds. The unchanged tree has to hold for 200 seeds first.
@@ -114,8 +114,8 @@ fn read(path: &Path) -> Result<String> {
 }
 
 fn mutations() -> Result<Vec<Mutation>> {
-    let directory = root().join("tests/simulation/mutations");
-    let entries = fs::read_dir(&directory).context("read tests/simulation/mutations")?;
+    let directory = root().join("crates/simulation/mutations");
+    let entries = fs::read_dir(&directory).context("read crates/simulation/mutations")?;
     let mut paths: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     paths.sort();
     let parse = |path: &PathBuf| {

@@ -24,7 +24,7 @@ fn what_the_failure_model_names_exists() {
     let mut source = String::new();
     crates.iter().for_each(|name| gather(&root().join(name), &mut source));
     let exists = |name: &str| match (name.strip_prefix("golden/"), name.ends_with(".scenario")) {
-        (Some(file), _) => root().join("tests/simulation/golden").join(file).is_file(),
+        (Some(file), _) => root().join("crates/simulation/golden").join(file).is_file(),
         (None, true) => root().join("tests/lab/scenarios").join(name).is_file(),
         (None, false) => source.contains(&format!("fn {name}(")),
     };

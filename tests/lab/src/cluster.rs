@@ -239,7 +239,7 @@ pub fn obey_no_more(lab: &Lab) -> Result<()> {
     lab.nodes().into_iter().try_for_each(remove)
 }
 
-/// So long the NFS server keeps the locks of a client that it does not hear from: `deploy/lab/layer/etc/nfs.conf`.
+/// So long the NFS server keeps the locks of a client that it does not hear from: `tests/lab/hosts/layer/etc/nfs.conf`.
 pub const STORAGE_LEASE: Duration = Duration::from_secs(10);
 
 /// Gives the NFS server another lease, for which it has to start anew.

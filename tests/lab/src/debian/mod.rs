@@ -1,5 +1,5 @@
 //! A Debian guest in the lab's cluster: its image, its network, and its disk as the storage host sees it.
-//! What runs inside it is in `deploy/lab/debian/`.
+//! What runs inside it is in `tests/lab/hosts/debian/`.
 
 pub mod peer;
 
@@ -32,7 +32,7 @@ const MAKE_BRIDGE: &str = "
 /// Starts the peer with an empty log.
 const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
 
-/// Runs `deploy/lab/debian.sh`, which keeps the image in `directory`. Returns the image's path.
+/// Runs `tests/lab/hosts/debian.sh`, which keeps the image in `directory`. Returns the image's path.
 pub fn ensure_image(script: &Path, directory: &Path) -> Result<PathBuf> {
     let made = Command::new(script).arg(directory).stderr(Stdio::inherit()).output();
     let made = made.with_context(|| format!("start {}", script.display()))?;

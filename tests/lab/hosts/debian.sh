@@ -7,7 +7,7 @@
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 out=$(readlink -f "$1")
-disk=../../tests/linux/disk.sh
+disk=../../linux/disk.sh
 cd "$here"
 hash=$(find debian.sh "$disk" debian ! -type d | LC_ALL=C sort | xargs sha256sum | sha256sum | cut -c1-16)
 image=$out/debian-$hash.qcow2

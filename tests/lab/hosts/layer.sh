@@ -33,7 +33,7 @@ unpack_packages() {
 unpack_packages
 cp -a "$here/layer/." "$tree"
 mkdir -p "$tree/export" "$tree/srv/bellwether"
-install -D -m 755 "$here/../nfs/bellwether-nfs-revoke" "$tree/usr/sbin/bellwether-nfs-revoke"
+install -D -m 755 "$here/../../../deploy/nfs/bellwether-nfs-revoke" "$tree/usr/sbin/bellwether-nfs-revoke"
 install -m 755 "$agent" "$tree/usr/lib/lab/agent"
 install -D -m 644 "$guest" "$tree/usr/share/lab/guest.elf"
 # Our packages depend on it; guests without a kernel boot through it.

@@ -43,7 +43,7 @@ fn chosen(names: &[String]) -> Result<Vec<PathBuf>> {
         return Ok(names.iter().map(PathBuf::from).collect());
     }
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let entries = fs::read_dir(&directory).context("read tests/simulation/golden")?;
+    let entries = fs::read_dir(&directory).context("read crates/simulation/golden")?;
     let mut paths: Vec<PathBuf> =
         entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.retain(|path| has_extension(path, "scenario"));

@@ -38,7 +38,7 @@ Options:
   --threads N  Seeds at a time (default: one for each processor); the result is the same
   --stop       Stop at the first seed that fails
   --json       Print one JSON object on standard output
-  --golden     Run the scenarios of tests/simulation/golden, or these files, and compare their logs
+  --golden     Run the scenarios of crates/simulation/golden, or these files, and compare their logs
   --bless      Run them and write their logs anew, where all that a file expects is met. Read what
                git shows afterwards: each line is a decision that this change has changed
   --openraft   Instead of all this: openraft itself on our store, in a network of its own
