@@ -1,5 +1,6 @@
 //! `controller.toml` in the data directory: optional, with a default for everything.
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ pub const CONFIG_FILE: &str = "controller.toml";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ControllerConfig {
+    /// Keeps the cluster version from rising above this, so that the controllers can still be rolled back.
+    pub max_cluster_version: Option<NonZeroU32>,
     pub timing: Timing,
     /// Without this section the defaults hold, if they fit `lease_ms`.
     pub watchdog: Option<WatchdogTiming>,

@@ -9,12 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bellwether_core::command::Change;
 use bellwether_core::observe::NodeReport;
 use bellwether_core::task::Measures;
+use bellwether_core::version::Support;
 use bellwether_core::{Command, Observed, Outcome, State, Timing};
 use bellwether_member::MemberConfig;
 use bellwether_pki::IdentityFiles;
 use bellwether_raft::{ProposeError, RaftHandle};
 use bellwether_types::{MemberRole, NodeId, TaskId, WatchdogTiming};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::clock::Clock;
 use crate::links::Links;
@@ -38,7 +40,11 @@ pub struct Controller {
     pub raft: RaftHandle,
     pub links: Links,
     pub clock: Clock,
+    /// Held from the check to the commit, by a join of a controller and by a raise of the cluster version.
+    pub version_turn: tokio::sync::Mutex<()>,
     observed: Mutex<Observed>,
+    /// Commands that wait for the leader, so that no renewal waits for their commit.
+    capability_news: Mutex<BTreeMap<NodeId, Change>>,
     /// How far the pre-copies are that this leader follows.
     progress: watch::Sender<BTreeMap<TaskId, Measures>>,
     /// Counts reports, so that whoever waits for one wakes up.
@@ -80,7 +86,9 @@ impl Controller {
             raft,
             links,
             clock: Clock::start(),
+            version_turn: tokio::sync::Mutex::default(),
             observed: Mutex::default(),
+            capability_news: Mutex::default(),
             progress: watch::Sender::default(),
             reports: watch::Sender::new(0),
         }
@@ -136,6 +144,21 @@ impl Controller {
 
     pub fn watch_reports(&self) -> watch::Receiver<u64> {
         self.reports.subscribe()
+    }
+
+    pub fn note_capability_news(&self, node: NodeId, change: Change) {
+        self.capability_news.lock().unwrap_or_else(PoisonError::into_inner).insert(node, change);
+    }
+
+    pub fn take_capability_news(&self) -> Vec<Change> {
+        let mut news = self.capability_news.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *news).into_values().collect()
+    }
+
+    /// The cluster versions that the controllers support, by their answers: the last ones, or those `since` then.
+    pub fn support(&self, since: Option<Instant>) -> Support {
+        let releases = self.raft.releases(since).into_iter();
+        releases.map(|(id, release)| (id, release.max_cluster_version)).collect()
     }
 
     /// Commits a change, stamped with this leader's clock.

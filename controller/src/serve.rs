@@ -126,6 +126,9 @@ async fn start_raft(
     let mut raft_config = RaftConfig::new(member.id.0, data_dir);
     raft_config.cluster_name = member.cluster_id.to_string();
     raft_config.timers = config.raft.timers();
+    if let Some(limit) = config.max_cluster_version {
+        raft_config.max_cluster_version = raft_config.max_cluster_version.min(limit.get());
+    }
     let links = Arc::new(Links::new(files)?);
     let connect = move |id: u64, node: ControllerNode| {
         let channel = links.raft(id, &node);

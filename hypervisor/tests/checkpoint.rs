@@ -1,9 +1,7 @@
 //! Checkpoints of a running guest, and the way back to them. The guest checks its memory, and its journal
 //! shows of which instant its disk is.
 
-#[path = "../../tests/guest/src/journal_format.rs"]
-#[allow(dead_code)]
-mod journal_format;
+use bellwether_guest_logic::journal_format;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};

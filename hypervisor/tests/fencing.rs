@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::common::{Config, Vmm, assert_refused, disk};
-use crate::own_network::in_a_network_of_its_own;
 use bellwether_lease::LeasePage;
 use bellwether_proto::v1::{
     AdjustRequest, LockRequest, Nic, PauseRequest, PreCopyRequest, ResumeRequest,
 };
+use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_vmm::clock::boottime_ns;
 use tempfile::tempdir;
 use tonic::Code;

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::common::{Config, Vmm, assert_refused, disk, host_processor};
-use crate::own_network::{in_a_network_of_its_own, run};
 use bellwether_proto::v1::{LoadRequest, Nic, SaveRequest, StateFile};
 use bellwether_statefile::Inspection;
+use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
 use bellwether_types::CpuModel;
 use ruzstd::decoding::StreamingDecoder;
 use tempfile::tempdir;

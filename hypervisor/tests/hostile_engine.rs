@@ -14,8 +14,8 @@ use crate::attack::{
     AVAILABLE, DATA, Descriptor, INDIRECT, NEXT, QUEUE_SIZE, RAM, TABLE, USED, WRITE, at, queue,
     used, write_queue, write_table,
 };
-use crate::own_network::in_a_network_of_its_own;
 use bellwether_memory::GuestRam;
+use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_types::{Mac, NicOptions};
 use bellwether_vmm::devices::balloon::{Balloon, QUEUES};
 use bellwether_vmm::devices::net::{Net, Tap, queues_of};

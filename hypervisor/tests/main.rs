@@ -26,7 +26,6 @@ mod measure;
 mod measure_disk;
 mod measure_precopy;
 mod net;
-mod own_network;
 mod plug;
 mod precopy;
 mod selftest;

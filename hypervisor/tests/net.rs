@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use crate::attack::{DATA, Descriptor, NEXT, RAM, WRITE, at, queue, used, write_queue};
 use crate::common::{Config, Vmm};
-use crate::own_network::{in_a_network_of_its_own, run};
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::Nic;
+use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
 use bellwether_types::{LinkState, Mac, NicOptions, NicSpec};
 use bellwether_vmm::devices::net::{Net, Tap, TapError, queues_of};
 use bellwether_vmm::devices::pci::PciDevice;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::{Config, LONG, Vmm, assert_refused, disk};
-use crate::own_network::in_a_network_of_its_own;
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::{Devices, Disk, LoadRequest, LockRequest, Nic, PlugReply, PlugRequest};
+use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::pci::PlugPorts;
 use bellwether_vmm::devices::power::AcpiPm;

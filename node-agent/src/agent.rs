@@ -69,8 +69,10 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let watch = Watch::new(Arc::clone(&node), registry, handover_after);
     let processor = capacity::processor(&node.launcher.vmm).await;
+    let capabilities = capacity::capabilities(&node.launcher.vmm).await;
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
-        .with_processor(processor);
+        .with_processor(processor)
+        .with_capabilities(capabilities);
     tokio::select! {
         served = server => served.context("serve the agent's port"),
         () = renewal.run() => anyhow::bail!("the renewal has ended"),

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use bellwether_types::Processor;
+use bellwether_types::{Processor, capability};
+use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
 use crate::config::AgentConfig;
@@ -30,25 +31,49 @@ pub fn capacity(config: &AgentConfig) -> io::Result<Capacity> {
     Ok(Capacity { memory_mib, vcpus: processors.saturating_mul(config.vcpu_overcommit) })
 }
 
-/// The VMM knows KVM, and says what it can show to guests within milliseconds.
-const PROCESSOR_MAX: Duration = Duration::from_secs(5);
+/// The VMM answers within milliseconds.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
 
 /// What guests can see of this host's processor. Without an answer the cluster places VMs as if all hosts
 /// were alike; the VMM itself would refuse what it cannot show.
 pub async fn processor(vmm: &Path) -> Option<Processor> {
-    let asked = Command::new(vmm).arg("processor").stdin(Stdio::null()).kill_on_drop(true).output();
-    let answer = match tokio::time::timeout(PROCESSOR_MAX, asked).await {
-        Ok(Ok(output)) if output.status.success() => {
-            serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
+    ask(vmm, "processor").await.ok()
+}
+
+/// What the installed VMM can do.
+pub async fn capabilities(vmm: &Path) -> Vec<String> {
+    match ask(vmm, "capabilities").await {
+        Ok(capabilities) => capabilities,
+        // That of the first release does not know the question.
+        Err(NoAnswer::Refused(_)) => Vec::new(),
+        // It comes in one package with the agent. With no capabilities this node would get no migrations.
+        Err(NoAnswer::Failed(_)) => capability::OF_VMM.iter().map(|&name| name.into()).collect(),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum NoAnswer {
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Runs a command of the VMM that prints JSON.
+async fn ask<T: DeserializeOwned>(vmm: &Path, command: &str) -> Result<T, NoAnswer> {
+    let asked = Command::new(vmm).arg(command).stdin(Stdio::null()).kill_on_drop(true).output();
+    let answer = match tokio::time::timeout(ANSWER_MAX, asked).await {
+        Ok(Ok(output)) if output.status.success() => serde_json::from_slice(&output.stdout)
+            .map_err(|error| NoAnswer::Failed(error.to_string())),
+        Ok(Ok(output)) => {
+            Err(NoAnswer::Refused(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
         }
-        Ok(Ok(output)) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("it does not answer".to_owned()),
+        Ok(Err(error)) => Err(NoAnswer::Failed(error.to_string())),
+        Err(_) => Err(NoAnswer::Failed("it does not answer".to_owned())),
     };
-    let warn = |why: &String| {
-        tracing::warn!(vmm = %vmm.display(), why, "the VMM does not say what this host's processor can do");
-    };
-    answer.inspect_err(warn).ok()
+    answer.inspect_err(|why| {
+        tracing::warn!(vmm = %vmm.display(), command, %why, "the VMM did not answer a question about this host");
+    })
 }
 
 fn total_mib(meminfo: &str) -> io::Result<u64> {

@@ -56,6 +56,7 @@ pub struct Renewal {
     pub capacity: Capacity,
     /// What the VMM says that this host can show to guests.
     pub processor: Option<Processor>,
+    pub capabilities: Vec<String>,
     tls: Arc<ClientConfig>,
     rotation: Rotation<KnownController>,
     client: Option<NodesClient<Channel>>,
@@ -84,6 +85,7 @@ impl Renewal {
             data_dir,
             capacity,
             processor: None,
+            capabilities: Vec::new(),
             tls,
             rotation,
             client: None,
@@ -97,6 +99,10 @@ impl Renewal {
     /// What the VMM says that this host can show to guests; none if it could not say.
     pub fn with_processor(self, processor: Option<Processor>) -> Self {
         Self { processor, ..self }
+    }
+
+    pub fn with_capabilities(self, capabilities: Vec<String>) -> Self {
+        Self { capabilities, ..self }
     }
 
     /// Runs for as long as the agent.
@@ -228,6 +234,7 @@ impl Renewal {
             vms,
             watchdog: Some(self.node.fencing.promise()),
             storage: self.node.desk.access(),
+            capabilities: self.capabilities.clone(),
         };
         let reply = answered(self.answer_max(), client.renew(request)).await?;
         if let Err(error) = self.node.terms.hear(reply.term) {

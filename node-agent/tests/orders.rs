@@ -1,4 +1,5 @@
 //! Every order against a real agent process and a stand-in VMM.
+#![allow(clippy::unwrap_used)]
 
 mod common;
 

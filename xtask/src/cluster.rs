@@ -155,7 +155,8 @@ fn launch(program: &str, profile: &str, arguments: &[&str]) -> Result<()> {
 }
 
 /// The packages whose programs a cluster consists of.
-const PROGRAM_PACKAGES: [&str; 5] = [
+const PROGRAM_PACKAGES: [&str; 6] = [
+    "bellwether-bench-migrate",
     "bellwether-controller",
     "bellwether-agent",
     "bellwether-vmm",

@@ -80,7 +80,7 @@ fn run_tests(is_full: bool) -> Result<()> {
         eprintln!("{error:#}\n\n{WITHOUT_KVM}\n");
     }
     cluster::build_guest()?;
-    run(&mut guest_cargo(&["test", "-p", "bellwether-guest-checks"]))?;
+    run(&mut guest_cargo(&["test", "-p", "bellwether-guest-logic"]))?;
     // Programs, tests and the examples that tests start, in one go: built one after the other
     // their dependencies would differ in features and be compiled twice.
     run(&mut cargo(&["build", "--workspace", "--bins", "--tests", "--examples"]))?;

@@ -1,8 +1,9 @@
 //! What is measured of one size of a cluster, in a process of its own so that its memory is its own.
 
 use anyhow::{Context, Result, ensure};
+use bellwether_core::TaskKind;
 use bellwether_core::command::Change;
-use bellwether_core::{State, TaskKind};
+use bellwether_encoding::{decode_state, encode_state};
 use bellwether_types::NodeId;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
@@ -39,9 +40,9 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
     let state_bytes = resident_bytes()?.saturating_sub(empty);
     let commands = cluster.commands;
 
-    let (image, encode_ms) = timed(|| postcard::to_stdvec(&cluster.state));
-    let image = image.context("encode the state")?;
-    let (read, read_ms) = timed(|| postcard::from_bytes::<State>(&image));
+    cluster.state.version = bellwether_core::version::LATEST;
+    let ((encoding, image), encode_ms) = timed(|| encode_state(&cluster.state));
+    let (read, read_ms) = timed(|| decode_state(encoding, &image));
     let read = read.context("decode the state")?;
     ensure!(read == cluster.state, "what was read is not what was written");
     drop(read);

@@ -5,8 +5,8 @@ use bellwether_core::observe::{NodeReport, VmReport};
 use bellwether_core::task::{Measures, StepEvent};
 use bellwether_core::{Command, Observed, Outcome, Place, State, TaskKind, Timing, reconcile};
 use bellwether_types::{
-    BootId, ClusterId, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules, VmSpec,
-    VmState,
+    Arbiter, BootId, ClusterId, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules,
+    VmSpec, VmState,
 };
 use uuid::Uuid;
 
@@ -160,7 +160,12 @@ impl Cluster {
             options: Default::default(),
             name,
         };
-        self.apply(Change::DefineVm { id, spec, rules: VmRules::default() });
+        self.apply(Change::CreateVm {
+            id,
+            spec,
+            rules: VmRules::default(),
+            arbiter: Arbiter::Storage,
+        });
         id
     }
 

@@ -38,12 +38,19 @@ impl ToJson for v1::ClusterStatus {
             vms_running,
             vms_total,
             settings,
+            cluster_version,
+            node_releases,
         } = self;
+        let node_releases: serde_json::Map<String, Value> = node_releases
+            .iter()
+            .map(|(release, nodes)| (release.clone(), json!(nodes.nodes)))
+            .collect();
         json!({
             "cluster_id": cluster_id, "name": name, "storage": storage, "leader": leader,
             "term": term, "last_applied": last_applied, "controllers": controllers.to_json(),
             "nodes_online": nodes_online, "nodes_total": nodes_total,
             "vms_running": vms_running, "vms_total": vms_total, "settings": settings.to_json(),
+            "cluster_version": cluster_version.max(&1), "node_releases": node_releases,
         })
     }
 }
@@ -67,10 +74,20 @@ impl ToJson for v1::ClusterSettings {
 
 impl ToJson for v1::ControllerStatus {
     fn to_json(&self) -> Value {
-        let Self { member, leader, voter, matched, heard_ms_ago, silent } = self;
+        let Self {
+            member,
+            leader,
+            voter,
+            matched,
+            heard_ms_ago,
+            silent,
+            release,
+            max_cluster_version,
+        } = self;
         json!({
             "member": member.to_json(), "leader": leader, "voter": voter, "matched": matched,
             "heard_ms_ago": heard_ms_ago, "silent": silent,
+            "release": release, "max_cluster_version": max_cluster_version,
         })
     }
 }
@@ -111,6 +128,7 @@ impl ToJson for v1::Node {
             storage,
             processor,
             cpu_level,
+            capabilities,
         } = self;
         json!({
             "id": id, "name": name, "address": address, "phase": phase, "boot_id": boot_id,
@@ -119,7 +137,7 @@ impl ToJson for v1::Node {
             "heard_ms_ago": heard_ms_ago, "reason": reason,
             "quarantine_left_s": quarantine_left_s, "losses": losses,
             "proofs": proofs.to_json(), "storage": storage,
-            "processor": processor.to_json(), "cpu_level": cpu_level,
+            "processor": processor.to_json(), "cpu_level": cpu_level, "capabilities": capabilities,
         })
     }
 }

@@ -15,6 +15,7 @@ mod plan;
 mod progress;
 mod table;
 mod time;
+mod versions;
 mod why;
 
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdout};

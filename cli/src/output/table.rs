@@ -132,6 +132,7 @@ pub fn node(node: &v1::Node) -> String {
         .add("Boot id", node.boot_id.clone())
         .add("Processor", processor(node))
         .add("Version", node.version.clone())
+        .add("Capabilities", node.capabilities.join(", "))
         .add("Storage", node.storage.clone());
     for proof in &node.proofs {
         sheet.add("Fence proof", outlook(proof));
@@ -443,6 +444,7 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
         .add("Nodes", format!("{} of {} online", status.nodes_online, status.nodes_total))
         .add("VMs", format!("{} of {} running", status.vms_running, status.vms_total))
         .add("Storage", status.storage.clone());
+    super::versions::add(&mut sheet, status);
     if let Some(known) = status.settings {
         settings(&mut sheet, known);
     }
@@ -539,5 +541,4 @@ pub fn contexts(all: &Contexts) -> Table {
 }
 
 #[cfg(test)]
-#[path = "table_tests.rs"]
 mod tests;

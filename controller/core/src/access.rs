@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bellwether_types::{BootId, NodeId};
-use serde::{Deserialize, Serialize};
 
 use crate::command::Change;
 use crate::observe::Observed;
@@ -38,7 +37,7 @@ const WATCHED_MAX: usize = 64;
 const REASON_MAX: usize = 512;
 
 /// What is committed of a node's way to the storage, in its present boot.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StorageAccess {
     /// It is heard from, and has not reached the storage for too long: why.
     pub lost: Option<String>,
@@ -49,7 +48,7 @@ pub struct StorageAccess {
 }
 
 /// What is new of it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AccessNews {
     Lost(String),
     Back,
@@ -167,7 +166,7 @@ pub(crate) fn news(
     let have_it = online().filter(|node| witness.has_had_it(node, LOST_MS, now)).count();
     let others_have_it = 2 * have_it >= online().count();
     let news = |node: &Node| {
-        let known = state.access.get(&node.id);
+        let known = node.access.as_ref();
         let is_lost = known.is_some_and(|known| known.lost.is_some());
         let beats = known.is_some_and(|known| known.beats);
         if node.is_online() {
@@ -196,16 +195,18 @@ pub(crate) fn news(
     state.nodes.values().filter_map(change).collect()
 }
 
-/// Why no VM may be placed on a node, if its storage is the reason.
-pub fn refusal(state: &State, node: NodeId) -> Option<&str> {
-    let access = state.access.get(&node)?;
-    let failed = access.trial.as_ref().and_then(|trial| trial.as_ref().err());
-    access.lost.as_ref().or(failed).map(String::as_str)
-}
+impl Node {
+    /// Why no VM may be placed on it, if its storage is the reason.
+    pub fn storage_refusal(&self) -> Option<&str> {
+        let access = self.access.as_ref()?;
+        let failed = access.trial.as_ref().and_then(|trial| trial.as_ref().err());
+        access.lost.as_ref().or(failed).map(String::as_str)
+    }
 
-/// Whether a node that is heard from is without the storage.
-pub(crate) fn is_lost(state: &State, node: NodeId) -> bool {
-    state.access.get(&node).is_some_and(|access| access.lost.is_some())
+    /// Whether it is online and cannot reach the storage.
+    pub(crate) fn has_lost_storage(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| access.lost.is_some())
+    }
 }
 
 impl fmt::Display for StorageAccess {

@@ -14,19 +14,20 @@
 //! disks are back no memory can be given up, because there is nothing that could boot.
 //!
 //! A restore that ends before any disk was written never was: the VM is stopped, and made of what it
-//! was made of before ([`State::untouched`]).
+//! was made of before ([`Vm::untouched`]).
 
-use bellwether_types::{Processor, StateFileRef, TaskId, VmId, VmSpec};
-use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
-use crate::state::State;
+use bellwether_types::{Processor, StateFileRef, TaskId, VmSpec};
+
+use crate::state::Vm;
 
 /// How many a VM may have: each takes its disks' room again.
 pub const CHECKPOINTS_MAX: usize = 16;
 const NAME_CHARS_MAX: usize = 64;
 
 /// A checkpoint, or one that is being taken.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Checkpoint {
     pub name: String,
     /// The task that takes it. Its files have this number.
@@ -39,7 +40,7 @@ pub struct Checkpoint {
 }
 
 /// What there is of a VM at one instant.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Taken {
     pub at: u64,
     /// Memory and devices, under the name by which a restore knows them.
@@ -50,6 +51,8 @@ pub struct Taken {
     pub spec: VmSpec,
     /// What its guest has seen of the processor.
     pub shown: Option<Processor>,
+    /// The capabilities that a node needs to resume it.
+    pub needs: BTreeSet<String>,
 }
 
 /// Why this is no name for a checkpoint.
@@ -64,14 +67,9 @@ pub(crate) fn refuse_name(name: &str) -> Option<String> {
     })
 }
 
-impl State {
-    /// The checkpoints of a VM, the oldest first, with one that is being taken.
-    pub fn checkpoints_of(&self, vm: VmId) -> &[Checkpoint] {
-        self.checkpoints.get(&vm).map_or(&[], Vec::as_slice)
-    }
-
-    /// The checkpoint to which a VM's disks are to be brought back before anything can be made of them.
-    pub fn coming_back(&self, vm: VmId) -> Option<&Checkpoint> {
-        self.checkpoints_of(vm).iter().find(|checkpoint| checkpoint.is_coming_back)
+impl Vm {
+    /// The checkpoint to which its disks must be brought back before it can run.
+    pub fn coming_back(&self) -> Option<&Checkpoint> {
+        self.checkpoints.iter().find(|checkpoint| checkpoint.is_coming_back)
     }
 }

@@ -1,30 +1,28 @@
 //! Commands: the only way to change the replicated state. Each carries the time and the
 //! identities that the leader stamped into it, so that `apply` is deterministic.
-//!
-//! The encoding in the log is versioned by the order of variants: new ones go to the end.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterPatch, LinkState, Mac, MemberRole, NodeId, Ports, Processor,
     TaskId, VmId, VmPatch, VmRules, VmSpec,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::access::AccessNews;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
-use crate::state::{Dirtying, Member, VmSpecV1};
+use crate::state::{Dirtying, Member};
 use crate::task::{StepEvent, TaskRequest};
 
 /// One change, with the leader's clock in milliseconds since 1970.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Command {
     pub at: u64,
     pub change: Change,
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub enum Change {
     InitCluster {
         id: ClusterId,
@@ -64,10 +62,11 @@ pub enum Change {
         node: NodeId,
         who: String,
     },
-    /// Of format 1; `DefineVm` took its place.
     CreateVm {
         id: VmId,
-        spec: VmSpecV1,
+        spec: VmSpec,
+        rules: VmRules,
+        arbiter: Arbiter,
     },
     BeginTask(TaskRequest),
     /// A task goes a step further. Ignored when the task is no longer at `step_no`.
@@ -79,12 +78,6 @@ pub enum Change {
     SetPaused {
         vm: VmId,
         paused: bool,
-    },
-    /// A new VM with its rules.
-    DefineVm {
-        id: VmId,
-        spec: VmSpec,
-        rules: VmRules,
     },
     /// Changes rules of a VM, whether it runs or not.
     SetVm {
@@ -108,13 +101,6 @@ pub enum Change {
     NoteWatchdog {
         node: NodeId,
         said: NodeWatchdog,
-    },
-    /// A new VM with its rules, under this arbiter.
-    DefineVmUnder {
-        id: VmId,
-        spec: VmSpec,
-        rules: VmRules,
-        arbiter: Arbiter,
     },
     /// A fence agent has switched a node's host off, and its status then said so.
     SwitchedOff {
@@ -184,15 +170,24 @@ pub enum Change {
         id: u64,
         by: String,
     },
+    /// Raises the cluster version. Ignored if the cluster has a controller that is not among `supported_by`.
+    RaiseVersion {
+        to: u32,
+        supported_by: BTreeSet<u64>,
+    },
+    /// What a node's agent and VMM can do.
+    NoteCapabilities {
+        node: NodeId,
+        boot_id: BootId,
+        capabilities: BTreeSet<String>,
+    },
 }
 
 impl Change {
     /// The VM that this can change; no command changes two.
     pub(crate) fn vm(&self, state: &crate::State) -> Option<VmId> {
         match self {
-            Self::CreateVm { id, .. }
-            | Self::DefineVm { id, .. }
-            | Self::DefineVmUnder { id, .. } => Some(*id),
+            Self::CreateVm { id, .. } => Some(*id),
             Self::BeginTask(request)
             | Self::Begin { request, .. }
             | Self::ReconfigureNow { request, .. }
@@ -219,13 +214,15 @@ impl Change {
             | Self::SwitchedOff { .. }
             | Self::NoteAccess { .. }
             | Self::NoteProcessor { .. }
-            | Self::RemoveMember { .. } => None,
+            | Self::NoteCapabilities { .. }
+            | Self::RemoveMember { .. }
+            | Self::RaiseVersion { .. } => None,
         }
     }
 }
 
 /// What an agent says of its host when it registers.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Registration {
     pub node: NodeId,
     pub name: String,
@@ -241,7 +238,7 @@ pub struct Registration {
 }
 
 /// What a command came to. A refusal is an outcome, not an error.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Done,
     /// It was so already, or is about something that has passed; nothing was changed.
@@ -251,7 +248,7 @@ pub enum Outcome {
     Rejected(Rejection),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RejectionKind {
     NotFound,
     AlreadyExists,
@@ -262,7 +259,7 @@ pub enum RejectionKind {
 }
 
 /// Why a command was refused, in words for an administrator.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Rejection {
     pub kind: RejectionKind,

@@ -16,7 +16,6 @@
 //! is petted for it, so for such a VM the time that has passed proves nothing.
 
 use bellwether_types::{Arbiter, BootId, FenceProof, WatchdogBound, WatchdogTiming};
-use serde::{Deserialize, Serialize};
 
 use crate::config::Timing;
 use crate::observe::Observed;
@@ -27,7 +26,7 @@ use crate::state::{Node, Runner, State};
 pub type Promise = Result<WatchdogBound, String>;
 
 /// What was committed of a node's watchdog before anything was granted on it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeWatchdog {
     pub boot_id: BootId,
     /// Of the renewal that said so: a later one says it anew.

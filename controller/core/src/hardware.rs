@@ -3,7 +3,7 @@
 //! A VMM is built once, and so is the guest's view of it. `Vm::spec` therefore is what a VM has been
 //! built with for as long as anything is made of that: a guest that runs or may still run somewhere, its
 //! memory in a state file, an attempt that is being prepared. A move, a restore and a failover bring back
-//! the hardware that the guest knows. What is changed meanwhile waits in [`State::changes`]:
+//! the hardware that the guest knows. What is changed meanwhile waits in [`Vm::changes`]:
 //!
 //! ```text
 //!   change --> is the VM off? -- yes --------------------------------> Vm::spec
@@ -26,13 +26,12 @@ use std::path::{Path, PathBuf};
 use bellwether_types::{
     Arbiter, CpuModel, DISKS_MAX, DiskSpec, Mac, NICS_MAX, NicSpec, VmId, VmSpec,
 };
-use serde::{Deserialize, Serialize};
 
 use crate::command::{Rejection, RejectionKind};
 use crate::state::{Desired, Place, State, Vm};
 
-/// One change. The order of the variants is their encoding: new ones go to the end.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// One change.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HardwareChange {
     MemoryMib(u64),
     Vcpus(u32),
@@ -57,7 +56,7 @@ pub enum HardwareChange {
 }
 
 /// What a machine has of disks and network cards, by what tells them apart.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plugged {
     pub disks: Vec<PathBuf>,
     pub nics: Vec<Mac>,
@@ -446,51 +445,55 @@ pub(crate) fn merged(
     Ok(all)
 }
 
-impl State {
-    /// What waits until a VM is off.
-    pub fn changes_of(&self, vm: VmId) -> &[HardwareChange] {
-        self.changes.get(&vm).map_or(&[], Vec::as_slice)
+impl Vm {
+    /// The specification that it would have with more changes, after those that wait; or why not.
+    pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
+        let all = merged(self, &self.changes, self.news(wanted))?;
+        Ok(changed(self, &all).spec)
     }
 
-    /// The specification that a VM would have with more changes, after those that wait; or why not.
-    pub fn spec_with(&self, vm: &Vm, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
-        let all = merged(vm, self.changes_of(vm.id), self.news(vm.id, wanted))?;
-        Ok(changed(vm, &all).spec)
-    }
-
-    /// What was not asked for before.
-    pub(crate) fn news(&self, vm: VmId, wanted: &[HardwareChange]) -> Vec<HardwareChange> {
-        let waiting = self.changes_of(vm);
-        let is_new = |change: &&HardwareChange| !waiting.iter().any(|it| change.is_waiting(it));
+    /// Those of the changes that are not pending already.
+    pub(crate) fn news(&self, wanted: &[HardwareChange]) -> Vec<HardwareChange> {
+        let is_new =
+            |change: &&HardwareChange| !self.changes.iter().any(|it| change.is_waiting(it));
         wanted.iter().filter(is_new).cloned().collect()
     }
 
-    /// A VM with what it can get of that while it runs.
-    pub fn to_plug(&self, vm: &Vm) -> Vm {
-        let changes = self.changes_of(vm.id).iter().filter(|change| change.is_pluggable(vm));
-        changed(vm, &changes.cloned().collect::<Vec<_>>())
+    /// The VM with those pending changes that it can get while it runs.
+    pub fn to_plug(&self) -> Self {
+        let changes = self.changes.iter().filter(|change| change.is_pluggable(self));
+        changed(self, &changes.cloned().collect::<Vec<_>>())
     }
 
-    /// All disks that a VM has or will have, and those with which it may stay.
-    pub(crate) fn disks_of<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = &'a DiskSpec> {
-        let coming = self.changes_of(vm.id).iter().filter_map(HardwareChange::disk);
-        let before = self.untouched.get(&vm.id).into_iter().flat_map(|spec| &spec.disks);
-        vm.spec.disks.iter().chain(coming).chain(before)
+    /// Whether there is such a change.
+    pub(crate) fn has_to_plug(&self) -> bool {
+        self.changes.iter().any(|change| change.is_pluggable(self))
     }
 
+    /// All disks that it has or will have, and those that it keeps if a checkpoint restore is undone.
+    pub(crate) fn all_disks(&self) -> impl Iterator<Item = &DiskSpec> {
+        let coming = self.changes.iter().filter_map(HardwareChange::disk);
+        let before = self.untouched.iter().flat_map(|spec| &spec.disks);
+        self.spec.disks.iter().chain(coming).chain(before)
+    }
+}
+
+impl State {
     /// Whether nothing is made of a VM's specification: no guest, no saved memory, no attempt.
     pub(crate) fn is_off(&self, vm: &Vm) -> bool {
         let task = vm.task.and_then(|id| self.tasks.get(&id));
         vm.place == Place::Stopped && task.is_none_or(|task| task.step.attempt().is_none())
     }
 
-    /// Makes the changes that have waited for a VM's stop. Answers what they were.
+    /// Makes the changes that have waited for a VM's stop. Returns them.
     pub(crate) fn make_changes(&mut self, id: VmId) -> Option<Vec<HardwareChange>> {
-        let changes = self.changes.get(&id)?;
-        let vm =
-            self.vms.get(&id).filter(|vm| vm.desired == Desired::Stopped && self.is_off(vm))?;
-        let changed = changed(vm, changes);
+        let vm = self.vms.get(&id).filter(|vm| !vm.changes.is_empty())?;
+        if vm.desired != Desired::Stopped || !self.is_off(vm) {
+            return None;
+        }
+        let mut changed = changed(vm, &vm.changes);
+        let changes = std::mem::take(&mut changed.changes);
         self.vms.insert(id, changed);
-        self.changes.remove(&id)
+        Some(changes)
     }
 }

@@ -17,6 +17,7 @@
 pub mod access;
 pub mod answer;
 mod apply;
+pub mod capabilities;
 pub mod checkpoint;
 pub mod command;
 pub mod config;
@@ -36,6 +37,7 @@ pub mod saga;
 pub mod state;
 pub mod state_file;
 pub mod task;
+pub mod version;
 pub mod voters;
 
 pub use checkpoint::Checkpoint;

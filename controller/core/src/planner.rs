@@ -23,7 +23,6 @@ pub(crate) use reason::NOT_WANTED;
 pub use reason::{Choice, NoNode, Reason};
 pub use reserve::admit;
 
-use crate::access;
 use crate::processor::Need;
 use crate::state::{Members, Node, NodeLoad, State, Vm, nodes_of};
 use crate::task::{Task, TaskKind};
@@ -88,7 +87,7 @@ pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
 /// Why a node that was chosen a moment ago will not do any more: something else has taken its room.
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
-    let candidate = Candidate::new(state, node, state.used_on(node.id));
+    let candidate = Candidate::new(node, state.used_on(node.id));
     let planner = Planner { state, nodes: Vec::new(), placed: BTreeMap::new() };
     let judged = candidate.judge(&Wish::of(task, vm), &planner.demand(vm));
     judged.err().map(|reason| format!("{} was chosen, and now {reason}", node.name))
@@ -181,7 +180,7 @@ impl<'a> Planner<'a> {
         let nodes = state.nodes.values().map(|node| {
             while loads.next_if(|(id, _)| *id < node.id).is_some() {}
             let used = loads.next_if(|(id, _)| *id == node.id).map(|(_, load)| load);
-            Candidate::new(state, node, used.unwrap_or_default())
+            Candidate::new(node, used.unwrap_or_default())
         });
         Self { state, nodes: nodes.collect(), placed: BTreeMap::new() }
     }
@@ -241,7 +240,7 @@ impl<'a> Planner<'a> {
         used.memory_mib += vm.spec.memory_mib;
         used.vcpus += vm.spec.vcpus;
         used.vms += 1;
-        used.dirty_permyriad += self.state.dirty_permyriad(vm.id);
+        used.dirty_permyriad += vm.dirty_permyriad();
         for (group, strength) in &vm.rules.anti_affinity {
             let members = self.placed.entry(group).or_default().entry(node).or_default();
             members.all += 1;
@@ -260,8 +259,8 @@ impl<'a> Planner<'a> {
     {
         Demand {
             near: self.neighbours(vm),
-            processor: self.state.processor_need(vm),
-            dirty_permyriad: self.state.dirty_permyriad(vm.id),
+            processor: vm.processor_need(),
+            dirty_permyriad: vm.dirty_permyriad(),
         }
     }
 
@@ -296,9 +295,8 @@ impl<'a> Planner<'a> {
 }
 
 impl<'a> Candidate<'a> {
-    fn new(state: &'a State, node: &'a Node, used: NodeLoad) -> Self {
-        let (no_storage, processor) =
-            (access::refusal(state, node.id), state.processors.get(&node.id));
+    fn new(node: &'a Node, used: NodeLoad) -> Self {
+        let (no_storage, processor) = (node.storage_refusal(), node.processor.as_ref());
         Self { node, used, no_storage, processor }
     }
 
@@ -311,6 +309,9 @@ impl<'a> Candidate<'a> {
         }
         if let Some(why) = demand.processor.refusal(self.processor) {
             return Err(Reason::Processor { why });
+        }
+        if let Some(capability) = wish.vm.lacking_on(node, wish.leaving.is_some()) {
+            return Err(Reason::TooOld { capability: capability.to_owned() });
         }
         let near = demand.near.get(&node.id).copied().unwrap_or_default();
         if let Some(group) = near.hard {

@@ -1,9 +1,9 @@
 //! Processors of nodes and guests: what a guest is shown when it boots, and where it can go on.
 //!
-//! A guest looks at its processor once. What it saw stands in [`State::shown`] for as long as its memory
+//! A guest looks at its processor once. What it saw stands in [`Vm::shown`] for as long as its memory
 //! lives, in a VMM or in a file; nodes that lack any of it are refused before anything is stopped
 //! ([`crate::planner`]). An attempt is prepared before it is known whether a guest boots in it or goes on,
-//! so what it would show waits in [`State::to_show`].
+//! so what it would show waits in [`Vm::to_show`].
 
 use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId, VmSpec};
 
@@ -29,57 +29,49 @@ impl Need<'_> {
     }
 }
 
-impl State {
-    pub(crate) fn processor_need<'a>(&'a self, vm: &Vm) -> Need<'a> {
-        let lives = matches!(vm.place, Place::Runner(_) | Place::Sealed { .. });
-        match self.shown.get(&vm.id).filter(|_| lives) {
+impl Vm {
+    pub(crate) fn processor_need(&self) -> Need<'_> {
+        let lives = matches!(self.place, Place::Runner(_) | Place::Sealed { .. });
+        match self.shown.as_ref().filter(|_| lives) {
             Some(guest) => Need::Shown(guest),
-            None => Need::Model(vm.spec.options.cpu),
+            None => Need::Model(self.spec.options.cpu),
         }
     }
 
     /// What the VMM of an attempt is made with, and refuses if its host does not have it. A guest that boots
     /// takes the pace of the counter as it finds it.
-    pub fn processor_to_prepare(&self, vm: &Vm) -> Option<Processor> {
-        match self.processor_need(vm) {
+    pub fn processor_to_prepare(&self) -> Option<Processor> {
+        match self.processor_need() {
             Need::Shown(guest) => Some(guest.clone()),
-            Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.get(&vm.id)?.clone() }),
+            Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.clone()? }),
         }
     }
+}
 
+impl State {
     /// What nodes that may own a VM have, as far as they have said.
-    fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (&NodeId, &Processor)> {
-        let owners = spec.possible_owners.clone();
-        self.processors.iter().filter(move |(id, _)| owners.is_empty() || owners.contains(id))
+    fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
+        let owners = &spec.possible_owners;
+        let nodes = self.nodes.values().filter(|it| owners.is_empty() || owners.contains(&it.id));
+        nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
     }
 
-    /// Decides what a guest would see if it booted in an attempt on this node.
-    pub(crate) fn plan_processor(&mut self, vm: &Vm, node: NodeId) {
-        let host = self.processors.get(&node);
-        let others = self.owners_processors(&vm.spec).map(|(_, processor)| processor);
-        match host.map(|host| vm.spec.options.cpu.shown(host, others)) {
-            Some(shown) => self.to_show.insert(vm.id, shown),
-            None => self.to_show.remove(&vm.id),
-        };
-    }
-
-    /// A guest boots in the attempt.
-    pub(crate) fn note_boot(&mut self, vm: VmId) {
-        match self.to_show.remove(&vm) {
-            Some(shown) => self.shown.insert(vm, shown),
-            None => self.shown.remove(&vm),
-        };
+    /// What a guest would see if it booted on this node.
+    pub(crate) fn plan_processor(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
+        let host = self.nodes.get(&node)?.processor.as_ref()?;
+        let others = self.owners_processors(spec).map(|(_, processor)| processor);
+        Some(spec.options.cpu.shown(host, others))
     }
 
     /// Forgets what nothing rests on any more.
     pub(crate) fn forget_processors(&mut self, id: VmId) {
-        let vm = self.vms.get(&id);
-        if vm.is_none_or(|vm| self.is_off(vm)) {
-            self.shown.remove(&id);
-        }
-        let task = vm.and_then(|vm| self.tasks.get(&vm.task?));
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        let task = vm.task.and_then(|task| self.tasks.get(&task));
         if task.is_none_or(|task| task.step.attempt().is_none()) {
-            self.to_show.remove(&id);
+            vm.to_show = None;
+            if vm.place == Place::Stopped {
+                vm.shown = None;
+            }
         }
     }
 
@@ -89,11 +81,11 @@ impl State {
         boot_id: BootId,
         processor: Processor,
     ) -> Result<Outcome, Rejection> {
-        let is_known = |boot| self.nodes.get(&node).is_some_and(|node| node.boot_id == Some(boot));
-        if !is_known(boot_id) || self.processors.get(&node) == Some(&processor) {
+        let known = self.nodes.get_mut(&node).filter(|node| node.boot_id == Some(boot_id));
+        let Some(node) = known.filter(|node| node.processor.as_ref() != Some(&processor)) else {
             return Ok(Outcome::Unchanged);
-        }
-        self.processors.insert(node, processor);
+        };
+        node.processor = Some(processor);
         Ok(Outcome::Done)
     }
 
@@ -101,7 +93,7 @@ impl State {
     pub(crate) fn check_model(&self, spec: &VmSpec) -> Result<(), Rejection> {
         let need = Need::Model(spec.options.cpu);
         let judged = self.owners_processors(spec).map(|(id, processor)| {
-            need.refusal(Some(processor)).map(|why| format!("{} {why}", self.node_name(*id)))
+            need.refusal(Some(processor)).map(|why| format!("{} {why}", self.node_name(id)))
         });
         let refusals: Option<Vec<String>> = judged.collect();
         match refusals {

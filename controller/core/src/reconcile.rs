@@ -58,8 +58,8 @@ pub fn plan(
 fn candidates(state: &State, observed: &Observed) -> BTreeSet<VmId> {
     let lost = state.index.runners().filter(|(node, boot)| is_lost_boot(state, *node, *boot));
     let lost = lost.flat_map(|(node, _)| state.vms_of(node).map(|vm| vm.id));
-    let without = state.access.iter().filter(|(_, access)| access.lost.is_some());
-    let without = without.flat_map(|(node, _)| state.vms_of(*node).map(|vm| vm.id));
+    let without = state.nodes.values().filter(|node| node.has_lost_storage());
+    let without = without.flat_map(|node| state.vms_of(node.id).map(|vm| vm.id));
     lost.chain(without).chain(state.index.unsettled()).chain(observed.missing()).collect()
 }
 
@@ -136,7 +136,7 @@ fn needed(
         Place::Runner(runner) => match is_lost(state, runner) {
             true => Some(Need::new(TaskKind::Failover, loss(state, runner))),
             // What the guest has not on its disk by now it will not have either.
-            false if access::is_lost(state, runner.node) && vm.desired == Desired::Running => {
+            false if has_lost_storage(state, runner) && vm.desired == Desired::Running => {
                 let node = state.node_name(runner.node);
                 Some(Need::new(TaskKind::Failover, format!("{node} does not reach the storage")))
             }
@@ -179,6 +179,10 @@ fn loss(state: &State, runner: &Runner) -> String {
 /// The runner's node is not heard from, is fenced, or has rebooted since.
 fn is_lost(state: &State, runner: &Runner) -> bool {
     is_lost_boot(state, runner.node, runner.boot_id)
+}
+
+fn has_lost_storage(state: &State, runner: &Runner) -> bool {
+    state.nodes.get(&runner.node).is_some_and(Node::has_lost_storage)
 }
 
 fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {

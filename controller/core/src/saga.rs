@@ -84,7 +84,6 @@ pub use self::proof_only::proof_only_spec;
 pub(crate) use self::proof_only::without_placement;
 use self::unresumed::asks_claim_first;
 pub use self::unresumed::held_with;
-use crate::access;
 use crate::apply::is_due;
 use crate::fence::{self, Outlook};
 use crate::observe::{Observed, Seen};
@@ -249,8 +248,7 @@ fn choose(state: &State, observed: &Observed, task: &Task, vm: &Vm, now: u64) ->
 /// The node that removes a VM's files: one that reaches the storage, and after a failure another one.
 fn remover(state: &State, task: &Task) -> Option<NodeId> {
     let online = state.nodes.values().filter(|node| node.is_online());
-    let doubts =
-        |node: &&Node| (access::refusal(state, node.id).is_some(), task.tried.contains(&node.id));
+    let doubts = |node: &&Node| (node.storage_refusal().is_some(), task.tried.contains(&node.id));
     online.min_by_key(doubts).map(|node| node.id)
 }
 
@@ -315,7 +313,7 @@ fn prove(
     match &node.liveness {
         Liveness::Fenced { proof } => Some(Action::Advance(StepEvent::Proven(proof.clone()))),
         // Its guest waits for a storage that others have: it ends here, and goes on elsewhere.
-        Liveness::Online if access::is_lost(state, node.id) => {
+        Liveness::Online if node.has_lost_storage() => {
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
@@ -426,7 +424,7 @@ fn on_runner(vm: &Vm, action: impl FnOnce(Runner) -> Action) -> Action {
 }
 
 fn bring_back(state: &State, vm: &Vm, attempt: Attempt) -> Action {
-    match (&vm.place, state.coming_back(vm.id)) {
+    match (&vm.place, vm.coming_back()) {
         (Place::Sealed { file, .. }, Some(checkpoint)) => {
             let (checkpoint, file) = (checkpoint.task, file.clone());
             on_living(state, attempt, Action::BringBack { attempt, checkpoint, file })

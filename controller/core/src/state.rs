@@ -2,8 +2,6 @@
 //! observe is in [`crate::observe`], in the memory of the leader alone.
 
 mod dirtying;
-mod format;
-pub use format::VmSpecV1;
 mod index;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,11 +11,10 @@ use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterSettings, Epoch, Failback, FenceProof, MemberRole, NodeId,
     NodePhase, Ports, Processor, StateFileRef, TaskId, VmId, VmRules, VmSpec,
 };
-use serde::{Deserialize, Serialize};
 
 pub use dirtying::{ALL, Dirtying};
-pub use index::NodeLoad;
-pub(crate) use index::{Index, Members, nodes_of};
+pub use index::{Index, NodeLoad};
+pub(crate) use index::{Members, nodes_of};
 
 use crate::access::StorageAccess;
 use crate::checkpoint::Checkpoint;
@@ -25,17 +22,16 @@ use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::task::{Task, TaskKind};
 
-/// The version of this structure in snapshots. Earlier ones are read, too (`state/format.rs`).
-pub const STATE_FORMAT: u32 = 8;
 /// How many events are kept.
 pub const EVENTS_MAX: usize = 2_000;
 /// How many ended tasks are kept.
 pub const ENDED_TASKS_MAX: usize = 500;
 
 /// Everything that the controllers agree upon.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct State {
-    pub format: u32,
+    /// The cluster version; see [`crate::version`].
+    pub version: u32,
     pub cluster: Option<Cluster>,
     pub controllers: BTreeMap<u64, Member>,
     pub nodes: BTreeMap<NodeId, Node>,
@@ -48,36 +44,16 @@ pub struct State {
     pub next_member: u64,
     pub next_task: u64,
     pub settings: ClusterSettings,
-    /// How fast guests change their memory, where that was measured.
-    pub dirtying: BTreeMap<VmId, Dirtying>,
-    /// What is known of the nodes' ways to the storage, where there is anything to say.
-    pub access: BTreeMap<NodeId, StorageAccess>,
-    /// Changes of VMs that wait until those are off.
-    pub changes: BTreeMap<VmId, Vec<HardwareChange>>,
-    /// What nodes can show to guests of their processors; see [`crate::processor`].
-    pub processors: BTreeMap<NodeId, Processor>,
-    /// What guests have seen that run or whose memory is kept.
-    pub shown: BTreeMap<VmId, Processor>,
-    /// What a guest would see if it booted in the attempt that is under way.
-    pub to_show: BTreeMap<VmId, Processor>,
-    /// The oldest first.
-    pub checkpoints: BTreeMap<VmId, Vec<Checkpoint>>,
-    /// What VMs are made of that are to be brought back to a checkpoint, and none of whose disks was written by an
-    /// attempt that has ended: until then they can stay as they are.
-    pub untouched: BTreeMap<VmId, VmSpec>,
     /// Members that were removed. Their certificates are still good, so their numbers are never given out again.
     pub removed: BTreeSet<(MemberRole, u64)>,
-    /// The decisions by which VMs are under way to a node. What comes of them stands at the VMs.
-    pub to_place: BTreeMap<VmId, Placed>,
     /// Found from the rest when it is loaded, and kept right by every command.
-    #[serde(skip)]
-    pub(crate) index: Index,
+    pub index: Index,
 }
 
 impl Default for State {
     fn default() -> Self {
         Self {
-            format: STATE_FORMAT,
+            version: crate::version::FIRST,
             cluster: None,
             controllers: BTreeMap::new(),
             nodes: BTreeMap::new(),
@@ -89,22 +65,13 @@ impl Default for State {
             next_member: 1,
             next_task: 1,
             settings: ClusterSettings::default(),
-            dirtying: BTreeMap::new(),
-            access: BTreeMap::new(),
-            changes: BTreeMap::new(),
-            processors: BTreeMap::new(),
-            shown: BTreeMap::new(),
-            to_show: BTreeMap::new(),
-            checkpoints: BTreeMap::new(),
-            untouched: BTreeMap::new(),
             removed: BTreeSet::new(),
-            to_place: BTreeMap::new(),
             index: Index::default(),
         }
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
     pub id: ClusterId,
     pub name: String,
@@ -113,7 +80,7 @@ pub struct Cluster {
 }
 
 /// A controller of the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
     pub id: u64,
     pub name: String,
@@ -122,7 +89,7 @@ pub struct Member {
 }
 
 /// A single-use leave to join.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub role: MemberRole,
     pub expires_at: u64,
@@ -130,7 +97,7 @@ pub struct Token {
 }
 
 /// What the cluster holds of a node's life. Time-bounded leases are in the leader's memory.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Liveness {
     /// It has a certificate and has not registered yet.
     Joining,
@@ -145,7 +112,7 @@ pub enum Liveness {
     },
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Node {
     pub id: NodeId,
     pub name: String,
@@ -166,9 +133,38 @@ pub struct Node {
     pub quarantined_until: Option<u64>,
     /// What its fencer promises of its watchdog.
     pub watchdog: Option<NodeWatchdog>,
+    /// What is known of its access to the storage in its present boot.
+    pub access: Option<StorageAccess>,
+    /// The CPU features that it can offer to guests.
+    pub processor: Option<Processor>,
+    /// What its agent and its installed VMM can do; see [`crate::capabilities`].
+    pub capabilities: BTreeSet<String>,
 }
 
 impl Node {
+    /// A node that has joined and not registered yet.
+    pub fn joining(id: NodeId, name: String, address: String, agent_port: u16) -> Self {
+        Self {
+            id,
+            name,
+            address,
+            agent_port,
+            liveness: Liveness::Joining,
+            cordoned: false,
+            boot_id: None,
+            past_boots: Vec::new(),
+            memory_mib: 0,
+            vcpus: 0,
+            version: String::new(),
+            losses: Vec::new(),
+            quarantined_until: None,
+            watchdog: None,
+            access: None,
+            processor: None,
+            capabilities: BTreeSet::new(),
+        }
+    }
+
     /// The word for this node's state; `vms` is [`State::load_of`] it.
     pub fn phase(&self, vms: usize) -> NodePhase {
         match (&self.liveness, self.cordoned) {
@@ -187,8 +183,7 @@ impl Node {
 }
 
 /// What the administrator wants of a VM.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Desired {
     Running,
     Stopped,
@@ -206,7 +201,7 @@ impl Desired {
 }
 
 /// The one node that may run a VM, in one boot, under one epoch.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Runner {
     pub node: NodeId,
     pub epoch: Epoch,
@@ -227,7 +222,7 @@ pub struct Runner {
 /// ```
 ///
 /// A person can give the memory in the file up: that leads from Sealed to Stopped.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
     /// Nobody may run it, and no memory is kept.
     Stopped,
@@ -257,7 +252,7 @@ impl Place {
     }
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Vm {
     pub id: VmId,
     /// What it is made of now; see [`crate::hardware`].
@@ -287,10 +282,27 @@ pub struct Vm {
     pub placed: Option<Placed>,
     /// Who decides whether it goes on where its node has lost its lease.
     pub arbiter: Arbiter,
+    /// The dirty page rate that its last pre-copy measured.
+    pub dirtying: Option<Dirtying>,
+    /// Changes that wait until it is off.
+    pub changes: Vec<HardwareChange>,
+    /// The CPU that its guest has seen, while the guest runs or its memory is kept.
+    pub shown: Option<Processor>,
+    /// The CPU that a guest would see if it booted in the attempt under way.
+    pub to_show: Option<Processor>,
+    /// The oldest first, with one that is being taken.
+    pub checkpoints: Vec<Checkpoint>,
+    /// Its specification from before a checkpoint restore, while that restore has written no disk and so can
+    /// still be undone.
+    pub untouched: Option<VmSpec>,
+    /// The placement under way. It becomes `placed` if the VM arrives.
+    pub to_place: Option<Placed>,
+    /// The capabilities that a node needs to resume its memory.
+    pub needs: BTreeSet<String>,
 }
 
 /// The decision that put a VM onto its node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placed {
     pub node: NodeId,
     pub at: u64,
@@ -342,7 +354,20 @@ impl Vm {
             halted: None,
             placed: None,
             arbiter: Arbiter::Storage,
+            dirtying: None,
+            changes: Vec::new(),
+            shown: None,
+            to_show: None,
+            checkpoints: Vec::new(),
+            untouched: None,
+            to_place: None,
+            needs: BTreeSet::new(),
         }
+    }
+
+    /// Its dirty page rate as a part of the storage's bandwidth, in ten-thousandths.
+    pub fn dirty_permyriad(&self) -> u64 {
+        self.dirtying.as_ref().map_or(0, Dirtying::permyriad)
     }
 
     /// The storage, unless a person has said otherwise: disks on shared storage carry exact locks,
@@ -382,8 +407,7 @@ impl Vm {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
     Info,
     Warn,
@@ -400,7 +424,7 @@ impl Level {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
     pub seq: u64,
     pub at: u64,
@@ -462,11 +486,6 @@ impl State {
     /// What the VMs of a node use, those included that are under way to it or may still be there.
     pub fn used_on(&self, node: NodeId) -> NodeLoad {
         self.index.load(node).copied().unwrap_or_default()
-    }
-
-    /// The part of what the storage takes that a VM's guest changes, in ten-thousandths.
-    pub fn dirty_permyriad(&self, vm: VmId) -> u64 {
-        self.dirtying.get(&vm).map_or(0, Dirtying::permyriad)
     }
 
     /// Tasks that have not ended.

@@ -4,13 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Epoch, FenceProof, NodeId, StateFileRef, TaskId, VmId};
-use serde::{Deserialize, Serialize};
 
 use crate::hardware::Plugged;
 use crate::state::Runner;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TaskKind {
     Start,
     Stop,
@@ -66,7 +64,7 @@ impl TaskKind {
 }
 
 /// What is asked of a new task.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TaskRequest {
     pub vm: VmId,
     pub kind: TaskKind,
@@ -76,14 +74,14 @@ pub struct TaskRequest {
 }
 
 /// One try to bring a VM up: a node and the epoch made for this try alone.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Attempt {
     pub node: NodeId,
     pub epoch: Epoch,
 }
 
 /// Where a task stands. The drawing is in [`crate::saga`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Find a node, or first a proof that the old runner is gone.
     Choose,
@@ -149,7 +147,7 @@ pub enum Step {
 }
 
 /// What comes after an abandoned attempt.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Then {
     Retry,
     Fail,
@@ -211,7 +209,7 @@ impl Step {
 }
 
 /// What happened outside that moves a task on.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub enum StepEvent {
     Chosen {
         node: NodeId,
@@ -316,7 +314,7 @@ pub enum StepEvent {
 }
 
 /// Whether another node could do better.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retry {
     OtherNode,
     /// The fault goes with the VM or its file: no node can do it.
@@ -326,7 +324,7 @@ pub enum Retry {
 /// Measured parts of a task: microseconds, or bytes where the name says so.
 pub type Measures = BTreeMap<String, u64>;
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Task {
     pub id: TaskId,
     pub kind: TaskKind,

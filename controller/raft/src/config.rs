@@ -16,6 +16,8 @@ pub struct RaftConfig {
     pub cluster_name: String,
     /// The directory of `raft.redb`. It is created if it does not exist.
     pub data_dir: PathBuf,
+    /// The highest cluster version that this controller reports to support.
+    pub max_cluster_version: u32,
     pub timers: Timers,
     pub limits: Limits,
     /// Called once, on the writer's thread, when a commit failed. What is on disk is then unknown,
@@ -30,6 +32,7 @@ impl RaftConfig {
             node_id,
             cluster_name: "bellwether".into(),
             data_dir: data_dir.into(),
+            max_cluster_version: bellwether_core::version::LATEST,
             timers: Timers::default(),
             limits: Limits::default(),
             on_fatal: Arc::new(crate::store::abort_process),

@@ -8,7 +8,6 @@ use openraft::error::{
 };
 use thiserror::Error;
 
-use crate::codec::CodecError;
 use crate::store::StoreError;
 use crate::types::{ControllerNode, TypeConfig};
 
@@ -49,8 +48,9 @@ pub enum ProposeError {
     /// Nothing was written: no message could carry it.
     #[error("propose: the command has {bytes} bytes, and {max} are allowed")]
     TooLarge { bytes: usize, max: usize },
-    #[error("propose: {0}")]
-    Encode(CodecError),
+    /// Nothing was written: a controller at the present cluster version might not understand it.
+    #[error("propose: the command needs cluster version {0}")]
+    NeedsVersion(u32),
     /// Raft has stopped; the outcome is unknown here too, and this process must end.
     #[error("propose: raft has stopped: {0}")]
     Fatal(String),

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::{Command, Outcome};
+use bellwether_core::command::Change;
+use bellwether_core::{Command, Outcome, version};
+use bellwether_encoding::{Convert, Encoding, pb};
 use openraft::LinearizerOption;
 use openraft::error::{InitializeError as OpenraftInitializeError, RaftError};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::codec;
 use crate::config::RaftConfig;
 use crate::error::{
     ConfirmError, InitializeError, LeaderHint, ProposeError, StartError, TransferError, fatal_text,
@@ -21,6 +22,7 @@ use crate::server::RaftService;
 use crate::status::{RaftStatus, StatusWatch};
 use crate::store::{Store, StoreOptions};
 use crate::types::{Applied, ControllerNode, Proposal, TypeConfig};
+use crate::versions::Release;
 
 /// What goes around a command in a message, generously.
 const ENTRY_OVERHEAD_BYTES: usize = 64 << 10;
@@ -78,7 +80,8 @@ impl RaftHandle {
         };
         let view = machine.watch();
         let (timers, limits) = (config.timers.clone(), config.limits.clone());
-        let network = NetworkFactory::new(config.node_id, Arc::new(connector), timers, limits);
+        let (id, connector) = (config.node_id, Arc::new(connector));
+        let network = NetworkFactory::new(id, connector, timers, limits, store.versions());
         let directory = network.directory();
         let started =
             openraft::Raft::new(config.node_id, openraft, network, store.clone(), machine).await;
@@ -94,7 +97,18 @@ impl RaftHandle {
     /// The service for other controllers.
     pub fn service(&self) -> RaftService {
         let idle = self.config.timers.snapshot_idle_timeout;
-        RaftService::new(self.raft.clone(), self.config.limits.clone(), idle)
+        RaftService::new(self.raft.clone(), self.config.limits.clone(), idle, self.own_release())
+    }
+
+    fn own_release(&self) -> Release {
+        Release::own(self.config.max_cluster_version)
+    }
+
+    /// What this controller runs, and each that has answered it: ever, or to a call sent at `since` or later.
+    pub fn releases(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
+        let mut releases = self.store.versions().peers(since);
+        releases.insert(self.config.node_id, self.own_release());
+        releases
     }
 
     /// Makes a cluster whose only controller is this one.
@@ -118,7 +132,7 @@ impl RaftHandle {
     /// Commits a command and returns what applying it gave. When this returns, [`Self::view`] shows
     /// the effect. If the future is dropped, the outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.check_size(&command)?;
+        self.check(&command)?;
         let begun = Instant::now();
         let deadline = begun + self.config.timers.propose_timeout;
         let patience = begun + self.config.timers.election_timeout_max;
@@ -142,13 +156,25 @@ impl RaftHandle {
         }
     }
 
-    /// An entry that fits into no message would stop replication for ever.
-    fn check_size(&self, command: &Command) -> Result<(), ProposeError> {
+    /// An entry that a follower cannot read, or that fits into no message, would stop replication for good.
+    fn check(&self, command: &Command) -> Result<(), ProposeError> {
+        let cluster_version = self.view.borrow().state.version;
+        let wanted = Encoding::of_version(cluster_version);
+        let (encoding, body) =
+            bellwether_encoding::encode::<pb::Command>(&command.to_wire(), wanted);
+        let needed = match command.change {
+            // All controllers have said that they can read it.
+            Change::RaiseVersion { .. } => version::FIRST,
+            _ if encoding != wanted => command.change.min_version().max(version::PROTOBUF),
+            _ => command.change.min_version(),
+        };
+        if needed > cluster_version {
+            return Err(ProposeError::NeedsVersion(needed));
+        }
         let max = self.config.limits.message_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES);
-        match codec::encode_envelope(command) {
-            Ok(bytes) if bytes.len() <= max => Ok(()),
-            Ok(bytes) => Err(ProposeError::TooLarge { bytes: bytes.len(), max }),
-            Err(error) => Err(ProposeError::Encode(error)),
+        match body.len() {
+            bytes if bytes > max => Err(ProposeError::TooLarge { bytes, max }),
+            _ => Ok(()),
         }
     }
 

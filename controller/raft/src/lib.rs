@@ -14,6 +14,7 @@ mod error;
 mod handle;
 mod machine;
 mod membership;
+mod messages;
 mod network;
 mod server;
 mod status;
@@ -23,6 +24,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod types;
+mod versions;
 
 pub use codec::CodecError;
 pub use config::{Limits, RaftConfig, Timers};
@@ -37,3 +39,4 @@ pub use server::RaftService;
 pub use status::{RaftStatus, Role, StatusWatch, Stopped};
 pub use store::{DATABASE_FILE, FatalHook, StoreError, abort_process};
 pub use types::{Applied, ControllerNode, Proposal, TypeConfig};
+pub use versions::Release;

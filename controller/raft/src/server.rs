@@ -1,14 +1,14 @@
 //! The Raft service that other controllers call. Who may call is decided before this, by TLS.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_encoding::Encoding;
 use bellwether_proto::v1::raft_server::{Raft as RaftApi, RaftServer};
 use bellwether_proto::v1::{RaftEnvelope, SnapshotChunk};
 use futures::Stream;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::Semaphore;
 use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
@@ -16,7 +16,9 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::codec;
 use crate::config::Limits;
 use crate::machine::StateMachine;
+use crate::messages::Message;
 use crate::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::versions::Release;
 
 type Raft = openraft::Raft<TypeConfig, StateMachine>;
 type Answer = Result<Response<RaftEnvelope>, Status>;
@@ -27,13 +29,19 @@ pub struct RaftService {
     raft: Raft,
     limits: Limits,
     idle_timeout: Duration,
+    release: Release,
     /// One snapshot at a time is received: each may be as large as memory allows.
     receiving: Arc<Semaphore>,
 }
 
 impl RaftService {
-    pub(crate) fn new(raft: Raft, limits: Limits, idle_timeout: Duration) -> Self {
-        Self { raft, limits, idle_timeout, receiving: Arc::new(Semaphore::new(1)) }
+    pub(crate) fn new(
+        raft: Raft,
+        limits: Limits,
+        idle_timeout: Duration,
+        release: Release,
+    ) -> Self {
+        Self { raft, limits, idle_timeout, release, receiving: Arc::new(Semaphore::new(1)) }
     }
 
     /// The tonic service, with bounded messages.
@@ -41,19 +49,22 @@ impl RaftService {
         let bytes = self.limits.message_bytes;
         RaftServer::new(self).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
     }
+
+    /// openraft's answer in the encoding of the request, or the reason why it can give none: it has stopped.
+    fn answer<E: Display>(
+        &self,
+        what: &str,
+        encoding: Encoding,
+        result: Result<impl Message, E>,
+    ) -> Answer {
+        let value = result.map_err(|error| Status::unavailable(format!("{what}: {error}")))?;
+        Ok(Response::new(self.release.reply(codec::encode_envelope(&value, encoding))))
+    }
 }
 
-fn decode<T: DeserializeOwned>(what: &str, payload: &[u8]) -> Result<T, Status> {
+fn decode<T: Message>(what: &str, payload: &[u8]) -> Result<(Encoding, T), Status> {
     codec::decode_envelope(payload)
         .map_err(|error| Status::invalid_argument(format!("decode {what}: {error}")))
-}
-
-/// openraft's answer, or the reason why it can give none: it has stopped.
-fn answer<T: Serialize, E: std::fmt::Display>(what: &str, result: Result<T, E>) -> Answer {
-    let value = result.map_err(|error| Status::unavailable(format!("{what}: {error}")))?;
-    let payload = codec::encode_envelope(&value)
-        .map_err(|error| Status::internal(format!("encode the answer to {what}: {error}")))?;
-    Ok(Response::new(RaftEnvelope { payload }))
 }
 
 /// openraft trusts that entries follow each other; a log with a hole would be the price.
@@ -75,25 +86,25 @@ fn check_consecutive(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), S
 impl RaftApi for RaftService {
     async fn append_entries(&self, request: Request<RaftEnvelope>) -> Answer {
         let payload = request.into_inner().payload;
-        let request: AppendEntriesRequest<TypeConfig> = decode("append entries", &payload)?;
+        let (encoding, request) = decode("append entries", &payload)?;
         check_consecutive(&request)?;
-        answer("append entries", self.raft.append_entries(request).await)
+        self.answer("append entries", encoding, self.raft.append_entries(request).await)
     }
 
     async fn vote(&self, request: Request<RaftEnvelope>) -> Answer {
-        let request: VoteRequest<TypeConfig> = decode("vote", &request.into_inner().payload)?;
-        answer("vote", self.raft.vote(request).await)
+        let (encoding, request) = decode("vote", &request.into_inner().payload)?;
+        self.answer("vote", encoding, self.raft.vote(request).await)
     }
 
     async fn pre_vote(&self, request: Request<RaftEnvelope>) -> Answer {
-        let request: VoteRequest<TypeConfig> = decode("pre-vote", &request.into_inner().payload)?;
-        answer("pre-vote", self.raft.pre_vote(request).await)
+        let (encoding, request) = decode("pre-vote", &request.into_inner().payload)?;
+        self.answer("pre-vote", encoding, self.raft.pre_vote(request).await)
     }
 
     async fn transfer_leader(&self, request: Request<RaftEnvelope>) -> Answer {
         let payload = request.into_inner().payload;
-        let request: TransferLeaderRequest<TypeConfig> = decode("transfer leader", &payload)?;
-        answer("transfer leader", self.raft.handle_transfer_leader(request).await)
+        let (encoding, request) = decode("transfer leader", &payload)?;
+        self.answer("transfer leader", encoding, self.raft.handle_transfer_leader(request).await)
     }
 
     async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Answer {
@@ -101,10 +112,15 @@ impl RaftApi for RaftService {
             return Err(Status::resource_exhausted("another snapshot is being received"));
         };
         let max = self.limits.snapshot_bytes;
-        let (vote, snapshot) = receive(request.into_inner(), max, self.idle_timeout).await?;
+        let (encoding, vote, snapshot) =
+            receive(request.into_inner(), max, self.idle_timeout).await?;
         codec::verify_snapshot(&snapshot.snapshot)
             .map_err(|error| Status::invalid_argument(format!("snapshot: {error}")))?;
-        answer("install snapshot", self.raft.install_full_snapshot(vote, snapshot).await)
+        self.answer(
+            "install snapshot",
+            encoding,
+            self.raft.install_full_snapshot(vote, snapshot).await,
+        )
     }
 }
 
@@ -113,17 +129,17 @@ async fn receive(
     stream: impl Stream<Item = Result<SnapshotChunk, Status>>,
     max_bytes: usize,
     idle: Duration,
-) -> Result<(Vote, Snapshot), Status> {
+) -> Result<(Encoding, Vote, Snapshot), Status> {
     let mut stream = std::pin::pin!(stream);
-    let mut head: Option<(Vote, SnapshotMeta)> = None;
+    let mut head: Option<(Encoding, Vote, SnapshotMeta)> = None;
     let mut image = Vec::new();
     loop {
         let next = tokio::time::timeout(idle, stream.next()).await;
         let next = next.map_err(|_| Status::deadline_exceeded("the snapshot stands still"))?;
         let Some(chunk) = next.transpose()? else { break };
         if head.is_none() {
-            let vote = decode("the snapshot's vote", &chunk.vote)?;
-            head = Some((vote, decode("the snapshot's metadata", &chunk.meta)?));
+            let (encoding, vote) = decode("the snapshot's vote", &chunk.vote)?;
+            head = Some((encoding, vote, decode("the snapshot's metadata", &chunk.meta)?.1));
         }
         if image.len() + chunk.data.len() > max_bytes {
             let text = format!("the snapshot has more than {max_bytes} bytes");
@@ -131,8 +147,8 @@ async fn receive(
         }
         image.extend_from_slice(&chunk.data);
     }
-    let Some((vote, meta)) = head else {
+    let Some((encoding, vote, meta)) = head else {
         return Err(Status::invalid_argument("the snapshot is empty"));
     };
-    Ok((vote, Snapshot { meta, snapshot: image }))
+    Ok((encoding, vote, Snapshot { meta, snapshot: image }))
 }

@@ -3,11 +3,10 @@
 use std::fmt;
 
 use bellwether_core::{Command, Outcome};
-use serde::{Deserialize, Serialize};
 
 /// Where one controller is reached. It is part of the replicated membership, so every controller
 /// can name the leader's addresses to whoever asks the wrong one.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ControllerNode {
     /// The name of the host, as the administrator knows it.
     pub name: String,
@@ -45,8 +44,7 @@ impl fmt::Display for ControllerNode {
 
 /// A command on its way through the log. openraft wants to print what it replicates, and a
 /// command of the core has no reason to be printable otherwise.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Proposal(pub Command);
 
 impl fmt::Display for Proposal {
@@ -56,7 +54,7 @@ impl fmt::Display for Proposal {
 }
 
 /// What applying one log entry gives back.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     /// A command was applied, and this is what the core made of it.
     Outcome(Outcome),

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use bellwether_core::Outcome;
 use bellwether_core::command::Change;
+use bellwether_core::{Outcome, version};
 use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
 use bellwether_pki::{ConnectInfo, Identity, JoinSecret, Validity, VerifiedCsr};
 use bellwether_proto::v1;
@@ -37,6 +37,18 @@ impl JoinApi {
             // It must know the newest tokens.
             Ok(Ok(status)) if status.is_leader() => confirm(&self.controller).await.map(drop),
             _ => Err(not_started("this controller does not lead")),
+        }
+    }
+
+    fn check_version(&self, request: &v1::JoinRequest) -> Result<(), Status> {
+        let supported = request.max_cluster_version.max(version::FIRST);
+        match self.controller.state().version {
+            needed if needed > supported => Err(Status::failed_precondition(format!(
+                "controller {} is too old: it supports cluster version {supported}, and the cluster has {needed}; \
+                 upgrade it, and join with the same token",
+                request.name
+            ))),
+            _ => Ok(()),
         }
     }
 
@@ -72,6 +84,11 @@ impl Join for JoinApi {
         let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
         let checked = self.controller.state().check_newcomer(now, &hash, role, &message.name);
         checked.map_err(|refused| rejected(&refused))?;
+        let mut _no_raise_meanwhile = None;
+        if role == MemberRole::Controller {
+            _no_raise_meanwhile = Some(self.controller.version_turn.lock().await);
+            self.check_version(&message)?;
+        }
         let change = Change::RedeemToken {
             hash,
             role,

@@ -9,7 +9,7 @@ mod view;
 use std::sync::Arc;
 
 use bellwether_core::command::Change;
-use bellwether_core::{Outcome, Rejection, RejectionKind};
+use bellwether_core::{Outcome, Rejection, RejectionKind, version};
 use bellwether_member::not_started;
 use bellwether_pki::{RequireRole, Role};
 use bellwether_proto::v1::admin_server::AdminServer;
@@ -54,7 +54,7 @@ async fn commit(controller: &Controller, change: Change) -> Result<Outcome, Stat
     match controller.propose(change).await {
         Ok(Outcome::Rejected(rejection)) => Err(rejected(&rejection)),
         Ok(outcome) => Ok(outcome),
-        Err(error) => Err(not_proposed(&error)),
+        Err(error) => Err(not_proposed(controller, &error)),
     }
 }
 
@@ -69,14 +69,18 @@ fn rejected(rejection: &Rejection) -> Status {
     }
 }
 
-fn not_proposed(error: &ProposeError) -> Status {
+fn not_proposed(controller: &Controller, error: &ProposeError) -> Status {
     match error {
         ProposeError::NotLeader { .. } => not_started("the leader has just changed"),
         ProposeError::OutcomeUnknown { .. } | ProposeError::Fatal(_) => {
             Status::unknown(format!("{error}; look before asking again"))
         }
-        ProposeError::TooLarge { .. } | ProposeError::Encode(_) => {
-            Status::invalid_argument(error.to_string())
+        ProposeError::TooLarge { .. } => Status::invalid_argument(error.to_string()),
+        ProposeError::NeedsVersion(needed) => {
+            match version::require(&controller.state(), &controller.support(None), *needed) {
+                Ok(()) => not_started("the cluster version has just risen"),
+                Err(refusal) => rejected(&refusal),
+            }
         }
     }
 }

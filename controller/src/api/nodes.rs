@@ -1,5 +1,6 @@
 //! What agents tell: registrations, reports, and requests for the lease.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bellwether_core::access::{AccessReport, Beat, to_watch};
@@ -22,6 +23,9 @@ const REPORT_VMS_MAX: usize = 4_096;
 const BEATS_MAX: usize = 64;
 /// The longest reason why a node yields no proof.
 const PROBLEM_LEN_MAX: usize = 512;
+/// The most capabilities of a node, and the longest name of one.
+const CAPABILITIES_MAX: usize = 64;
+const CAPABILITY_LEN_MAX: usize = 64;
 
 pub struct NodesApi {
     controller: Arc<Controller>,
@@ -63,7 +67,12 @@ impl NodesApi {
         boot_id: BootId,
         processor: Processor,
     ) -> Result<(), Status> {
-        let is_known = self.controller.state().processors.get(&node) == Some(&processor);
+        let is_known = self
+            .controller
+            .state()
+            .nodes
+            .get(&node)
+            .is_some_and(|node| node.processor.as_ref() == Some(&processor));
         if !is_known {
             let change = Change::NoteProcessor { node, boot_id, processor };
             commit(&self.controller, change).await?;
@@ -150,6 +159,11 @@ impl Nodes for NodesApi {
             let now = self.controller.clock.now_ms();
             self.controller.observed().witness.hear(node, own, beats, now);
         }
+        let capabilities = capabilities(message.capabilities);
+        let news = self.controller.state().capability_news(node, boot_id, capabilities);
+        if let Some(change) = news.filter(|_| !answer.register) {
+            self.controller.note_capability_news(node, change);
+        }
         let grant =
             |(vm, epoch): (VmId, Epoch)| v1::Grant { vm_id: vm.to_string(), epoch: epoch.0 };
         let state = self.controller.state();
@@ -187,6 +201,14 @@ fn access(said: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> 
     Ok((AccessReport { silent_ms: said.silent_ms, problem }, beats))
 }
 
+fn capabilities(names: Vec<String>) -> BTreeSet<String> {
+    names
+        .into_iter()
+        .filter(|name| name.len() <= CAPABILITY_LEN_MAX)
+        .take(CAPABILITIES_MAX)
+        .collect()
+}
+
 fn boot_id(text: &str) -> Result<BootId, Status> {
     text.parse().map_err(|_| Status::invalid_argument(format!("boot_id `{text}` is not a UUID")))
 }
@@ -202,9 +224,8 @@ fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
     let vm = seen.vm_id.parse().map_err(|_| {
         Status::invalid_argument(format!("vm_id `{}` of a report is not a UUID", seen.vm_id))
     })?;
-    let state = VmState::from_word(&seen.state).ok_or_else(|| {
-        Status::invalid_argument(format!("`{}` of a report is not the state of a VM", seen.state))
-    })?;
+    // A newer agent may know more states. Refusing its renewal would fail all its VMs over.
+    let state = VmState::from_word(&seen.state).unwrap_or(VmState::Unknown);
     Ok(VmReport {
         vm,
         epoch: Epoch(seen.epoch),
@@ -215,4 +236,20 @@ fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
         guest_agent: seen.guest_agent,
         balloon: seen.balloon.map(Balloon::from),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_of_a_later_release_counts_as_unknown_and_spoils_no_report() {
+        let seen = |state: &str| v1::VmObservation {
+            vm_id: VmId::MIN.to_string(),
+            state: state.into(),
+            ..Default::default()
+        };
+        let read = reports(vec![seen("replicating"), seen("running")]).unwrap();
+        assert_eq!([read[0].state, read[1].state], [VmState::Unknown, VmState::Running]);
+    }
 }

@@ -47,13 +47,10 @@ pub fn node(
             .quarantined_until
             .map_or(0, |until| until.saturating_sub(now).div_ceil(1_000).max(1)),
         losses: u32::try_from(node.losses.len()).unwrap_or(u32::MAX),
-        storage: state.access.get(&node.id).map(ToString::to_string).unwrap_or_default(),
-        processor: state.processors.get(&node.id).map(v1::Processor::from),
-        cpu_level: state
-            .processors
-            .get(&node.id)
-            .map(|processor| processor.level().to_owned())
-            .unwrap_or_default(),
+        storage: node.access.as_ref().map(ToString::to_string).unwrap_or_default(),
+        processor: node.processor.as_ref().map(v1::Processor::from),
+        cpu_level: node.processor.as_ref().map(|it| it.level().to_owned()).unwrap_or_default(),
+        capabilities: node.capabilities.iter().cloned().collect(),
         proofs: fence::yields(observed, node, timing).into_iter().map(proof).collect(),
     }
 }
@@ -97,7 +94,7 @@ pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
     let (seen, reason) = seen_state(state, observed, vm);
     let report = vm.place.runner().and_then(|it| observed.report(it.node, vm.id, it.epoch));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
-    let waiting = state.changes_of(vm.id);
+    let waiting = &vm.changes;
     let (node, file) = match &vm.place {
         Place::Runner(runner) => (state.node_name(runner.node), None),
         Place::Sealed { file, .. } => (String::new(), Some(file.into())),
@@ -121,11 +118,7 @@ pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
         balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),
         next_spec: (!waiting.is_empty()).then(|| (&hardware::changed(vm, waiting).spec).into()),
         next_changes: waiting.iter().map(ToString::to_string).collect(),
-        checkpoints: state
-            .checkpoints_of(vm.id)
-            .iter()
-            .map(|it| checkpoint(state, vm, it))
-            .collect(),
+        checkpoints: vm.checkpoints.iter().map(|it| checkpoint(state, vm, it)).collect(),
     }
 }
 

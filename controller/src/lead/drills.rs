@@ -68,7 +68,7 @@ fn due<'a>(
     now: u64,
 ) -> Option<(BootId, &'a Node, Vec<&'a Node>)> {
     let has_passed = |node: &Node| {
-        let access = state.access.get(&node.id);
+        let access = node.access.as_ref();
         access.and_then(|access| access.trial.as_ref()).is_some_and(Result::is_ok)
     };
     let online = || state.nodes.values().filter(|node| node.is_online());
@@ -121,22 +121,8 @@ mod tests {
     use super::*;
 
     fn online(id: u64) -> Node {
-        Node {
-            id: NodeId(id),
-            name: format!("n{id}"),
-            address: "127.0.0.1".into(),
-            agent_port: 7410,
-            liveness: Liveness::Online,
-            cordoned: false,
-            boot_id: Some(boot(id)),
-            past_boots: Vec::new(),
-            memory_mib: 0,
-            vcpus: 0,
-            version: String::new(),
-            losses: Vec::new(),
-            quarantined_until: None,
-            watchdog: None,
-        }
+        let joining = Node::joining(NodeId(id), format!("n{id}"), "127.0.0.1".into(), 7410);
+        Node { liveness: Liveness::Online, boot_id: Some(boot(id)), ..joining }
     }
 
     fn boot(id: u64) -> BootId {

@@ -14,6 +14,7 @@ mod plug;
 pub mod power;
 mod pre_copy;
 mod strays;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,6 +119,7 @@ impl Leader {
         let members = membership::keep(Arc::clone(&self.controller));
         let mut background = JoinSet::new();
         background.spawn(members);
+        background.spawn(upgrade::keep(Arc::clone(&self.controller)));
         background.spawn(certificates::watch(Arc::clone(&self.controller)));
         while self.still_leads() {
             states.mark_unchanged();

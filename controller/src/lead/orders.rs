@@ -71,8 +71,8 @@ impl<'a> Orders<'a> {
         let concerned = concerned(task, vm.as_ref());
         let nodes = concerned.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
         let (storage, pre_copy_mib_s) = (storage(&state), state.settings.pre_copy_mib_s);
-        let processor = vm.as_ref().and_then(|vm| state.processor_to_prepare(vm));
-        let checkpoints = state.checkpoints_of(task.vm).iter().map(|it| it.task.0).collect();
+        let processor = vm.as_ref().and_then(Vm::processor_to_prepare);
+        let checkpoints = vm.iter().flat_map(|vm| &vm.checkpoints).map(|it| it.task.0).collect();
         Self {
             controller,
             leadership,
@@ -459,7 +459,7 @@ impl<'a> Orders<'a> {
     pub async fn plug(&self, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
         let order = self.order(runner.node, runner.epoch)?;
         let wanted = match ask {
-            true => Some((&self.controller.state().to_plug(self.vm()?).spec).into()),
+            true => Some((&self.vm()?.to_plug().spec).into()),
             false => None,
         };
         let request = within(SHORT, v1::PlugVmRequest { order, wanted });

@@ -118,6 +118,7 @@ async fn ask_in_turn(
 
 fn request(token: &JoinToken, key: &KeyAndCsr, options: &JoinOptions) -> v1::JoinRequest {
     v1::JoinRequest {
+        max_cluster_version: bellwether_types::capability::CLUSTER_VERSION,
         secret: token.secret.to_wire().to_string(),
         certificate_request: key.csr_pem().to_owned(),
         name: options.name.clone(),

@@ -101,12 +101,13 @@ pub async fn found(world: &Shared, wait: bool) {
     insist(world, Change::InitCluster { id, name: "sim".into(), storage: "/s".into(), first })
         .await;
     for node in 1..=world.cluster.nodes {
-        let hash = [u8::try_from(node).unwrap_or(0); 32];
-        let role = MemberRole::Agent;
-        insist(world, Change::CreateToken { hash, role, expires_at: u64::MAX }).await;
-        let (name, address) = (format!("n{node}"), "127.0.0.1".to_owned());
-        let ports = Ports::default();
-        insist(world, Change::RedeemToken { hash, role, name, address, ports }).await;
+        join(world, MemberRole::Agent, node).await;
+    }
+    // Raft has all controllers from the start. Only the cluster version needs them in the state, too.
+    if !world.cluster.installs.is_empty() {
+        for id in 2..=world.cluster.controllers {
+            join(world, MemberRole::Controller, id).await;
+        }
     }
     let patch = world.cluster.settings;
     if patch != ClusterPatch::default() {
@@ -128,6 +129,15 @@ pub async fn found(world: &Shared, wait: bool) {
     // The agents' reports follow.
     world.sleep(HOST, 2 * SECOND).await;
     world.founded.set(true);
+}
+
+async fn join(world: &Shared, role: MemberRole, node: u64) {
+    let mut hash = [u8::try_from(node).unwrap_or(0); 32];
+    hash[0] += u8::from(role == MemberRole::Controller);
+    insist(world, Change::CreateToken { hash, role, expires_at: u64::MAX }).await;
+    let (name, address) = (format!("n{node}"), "127.0.0.1".to_owned());
+    let ports = Ports::default();
+    insist(world, Change::RedeemToken { hash, role, name, address, ports }).await;
 }
 
 /// Waits until every node has registered.
@@ -165,10 +175,8 @@ async fn create(world: &Shared, setup: &VmSetup) -> Told {
     };
     let mut rules = VmRules::default();
     rules.change(patch);
-    let change = match setup.lease_arbiter {
-        true => Change::DefineVmUnder { id, spec, rules, arbiter: Arbiter::Lease },
-        false => Change::DefineVm { id, spec, rules },
-    };
+    let arbiter = if setup.lease_arbiter { Arbiter::Lease } else { Arbiter::Storage };
+    let change = Change::CreateVm { id, spec, rules, arbiter };
     let created = ask(world, ApiCall::Change(change)).await;
     if setup.start && matches!(created, Told::Done(_)) {
         return ask(

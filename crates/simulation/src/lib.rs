@@ -55,6 +55,7 @@ pub mod search;
 mod storage;
 mod sync;
 pub mod timeline;
+mod upgrade;
 mod vmm;
 mod wire;
 mod world;
@@ -67,3 +68,4 @@ pub use scenario::{
     Timed, VmSetup, Watchdog,
 };
 pub use storage::StorageKind;
+pub use upgrade::Install;

@@ -269,6 +269,7 @@ fn cluster(rng: &mut Rng) -> Cluster {
     rules(rng, nodes, &mut vms);
     let reserve_nodes = (rng.below(5) == 0).then_some(1);
     Cluster {
+        installs: Vec::new(),
         nodes,
         controllers: 3,
         storage,

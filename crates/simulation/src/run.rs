@@ -136,6 +136,7 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
         let (there, event) = (Rc::clone(world), timed.event.clone());
         world.kernel.at(world.opened_at.get() + timed.at_ms * MS, move |_| happen(&there, event));
     }
+    crate::upgrade::plan(world);
     if scenario.settle_ms_max.is_some() {
         let there = Rc::clone(world);
         world.kernel.at(scenario.heal_at_ms * MS, move |_| {

@@ -8,6 +8,8 @@ use bellwether_types::{
     ClusterPatch, Failback, NodeId, PreCopy, RestartLimit, RestartPolicy, Strength, VmId, VmPatch,
 };
 
+use crate::upgrade::Install;
+
 use crate::raft::DiskFault;
 use crate::storage::StorageKind;
 
@@ -56,6 +58,8 @@ pub struct Cluster {
     pub equipment: Equipment,
     /// Nodes that have something else.
     pub other_equipment: BTreeMap<u64, Equipment>,
+    /// Upgrades and rollbacks. All hosts begin with the first release.
+    pub installs: Vec<Install>,
 }
 
 /// With what a host can be ended.
@@ -114,6 +118,7 @@ impl Cluster {
             drift_ppm: 0,
             equipment: Equipment::default(),
             other_equipment: BTreeMap::new(),
+            installs: Vec::new(),
         }
     }
 

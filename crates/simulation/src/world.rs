@@ -101,6 +101,8 @@ pub struct World {
     pub founded: std::cell::Cell<bool>,
     /// Who leads, as far as the log says.
     pub leader: std::cell::Cell<Option<u64>>,
+    /// The highest cluster version that each host supports, if it was ever changed.
+    pub installed: RefCell<BTreeMap<u64, u32>>,
     seed: u64,
 }
 
@@ -131,6 +133,7 @@ impl World {
             ended: RefCell::default(),
             healed: std::cell::Cell::default(),
             switched_off: RefCell::default(),
+            installed: RefCell::default(),
             fencers: RefCell::default(),
             watchdogs: RefCell::default(),
             leases_sent: RefCell::default(),
@@ -206,6 +209,7 @@ impl World {
     pub fn applied(&self, applied: &Applied<'_>) {
         let first = self.oracle.borrow_mut().applied(applied);
         if first {
+            self.check_version(applied);
             crate::narrate::applied(self, applied);
         }
     }

@@ -128,7 +128,7 @@ impl DiskSpec {
     }
 }
 
-/// A disk as it is replicated.
+/// The serde form that the first release published. Replicated data no longer uses it.
 #[derive(Clone, Serialize, Deserialize)]
 struct DiskRecord {
     path: PathBuf,

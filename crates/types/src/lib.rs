@@ -5,6 +5,7 @@
 //! ([`states`]). Nothing here does I/O or knows a clock.
 #![forbid(unsafe_code)]
 
+pub mod capability;
 pub mod cpu;
 pub mod disk;
 pub mod feature;

@@ -143,7 +143,7 @@ impl NicSpec {
     }
 }
 
-/// A network card as it is replicated.
+/// The serde form that the first release published. Replicated data no longer uses it.
 #[derive(Clone, Serialize, Deserialize)]
 struct NicRecord {
     bridge: String,

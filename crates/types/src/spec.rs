@@ -75,7 +75,7 @@ pub struct VmSpec {
     pub options: VmOptions,
 }
 
-/// A specification as it is replicated.
+/// The serde form that the first release published. Replicated data no longer uses it.
 #[derive(Clone, Serialize, Deserialize)]
 struct VmRecord {
     name: String,

@@ -72,7 +72,7 @@ pub enum Arbiter {
 
 /// The recorded evidence that an old runner can no longer write (design, protocol 1).
 ///
-/// A takeover needs one of these. Replicated logs outlive releases: new variants go to the end.
+/// A takeover needs one of these.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FenceProof {

@@ -4,9 +4,6 @@
 //! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages of each] [pages of the residue]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
-
 use std::error::Error;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -19,8 +16,8 @@ use bellwether_memory::{
 use bellwether_statefile::{
     Expect, Form, Identity, PAGE_SIZE, StateFile, StateFileWriter, StateKey,
 };
+use bellwether_test_support::memory::NoGuest;
 use bellwether_types::{Epoch, VmId};
-use common::NoGuest;
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress};
 

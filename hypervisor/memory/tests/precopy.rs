@@ -1,8 +1,6 @@
 //! Memory that changes while it is written: what comes back is what it was when it stopped.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-mod common;
-
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,8 +8,8 @@ use std::thread;
 
 use bellwether_memory::*;
 use bellwether_statefile::*;
+use bellwether_test_support::memory::NoGuest;
 use bellwether_types::{Epoch, VmId};
-use common::NoGuest;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;

@@ -52,6 +52,8 @@ pub enum Command {
     Restore(RestoreArgs),
     /// Print what this host can show to guests of its processor, as JSON.
     Processor,
+    /// Print the capabilities of this VMM, as a JSON list. The agent reports them to the cluster.
+    Capabilities,
     /// Check that this host can run VMs: boot a built-in guest, save and restore it, and report what
     /// the host lacks. Exits with 1 if a check failed; warnings do not count.
     Selftest(SelftestArgs),

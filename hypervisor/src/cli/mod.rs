@@ -28,6 +28,7 @@ pub fn main() -> ExitCode {
         Command::Serve(serve) => host::serve(serve),
         Command::Restore(arguments) => restore::restore(arguments),
         Command::Processor => print_processor(),
+        Command::Capabilities => print_capabilities(),
         Command::RescueDisk(arguments) => rescue::run(arguments),
         Command::Selftest(arguments) => selftest(&arguments),
         Command::Client(client) => client::call(client).map(|()| ExitCode::SUCCESS),
@@ -40,6 +41,12 @@ pub fn main() -> ExitCode {
 }
 
 /// An agent reads this, and tells the cluster.
+fn print_capabilities() -> anyhow::Result<ExitCode> {
+    let capabilities = bellwether_types::capability::OF_VMM;
+    writeln!(std::io::stdout(), "{}", serde_json::to_string(&capabilities)?)?;
+    Ok(ExitCode::SUCCESS)
+}
+
 fn print_processor() -> anyhow::Result<ExitCode> {
     let processor = crate::kvm::processor::probe()?;
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&processor)?)?;

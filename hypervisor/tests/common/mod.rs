@@ -1,7 +1,7 @@
 //! A VMM process under test, spoken to as an agent speaks to it, with the real test guest.
 
 pub mod grub;
-pub mod loader;
+pub use bellwether_test_support::loader;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};

@@ -2,9 +2,6 @@
 // The log of a failed run is read by a person.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
 
-#[path = "../../../hypervisor/tests/own_network/mod.rs"]
-mod own_network;
-
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,6 +12,7 @@ use bellwether_cluster_tests::lines::Line;
 use bellwether_cluster_tests::migration::nothing_left;
 use bellwether_cluster_tests::{Cluster, Options, Watch};
 use bellwether_proto::v1;
+use bellwether_test_support::own_network;
 use futures::future::try_join_all;
 
 const SOON: Duration = Duration::from_secs(60);

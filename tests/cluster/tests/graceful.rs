@@ -1,13 +1,11 @@
 //! What administrators and service managers do every day: no guest may notice.
 
-#[path = "../../../hypervisor/tests/common/loader.rs"]
-mod loader;
-
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::migration::runs_once;
 use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
+use bellwether_test_support::loader;
 
 const SOON: Duration = Duration::from_secs(40);
 const CONFLICT: i32 = 4;

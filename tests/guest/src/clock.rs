@@ -5,7 +5,7 @@
 
 use crate::gates::{self, Cpuid};
 use crate::pit;
-use crate::pvclock::{TimeInfo, ticks_to_ns};
+use bellwether_guest_logic::pvclock::{TimeInfo, ticks_to_ns};
 use core::sync::atomic::{AtomicU32, Ordering, fence};
 
 const HYPERVISOR_LEAF: u32 = 0x4000_0000;

@@ -1,9 +1,9 @@
 //! The journal on the virtio disk: the shell around the two, which prints what happens.
 
-use crate::cmdline::Params;
-use crate::journal::{Config, Event, Journal, Operation};
 use crate::println;
 use crate::virtio::blk::Blk;
+use bellwether_guest_logic::cmdline::Params;
+use bellwether_guest_logic::journal::{Config, Event, Journal, Operation};
 
 const NS_PER_MS: u64 = 1_000_000;
 /// How often a device without interrupts is looked at.

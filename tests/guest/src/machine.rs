@@ -1,13 +1,9 @@
 //! The machine: boot, and the loop that ticks, works, listens and sleeps.
 
 use crate::agent::Agent;
-use crate::budget::Budget;
 use crate::clock::Clock;
-use crate::cmdline::{Params, Refused};
-use crate::command::{Command, LineReader};
 use crate::disk::Disk;
 use crate::lapic::Lapic;
-use crate::pattern::{Fill, Mismatch, Pattern, Verified};
 use crate::power::PowerButton;
 use crate::pvh::BootInfo;
 use crate::ram::Ram;
@@ -18,6 +14,10 @@ use crate::virtio::net::Net;
 use crate::virtio::vsock::Vsock;
 use crate::watchdog::Watchdog;
 use crate::{VERSION, console, fatal, gates, interrupts, paging, power, println, vmclock, window};
+use bellwether_guest_logic::budget::Budget;
+use bellwether_guest_logic::cmdline::{Params, Refused};
+use bellwether_guest_logic::command::{Command, LineReader};
+use bellwether_guest_logic::pattern::{Fill, Mismatch, Pattern, Verified};
 
 const NS_PER_MS: u64 = 1_000_000;
 const PAGES_PER_MIB: u64 = 256;

@@ -1,8 +1,8 @@
 //! Hands out the RAM that is neither below 1 MiB nor the guest itself. Nothing is ever given back.
 
 use crate::boot;
-use crate::pages::{PAGE_BYTES, PageSet};
 use crate::pvh::Region;
+use bellwether_guest_logic::pages::{PAGE_BYTES, PageSet};
 
 /// Below are the loader's structures and what a firmware left behind.
 const LOW_MEMORY_END: u64 = 1 << 20;

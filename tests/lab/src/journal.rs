@@ -9,10 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The guest's own source: the two can never disagree about the format.
-#[path = "../../guest/src/journal_format.rs"]
-#[allow(dead_code, reason = "the guest encodes, this side only decodes")]
-mod journal_format;
+use bellwether_guest_logic::journal_format;
 
 use journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
 

@@ -36,7 +36,7 @@ pub async fn measure(directory: &Path, node_id: u64) -> Result<Value> {
     let made = status.wait_for(|status| status.snapshot.is_some_and(|at| at >= applied));
     tokio::time::timeout(PATIENCE, made).await.context("no snapshot was made")??;
     let (write_ms, write_cpu_ms) = (milliseconds(begun), own_cpu_ms() - cpu_ms);
-    let image = postcard::to_stdvec(&*view.state).context("encode the state")?;
+    let (_, image) = bellwether_encoding::encode_state(&view.state);
     Ok(json!({
         "snapshot_bytes": image.len(), "snapshot_ms": write_ms, "snapshot_cpu_ms": write_cpu_ms,
         "open_ms": open_ms, "open_cpu_ms": open_cpu_ms, "replayed_entries": applied - covered,

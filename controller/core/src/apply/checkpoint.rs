@@ -3,12 +3,12 @@
 use bellwether_types::VmId;
 
 use super::Applied;
-use super::steps::{Next, merge};
+use super::transition::{Next, Transition};
 use crate::checkpoint::{CHECKPOINTS_MAX, Checkpoint, Taken, refuse_name};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::state::{Desired, Place, State, Vm};
 use crate::state_file;
-use crate::task::{Attempt, Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::task::{Attempt, Step, StepEvent, TaskKind, TaskRequest};
 
 impl State {
     /// Begins what the kind of the request says about the checkpoint of this name.
@@ -45,9 +45,8 @@ impl State {
             )));
         }
         let begun = self.begin_task(at, request, Some(format!("{name}, asked for by {by}")))?;
-        if let Outcome::Task(task) = begun {
-            let new = Checkpoint { name, task, by, taken: None, is_coming_back: false };
-            self.checkpoints.entry(vm).or_default().push(new);
+        if let (&Outcome::Task(task), Some(vm)) = (&begun, self.vms.get_mut(&vm)) {
+            vm.checkpoints.push(Checkpoint { name, task, by, taken: None, is_coming_back: false });
         }
         Ok(begun)
     }
@@ -63,30 +62,23 @@ impl State {
         self.check_fits_somewhere(&spec)?;
         self.check_disks_free(&spec)?;
         let (id, because) = (before.id, format!("checkpoint {name}, asked for by {}", request.by));
-        let shown = self.shown.get(&id).cloned();
-        self.shown.extend(taken.shown.map(|shown| (id, shown)));
-        let mut vm = Vm { spec, ..before.clone() };
+        let shown = taken.shown.or(before.shown.clone());
+        let mut vm = Vm { spec, shown, needs: taken.needs, ..before.clone() };
         let file = state_file::renamed(taken.file, id, vm.next_epoch(), self.next_task);
         vm.place = Place::Sealed { file, sealer: None };
         self.vms.insert(id, vm);
         let begun = self.begin_task(at, request, Some(because));
-        match begun {
-            Ok(Outcome::Task(_)) => {
-                for checkpoint in self.checkpoints.get_mut(&id).into_iter().flatten() {
+        match (&begun, self.vms.get_mut(&id)) {
+            (Ok(Outcome::Task(_)), Some(vm)) => {
+                for checkpoint in &mut vm.checkpoints {
                     checkpoint.is_coming_back = checkpoint.name == name;
                 }
                 // Otherwise its disks may be half of another checkpoint.
                 if before.place == Place::Stopped {
-                    self.untouched.insert(id, before.spec);
+                    vm.untouched = Some(before.spec);
                 }
             }
-            _ => {
-                self.vms.insert(id, before);
-                match shown {
-                    Some(shown) => self.shown.insert(id, shown),
-                    None => self.shown.remove(&id),
-                };
-            }
+            _ => drop(self.vms.insert(id, before)),
         }
         begun
     }
@@ -94,35 +86,14 @@ impl State {
     /// The restore of a checkpoint has ended before any disk was written.
     pub(super) fn undo_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
-        let Some(before) = self.untouched.remove(&id) else { return };
+        let Some(before) = vm.untouched.take() else { return };
         vm.spec = vm.spec_of(&before);
         (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
-        self.end_return(id);
+        vm.end_return();
     }
 
-    fn end_return(&mut self, id: VmId) {
-        for checkpoint in self.checkpoints.get_mut(&id).into_iter().flatten() {
-            checkpoint.is_coming_back = false;
-        }
-    }
-
-    /// What is left of a saved VM that no node could continue, and what to do with it.
-    pub(super) fn left_of(&self, vm: &Vm) -> String {
-        let name = &vm.spec.name;
-        match self.coming_back(vm.id) {
-            Some(_) if self.untouched.contains_key(&vm.id) => {
-                format!("VM {name} stays stopped, and its disks are as they were")
-            }
-            Some(checkpoint) => format!(
-                "the disks of VM {name} are still on their way back to checkpoint {}: `bell vm restore {name}` \
-                 goes on with that",
-                checkpoint.name
-            ),
-            None => format!(
-                "VM {name} stays saved: `bell vm restore {name}` tries again, `bell vm discard {name}` gives its \
-                 memory up and keeps its disks"
-            ),
-        }
+    fn checkpoints_of(&self, id: VmId) -> &[Checkpoint] {
+        self.vms.get(&id).map_or(&[], |vm| &vm.checkpoints)
     }
 
     /// A checkpoint that counts.
@@ -147,7 +118,7 @@ impl State {
         let name = &vm.spec.name;
         match &vm.place {
             Place::Stopped => Ok(()),
-            Place::Sealed { .. } if self.coming_back(vm.id).is_some() => Ok(()),
+            Place::Sealed { .. } if vm.coming_back().is_some() => Ok(()),
             Place::Sealed { .. } => Err(Rejection::conflict(format!(
                 "VM {name} is saved, and its memory would be lost; give it up first with `bell vm discard \
                  {name}`"
@@ -163,8 +134,9 @@ impl State {
     fn delete_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
         self.taken(request.vm, name)?;
         let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
-        if self.coming_back(vm).is_some_and(|checkpoint| checkpoint.name == name) {
-            return Err(Rejection::conflict(match self.untouched.contains_key(&vm) {
+        let restores_it = |vm: &&Vm| vm.coming_back().is_some_and(|it| it.name == name);
+        if let Some(vm) = self.vms.get(&vm).filter(restores_it) {
+            return Err(Rejection::conflict(match vm.untouched.is_some() {
                 true => format!(
                     "VM {vm_name} is being brought back to checkpoint {name}; `bell vm stop {vm_name}` calls that \
                      off while it waits for a node"
@@ -177,74 +149,27 @@ impl State {
         }
         let because = format!("{name}, asked for by {}", request.by);
         let begun = self.begin_task(at, request, Some(because))?;
-        if let Some(all) = self.checkpoints.get_mut(&vm) {
-            all.retain(|checkpoint| checkpoint.name != name);
+        if let Some(vm) = self.vms.get_mut(&vm) {
+            vm.checkpoints.retain(|checkpoint| checkpoint.name != name);
         }
         Ok(begun)
     }
 
-    /// All files are complete: from this commit on the VM can be brought back to it.
-    pub(super) fn kept(&mut self, at: u64, task: &mut Task, vm: &Vm, event: StepEvent) -> Next {
-        let (file, bytes, measures) = match event {
-            StepEvent::Kept { file, bytes, measures } => (file, bytes, measures),
-            StepEvent::Failed { error, .. } => return Next::Failed(error),
-            _ => return Next::Ignore,
-        };
-        let is_runners = vm.place.runner().is_some_and(|runner| runner.epoch == file.epoch);
-        let shown = self.shown.get(&vm.id).cloned();
-        let all = self.checkpoints.get_mut(&vm.id).into_iter().flatten();
-        let Some(checkpoint) = { all }.find(|it| it.task == task.id && is_runners) else {
-            return Next::Failed("nobody has asked for such a checkpoint".into());
-        };
-        merge(task, measures);
-        checkpoint.taken = Some(Taken { at, file, bytes, spec: vm.spec.clone(), shown });
-        Next::Done(format!("checkpoint {} of VM {} is taken", checkpoint.name, vm.spec.name))
-    }
-
-    /// The disks are as they were: what is left is an ordinary saved VM.
-    pub(super) fn brought_back(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        attempt: Attempt,
-        event: StepEvent,
-    ) -> Next {
-        if let StepEvent::NotBroughtBack { error, retry } = event {
-            let failed = StepEvent::Failed { error, retry };
-            return self.attempt_failed(at, task, vm, attempt, failed);
-        }
-        // However else it has ended, they may be half of then.
-        self.untouched.remove(&vm.id);
-        match event {
-            StepEvent::BroughtBack => {
-                self.end_return(vm.id);
-                task.say(at, "the disks are as they were");
-                Next::Step(Step::Load(attempt))
-            }
-            event => self.attempt_failed(at, task, vm, attempt, event),
-        }
-    }
-
     /// Forgets a checkpoint whose task has ended before it was complete.
     pub(super) fn forget_incomplete(&mut self, id: VmId) {
-        let owner = self.vms.get(&id).and_then(|vm| vm.task);
-        let Some(all) = self.checkpoints.get_mut(&id) else { return };
-        all.retain(|checkpoint| checkpoint.taken.is_some() || owner == Some(checkpoint.task));
-        if all.is_empty() {
-            self.checkpoints.remove(&id);
-        }
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        vm.checkpoints.retain(|it| it.taken.is_some() || vm.task == Some(it.task));
     }
 
     /// What would leave a VM without anything to boot from, or checkpoints without a VM.
     pub(super) fn check_checkpoints(&self, request: &TaskRequest) -> Result<(), Rejection> {
-        let name = self.vm_name(request.vm);
-        let all = self.checkpoints_of(request.vm);
+        let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
+        let (name, all) = (&vm.spec.name, &vm.checkpoints);
         // One whose VM can neither be restored nor be deleted would be a trap.
-        let is_untouched = self.untouched.contains_key(&request.vm);
+        let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
         let kept: Vec<_> = kept.map(|checkpoint| checkpoint.name.as_str()).collect();
-        match (request.kind, self.coming_back(request.vm)) {
+        match (request.kind, vm.coming_back()) {
             (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(
                 "VM {name} is not deleted: its checkpoints would go with it ({}); delete them first with `bell \
                  vm checkpoint delete {name} {}`",
@@ -257,6 +182,69 @@ impl State {
                 checkpoint.name
             ))),
             _ => Ok(()),
+        }
+    }
+}
+
+impl Transition<'_> {
+    /// All files are complete: from this commit on the VM can be brought back to it.
+    pub(super) fn kept(&mut self, event: StepEvent) -> Next {
+        let (file, bytes, measures) = match event {
+            StepEvent::Kept { file, bytes, measures } => (file, bytes, measures),
+            StepEvent::Failed { error, .. } => return Next::Failed(error),
+            _ => return Next::Ignore,
+        };
+        let Self { at, task, vm, .. } = self;
+        let is_runners = vm.place.runner().is_some_and(|runner| runner.epoch == file.epoch);
+        let asked = vm.checkpoints.iter_mut().find(|it| it.task == task.id && is_runners);
+        let Some(checkpoint) = asked else {
+            return Next::Failed("nobody has asked for such a checkpoint".into());
+        };
+        task.measures.extend(measures);
+        let (spec, shown, needs) = (vm.spec.clone(), vm.shown.clone(), vm.needs.clone());
+        checkpoint.taken = Some(Taken { at: *at, file, bytes, spec, shown, needs });
+        Next::Done(format!("checkpoint {} of VM {} is taken", checkpoint.name, vm.spec.name))
+    }
+
+    /// The disks are as they were: what is left is an ordinary saved VM.
+    pub(super) fn brought_back(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        if let StepEvent::NotBroughtBack { error, retry } = event {
+            return self.attempt_failed(attempt, StepEvent::Failed { error, retry });
+        }
+        // However else it has ended, they may be half of then.
+        self.vm.untouched = None;
+        match event {
+            StepEvent::BroughtBack => {
+                self.vm.end_return();
+                self.say("the disks are as they were");
+                Next::Step(Step::Load(attempt))
+            }
+            event => self.attempt_failed(attempt, event),
+        }
+    }
+}
+
+impl Vm {
+    fn end_return(&mut self) {
+        self.checkpoints.iter_mut().for_each(|checkpoint| checkpoint.is_coming_back = false);
+    }
+
+    /// What is left of a saved VM that no node could continue, and what to do with it.
+    pub(super) fn left_after_failure(&self) -> String {
+        let name = &self.spec.name;
+        match self.coming_back() {
+            Some(_) if self.untouched.is_some() => {
+                format!("VM {name} stays stopped, and its disks are as they were")
+            }
+            Some(checkpoint) => format!(
+                "the disks of VM {name} are still on their way back to checkpoint {}: `bell vm restore {name}` \
+                 goes on with that",
+                checkpoint.name
+            ),
+            None => format!(
+                "VM {name} stays saved: `bell vm restore {name}` tries again, `bell vm discard {name}` gives its \
+                 memory up and keeps its disks"
+            ),
         }
     }
 }

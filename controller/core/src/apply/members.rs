@@ -1,5 +1,7 @@
 //! Commands about the cluster, its controllers and its nodes.
 
+use std::collections::BTreeSet;
+
 use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
 
 use super::{About, Applied};
@@ -38,6 +40,21 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    pub(super) fn raise_version(
+        &mut self,
+        at: u64,
+        to: u32,
+        supported_by: &BTreeSet<u64>,
+    ) -> Applied {
+        if to <= self.version || self.controllers.keys().any(|id| !supported_by.contains(id)) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.version = to;
+        let text = format!("the cluster version is now {to}; all controllers support it");
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
     pub(super) fn create_token(
         &mut self,
         at: u64,
@@ -72,22 +89,7 @@ impl State {
                 self.controllers.insert(id, Member { id, name, address, ports });
             }
             MemberRole::Agent => {
-                let node = Node {
-                    id: NodeId(id),
-                    name,
-                    address,
-                    agent_port: ports.agent,
-                    liveness: Liveness::Joining,
-                    cordoned: false,
-                    boot_id: None,
-                    past_boots: Vec::new(),
-                    memory_mib: 0,
-                    vcpus: 0,
-                    version: String::new(),
-                    losses: Vec::new(),
-                    quarantined_until: None,
-                    watchdog: None,
-                };
+                let node = Node::joining(NodeId(id), name, address, ports.agent);
                 self.nodes.insert(node.id, node);
             }
         }
@@ -199,7 +201,7 @@ impl State {
             node.past_boots.push(past);
             let surplus = node.past_boots.len().saturating_sub(PAST_BOOTS_MAX);
             node.past_boots.drain(..surplus);
-            self.access.remove(&new.node);
+            node.access = None;
         }
         let text = match (&node.liveness, node.boot_id) {
             (Liveness::Online, Some(boot)) if boot == new.boot_id => None,
@@ -255,7 +257,7 @@ impl State {
 
     /// The heartbeat of a node that is heard from itself is nobody else's business.
     fn forget_beats(&mut self, id: NodeId) {
-        if let Some(access) = self.access.get_mut(&id) {
+        if let Some(access) = self.nodes.get_mut(&id).and_then(|node| node.access.as_mut()) {
             access.beats = false;
         }
     }
@@ -298,10 +300,11 @@ impl State {
         boot_id: BootId,
         news: AccessNews,
     ) -> Applied {
-        let Some(node) = self.nodes.get(&id).filter(|node| node.boot_id == Some(boot_id)) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.boot_id == Some(boot_id))
+        else {
             return Ok(Outcome::Unchanged);
         };
-        let Some((is_alarm, text)) = self.access.entry(id).or_default().take(news) else {
+        let Some((is_alarm, text)) = node.access.get_or_insert_default().take(news) else {
             return Ok(Outcome::Unchanged);
         };
         let name = node.name.clone();

@@ -9,11 +9,12 @@ mod removal;
 mod rules;
 mod seal;
 mod steps;
+mod transition;
 mod vms;
 
-pub(crate) use steps::{is_due, is_from_another_clock};
+pub(crate) use transition::{is_due, is_from_another_clock};
 
-use bellwether_types::{TaskId, VmId, VmRules};
+use bellwether_types::{TaskId, VmId};
 
 use crate::command::{Change, Command, Outcome, Rejection};
 use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
@@ -84,18 +85,12 @@ impl State {
             Change::NodeOnline { node, boot_id } => self.node_online(at, node, boot_id),
             Change::Cordon { node, cordoned } => self.cordon(at, node, cordoned),
             Change::ConfirmDown { node, who } => self.confirm_down(at, node, who),
-            Change::CreateVm { id, spec } => {
-                self.create_vm(at, Vm::new(id, spec.into(), VmRules::default(), at))
+            Change::CreateVm { id, spec, rules, arbiter } => {
+                self.create_vm(at, Vm { arbiter, ..Vm::new(id, spec, rules, at) })
             }
             Change::BeginTask(request) => self.begin_task(at, request, None),
             Change::Advance { task, step_no, event } => self.advance(at, task, step_no, event),
             Change::SetPaused { vm, paused } => self.set_paused(at, vm, paused),
-            Change::DefineVm { id, spec, rules } => {
-                self.create_vm(at, Vm::new(id, spec, rules, at))
-            }
-            Change::DefineVmUnder { id, spec, rules, arbiter } => {
-                self.create_vm(at, Vm { arbiter, ..Vm::new(id, spec, rules, at) })
-            }
             Change::SwitchedOff { node, boot_id, device } => {
                 self.switched_off(at, node, boot_id, device)
             }
@@ -119,7 +114,11 @@ impl State {
             Change::NoteProcessor { node, boot_id, processor } => {
                 self.note_processor(node, boot_id, processor)
             }
+            Change::NoteCapabilities { node, boot_id, capabilities } => {
+                Ok(self.note_capabilities(node, boot_id, capabilities))
+            }
             Change::RemoveMember { role, id, by } => self.remove_member(at, role, id, &by),
+            Change::RaiseVersion { to, supported_by } => self.raise_version(at, to, &supported_by),
         }
     }
 
@@ -143,19 +142,13 @@ impl State {
                 return Err(format!("task {} works on a VM that it does not own", task.id));
             }
         }
-        if let Some(id) = self.changes.keys().find(|id| !self.vms.contains_key(id)) {
-            return Err(format!("changes wait for VM {id}, which is gone"));
-        }
-        if let Some(id) = self.checkpoints.keys().find(|id| !self.vms.contains_key(id)) {
-            return Err(format!("there are checkpoints of VM {id}, which is gone"));
-        }
-        let sealed = |vm: &&Vm| matches!(vm.place, crate::state::Place::Sealed { .. });
-        let half = |vm: &&Vm| self.coming_back(vm.id).is_some() && !sealed(vm);
-        if let Some(vm) = self.vms.values().find(half) {
+        let sealed = |vm: &Vm| matches!(vm.place, crate::state::Place::Sealed { .. });
+        if let Some(vm) = self.vms.values().find(|vm| vm.coming_back().is_some() && !sealed(vm)) {
             return Err(format!("VM {} could run on disks of two instants", vm.spec.name));
         }
-        if let Some(id) = self.untouched.keys().find(|id| self.coming_back(**id).is_none()) {
-            return Err(format!("VM {id} could leave a checkpoint to which it does not come back"));
+        let undoable = |vm: &&Vm| vm.untouched.is_some() && vm.coming_back().is_none();
+        if let Some(vm) = self.vms.values().find(undoable) {
+            return Err(format!("VM {} could undo a restore that is not under way", vm.spec.name));
         }
         match self.index == Index::of(self) {
             true => Ok(()),

@@ -1,7 +1,7 @@
 //! Disks and network cards that come and go while the VM runs (ADR 0020).
 //!
 //! ```text
-//! State::changes: a disk is wanted --plug--> the machine says what it has --> it has it:  Vm::spec
+//!    Vm::changes: a disk is wanted --plug--> the machine says what it has --> it has it:  Vm::spec
 //!                       ^                                                 \-> it has not: waits for the stop
 //!                       \-- the runner is lost in the middle: the guest goes on, if it does, with what it
 //!                           knows; then the machine is asked what that is
@@ -10,7 +10,7 @@
 use bellwether_types::VmPatch;
 
 use super::Applied;
-use super::steps::Next;
+use super::transition::{Next, Transition};
 use super::vms::busy;
 use crate::command::{Outcome, Rejection};
 use crate::hardware::{self, HardwareChange, Plugged, in_words};
@@ -34,7 +34,7 @@ impl State {
         if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
             return Err(busy(&vm.spec.name, task, self.tasks.get(&task)));
         }
-        let news = self.news(vm.id, &hardware);
+        let news = vm.news(&hardware);
         let changed = self.reconfigure(at, request.vm, name, patch, news)?;
         match self.begin_task(at, request, None) {
             Ok(task @ Outcome::Task(_)) => Ok(task),
@@ -42,48 +42,43 @@ impl State {
             _ => Ok(changed),
         }
     }
+}
 
-    /// Whether something waits for a VM that it could get while it runs.
-    pub(super) fn has_to_plug(&self, vm: &Vm) -> bool {
-        self.changes_of(vm.id).iter().any(|change| change.is_pluggable(vm))
-    }
-
+impl Transition<'_> {
     /// A guest whose memory has outlived its runner may know devices that were on their way then: only its
     /// machine can tell.
-    pub(super) fn look_at_devices(&self, at: u64, task: &mut Task, vm: &Vm, next: Next) -> Next {
+    pub(super) fn look_at_devices(&mut self, next: Next) -> Next {
         let text = match next {
             Next::Done(text) => text,
             other => return other,
         };
-        let has_outlived = matches!(task.kind, TaskKind::Failover | TaskKind::Restore)
-            && !matches!(task.step, Step::Plug { .. })
-            && vm.place.runner().is_some();
-        if !has_outlived || !self.has_to_plug(vm) {
+        let has_outlived = matches!(self.task.kind, TaskKind::Failover | TaskKind::Restore)
+            && !matches!(self.task.step, Step::Plug { .. })
+            && self.vm.place.runner().is_some();
+        if !has_outlived || !self.vm.has_to_plug() {
             return Next::Done(text);
         }
-        task.say(at, text);
+        self.say(text);
         Next::Step(Step::Plug { ask: false })
     }
 
     /// Takes over what the machine has; the rest waits for its stop.
-    pub(super) fn plugged(&mut self, task: &Task, vm: &mut Vm, event: StepEvent) -> Next {
+    pub(super) fn plugged(&mut self, event: StepEvent) -> Next {
         let (has, problems) = match event {
             StepEvent::Plugged { has, problems } => (Some(has), problems),
             // The order was not carried out: the machine is as it was.
             StepEvent::Failed { error, .. } => (None, vec![error]),
             _ => return Next::Ignore,
         };
-        let waiting = self.changes.remove(&vm.id).unwrap_or_default();
+        let waiting = std::mem::take(&mut self.vm.changes);
         let is_made = |change: &HardwareChange| {
-            has.as_ref().is_some_and(|has: &Plugged| change.is_made(vm, has))
+            has.as_ref().is_some_and(|has: &Plugged| change.is_made(&self.vm, has))
         };
         let (made, left): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_made);
-        *vm = hardware::changed(vm, &made);
-        let late: Vec<_> = left.iter().filter(|it| it.is_pluggable(vm)).cloned().collect();
-        if !left.is_empty() {
-            self.changes.insert(vm.id, left);
-        }
-        Next::Done(said(task, vm, &made, &late, &problems))
+        self.vm = hardware::changed(&self.vm, &made);
+        let late: Vec<_> = left.iter().filter(|it| it.is_pluggable(&self.vm)).cloned().collect();
+        self.vm.changes = left;
+        Next::Done(said(&self.task, &self.vm, &made, &late, &problems))
     }
 }
 

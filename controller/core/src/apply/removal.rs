@@ -74,8 +74,6 @@ impl State {
 
     fn forget_node(&mut self, id: NodeId) {
         self.nodes.remove(&id);
-        self.access.remove(&id);
-        self.processors.remove(&id);
         for vm in self.vms.values_mut() {
             vm.spec.possible_owners.remove(&id);
             vm.rules.preferred_owners.retain(|owner| *owner != id);

@@ -9,8 +9,8 @@ use crate::command::{Outcome, Rejection};
 use crate::hardware::{self, HardwareChange, in_words};
 use crate::planner;
 use crate::reconcile::BY_CLUSTER;
-use crate::state::{Level, Place, Placed, State, Vm};
-use crate::task::{Task, TaskKind, TaskRequest};
+use crate::state::{Level, Place, State, Vm};
+use crate::task::{TaskKind, TaskRequest};
 
 impl State {
     /// Changes a VM. Its rules count at once; what it is made of changes when it is off.
@@ -62,7 +62,7 @@ impl State {
         vm: &Vm,
         wanted: Vec<HardwareChange>,
     ) -> Result<Option<Vec<HardwareChange>>, Rejection> {
-        let waiting = self.changes_of(vm.id);
+        let waiting = vm.changes.as_slice();
         let changes = hardware::merged(vm, waiting, wanted)?;
         if changes == waiting {
             return Ok(None);
@@ -92,15 +92,12 @@ impl State {
                 format!("after its next stop VM {name} will have {}", in_words(&changes))
             }
         };
-        let changed = is_off.then(|| hardware::changed(vm, &changes));
-        self.event(at, Level::Info, About::vm(id), text);
-        if let Some(changed) = changed {
-            self.vms.insert(id, changed);
-        }
-        match is_off || changes.is_empty() {
-            true => self.changes.remove(&id),
-            false => self.changes.insert(id, changes),
+        let changed = match is_off {
+            true => Vm { changes: Vec::new(), ..hardware::changed(vm, &changes) },
+            false => Vm { changes, ..vm.clone() },
         };
+        self.vms.insert(id, changed);
+        self.event(at, Level::Info, About::vm(id), text);
     }
 
     /// Makes what has waited, if the VM is off now because it was to be.
@@ -209,20 +206,11 @@ impl State {
         }
     }
 
-    /// Remembers why a VM is to go to this node.
-    pub(super) fn note_placement(&mut self, at: u64, task: &Task, node: NodeId, why: String) {
-        let (id, kind, by) = (task.id, task.kind, task.by.clone());
-        self.to_place.insert(task.vm, Placed { node, at, task: id, kind, by, why });
-    }
-
     /// A VM that has got where it was to go has the decision that brought it there. One that has not is still
     /// where an earlier one has put it.
     pub(super) fn settle_placement(&mut self, id: VmId) {
-        let vm = self.vms.get_mut(&id);
-        if vm.as_ref().is_some_and(|vm| vm.task.is_some()) {
-            return;
-        }
-        let Some((vm, placed)) = vm.zip(self.to_place.remove(&id)) else { return };
+        let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
+        let Some(placed) = vm.to_place.take() else { return };
         // It may run, and only its node has fallen silent.
         if let Place::Runner(runner) | Place::Revoked(runner) = &vm.place
             && runner.node == placed.node

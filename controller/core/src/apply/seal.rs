@@ -3,159 +3,117 @@
 use bellwether_types::{FenceProof, StateFileRef, VmId};
 
 use super::Applied;
-use super::steps::{Next, comes_back, merge};
+use super::transition::{Next, Transition};
 use crate::command::Outcome;
 use crate::saga;
-use crate::state::{Desired, Dirtying, Node, Place, Runner, State, Vm};
-use crate::task::{Attempt, Measures, Step, StepEvent, Task, TaskKind, Then};
+use crate::state::{Desired, Dirtying, Node, Place, Runner, State};
+use crate::task::{Attempt, Measures, Step, StepEvent, TaskKind, Then};
 
 impl State {
+    pub(super) fn note_dirtying(&mut self, id: VmId, dirtying: Dirtying) -> Applied {
+        let Some(vm) = self.vms.get_mut(&id) else { return Ok(Outcome::Unchanged) };
+        vm.dirtying = Some(dirtying);
+        Ok(Outcome::Done)
+    }
+}
+
+impl Transition<'_> {
     /// A lost runner turns out to be sealed: its memory is the VM, wherever it goes on.
-    pub(super) fn recovered(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        file: StateFileRef,
-        measures: Measures,
-    ) -> Next {
-        let Place::Revoked(old) = &vm.place else { return Next::Ignore };
+    pub(super) fn recovered(&mut self, file: StateFileRef, measures: Measures) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         if file.epoch != old.epoch {
             return Next::Ignore;
         }
         // A stop came first: its node lets go of it next, and nobody needs the memory.
-        if vm.desired != Desired::Running {
+        if self.vm.desired != Desired::Running {
             return Next::Step(Step::Choose);
         }
-        let (path, node) = (file.path.display(), self.node_name(old.node));
-        task.say(at, format!("{node} had sealed it in {path} ({} bytes)", file.bytes));
-        merge(task, measures);
-        vm.place = Place::Sealed { sealer: Some(old.clone()), file };
-        match saga::can_claim_back(self, task, vm) {
-            Some((sealer, file)) => claim_back(vm, &sealer, file, "was sealed".into()),
+        let (path, node) = (file.path.display(), self.state.node_name(old.node));
+        self.say(format!("{node} had sealed it in {path} ({} bytes)", file.bytes));
+        self.task.measures.extend(measures);
+        self.vm.place = Place::Sealed { sealer: Some(old), file };
+        match saga::can_claim_back(self.state, &self.task, &self.vm) {
+            Some((sealer, file)) => self.claim_back(&sealer, file, "was sealed".into()),
             None => Next::Step(Step::Choose),
         }
     }
 
     /// Whoever sealed the VM and still holds it is back before any node has loaded its memory: it has that at hand.
-    pub(super) fn taken_back(&self, at: u64, task: &mut Task, vm: &mut Vm) -> Option<Next> {
-        let (sealer, file) = saga::can_claim_back(self, task, vm)?;
-        task.say(at, format!("{} is back and takes the VM", self.node_name(sealer.node)));
-        let error = vm.pending.clone().unwrap_or_else(|| "no other node has it".into());
-        Some(claim_back(vm, &sealer, file, error))
+    pub(super) fn taken_back(&mut self) -> Option<Next> {
+        let (sealer, file) = saga::can_claim_back(self.state, &self.task, &self.vm)?;
+        self.say(format!("{} is back and takes the VM", self.state.node_name(sealer.node)));
+        let error = self.vm.pending.clone().unwrap_or_else(|| "no other node has it".into());
+        Some(self.claim_back(&sealer, file, error))
     }
 
     /// The attempt holds the locks, and with the claim came the old runner's memory. From here on it
     /// is a restore, by this attempt or by any other.
-    pub(super) fn handed_over(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        attempt: Attempt,
-        file: StateFileRef,
-    ) -> Next {
-        let Place::Revoked(old) = &vm.place else { return Next::Ignore };
+    pub(super) fn handed_over(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
         // Of another runner it says nothing, and a VM that is not to run needs no memory.
-        if file.epoch != old.epoch || vm.desired != Desired::Running {
-            return self.held(at, task, vm, attempt);
+        if file.epoch != old.epoch || self.vm.desired != Desired::Running {
+            return self.held(attempt);
         }
         let proof = FenceProof::HandedOver { node: old.node };
-        task.say(at, format!("proof: {proof}; its memory is in {}", file.path.display()));
-        task.proof = Some(proof);
-        vm.place = Place::Sealed { file, sealer: None };
+        self.say(format!("proof: {proof}; its memory is in {}", file.path.display()));
+        self.task.proof = Some(proof);
+        self.vm.place = Place::Sealed { file, sealer: None };
         Next::Step(Step::Load(attempt))
     }
 
     /// The attempt holds the locks, and the old runner was lost before its guest went on: the file is the VM still.
-    pub(super) fn unresumed(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        attempt: Attempt,
-        file: StateFileRef,
-    ) -> Next {
-        let Place::Revoked(old) = &vm.place else { return Next::Ignore };
-        if vm.desired != Desired::Running {
-            return self.held(at, task, vm, attempt);
+    pub(super) fn unresumed(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
+        if self.vm.desired != Desired::Running {
+            return self.held(attempt);
         }
         let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
-        let (node, path) = (self.node_name(old.node), file.path.display());
-        task.say(
-            at,
-            format!("proof: {proof}; the guest has not run on {node}, and goes on from {path}"),
-        );
-        task.proof = Some(proof);
-        vm.place = Place::Sealed { file, sealer: None };
+        let (node, path) = (self.state.node_name(old.node), file.path.display());
+        self.say(format!(
+            "proof: {proof}; the guest has not run on {node}, and goes on from {path}"
+        ));
+        self.task.proof = Some(proof);
+        self.vm.place = Place::Sealed { file, sealer: None };
         Next::Step(Step::Load(attempt))
     }
 
-    pub(super) fn note_dirtying(&mut self, vm: VmId, dirtying: Dirtying) -> Applied {
-        if !self.vms.contains_key(&vm) {
-            return Ok(Outcome::Unchanged);
-        }
-        self.dirtying.insert(vm, dirtying);
-        Ok(Outcome::Done)
-    }
-
     /// The guest may be stopped. What was measured on the way stays with the VM.
-    pub(super) fn pre_copied(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        to: Option<Attempt>,
-        measures: Measures,
-    ) -> Next {
+    pub(super) fn pre_copied(&mut self, to: Option<Attempt>, measures: Measures) -> Next {
         if let Some(summary) = pre_copy_summary(&measures) {
-            task.say(at, summary);
+            self.say(summary);
         }
-        if let Some(dirtying) = Dirtying::measured(&measures, at) {
-            self.dirtying.insert(task.vm, dirtying);
+        if let Some(dirtying) = Dirtying::measured(&measures, self.at) {
+            self.vm.dirtying = Some(dirtying);
         }
-        merge(task, measures);
-        Next::Step(saga::stopped_for(task.kind, to))
+        self.task.measures.extend(measures);
+        Next::Step(saga::stopped_for(self.task.kind, to))
     }
 
-    pub(super) fn loaded(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        attempt: Attempt,
-        event: StepEvent,
-    ) -> Next {
+    pub(super) fn loaded(&mut self, attempt: Attempt, event: StepEvent) -> Next {
         match event {
             StepEvent::Loaded { measures } => {
-                merge(task, measures);
-                self.assign(task, vm, attempt)
+                self.task.measures.extend(measures);
+                self.assign(attempt)
             }
             // No other way leads to a sealed VM with this proof than that of `unresumed`.
             StepEvent::Failed { error, .. }
-                if matches!(task.proof, Some(FenceProof::Storage { .. })) =>
+                if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
             {
-                boot_instead(at, task, vm, attempt, error)
+                self.boot_instead(attempt, error)
             }
-            event => self.not_loaded(at, task, vm, attempt, event),
+            event => self.not_loaded(attempt, event),
         }
     }
 
     /// The seal, and with it the claim of the attempt, which reads the file meanwhile. One whose node is lost would
     /// not go on from it.
-    pub(super) fn sealed_for(
-        &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        (attempt, term): (Attempt, u64),
-        seal: StepEvent,
-    ) -> Next {
-        let lives = self.nodes.get(&attempt.node).is_some_and(Node::is_online);
-        let next = sealed(at, task, vm, Some(attempt), seal);
+    pub(super) fn sealed_for(&mut self, (attempt, term): (Attempt, u64), seal: StepEvent) -> Next {
+        let lives = self.state.nodes.get(&attempt.node).is_some_and(Node::is_online);
+        let next = self.sealed(Some(attempt), seal);
         if !matches!(next, Next::Step(Step::Load(_))) || !lives {
             return next;
         }
-        match self.assign(task, vm, attempt) {
+        match self.assign(attempt) {
             Next::Step(Step::Activate { attempt, from: Some(from), file: Some(file) }) => {
                 Next::Step(Step::Resume { attempt, from, file, term })
             }
@@ -166,9 +124,6 @@ impl State {
     /// What comes of a claim that was committed with the seal.
     pub(super) fn resumed(
         &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
         (attempt, from, file): (Attempt, Runner, StateFileRef),
         event: StepEvent,
     ) -> Next {
@@ -178,124 +133,106 @@ impl State {
             }
             // It was not told to run, and its source was not told to let go.
             StepEvent::Failed { .. } => {
-                vm.place = Place::Sealed { file, sealer: Some(from) };
-                self.not_loaded(at, task, vm, attempt, event)
+                self.vm.place = Place::Sealed { file, sealer: Some(from) };
+                self.not_loaded(attempt, event)
             }
-            event => self.activated(at, task, vm, attempt, event),
+            event => self.activated(attempt, event),
         }
     }
 
     /// The attempt cannot go on from the sealed file: the source does, if it still can.
-    fn not_loaded(
+    fn not_loaded(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match (event, saga::can_claim_back(self.state, &self.task, &self.vm)) {
+            (StepEvent::Failed { error, .. }, Some((sealer, file))) => {
+                self.say(format!("{error}: the source takes the VM back"));
+                self.claim_back(&sealer, file, error)
+            }
+            (event, _) => self.attempt_failed(attempt, event),
+        }
+    }
+
+    /// A failover has one try at a file that nobody resumed. Perhaps no node that is left can load it, and the VM must
+    /// not wait for that: its old runner is proven gone, so it boots as after any other loss.
+    fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
+        self.say(format!("{error}: the memory is given up"));
+        self.vm.place = Place::Stopped;
+        let then = if self.comes_back() { Then::Retry } else { Then::Done };
+        if then == Then::Done {
+            self.vm.desired = Desired::Stopped;
+        }
+        Next::Step(Step::Abandon { attempt, error, then })
+    }
+
+    pub(super) fn sealed(&mut self, to: Option<Attempt>, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Sealed { file, measures } => {
+                let Place::Runner(source) = self.vm.place.clone() else {
+                    return Next::Ignore;
+                };
+                self.task.measures.extend(measures);
+                self.say(format!("sealed in {} ({} bytes)", file.path.display(), file.bytes));
+                self.vm.place = Place::Sealed { file, sealer: Some(source.clone()) };
+                match to {
+                    Some(attempt) => Next::Step(Step::Load(attempt)),
+                    None => Next::Step(Step::Release(source)),
+                }
+            }
+            StepEvent::Failed { error, .. } => match to {
+                Some(attempt) => Next::Step(Step::Abandon { attempt, error, then: Then::Fail }),
+                None => Next::Failed(error),
+            },
+            _ => Next::Ignore,
+        }
+    }
+
+    /// Commits that the source may run its sealed VM again, under a higher epoch.
+    fn claim_back(&mut self, sealer: &Runner, file: StateFileRef, error: String) -> Next {
+        let source = Attempt { node: sealer.node, epoch: self.vm.next_epoch() };
+        self.vm.place = Place::Runner(Runner { epoch: source.epoch, ..sealer.clone() });
+        Next::Step(Step::ClaimBack { source, sealed: sealer.epoch, file, error })
+    }
+
+    pub(super) fn claimed_back(
         &mut self,
-        at: u64,
-        task: &mut Task,
-        vm: &mut Vm,
-        attempt: Attempt,
+        source: Attempt,
+        file: StateFileRef,
+        error: String,
         event: StepEvent,
     ) -> Next {
-        match (event, saga::can_claim_back(self, task, vm)) {
-            (StepEvent::Failed { error, .. }, Some((sealer, file))) => {
-                task.say(at, format!("{error}: the source takes the VM back"));
-                claim_back(vm, &sealer, file, error)
-            }
-            (event, _) => self.attempt_failed(at, task, vm, attempt, event),
-        }
-    }
-}
-
-/// A failover has one try at a file that nobody resumed. Perhaps no node that is left can load it, and the VM must
-/// not wait for that: its old runner is proven gone, so it boots as after any other loss.
-fn boot_instead(at: u64, task: &mut Task, vm: &mut Vm, attempt: Attempt, error: String) -> Next {
-    task.say(at, format!("{error}: the memory is given up"));
-    vm.place = Place::Stopped;
-    let then = if comes_back(at, vm) { Then::Retry } else { Then::Done };
-    if then == Then::Done {
-        vm.desired = Desired::Stopped;
-    }
-    Next::Step(Step::Abandon { attempt, error, then })
-}
-
-pub(super) struct ClaimedBack {
-    pub file: StateFileRef,
-    pub error: String,
-}
-
-pub(super) fn sealed(
-    at: u64,
-    task: &mut Task,
-    vm: &mut Vm,
-    to: Option<Attempt>,
-    event: StepEvent,
-) -> Next {
-    match event {
-        StepEvent::Sealed { file, measures } => {
-            let Place::Runner(source) = vm.place.clone() else {
-                return Next::Ignore;
-            };
-            merge(task, measures);
-            task.say(at, format!("sealed in {} ({} bytes)", file.path.display(), file.bytes));
-            vm.place = Place::Sealed { file, sealer: Some(source.clone()) };
-            match to {
-                Some(attempt) => Next::Step(Step::Load(attempt)),
-                None => Next::Step(Step::Release(source)),
-            }
-        }
-        StepEvent::Failed { error, .. } => match to {
-            Some(attempt) => Next::Step(Step::Abandon { attempt, error, then: Then::Fail }),
-            None => Next::Failed(error),
-        },
-        _ => Next::Ignore,
-    }
-}
-
-/// Commits that the source may run its sealed VM again, under a higher epoch.
-fn claim_back(vm: &mut Vm, sealer: &Runner, file: StateFileRef, error: String) -> Next {
-    let source = Attempt { node: sealer.node, epoch: vm.next_epoch() };
-    vm.place = Place::Runner(Runner { epoch: source.epoch, ..sealer.clone() });
-    Next::Step(Step::ClaimBack { source, sealed: sealer.epoch, file, error })
-}
-
-pub(super) fn claimed_back(
-    task: &mut Task,
-    vm: &mut Vm,
-    source: Attempt,
-    what: ClaimedBack,
-    event: StepEvent,
-) -> Next {
-    match event {
-        StepEvent::ClaimedBack { measures } => {
-            merge(task, measures);
-            vm.desired = Desired::Running;
-            vm.pending = None;
-            let name = &vm.spec.name;
-            match task.kind {
-                TaskKind::Failover => {
-                    Next::Done(format!("VM {name} goes on where it was sealed, with its memory"))
+        match event {
+            StepEvent::ClaimedBack { measures } => {
+                self.task.measures.extend(measures);
+                self.vm.desired = Desired::Running;
+                self.vm.pending = None;
+                let name = &self.vm.spec.name;
+                match self.task.kind {
+                    TaskKind::Failover => Next::Done(format!(
+                        "VM {name} goes on where it was sealed, with its memory"
+                    )),
+                    _ => Next::Failed(format!("{}; VM {name} goes on at the source", error)),
                 }
-                _ => Next::Failed(format!("{}; VM {name} goes on at the source", what.error)),
             }
+            // It did not run again, so the sealed file still is the VM.
+            StepEvent::Failed { error, .. } => {
+                self.vm.place = Place::Sealed { file, sealer: None };
+                self.vm.desired = Desired::Running;
+                self.task.step = Step::Choose;
+                Next::Later(format!("the source could not take the VM back: {error}"))
+            }
+            StepEvent::TimedOut => {
+                let error = "it is not known whether the source took the VM back".to_string();
+                Next::Step(Step::Reap { attempt: source, error })
+            }
+            _ => Next::Ignore,
         }
-        // It did not run again, so the sealed file still is the VM.
-        StepEvent::Failed { error, .. } => {
-            vm.place = Place::Sealed { file: what.file, sealer: None };
-            vm.desired = Desired::Running;
-            task.step = Step::Choose;
-            Next::Later(format!("the source could not take the VM back: {error}"))
-        }
-        StepEvent::TimedOut => {
-            let error = "it is not known whether the source took the VM back".to_string();
-            Next::Step(Step::Reap { attempt: source, error })
-        }
-        _ => Next::Ignore,
     }
-}
 
-pub(super) fn saved(vm: &mut Vm) -> Next {
-    vm.place.forget_sealer();
-    vm.desired = Desired::Saved;
-    vm.pending = None;
-    Next::Done(format!("VM {} is saved", vm.spec.name))
+    pub(super) fn saved(&mut self) -> Next {
+        self.vm.place.forget_sealer();
+        self.vm.desired = Desired::Saved;
+        self.vm.pending = None;
+        Next::Done(format!("VM {} is saved", self.vm.spec.name))
+    }
 }
 
 /// What a pre-copy has measured, in a sentence; none if there was none.

@@ -73,7 +73,7 @@ impl State {
             let clashes = |theirs: &DiskSpec| {
                 theirs.path == disk.path && !(theirs.read_only && disk.read_only)
             };
-            let shared = |other: &&Vm| self.disks_of(other).any(clashes);
+            let shared = |other: &&Vm| other.all_disks().any(clashes);
             let users = self.index.users_of(&disk.path).filter_map(|id| self.vms.get(&id));
             if let Some(other) = users.into_iter().find(shared) {
                 return Err(Rejection::conflict(format!(
@@ -378,7 +378,7 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
         (TaskKind::Stop, Place::Sealed { .. }) => because(format!(
             "VM {name} is saved and runs nowhere; `bell vm discard {name}` gives its memory up"
         )),
-        (TaskKind::Plug, Place::Runner(_)) => match state.has_to_plug(vm) {
+        (TaskKind::Plug, Place::Runner(_)) => match vm.has_to_plug() {
             true => Ok(Step::Plug { ask: true }),
             false => Err(Refusal::Nothing),
         },

@@ -27,7 +27,7 @@ pub(super) fn outlook(
     memory_bytes: u64,
     sampled: Option<DirtyRate>,
 ) -> Outlook {
-    let known = state.dirtying.get(&vm.id);
+    let known = vm.dirtying.as_ref();
     let known_rate = known.map_or(0, |known| known.bytes_per_s);
     let allowed = rate_bytes_per_s(state.settings.pre_copy_mib_s, timing);
     let measured = Measured {

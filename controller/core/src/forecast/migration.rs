@@ -99,7 +99,7 @@ fn effort(
     let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
     let outage_us = us.saturating_add(behind_ms * 1_000);
     let running_ms = pace.prepare_ms.saturating_add(copy::ms(outlook.took));
-    let known = state.dirtying.get(&vm.id);
+    let known = vm.dirtying.as_ref();
     Effort {
         converges: outlook.verdict == Verdict::Converged,
         rounds: outlook.rounds,

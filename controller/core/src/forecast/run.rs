@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_converge::{Outlook, Verdict};
-use bellwether_types::{FenceProof, NodeId, StateFileRef, TaskId, VmId, VmState};
+use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmId, VmState};
 
 use super::{Move, Pace, Scenario, copy};
 use crate::apply::is_due;
@@ -51,7 +51,10 @@ impl<'a> Run<'a> {
         let away = state.nodes.values().filter(|node| !node.is_online()).map(|node| node.id);
         let mut copy = state.clone();
         // Guests are taken to be as busy as they were last.
-        copy.dirtying.values_mut().for_each(|known| known.at = now);
+        copy.vms
+            .values_mut()
+            .filter_map(|vm| vm.dirtying.as_mut())
+            .for_each(|known| known.at = now);
         Self {
             observed: Observed::default(),
             timing,
@@ -81,7 +84,7 @@ impl<'a> Run<'a> {
             Scenario::AddVm(new) => {
                 let (spec, rules) = *new;
                 let vm = VmId::MIN;
-                self.accept(Change::DefineVm { id: vm, spec, rules })?;
+                self.accept(Change::CreateVm { id: vm, spec, rules, arbiter: Arbiter::Storage })?;
                 let kind = TaskKind::Start;
                 let by = "what-if".into();
                 self.accept(Change::BeginTask(TaskRequest { vm, kind, node: None, by }))?;
@@ -277,7 +280,7 @@ impl<'a> Run<'a> {
             Action::AskGuest(runner) => (runner.node, pace.shutdown_ms, StepEvent::GuestEnded),
             Action::Purge(node) => (*node, pace.release_ms, StepEvent::Purged),
             Action::Plug { runner, .. } => {
-                let (has, problems) = (Plugged::of(&self.state.to_plug(vm)), vec![]);
+                let (has, problems) = (Plugged::of(&vm.to_plug()), vec![]);
                 (runner.node, pace.release_ms, StepEvent::Plugged { has, problems })
             }
             Action::Checkpoint(runner) => {

@@ -12,7 +12,7 @@ use crate::state::{State, Vm};
 impl State {
     /// One line for each change. Pending changes count as made: the stop before the restore makes them.
     pub fn revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
-        let now = changed(vm, self.changes_of(vm.id));
+        let now = changed(vm, &vm.changes);
         let then = Vm { spec: vm.spec_of(&checkpoint.spec), ..now.clone() };
         [settings(&now.spec, &then.spec), disks(&now.spec, &then.spec), nics(&now, &then)].concat()
     }
@@ -105,7 +105,7 @@ mod tests {
         let file =
             StateFileRef { path: "/s/state".into(), hash: [0; 32], epoch: Epoch(1), bytes: 1 };
         let spec = model.state.vms[&id].spec.clone();
-        let taken = Taken { at: 0, file, bytes: 1, spec, shown: None };
+        let taken = Taken { needs: Default::default(), at: 0, file, bytes: 1, spec, shown: None };
         assert_eq!(model.state.revert_changes(&model.state.vms[&id], &taken), [""; 0]);
 
         let nic = "bridge=br0,mac=02:00:5e:10:00:01".parse().unwrap();

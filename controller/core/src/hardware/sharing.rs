@@ -35,12 +35,12 @@ impl DiskUse {
 impl State {
     /// The disks that a VM has, or gets with a pending change.
     pub fn disk_uses<'a>(&'a self, vm: &'a Vm) -> impl Iterator<Item = DiskUse> {
-        self.disks_of(vm).map(|disk| DiskUse::new(vm.id, &vm.spec.name, disk))
+        vm.all_disks().map(|disk| DiskUse::new(vm.id, &vm.spec.name, disk))
     }
 
     /// The MAC addresses that a VM has, or gets with a pending change.
     fn macs_of(&self, vm: &Vm) -> BTreeSet<Mac> {
-        let pending = self.changes.get(&vm.id).map(|changes| addresses(&changed(vm, changes)));
+        let pending = (!vm.changes.is_empty()).then(|| addresses(&changed(vm, &vm.changes)));
         addresses(vm).into_iter().chain(pending.into_iter().flatten()).collect()
     }
 

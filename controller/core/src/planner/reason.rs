@@ -22,6 +22,7 @@ pub enum Reason {
     TriedBefore,
     NoStorage { why: String },
     Processor { why: String },
+    TooOld { capability: String },
     Apart { group: String },
     Memory { free_mib: u64, needed_mib: u64 },
     Vcpus { free: u32, needed: u32 },
@@ -39,6 +40,12 @@ impl fmt::Display for Reason {
             Self::TriedBefore => write!(f, "failed in this task already"),
             Self::NoStorage { why } => write!(f, "does not have the cluster's storage: {why}"),
             Self::Processor { why } => f.write_str(why),
+            Self::TooOld { capability } => {
+                write!(
+                    f,
+                    "runs a release that cannot resume this VM (it lacks `{capability}`); upgrade it"
+                )
+            }
             Self::Apart { group } => {
                 write!(f, "has a VM of the group {group}, from which it is kept apart")
             }

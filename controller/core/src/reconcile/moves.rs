@@ -28,7 +28,7 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
         .filter(|vm| is_away(vm, now))
         .collect();
     let stays: Vec<Change> =
-        leaving.iter().filter_map(|vm| stays(vm, obstacle(state, vm, now)?)).collect();
+        leaving.iter().filter_map(|vm| stays(vm, obstacle(vm, now)?)).collect();
     leaving.retain(|vm| may_move(state, vm, now));
     returning.retain(|vm| may_move(state, vm, now));
     if leaving.is_empty() && returning.is_empty() {
@@ -42,19 +42,19 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
 }
 
 /// What a person has to change before a VM can leave its node.
-fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
+fn obstacle(vm: &Vm, now: u64) -> Option<String> {
     let name = &vm.spec.name;
     if vm.paused {
         return Some(format!("it is paused; resume it with `bell vm resume {name}`"));
     }
-    is_too_busy(state, vm, now).then(|| too_fast(vm))
+    is_too_busy(vm, now).then(|| too_fast(vm))
 }
 
 /// Why a drain cannot migrate a running VM off its node, or `None` if it can.
 pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let (tried, leaving) = (BTreeSet::new(), vm.place.runner().map(|runner| runner.node));
     let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
-    obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
+    obstacle(vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
 }
 
 /// Why a guest that changes its memory too fast stays if it is to give up then.
@@ -75,14 +75,14 @@ fn stays(vm: &Vm, why: String) -> Option<Change> {
 
 fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
     let runs = vm.place.runner().is_some_and(|runner| !is_lost(state, runner));
-    let is_free = state.is_free(vm) && obstacle(state, vm, now).is_none();
+    let is_free = state.is_free(vm) && obstacle(vm, now).is_none();
     runs && is_free && is_due(vm.retry_at, now)
 }
 
 /// Whether a move was given up a while ago because its guest changes memory too fast. Each try writes
 /// all of its memory, so the next one is not made at once.
-fn is_too_busy(state: &State, vm: &Vm, now: u64) -> bool {
-    let known = state.dirtying.get(&vm.id).filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
+fn is_too_busy(vm: &Vm, now: u64) -> bool {
+    let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
     // Another leader's clock may have written it.
     known.is_some_and(|known| known.permyriad() >= ALL && now.abs_diff(known.at) < CALM_MS)
 }

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 
 use bellwether_types::{VmOptions, VmSpec};
 
-use crate::access;
 use crate::planner::{self, NoNode, Wish};
 use crate::state::{Desired, Node, Place, State, Vm};
 use crate::task::StepEvent;
@@ -29,7 +28,7 @@ pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -
     let is_eligible = |node: &&Node| {
         node.id != old.node
             && node.is_online()
-            && access::refusal(state, node.id).is_none()
+            && node.storage_refusal().is_none()
             && !wish.tried.contains(&node.id)
     };
     // The attempt counts against the node's capacity while it lasts.

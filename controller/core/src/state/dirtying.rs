@@ -3,15 +3,13 @@
 //! it all the time would slow every guest down. So of a VM that was never copied nothing is known, and
 //! it counts as one that changes nothing.
 
-use serde::{Deserialize, Serialize};
-
 use crate::task::Measures;
 
 /// All of what the storage takes, in the unit of [`Dirtying::permyriad`].
 pub const ALL: u64 = 10_000;
 
 /// What the last pre-copy of a VM has measured.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Dirtying {
     pub bytes_per_s: u64,
     /// What the storage took from its node meanwhile.

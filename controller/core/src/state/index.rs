@@ -39,7 +39,7 @@ pub(crate) struct Members {
 }
 
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(crate) struct Index {
+pub struct Index {
     names: BTreeMap<String, VmId>,
     disks: BTreeMap<PathBuf, BTreeSet<VmId>>,
     loads: BTreeMap<NodeId, NodeLoad>,
@@ -82,9 +82,9 @@ impl Index {
     }
 
     /// Adds what follows from a VM and its task.
-    pub fn put_in(&mut self, vm: &Vm, state: &State) {
+    pub(crate) fn put_in(&mut self, vm: &Vm, state: &State) {
         self.names.insert(vm.spec.name.clone(), vm.id);
-        for disk in state.disks_of(vm) {
+        for disk in vm.all_disks() {
             self.disks.entry(disk.path.clone()).or_default().insert(vm.id);
         }
         for other in &vm.rules.start_after {
@@ -109,7 +109,7 @@ impl Index {
             load.memory_mib += vm.spec.memory_mib;
             load.vcpus += vm.spec.vcpus;
             load.vms += 1;
-            load.dirty_permyriad += state.dirty_permyriad(vm.id);
+            load.dirty_permyriad += vm.dirty_permyriad();
             for (group, strength) in &vm.rules.anti_affinity {
                 let nodes = match self.groups.get_mut(group) {
                     Some(nodes) => nodes,
@@ -123,9 +123,9 @@ impl Index {
     }
 
     /// Takes out again what [`Index::put_in`] has added.
-    pub fn take_out(&mut self, vm: &Vm, state: &State) {
+    pub(crate) fn take_out(&mut self, vm: &Vm, state: &State) {
         self.names.remove(&vm.spec.name);
-        for disk in state.disks_of(vm) {
+        for disk in vm.all_disks() {
             if let Some(users) = self.disks.get_mut(&disk.path) {
                 users.remove(&vm.id);
                 if users.is_empty() {
@@ -151,7 +151,7 @@ impl Index {
                 load.memory_mib -= vm.spec.memory_mib;
                 load.vcpus -= vm.spec.vcpus;
                 load.vms -= 1;
-                load.dirty_permyriad -= state.dirty_permyriad(vm.id);
+                load.dirty_permyriad -= vm.dirty_permyriad();
             });
             for (group, strength) in &vm.rules.anti_affinity {
                 self.leave(group, node, *strength);
@@ -192,7 +192,7 @@ impl Index {
     }
 
     /// Notes whether a task is under way or has ended.
-    pub fn note_task(&mut self, task: &Task) {
+    pub(crate) fn note_task(&mut self, task: &Task) {
         match task.outcome {
             None => self.active.insert(task.id),
             Some(_) => {
@@ -203,60 +203,60 @@ impl Index {
     }
 
     /// The oldest ended task when there are more than so many; it is not known here any more.
-    pub fn pop_ended(&mut self, max: usize) -> Option<TaskId> {
+    pub(crate) fn pop_ended(&mut self, max: usize) -> Option<TaskId> {
         if self.ended.len() > max { self.ended.pop_first() } else { None }
     }
 
-    pub fn named(&self, name: &str) -> Option<VmId> {
+    pub(crate) fn named(&self, name: &str) -> Option<VmId> {
         self.names.get(name).copied()
     }
 
     /// The VMs that have a disk with this path.
-    pub fn users_of(&self, disk: &Path) -> impl Iterator<Item = VmId> {
+    pub(crate) fn users_of(&self, disk: &Path) -> impl Iterator<Item = VmId> {
         self.disks.get(disk).into_iter().flatten().copied()
     }
 
-    pub fn load(&self, node: NodeId) -> Option<&NodeLoad> {
+    pub(crate) fn load(&self, node: NodeId) -> Option<&NodeLoad> {
         self.loads.get(&node)
     }
 
     /// The loads of all nodes that have any, by their numbers.
-    pub fn loads(&self) -> impl Iterator<Item = (NodeId, NodeLoad)> {
+    pub(crate) fn loads(&self) -> impl Iterator<Item = (NodeId, NodeLoad)> {
         self.loads.iter().map(|(node, load)| (*node, *load))
     }
 
-    pub fn runs(&self, node: NodeId) -> impl Iterator<Item = VmId> {
+    pub(crate) fn runs(&self, node: NodeId) -> impl Iterator<Item = VmId> {
         let first = (node, VmId::MIN);
         self.runs.range(first..).take_while(move |(at, _)| *at == node).map(|(_, vm)| *vm)
     }
 
     /// The members of a group, node by node.
-    pub fn members(&self, group: &str) -> Option<&BTreeMap<NodeId, Members>> {
+    pub(crate) fn members(&self, group: &str) -> Option<&BTreeMap<NodeId, Members>> {
         self.groups.get(group)
     }
 
     /// The VMs that are started only after this one.
-    pub fn dependents(&self, vm: VmId) -> impl Iterator<Item = VmId> {
+    pub(crate) fn dependents(&self, vm: VmId) -> impl Iterator<Item = VmId> {
         let first = (vm, VmId::MIN);
         self.after.range(first..).take_while(move |(of, _)| *of == vm).map(|(_, waits)| *waits)
     }
 
     /// The boots of nodes under which VMs run.
-    pub fn runners(&self) -> impl Iterator<Item = (NodeId, BootId)> {
+    pub(crate) fn runners(&self) -> impl Iterator<Item = (NodeId, BootId)> {
         self.runners.keys().copied()
     }
 
     /// VMs that need a task, or will after a pause, and have none that is in its way.
-    pub fn unsettled(&self) -> impl Iterator<Item = VmId> {
+    pub(crate) fn unsettled(&self) -> impl Iterator<Item = VmId> {
         self.unsettled.iter().copied()
     }
 
     /// VMs that are to go back to a node that they like better.
-    pub fn away(&self) -> impl Iterator<Item = VmId> {
+    pub(crate) fn away(&self) -> impl Iterator<Item = VmId> {
         self.away.iter().copied()
     }
 
-    pub fn active_tasks(&self) -> impl Iterator<Item = TaskId> {
+    pub(crate) fn active_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.active.iter().copied()
     }
 }

@@ -154,13 +154,13 @@ fn a_node_with_another_storage_gets_no_vm_until_a_trial_succeeds() {
     model.begin(vm, TaskKind::Start);
     model.settle(3);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));
-    let refused = crate::access::refusal(&model.state, NodeId(1));
+    let refused = model.state.nodes[&NodeId(1)].storage_refusal();
     assert_eq!(refused, Some("these are two storages"));
     assert_eq!(tried(&mut model, NodeId(1), Ok("one storage")), Outcome::Done);
-    assert_eq!(crate::access::refusal(&model.state, NodeId(1)), None);
+    assert_eq!(model.state.nodes[&NodeId(1)].storage_refusal(), None);
     // Each boot is tried anew.
     model.power_off(NodeId(1));
     model.power_on(NodeId(1));
     model.settle(8);
-    assert!(!model.state.access.contains_key(&NodeId(1)));
+    assert!(model.state.nodes[&NodeId(1)].access.is_none());
 }

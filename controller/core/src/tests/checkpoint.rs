@@ -38,7 +38,7 @@ fn stop(model: &mut Model, vm: VmId) {
 fn a_vm_goes_on_after_a_checkpoint_and_comes_back_to_it_again_and_again() {
     let (mut model, vm, memory) = kept("before");
     assert_eq!(model.memory(vm), Some(memory), "it never stopped");
-    assert!(model.state.checkpoints_of(vm)[0].taken.is_some());
+    assert!(model.state.vms[&vm].checkpoints[0].taken.is_some());
     let (patch, hardware) = (VmPatch::default(), vec![HardwareChange::MemoryMib(1_024)]);
     model.apply(Change::Reconfigure { vm, name: Some("new".into()), patch, hardware });
     for memory_mib in [1_024, 256] {
@@ -55,7 +55,7 @@ fn a_vm_goes_on_after_a_checkpoint_and_comes_back_to_it_again_and_again() {
         assert_eq!((spec.memory_mib, spec.name.as_str()), (256, "new"));
     }
     begin(&mut model, vm, TaskKind::DeleteCheckpoint, "before");
-    assert!(model.state.checkpoints_of(vm).is_empty());
+    assert!(model.state.vms[&vm].checkpoints.is_empty());
     model.settle(4);
     assert_eq!((model.memory(vm), model.state.vms[&vm].task), (Some(memory), None));
 }
@@ -84,7 +84,7 @@ fn what_would_lose_something_is_refused() {
     refused(model.begin(vm, TaskKind::Delete), conflict, "(a, b, checkpoint-");
     begin(&mut model, vm, TaskKind::DeleteCheckpoint, "a");
     refused(begin(&mut model, vm, TaskKind::Checkpoint, "a"), conflict, "not running");
-    assert_eq!(model.state.checkpoints_of(vm).len(), CHECKPOINTS_MAX - 1);
+    assert_eq!(model.state.vms[&vm].checkpoints.len(), CHECKPOINTS_MAX - 1);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_checkpoint_that_is_interrupted_never_was() {
     );
     model.power_off(node);
     model.settle(12);
-    assert!(model.state.checkpoints_of(vm).is_empty());
+    assert!(model.state.vms[&vm].checkpoints.is_empty());
     assert_eq!(model.running(vm).len(), 1, "it was failed over");
     // The storage is full.
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
@@ -108,12 +108,12 @@ fn a_checkpoint_that_is_interrupted_never_was() {
     let task = model.state.vms[&vm].task.unwrap();
     model.step(task, Fate::Refused);
     assert!(model.state.tasks[&task].outcome.clone().unwrap().is_err());
-    assert!(model.state.checkpoints_of(vm).is_empty());
+    assert!(model.state.vms[&vm].checkpoints.is_empty());
     // It is switched off.
     begin(&mut model, vm, TaskKind::Checkpoint, "a");
     until(&mut model, vm, "checkpoint");
     stop(&mut model, vm);
-    assert!(model.state.checkpoints_of(vm).is_empty());
+    assert!(model.state.vms[&vm].checkpoints.is_empty());
 }
 
 /// What keeps its files on the storage may keep them for ever, and kept a VM that had crashed down.
@@ -135,7 +135,7 @@ fn a_vm_comes_back_while_its_checkpoints_are_being_deleted() {
     model.plan();
     assert_eq!(kind(&model), TaskKind::Start);
     model.settle(4);
-    assert_eq!((model.running(vm).len(), model.state.checkpoints_of(vm).len()), (1, 0));
+    assert_eq!((model.running(vm).len(), model.state.vms[&vm].checkpoints.len()), (1, 0));
 }
 
 #[test]

@@ -57,14 +57,14 @@ fn a_pre_copy_says_how_busy_its_guest_is_and_a_deleted_vm_leaves_nothing() {
     let measures: Measures = measures.map(|(name, value)| (name.to_owned(), value)).into();
     let event = StepEvent::PreCopied { measures };
     model.apply(Change::Advance { task, step_no, event });
-    assert_eq!(model.state.dirty_permyriad(vm), 7_500);
+    assert_eq!(model.state.vms[&vm].dirty_permyriad(), 7_500);
     model.settle(20);
     assert_eq!(model.state.used_on(node_of(&model, vm)).dirty_permyriad, 7_500);
     for kind in [TaskKind::Stop, TaskKind::Delete] {
         model.begin(vm, kind);
         model.settle(20);
     }
-    assert!(model.state.vms.is_empty() && model.state.dirtying.is_empty());
+    assert!(model.state.vms.is_empty());
 }
 
 #[test]

@@ -37,12 +37,12 @@ pub(super) fn running(arbiter: Arbiter, promised: &Promise) -> (Model, VmId, Nod
     }
     let vm = model.create("web");
     if arbiter == Arbiter::Lease {
-        // As `DefineVmUnder` makes one.
+        // As `CreateVm` makes one.
         let (mut spec, id) =
             (model.state.vms[&vm].spec.clone(), VmId::from_uuid(uuid::Uuid::from_u128(77)));
         spec.name = "leased".into();
         let rules = Default::default();
-        let made = model.apply(Change::DefineVmUnder { id, spec, rules, arbiter });
+        let made = model.apply(Change::CreateVm { id, spec, rules, arbiter });
         assert_eq!(made, Outcome::Done);
         model.begin(id, TaskKind::Start);
         model.settle(3);
@@ -435,7 +435,7 @@ fn of_three_hosts_with_controllers_one_is_switched_off() {
     let mut spec = model.state.vms[&vm].spec.clone();
     spec.name = "another".into();
     let (id, rules) = (VmId::from_uuid(uuid::Uuid::from_u128(78)), Default::default());
-    model.apply(Change::DefineVmUnder { id, spec, rules, arbiter: Arbiter::Lease });
+    model.apply(Change::CreateVm { id, spec, rules, arbiter: Arbiter::Lease });
     model.begin(id, TaskKind::Start);
     model.settle(3);
     let other = model.place(id).runner().unwrap().node;

@@ -39,7 +39,7 @@ fn a_vm_that_is_off_changes_at_once() {
     let mut model = Model::new(2);
     let vm = model.create("web");
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Done);
-    assert_eq!((memory(&model, vm), model.state.changes.len()), (512, 0));
+    assert_eq!((memory(&model, vm), model.state.vms[&vm].changes.len()), (512, 0));
     assert_eq!(reconfigure(&mut model, vm, larger()), Outcome::Unchanged);
     let said = &model.state.events.back().unwrap().text;
     assert_eq!(said, "VM web has 512 MiB of memory, 2 vCPUs now");
@@ -68,7 +68,7 @@ fn a_vm_that_runs_moves_is_saved_and_fails_over_as_it_is() {
     assert_eq!((model.running(vm).len(), memory(&model, vm)), (1, 256), "it comes back as it was");
     model.begin(vm, TaskKind::Stop);
     model.settle(4);
-    assert_eq!((memory(&model, vm), model.state.changes.len()), (512, 0));
+    assert_eq!((memory(&model, vm), model.state.vms[&vm].changes.len()), (512, 0));
     model.begin(vm, TaskKind::Start);
     model.settle(4);
     assert_eq!(model.running(vm).len(), 1);
@@ -80,10 +80,10 @@ fn a_change_is_taken_back_by_the_value_of_today() {
     let vm = started(&mut model, "web");
     let disk = || DiskSpec::raw("/d");
     reconfigure(&mut model, vm, vec![HardwareChange::AddDisk(disk()), HardwareChange::Vcpus(4)]);
-    assert_eq!(model.state.changes_of(vm).len(), 2);
+    assert_eq!(model.state.vms[&vm].changes.len(), 2);
     let back = vec![HardwareChange::RemoveDisk("/d".into()), HardwareChange::Vcpus(1)];
     assert_eq!(reconfigure(&mut model, vm, back), Outcome::Done);
-    assert_eq!(model.state.changes.get(&vm), None);
+    assert_eq!(model.state.vms[&vm].changes, []);
 }
 
 /// A start that waits for room is helped by a smaller VM, not by one that is smaller later.
@@ -123,7 +123,7 @@ fn a_vm_that_runs_gets_its_disks_at_once_and_the_rest_later() {
     assert_eq!(refused(model.begin(vm, TaskKind::Migrate)).kind, RejectionKind::Conflict);
     model.settle(2);
     assert_eq!(disks(&model, vm), ["/a", "/b"]);
-    assert_eq!(model.state.changes_of(vm), [HardwareChange::Vcpus(4)]);
+    assert_eq!(model.state.vms[&vm].changes, [HardwareChange::Vcpus(4)]);
     let said = &model.state.events.back().unwrap().text;
     assert_eq!(said, "VM web has the disk /a, the disk /b now");
     model.begin(vm, TaskKind::Migrate);
@@ -152,7 +152,7 @@ fn what_a_guest_does_not_let_go_waits_for_its_stop_and_can_be_asked_again() {
     // Taken back, it stays where it is.
     let back = vec![HardwareChange::AddDisk(DiskSpec::raw("/a"))];
     assert_eq!(reconfigure_now(&mut model, vm, back), Outcome::Done);
-    assert_eq!(model.state.changes_of(vm), []);
+    assert_eq!(model.state.vms[&vm].changes, []);
     reconfigure_now(&mut model, vm, away());
     model.settle(2);
     // A new disk keeps off the slot, however long that takes.
@@ -162,7 +162,7 @@ fn what_a_guest_does_not_let_go_waits_for_its_stop_and_can_be_asked_again() {
     model.clinging = false;
     assert!(matches!(reconfigure_now(&mut model, vm, away()), Outcome::Task(_)));
     model.settle(2);
-    assert_eq!((disks(&model, vm), model.state.changes.len()), (vec!["/b".into()], 0));
+    assert_eq!((disks(&model, vm), model.state.vms[&vm].changes.len()), (vec!["/b".into()], 0));
 }
 
 /// Its node is cut off when the disk is there and nobody knows it yet: it seals the guest and hands it over.
@@ -314,7 +314,7 @@ fn what_a_guest_is_to_do_with_changes_at_once_and_goes_with_the_memory() {
     let changes = vec![HardwareChange::MemoryMib(128), ask(192)];
     assert_eq!(reconfigure(&mut model, vm, changes), Outcome::Done);
     assert_eq!((target(&model), memory(&model, vm)), (Some(192), 256));
-    assert_eq!(model.state.changes_of(vm), [HardwareChange::MemoryMib(128)]);
+    assert_eq!(model.state.vms[&vm].changes, [HardwareChange::MemoryMib(128)]);
     let more = refused(reconfigure(&mut model, vm, vec![ask(257)]));
     assert!(more.text.contains("give 1 to 256 MiB"), "{more}");
     model.begin(vm, TaskKind::Stop);

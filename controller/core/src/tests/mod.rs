@@ -6,7 +6,6 @@ mod dirtying;
 mod discard;
 mod fence;
 mod forecast;
-mod formats;
 mod hardware;
 pub mod model;
 mod packing;

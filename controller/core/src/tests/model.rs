@@ -203,7 +203,12 @@ impl Model {
             options: Default::default(),
         };
         assert_eq!(
-            self.apply(Change::DefineVm { id, spec, rules: Default::default() }),
+            self.apply(Change::CreateVm {
+                id,
+                spec,
+                rules: Default::default(),
+                arbiter: bellwether_types::Arbiter::Storage
+            }),
             Outcome::Done
         );
         id
@@ -682,7 +687,7 @@ impl Model {
         if vmm.is_none_or(|vmm| vmm.phase != Phase::Running) {
             return Err(Miss::Refused);
         }
-        let wanted = Plugged::of(&self.state.to_plug(&self.state.vms[&vm]));
+        let wanted = Plugged::of(&self.state.vms[&vm].to_plug());
         let clings = self.clinging;
         let (_, has) = self.made.get_mut(&(vm, runner.epoch)).unwrap();
         if ask {

@@ -53,13 +53,13 @@ fn started(model: &mut Model, cpu: CpuModel) -> VmId {
 fn what_all_nodes_have_can_go_to_each_of_them() {
     let mut model = nodes(&[CpuModel::V4, CpuModel::V2]);
     let vm = started(&mut model, CpuModel::Common);
-    assert_eq!(model.state.shown[&vm].level(), "x86-64-v2");
+    assert_eq!(model.state.vms[&vm].shown.as_ref().unwrap().level(), "x86-64-v2");
     model.begin(vm, TaskKind::Migrate);
     model.settle(4);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));
     model.begin(vm, TaskKind::Stop);
     model.settle(4);
-    assert!(model.state.shown.is_empty() && model.state.to_show.is_empty());
+    assert!(model.state.vms.values().all(|vm| vm.shown.is_none() && vm.to_show.is_none()));
 }
 
 #[test]
@@ -67,10 +67,10 @@ fn a_vmm_is_asked_for_a_pace_only_if_its_guest_goes_on() {
     let mut model = nodes(&[CpuModel::V2]);
     let id = started(&mut model, CpuModel::Common);
     let mut vm = model.state.vms.get(&id).cloned().unwrap();
-    assert_eq!(model.state.processor_to_prepare(&vm).unwrap().tsc_khz, 2_400_000);
+    assert_eq!(vm.processor_to_prepare().unwrap().tsc_khz, 2_400_000);
     vm.place = Place::Stopped;
-    model.state.plan_processor(&vm, NodeId(1));
-    assert_eq!(model.state.processor_to_prepare(&vm).unwrap().tsc_khz, 0);
+    let vm = crate::Vm { to_show: model.state.plan_processor(&vm.spec, NodeId(1)), ..vm };
+    assert_eq!(vm.processor_to_prepare().unwrap().tsc_khz, 0);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_move_that_cannot_work_stops_nothing_and_says_what_is_missing() {
     model.power_off(NodeId(1));
     model.settle(20);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(2));
-    assert_eq!(model.state.shown[&vm].level(), "x86-64-v2");
+    assert_eq!(model.state.vms[&vm].shown.as_ref().unwrap().level(), "x86-64-v2");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn saved_memory_waits_for_a_node_that_has_all_that_it_saw() {
 fn a_level_is_required_of_each_node_and_of_one_at_least() {
     let mut model = nodes(&[CpuModel::V3, CpuModel::V2, CpuModel::V4]);
     let vm = started(&mut model, CpuModel::V3);
-    assert_eq!(model.state.shown[&vm].level(), "x86-64-v3");
+    assert_eq!(model.state.vms[&vm].shown.as_ref().unwrap().level(), "x86-64-v3");
     model.begin(vm, TaskKind::Migrate);
     model.settle(4);
     assert_eq!(model.place(vm).runner().unwrap().node, NodeId(3), "n2 has not got it");

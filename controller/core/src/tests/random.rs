@@ -124,7 +124,7 @@ fn about_checkpoint(model: &mut Model, vm: VmId, kind: TaskKind, name: &str) {
 fn plug(model: &mut Model, chance: &mut Chance, vm: VmId) {
     model.clinging = chance.below(3) == 0;
     let path = format!("/{vm}-{}", chance.below(2)).into();
-    let disks = &model.state.to_plug(&model.state.vms[&vm]).spec.disks;
+    let disks = &model.state.vms[&vm].to_plug().spec.disks;
     let hardware = match disks.iter().any(|disk| disk.path == path) {
         true => vec![HardwareChange::RemoveDisk(path)],
         false => vec![HardwareChange::AddDisk(DiskSpec::raw(path))],

@@ -8,7 +8,6 @@ mod replica;
 use std::io;
 use std::sync::Arc;
 
-use bellwether_core::state::STATE_FORMAT;
 use bellwether_core::{Command, Outcome, State};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -96,7 +95,9 @@ impl StateMachine {
     }
 
     fn publish(&self) {
-        self.view.send_replace(StateView::new(self.applied, self.replica.front()));
+        let state = self.replica.front();
+        self.store.versions().note_cluster(state.version);
+        self.view.send_replace(StateView::new(self.applied, state));
     }
 
     /// Applies what has gathered, publishes, and only then answers: whoever proposed finds the
@@ -139,9 +140,8 @@ fn answer(responder: Option<ApplyResponder<TypeConfig>>, outcome: Option<Outcome
 
 /// Decodes a state away from the tasks that must not wait.
 async fn decode(image: Vec<u8>) -> Result<(State, Vec<u8>), StoreError> {
-    let decoded = tokio::task::spawn_blocking(move || {
-        codec::decode_state(&image, STATE_FORMAT).map(|s| (s, image))
-    });
+    let decoded =
+        tokio::task::spawn_blocking(move || codec::decode_snapshot(&image).map(|s| (s, image)));
     decoded
         .await
         .map_err(|_| StoreError::Closed)?
@@ -160,10 +160,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let state = Arc::clone(&self.state);
-        let encoded = tokio::task::spawn_blocking(move || codec::encode_snapshot(&*state)).await;
-        let image = encoded
-            .map_err(|_| StoreError::Closed)?
-            .map_err(|source| StoreError::Encode { subject: "the snapshot".into(), source })?;
+        let encoded = tokio::task::spawn_blocking(move || codec::encode_snapshot(&state)).await;
+        let image = encoded.map_err(|_| StoreError::Closed)?;
         self.store.write_snapshot(&self.meta, &image).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: image })
     }

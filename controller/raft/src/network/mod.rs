@@ -19,8 +19,6 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -28,8 +26,10 @@ pub use self::link::{Connect, ConnectError};
 use self::link::{Lease, Link};
 use crate::codec;
 use crate::config::{Limits, Timers};
+use crate::messages::Message;
 use crate::status::MetricsReceiver;
 use crate::types::{ControllerNode, Snapshot, TypeConfig, Vote};
+use crate::versions::Versions;
 
 /// What protobuf and HTTP/2 put around a payload, generously.
 const FRAME_BYTES: usize = 4096;
@@ -51,6 +51,7 @@ struct Links {
     connector: Arc<dyn Connect>,
     connect_timeout: Duration,
     directory: Directory,
+    versions: Arc<Versions>,
     links: Mutex<HashMap<(u64, Lane), Arc<Link>>>,
 }
 
@@ -83,11 +84,18 @@ pub(crate) struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    pub fn new(id: u64, connector: Arc<dyn Connect>, timers: Timers, limits: Limits) -> Self {
+    pub fn new(
+        id: u64,
+        connector: Arc<dyn Connect>,
+        timers: Timers,
+        limits: Limits,
+        versions: Arc<Versions>,
+    ) -> Self {
         let links = Links {
             connector,
             connect_timeout: timers.connect_timeout,
             directory: Directory::default(),
+            versions,
             links: Mutex::default(),
         };
         Self { id, links: Arc::new(links), timers, limits }
@@ -170,24 +178,26 @@ impl Network {
     }
 
     /// Sends one message and waits for its answer, all within `ttl`.
-    async fn call<R: DeserializeOwned>(
+    async fn call<R: Message>(
         &self,
         method: Method,
         payload: Vec<u8>,
         ttl: Duration,
     ) -> Result<R, RPCError<TypeConfig>> {
-        let deadline = tokio::time::Instant::now() + ttl;
+        let asked_at = tokio::time::Instant::now();
+        let deadline = asked_at + ttl;
         let timed_out = || self.timeout(method.action(), ttl).into();
         let link = self.link();
         let lease = match tokio::time::timeout_at(deadline, link.lease()).await {
             Ok(lease) => lease.map_err(Unreachable::from_string)?,
             Err(_) => return Err(timed_out()),
         };
-        let sent = self.send(method, &lease, RaftEnvelope { payload });
+        let sent = self.send(method, &lease, RaftEnvelope { payload, ..RaftEnvelope::default() });
         match tokio::time::timeout_at(deadline, sent).await {
             Ok(Ok(answer)) => {
                 link.succeeded();
-                codec::decode_envelope(&answer.payload).map_err(|e| NetworkError::new(&e).into())
+                self.links.versions.note_peer(self.target, asked_at, &answer);
+                Ok(decode(&answer)?)
             }
             Ok(Err(status)) => Err(refused(&link, &lease, &status)),
             Err(_) => {
@@ -213,6 +223,10 @@ impl Network {
         Ok(answer?.into_inner())
     }
 
+    fn encode(&self, value: &impl Message) -> Vec<u8> {
+        codec::encode_envelope(value, self.links.versions.encoding())
+    }
+
     fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
         Timeout { action, id: self.id, target: self.target, timeout }
     }
@@ -224,7 +238,7 @@ impl Network {
     ) -> Result<Vec<u8>, RPCError<TypeConfig>> {
         let room = self.limits.message_bytes.saturating_sub(FRAME_BYTES);
         loop {
-            let payload = encode(request)?;
+            let payload = self.encode(request);
             if payload.len() <= room {
                 return Ok(payload);
             }
@@ -250,8 +264,9 @@ fn refused(link: &Link, lease: &Lease, status: &Status) -> RPCError<TypeConfig> 
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, RPCError<TypeConfig>> {
-    codec::encode_envelope(value).map_err(|error| NetworkError::new(&error).into())
+fn decode<T: Message>(answer: &RaftEnvelope) -> Result<T, NetworkError<TypeConfig>> {
+    let decoded = codec::decode_envelope(&answer.payload);
+    decoded.map(|(_, value)| value).map_err(|error| NetworkError::new(&error))
 }
 
 impl RaftNetworkV2<TypeConfig> for Network {
@@ -280,7 +295,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Method::Vote, encode(&request)?, option.soft_ttl()).await
+        self.call(Method::Vote, self.encode(&request), option.soft_ttl()).await
     }
 
     // openraft's default grants every pre-vote without asking anyone.
@@ -289,7 +304,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Method::PreVote, encode(&request)?, option.soft_ttl()).await
+        self.call(Method::PreVote, self.encode(&request), option.soft_ttl()).await
     }
 
     async fn full_snapshot(
@@ -307,7 +322,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Method::TransferLeader, encode(&request)?, option.soft_ttl()).await
+        self.call(Method::TransferLeader, self.encode(&request), option.soft_ttl()).await
     }
 }
 
@@ -321,7 +336,8 @@ mod tests {
             Err::<Channel, ConnectError>("nobody is connected to".into())
         };
         let limits = Limits { message_bytes, ..Limits::default() };
-        let factory = NetworkFactory::new(1, Arc::new(nowhere), Timers::default(), limits);
+        let factory =
+            NetworkFactory::new(1, Arc::new(nowhere), Timers::default(), limits, Arc::default());
         factory.network(2, &ControllerNode::default(), Lane::Replication)
     }
 

@@ -10,8 +10,7 @@ use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Network, refused};
-use crate::codec;
+use super::{Network, decode, refused};
 use crate::types::{Snapshot, TypeConfig, Vote};
 
 /// The size of a piece, and how many may wait for the peer.
@@ -69,8 +68,7 @@ impl Network {
             }
         };
         match answer {
-            Ok(answer) => codec::decode_envelope(&answer.into_inner().payload)
-                .map_err(|error| NetworkError::new(&error).into()),
+            Ok(answer) => Ok(decode(answer.get_ref())?),
             Err(status) => Err(refused(&link, &lease, &status).into()),
         }
     }
@@ -82,7 +80,11 @@ impl Network {
         snapshot: Snapshot,
     ) -> Result<(), Failure> {
         let idle = self.timers.snapshot_idle_timeout;
-        for chunk in chunks(&vote, &snapshot)? {
+        let (vote, meta) = (self.encode(&vote), self.encode(&snapshot.meta));
+        let first = SnapshotChunk { vote, meta, data: Vec::new() };
+        let piece = |data: &[u8]| SnapshotChunk { data: data.to_vec(), ..SnapshotChunk::default() };
+        for chunk in std::iter::once(first).chain(snapshot.snapshot.chunks(CHUNK_BYTES).map(piece))
+        {
             match tokio::time::timeout(idle, sender.send(chunk)).await {
                 Ok(Ok(())) => {}
                 // The call has ended, and its answer says why.
@@ -92,22 +94,4 @@ impl Network {
         }
         Ok(())
     }
-}
-
-/// The messages of a snapshot: the first says what it is, all of them carry data.
-fn chunks<'a>(
-    vote: &Vote,
-    snapshot: &'a Snapshot,
-) -> Result<impl Iterator<Item = SnapshotChunk> + Send + 'a, Failure> {
-    let encode = |result: Result<Vec<u8>, codec::CodecError>| {
-        result.map_err(|error| Failure::from(NetworkError::new(&error)))
-    };
-    let first = SnapshotChunk {
-        vote: encode(codec::encode_envelope(vote))?,
-        meta: encode(codec::encode_envelope(&snapshot.meta))?,
-        data: Vec::new(),
-    };
-    let data = snapshot.snapshot.chunks(CHUNK_BYTES);
-    let rest = data.map(|data| SnapshotChunk { data: data.to_vec(), ..SnapshotChunk::default() });
-    Ok(std::iter::once(first).chain(rest))
 }

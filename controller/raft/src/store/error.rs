@@ -42,8 +42,6 @@ pub enum StoreError {
     Corrupt { subject: String, source: CodecError },
     #[error("read the raft log: entry {expected} is missing, entry {found} follows")]
     Hole { expected: u64, found: u64 },
-    #[error("encode {subject} for the raft database: {source}")]
-    Encode { subject: String, source: CodecError },
     #[error("{operation}: {source}")]
     Database { operation: &'static str, source: Box<redb::Error> },
     /// A commit failed earlier. What is on disk is unknown, so nothing is ever written again.

@@ -132,7 +132,7 @@ impl RaftLogStorage<TypeConfig> for Store {
         let mut records = Vec::new();
         let mut fresh = Vec::new();
         for entry in entries {
-            let bytes = tables::encode_entry(&entry)?;
+            let bytes = self.shared.encode(entry.log_id.index, &entry);
             fresh.push((entry.clone(), bytes.len()));
             records.push((entry.log_id.index, bytes));
         }

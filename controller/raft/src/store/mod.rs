@@ -25,17 +25,22 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
 
+use bellwether_encoding::Encoding;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, StorageError};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::error::StoreError;
 use self::recent::Recent;
-use self::tables::{FORMAT, KEY_FORMAT, KEY_NODE, SnapshotRecord};
+use self::tables::{FIRST_FORMAT, FORMAT, KEY_FORMAT, KEY_NODE, Owner, SnapshotRecord};
 use self::writer::{Done, Job, Writer};
+use crate::codec;
+use crate::messages::Message;
 use crate::types::{LogId, Vote};
+use crate::versions::Versions;
 
 /// The name of the database file in the data directory.
 pub const DATABASE_FILE: &str = "raft.redb";
@@ -80,9 +85,18 @@ struct Shared {
     /// Snapshots are written one at a time, so that an older one never replaces a newer one.
     snapshot_turn: tokio::sync::Mutex<u64>,
     on_fatal: FatalHook,
+    versions: Arc<Versions>,
+    /// Something in Protocol Buffers is on its way to the disk, so each commit also writes [`FORMAT`].
+    has_protobuf: AtomicBool,
 }
 
 impl Shared {
+    fn encode(&self, seed: u64, value: &impl Message) -> Vec<u8> {
+        let (encoding, record) = codec::encode_record(seed, value, self.versions.encoding());
+        self.has_protobuf.fetch_or(encoding == Encoding::Protobuf, Ordering::Relaxed);
+        record
+    }
+
     fn with_database<T>(
         &self,
         work: impl FnOnce(&Database) -> Result<T, StoreError>,
@@ -162,6 +176,8 @@ impl Store {
             memory: Mutex::new(memory),
             snapshot_turn: tokio::sync::Mutex::new(generation),
             on_fatal: options.on_fatal,
+            versions: Arc::default(),
+            has_protobuf: AtomicBool::new(false),
         });
         let (jobs, queue) = mpsc::channel(options.write_queue.max(1));
         let writer =
@@ -174,6 +190,10 @@ impl Store {
             },
         )?;
         Ok(Self { shared, jobs })
+    }
+
+    pub(crate) fn versions(&self) -> Arc<Versions> {
+        Arc::clone(&self.shared.versions)
     }
 
     /// Writes what still waits and closes the database; every later use is an error.
@@ -319,18 +339,17 @@ fn open_error(path: PathBuf, error: DatabaseError) -> StoreError {
 fn prepare(db: &Database, node_id: u64) -> Result<(), StoreError> {
     match read(db, tables::read_format)? {
         Some(found) if found > FORMAT => Err(StoreError::NewerFormat { found, supported: FORMAT }),
-        Some(_) => match read(db, |tx| tables::read_meta::<u64>(tx, KEY_NODE))? {
-            Some(found) if found != node_id => {
+        Some(_) => match read(db, |tx| tables::read_meta::<Owner>(tx, KEY_NODE))? {
+            Some(Owner(found)) if found != node_id => {
                 Err(StoreError::WrongNode { found, expected: node_id })
             }
             _ => Ok(()),
         },
         None => writer::commit(db, |tables| {
-            let write = |e| StoreError::database("mark a new raft database", e);
-            let node = tables::encode_meta(KEY_NODE, &node_id)?;
-            tables.meta.insert(KEY_FORMAT, FORMAT.to_le_bytes().as_slice()).map_err(write)?;
-            tables.meta.insert(KEY_NODE, node.as_slice()).map_err(write)?;
-            Ok(())
+            let (_, owner) =
+                codec::encode_record(tables::seed(KEY_NODE), &Owner(node_id), Encoding::Postcard);
+            writer::put(tables, KEY_FORMAT, &FIRST_FORMAT.to_le_bytes())?;
+            writer::put(tables, KEY_NODE, &owner)
         }),
     }
 }

@@ -1,9 +1,12 @@
 //! The last snapshot, kept as pieces so that votes and appends never wait behind a large write.
 
+use std::sync::atomic::Ordering;
+
 use super::error::StoreError;
 use super::tables::{self, SnapshotRecord};
 use super::writer::Job;
 use super::{Store, lock};
+use crate::codec;
 use crate::types::{Snapshot, SnapshotMeta};
 
 /// The size of a row, and how many rows go into one transaction.
@@ -23,6 +26,7 @@ impl Store {
         if current.is_some_and(|last| last >= meta.last_log_id) {
             return Ok(());
         }
+        self.shared.has_protobuf.fetch_or(!codec::is_postcard_snapshot(image), Ordering::Relaxed);
         let generation = *turn + 1;
         *turn = generation;
         let mut pieces = 0;

@@ -2,17 +2,19 @@
 
 use std::ops::Range;
 
+use bellwether_encoding::{DecodeError, pb};
 use redb::{ReadTransaction, Table, TableDefinition, TableError, WriteTransaction};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::StoreError;
 use crate::codec;
+use crate::messages::{Message, required};
 use crate::types::{Entry, LogId, SnapshotMeta, Vote};
 
-/// Raised whenever an older program could misread what a newer one writes.
-pub(crate) const FORMAT: u32 = 1;
+/// A database has this format while everything in it is in postcard, so that the first release can open it.
+pub(crate) const FIRST_FORMAT: u32 = 1;
+/// The format from its first record in Protocol Buffers on.
+pub(crate) const FORMAT: u32 = 2;
 
 /// Log index -> record of the entry.
 pub(crate) const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -29,12 +31,41 @@ pub(crate) const KEY_PURGED: &str = "purged";
 pub(crate) const KEY_SNAPSHOT: &str = "snapshot";
 
 /// Which pieces make the current snapshot.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct SnapshotRecord {
     pub generation: u64,
     pub pieces: u32,
     pub length: u64,
     pub meta: SnapshotMeta,
+}
+
+impl Message for SnapshotRecord {
+    type Wire = pb::SnapshotRecord;
+
+    fn to_wire(&self) -> pb::SnapshotRecord {
+        let Self { generation, pieces, length, ref meta } = *self;
+        pb::SnapshotRecord { generation, pieces, length, meta: Some(meta.to_wire()) }
+    }
+
+    fn from_wire(wire: pb::SnapshotRecord) -> Result<Self, DecodeError> {
+        let pb::SnapshotRecord { generation, pieces, length, meta } = wire;
+        Ok(Self { generation, pieces, length, meta: required(meta)? })
+    }
+}
+
+/// The controller that a database belongs to.
+pub(crate) struct Owner(pub u64);
+
+impl Message for Owner {
+    type Wire = pb::Owner;
+
+    fn to_wire(&self) -> pb::Owner {
+        pb::Owner { id: self.0 }
+    }
+
+    fn from_wire(wire: pb::Owner) -> Result<Self, DecodeError> {
+        Ok(Self(wire.id))
+    }
 }
 
 /// What the database says when it is opened.
@@ -73,7 +104,7 @@ pub(crate) fn read_format(tx: &ReadTransaction) -> Result<Option<u32>, StoreErro
 }
 
 /// Reads one record of the `meta` table.
-pub(crate) fn read_meta<T: DeserializeOwned>(
+pub(crate) fn read_meta<T: Message>(
     tx: &ReadTransaction,
     key: &str,
 ) -> Result<Option<T>, StoreError> {
@@ -83,19 +114,6 @@ pub(crate) fn read_meta<T: DeserializeOwned>(
     codec::decode_record(seed(key), value.value())
         .map(Some)
         .map_err(|source| StoreError::Corrupt { subject: key.into(), source })
-}
-
-/// Encodes one record of the `meta` table.
-pub(crate) fn encode_meta<T: Serialize>(key: &str, value: &T) -> Result<Vec<u8>, StoreError> {
-    codec::encode_record(seed(key), value)
-        .map_err(|source| StoreError::Encode { subject: key.into(), source })
-}
-
-/// Encodes one entry of the log.
-pub(crate) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, StoreError> {
-    let index = entry.log_id.index;
-    codec::encode_record(index, entry)
-        .map_err(|source| StoreError::Encode { subject: format!("log entry {index}"), source })
 }
 
 /// Reads entries of the log with the sizes of their records, at most `max_bytes` of them but one
@@ -193,6 +211,7 @@ impl<'tx> Tables<'tx> {
     }
 }
 
-fn seed(key: &str) -> u64 {
+/// The checksum seed of a record of the `meta` table.
+pub(crate) fn seed(key: &str) -> u64 {
     xxh3_64(key.as_bytes())
 }

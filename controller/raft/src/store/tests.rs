@@ -7,6 +7,7 @@ mod faults;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bellwether_encoding::Encoding;
 use futures::FutureExt;
 use openraft::storage::{
     IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder,
@@ -120,7 +121,7 @@ async fn an_older_snapshot_never_replaces_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let meta = |index| SnapshotMeta { last_log_id: Some(log_id(1, index)), ..Default::default() };
-    let image = |n: u64| crate::codec::encode_snapshot(&vec![n; 900_000]).unwrap();
+    let image = |n: u8| crate::codec::frame_snapshot(Encoding::Postcard, &vec![n; 900_000]);
     store.write_snapshot(&meta(5), &image(5)).await.unwrap();
     store.write_snapshot(&meta(9), &image(9)).await.unwrap();
     store.write_snapshot(&meta(7), &image(7)).await.unwrap();
@@ -165,10 +166,10 @@ fn tamper_record(dir: &Path, index: u64, change: impl FnOnce(&mut Vec<u8>)) {
 async fn a_newer_database_is_refused() {
     let dir = filled().await;
     tamper(dir.path(), |tx| {
-        let newer = 2_u32.to_le_bytes();
+        let newer = 3_u32.to_le_bytes();
         tx.open_table(META).unwrap().insert(KEY_FORMAT, newer.as_slice()).unwrap();
     });
-    assert!(refused(dir.path()).contains("version 2, and this program reads version 1"));
+    assert!(refused(dir.path()).contains("version 3, and this program reads version 2"));
 }
 
 #[tokio::test]
@@ -239,7 +240,7 @@ async fn a_corrupt_snapshot_is_an_error_when_it_is_loaded() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let meta = SnapshotMeta { last_log_id: Some(log_id(1, 5)), ..Default::default() };
-    let mut image = crate::codec::encode_snapshot(&bellwether_core::State::default()).unwrap();
+    let mut image = crate::codec::encode_snapshot(&bellwether_core::State::default());
     *image.last_mut().unwrap() ^= 1;
     store.write_snapshot(&meta, &image).await.unwrap();
     let error = StateMachine::load(store).await.map(drop).unwrap_err();
@@ -354,6 +355,6 @@ fn an_entry_of_the_log_survives_its_encoding() {
         log_id: log_id(7, 1 << 40),
         payload: openraft::EntryPayload::Normal(crate::Proposal(command(3))),
     };
-    let bytes = tables::encode_entry(&entry).unwrap();
+    let (_, bytes) = crate::codec::encode_record(1 << 40, &entry, Encoding::Protobuf);
     assert_eq!(crate::codec::decode_record::<Entry>(1 << 40, &bytes).unwrap(), entry);
 }

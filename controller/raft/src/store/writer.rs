@@ -7,6 +7,7 @@
 //! is ever tried again.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bellwether_schedule::be_prompt;
 use redb::{Database, Durability};
@@ -14,9 +15,11 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::error::StoreError;
 use super::tables::{
-    self, KEY_COMMITTED, KEY_PURGED, KEY_SNAPSHOT, KEY_VOTE, SnapshotRecord, Tables,
+    self, FORMAT, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_SNAPSHOT, KEY_VOTE, SnapshotRecord,
+    Tables,
 };
 use super::{Shared, lock};
+use crate::messages::Message;
 use crate::types::{LogId, TypeConfig, Vote};
 
 /// One transaction takes so many jobs and about so many bytes at most.
@@ -61,10 +64,10 @@ impl Job {
     }
 
     /// Puts what the job writes into an open transaction.
-    fn write(&self, tables: &mut Tables<'_>) -> Result<(), StoreError> {
+    fn write(&self, shared: &Shared, tables: &mut Tables<'_>) -> Result<(), StoreError> {
         let write = |e| StoreError::database("write to the raft database", e);
         match self {
-            Self::Vote(vote, _) => put_meta(tables, KEY_VOTE, vote),
+            Self::Vote(vote, _) => put_meta(shared, tables, KEY_VOTE, vote),
             Self::Append { records, .. } => {
                 for (index, bytes) in records {
                     tables.log.insert(*index, bytes.as_slice()).map_err(write)?;
@@ -74,7 +77,7 @@ impl Job {
             Self::Truncate(first, _) => tables.log.retain_in(*first.., |_, _| false).map_err(write),
             Self::Purge(upto, _) => {
                 tables.log.retain_in(..=upto.index, |_, _| false).map_err(write)?;
-                put_meta(tables, KEY_PURGED, upto)
+                put_meta(shared, tables, KEY_PURGED, upto)
             }
             Self::SnapshotPieces { generation, first, pieces, .. } => {
                 for (number, piece) in (*first..).zip(pieces) {
@@ -86,7 +89,7 @@ impl Job {
             Self::SnapshotCommit(record, _) => {
                 let keep = record.generation;
                 tables.snapshot.retain(|key, _| key.0 == keep).map_err(write)?;
-                put_meta(tables, KEY_SNAPSHOT, record)
+                put_meta(shared, tables, KEY_SNAPSHOT, record)
             }
             Self::Committed(_) | Self::Stop(_) => Ok(()),
             #[cfg(test)]
@@ -120,13 +123,21 @@ impl Job {
     }
 }
 
-fn put_meta<T: serde::Serialize>(
+fn put_meta(
+    shared: &Shared,
     tables: &mut Tables<'_>,
     key: &'static str,
-    value: &T,
+    value: &impl Message,
 ) -> Result<(), StoreError> {
-    let bytes = tables::encode_meta(key, value)?;
-    let written = tables.meta.insert(key, bytes.as_slice());
+    put(tables, key, &shared.encode(tables::seed(key), value))
+}
+
+pub(super) fn put(
+    tables: &mut Tables<'_>,
+    key: &'static str,
+    bytes: &[u8],
+) -> Result<(), StoreError> {
+    let written = tables.meta.insert(key, bytes);
     written.map(drop).map_err(|e| StoreError::database("write to the raft database", e))
 }
 
@@ -212,11 +223,14 @@ impl Writer {
         self.shared.with_database(|db| {
             commit(db, |tables| {
                 for job in batch {
-                    job.write(tables)?;
+                    job.write(&self.shared, tables)?;
                 }
-                match &self.committed {
-                    Some(id) => put_meta(tables, KEY_COMMITTED, id),
-                    None => Ok(()),
+                if let Some(id) = &self.committed {
+                    put_meta(&self.shared, tables, KEY_COMMITTED, id)?;
+                }
+                match self.shared.has_protobuf.load(Ordering::Relaxed) {
+                    true => put(tables, KEY_FORMAT, &FORMAT.to_le_bytes()),
+                    false => Ok(()),
                 }
             })
         })

@@ -88,6 +88,10 @@ impl Cluster {
         self.members.insert(id, Member { handle, node, server });
     }
 
+    pub fn directory(&self, id: u64) -> std::path::PathBuf {
+        self.dirs[&id].path().to_owned()
+    }
+
     /// Cuts a controller off from all the others, or lets it back.
     pub fn isolate(&self, id: u64, cut: bool) {
         gate(&self.gates, id).store(cut, Ordering::SeqCst);

@@ -5,6 +5,7 @@ mod cluster;
 mod crash;
 mod gate;
 mod latency;
+mod versions;
 mod wire;
 
 use std::time::Duration;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_encoding::Encoding;
 use bellwether_proto::v1::raft_client::RaftClient;
 use bellwether_proto::v1::{RaftEnvelope, SnapshotChunk};
 use openraft::network::RPCOption;
@@ -17,6 +18,7 @@ use super::gate::connect;
 use super::plain;
 use crate::codec::{encode_envelope, encode_snapshot};
 use crate::config::{Limits, Timers};
+use crate::messages::Message;
 use crate::network::NetworkFactory;
 use crate::testing::{blank, has, log_id, soon};
 use crate::types::{ControllerNode, SnapshotMeta, TypeConfig, Vote};
@@ -30,15 +32,21 @@ async fn lonely(tune: fn(&mut crate::RaftConfig)) -> (Cluster, RaftClient<Channe
     (cluster, client)
 }
 
-fn envelope<T: serde::Serialize>(value: &T) -> RaftEnvelope {
-    RaftEnvelope { payload: encode_envelope(value).unwrap() }
+fn encode(value: &impl Message) -> Vec<u8> {
+    encode_envelope(value, Encoding::Protobuf)
+}
+
+fn envelope(value: &impl Message) -> RaftEnvelope {
+    RaftEnvelope { payload: encode(value), ..Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_payload_is_an_invalid_argument() {
     let (_cluster, mut client) = lonely(plain).await;
-    for payload in [vec![], vec![1], vec![2, 0, 0], vec![1, 0xff, 0xff, 0xff]] {
-        let envelope = RaftEnvelope { payload };
+    for payload in
+        [vec![], vec![1], vec![2], vec![2, 0, 0], vec![3, 0, 0], vec![1, 0xff, 0xff, 0xff]]
+    {
+        let envelope = RaftEnvelope { payload, ..Default::default() };
         let status = client.append_entries(envelope.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().starts_with("decode append entries: "), "{}", status.message());
@@ -71,8 +79,8 @@ async fn entries_with_a_hole_are_refused() {
 fn messages(image: &[u8]) -> Vec<SnapshotChunk> {
     let meta = SnapshotMeta { last_log_id: Some(log_id(1, 7)), ..SnapshotMeta::default() };
     let first = SnapshotChunk {
-        vote: encode_envelope(&Vote::new_committed(1, 2)).unwrap(),
-        meta: encode_envelope(&meta).unwrap(),
+        vote: encode(&Vote::new_committed(1, 2)),
+        meta: encode(&meta),
         data: Vec::new(),
     };
     let rest = image
@@ -86,7 +94,7 @@ fn image() -> Vec<u8> {
     for number in 0..100 {
         state.apply(crate::testing::command(number));
     }
-    encode_snapshot(&state).unwrap()
+    encode_snapshot(&state)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,7 +102,7 @@ async fn a_snapshot_in_pieces_is_installed() {
     let (cluster, mut client) = lonely(plain).await;
     let answer = client.install_snapshot(tokio_stream::iter(messages(&image()))).await.unwrap();
     let payload = answer.into_inner().payload;
-    let answer: SnapshotResponse<TypeConfig> = crate::codec::decode_envelope(&payload).unwrap();
+    let answer: SnapshotResponse<TypeConfig> = crate::codec::decode_envelope(&payload).unwrap().1;
     assert_eq!(answer.vote, Vote::new_committed(1, 2));
     let view = cluster[1].view();
     assert!(view.includes(7) && (0..100).all(|number| has(&view.state, number)));
@@ -129,7 +137,13 @@ async fn entries_that_exceed_a_message_are_sent_in_part() {
         connect(address, Default::default())
     };
     let limits = Limits { message_bytes: 7_000, ..Limits::default() };
-    let mut factory = NetworkFactory::new(2, Arc::new(connector), Timers::default(), limits);
+    let mut factory = NetworkFactory::new(
+        2,
+        Arc::new(connector),
+        Timers::default(),
+        limits,
+        std::sync::Arc::default(),
+    );
     let mut network = factory.new_client(1, &node).await;
     let request = AppendEntriesRequest::<TypeConfig> {
         vote: Vote::new_committed(1, 2),

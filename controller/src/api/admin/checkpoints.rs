@@ -40,8 +40,7 @@ impl AdminApi {
 
     /// A restore can bring back a disk or a NIC that another VM has been given since.
     fn reverted_spec(&self, vm: &Vm, checkpoint: &str) -> Option<VmSpec> {
-        let state = self.controller.state();
-        let checkpoint = state.checkpoints_of(vm.id).iter().find(|it| it.name == checkpoint)?;
+        let checkpoint = vm.checkpoints.iter().find(|it| it.name == checkpoint)?;
         Some(vm.spec_of(&checkpoint.taken.as_ref()?.spec))
     }
 }

@@ -1,5 +1,6 @@
 //! The cluster as a whole, and leave to join it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -28,7 +29,9 @@ pub(super) fn controllers(
     let since = controller.observed().vigil.as_ref().map(|vigil| vigil.leading_since);
     let leading_ms = since.map_or(0, |since| controller.clock.now_ms().saturating_sub(since));
     let suspect_after_ms = controller.timing.suspect_after_ms;
+    let releases = controller.raft.releases(None);
     let seen = |member: &Member| {
+        let release = releases.get(&member.id);
         let itself = member.id == status.node_id;
         let heard_ago = match itself {
             true => Some(Duration::ZERO),
@@ -45,9 +48,19 @@ pub(super) fn controllers(
             },
             heard_ms_ago,
             silent: is_silent(heard_ms_ago, leading_ms, suspect_after_ms),
+            release: release.map(|it| it.name.clone()).unwrap_or_default(),
+            max_cluster_version: release.map_or(0, |it| it.max_cluster_version),
         }
     };
     state.controllers.values().map(seen).collect()
+}
+
+fn node_releases(state: &State) -> BTreeMap<String, v1::NodeNames> {
+    let mut releases = BTreeMap::<String, v1::NodeNames>::new();
+    for node in state.nodes.values().filter(|node| !node.version.is_empty()) {
+        releases.entry(node.version.clone()).or_default().nodes.push(node.name.clone());
+    }
+    releases
 }
 
 /// Whoever has not answered this leader yet is missed once it has led for so long.
@@ -78,6 +91,8 @@ impl AdminApi {
             vms_running: running as u64,
             vms_total: state.vms.len() as u64,
             settings: Some(state.settings.into()),
+            cluster_version: state.version,
+            node_releases: node_releases(&state),
         }
     }
 

@@ -74,7 +74,7 @@ impl AdminApi {
             pending: vm.pending.clone().or(vm.halted.clone()).unwrap_or_default(),
             next: explain::next_place(&state, vm.id).unwrap_or_default(),
             nodes: verdicts.collect(),
-            dirtying: state.dirtying.get(&vm.id).map(view::dirtying),
+            dirtying: vm.dirtying.as_ref().map(view::dirtying),
         })
     }
 

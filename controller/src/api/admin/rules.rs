@@ -43,11 +43,7 @@ impl AdminApi {
         let name = Some(request.name).filter(|name| !name.is_empty());
         let mut _requested = None;
         if !hardware.is_empty() {
-            let spec = self
-                .controller
-                .state()
-                .spec_with(&vm, &hardware)
-                .map_err(|refused| rejected(&refused))?;
+            let spec = vm.spec_with(&hardware).map_err(|refused| rejected(&refused))?;
             self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
         }

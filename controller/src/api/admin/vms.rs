@@ -61,7 +61,7 @@ impl AdminApi {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
         let _requested = self.check_unshared(id, &spec).await?;
-        commit(&self.controller, Change::DefineVmUnder { id, spec, rules, arbiter }).await?;
+        commit(&self.controller, Change::CreateVm { id, spec, rules, arbiter }).await?;
         match request.start {
             true => Ok(self.begin(TaskKind::Start, &name, "", who).await?.into_inner()),
             false => self.vm(&name),

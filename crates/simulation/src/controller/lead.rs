@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bellwether_core::command::Change;
 use bellwether_core::fence::Vigil;
 use bellwether_core::leading::Attention;
-use bellwether_core::reconcile;
+use bellwether_core::{reconcile, version};
 use bellwether_types::{TaskId, WatchdogTiming};
 
 use super::strays::Strays;
@@ -112,7 +112,9 @@ impl Leader {
         let observed = self.this.observed.borrow();
         let (state, timing) = (self.this.state(), &self.this.world.timing);
         let since = self.attention.since();
-        reconcile::plan(&state, &observed, timing, since, self.this.now_ms())
+        let mut changes = reconcile::plan(&state, &observed, timing, since, self.this.now_ms());
+        changes.extend(version::raise(&state, &self.this.world.support(self.this.id)));
+        changes
     }
 
     /// A task that has just begun gets its node from the next round, with all others that wait. False

@@ -253,6 +253,11 @@ impl Controller {
                     Next::Unregistered { term } => (term, Vec::new(), true),
                     _ => return Err(not_started("a renewal has no such answer")),
                 };
+                let capabilities = self.world.capabilities_of(node.0);
+                let news = self.state().capability_news(node, boot_id, capabilities);
+                if let Some(change) = news.filter(|_| !register) {
+                    self.commit(change).await?;
+                }
                 let (pulse_ms, leads_in) = (self.now_ms(), self.raft.term());
                 self.world.oracle.borrow_mut().counted(node, leads_in, sent.unwrap_or(0));
                 Ok(ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, grants, register })

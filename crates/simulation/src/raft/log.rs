@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bellwether_core::State;
+use bellwether_encoding::{Encoding, decode_state, encode_state};
 
 use super::{Core, Entry, Role, SNAPSHOT_ENTRIES, Snapshot};
 
@@ -94,16 +95,19 @@ impl Core {
     }
 }
 
+/// The last byte says in which encoding the others are.
 fn encode(state: &State) -> Vec<u8> {
-    match postcard::to_allocvec(state) {
-        Ok(bytes) => bytes,
-        Err(error) => unreachable!("a state that cannot be encoded: {error}"),
-    }
+    let (encoding, mut bytes) = encode_state(state);
+    assert_eq!(encoding, Encoding::of_version(state.version), "the state is ahead of its version");
+    bytes.push(encoding as u8);
+    bytes
 }
 
 pub(super) fn decode(bytes: &[u8]) -> State {
-    match postcard::from_bytes(bytes) {
-        Ok(state) => state,
-        Err(error) => unreachable!("a snapshot that cannot be read: {error}"),
+    let parts =
+        bytes.split_last().and_then(|(last, body)| Some((Encoding::from_byte(*last)?, body)));
+    match parts.map(|(encoding, body)| decode_state(encoding, body)) {
+        Some(Ok(state)) => state,
+        failed => unreachable!("a snapshot that cannot be read: {failed:?}"),
     }
 }

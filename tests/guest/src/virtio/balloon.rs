@@ -3,8 +3,8 @@
 use super::hints::Hints;
 use super::lane::{BUFFER_BYTES, Lane, Place};
 use super::transport::{DRIVER_OK, FEATURE_VERSION_1, Reason, Transport};
-use crate::pages::{PAGE_BYTES, PageSet};
 use crate::{pci, println};
+use bellwether_guest_logic::pages::{PAGE_BYTES, PageSet};
 use core::ptr::with_exposed_provenance_mut;
 
 const VENDOR_DEVICE: u32 = 0x1045_1af4;

@@ -6,9 +6,9 @@ use super::transport::{
     Transport,
 };
 use crate::interrupts::{VECTOR_CONFIG, VECTOR_DISK};
-use crate::journal::{Request, SCAN_SECTORS};
-use crate::journal_format::SECTOR_BYTES;
 use crate::pci::{self, Function};
+use bellwether_guest_logic::journal::{Request, SCAN_SECTORS};
+use bellwether_guest_logic::journal_format::SECTOR_BYTES;
 use core::cell::UnsafeCell;
 
 const VENDOR_DEVICE: u32 = 0x1042_1af4;

@@ -5,8 +5,8 @@
 
 use super::lane::{Lane, Place};
 use super::transport::{Reason, Transport};
-use crate::pages::PageSet;
 use crate::println;
+use bellwether_guest_logic::pages::PageSet;
 use core::ptr::with_exposed_provenance_mut;
 
 const STOP: u32 = 0;

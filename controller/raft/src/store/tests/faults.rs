@@ -53,7 +53,10 @@ impl Contents {
 }
 
 fn image(last: u64) -> Vec<u8> {
-    crate::codec::encode_snapshot(&vec![last; 300]).unwrap()
+    crate::codec::frame_snapshot(
+        bellwether_encoding::Encoding::Postcard,
+        &last.to_le_bytes().repeat(40),
+    )
 }
 
 fn meta(last: u64) -> SnapshotMeta {

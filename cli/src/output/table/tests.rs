@@ -184,6 +184,7 @@ fn the_cluster_shows_who_leads_who_lags_and_who_is_missing() {
         matched,
         heard_ms_ago,
         silent: heard_ms_ago != Some(0),
+        ..Default::default()
     };
     let status = v1::ClusterStatus {
         name: "lab".into(),

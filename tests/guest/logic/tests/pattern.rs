@@ -1,10 +1,10 @@
 //! Patterned memory, rates, and the arithmetic of the clock.
 
-use bellwether_guest_checks::budget::Budget;
-use bellwether_guest_checks::page_stream::{Key, WORDS};
-use bellwether_guest_checks::pages::{PAGE_BYTES, PageSet};
-use bellwether_guest_checks::pattern::{Fill, Pattern, Verified};
-use bellwether_guest_checks::pvclock::{TimeInfo, ticks_to_ns};
+use bellwether_guest_logic::budget::Budget;
+use bellwether_guest_logic::page_stream::{Key, WORDS};
+use bellwether_guest_logic::pages::{PAGE_BYTES, PageSet};
+use bellwether_guest_logic::pattern::{Fill, Pattern, Verified};
+use bellwether_guest_logic::pvclock::{TimeInfo, ticks_to_ns};
 
 #[repr(C, align(4096))]
 #[derive(Clone)]
@@ -30,7 +30,7 @@ fn pattern(pages: usize) -> (*mut Page, Pattern) {
     (memory, pattern)
 }
 
-fn full_pass(pattern: &mut Pattern) -> Result<(), bellwether_guest_checks::pattern::Mismatch> {
+fn full_pass(pattern: &mut Pattern) -> Result<(), bellwether_guest_logic::pattern::Mismatch> {
     while let Verified::Page = pattern.verify_next()? {}
     Ok(())
 }

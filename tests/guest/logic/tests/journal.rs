@@ -1,9 +1,10 @@
 //! The journal: the format of a record, and the state machine against a model of a disk.
+#![allow(clippy::unwrap_used)]
 
-use bellwether_guest_checks::journal::{
+use bellwether_guest_logic::journal::{
     Config, Event, Journal, Operation, Request, SCAN_SECTORS, Scan,
 };
-use bellwether_guest_checks::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
+use bellwether_guest_logic::journal_format::{BadRecord, Record, SECTOR_BYTES, checksum, decode};
 
 const OK: u8 = 0;
 const IOERR: u8 = 1;
@@ -15,7 +16,7 @@ fn record(seq: u64) -> Record {
 }
 
 fn encode(seq: u64) -> [u8; SECTOR_BYTES] {
-    bellwether_guest_checks::journal_format::encode(&record(seq))
+    bellwether_guest_logic::journal_format::encode(&record(seq))
 }
 
 /// A disk whose requests complete when the test says so.
@@ -77,7 +78,7 @@ fn a_record_comes_back() {
 #[test]
 fn the_format_is_what_the_table_says() {
     let record = Record { seq: 0x0102, ns: 3, seed: 4, boot: 5, previous: 6 };
-    let sector = bellwether_guest_checks::journal_format::encode(&record);
+    let sector = bellwether_guest_logic::journal_format::encode(&record);
     assert_eq!(&sector[..8], b"BWJRNL02");
     let words: Vec<u8> = (8..48).step_by(8).map(|at| sector[at]).collect();
     assert_eq!((words, sector[9]), (vec![2, 3, 4, 5, 6], 1));

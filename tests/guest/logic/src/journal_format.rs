@@ -1,5 +1,4 @@
-//! One record of the journal on the guest's disk, in one sector. Host tests include this file as it is,
-//! so it uses `core` only and names nothing outside itself. `journal.rs` says where records go.
+//! One record of the journal on the guest's disk, in one sector. `journal.rs` says where records go.
 //!
 //! All numbers are little-endian.
 //!

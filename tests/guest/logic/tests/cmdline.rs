@@ -1,7 +1,7 @@
 //! Parameters and commands.
 
-use bellwether_guest_checks::cmdline::{Params, Refused};
-use bellwether_guest_checks::command::{Command, LineReader};
+use bellwether_guest_logic::cmdline::{Params, Refused};
+use bellwether_guest_logic::command::{Command, LineReader};
 
 fn parse(cmdline: &str) -> (Params, Vec<(&str, Refused)>) {
     let mut refused = Vec::new();

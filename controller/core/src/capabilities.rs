@@ -1,0 +1,63 @@
+//! What the software on a node can do, and what a VM needs of it.
+//!
+//! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of
+//! them in advance. A name that begins with [`STATE_PREFIX`] stands for something that this VMM writes into state
+//! files, so a VM that has run there can be migrated to or restored on only a node with the same name. A boot needs
+//! nothing.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::capability::STATE_PREFIX;
+use bellwether_types::{BootId, NodeId};
+
+use crate::command::{Change, Outcome};
+use crate::state::{Node, Place, State, Vm};
+
+impl Vm {
+    /// A capability that the node lacks, and needs to resume this VM's memory.
+    /// A running VM that is not `migrating` is being placed for a failover, in which it boots.
+    pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
+        let has_memory = match self.place {
+            Place::Runner(_) => migrating,
+            Place::Sealed { .. } => true,
+            Place::Stopped | Place::Revoked(_) => false,
+        };
+        let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
+        lacking.filter(|_| has_memory).map(String::as_str)
+    }
+}
+
+impl State {
+    /// The command that records what a node has reported, if that is new and the cluster version allows it.
+    pub fn capability_news(
+        &self,
+        node: NodeId,
+        boot_id: BootId,
+        capabilities: BTreeSet<String>,
+    ) -> Option<Change> {
+        let known = self.nodes.get(&node).filter(|node| node.boot_id == Some(boot_id))?;
+        let is_new = known.capabilities != capabilities;
+        let change = Change::NoteCapabilities { node, boot_id, capabilities };
+        (is_new && change.min_version() <= self.version).then_some(change)
+    }
+
+    pub(crate) fn note_capabilities(
+        &mut self,
+        node: NodeId,
+        boot_id: BootId,
+        capabilities: BTreeSet<String>,
+    ) -> Outcome {
+        match self.nodes.get_mut(&node) {
+            Some(node) if node.boot_id == Some(boot_id) && node.capabilities != capabilities => {
+                node.capabilities = capabilities;
+                Outcome::Done
+            }
+            _ => Outcome::Unchanged,
+        }
+    }
+
+    pub(crate) fn needs_after_running_on(&self, node: NodeId) -> BTreeSet<String> {
+        let all = self.nodes.get(&node).into_iter().flat_map(|node| &node.capabilities);
+        all.filter(|name| name.starts_with(STATE_PREFIX)).cloned().collect()
+    }
+}

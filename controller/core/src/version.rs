@@ -1,0 +1,117 @@
+//! The cluster version: which commands, which behaviour of `apply` and which encoding all controllers know.
+//!
+//! | version | adds |
+//! |---|---|
+//! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes |
+//!
+//! The leader raises the version once every controller has reported that it supports a higher one. Until then any
+//! controller can be rolled back. The version never falls.
+//!
+//! A change that an older controller would not understand, or would apply differently, needs a new version:
+//! raise [`LATEST`], and name the new command in [`Change::min_version`] or test [`State::version`] in `apply`.
+
+use std::collections::BTreeMap;
+
+use crate::command::{Change, Rejection};
+use crate::state::State;
+
+/// The version of the first release, which reports none. A new cluster begins with it, too.
+pub const FIRST: u32 = 1;
+/// From this version on, stored data and Raft messages are in Protocol Buffers.
+pub const PROTOBUF: u32 = 2;
+/// The highest version that this program supports.
+pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
+
+/// The highest version that each controller supports, by its id. One that has not answered is missing.
+pub type Support = BTreeMap<u64, u32>;
+
+impl Change {
+    /// The lowest cluster version at which this may be proposed.
+    pub fn min_version(&self) -> u32 {
+        match self {
+            Self::NoteCapabilities { .. } => 2,
+            _ => FIRST,
+        }
+    }
+}
+
+/// The command that raises the version, if all controllers support a higher one.
+pub fn raise(state: &State, support: &Support) -> Option<Change> {
+    let each = state.controllers.keys().map(|id| support.get(id).copied().unwrap_or(FIRST));
+    let to = each.min()?.min(LATEST);
+    let supported_by = state.controllers.keys().copied().collect();
+    (to > state.version).then_some(Change::RaiseVersion { to, supported_by })
+}
+
+/// Refuses a request that needs a higher version than the cluster has, and names the controllers in the way.
+pub fn require(state: &State, support: &Support, needed: u32) -> Result<(), Rejection> {
+    if needed <= state.version {
+        return Ok(());
+    }
+    let obstacles = state.controllers.values().filter_map(|it| match support.get(&it.id) {
+        Some(version) if *version >= needed => None,
+        Some(version) => Some(format!("upgrade controller {}, which supports {version}", it.name)),
+        None => Some(format!("start or remove controller {}, which does not answer", it.name)),
+    });
+    let remedy = match obstacles.collect::<Vec<_>>().join("; ") {
+        none if none.is_empty() => "it is being raised, so try again".to_owned(),
+        obstacles => obstacles,
+    };
+    Err(Rejection::conflict(format!(
+        "this request needs cluster version {needed}, and the cluster has {}: {remedy}",
+        state.version
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::Ports;
+
+    use super::*;
+    use crate::{Command, Member, Outcome};
+
+    fn cluster(controllers: u64) -> State {
+        let member = |id| Member {
+            id,
+            name: format!("n{id}"),
+            address: String::new(),
+            ports: Ports::default(),
+        };
+        State {
+            controllers: (1..=controllers).map(|id| (id, member(id))).collect(),
+            ..State::default()
+        }
+    }
+
+    #[test]
+    fn the_version_rises_only_when_all_controllers_support_it() {
+        let mut state = cluster(3);
+        assert_eq!(raise(&state, &[(1, 2), (2, 2)].into()), None, "one is silent");
+        assert_eq!(raise(&state, &[(1, 2), (2, 2), (3, 1)].into()), None, "one is old");
+        let support = [(1, LATEST), (2, 99), (3, 99)].into();
+        let change = raise(&state, &support).unwrap();
+        assert_eq!(state.apply(Command { at: 0, change }), Outcome::Done);
+        assert_eq!((state.version, raise(&state, &support)), (LATEST, None));
+    }
+
+    #[test]
+    fn a_controller_that_joined_meanwhile_stops_the_raise() {
+        let change = raise(&cluster(2), &[(1, 2), (2, 2)].into()).unwrap();
+        let mut grown = cluster(3);
+        assert_eq!(grown.apply(Command { at: 0, change }), Outcome::Unchanged);
+        assert_eq!(grown.version, FIRST);
+    }
+
+    #[test]
+    fn a_refusal_names_the_controllers_in_the_way() {
+        let (state, support) = (cluster(3), [(1, 2), (2, 1)].into());
+        assert_eq!(require(&state, &support, FIRST), Ok(()));
+        let text = require(&state, &support, 2).unwrap_err().text;
+        assert!(
+            text.contains("upgrade controller n2") && text.contains("n3, which does not"),
+            "{text}"
+        );
+        assert!(!text.contains("n1"), "{text}");
+    }
+}

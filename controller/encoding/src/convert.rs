@@ -1,0 +1,239 @@
+//! The conversion between a Rust type and the generated type that stands for it, and the macros that derive one from a
+//! list of names.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+
+use bellwether_types::{Epoch, Features, Id, Mac, NodeId, TaskId};
+use uuid::Uuid;
+
+use crate::{DecodeError, pb};
+
+/// `W` is the type of the field or message in the generated code.
+pub trait Convert<W>: Sized {
+    fn to_wire(&self) -> W;
+    fn from_wire(wire: W) -> Result<Self, DecodeError>;
+}
+
+/// A message field that is not optional in Rust. If it is missing it reads as an empty message.
+macro_rules! required {
+    ($rust:ty => $wire:ty) => {
+        impl $crate::Convert<Option<$wire>> for $rust {
+            fn to_wire(&self) -> Option<$wire> {
+                Some(<Self as $crate::Convert<$wire>>::to_wire(self))
+            }
+
+            fn from_wire(wire: Option<$wire>) -> Result<Self, $crate::DecodeError> {
+                <Self as $crate::Convert<$wire>>::from_wire(wire.unwrap_or_default())
+            }
+        }
+    };
+}
+
+/// A struct and a message whose fields have the same names. All fields of the struct must be listed.
+macro_rules! message {
+    ($rust:ty => $wire:ident { $($field:ident),* $(,)? }) => {
+        impl $crate::Convert<pb::$wire> for $rust {
+            #[allow(clippy::needless_update, reason = "the message may have more fields")]
+            fn to_wire(&self) -> pb::$wire {
+                pb::$wire { $($field: $crate::Convert::to_wire(&self.$field),)* ..Default::default() }
+            }
+
+            fn from_wire(wire: pb::$wire) -> Result<Self, $crate::DecodeError> {
+                Ok(Self { $($field: $crate::Convert::from_wire(wire.$field)?),* })
+            }
+        }
+        required!($rust => pb::$wire);
+    };
+}
+
+/// A pair and a message with two fields.
+macro_rules! pair {
+    ($rust:ty => $wire:ident { $first:ident, $second:ident }) => {
+        impl $crate::Convert<pb::$wire> for $rust {
+            #[allow(clippy::needless_update, reason = "the message may have more fields")]
+            fn to_wire(&self) -> pb::$wire {
+                pb::$wire {
+                    $first: self.0.to_wire(),
+                    $second: self.1.to_wire(),
+                    ..Default::default()
+                }
+            }
+
+            fn from_wire(wire: pb::$wire) -> Result<Self, $crate::DecodeError> {
+                Ok((Convert::from_wire(wire.$first)?, Convert::from_wire(wire.$second)?))
+            }
+        }
+    };
+}
+
+/// An enum without data and an `enum` whose values have the same names.
+macro_rules! enumeration {
+    ($rust:ident { $($variant:ident),* $(,)? }) => {
+        impl $crate::Convert<i32> for $rust {
+            fn to_wire(&self) -> i32 {
+                match self {
+                    $(Self::$variant => pb::$rust::$variant.into(),)*
+                }
+            }
+
+            fn from_wire(wire: i32) -> Result<Self, $crate::DecodeError> {
+                match pb::$rust::try_from(wire) {
+                    $(Ok(pb::$rust::$variant) => Ok(Self::$variant),)*
+                    _ => Err($crate::DecodeError::Invalid(stringify!($rust))),
+                }
+            }
+        }
+    };
+}
+
+/// An enum with data and a message with a `oneof kind`. A variant without data is `Empty` there, and one with fields
+/// is a nested message of the same name. `else` has match arms for variants that are only read.
+macro_rules! oneof {
+    ($rust:ty => $wire:ident in $module:ident {
+        $($variant:ident $(($value:ident))? $({ $($field:ident),* $(,)? })?),* $(,)?
+    } $(else { $($other:pat => $fallback:expr,)* })?) => {
+        impl $crate::Convert<pb::$wire> for $rust {
+            #[allow(clippy::needless_update, reason = "a nested message may have more fields")]
+            fn to_wire(&self) -> pb::$wire {
+                let kind = match self {
+                    $(Self::$variant $(($value))? $({ $($field),* })? => pb::$module::Kind::$variant(
+                        oneof!(@payload $module $variant $(($value))? $({ $($field),* })?)
+                    ),)*
+                    $($($other => $fallback,)*)?
+                };
+                pb::$wire { kind: Some(kind) }
+            }
+
+            fn from_wire(wire: pb::$wire) -> Result<Self, $crate::DecodeError> {
+                match wire.kind {
+                    $(Some(pb::$module::Kind::$variant(_data)) => Ok(Self::$variant
+                        $(({ let $value = _data; $crate::Convert::from_wire($value)? }))?
+                        $({ $($field: $crate::Convert::from_wire(_data.$field)?),* })?
+                    ),)*
+                    _ => Err($crate::DecodeError::Invalid(stringify!($wire))),
+                }
+            }
+        }
+        required!($rust => pb::$wire);
+    };
+    (@payload $module:ident $variant:ident) => { pb::Empty {} };
+    (@payload $module:ident $variant:ident ($value:ident)) => { $crate::Convert::to_wire($value) };
+    (@payload $module:ident $variant:ident { $($field:ident),* }) => {
+        pb::$module::$variant { $($field: $crate::Convert::to_wire($field),)* ..Default::default() }
+    };
+}
+
+/// Types that need no table.
+macro_rules! scalars {
+    ($($rust:ty => $wire:ty: $to:expr, $from:expr;)*) => {$(
+        impl Convert<$wire> for $rust {
+            fn to_wire(&self) -> $wire {
+                let to: fn(&Self) -> $wire = $to;
+                to(self)
+            }
+
+            fn from_wire(wire: $wire) -> Result<Self, DecodeError> {
+                let from: fn($wire) -> Option<Self> = $from;
+                from(wire).ok_or(DecodeError::Invalid(stringify!($rust)))
+            }
+        }
+    )*};
+}
+
+scalars! {
+    () => pb::Empty: |()| pb::Empty {}, |_| Some(());
+    bool => bool: Clone::clone, Some;
+    u8 => u8: Clone::clone, Some;
+    u8 => u32: |it| (*it).into(), |it| it.try_into().ok();
+    u16 => u32: |it| (*it).into(), |it| it.try_into().ok();
+    u32 => u32: Clone::clone, Some;
+    u64 => u64: Clone::clone, Some;
+    String => String: Clone::clone, Some;
+    // Paths come from the API and from settings, so they are UTF-8.
+    PathBuf => String: |it| it.to_string_lossy().into_owned(), |it| Some(it.into());
+    [u8; 6] => Vec<u8>: |it| it.to_vec(), |it| it.try_into().ok();
+    [u8; 32] => Vec<u8>: |it| it.to_vec(), |it| it.try_into().ok();
+    Mac => Vec<u8>: |it| it.0.to_vec(), |it| it.try_into().ok().map(Mac);
+    NodeId => u64: |it| it.0, |it| Some(NodeId(it));
+    TaskId => u64: |it| it.0, |it| Some(TaskId(it));
+    Epoch => u64: |it| it.0, |it| Some(Epoch(it));
+    Features => Vec<u32>: |it| it.0.clone(), |it| Some(Features(it));
+}
+
+impl<K> Convert<Vec<u8>> for Id<K> {
+    fn to_wire(&self) -> Vec<u8> {
+        self.uuid().as_bytes().to_vec()
+    }
+
+    fn from_wire(wire: Vec<u8>) -> Result<Self, DecodeError> {
+        Uuid::from_slice(&wire).map(Self::from_uuid).map_err(|_| DecodeError::Invalid("UUID"))
+    }
+}
+
+impl<W, T: Convert<W>> Convert<Option<W>> for Option<T> {
+    fn to_wire(&self) -> Option<W> {
+        self.as_ref().map(T::to_wire)
+    }
+
+    fn from_wire(wire: Option<W>) -> Result<Self, DecodeError> {
+        wire.map(T::from_wire).transpose()
+    }
+}
+
+macro_rules! repeated {
+    ($($collection:ident $(where $bound:ident)?),*) => {$(
+        impl<W, T: Convert<W> $(+ $bound)?> Convert<Vec<W>> for $collection<T> {
+            fn to_wire(&self) -> Vec<W> {
+                self.iter().map(T::to_wire).collect()
+            }
+
+            fn from_wire(wire: Vec<W>) -> Result<Self, DecodeError> {
+                wire.into_iter().map(T::from_wire).collect()
+            }
+        }
+    )*};
+}
+
+repeated!(Vec, VecDeque, BTreeSet where Ord);
+
+impl<W, T: Convert<W>> Convert<BTreeMap<String, W>> for BTreeMap<String, T> {
+    fn to_wire(&self) -> BTreeMap<String, W> {
+        self.iter().map(|(key, value)| (key.clone(), value.to_wire())).collect()
+    }
+
+    fn from_wire(wire: BTreeMap<String, W>) -> Result<Self, DecodeError> {
+        wire.into_iter().map(|(key, value)| Ok((key, T::from_wire(value)?))).collect()
+    }
+}
+
+/// Messages that only wrap one field, `value`.
+macro_rules! wrappers {
+    ($($wire:ident: $value:ty,)*) => {$(
+        impl<T: Convert<$value>> Convert<pb::$wire> for T {
+            fn to_wire(&self) -> pb::$wire {
+                pb::$wire { value: Convert::<$value>::to_wire(self) }
+            }
+
+            fn from_wire(wire: pb::$wire) -> Result<Self, DecodeError> {
+                Convert::<$value>::from_wire(wire.value)
+            }
+        }
+    )*};
+}
+
+wrappers! {
+    OptionalNumber: Option<u64>,
+    OptionalText: Option<String>,
+    OptionalAttempt: Option<pb::Attempt>,
+    OptionalLogId: Option<pb::LogId>,
+    OptionalRestartLimit: Option<pb::RestartLimit>,
+    Numbers: Vec<u64>,
+    Texts: Vec<String>,
+    Ids: Vec<Vec<u8>>,
+    Groups: BTreeMap<String, i32>,
+}
+
+oneof!(Result<(), String> => TaskOutcome in task_outcome { Ok(unit), Err(error) });
+oneof!(Result<String, String> => TrialResult in trial_result { Ok(text), Err(error) });
+pair!((u64, String) => LogLine { at, text });

@@ -1,0 +1,105 @@
+//! The encodings of the replicated state, its commands and the Raft messages.
+//!
+//! ```text
+//!   types of the core <-- Convert --> messages of proto/ <-- prost --> bytes     cluster version 2 and later
+//!                                             ^
+//!                                             +------ mod postcard --> bytes     cluster version 1; frozen
+//! ```
+//!
+//! A new field needs a line in a `.proto` file and its name in `tables.rs`; the compiler insists on both. The
+//! `postcard` module never changes.
+#![forbid(unsafe_code)]
+
+#[macro_use]
+mod convert;
+mod postcard;
+mod state;
+mod tables;
+
+use bellwether_core::{State, version};
+pub use convert::Convert;
+use prost::Message;
+
+/// The generated code of the package `bellwether.replicated`.
+#[allow(clippy::all, clippy::pedantic, missing_docs)]
+pub mod pb {
+    include!(concat!(env!("OUT_DIR"), "/bellwether.replicated.rs"));
+}
+
+/// The number is the version byte in front of encoded data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Encoding {
+    Postcard = 1,
+    Protobuf = 2,
+}
+
+impl Encoding {
+    /// What a cluster of this version writes and sends.
+    pub fn of_version(cluster_version: u32) -> Self {
+        if cluster_version < version::PROTOBUF { Self::Postcard } else { Self::Protobuf }
+    }
+
+    pub fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Postcard, Self::Protobuf].into_iter().find(|encoding| *encoding as u8 == byte)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    #[error("{0}")]
+    Postcard(#[from] ::postcard::Error),
+    #[error("{0}")]
+    Protobuf(#[from] prost::DecodeError),
+    #[error("{0} bytes follow the body")]
+    Trailing(usize),
+    #[error("a value is not a valid {0}")]
+    Invalid(&'static str),
+    #[error("the state has format {0}, which no release has written")]
+    StateFormat(u32),
+    #[error(
+        "it needs cluster version {0}, and this program supports up to {latest}; install a newer release",
+        latest = version::LATEST
+    )]
+    TooNew(u32),
+}
+
+/// A message that is stored or sent by itself.
+pub trait Stored: Message + Default + PartialEq {
+    /// Drops what the first release does not know, or gives `None` because of it.
+    fn to_postcard(&self) -> Option<Vec<u8>>;
+    fn from_postcard(bytes: &[u8]) -> Result<Self, DecodeError>;
+}
+
+/// Encodes a message as wanted, but never in postcard if that would lose anything.
+pub fn encode<M: Stored>(message: &M, wanted: Encoding) -> (Encoding, Vec<u8>) {
+    let is_whole = |bytes: &Vec<u8>| M::from_postcard(bytes).is_ok_and(|read| read == *message);
+    let old = (wanted == Encoding::Postcard).then(|| message.to_postcard().filter(is_whole));
+    match old.flatten() {
+        Some(bytes) => (Encoding::Postcard, bytes),
+        None => (Encoding::Protobuf, message.encode_to_vec()),
+    }
+}
+
+pub fn decode<M: Stored>(encoding: Encoding, bytes: &[u8]) -> Result<M, DecodeError> {
+    match encoding {
+        Encoding::Postcard => M::from_postcard(bytes),
+        Encoding::Protobuf => Ok(M::decode(bytes)?),
+    }
+}
+
+/// Encodes a state as its cluster version asks.
+pub fn encode_state(state: &State) -> (Encoding, Vec<u8>) {
+    encode::<pb::State>(&state.to_wire(), Encoding::of_version(state.version))
+}
+
+pub fn decode_state(encoding: Encoding, bytes: &[u8]) -> Result<State, DecodeError> {
+    State::from_wire(decode::<pb::State>(encoding, bytes)?)
+}
+
+/// Refuses data of a later cluster version, whose new fields prost would drop silently.
+pub fn check_version(cluster_version: u32) -> Result<(), DecodeError> {
+    match cluster_version > version::LATEST {
+        true => Err(DecodeError::TooNew(cluster_version)),
+        false => Ok(()),
+    }
+}

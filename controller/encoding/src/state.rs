@@ -1,0 +1,57 @@
+//! The state as a whole: its maps are stored as lists, and its index is not stored.
+
+use std::collections::BTreeMap;
+
+use bellwether_core::state::{Index, Token};
+use bellwether_core::{Member, Node, State, Task, Vm};
+
+use crate::{Convert, DecodeError, check_version, pb};
+
+impl Convert<pb::State> for State {
+    fn to_wire(&self) -> pb::State {
+        pb::State {
+            version: self.version,
+            cluster: self.cluster.to_wire(),
+            controllers: self.controllers.values().map(Convert::to_wire).collect(),
+            nodes: self.nodes.values().map(Convert::to_wire).collect(),
+            tokens: Vec::from_iter(self.tokens.clone()).to_wire(),
+            vms: self.vms.values().map(Convert::to_wire).collect(),
+            tasks: self.tasks.values().map(Convert::to_wire).collect(),
+            events: self.events.to_wire(),
+            next_event: self.next_event,
+            next_member: self.next_member,
+            next_task: self.next_task,
+            settings: self.settings.to_wire(),
+            removed: self.removed.to_wire(),
+        }
+    }
+
+    fn from_wire(wire: pb::State) -> Result<Self, DecodeError> {
+        check_version(wire.version)?;
+        let mut state = Self {
+            version: wire.version,
+            cluster: Convert::from_wire(wire.cluster)?,
+            controllers: by_id(wire.controllers, |member: &Member| member.id)?,
+            nodes: by_id(wire.nodes, |node: &Node| node.id)?,
+            tokens: Vec::<([u8; 32], Token)>::from_wire(wire.tokens)?.into_iter().collect(),
+            vms: by_id(wire.vms, |vm: &Vm| vm.id)?,
+            tasks: by_id(wire.tasks, |task: &Task| task.id)?,
+            events: Convert::from_wire(wire.events)?,
+            next_event: wire.next_event,
+            next_member: wire.next_member,
+            next_task: wire.next_task,
+            settings: Convert::from_wire(wire.settings)?,
+            removed: Convert::from_wire(wire.removed)?,
+            index: Index::default(),
+        };
+        state.index = Index::of(&state);
+        Ok(state)
+    }
+}
+
+fn by_id<K: Ord, W, T: Convert<W>>(
+    list: Vec<W>,
+    id: fn(&T) -> K,
+) -> Result<BTreeMap<K, T>, DecodeError> {
+    list.into_iter().map(|wire| T::from_wire(wire).map(|item| (id(&item), item))).collect()
+}

@@ -1,0 +1,224 @@
+//! Which type of the core is which message. A field or variant that is missing here does not compile.
+
+use bellwether_core::access::{AccessNews, StorageAccess};
+use bellwether_core::checkpoint::Taken;
+use bellwether_core::command::{Change, Registration};
+use bellwether_core::fence::{NodeWatchdog, Promise};
+use bellwether_core::hardware::Plugged;
+use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token};
+use bellwether_core::task::{Retry, TaskRequest, Then};
+use bellwether_core::{
+    Attempt, Checkpoint, Command, Desired, HardwareChange, Liveness, Member, Node, Place, Runner,
+    Step, StepEvent, Task, TaskKind, Vm,
+};
+use bellwether_types::{
+    Arbiter, ClusterPatch, ClusterSettings, CpuModel, Discard, DiskCache, DiskErrorPolicy,
+    DiskFormat, DiskLimits, DiskOptions, DiskSpec, Failback, FenceProof, LinkState, MemberRole,
+    NicOptions, NicSpec, Ports, PreCopy, Processor, RestartLimit, RestartPolicy, Spoofing,
+    StateFileRef, Strength, VmOptions, VmPatch, VmRules, VmSpec, WatchdogBound,
+};
+
+use crate::{Convert, pb};
+
+// values.proto
+
+enumeration!(MemberRole { Controller, Agent });
+message!(Ports => Ports { api, raft, join, agent });
+message!(Member => Member { id, name, address, ports });
+enumeration!(Arbiter { Storage, Lease });
+enumeration!(RestartPolicy { Restart, Never });
+enumeration!(CpuModel { Common, Host, V2, V3, V4 });
+message!(Processor => Processor { vendor, features, address_bits, tsc_khz, scales_tsc });
+enumeration!(DiskFormat { Raw, Qcow2 });
+enumeration!(DiskErrorPolicy { Stop, Report });
+enumeration!(Discard { Unmap, Ignore });
+enumeration!(DiskCache { None, Host });
+message!(DiskLimits => DiskLimits { mib_s, iops, burst_ms });
+message!(DiskOptions => DiskOptions { serial, on_error, discard, limits, cache, slot });
+message!(DiskSpec => DiskSpec { path, format, read_only, options });
+enumeration!(LinkState { Up, Down });
+enumeration!(Spoofing { Deny, Allow });
+message!(NicOptions => NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot });
+message!(NicSpec => NicSpec { bridge, mac, options });
+message!(VmOptions => VmOptions { cpu, oem_strings, memory_target_mib });
+message!(VmSpec => VmSpec {
+    name, vcpus, memory_mib, kernel, initrd, cmdline, disks, nics, possible_owners, priority, restart,
+    options,
+});
+oneof!(HardwareChange => HardwareChange in hardware_change {
+    MemoryMib(mib), Vcpus(count), Kernel(path), Initrd(path), Cmdline(text), AddDisk(disk),
+    SetDisk(disk), RemoveDisk(path), AddNic(nic), SetNic(nic), RemoveNic(mac), Arbiter(arbiter),
+    Cpu(model), OemStrings(strings), MemoryTarget(mib),
+});
+oneof!(Failback => Failback in failback { Never, Immediately, Within { from, to } });
+enumeration!(Strength { Soft, Hard });
+enumeration!(PreCopy { Finish, GiveUp, Never, SlowDown });
+message!(RestartLimit => RestartLimit { times, period_s });
+message!(VmRules => VmRules {
+    preferred_owners, failback, anti_affinity, start_after, restart_limit, pre_copy, downtime_ms,
+});
+oneof!(FenceProof => FenceProof in fence_proof {
+    Released { node, boot_id },
+    HandedOver { node },
+    Rebooted { node, old, new },
+    Storage { holder, epoch },
+    Power { device },
+    Watchdog { waited_ms },
+    Operator { who },
+});
+message!(StateFileRef => StateFileRef { path, hash, epoch, bytes });
+message!(WatchdogBound => WatchdogBound { watchdog_ms, pet_ms, stop_ms });
+oneof!(Promise => Promise in promise { Ok(bound), Err(reason) });
+message!(NodeWatchdog => NodeWatchdog { boot_id, nonce, promise });
+message!(Dirtying => Dirtying { bytes_per_s, bandwidth_bytes_per_s, at });
+enumeration!(TaskKind {
+    Start,
+    Stop,
+    Shutdown,
+    Migrate,
+    Save,
+    Restore,
+    Failover,
+    Settle,
+    Delete,
+    Discard,
+    SavePacked,
+    Plug,
+    Checkpoint,
+    DeleteCheckpoint,
+});
+
+// state.proto; `State` itself is in state.rs
+
+message!(Cluster => Cluster { id, name, storage });
+message!(ClusterSettings => ClusterSettings {
+    reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s,
+});
+pair!((MemberRole, u64) => RemovedMember { role, id });
+pair!(([u8; 32], Token) => TokenEntry { hash, token });
+message!(Token => Token { role, expires_at, used_by });
+oneof!(Liveness => Liveness in liveness { Joining, Online, Unknown { since }, Fenced { proof } });
+message!(StorageAccess => StorageAccess { lost, beats, trial });
+message!(Node => Node {
+    id, name, address, agent_port, liveness, cordoned, boot_id, past_boots, memory_mib, vcpus, version,
+    losses, quarantined_until, watchdog, access, processor, capabilities,
+});
+enumeration!(Desired { Stopped, Running, Saved });
+message!(Runner => Runner { node, epoch, boot_id });
+oneof!(Place => Place in place { Stopped, Runner(runner), Sealed { file, sealer }, Revoked(runner) });
+message!(Placed => Placed { node, at, task, kind, by, why });
+message!(Taken => Taken { at, file, bytes, spec, shown, needs });
+message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back });
+message!(Vm => Vm {
+    id, spec, desired, paused, epoch, place, task, last_proof, pending, failures, retry_at, changed_at,
+    rules, restarts, halted, placed, arbiter, dirtying, changes, shown, to_show, checkpoints, untouched,
+    to_place, needs,
+});
+message!(Attempt => Attempt { node, epoch });
+enumeration!(Then { Retry, Fail, Done });
+oneof!(Step => Step in step {
+    Choose,
+    Prepare(attempt),
+    TakeOver(attempt),
+    Seal(attempt),
+    Load(attempt),
+    Activate { attempt, from, file },
+    Reap { attempt, error },
+    ClaimBack { source, sealed, file, error },
+    Abandon { attempt, error, then },
+    AskGuest,
+    AwaitGuest { until },
+    Release(runner),
+    Purge(node),
+    PreCopy(attempt),
+    Plug { ask },
+    Checkpoint,
+    BringBack(attempt),
+    Resume { attempt, from, file, term },
+});
+message!(Task => Task {
+    id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
+    proof, outcome, since, created_at, ended_at, measures, log,
+});
+enumeration!(Level { Info, Warn, Error });
+message!(Event => Event { seq, at, level, vm, node, task, text });
+
+// command.proto
+
+message!(Command => Command { at, change });
+oneof!(Change => Change in change {
+    InitCluster { id, name, storage, first },
+    CreateToken { hash, role, expires_at },
+    RedeemToken { hash, role, name, address, ports },
+    RegisterNode(registration),
+    NodeUnknown { node, boot_id },
+    NodeOnline { node, boot_id },
+    Cordon { node, cordoned },
+    ConfirmDown { node, who },
+    CreateVm { id, spec, rules, arbiter },
+    BeginTask(request),
+    Advance { task, step_no, event },
+    SetPaused { vm, paused },
+    SetVm { vm, patch },
+    SetCluster { patch },
+    LiftQuarantine { node, by },
+    Begin { request, because },
+    NoteWatchdog { node, said },
+    SwitchedOff { node, boot_id, device },
+    Stays { vm, node, why },
+    GuestHeld { vm, node, why },
+    NoteDirtying { vm, dirtying },
+    NoteAccess { node, boot_id, news },
+    Reconfigure { vm, name, patch, hardware },
+    NoteProcessor { node, boot_id, processor },
+    SetLink { vm, mac, link },
+    ReconfigureNow { request, name, patch, hardware },
+    BeginCheckpoint { request, name },
+    RemoveMember { role, id, by },
+    RaiseVersion { to, supported_by },
+    NoteCapabilities { node, boot_id, capabilities },
+});
+message!(Registration => Registration {
+    node, name, boot_id, address, agent_port, memory_mib, vcpus, version, replaces,
+});
+message!(TaskRequest => TaskRequest { vm, kind, node, by });
+message!(VmPatch => VmPatch {
+    possible_owners, priority, restart, preferred_owners, failback, anti_affinity, start_after,
+    restart_limit, pre_copy, downtime_ms,
+});
+message!(ClusterPatch => ClusterPatch {
+    reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s,
+});
+oneof!(AccessNews => AccessNews in access_news { Lost(why), Back, Beats, BeatsNoMore, Tried(result) });
+enumeration!(Retry { OtherNode, Never });
+message!(Plugged => Devices { disks, nics });
+oneof!(StepEvent => StepEvent in step_event {
+    Chosen { node },
+    NoNode { reason },
+    Proven(proof),
+    Reinstated,
+    Prepared,
+    Held,
+    Busy { holder },
+    Sealed { file, measures },
+    Loaded { measures },
+    Activated { measures },
+    ClaimedBack { measures },
+    Released { proof, reason },
+    Asked { until },
+    GuestEnded,
+    Purged,
+    Failed { error, retry },
+    RunnerLost { node },
+    TimedOut,
+    Placed { node, why },
+    HeldWithState { file },
+    PreCopied { measures },
+    Plugged { has, problems },
+    Kept { file, bytes, measures },
+    BroughtBack,
+    NotBroughtBack { error, retry },
+    SealedFor { file, term, measures },
+    Adopted,
+    HeldUnresumed { file },
+});

@@ -1,0 +1,67 @@
+//! Which cluster version is in force here, and which ones the other controllers support.
+//!
+//! Every answer to a Raft call carries its sender's release, so a leader learns them with its heartbeats.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bellwether_core::version;
+use bellwether_encoding::Encoding;
+use bellwether_proto::v1::RaftEnvelope;
+use tokio::time::Instant;
+
+/// What a controller runs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Release {
+    /// Empty for the first release, which does not say.
+    pub name: String,
+    pub max_cluster_version: u32,
+}
+
+impl Release {
+    pub(crate) fn own(max_cluster_version: u32) -> Self {
+        Self { name: env!("CARGO_PKG_VERSION").to_owned(), max_cluster_version }
+    }
+
+    pub(crate) fn reply(&self, payload: Vec<u8>) -> RaftEnvelope {
+        let (release, max_cluster_version) = (self.name.clone(), self.max_cluster_version);
+        RaftEnvelope { payload, release, max_cluster_version }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Versions {
+    /// The highest cluster version that this controller has applied.
+    cluster: AtomicU32,
+    /// With the time at which the answered call was sent.
+    peers: Mutex<BTreeMap<u64, (Instant, Release)>>,
+}
+
+impl Versions {
+    pub fn note_cluster(&self, version: u32) {
+        self.cluster.fetch_max(version, Ordering::Relaxed);
+    }
+
+    /// What to write and send. Just after a start this lags behind the log, which does no harm: both encodings are read.
+    pub fn encoding(&self) -> Encoding {
+        Encoding::of_version(self.cluster.load(Ordering::Relaxed))
+    }
+
+    pub fn note_peer(&self, id: u64, asked_at: Instant, answer: &RaftEnvelope) {
+        let max_cluster_version = answer.max_cluster_version.max(version::FIRST);
+        let release = Release { name: answer.release.clone(), max_cluster_version };
+        self.lock().insert(id, (asked_at, release));
+    }
+
+    /// The peers that have answered a call which was sent at `since` or later; with `None`, all that ever have.
+    pub fn peers(&self, since: Option<Instant>) -> BTreeMap<u64, Release> {
+        let peers = self.lock();
+        let fresh = peers.iter().filter(|(_, (at, _))| Some(*at) >= since);
+        fresh.map(|(id, (_, release))| (*id, release.clone())).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, Release)>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

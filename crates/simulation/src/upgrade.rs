@@ -1,0 +1,72 @@
+//! Upgrades and rollbacks of hosts, and what the cluster must make of them.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bellwether_core::version::{self, Support};
+use bellwether_types::capability::STATE_DISK_FILES;
+
+use crate::kernel::{HostId, MS};
+use crate::net::Address;
+use crate::raft::Applied;
+use crate::world::{Shared, World};
+use crate::{controller, faults};
+
+/// A host gets another release, and its controller is restarted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Install {
+    pub at_ms: u64,
+    pub host: u64,
+    /// The highest cluster version that the release supports.
+    pub version: u32,
+}
+
+pub fn plan(world: &Shared) {
+    for install in world.cluster.installs.iter().copied() {
+        let there = Rc::clone(world);
+        world.kernel.at(world.opened_at.get() + install.at_ms * MS, move |_| {
+            let Install { host, version, .. } = install;
+            there.say("admin", format!("n{host} gets a release of cluster version {version}"));
+            there.installed.borrow_mut().insert(host, version);
+            controller::kill(&there, host);
+            faults::start_controller(&there, host);
+        });
+    }
+}
+
+impl World {
+    fn installed_on(&self, host: u64) -> u32 {
+        self.installed.borrow().get(&host).copied().unwrap_or(version::FIRST)
+    }
+
+    /// What the controllers that a leader reaches now would tell it.
+    pub fn support(&self, leader: u64) -> Support {
+        let answers = |id: &u64| self.net.hears(HostId(leader), Address::Controller(*id));
+        (1..=self.cluster.controllers)
+            .filter(answers)
+            .map(|id| (id, self.installed_on(id)))
+            .collect()
+    }
+
+    pub fn capabilities_of(&self, host: u64) -> BTreeSet<String> {
+        let is_new = self.installed_on(host) > version::FIRST;
+        is_new.then(|| STATE_DISK_FILES.to_owned()).into_iter().collect()
+    }
+
+    /// No controller may be left with a log that it cannot read.
+    pub fn check_version(&self, applied: &Applied<'_>) {
+        let command = applied.entry.command.as_ref();
+        let needed = command.map_or(version::FIRST, |it| it.change.min_version());
+        let version = applied.after.version;
+        let too_old = (1..=self.cluster.controllers).find(|id| self.installed_on(*id) < version);
+        let mut oracle = self.oracle.borrow_mut();
+        if let Some(id) = too_old {
+            oracle.fail(format!(
+                "2: the cluster has version {version}, which c{id} does not support"
+            ));
+        }
+        if needed > version {
+            oracle.fail(format!("2: a command of version {needed} was committed at {version}"));
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! Helpers that the tests of several crates share.
+#![forbid(unsafe_code)]
+#![allow(clippy::unwrap_used, reason = "a failure here fails the test")]
+
+pub mod loader;
+pub mod memory;
+pub mod own_network;
