@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::devices::ports::{Pipe, TooLong};
-use crate::locks::fresh_nonce;
+use crate::nonce::fresh_nonce;
 
 /// An agent that lives answers within milliseconds.
 const SYNC_MAX: Duration = Duration::from_secs(1);

@@ -34,6 +34,7 @@ pub mod layout;
 pub mod lease;
 pub mod locks;
 pub mod machine;
+pub mod nonce;
 pub mod periodic;
 pub mod precopy;
 pub mod selftest;

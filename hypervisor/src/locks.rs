@@ -244,11 +244,6 @@ pub fn host_boot_id() -> BootId {
     text.parse().unwrap_or_else(|_| BootId::from_uuid(Uuid::nil()))
 }
 
-/// A number that no other start command has.
-pub fn fresh_nonce() -> u64 {
-    Uuid::new_v4().as_u64_pair().0
-}
-
 /// Repeats a bounded wait until the deadline, so that a stop is noticed in between.
 fn in_slices<T>(
     deadline: Instant,

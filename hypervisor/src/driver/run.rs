@@ -18,8 +18,9 @@ use crate::devices::block::Caching;
 use crate::gate::{Gate, Hold};
 use crate::lease::{Arbiter, LeaseGuard};
 use crate::lifecycle::{Phase, Verb};
-use crate::locks::{Claimant, Host, Locks, fresh_nonce};
+use crate::locks::{Claimant, Host, Locks};
 use crate::machine::{Machine, Parts, with_names};
+use crate::nonce::fresh_nonce;
 use crate::snapshot::LoadOptions;
 use crate::vcpus::EndSink;
 
