@@ -117,6 +117,8 @@ pub enum Subject {
     Cluster,
     Node(String),
     Vm(String),
+    /// A VM that is being created.
+    NewVm(String),
     Task(u64),
 }
 
@@ -141,12 +143,12 @@ pub const fn exit_of(code: Code) -> Exit {
 
 fn remedy(code: Code, subject: &Subject) -> Option<String> {
     let text = match (code, subject) {
-        (Code::NotFound, Subject::Vm(_)) => {
+        (Code::NotFound, Subject::Vm(_) | Subject::NewVm(_)) => {
             "`bell vm list` and `bell node list` show what there is".into()
         }
         (Code::NotFound, Subject::Node(_)) => "`bell node list` shows the nodes".into(),
         (Code::NotFound, Subject::Task(_)) => "`bell task list --all` shows the tasks".into(),
-        (Code::AlreadyExists, Subject::Vm(name)) => {
+        (Code::AlreadyExists, Subject::Vm(name) | Subject::NewVm(name)) => {
             format!("give another name, or look at the one that exists with `bell vm show {name}`")
         }
         (Code::FailedPrecondition, Subject::Vm(name)) => {

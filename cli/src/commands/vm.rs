@@ -246,8 +246,10 @@ async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Failure>
         arbiter: draft.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
     };
     let name = draft.spec.name;
-    let reply =
-        act(&cluster, "create", &name, request, async |mut c, r| c.create_vm(r).await).await?;
+    let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
+    let reply = cluster
+        .act(&what, &subject, async |mut client| client.create_vm(request.clone()).await)
+        .await?;
     finish(session, &cluster, reply).await
 }
 
