@@ -84,6 +84,13 @@ pub fn tests_with_vms() -> Result<()> {
     }
 }
 
+pub fn all_scenarios() -> Result<()> {
+    match status_of(&["run", "--all"])? {
+        0 => Ok(()),
+        _ => bail!("a scenario of the lab failed; it is named above"),
+    }
+}
+
 /// What the tests have built: another build would take longer than all that follows.
 const AS_TESTED: [&str; 2] = ["--profile", "dev"];
 
@@ -107,6 +114,11 @@ pub fn standard_set() -> Result<()> {
 
 /// Carries a command out; returns the exit status.
 fn status_of(arguments: &[&str]) -> Result<i32> {
+    status_with(arguments, None)
+}
+
+/// The same on hosts that begin with the programs in `released`.
+pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     let (profile, arguments) = match arguments {
         ["--profile", name, rest @ ..] => {
             let known = Profile::parse(name);
@@ -132,7 +144,7 @@ fn status_of(arguments: &[&str]) -> Result<i32> {
         true => {
             setup::ensure_lab_packages()?;
             let image = ensure_image(&place)?;
-            make_layer(&place, profile)?;
+            make_layer(&place, profile, released)?;
             if arguments == ["image"] {
                 println!("{}", image.display());
                 return Ok(0);
@@ -206,11 +218,13 @@ fn recipe() -> Result<u64> {
 }
 
 /// Our packages, the test guest and the lab's own program for hosts, over Debian's.
-fn make_layer(place: &Path, profile: Profile) -> Result<()> {
+fn make_layer(place: &Path, profile: Profile, released: Option<&Path>) -> Result<()> {
     let packages = package::make_for_lab(profile)?;
     build_lab(profile)?;
     build_guest()?;
     let guest = root().join("tests/guest/target/release/bellwether-guest");
     let agent = profile.directory().join("bellwether-lab-agent");
-    run(Command::new(root().join(RECIPE).join("layer.sh")).args([place, &packages, &agent, &guest]))
+    run(Command::new(root().join(RECIPE).join("layer.sh"))
+        .args([place, &packages, &agent, &guest])
+        .args(released))
 }

@@ -21,6 +21,7 @@ mod source;
 mod test_disk;
 #[cfg(test)]
 mod tried_by;
+mod upgrade;
 mod verify;
 
 use std::process::ExitCode;
@@ -43,6 +44,7 @@ Commands:
   mutate-sim  Break the product on purpose: the simulator must notice
   lab         A cluster of real hosts under emulation: power cuts, frozen hosts, pulled cables
   linux-guest Debian's kernel under our VMM, on a host with a standard KVM
+  upgrade-test Upgrade a cluster of the released commit, one process at a time
   package     Make the Debian packages that users install
   check-deps  Check which crate may use what, and where unsafe code may be
   setup       Install what is missing on this machine
@@ -78,6 +80,7 @@ fn run(arguments: &[String]) -> Result<()> {
         "check-deps" => check_deps::run(&rest),
         "lab" => lab::run_command(&rest),
         "linux-guest" => linux::run_command(&rest),
+        "upgrade-test" => upgrade::run_command(&rest),
         "package" => package::run_command(&rest),
         "setup" => setup::run(&rest),
         "help" | "-h" | "--help" => {

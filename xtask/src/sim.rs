@@ -49,11 +49,10 @@ fn openraft(arguments: &[&str]) -> Result<()> {
     run(command.env("BELLWETHER_CHAOS_SEED", seed.to_string()))
 }
 
-/// What CI runs: the scenario files, and seeds, which are checked to replay bit for bit, in under
-/// five minutes.
-pub fn standard_set() -> Result<()> {
+/// The scenario files, and so many seeds.
+pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     sim(&["--golden"])?;
-    sim(&["--seeds", "2000"])
+    sim(&["--seeds", &seeds.to_string()])
 }
 
 /// Builds the simulator and runs it with what was given; it explains itself.

@@ -7,12 +7,12 @@ use std::{fs, thread};
 use anyhow::{Context, Result, bail};
 
 use crate::command::{cargo, guest_cargo, is_installed, options, root, run};
-use crate::{check_deps, cluster, lab, prerequisites, setup, sim};
+use crate::{check_deps, cluster, lab, linux, prerequisites, setup, sim, upgrade};
 
 const TEST_HELP: &str = "\
 Set up, build, and run all tests.
 
-Usage: cargo xtask test [--full]
+Usage: cargo xtask test [--quick | --full]
 
 Unit and property tests of all crates, the test guest's own, clusters of real processes on
 /dev/kvm, 2000 seeds of the simulator, and the lab's standard scenarios on hosts under emulation.
@@ -22,8 +22,10 @@ A test that needs something which this machine lacks, such as loop devices, is l
 Without /dev/kvm only the lab's scenarios run VMs, and the clusters of processes are not run.
 
 Options:
-  --full  Without /dev/kvm, also run the other tests that start VMs, on an emulated host that has
-          one. That adds half an hour or more";
+  --quick  Leave out the lab and the 2000 seeds
+  --full   Add what is too slow for CI, which takes hours: 20,000 seeds, all lab scenarios, Linux
+           guests, the upgrade test and the torture. Without /dev/kvm the torture is skipped, and
+           the tests that start VMs run on an emulated host";
 
 const VERIFY_HELP: &str = "\
 What CI runs, read-only: formatting, lints, dependency rules, licences, then all tests.
@@ -33,12 +35,25 @@ Usage: cargo xtask verify [--static]
 Options:
   --static  Leave the tests out";
 
+#[derive(Clone, Copy)]
+enum Extent {
+    Quick,
+    Standard,
+    Full,
+}
+
 pub fn test(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &["--full"], TEST_HELP)? {
+    if !options(arguments, &["--quick", "--full"], TEST_HELP)? {
         return Ok(());
     }
+    let extent = match arguments {
+        [] => Extent::Standard,
+        ["--quick"] => Extent::Quick,
+        ["--full"] => Extent::Full,
+        _ => bail!("give either --quick or --full"),
+    };
     setup::ensure_test_packages()?;
-    run_tests(arguments.contains(&"--full"))
+    run_tests(extent)
 }
 
 pub fn verify(arguments: &[&str]) -> Result<()> {
@@ -53,7 +68,7 @@ pub fn verify(arguments: &[&str]) -> Result<()> {
     if arguments.contains(&"--static") {
         return Ok(());
     }
-    run_tests(false)
+    run_tests(Extent::Standard)
 }
 
 fn check_statically() -> Result<()> {
@@ -61,7 +76,15 @@ fn check_statically() -> Result<()> {
     run(&mut guest_cargo(&["fmt", "--all", "--check"]))?;
     check_deps::run(&[])?;
     run(&mut cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))?;
-    run(&mut guest_cargo(&["clippy", "--workspace", "--release", "--", "-D", "warnings"]))?;
+    run(&mut guest_cargo(&[
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--release",
+        "--",
+        "-D",
+        "warnings",
+    ]))?;
     match is_installed("cargo-deny") {
         true => run(&mut cargo(&["deny", "check"])),
         false => {
@@ -73,7 +96,7 @@ fn check_statically() -> Result<()> {
     }
 }
 
-fn run_tests(is_full: bool) -> Result<()> {
+fn run_tests(extent: Extent) -> Result<()> {
     let started = Instant::now();
     let kvm = setup::check_kvm();
     if let Err(error) = &kvm {
@@ -100,16 +123,34 @@ fn run_tests(is_full: bool) -> Result<()> {
         let names = runnable.iter().map(String::as_str);
         run_with(kvm.is_ok(), &["--ignored"].into_iter().chain(names).collect::<Vec<_>>())?;
     }
-    if kvm.is_err() && is_full {
-        lab::tests_with_vms()?;
+    match extent {
+        Extent::Quick => {}
+        Extent::Standard => run_standard_suites()?,
+        Extent::Full => run_slow_suites(kvm.is_ok())?,
     }
-    sim::standard_set()?;
-    let lab = Instant::now();
-    lab::standard_set()?;
-    eprintln!("lab: {} s", lab.elapsed().as_secs());
     let which = if kvm.is_ok() { "all tests" } else { "the tests that were run" };
     eprintln!("{which} passed in {} s, the build included", started.elapsed().as_secs());
     Ok(())
+}
+
+fn run_standard_suites() -> Result<()> {
+    sim::seeds_and_scenarios(2_000)?;
+    let started = Instant::now();
+    lab::standard_set()?;
+    eprintln!("lab: {} s", started.elapsed().as_secs());
+    Ok(())
+}
+
+fn run_slow_suites(has_kvm: bool) -> Result<()> {
+    sim::seeds_and_scenarios(20_000)?;
+    lab::all_scenarios()?;
+    upgrade::test()?;
+    linux::run_command(&[])?;
+    if has_kvm {
+        return cluster::torture(&["migrate"]);
+    }
+    eprintln!("SKIPPED the torture: it needs /dev/kvm");
+    lab::tests_with_vms()
 }
 
 /// Of `xtask/nextest.toml`: leaves out what needs a KVM.

@@ -2,9 +2,10 @@
 # Makes the layer that lies over Debian on a lab host: our packages, as users install them, and the
 # lab's own files.
 #
-#   layer.sh OUT PACKAGES AGENT GUEST    ->  OUT/layer.ext4
+#   layer.sh OUT PACKAGES AGENT GUEST [RELEASED]    ->  OUT/layer.ext4
 #
 # PACKAGES: directory with our .deb files; AGENT: the lab's agent; GUEST: the test guest.
+# RELEASED: directory with the programs of the released commit, for the upgrade test.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 out=$(readlink -f "$1") packages=$(readlink -f "$2") agent=$(readlink -f "$3") guest=$(readlink -f "$4")
@@ -38,6 +39,12 @@ install -m 755 "$agent" "$tree/usr/lib/lab/agent"
 install -D -m 644 "$guest" "$tree/usr/share/lab/guest.elf"
 # Our packages depend on it; guests without a kernel boot through it.
 install -D -m 644 /usr/share/seabios/bios-256k.bin "$tree/usr/share/seabios/bios-256k.bin"
+if [ -n "${5:-}" ]; then
+    releases=$tree/usr/lib/lab/releases
+    mkdir -p "$releases/current"
+    cp -r "$5" "$releases/released"
+    ln "$tree"/usr/bin/bell* "$releases/current"
+fi
 mke2fs -q -t ext4 -O ^has_journal,^metadata_csum -m 0 -U 6b5f2c1e-0000-4000-8000-000000000003 \
     -E hash_seed=6b5f2c1e-0000-4000-8000-000000000004,root_owner=0:0 -d "$tree" \
     "$work/layer.ext4" "$(($(du -sm "$tree" | cut -f1) * 12 / 10 + 8))M" >/dev/null

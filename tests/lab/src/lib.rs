@@ -24,6 +24,7 @@ pub mod lab;
 pub mod machine;
 pub mod monitor;
 pub mod programs;
+pub mod releases;
 pub mod scenario;
 pub mod shell;
 pub mod supply;

@@ -14,7 +14,7 @@ use bellwether_lab::lab::{Lab, Plan};
 use bellwether_lab::machine::Image;
 use bellwether_lab::programs::{Program, TestHost};
 use bellwether_lab::scenario::{Library, Report, Runner, Scenario, Step};
-use bellwether_lab::{cluster, debian, shell, visitor};
+use bellwether_lab::{cluster, debian, releases, shell, visitor};
 use clap::{Args, Parser, Subcommand};
 
 #[derive(Parser)]
@@ -200,6 +200,7 @@ fn up(arguments: &Arguments, nodes: u8, with_debian: bool) -> Result<Lab> {
         lab.await_boot(&host)?;
     }
     say(&lab, &format!("{} hosts are up", lab.hosts().len()));
+    releases::begin_with_released(&lab)?;
     cluster::form(&mut lab)?;
     say(&lab, "the cluster is formed");
     Ok(lab)

@@ -1,6 +1,7 @@
 //! Scenarios: what is done to a cluster, and what must hold. docs/lab.md describes the format.
 
 mod debian;
+mod expect;
 mod library;
 mod parse;
 mod run;

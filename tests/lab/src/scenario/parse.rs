@@ -28,6 +28,8 @@ pub struct Line {
 pub enum Step {
     Vm { vm: String, node: Option<String>, form: VmForm },
     DebianVm { vm: String },
+    Install { release: String, daemon: String, host: String },
+    Bell { words: Vec<String>, refusal: Option<String> },
     Let { name: String, value: Value },
     PowerOff { host: String },
     PowerOn { host: String },
@@ -103,6 +105,11 @@ pub enum Value {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Expectation {
+    ClusterVersion(u64),
+    Capability {
+        node: String,
+        name: String,
+    },
     Runs {
         vm: String,
         on: Option<String>,
@@ -261,6 +268,14 @@ impl Step {
                 Self::Start { program: program(name)?, host: host(target) }
             }
             ["clock", target, jump] => Self::Clock { host: host(target), seconds: jump_s(jump)? },
+            [
+                "install",
+                release @ ("released" | "current"),
+                daemon @ ("controller" | "agent"),
+                "on",
+                target,
+            ] => Self::Install { release: host(release), daemon: host(daemon), host: host(target) },
+            ["bell", rest @ ..] => Self::bell(rest),
             ["fill", "storage"] => Self::FillStorage,
             ["free", "storage"] => Self::FreeStorage,
             ["restart", "nfs"] => Self::RestartNfs,
@@ -291,6 +306,13 @@ impl Step {
 
     fn vm(vm: &str, node: Option<String>, form: VmForm) -> Self {
         Self::Vm { vm: vm.to_owned(), node, form }
+    }
+
+    fn bell(words: &[&str]) -> Self {
+        let end = words.windows(2).position(|pair| pair == ["fails", "with"]);
+        let refusal = end.map(|end| words[end + 2..].join(" "));
+        let words = words[..end.unwrap_or(words.len())].iter().map(|&word| word.to_owned());
+        Self::Bell { words: words.collect(), refusal }
     }
 
     fn cut(name: &str, host: &str, direction: Direction) -> Result<Self> {
@@ -377,6 +399,10 @@ impl Expectation {
             ["storage", "takes", node] => Self::StorageTakes { node: owned(node), takes: true },
             ["storage", "refuses", node] => Self::StorageTakes { node: owned(node), takes: false },
             ["event", text @ ..] if !text.is_empty() => Self::Event { text: text.join(" ") },
+            ["cluster", "version", number] => Self::ClusterVersion(number.parse()?),
+            ["node", node, "can", name] => {
+                Self::Capability { node: (*node).to_owned(), name: (*name).to_owned() }
+            }
             ["leader"] => Self::Leader,
             _ => bail!("there is no such expectation; docs/lab.md lists them"),
         })

@@ -255,6 +255,7 @@ impl Step {
             self,
             Self::Vm { .. }
                 | Self::DebianVm { .. }
+                | Self::Bell { .. }
                 | Self::Let { .. }
                 | Self::Wait { .. }
                 | Self::Expect { .. }

@@ -1,0 +1,236 @@
+//! What each expectation checks.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value as Json;
+
+use super::Runner;
+use super::parse::Expectation;
+use super::run::OwnVm;
+use super::verbs::{COMMAND, REVOKE};
+use crate::cluster::{self, retry};
+use crate::lab::{Lab, STORAGE};
+use crate::releases;
+
+/// A guest whose ticks come every 200 ms is silent after so long; hosts that share a processor
+/// stand still for a second now and then.
+const SILENCE: Duration = Duration::from_secs(8);
+
+impl Runner<'_> {
+    pub(super) fn await_tick(&mut self, vm: &str, limit: Duration) -> Result<()> {
+        let since = self.lab.timeline.now();
+        let own = self.vms.get(vm).with_context(|| format!("this scenario has no VM {vm}"))?;
+        let ticks = self.lab.watch.wait(&own.id, limit, |vm| vm.last_tick() > Some(since));
+        ensure!(ticks, "VM {vm} printed nothing for {} s", limit.as_secs());
+        Ok(())
+    }
+
+    /// Waits until no task works on a VM any more.
+    pub(super) fn settled(&mut self, vm: &str, within: Duration) -> Result<()> {
+        let timeline = self.lab.timeline.clone();
+        retry(&timeline, "the end of its task", within, || {
+            Ok((cluster::vm(self.lab, vm)?["task"] == 0).then_some(()))
+        })
+    }
+
+    pub(super) fn expect(&mut self, what: &Expectation, within: Duration) -> Result<()> {
+        let timeline = self.lab.timeline.clone();
+        let until = |what: &str, lab: &mut Lab, is_so: &mut dyn FnMut(&mut Lab) -> Result<bool>| {
+            retry(&timeline, what, within, || Ok(is_so(lab)?.then_some(())))
+        };
+        match what {
+            Expectation::Runs { vm, on, not_on } => {
+                self.runs(vm, on.as_deref(), not_on.as_deref(), within)
+            }
+            Expectation::State { vm, state } => until("that state", self.lab, &mut |lab| {
+                has(&cluster::vm(lab, vm)?, "state", state)
+            }),
+            Expectation::ClusterVersion(version) => {
+                releases::await_version(self.lab, *version, within)
+            }
+            Expectation::Capability { node, name } => {
+                releases::await_capability(self.lab, &self.name(node)?, name, within)
+            }
+            Expectation::Settled { vm } => self.settled(vm, within),
+            Expectation::Busy { vm } => {
+                until("a task", self.lab, &mut |lab| Ok(cluster::vm(lab, vm)?["task"] != 0))
+            }
+            Expectation::NodeState { node, state } => {
+                let node = self.name(node)?;
+                until("that state", self.lab, &mut |lab| {
+                    let phase = cluster::node_phase(lab, &node)?;
+                    ensure!(phase == *state, "node {node} is {phase}");
+                    Ok(true)
+                })
+            }
+            Expectation::Event { text } => {
+                let after = self.last_event;
+                until("that event", self.lab, &mut |lab| has_event(lab, after, text))
+            }
+            Expectation::Leader => {
+                until("a leader", self.lab, &mut |lab| cluster::leader(lab).map(|_| true))
+            }
+            Expectation::Proof { vm, proof } => until("that proof", self.lab, &mut |lab| {
+                has(&cluster::vm(lab, vm)?, "fence_proof", proof)
+            }),
+            Expectation::Waits { vm, text } => until("that reason", self.lab, &mut |lab| {
+                let pending = cluster::vm(lab, vm)?["pending"].as_str().unwrap_or("").to_owned();
+                ensure!(pending.contains(text), "the reason is `{pending}`");
+                Ok(true)
+            }),
+            Expectation::Yields { node, proof, yields } => {
+                let node = self.name(node)?;
+                until("that promise", self.lab, &mut |lab| {
+                    let found = cluster::proof_outlook(lab, &node, proof)?;
+                    ensure!(found["after_ms"].is_u64() == *yields, "it says {found}");
+                    Ok(true)
+                })
+            }
+            Expectation::WatchdogFired { host, before } => {
+                self.watchdog_fired(&self.name(host)?, before.as_deref(), within)
+            }
+            Expectation::WatchdogQuiet { host } => {
+                let (host, since) = (self.name(host)?, self.first_fault);
+                let fired = self.lab.watchdog_fired(&host)?;
+                let count = fired.iter().filter(|at| Some(**at) > since).count();
+                ensure!(count == 0, "the watchdog of {host} has fired");
+                Ok(())
+            }
+            Expectation::Ticks { vm } => self.await_tick(vm, within),
+            Expectation::KeepsTicking { vm } => self.keeps_ticking(vm, within),
+            Expectation::Silent { vm, host } => self.silent(vm, &self.name(host)?, within),
+            Expectation::NeverRebooted { vm } => self.never_rebooted(vm),
+            Expectation::KeepsConnection { vm } => self.keeps_connection(vm, within),
+            Expectation::RecoveredRecords { vm } => self.recovered_records(vm, within),
+            Expectation::Intact { vm } => self.intact(vm),
+            Expectation::StorageTakes { node, takes } => {
+                let address = cluster::storage_address(&self.name(node)?);
+                until("the storage to say so", self.lab, &mut |lab| {
+                    let said = lab.exec(STORAGE, &[REVOKE, "-s", &address], "", COMMAND)?;
+                    ensure!((said.code == 0) == *takes, "it says: {}", said.stdout.trim());
+                    Ok(true)
+                })
+            }
+            Expectation::LunTakes { vm, host } => {
+                let host = self.name(host)?;
+                until("the LUN to take that host's writes", self.lab, &mut |lab| {
+                    cluster::on_lun(lab, "takes", vm, &host).map(|()| true)
+                })
+            }
+            Expectation::ShutOut { vm, host } => {
+                let host = self.name(host)?;
+                until("the device to refuse that host", self.lab, &mut |lab| {
+                    cluster::lun_refuses(lab, vm, &host).map(|()| true)
+                })
+            }
+            Expectation::NoIoErrors { vm } => {
+                let errors = self.lab.watch.vm(&self.own(vm)?.id).io_errors;
+                ensure!(errors == 0, "the guest of {vm} was told of {errors} failed requests");
+                Ok(())
+            }
+        }
+    }
+
+    /// The cluster says so, and the guest ticks.
+    fn runs(
+        &mut self,
+        vm: &str,
+        on: Option<&str>,
+        not_on: Option<&str>,
+        within: Duration,
+    ) -> Result<()> {
+        let timeline = self.lab.timeline.clone();
+        let on = on.map(|node| self.name(node)).transpose()?;
+        let not_on = not_on.map(|node| self.name(node)).transpose()?;
+        let lab = &mut *self.lab;
+        retry(&timeline, "that VM to run there", within, || {
+            let vm = cluster::vm(lab, vm)?;
+            Ok(is_running(&vm, on.as_deref(), not_on.as_deref())?.then_some(()))
+        })?;
+        self.await_tick(vm, within)
+    }
+
+    fn own(&self, vm: &str) -> Result<&OwnVm> {
+        self.vms.get(vm).with_context(|| format!("this scenario has no VM {vm}"))
+    }
+
+    fn watchdog_fired(&mut self, host: &str, before: Option<&str>, within: Duration) -> Result<()> {
+        let (timeline, since) = (self.lab.timeline.clone(), self.first_fault);
+        let what = format!("the watchdog of {host} to fire");
+        let lab = &mut *self.lab;
+        let fired = retry(&timeline, &what, within, || {
+            let fired = lab.watchdog_fired(host)?;
+            Ok(fired.into_iter().find(|at| Some(*at) > since))
+        })?;
+        let Some(vm) = before else { return Ok(()) };
+        let heard = self.lab.watch.vm(&self.own(vm)?.id);
+        let elsewhere = heard.incarnations.iter().filter(|((name, _), _)| name != host);
+        let mut first =
+            elsewhere.filter_map(|(_, it)| it.first_tick.filter(|at| Some(*at) > since));
+        match first.find(|at| *at < fired) {
+            Some(at) => bail!(
+                "VM {vm} ran elsewhere {:.1} s before the watchdog of {host} had fired",
+                (fired - at).as_secs_f64()
+            ),
+            None => Ok(()),
+        }
+    }
+
+    fn keeps_ticking(&mut self, vm: &str, time: Duration) -> Result<()> {
+        let end = self.lab.timeline.now() + time;
+        while self.lab.timeline.now() < end {
+            self.await_tick(vm, SILENCE)?;
+        }
+        Ok(())
+    }
+
+    fn silent(&mut self, vm: &str, host: &str, time: Duration) -> Result<()> {
+        let since = self.lab.timeline.now();
+        let id = self.own(vm)?.id.clone();
+        let ticked = self.lab.watch.wait(&id, time, |vm| vm.last_tick_on(host) > Some(since));
+        ensure!(!ticked, "a guest of VM {vm} ran on {host}");
+        Ok(())
+    }
+
+    fn never_rebooted(&mut self, vm: &str) -> Result<()> {
+        let own = self.own(vm)?;
+        let boots = self.lab.watch.vm(&own.id).boots();
+        ensure!(
+            boots <= own.boots.max(1),
+            "the guest of {vm} booted {} times more",
+            boots - own.boots
+        );
+        Ok(())
+    }
+
+    /// While it runs: the newest record may still be under way, so only older ones are judged.
+    fn intact(&mut self, vm: &str) -> Result<()> {
+        ensure!(!self.is_debian(vm), "only the test guest's disk can be read while it runs");
+        let sectors = cluster::read_journal(self.lab, vm)?;
+        let journal = crate::journal::Journal::judge(&sectors, 0);
+        match journal.faults.first() {
+            None => Ok(()),
+            Some(fault) => bail!("the disk of VM {vm}: {fault}"),
+        }
+    }
+}
+
+fn has(value: &Json, key: &str, expected: &str) -> Result<bool> {
+    let found = value[key].as_str().unwrap_or_default();
+    ensure!(found == expected, "its {key} is {found}: {}", value["reason"]);
+    Ok(true)
+}
+
+fn has_event(lab: &mut Lab, after: u64, text: &str) -> Result<bool> {
+    let events = cluster::events(lab, after)?;
+    let mut texts = events.iter().filter_map(|event| event["text"].as_str());
+    Ok(texts.any(|found| found.contains(text)))
+}
+
+fn is_running(vm: &Json, on: Option<&str>, not_on: Option<&str>) -> Result<bool> {
+    let (state, node) = (&vm["state"], vm["node"].as_str().unwrap_or_default());
+    let there = on.is_none_or(|on| node == on) && not_on.is_none_or(|not_on| node != not_on);
+    ensure!(state == "running" && there, "it is {state} on `{node}`; {}", vm["pending"]);
+    Ok(true)
+}

@@ -1,0 +1,91 @@
+//! `cargo xtask upgrade-test`: builds the released commit, and upgrades a cluster of it in the lab.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail};
+
+use crate::command::{Profile, cargo, options, root, run};
+use crate::{lab, sim};
+
+const HELP: &str = "\
+Upgrade a cluster of the released commit, one process at a time.
+
+Usage: cargo xtask upgrade-test [--keep]
+
+Builds the released commit from this repository's history, and forms a three-node cluster of it on
+the lab's emulated hosts, with running, saved and checkpointed VMs. Then it runs
+tests/lab/upgrade.scenario: the controllers are upgraded, one is rolled back midway, the agents
+follow, and VMs migrate from old VMMs to new ones. No guest may reboot, and the released `bell` gives
+all commands. It needs no /dev/kvm.
+
+Options:
+  --keep  Only form the cluster of the released commit, and leave it running for `cargo xtask lab`";
+
+const RELEASED: &str = "9f4eb5a";
+/// Each is built by the package of the same name.
+const PROGRAMS: [&str; 6] = [
+    "bell",
+    "bellwether-agent",
+    "bellwether-controller",
+    "bellwether-fencer",
+    "bellwether-power",
+    "bellwether-vmm",
+];
+
+pub fn run_command(arguments: &[&str]) -> Result<()> {
+    match options(arguments, &["--keep"], HELP)? {
+        false => Ok(()),
+        true if arguments.contains(&"--keep") => in_lab(&["up", "--keep"]),
+        true => test(),
+    }
+}
+
+pub fn test() -> Result<()> {
+    in_lab(&["run", &root().join("tests/lab/upgrade.scenario").to_string_lossy()])
+}
+
+fn in_lab(words: &[&str]) -> Result<()> {
+    match lab::status_with(words, Some(&released_programs()?))? {
+        0 => Ok(()),
+        _ => bail!("the upgrade test failed"),
+    }
+}
+
+/// A directory with the released programs. They are built once.
+fn released_programs() -> Result<PathBuf> {
+    let place = sim::target()?.join(format!("released-{RELEASED}"));
+    let programs = place.join("programs");
+    if !programs.is_dir() {
+        let (source, staged) = (place.join("source"), place.join("staged"));
+        check_out(&source)?;
+        build(&source)?;
+        fs::create_dir_all(&staged)?;
+        for name in PROGRAMS {
+            fs::copy(Profile::Lab.directory().join(name), staged.join(name)).context(name)?;
+        }
+        fs::rename(staged, &programs)?;
+    }
+    Ok(programs)
+}
+
+fn check_out(source: &Path) -> Result<()> {
+    fs::create_dir_all(source).with_context(|| format!("make {}", source.display()))?;
+    let archive = source.with_extension("tar");
+    run(Command::new("git").current_dir(root()).args(["archive", RELEASED, "-o"]).arg(&archive))
+        .context(
+            "this needs the repository's history; in a shallow clone run `git fetch --unshallow`",
+        )?;
+    // With new timestamps, or cargo could take an earlier build of ours for this one.
+    run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(source))
+}
+
+/// In our target directory, so that the dependencies are built once for both commits. Their own crates differ in version.
+fn build(source: &Path) -> Result<()> {
+    let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name(), "--bins"]);
+    // With the lab, as our own build has it: other packages would ask for other features.
+    let packages = PROGRAMS.into_iter().chain(["bellwether-lab"]);
+    build.args(packages.flat_map(|name| ["-p", name]));
+    run(build.current_dir(source).env("CARGO_TARGET_DIR", sim::target()?))
+}
