@@ -92,7 +92,7 @@ pub fn all_scenarios() -> Result<()> {
 }
 
 /// What the tests have built: another build would take longer than all that follows.
-const AS_TESTED: [&str; 2] = ["--profile", "dev"];
+pub const AS_TESTED: [&str; 2] = ["--profile", "dev"];
 
 /// The scenarios of CI. What fails is tried once more, on new hosts: on a machine that does something else
 /// they miss their times now and then. A disk that two have written, or that lost data, is no matter of time.

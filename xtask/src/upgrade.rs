@@ -21,7 +21,8 @@ follow, and VMs migrate from old VMMs to new ones. No guest may reboot, and the 
 all commands. It needs no /dev/kvm.
 
 Options:
-  --keep  Only form the cluster of the released commit, and leave it running for `cargo xtask lab`";
+  --keep  Only form the cluster of the released commit, and leave it running for
+          `cargo xtask lab --profile dev`";
 
 const RELEASED: &str = "9f4eb5a";
 /// Each is built by the package of the same name.
@@ -47,7 +48,8 @@ pub fn test() -> Result<()> {
 }
 
 fn in_lab(words: &[&str]) -> Result<()> {
-    match lab::status_with(words, Some(&released_programs()?))? {
+    let words = [&lab::AS_TESTED[..], words].concat();
+    match lab::status_with(&words, Some(&released_programs()?))? {
         0 => Ok(()),
         _ => bail!("the upgrade test failed"),
     }
@@ -83,7 +85,8 @@ fn check_out(source: &Path) -> Result<()> {
 
 /// In our target directory, so that the dependencies are built once for both commits. Their own crates differ in version.
 fn build(source: &Path) -> Result<()> {
-    let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name(), "--bins"]);
+    let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name()]);
+    build.args(PROGRAMS.into_iter().flat_map(|name| ["--bin", name]));
     // With the lab, as our own build has it: other packages would ask for other features.
     let packages = PROGRAMS.into_iter().chain(["bellwether-lab"]);
     build.args(packages.flat_map(|name| ["-p", name]));

@@ -4,6 +4,7 @@ mod chaos;
 mod cluster;
 mod crash;
 mod gate;
+mod golden;
 mod latency;
 mod versions;
 mod wire;

@@ -1,0 +1,142 @@
+//! The postcard formats that are older than the release: a snapshot and the commands of format 1.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+use bellwether_core::command::{Change, Registration};
+use bellwether_core::task::{Measures, StepEvent, TaskRequest};
+use bellwether_core::{Command, Member, State, TaskKind};
+use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
+use bellwether_types::{
+    Arbiter, BootId, ClusterId, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, TaskId, VmId,
+    VmOptions, VmRules, VmSpec,
+};
+
+const STATE_1: &[u8] = include_bytes!("golden/state-1.bin");
+/// The number of commands, then each in postcard.
+const COMMANDS_1: &[u8] = include_bytes!("golden/commands-1.bin");
+
+/// The commands from which the golden files were made.
+fn commands() -> Vec<Command> {
+    let uuid = |n: u128| uuid::Uuid::from_u128(n);
+    let vm = VmId::from_uuid(uuid(7));
+    let first = Member { id: 1, name: "n1".into(), address: "a".into(), ports: Ports::default() };
+    let id = ClusterId::from_uuid(uuid(1));
+    let role = MemberRole::Agent;
+    let node = NodeId(1);
+    let request = |kind| TaskRequest { vm, kind, node: None, by: "admin".into() };
+    let step = |task, step_no, event| Change::Advance { task: TaskId(task), step_no, event };
+    let changes = [
+        Change::InitCluster { id, name: "c".into(), storage: "/s".into(), first },
+        Change::CreateToken { hash: [3; 32], role, expires_at: u64::MAX },
+        Change::RedeemToken {
+            hash: [3; 32],
+            role,
+            name: "n1".into(),
+            address: "a".into(),
+            ports: Ports::default(),
+        },
+        Change::RegisterNode(Registration {
+            node,
+            name: "n1".into(),
+            boot_id: BootId::from_uuid(uuid(5)),
+            address: "a".into(),
+            agent_port: 1,
+            memory_mib: 4_096,
+            vcpus: 8,
+            version: "0".into(),
+            replaces: None,
+        }),
+        Change::CreateVm {
+            id: vm,
+            spec: VmSpec {
+                name: "web".into(),
+                vcpus: 2,
+                memory_mib: 512,
+                kernel: Some("/k".into()),
+                initrd: None,
+                cmdline: "tick".into(),
+                disks: vec![DiskSpec::raw("/d")],
+                nics: vec![],
+                possible_owners: [node].into(),
+                priority: 3,
+                restart: RestartPolicy::Restart,
+                options: VmOptions::default(),
+            },
+            rules: VmRules::default(),
+            arbiter: Arbiter::Storage,
+        },
+        Change::BeginTask(request(TaskKind::Start)),
+        step(1, 1, StepEvent::Chosen { node }),
+        step(1, 2, StepEvent::Prepared),
+        step(1, 3, StepEvent::Activated { measures: Measures::from([("lock_us".into(), 9)]) }),
+        Change::SetPaused { vm, paused: true },
+        Change::NodeUnknown { node, boot_id: BootId::from_uuid(uuid(5)) },
+        Change::BeginTask(request(TaskKind::Failover)),
+    ];
+    changes.into_iter().zip(1_000..).map(|(change, at)| Command { at, change }).collect()
+}
+
+fn applied(commands: &[Command]) -> State {
+    let mut state = State::default();
+    for command in commands {
+        state.apply(command.clone());
+    }
+    state
+}
+
+fn state_of(bytes: &[u8]) -> Result<State, DecodeError> {
+    decode_state(Encoding::Postcard, bytes)
+}
+
+/// Takes one command from the front of the bytes.
+fn take_command(bytes: &mut &[u8]) -> Command {
+    let read =
+        |length| Some((decode::<pb::Command>(Encoding::Postcard, &bytes[..length]).ok()?, length));
+    let (command, length) = (1..=bytes.len()).find_map(read).unwrap();
+    *bytes = &bytes[length..];
+    Command::from_wire(command).unwrap()
+}
+
+#[test]
+fn commands_of_format_1_are_read_and_still_mean_the_same() {
+    let (count, mut rest) = COMMANDS_1.split_first().unwrap();
+    let read: Vec<Command> = (0..*count).map(|_| take_command(&mut rest)).collect();
+    assert_eq!((&read, rest), (&commands(), &[][..]));
+    let mut state = applied(&read);
+    assert_eq!(state.invariants(), Ok(()));
+    // Format 1 did not count how often a node was lost.
+    state.nodes.values_mut().for_each(|node| node.losses.clear());
+    assert_eq!(state, state_of(STATE_1).unwrap());
+}
+
+/// What formats 2 to 7 lack are the last maps, which are empty here.
+#[test]
+fn earlier_formats_are_the_same_without_the_last_fields() {
+    let mut state = applied(&commands());
+    state.settings.reserve_nodes = 2;
+    for (format, missing) in [(7, 1), (6, 2), (5, 3), (4, 4), (3, 8), (2, 10)] {
+        let (encoding, mut bytes) = encode_state(&state);
+        let rest = bytes.split_off(bytes.len() - missing);
+        assert_eq!((encoding, bytes[0], rest), (Encoding::Postcard, 8, vec![0; missing]));
+        bytes[0] = format;
+        assert_eq!(state_of(&bytes).unwrap(), state, "format {format}");
+    }
+}
+
+#[test]
+fn a_newer_format_is_refused_and_a_cut_one_too() {
+    let mut bytes = STATE_1.to_vec();
+    bytes[0] = 9;
+    assert!(matches!(state_of(&bytes), Err(DecodeError::StateFormat(9))));
+    assert!(state_of(&STATE_1[..STATE_1.len() - 1]).is_err());
+}
+
+/// The types crate publishes this serde form, though replicated data no longer uses it.
+#[test]
+fn a_specification_without_what_is_new_is_written_as_before() {
+    let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec;
+    spec.options.oem_strings = vec!["a".into()];
+    let bytes = postcard::to_stdvec(&spec).unwrap();
+    // The third variant: restart, the common processor, one string.
+    assert!(bytes.ends_with(&[2, 0, 0, 1, 1, b'a']), "{bytes:?}");
+    assert_eq!(postcard::from_bytes::<VmSpec>(&bytes).unwrap(), spec);
+}
