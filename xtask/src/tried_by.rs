@@ -20,7 +20,7 @@ fn what_the_failure_model_names_exists() {
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .collect();
     assert!(names.len() > 80, "the tables cannot be read: {names:?}");
-    let crates = ["controller", "hypervisor", "node-agent", "proto", "tests"];
+    let crates = ["controller", "crates", "hypervisor", "node-agent", "proto", "tests"];
     let mut source = String::new();
     crates.iter().for_each(|name| gather(&root().join(name), &mut source));
     let exists = |name: &str| match (name.strip_prefix("golden/"), name.ends_with(".scenario")) {
