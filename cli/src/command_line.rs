@@ -8,6 +8,7 @@ use crate::args::{Cli, Global};
 
 /// Parses the arguments of this process, or exits with clap's error or help.
 pub fn parse() -> Cli {
+    bellwether_manual::print_if_asked::<Cli>();
     Cli::try_parse().unwrap_or_else(|error| with_excerpts(error).exit())
 }
 

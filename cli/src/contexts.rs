@@ -163,6 +163,15 @@ mod tests {
     }
 
     #[test]
+    fn the_file_of_the_first_release_is_read() {
+        let path =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/9f4eb5a/settings/bell.toml");
+        let all = ContextFile::locate(Some(path.as_ref())).unwrap().load().unwrap();
+        let (name, context) = all.choose(None).unwrap();
+        assert_eq!((name, context.endpoints.len()), ("lab", 2));
+    }
+
+    #[test]
     fn a_change_keeps_what_was_there_and_is_private() {
         let dir = tempfile::tempdir().unwrap();
         let file = ContextFile::locate(Some(&dir.path().join("new/bell.toml"))).unwrap();

@@ -306,7 +306,7 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     assert!(refused.reason.contains("held by"), "{}", refused.reason);
     new.kill();
     let until = Instant::now() + Duration::from_secs(10);
-    while !old.status().await.reason.contains("was succeeded by") {
+    while !old.status().await.reason.starts_with("claim-lost: for good") {
         assert!(Instant::now() < until, "{}", old.status().await.reason);
         tokio::task::yield_now().await;
     }

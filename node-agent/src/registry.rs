@@ -12,9 +12,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 use crate::node::Node;
-use crate::owner::{Body, Command, Message, Owner, Reply, reap, refuse};
+use crate::owner::{self, Body, Command, Message, Owner, Reply, VmHost, reap};
 use crate::runtime_dir::RuntimeError;
 use crate::vmm::LastRelease;
+use crate::wire;
 
 /// Orders that may wait for one VM. A saga gives one at a time; more are repeats.
 const INBOX_MAX: usize = 32;
@@ -85,22 +86,22 @@ impl Registry {
         if let Some(process) = body.process() {
             tracing::warn!(vm_id = %vm, %epoch, pid = process.pid(), why, "ending a VMM");
             let ended = reap(process, Duration::ZERO).await;
-            ended.map_err(|failure| AdoptError::Stuck(failure.status.message().to_owned()))?;
+            ended.map_err(|failure| AdoptError::Stuck(failure.status.message))?;
         }
         Ok(body.home().remove()?)
     }
 
     async fn adopt_one(&self, vm: VmId, durable: Durable, body: Body) {
         let (handle, mut owner, inbox) = self.make(vm, durable);
-        owner.adopt(body).await;
+        owner::adopt(&mut owner, body).await;
         self.lock().insert(vm, handle);
-        tokio::spawn(owner.run(inbox));
+        tokio::spawn(owner::run(owner, inbox));
     }
 
     fn make(&self, vm: VmId, durable: Durable) -> (Handle, Owner, mpsc::Receiver<Message>) {
         let (sender, inbox) = mpsc::channel(INBOX_MAX);
         let (releases, recall) = watch::channel(LastRelease { term: 0, epoch: Epoch(0) });
-        let owner = Owner::new(Arc::clone(&self.node), vm, durable, recall);
+        let owner = Owner::new(VmHost::new(Arc::clone(&self.node), vm, recall), vm, durable);
         (Handle { inbox: sender, releases: Arc::new(releases) }, owner, inbox)
     }
 
@@ -118,7 +119,7 @@ impl Registry {
         let (handle, owner, inbox) = self.make(vm, self.node.runtime.floor(vm)?);
         owners.insert(vm, handle.clone());
         drop(owners);
-        tokio::spawn(owner.run(inbox));
+        tokio::spawn(owner::run(owner, inbox));
         Ok(handle)
     }
 
@@ -183,6 +184,10 @@ impl Registry {
             false => Ok(()),
         }
     }
+}
+
+fn refuse(refusal: Refusal) -> Status {
+    wire::status_out(refusal.into())
 }
 
 fn lost(vm: VmId) -> Status {

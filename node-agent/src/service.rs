@@ -14,11 +14,14 @@ use std::time::Duration;
 use bellwether_agent_core::{Answer, Order};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
+use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_types::{ClusterId, VmSpec};
 use futures::{Stream, StreamExt, stream};
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::owner::{Command, Details, Prepare, Reply, Secret};
+use crate::owner::{Change, Command, Details, Prepare, Reply, Secret};
 use crate::registry::Registry;
 use crate::{inspect, storage, wire};
 
@@ -57,6 +60,27 @@ impl AgentService {
             Reply::Answer(answer) => Ok(answer),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// Has the VM's owner make a call that changes the running machine, and returns the VMM's answer.
+    async fn change<R, T, F>(
+        &self,
+        order: Option<v1::Order>,
+        request: R,
+        call: fn(VmmClient<Channel>, R) -> F,
+    ) -> Result<T, Status>
+    where
+        R: Clone + Send + Sync + 'static,
+        T: Send + 'static,
+        F: Future<Output = Answered<T>> + Send + 'static,
+    {
+        let (answer, mut answered) = mpsc::channel(1);
+        let change = Change::new(move |vmm| {
+            let (calling, answer) = (call(vmm, request.clone()), answer.clone());
+            Box::pin(async move { Ok(calling.await?.map(|it| drop(answer.try_send(it)))) })
+        });
+        let reply = self.order(order, Order::Adjust, Details::Change(change)).await?;
+        answered.try_recv().map_err(|_| unexpected(&reply))
     }
 }
 
@@ -284,20 +308,17 @@ impl Agent for AgentService {
         request: Request<v1::AdjustVmRequest>,
     ) -> Answered<v1::AdjustVmReply> {
         let v1::AdjustVmRequest { order, spec, disk } = request.into_inner();
-        let details = Details::Adjust(Box::new(v1::AdjustRequest { spec, disk }));
-        match self.order(order, Order::Adjust, details).await? {
-            Reply::Answer(Answer::Done) => Ok(Response::new(v1::AdjustVmReply {})),
-            other => Err(unexpected(&other)),
-        }
+        let request = v1::AdjustRequest { spec, disk };
+        self.change(order, request, |mut vmm, it| async move { vmm.adjust(it).await }).await?;
+        Ok(Response::new(v1::AdjustVmReply {}))
     }
 
     async fn plug_vm(&self, request: Request<v1::PlugVmRequest>) -> Answered<v1::PlugReply> {
         let v1::PlugVmRequest { order, wanted } = request.into_inner();
-        let details = Details::Plug(v1::PlugRequest { wanted });
-        match self.order(order, Order::Adjust, details).await? {
-            Reply::Plugged(plugged) => Ok(Response::new(plugged)),
-            other => Err(unexpected(&other)),
-        }
+        let request = v1::PlugRequest { wanted };
+        self.change(order, request, |mut vmm, it| async move { vmm.plug(it).await })
+            .await
+            .map(Response::new)
     }
 
     async fn reopen_vm_disk(
@@ -305,11 +326,9 @@ impl Agent for AgentService {
         request: Request<v1::ReopenVmDiskRequest>,
     ) -> Answered<v1::ReopenVmDiskReply> {
         let v1::ReopenVmDiskRequest { order, path } = request.into_inner();
-        let details = Details::ReopenDisk(v1::ReopenDiskRequest { path });
-        match self.order(order, Order::Adjust, details).await? {
-            Reply::Answer(Answer::Done) => Ok(Response::new(v1::ReopenVmDiskReply {})),
-            other => Err(unexpected(&other)),
-        }
+        let request = v1::ReopenDiskRequest { path };
+        self.change(order, request, |mut vmm, it| async move { vmm.reopen_disk(it).await }).await?;
+        Ok(Response::new(v1::ReopenVmDiskReply {}))
     }
 
     async fn accept_saved_disk(

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::VmmSight;
+use bellwether_agent_steps::{Failure, VmmError};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_client::VmmClient;
 use hyper_util::rt::TokioIo;
@@ -42,6 +43,24 @@ pub enum CallError {
     Lost { what: &'static str, detail: String },
     #[error("connect to the VMM at `{}`: {source}", path.display())]
     Connect { path: PathBuf, source: io::Error },
+}
+
+impl From<CallError> for VmmError {
+    fn from(error: CallError) -> Self {
+        let text = error.to_string();
+        match error {
+            CallError::Refused(status) => Self::Refused(wire::status_in(&status)),
+            CallError::Timeout { .. } | CallError::Released { .. } => Self::NoAnswer(text),
+            CallError::Lost { .. } => Self::Lost(text),
+            CallError::Connect { .. } => Self::Unreachable(text),
+        }
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        VmmError::from(error).into()
+    }
 }
 
 /// The control connection to one VMM.

@@ -3,6 +3,7 @@
 use bellwether_agent_core::{
     ActivateTimings, Observation, Order, SaveTimings, SealedState, Stamped, VmmSight, VmmState,
 };
+use bellwether_agent_steps as steps;
 use bellwether_proto::{ConvertError, v1};
 use bellwether_types::{Arbiter, Balloon, BootId, Epoch, Handover, StateFileRef, VmId};
 
@@ -134,4 +135,12 @@ pub fn observation(vm: VmId, observation: &Observation) -> v1::VmObservation {
         guest_agent: observation.guest_agent,
         balloon: observation.balloon.map(v1::BalloonStatus::from),
     }
+}
+
+pub fn status_in(status: &tonic::Status) -> steps::Status {
+    steps::Status::new(steps::Code::from_number(status.code().into()), status.message())
+}
+
+pub fn status_out(status: steps::Status) -> tonic::Status {
+    tonic::Status::new((status.code as i32).into(), status.message)
 }

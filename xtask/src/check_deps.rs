@@ -6,23 +6,25 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::command::{cargo, options, output};
+use crate::command::{cargo, output};
 use crate::source;
 
-const HELP: &str = "\
-Check which crate may use what, and where unsafe code may be.
-
-Usage: cargo xtask check-deps
-
-- The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
-  bellwether-types) depend only on what their allow-list names, and their source names no file system, network, clock
-  or chance.
-- Controllers and agents meet only in proto; the VMM knows nothing of clusters.
-- Every crate forbids unsafe code but those that must have it.
-- There is one version each of the crates whose types cross crate boundaries.";
+/// Check which crate may use what, and where unsafe code may be.
+///
+/// - The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
+///   bellwether-types, and the two crates of steps) depend only on what their allow-list names, and their source names no file system, network, clock
+///   or chance.
+/// - Controllers and agents meet only in proto; the VMM knows nothing of clusters.
+/// - Every crate forbids unsafe code but those that must have it.
+/// - There is one version each of the crates whose types cross crate boundaries.
+#[derive(clap::Args)]
+#[command(verbatim_doc_comment)]
+pub struct Args {}
 
 /// The pure crates, and all that they may depend upon.
-const PURE: [(&str, &[&str]); 5] = [
+const PURE: [(&str, &[&str]); 7] = [
+    ("bellwether-controller-steps", &["bellwether-core", "bellwether-types", "futures", "tracing"]),
+    ("bellwether-agent-steps", &["bellwether-agent-core", "bellwether-types", "tracing"]),
     ("bellwether-types", &["serde", "thiserror", "uuid"]),
     ("bellwether-core", &["bellwether-types", "bellwether-converge", "serde", "thiserror"]),
     ("bellwether-agent-core", &["bellwether-types", "serde", "thiserror"]),
@@ -88,10 +90,7 @@ const MAY_BE_UNSAFE: [&str; 6] = [
 /// Their types go from crate to crate, so that two versions would not fit together.
 const ONE_VERSION: [&str; 6] = ["vm-memory", "kvm-bindings", "tonic", "prost", "rustls", "zstd"];
 
-pub fn run(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &[], HELP)? {
-        return Ok(());
-    }
+pub fn run() -> Result<()> {
     let text = output(&mut cargo(&["metadata", "--format-version", "1", "--locked"]))?;
     let metadata: Value = serde_json::from_str(&text).context("read cargo's metadata")?;
     let workspace = Workspace::read(&metadata)?;

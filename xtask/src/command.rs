@@ -1,4 +1,4 @@
-//! Running other programs, and reading this one's options.
+//! Running other programs.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ pub fn target_dir(debug: bool) -> PathBuf {
 pub enum Profile {
     Release,
     Dev,
-    /// Quicker to make than a release, quicker to run than a debug build.
+    /// Quicker to make than a release, quicker to run than a debug build; with assertions and failpoints.
     Lab,
 }
 
@@ -119,22 +119,12 @@ pub fn find(program: &str) -> Option<PathBuf> {
     places.map(|directory| directory.join(program)).find(|file| file.is_file())
 }
 
-/// Shows the help if it is asked for, and refuses options that are not known.
-pub fn options(arguments: &[&str], known: &[&str], help: &str) -> Result<bool> {
-    if arguments.iter().any(|argument| matches!(*argument, "-h" | "--help")) {
-        println!("{help}");
-        return Ok(false);
-    }
-    match arguments.iter().find(|argument| !known.contains(argument)) {
-        None => Ok(true),
-        Some(unknown) => bail!("unknown option `{unknown}`\n\n{help}"),
-    }
-}
-
-/// The same for a program that looks at the values of its options by itself.
-pub fn options_with_values(arguments: &[&str], known: &[&str], help: &str) -> Result<bool> {
-    let is_option = |word: &&&str| word.starts_with('-');
-    options(&arguments.iter().filter(is_option).copied().collect::<Vec<_>>(), known, help)
+/// The options that were given, as arguments for another program.
+pub fn forwarded(flags: &[(&str, bool)], options: &[(&str, &Option<String>)]) -> Vec<String> {
+    let flags = flags.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| format!("--{name}"));
+    let options =
+        options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)));
+    flags.chain(options).collect()
 }
 
 #[cfg(test)]
@@ -142,11 +132,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_that_are_not_known_are_refused() {
-        assert!(options(&["--json"], &["--json"], "help").unwrap());
-        let refused = options(&["--jsn"], &["--json"], "the help").unwrap_err().to_string();
-        assert!(refused.contains("--jsn") && refused.contains("the help"));
-        assert!(!options(&["--nonsense", "--help"], &[], "help").unwrap());
+    fn only_what_was_given_is_forwarded() {
+        let options = [("sizes", &Some("1,2".into())), ("moves", &None)];
+        assert_eq!(
+            forwarded(&[("json", true), ("quick", false)], &options),
+            ["--json", "--sizes=1,2"]
+        );
     }
 
     #[test]

@@ -17,39 +17,43 @@ use anyhow::{Context, Result, bail};
 use crate::command::{cargo, root, run, target_dir};
 use crate::{qemu, setup};
 
-const HELP: &str = "\
-Boot Debian's kernel under bellwether-vmm, on a host with a standard KVM: a QEMU machine with
-emulated AMD-V, so that this machine needs no KVM. Each job is one thing that guests do there.
-
-Usage: cargo xtask linux-guest [--release] [JOB…]
-
-Jobs (all of them, if none is given):
-  boot-1, boot-4   bzImage and initrd, 1 or 4 vCPUs: finds its machine, switches off by ACPI
-  boot-pvh         the same with the unpacked vmlinux, through its PVH entry, 2 vCPUs
-  reboot           the guest resets the machine
-  power-button     the guest hears the power button and shuts down
-  restore-1        a guest that checks its memory, registers and clocks is saved and restored, then
-  restore-4        once more with pre-copy; 1 or 4 vCPUs
-  day              a guest lies on the storage for a day, then the host's clock goes back by an hour
-  disk             a guest that works on its disk without a pause is moved twice in the middle of it
-  net              two guests on a bridge and a stream between them, while one and then the other moves
-  hotplug          a disk and a network card come while the guest runs, are moved with it, and go again
-  agent            qemu-guest-agent and the balloon driver answer before and after a move
-  watchdog         a guest that does not reload its watchdog any more is ended; with Debian's other kernel
-  hvc0             the kernel prints on the virtio console, and what is typed there arrives
-  vsock            host and guest reach each other through sockets without a network (socat)
-  ipxe             iPXE boots from a disk through SeaBIOS, is moved at its prompt, and gets an address
-  no-bridge        a network card without its bridge is refused
-  disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is moved there with
-                   pre-copy, lets somebody log in, and shuts down
-
-Options:
-  --release  With the release build of the VMM: longer to build, quicker in the host
-
-It takes some minutes, needs 1.5 GiB of memory, and installs packages that are missing
-(qemu-system-x86, busybox-static, lz4, socat, mmdebstrap). The first time it downloads 100 MB from the Debian archive, and
-100 MB more for disk-image; LAB_MIRROR names another mirror. All that was printed is in
-<target>/linux/console.log.";
+/// Boot Debian's kernel under bellwether-vmm, on a host with a standard KVM: a QEMU machine with
+/// emulated AMD-V, so that this machine needs no KVM. Each job is one thing that guests do there.
+///
+/// Jobs (all of them, if none is given):
+///   boot-1, boot-4   bzImage and initrd, 1 or 4 vCPUs: finds its machine, switches off by ACPI
+///   boot-pvh         the same with the unpacked vmlinux, through its PVH entry, 2 vCPUs
+///   reboot           the guest resets the machine
+///   power-button     the guest hears the power button and shuts down
+///   restore-1        a guest that checks its memory, registers and clocks is saved and restored, then
+///   restore-4        once more with pre-copy; 1 or 4 vCPUs
+///   day              a guest lies on the storage for a day, then the host's clock goes back by an hour
+///   disk             a guest that works on its disk without a pause is moved twice in the middle of it
+///   net              two guests on a bridge and a stream between them, while one and then the other moves
+///   hotplug          a disk and a network card come while the guest runs, are moved with it, and go again
+///   agent            qemu-guest-agent and the balloon driver answer before and after a move
+///   watchdog         a guest that does not reload its watchdog any more is ended; with Debian's other kernel
+///   hvc0             the kernel prints on the virtio console, and what is typed there arrives
+///   vsock            host and guest reach each other through sockets without a network (socat)
+///   ipxe             iPXE boots from a disk through SeaBIOS, is moved at its prompt, and gets an address
+///   no-bridge        a network card without its bridge is refused
+///   disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is moved there with
+///                    pre-copy, lets somebody log in, and shuts down
+///
+/// It takes some minutes, needs 1.5 GiB of memory, and installs packages that are missing
+/// (qemu-system-x86, busybox-static, lz4, socat, mmdebstrap). The first time it downloads 100 MB from the Debian archive, and
+/// 100 MB more for disk-image; LAB_MIRROR names another mirror. All that was printed is in
+/// <target>/linux/console.log.
+#[derive(clap::Args, Default)]
+#[command(verbatim_doc_comment)]
+pub struct Args {
+    /// With the release build of the VMM: longer to build, quicker in the host
+    #[arg(long)]
+    release: bool,
+    /// The jobs to run [default: all]
+    #[arg(value_name = "JOB", value_parser = JOBS, hide_possible_values = true)]
+    jobs: Vec<String>,
+}
 
 const JOBS: [&str; 18] = [
     "boot-1",
@@ -75,27 +79,14 @@ const DISK_IMAGE: &str = "disk-image";
 /// Emulation on a busy machine is slow; this only ends what hangs.
 const LONGEST_PER_JOB: Duration = Duration::from_secs(1200);
 
-pub fn run_command(arguments: &[&str]) -> Result<()> {
-    if arguments.iter().any(|argument| matches!(*argument, "-h" | "--help" | "help")) {
-        println!("{HELP}");
-        return Ok(());
-    }
-    let (options, jobs): (Vec<&str>, Vec<&str>) =
-        arguments.iter().partition(|argument| argument.starts_with('-'));
-    let release = match options[..] {
-        [] => false,
-        ["--release"] => true,
-        _ => bail!("unknown options `{}`\n\n{HELP}", options.join(" ")),
-    };
-    if let Some(unknown) = jobs.iter().find(|job| !JOBS.contains(job)) {
-        bail!("there is no job `{unknown}`\n\n{HELP}");
-    }
+pub fn run_command(args: &Args) -> Result<()> {
+    let jobs: Vec<&str> = args.jobs.iter().map(String::as_str).collect();
     let jobs = if jobs.is_empty() { JOBS.to_vec() } else { jobs };
     setup::ensure_linux_packages()?;
     let place = target_dir(true).join("../linux");
     fs::create_dir_all(&place).with_context(|| format!("make {}", place.display()))?;
     let place = place.canonicalize()?;
-    make_image(&place, release)?;
+    make_image(&place, args.release)?;
     if jobs.contains(&DISK_IMAGE) {
         make_disk(&place)?;
     }
@@ -201,8 +192,11 @@ mod tests {
     #[test]
     fn every_job_of_the_help_exists() {
         let jobs = fs::read_to_string(root().join("tests/linux/jobs")).unwrap();
+        let help = <Args as clap::Args>::augment_args(clap::Command::new("it"))
+            .render_long_help()
+            .to_string();
         for job in JOBS {
-            assert!(HELP.contains(job), "{job}");
+            assert!(help.contains(job), "{job}");
             assert!(jobs.contains(&format!("job_{}()", job.replace('-', "_"))), "{job}");
         }
     }

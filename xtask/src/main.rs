@@ -26,67 +26,103 @@ mod verify;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use clap::Parser;
 
-const HELP: &str = "\
-Everything that a person or CI runs.
+/// Everything that a person or CI runs.
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask", after_help = "Each command explains itself with --help.")]
+enum Cli {
+    Demo(cluster::Demo),
+    Test(verify::TestArgs),
+    Verify(verify::VerifyArgs),
+    /// Measurements
+    #[command(subcommand)]
+    Bench(cluster::Bench),
+    Plot(plot::Args),
+    /// Faults at random moments
+    #[command(subcommand)]
+    Torture(cluster::Torture),
+    /// Years of failures on the decision code, under seeds
+    Sim(PassedOn),
+    MutateSim(mutate::Args),
+    /// A cluster of real hosts under emulation: power cuts, frozen hosts, pulled cables
+    Lab(PassedOn),
+    LinuxGuest(linux::Args),
+    UpgradeTest(upgrade::Args),
+    Package(package::Args),
+    CheckDeps(check_deps::Args),
+    Setup(setup::Args),
+}
 
-Usage: cargo xtask <command> [options]
+// The arguments of another program, which checks and explains them itself.
+#[derive(clap::Args)]
+#[command(disable_help_flag = true)]
+struct PassedOn {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<String>,
+}
 
-Commands:
-  demo        Three nodes on this machine run, move and rescue a real VM
-  test        Set up, build, and run all tests
-  verify      What CI runs: formatting, lints, dependency rules, licences, then all tests
-  bench       Measurements: `cargo xtask bench migrate`, `cargo xtask bench scale`
-  plot        Draw what `bench migrate --json` has measured, as SVG
-  torture     Faults at random moments of moves: `cargo xtask torture migrate`
-  sim         Years of failures on the decision code, under seeds
-  mutate-sim  Break the product on purpose: the simulator must notice
-  lab         A cluster of real hosts under emulation: power cuts, frozen hosts, pulled cables
-  linux-guest Debian's kernel under our VMM, on a host with a standard KVM
-  upgrade-test Upgrade a cluster of the released commit, one process at a time
-  package     Make the Debian packages that users install
-  check-deps  Check which crate may use what, and where unsafe code may be
-  setup       Install what is missing on this machine
-
-Each command explains itself with --help.";
+impl PassedOn {
+    fn words(&self) -> Vec<&str> {
+        self.arguments.iter().map(String::as_str).collect()
+    }
+}
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    match run(&arguments) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    match error.downcast_ref::<clap::Error>() {
+        // Not clap's own exit status: a wrong command line ends with 1 here.
+        Some(usage) => ExitCode::from(u8::from(usage.print().is_err() || usage.use_stderr())),
+        None => {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(arguments: &[String]) -> Result<()> {
-    let Some((command, rest)) = arguments.split_first() else {
-        println!("{HELP}");
-        bail!("no command was given");
-    };
-    let rest: Vec<&str> = rest.iter().map(String::as_str).collect();
-    match command.as_str() {
-        "demo" => cluster::demo(&rest),
-        "bench" => cluster::bench(&rest),
-        "plot" => plot::run(&rest),
-        "test" => verify::test(&rest),
-        "verify" => verify::verify(&rest),
-        "torture" => cluster::torture(&rest),
-        "sim" => sim::sim(&rest),
-        "mutate-sim" => mutate::mutate(&rest),
-        "check-deps" => check_deps::run(&rest),
-        "lab" => lab::run_command(&rest),
-        "linux-guest" => linux::run_command(&rest),
-        "upgrade-test" => upgrade::run_command(&rest),
-        "package" => package::run_command(&rest),
-        "setup" => setup::run(&rest),
-        "help" | "-h" | "--help" => {
-            println!("{HELP}");
-            Ok(())
+fn run() -> Result<()> {
+    match &Cli::try_parse()? {
+        Cli::Demo(args) => cluster::demo(args),
+        Cli::Test(args) => verify::test(args),
+        Cli::Verify(args) => verify::verify(args),
+        Cli::Bench(which) => cluster::bench(which),
+        Cli::Plot(args) => plot::run(args),
+        Cli::Torture(cluster::Torture::Migrate(args)) => cluster::torture(args),
+        Cli::Sim(args) => sim::sim(&args.words()),
+        Cli::MutateSim(args) => mutate::mutate(args),
+        Cli::Lab(args) => lab::run_command(&args.words()),
+        Cli::LinuxGuest(args) => linux::run_command(args),
+        Cli::UpgradeTest(args) => upgrade::run_command(args),
+        Cli::Package(args) => package::run_command(args),
+        Cli::CheckDeps(_) => check_deps::run(),
+        Cli::Setup(args) => setup::run(args),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        Cli::try_parse_from(line.split(' '))
+    }
+
+    #[test]
+    fn unknown_and_contradictory_options_are_refused() {
+        assert!(parse("xtask bench migrate --in-use 64 --json").is_ok());
+        for line in ["xtask demo --jsn", "xtask test --quick --full", "xtask linux-guest boot-9"] {
+            assert!(parse(line).is_err_and(|error| error.use_stderr()), "{line}");
         }
-        other => bail!("there is no command `{other}`\n\n{HELP}"),
+    }
+
+    #[test]
+    fn the_lab_gets_its_arguments_as_they_are() {
+        for words in ["--profile dev ssh node1 bell -o json vm list --help", "--help"] {
+            let Ok(Cli::Lab(args)) = parse(&format!("xtask lab {words}")) else {
+                panic!("{words}")
+            };
+            assert_eq!(args.words().join(" "), words);
+        }
     }
 }

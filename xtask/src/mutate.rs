@@ -13,22 +13,27 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use crate::command::{cargo, options, output, root, run};
+use crate::command::{cargo, output, root, run};
 use crate::sim::{PROFILE, PROGRAM, target};
 
-const HELP: &str = "\
-Break the product on purpose, one rule at a time: the simulator must notice each time.
-
-Usage: cargo xtask mutate-sim [--list] [--json] [NAME ...]
-
-Each file in crates/simulation/mutations names a source file, the exact text to find in it, what to
-put there, how many seeds may be needed, and what breaks. The tool fails if a text is not found
-exactly once any more, if a mutation does not compile, or if the simulator does not catch it within
-its seeds. The unchanged tree has to hold for 200 seeds first.
-
-Options:
-  --list  Print the mutations and what each breaks
-  --json  Print the results as one JSON object on standard output";
+/// Break the product on purpose, one rule at a time: the simulator must notice each time.
+///
+/// Each file in crates/simulation/mutations names a source file, the exact text to find in it, what to
+/// put there, how many seeds may be needed, and what breaks. The tool fails if a text is not found
+/// exactly once any more, if a mutation does not compile, or if the simulator does not catch it within
+/// its seeds. The unchanged tree has to hold for 200 seeds first.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Print the mutations and what each breaks
+    #[arg(long)]
+    list: bool,
+    /// Print the result as one JSON object on standard output
+    #[arg(long)]
+    json: bool,
+    /// The mutations to try [default: all]
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+}
 
 /// The unchanged tree must hold for so many; `cargo xtask sim` runs more.
 const SEEDS_UNCHANGED: u64 = 200;
@@ -80,19 +85,14 @@ impl Mutation {
     }
 }
 
-pub fn mutate(arguments: &[&str]) -> Result<()> {
-    let (flags, names): (Vec<&str>, Vec<&str>) =
-        arguments.iter().copied().partition(|argument| argument.starts_with('-'));
-    if !options(&flags, &["--list", "--json"], HELP)? {
-        return Ok(());
-    }
+pub fn mutate(Args { list, json, names }: &Args) -> Result<()> {
     let all = mutations()?;
     if let Some(unknown) = names.iter().find(|name| !all.iter().any(|it| it.name == **name)) {
         bail!("there is no mutation `{unknown}`; see `cargo xtask mutate-sim --list`");
     }
-    let chosen = all.into_iter().filter(|it| names.is_empty() || names.contains(&&*it.name));
+    let chosen = all.into_iter().filter(|it| names.is_empty() || names.contains(&it.name));
     let mut chosen: Vec<Mutation> = chosen.collect();
-    if flags.contains(&"--list") {
+    if *list {
         chosen
             .iter()
             .for_each(|it| println!("{:<34} {:>5} seeds  {}", it.name, it.seeds, it.breaks));
@@ -106,7 +106,7 @@ pub fn mutate(arguments: &[&str]) -> Result<()> {
     chosen.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
     let mut results = hunt(&chosen)?;
     results.sort_by(|one, other| one.name.cmp(&other.name));
-    report(&results, flags.contains(&"--json"))
+    report(&results, *json)
 }
 
 fn read(path: &Path) -> Result<String> {
@@ -225,9 +225,9 @@ impl Scratch {
             cargo(&["build", "--quiet", "--profile", PROFILE, "-p", "bellwether-simulation"]);
         // A mutation may leave something unused.
         build.current_dir(&self.tree).env("CARGO_TARGET_DIR", &self.target);
-        build.env("RUSTFLAGS", "-Awarnings").env("CARGO_PROFILE_SIM_INCREMENTAL", "true");
+        build.env("RUSTFLAGS", "-Awarnings");
         // Most are caught within seconds, so that building takes longer than running.
-        build.env("CARGO_PROFILE_SIM_OPT_LEVEL", "1");
+        build.args(["--config", "profile.lab.package.bellwether-simulation.opt-level=1"]);
         run(&mut build)
     }
 

@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::command::options_with_values;
-
-const HELP: &str = "\
-Draw the outage of a move against the size of memory.
-
-Usage: cargo xtask plot FILE.json... > outage.svg
-
-Each file is an output of `cargo xtask bench migrate --json`; of a cell that several have, the last
-counts. Each dirty fraction is a line through the medians, with whiskers up to the 99th percentile.
-Stop and copy is one line: of each size, the dirty fraction with the shortest outage.";
+/// Draw the outage of a move against the size of memory, as SVG on standard output.
+///
+/// Each file is an output of `cargo xtask bench migrate --json`; of a cell that several have, the last
+/// counts. Each dirty fraction is a line through the medians, with whiskers up to the 99th percentile.
+/// Stop and copy is one line: of each size, the dirty fraction with the shortest outage.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Outputs of `cargo xtask bench migrate --json`
+    #[arg(required = true, value_name = "FILE.json")]
+    files: Vec<String>,
+}
 
 /// The edges of the area in which the lines are, in pixels; the legend is to the right of it.
 const LEFT: f64 = 70.0;
@@ -56,13 +57,9 @@ impl Axis {
     }
 }
 
-pub fn run(arguments: &[&str]) -> Result<()> {
-    if !options_with_values(arguments, &[], HELP)? {
-        return Ok(());
-    }
-    ensure!(!arguments.is_empty(), "no file was given\n\n{HELP}");
+pub fn run(args: &Args) -> Result<()> {
     let mut cells = Cells::default();
-    for path in arguments {
+    for path in &args.files {
         let report = std::fs::read_to_string(path).with_context(|| format!("read {path}"))?;
         cells.add(&report).with_context(|| format!("{path} is no output of `bench migrate`"))?;
     }

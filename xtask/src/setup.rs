@@ -7,27 +7,26 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::apt::{self, Changes};
-use crate::command::{cargo, is_installed, options, run as run_command};
+use crate::command::{cargo, is_installed, run as run_command};
 use crate::qemu;
 
-const HELP: &str = "\
-Install what is missing on this machine.
-
-Usage: cargo xtask setup [--tools]
-
-Installs, only where missing: a C compiler and linker (apt: gcc, libc6-dev), the compiler of ACPI tables,
-firmware, a boot loader and disk images for tests (acpica-tools, seabios, grub-common, grub-pc-bin,
-e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask demo`, `test` and `verify` do this
-themselves.
-
-It prints which packages apt will install or upgrade, and never removes one. Where installing QEMU for
-`lab` or `linux-guest` would remove a package, QEMU is unpacked into <target>/qemu and runs from there.
-Any other conflict is an error that names the packages.
-
-Options:
-  --tools  Also build and install cargo-nextest (runs the tests in parallel) and cargo-deny
-           (licences and advisories). This takes some minutes; without them `test` uses
-           `cargo test`, and `verify` leaves the licences to CI.";
+/// Install what is missing on this machine.
+///
+/// Installs, only where missing: a C compiler and linker (apt: gcc, libc6-dev), the compiler of ACPI tables,
+/// firmware, a boot loader and disk images for tests (acpica-tools, seabios, grub-common, grub-pc-bin,
+/// e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask demo`, `test` and `verify` do this
+/// themselves.
+///
+/// It prints which packages apt will install or upgrade, and never removes one. Where installing QEMU for
+/// `lab` or `linux-guest` would remove a package, QEMU is unpacked into <target>/qemu and runs from there.
+/// Any other conflict is an error that names the packages.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Also build and install cargo-nextest (parallel tests) and cargo-deny (licences and advisories).
+    /// This takes some minutes; without them `test` uses `cargo test`, and `verify` leaves the licences to CI
+    #[arg(long)]
+    tools: bool,
+}
 
 /// A program, and the Debian package that has it.
 const PACKAGES: [(&str, &[&str]); 1] = [("cc", &["gcc", "libc6-dev"])];
@@ -69,13 +68,10 @@ const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
 const COMPONENTS: [(&str, &str); 2] = [("cargo-fmt", "rustfmt"), ("cargo-clippy", "clippy")];
 const TOOLS: [&str; 2] = ["cargo-nextest", "cargo-deny"];
 
-pub fn run(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &["--tools"], HELP)? {
-        return Ok(());
-    }
+pub fn run(args: &Args) -> Result<()> {
     ensure_test_packages()?;
     ensure_components();
-    if arguments.contains(&"--tools") {
+    if args.tools {
         install_tools();
     }
     match check_kvm() {

@@ -3,45 +3,39 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use clap::Parser;
 
-use crate::command::{cargo, options, output, run};
+use crate::command::{Profile, cargo, output, run};
 
-/// The profile in which the simulator is built: optimised, with every check on.
-pub const PROFILE: &str = "sim";
+/// The profile in which the simulator is built.
+pub const PROFILE: &str = Profile::Lab.name();
 /// Its program.
 pub const PROGRAM: &str = "bellwether-simulate";
 
-const OPENRAFT_HELP: &str = "\
-openraft itself on our store and our network, while nearly everything goes wrong.
-
-Usage: cargo xtask sim --openraft [--minutes N] [--seed N]
-
-Controllers in one thread, under a paused clock, on disks in memory that lose what was not flushed.
-Each seed is a minute of virtual time; every acknowledged write has to be there, every read and
-write has to fit into the one order that the log is. openraft draws its election timeouts itself, so
-that a seed is one schedule of faults, not one run bit for bit.
-
-Options:
-  --minutes N  Run for so many minutes (default 5)
-  --seed N     Begin with this seed (default 1)";
+/// openraft itself on our store and our network, while nearly everything goes wrong.
+///
+/// Controllers in one thread, under a paused clock, on disks in memory that lose what was not flushed.
+/// Each seed is a minute of virtual time; every acknowledged write has to be there, every read and
+/// write has to fit into the one order that the log is. openraft draws its election timeouts itself, so
+/// that a seed is one schedule of faults, not one run bit for bit.
+#[derive(Parser)]
+#[command(no_binary_name = true, bin_name = "cargo xtask sim")]
+struct Openraft {
+    /// Run this in place of the simulator
+    #[arg(long, required = true)]
+    openraft: bool,
+    /// Run for so many minutes
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    minutes: u64,
+    /// Begin with this seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+}
 
 /// Runs the long form of a test of the Raft crate.
 fn openraft(arguments: &[&str]) -> Result<()> {
-    let (mut minutes, mut seed) = (5_u64, 1_u64);
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        let mut number = || -> Result<u64> {
-            let text = rest.next().with_context(|| format!("{argument} needs a number"))?;
-            text.parse().with_context(|| format!("{argument}: `{text}` is not a number"))
-        };
-        match *argument {
-            "--openraft" => {}
-            "--minutes" => minutes = number()?,
-            "--seed" => seed = number()?,
-            other => return options(&[other], &[], OPENRAFT_HELP).map(drop),
-        }
-    }
+    let Openraft { minutes, seed, .. } = Openraft::try_parse_from(arguments)?;
     let test = "tests::chaos::seed_after_seed";
     let mut command = cargo(&["test", "--quiet", "-p", "bellwether-raft", "--lib", "--"]);
     command.args(["--ignored", "--exact", test, "--nocapture"]);

@@ -6,23 +6,22 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::command::{Profile, cargo, options, root, run};
+use crate::command::{Profile, cargo, root, run};
 use crate::{lab, sim};
 
-const HELP: &str = "\
-Upgrade a cluster of the released commit, one process at a time.
-
-Usage: cargo xtask upgrade-test [--keep]
-
-Builds the released commit from this repository's history, and forms a three-node cluster of it on
-the lab's emulated hosts, with running, saved and checkpointed VMs. Then it runs
-tests/lab/upgrade.scenario: the controllers are upgraded, one is rolled back midway, the agents
-follow, and VMs migrate from old VMMs to new ones. No guest may reboot, and the released `bell` gives
-all commands. It needs no /dev/kvm.
-
-Options:
-  --keep  Only form the cluster of the released commit, and leave it running for
-          `cargo xtask lab --profile dev`";
+/// Upgrade a cluster of the released commit, one process at a time.
+///
+/// Builds the released commit from this repository's history, and forms a three-node cluster of it on
+/// the lab's emulated hosts, with running, saved and checkpointed VMs. Then it runs
+/// tests/lab/upgrade.scenario: the controllers are upgraded, one is rolled back midway, the agents
+/// follow, and VMs migrate from old VMMs to new ones. No guest may reboot, and the released `bell` gives
+/// all commands. It needs no /dev/kvm.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Only form the cluster of the released commit, and leave it running for `cargo xtask lab --profile dev`
+    #[arg(long)]
+    keep: bool,
+}
 
 const RELEASED: &str = "9f4eb5a";
 /// Each is built by the package of the same name.
@@ -35,12 +34,8 @@ const PROGRAMS: [&str; 6] = [
     "bellwether-vmm",
 ];
 
-pub fn run_command(arguments: &[&str]) -> Result<()> {
-    match options(arguments, &["--keep"], HELP)? {
-        false => Ok(()),
-        true if arguments.contains(&"--keep") => in_lab(&["up", "--keep"]),
-        true => test(),
-    }
+pub fn run_command(args: &Args) -> Result<()> {
+    if args.keep { in_lab(&["up", "--keep"]) } else { test() }
 }
 
 pub fn test() -> Result<()> {
@@ -83,12 +78,9 @@ fn check_out(source: &Path) -> Result<()> {
     run(Command::new("tar").arg("-xmf").arg(&archive).arg("-C").arg(source))
 }
 
-/// In our target directory, so that the dependencies are built once for both commits. Their own crates differ in version.
+/// In our target directory, beside our own crates, which differ in version.
 fn build(source: &Path) -> Result<()> {
     let mut build = cargo(&["build", "--locked", "--profile", Profile::Lab.name()]);
-    build.args(PROGRAMS.into_iter().flat_map(|name| ["--bin", name]));
-    // With the lab, as our own build has it: other packages would ask for other features.
-    let packages = PROGRAMS.into_iter().chain(["bellwether-lab"]);
-    build.args(packages.flat_map(|name| ["-p", name]));
+    build.args(PROGRAMS.into_iter().flat_map(|name| ["-p", name, "--bin", name]));
     run(build.current_dir(source).env("CARGO_TARGET_DIR", sim::target()?))
 }

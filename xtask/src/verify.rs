@@ -6,34 +6,36 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, bail};
 
-use crate::command::{cargo, guest_cargo, is_installed, options, root, run};
+use crate::command::{cargo, guest_cargo, is_installed, root, run};
 use crate::{check_deps, cluster, lab, linux, prerequisites, setup, sim, upgrade};
 
-const TEST_HELP: &str = "\
-Set up, build, and run all tests.
+/// Set up, build, and run all tests.
+///
+/// Unit and property tests of all crates, the test guest's own, clusters of real processes on
+/// /dev/kvm, 2000 seeds of the simulator, and the lab's standard scenarios on hosts under emulation.
+/// Installs missing packages first. Runs cargo-nextest if it is there, else `cargo test`.
+/// A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
+///
+/// Without /dev/kvm only the lab's scenarios run VMs, and the clusters of processes are not run.
+#[derive(clap::Args)]
+pub struct TestArgs {
+    /// Leave out the lab and the 2000 seeds
+    #[arg(long)]
+    quick: bool,
+    /// Add what is too slow for CI, which takes hours: 20,000 seeds, all lab scenarios, Linux guests, the upgrade
+    /// test and the torture. Without /dev/kvm the torture is skipped, and the tests that start VMs run on an
+    /// emulated host
+    #[arg(long, conflicts_with = "quick")]
+    full: bool,
+}
 
-Usage: cargo xtask test [--quick | --full]
-
-Unit and property tests of all crates, the test guest's own, clusters of real processes on
-/dev/kvm, 2000 seeds of the simulator, and the lab's standard scenarios on hosts under emulation.
-Installs missing packages first. Runs cargo-nextest if it is there, else `cargo test`.
-A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
-
-Without /dev/kvm only the lab's scenarios run VMs, and the clusters of processes are not run.
-
-Options:
-  --quick  Leave out the lab and the 2000 seeds
-  --full   Add what is too slow for CI, which takes hours: 20,000 seeds, all lab scenarios, Linux
-           guests, the upgrade test and the torture. Without /dev/kvm the torture is skipped, and
-           the tests that start VMs run on an emulated host";
-
-const VERIFY_HELP: &str = "\
-What CI runs, read-only: formatting, lints, dependency rules, licences, then all tests.
-
-Usage: cargo xtask verify [--static]
-
-Options:
-  --static  Leave the tests out";
+/// What CI runs, read-only: formatting, lints, dependency rules, licences, then all tests.
+#[derive(clap::Args)]
+pub struct VerifyArgs {
+    /// Leave the tests out
+    #[arg(long = "static")]
+    only_static: bool,
+}
 
 #[derive(Clone, Copy)]
 enum Extent {
@@ -42,30 +44,23 @@ enum Extent {
     Full,
 }
 
-pub fn test(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &["--quick", "--full"], TEST_HELP)? {
-        return Ok(());
-    }
-    let extent = match arguments {
-        [] => Extent::Standard,
-        ["--quick"] => Extent::Quick,
-        ["--full"] => Extent::Full,
-        _ => bail!("give either --quick or --full"),
+pub fn test(args: &TestArgs) -> Result<()> {
+    let extent = match args {
+        TestArgs { quick: true, .. } => Extent::Quick,
+        TestArgs { full: true, .. } => Extent::Full,
+        _ => Extent::Standard,
     };
     setup::ensure_test_packages()?;
     run_tests(extent)
 }
 
-pub fn verify(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &["--static"], VERIFY_HELP)? {
-        return Ok(());
-    }
+pub fn verify(args: &VerifyArgs) -> Result<()> {
     setup::ensure_test_packages()?;
     setup::ensure_components();
     let started = Instant::now();
     check_statically()?;
     eprintln!("static checks: {} s", started.elapsed().as_secs());
-    if arguments.contains(&"--static") {
+    if args.only_static {
         return Ok(());
     }
     run_tests(Extent::Standard)
@@ -74,7 +69,7 @@ pub fn verify(arguments: &[&str]) -> Result<()> {
 fn check_statically() -> Result<()> {
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
     run(&mut guest_cargo(&["fmt", "--all", "--check"]))?;
-    check_deps::run(&[])?;
+    check_deps::run()?;
     run(&mut cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))?;
     run(&mut guest_cargo(&[
         "clippy",
@@ -145,9 +140,9 @@ fn run_slow_suites(has_kvm: bool) -> Result<()> {
     sim::seeds_and_scenarios(20_000)?;
     lab::all_scenarios()?;
     upgrade::test()?;
-    linux::run_command(&[])?;
+    linux::run_command(&linux::Args::default())?;
     if has_kvm {
-        return cluster::torture(&["migrate"]);
+        return cluster::torture(&cluster::TortureMigrate::default());
     }
     eprintln!("SKIPPED the torture: it needs /dev/kvm");
     lab::tests_with_vms()

@@ -13,6 +13,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 
 fn main() -> ExitCode {
+    bellwether_manual::print_if_asked::<Cli>();
     let cli = Cli::parse();
     match run(&cli.command) {
         Ok(report) => {

@@ -1,8 +1,10 @@
 //! What is said over the network and over the sockets of VMMs: the messages of `proto/` as values.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bellwether_agent_core::{Answer, Stamped, VmmSight};
+pub use bellwether_agent_steps::{Code, Status};
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::fence::Promise;
 use bellwether_core::observe::VmReport;
@@ -10,33 +12,6 @@ use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_types::{Arbiter, BootId, Epoch, NodeId, StateFileRef, VmId};
 
 use crate::raft;
-
-/// The codes of gRPC that are used.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Code {
-    Unavailable,
-    DeadlineExceeded,
-    Unknown,
-    Aborted,
-    FailedPrecondition,
-    NotFound,
-    ResourceExhausted,
-    DataLoss,
-    Internal,
-}
-
-/// An answer that is an error.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Status {
-    pub code: Code,
-    pub message: String,
-}
-
-impl Status {
-    pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
-    }
-}
 
 /// Why a call has no answer of the other side's making.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -165,6 +140,23 @@ pub struct Order {
     pub details: Details,
 }
 
+impl bellwether_agent_steps::Command for Order {
+    fn stamped(&self) -> &Stamped {
+        &self.stamped
+    }
+
+    fn lock_wait(&self) -> Duration {
+        Duration::from_millis(self.details.wait_ms())
+    }
+
+    fn state_file(&self) -> Option<&StateFileRef> {
+        match &self.details {
+            Details::LoadState { file } | Details::ClaimBack { file } => Some(file),
+            _ => None,
+        }
+    }
+}
+
 /// What an order needs besides its stamp.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Details {
@@ -193,6 +185,16 @@ pub enum Details {
         may_give_up: bool,
     },
     Plain,
+}
+
+impl Details {
+    /// How long the order may wait for the locks.
+    pub const fn wait_ms(&self) -> u64 {
+        match self {
+            Self::TakeOver { wait_ms } | Self::Activate { wait_ms } => *wait_ms,
+            _ => 0,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]

@@ -1,11 +1,12 @@
 //! The ACPI tables (ACPI 6.5, chapter 5): just what a guest needs to find processors, the interrupt
 //! chips, the PCI bus with its slots, the serial port, the power button and the way to switch off.
 
+use acpi_tables::rsdp::Rsdp;
+use acpi_tables::sdt::Sdt;
 use vm_memory::{Bytes, GuestAddress};
 
-use super::{BootError, aml, plug};
-use crate::devices::panic_port::PanicPort;
-use crate::devices::vmclock;
+use super::BootError;
+use super::dsdt::{self, Code};
 use crate::{GuestMemory, layout};
 
 const LOCAL_APIC: u32 = 0xfee0_0000;
@@ -13,6 +14,7 @@ const IOAPIC: u32 = 0xfec0_0000;
 const RESET_PORT: u64 = 0xcf9;
 const RESET_VALUE: u8 = 0x06;
 const HEADER_BYTES: usize = 36;
+const OEM: [u8; 6] = *b"BELLWE";
 
 /// Writes all tables; returns the RSDP's address.
 pub fn write(memory: &GuestMemory, vcpus: u8) -> Result<u64, BootError> {
@@ -40,7 +42,7 @@ pub(super) fn build(vcpus: u8, base: u64) -> Vec<u8> {
     let madt = place(madt(vcpus));
     let mcfg = place(mcfg());
     let xsdt = place(table(b"XSDT", 1, &[fadt, madt, mcfg].map(u64::to_le_bytes).concat()));
-    block[..RSDP_BYTES].copy_from_slice(&rsdp(xsdt));
+    block[..RSDP_BYTES].copy_from_slice(&Code::of(&Rsdp::new(OEM, xsdt)).0);
     block
 }
 
@@ -50,30 +52,9 @@ pub(super) fn checksum(bytes: &[u8]) -> u8 {
 
 /// A table with its standard header.
 fn table(signature: &[u8; 4], revision: u8, body: &[u8]) -> Vec<u8> {
-    let length = (HEADER_BYTES + body.len()) as u32;
-    let mut raw = Vec::with_capacity(length as usize);
-    raw.extend(signature);
-    raw.extend(length.to_le_bytes());
-    raw.extend([revision, 0]);
-    raw.extend(b"BELLWEBELLWTHR");
-    raw.extend(1u32.to_le_bytes());
-    raw.extend(b"BELL");
-    raw.extend(1u32.to_le_bytes());
-    raw.extend(body);
-    raw[9] = checksum(&raw);
-    raw
-}
-
-fn rsdp(xsdt: u64) -> [u8; 36] {
-    let mut raw = [0; 36];
-    raw[..8].copy_from_slice(b"RSD PTR ");
-    raw[9..15].copy_from_slice(b"BELLWE");
-    raw[15] = 2;
-    raw[20] = 36;
-    raw[24..32].copy_from_slice(&xsdt.to_le_bytes());
-    raw[8] = checksum(&raw[..20]);
-    raw[32] = checksum(&raw);
-    raw
+    let mut table = Sdt::new(*signature, HEADER_BYTES as u32, revision, OEM, *b"BELLWTHR", 1);
+    table.append_slice(body);
+    table.as_slice().to_vec()
 }
 
 fn facs() -> Vec<u8> {
@@ -150,87 +131,7 @@ fn mcfg() -> Vec<u8> {
 }
 
 fn dsdt() -> Vec<u8> {
-    const PCI_BRIDGE: u16 = 0x0a03;
-    const SERIAL: u16 = 0x0501;
-    const MOTHERBOARD: u16 = 0x0c02;
-    let windows = aml::resources(&[
-        aml::word_range(2, 0, 0, 0),
-        aml::io(0xcf8, 8),
-        aml::word_range(1, 3, 0, 0xcf7),
-        aml::word_range(1, 3, 0xd00, 0xffff),
-        aml::dword_memory(layout::PCI_WINDOW_START as u32, (layout::PCI_WINDOW_END - 1) as u32),
-    ]);
-    let mut bridge =
-        vec![aml::name(*b"_HID", &aml::pnp_id(PCI_BRIDGE)), aml::name(*b"_CRS", &windows)];
-    bridge.extend(plug::slots());
-    let bridge = aml::device(*b"PCI0", &bridge);
-    let serial = aml::device(
-        *b"COM1",
-        &[
-            aml::name(*b"_HID", &aml::pnp_id(SERIAL)),
-            aml::name(*b"_UID", &aml::byte(1)),
-            aml::name(
-                *b"_CRS",
-                &aml::resources(&[aml::io(layout::SERIAL_PORT, 8), aml::irq(layout::SERIAL_IRQ)]),
-            ),
-        ],
-    );
-    // Linux uses the window of the MCFG only if it is a resource of the motherboard.
-    let window = (layout::PCI_CONFIG_START as u32, layout::PCI_CONFIG_BYTES as u32);
-    let motherboard = aml::device(
-        *b"MBRD",
-        &[
-            aml::name(*b"_HID", &aml::pnp_id(MOTHERBOARD)),
-            aml::name(*b"_CRS", &aml::resources(&[aml::registers(window.0, window.1)])),
-        ],
-    );
-    let [generation, clock, events] = restores();
-    let panic = aml::device(
-        *b"PNIC",
-        &[
-            aml::name(*b"_HID", &aml::text("QEMU0001")),
-            aml::name(*b"_CRS", &aml::resources(&[aml::io(PanicPort::PORT, 1)])),
-        ],
-    );
-    let devices = [bridge, serial, motherboard, generation, clock, events, panic];
-    let mut body = aml::scope(*b"_SB_", &devices);
-    // Sleep type 0 of the control port means off.
-    body.extend(aml::name(*b"_S5_", &aml::package(&[0, 0])));
-    body.extend(plug::event());
-    table(b"DSDT", 2, &body)
-}
-
-/// What tells of a restore: the number of the VM's generation, the page beside it, and the device whose
-/// interrupt says that both have changed.
-fn restores() -> [Vec<u8>; 3] {
-    let number = aml::device(
-        *b"VGEN",
-        &[
-            aml::name(*b"_HID", &aml::text("BWLL0001")),
-            aml::name(*b"_CID", &aml::text("VM_Gen_Counter")),
-            aml::name(*b"_DDN", &aml::text("VM_Gen_Counter")),
-            aml::name(*b"ADDR", &aml::address(layout::GENERATION_ID as u32)),
-        ],
-    );
-    let page = aml::memory(vmclock::REGION.start as u32, vmclock::REGION.length as u32);
-    let clock = aml::device(
-        *b"VCLK",
-        &[
-            aml::name(*b"_HID", &aml::text("AMZNC10C")),
-            aml::name(*b"_CID", &aml::text("VMCLOCK")),
-            aml::name(*b"_DDN", &aml::text("VMCLOCK")),
-            aml::name(*b"_CRS", &aml::resources(&[page])),
-        ],
-    );
-    let events = aml::device(
-        *b"GEVT",
-        &[
-            aml::name(*b"_HID", &aml::text("ACPI0013")),
-            aml::name(*b"_CRS", &aml::resources(&[aml::edge(layout::GENERATION_IRQ)])),
-            aml::method(*b"_EVT", 1, &[aml::notify(b"VGEN", 0x80), aml::notify(b"VCLK", 0x80)]),
-        ],
-    );
-    [number, clock, events]
+    table(b"DSDT", 2, &dsdt::code())
 }
 
 #[cfg(test)]

@@ -5,26 +5,19 @@
 //! N      the 64-bit kernel, N = (setup_sects + 1) * 512; its 64-bit entry is 0x200 behind
 //! ```
 
+use linux_loader::bootparam::setup_header;
+use vm_memory::ByteValued;
+
 use super::BootError;
-use super::bytes::{u16_at, u32_at, u64_at};
 use super::source::Source;
 use crate::{GuestMemory, layout};
 
 const SECTOR: u64 = 512;
-/// The setup header ends before this, in the file as in `boot_params`.
-const HEADER_END: usize = 0x290;
 
-/// Offsets in the file, and in `boot_params`, into which the header is copied.
-pub const SETUP_HEADER: usize = 0x1f1;
-const SYSTEM_SIZE: usize = 0x1f4;
+/// Offsets in the file. The byte at `JUMP_OFFSET` says how far the header goes behind `MAGIC`.
+const SETUP_HEADER: usize = 0x1f1;
 const JUMP_OFFSET: usize = 0x201;
 const MAGIC: usize = 0x202;
-const PROTOCOL: usize = 0x206;
-const INITRD_ADDRESS_MAX: usize = 0x22c;
-const XLOAD_FLAGS: usize = 0x236;
-const CMDLINE_SIZE: usize = 0x238;
-const PREFERRED_ADDRESS: usize = 0x258;
-const INIT_SIZE: usize = 0x260;
 
 /// The first protocol with a 64-bit entry.
 const PROTOCOL_MIN: u16 = 0x020c;
@@ -34,8 +27,7 @@ const ENTRY_64: u64 = 0x200;
 /// An opened and checked bzImage.
 pub struct Image {
     source: Source,
-    /// The file up to the end of the setup header.
-    head: [u8; HEADER_END],
+    header: setup_header,
     body_at: u64,
     body_bytes: u64,
 }
@@ -47,31 +39,30 @@ impl Image {
     }
 
     pub fn new(source: Source) -> Result<Self, BootError> {
-        let mut head = [0; HEADER_END];
-        source.read(&mut head, 0)?;
+        let mut header = setup_header::default();
+        source.read(header.as_mut_slice(), SETUP_HEADER as u64)?;
         let path = source.path();
         let refuse = |why| Err(BootError::BadBzImage { path, why });
-        if u16_at(&head, PROTOCOL) < PROTOCOL_MIN || u16_at(&head, XLOAD_FLAGS) & XLF_KERNEL_64 == 0
-        {
+        if header.version < PROTOCOL_MIN || header.xloadflags & XLF_KERNEL_64 == 0 {
             return refuse(
                 "it has no 64-bit entry point; give a 64-bit kernel, Linux 3.8 or newer",
             );
         }
-        let sectors = match head[SETUP_HEADER] {
+        let sectors = match header.setup_sects {
             0 => 4,
             sectors => u64::from(sectors),
         };
         let body_at = (sectors + 1) * SECTOR;
         // What follows, such as a signature, is not part of the kernel.
-        let body_bytes = u64::from(u32_at(&head, SYSTEM_SIZE)) * 16;
+        let body_bytes = u64::from(header.syssize) * 16;
         if body_bytes <= ENTRY_64 {
             return refuse("its header names no kernel behind it");
         }
         let body_bytes = body_bytes.min(source.bytes().saturating_sub(body_at));
-        if body_bytes + 16 <= u64::from(u32_at(&head, SYSTEM_SIZE)) * 16 {
+        if body_bytes + 16 <= u64::from(header.syssize) * 16 {
             return Err(BootError::Truncated { what: "kernel", path: source.path() });
         }
-        Ok(Self { source, head, body_at, body_bytes })
+        Ok(Self { source, header, body_at, body_bytes })
     }
 
     /// The kernel unpacks itself where it prefers to be. Returns where what it needs for that ends.
@@ -81,14 +72,14 @@ impl Image {
         if address < layout::HIGH_START {
             return Err(BootError::TooLow { path, address });
         }
-        let bytes = u64::from(u32_at(&self.head, INIT_SIZE)).max(self.body_bytes);
+        let bytes = u64::from(self.header.init_size).max(self.body_bytes);
         let end = address.checked_add(bytes).filter(|&end| end <= memory_end);
         end.ok_or(BootError::TooLarge { path, address, bytes, end: memory_end })
     }
 
     /// The kernel reads a command line of at most so many bytes.
     pub fn check_cmdline(&self, bytes: usize) -> Result<(), BootError> {
-        let max = u32_at(&self.head, CMDLINE_SIZE);
+        let max = self.header.cmdline_size;
         match bytes as u64 <= u64::from(max) {
             true => Ok(()),
             false => Err(BootError::CmdlineTooLong { path: self.source.path(), bytes, max }),
@@ -101,7 +92,7 @@ impl Image {
 
     /// The first address behind all that an initrd may use.
     pub fn initrd_end(&self) -> u64 {
-        u64::from(u32_at(&self.head, INITRD_ADDRESS_MAX)) + 1
+        u64::from(self.header.initrd_addr_max) + 1
     }
 
     /// Where the kernel is entered in long mode.
@@ -109,14 +100,17 @@ impl Image {
         self.address() + ENTRY_64
     }
 
-    /// The setup header, which begins at [`SETUP_HEADER`] and says by itself how long it is.
-    pub fn setup_header(&self) -> &[u8] {
-        let end = MAGIC + usize::from(self.head[JUMP_OFFSET]);
-        &self.head[SETUP_HEADER..end.min(HEADER_END)]
+    /// The setup header, with zeros where the header of an older kernel has ended.
+    pub fn setup_header(&self) -> setup_header {
+        let mut header = self.header;
+        let bytes = header.as_mut_slice();
+        let length = MAGIC - SETUP_HEADER + usize::from(bytes[JUMP_OFFSET - SETUP_HEADER]);
+        bytes.iter_mut().skip(length).for_each(|byte| *byte = 0);
+        header
     }
 
     fn address(&self) -> u64 {
-        u64_at(&self.head, PREFERRED_ADDRESS)
+        self.header.pref_address
     }
 }
 
@@ -126,6 +120,14 @@ pub mod tests {
     use proptest::prelude::*;
 
     pub const ADDRESS: u64 = 0x100_0000;
+
+    const SYSTEM_SIZE: usize = 0x1f4;
+    const PROTOCOL: usize = 0x206;
+    const INITRD_ADDRESS_MAX: usize = 0x22c;
+    const XLOAD_FLAGS: usize = 0x236;
+    const CMDLINE_SIZE: usize = 0x238;
+    const PREFERRED_ADDRESS: usize = 0x258;
+    const INIT_SIZE: usize = 0x260;
 
     /// A file with the header of a current kernel, and a body of `body` bytes.
     pub fn file_bytes(body: usize) -> Vec<u8> {
@@ -155,7 +157,7 @@ pub mod tests {
         let image = image_of(&file_bytes(8000)).unwrap();
         assert_eq!(image.entry(), ADDRESS + 0x200);
         assert_eq!(image.initrd_end(), 0x8000_0000);
-        assert_eq!(image.setup_header().len(), 0x26c - 0x1f1);
+        assert_eq!(image.setup_header().as_slice(), &file_bytes(8000)[0x1f1..0x26c]);
         // It needs more to unpack itself than it has.
         assert_eq!(image.check_fits(1 << 30).unwrap(), ADDRESS + 0x40_0000);
         let refused = image.check_fits(ADDRESS + 0x3f_ffff).unwrap_err().to_string();

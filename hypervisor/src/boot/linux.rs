@@ -1,26 +1,16 @@
 //! The 64-bit boot protocol of Linux (Documentation/arch/x86/boot.rst and zero-page.rst): the
 //! "zero page" with everything that firmware would have found out, and what long mode needs.
 
-use vm_memory::{Bytes, GuestAddress};
+use linux_loader::bootparam::{self, boot_e820_entry};
+use vm_memory::{ByteValued, Bytes, GuestAddress};
 
-use super::bzimage::{Image, SETUP_HEADER};
+use super::bzimage::Image;
 use super::initrd::Initrd;
 use super::{BootError, e820};
 use crate::{GuestMemory, layout};
 
-/// Offsets in `boot_params`.
-const RSDP: usize = 0x070;
-const E820_COUNT: usize = 0x1e8;
-const LOADER_TYPE: usize = 0x210;
-const INITRD_ADDRESS: usize = 0x218;
-const INITRD_BYTES: usize = 0x21c;
-const CMDLINE: usize = 0x228;
-const E820_TABLE: usize = 0x2d0;
-const BYTES: usize = 4096;
-
 /// A loader without a number of its own.
 const LOADER_UNKNOWN: u8 = 0xff;
-const E820_ENTRIES_MAX: usize = 128;
 
 /// A null descriptor, an unused one, 64-bit code (0x10), data (0x18) and a task (0x20), as the protocol asks for.
 const GDT: [u64; 6] =
@@ -60,25 +50,20 @@ fn little_endian(words: &[u64]) -> Vec<u8> {
 }
 
 fn boot_params(image: &Image, initrd: Option<&Initrd>, rsdp: u64, map: &[e820::Range]) -> Vec<u8> {
-    let mut raw = vec![0; BYTES];
-    let mut put = |at: usize, bytes: &[u8]| raw[at..at + bytes.len()].copy_from_slice(bytes);
-    put(SETUP_HEADER, image.setup_header());
-    put(RSDP, &rsdp.to_le_bytes());
-    put(LOADER_TYPE, &[LOADER_UNKNOWN]);
+    let mut hdr = image.setup_header();
+    hdr.type_of_loader = LOADER_UNKNOWN;
+    hdr.cmd_line_ptr = layout::CMDLINE as u32;
     if let Some(initrd) = initrd {
         // Both are below 4 GiB: an initrd lies in low memory.
-        put(INITRD_ADDRESS, &(initrd.address as u32).to_le_bytes());
-        put(INITRD_BYTES, &(initrd.bytes() as u32).to_le_bytes());
+        (hdr.ramdisk_image, hdr.ramdisk_size) = (initrd.address as u32, initrd.bytes() as u32);
     }
-    put(CMDLINE, &(layout::CMDLINE as u32).to_le_bytes());
-    let map = &map[..map.len().min(E820_ENTRIES_MAX)];
-    put(E820_COUNT, &[map.len() as u8]);
-    for (range, at) in map.iter().zip((E820_TABLE..).step_by(20)) {
-        put(at, &range.address.to_le_bytes());
-        put(at + 8, &range.bytes.to_le_bytes());
-        put(at + 16, &(range.kind as u32).to_le_bytes());
+    let mut params = bootparam::boot_params { hdr, acpi_rsdp_addr: rsdp, ..Default::default() };
+    for (entry, range) in params.e820_table.iter_mut().zip(map) {
+        *entry =
+            boot_e820_entry { addr: range.address, size: range.bytes, r#type: range.kind as u32 };
+        params.e820_entries += 1;
     }
-    raw
+    params.as_slice().to_vec()
 }
 
 /// Three levels one behind the other, which map the first four GiB to themselves.

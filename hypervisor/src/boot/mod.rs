@@ -2,9 +2,9 @@
 //! finds a boot loader on a disk.
 
 pub mod acpi;
-mod aml;
 mod bytes;
 mod bzimage;
+mod dsdt;
 mod e820;
 mod elf;
 pub mod firmware;

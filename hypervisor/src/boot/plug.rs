@@ -7,53 +7,67 @@
 //!                 for each bit of GOES: Notify (Snn, eject request)
 //! ```
 
-use super::aml;
+use acpi_tables::aml::{
+    And, Field, FieldAccessType, FieldEntry, FieldLockRule, FieldUpdateRule, If, Local, Method,
+    Notify, OpRegion, OpRegionSpace, Path, Scope, Store, ZERO,
+};
+
+use super::dsdt::{Code, device, name};
 use crate::devices::pci::SLOTS;
 use crate::layout::{PLUG_PORT, is_pluggable};
 
 const DEVICE_CHECK: u8 = 1;
 const EJECT_REQUEST: u8 = 3;
-const COME: [u8; 4] = *b"COME";
-const GOES: [u8; 4] = *b"GOES";
-const EJECT: [u8; 4] = *b"EJCT";
 
 /// What belongs to the PCI bus.
-pub fn slots() -> Vec<Vec<u8>> {
-    let registers = aml::port_registers(*b"PLUG", PLUG_PORT, &[COME, GOES, EJECT]);
-    std::iter::once(registers).chain(pluggable().map(slot)).collect()
+pub(super) fn slots() -> Code {
+    let registers = [*b"COME", *b"GOES", *b"EJCT"].map(|name| FieldEntry::Named(name, 32));
+    let bytes = 4 * registers.len();
+    let region = OpRegion::new("PLUG".into(), OpRegionSpace::SystemIO, &PLUG_PORT, &bytes);
+    let fields = Field::new(
+        "PLUG".into(),
+        FieldAccessType::DWord,
+        FieldLockRule::NoLock,
+        FieldUpdateRule::WriteAsZeroes,
+        registers.into(),
+    );
+    [Code::of(&region), Code::of(&fields)].into_iter().chain(pluggable().map(slot)).collect()
 }
 
-fn slot(slot: usize) -> Vec<u8> {
-    let eject = aml::store(&aml::integer(1 << slot), &EJECT);
-    aml::device(
-        name(slot),
+fn slot(slot: usize) -> Code {
+    let eject = Code::of(&Store::new(&Path::new("EJCT"), &(1u32 << slot)));
+    device(
+        &slot_name(slot),
         &[
-            aml::name(*b"_ADR", &aml::integer((slot as u32) << 16)),
-            aml::name(*b"_SUN", &aml::integer(slot as u32)),
-            aml::method(*b"_EJ0", 1, &[eject]),
+            &name("_ADR", &(slot << 16)),
+            &name("_SUN", &slot),
+            &Method::new("_EJ0".into(), 1, true, vec![&eject]),
         ],
     )
 }
 
 /// The method that is called for the general event, whose number is in its name.
-pub fn event() -> Vec<u8> {
-    let told = |register, value| {
-        let notify = move |slot| {
-            let path = aml::absolute(&[*b"_SB_", *b"PCI0", name(slot)]);
-            aml::if_any(&aml::LOCAL0, 1 << slot, &[aml::notify(&path, value)])
-        };
-        let read = aml::store(&aml::absolute(&[*b"_SB_", *b"PCI0", register]), &aml::LOCAL0);
-        std::iter::once(read).chain(pluggable().map(notify)).collect::<Vec<_>>().concat()
+pub(super) fn event() -> Code {
+    let (come, goes) = (notify_slots("COME", DEVICE_CHECK), notify_slots("GOES", EJECT_REQUEST));
+    let method = Method::new("_E01".into(), 0, true, vec![&come, &goes]);
+    Code::of(&Scope::new("\\_GPE".into(), vec![&method]))
+}
+
+/// Notifies each slot whose bit is set in the register.
+fn notify_slots(register: &str, value: u8) -> Code {
+    let on_bus = |name: &str| Path::new(&format!("\\_SB_.PCI0.{name}"));
+    let notify = |slot: usize| {
+        let is_set = Code::of(&And::new(&ZERO, &Local(0), &(1u32 << slot)));
+        Code::of(&If::new(&is_set, vec![&Notify::new(&on_bus(&slot_name(slot)), &value)]))
     };
-    let body = [told(COME, DEVICE_CHECK), told(GOES, EJECT_REQUEST)];
-    aml::scope(*b"_GPE", &[aml::method(*b"_E01", 0, &body)])
+    let read = Code::of(&Store::new(&Local(0), &on_bus(register)));
+    std::iter::once(read).chain(pluggable().map(notify)).collect()
 }
 
 fn pluggable() -> impl Iterator<Item = usize> {
     (0..SLOTS).filter(|slot| is_pluggable(*slot))
 }
 
-fn name(slot: usize) -> [u8; 4] {
-    let digit = |value: usize| b"0123456789ABCDEF"[value & 0xf];
-    [b'S', digit(slot >> 4), digit(slot), b'_']
+fn slot_name(slot: usize) -> String {
+    format!("S{slot:02X}_")
 }

@@ -1,6 +1,7 @@
 //! PVH's start info (Xen: xen/include/public/arch-x86/hvm/start_info.h, version 1).
 
-use vm_memory::{Bytes, GuestAddress};
+use linux_loader::start_info::{hvm_memmap_table_entry, hvm_modlist_entry, hvm_start_info};
+use vm_memory::{ByteValued, Bytes, GuestAddress};
 
 use super::initrd::Initrd;
 use super::{BootError, e820};
@@ -28,33 +29,30 @@ pub fn write(memory: &GuestMemory, initrd: Option<&Initrd>, rsdp: u64) -> Result
 }
 
 fn encode_map(map: &[e820::Range]) -> Vec<u8> {
-    let mut raw = Vec::with_capacity(map.len() * 24);
-    for range in map {
-        raw.extend(range.address.to_le_bytes());
-        raw.extend(range.bytes.to_le_bytes());
-        raw.extend((range.kind as u32).to_le_bytes());
-        raw.extend([0; 4]);
-    }
-    raw
+    let entry = |range: &e820::Range| {
+        let (addr, size, type_) = (range.address, range.bytes, range.kind as u32);
+        hvm_memmap_table_entry { addr, size, type_, reserved: 0 }.as_slice().to_vec()
+    };
+    map.iter().flat_map(entry).collect()
 }
 
-/// An entry of the module list: address, bytes, no command line of its own, reserved.
-fn module(address: u64, bytes: u64) -> Vec<u8> {
-    [address, bytes, 0, 0].iter().flat_map(|word| word.to_le_bytes()).collect()
+fn module(paddr: u64, size: u64) -> Vec<u8> {
+    hvm_modlist_entry { paddr, size, ..Default::default() }.as_slice().to_vec()
 }
 
 fn start_info(rsdp: u64, map_entries: u32, has_module: bool) -> Vec<u8> {
-    let modules = if has_module { layout::MODULES } else { 0 };
-    let mut raw = Vec::with_capacity(56);
-    for word in [MAGIC, VERSION, 0, u32::from(has_module)] {
-        raw.extend(word.to_le_bytes());
-    }
-    for address in [modules, layout::CMDLINE, rsdp, layout::MEMORY_MAP] {
-        raw.extend(address.to_le_bytes());
-    }
-    raw.extend(map_entries.to_le_bytes());
-    raw.extend([0; 4]);
-    raw
+    let info = hvm_start_info {
+        magic: MAGIC,
+        version: VERSION,
+        nr_modules: has_module.into(),
+        modlist_paddr: if has_module { layout::MODULES } else { 0 },
+        cmdline_paddr: layout::CMDLINE,
+        rsdp_paddr: rsdp,
+        memmap_paddr: layout::MEMORY_MAP,
+        memmap_entries: map_entries,
+        ..Default::default()
+    };
+    info.as_slice().to_vec()
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use args::{Command, SelftestArgs};
 
 /// Parses the arguments and does what they say.
 pub fn main() -> ExitCode {
+    bellwether_manual::print_if_asked::<Args>();
     let args = Args::parse();
     install_log(&args.log);
     let outcome = match args.command {

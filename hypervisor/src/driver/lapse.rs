@@ -96,12 +96,14 @@ impl Driver {
 
     /// The guest stays held. If a later runner was granted the claim, nothing is tried any more.
     fn not_taken_back(&mut self, error: &LockError) {
-        let fault = format!("claim-lost: {error}");
+        let is_final = matches!(error, LockError::Claim(ClaimError::Lost { .. }));
+        // The agent knows these first words, and reports the VM as failed.
+        let fault = format!("claim-lost: {}{error}", if is_final { "for good: " } else { "" });
         if self.board.view().claim_fault != fault {
             tracing::warn!(%error, "the locks cannot be taken back");
         }
         self.board.update(|view| view.claim_fault = fault);
-        if let (LockError::Claim(ClaimError::Lost { .. }), Some(machine)) = (error, &self.machine) {
+        if let (true, Some(machine)) = (is_final, &self.machine) {
             machine.gate.hold(Hold::Claim);
             self.unlocked = None;
         }

@@ -33,6 +33,9 @@ impl Observation {
     }
 }
 
+/// How the reason of a VMM begins that has found a later runner in its claim (`hypervisor/src/driver/lapse.rs`).
+pub const SUPERSEDED: &str = "claim-lost: for good";
+
 /// The observation of an incarnation, with the last thing its VMM said, if it said any.
 pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observation {
     let (state, reason) = match incarnation.phase {
@@ -65,6 +68,11 @@ pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observati
 
 fn active(sight: Option<&VmmSight>) -> (VmState, String) {
     match sight {
+        // A takeover whose result never reached the leader can leave this VMM as the VM's runner. It will never
+        // run again, so the controllers must restart the VM.
+        Some(sight) if sight.state == VmmState::Paused && sight.reason.starts_with(SUPERSEDED) => {
+            (VmState::Failed, sight.reason.clone())
+        }
         Some(sight) if sight.state == VmmState::Paused => (VmState::Paused, sight.reason.clone()),
         // The guest has ended and the process is about to: nothing runs any more.
         Some(sight) if sight.state == VmmState::Exited => {
@@ -119,20 +127,34 @@ mod tests {
         assert_eq!(observe(&gone, None).state, VmState::Failed);
     }
 
-    #[test]
-    fn only_a_leased_guest_that_was_not_seen_to_stand_still_outruns_its_lease() {
-        let paused = VmmSight {
+    fn paused(reason: &str) -> VmmSight {
+        VmmSight {
             state: VmmState::Paused,
             epoch: Epoch(3),
             locked: false,
-            reason: "lease".into(),
+            reason: reason.into(),
             memory_loaded_bytes: 0,
             memory_total_bytes: 0,
             guest_agent: false,
             balloon: None,
             sealed: None,
             handover: None,
-        };
+        }
+    }
+
+    #[test]
+    fn a_guest_that_has_lost_its_claim_for_good_has_failed() {
+        let state = |reason| observe(&in_phase(Phase::Active), Some(&paused(reason))).state;
+        assert_eq!(state("claim-lost: writing the record: I/O error"), VmState::Paused);
+        assert_eq!(
+            state("claim-lost: for good: epoch 1 was succeeded by epoch 4"),
+            VmState::Failed
+        );
+    }
+
+    #[test]
+    fn only_a_leased_guest_that_was_not_seen_to_stand_still_outruns_its_lease() {
+        let paused = paused("lease");
         for (arbiter, sight, outruns) in [
             (Arbiter::Lease, None, true),
             (Arbiter::Lease, Some(&paused), false),

@@ -21,6 +21,7 @@ use clap::Parser;
 use serde_json::{Value, json};
 
 fn main() -> ExitCode {
+    bellwether_manual::print_if_asked::<Cli>();
     let result = match Cli::parse().command {
         Command::Run(args) => load(&args.config).and_then(|config| run(&config)),
         Command::Check(args) => load(&args.config.config).map(|config| check(&config, &args)),

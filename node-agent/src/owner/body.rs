@@ -74,9 +74,6 @@ impl Body {
     pub fn home(&self) -> &Home {
         &self.home
     }
-    pub fn home_epoch(&self) -> Epoch {
-        self.record.home
-    }
     pub fn record(&self) -> &IncarnationRecord {
         &self.record
     }

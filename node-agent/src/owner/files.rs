@@ -1,75 +1,56 @@
-//! Files on the shared storage that a VM leaves behind.
+//! What an owner does on the shared storage.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use bellwether_agent_core::Phase;
+use bellwether_agent_core::Stamped;
+use bellwether_agent_steps::{Code, Failure};
 use bellwether_claim::{Claim, ClaimRecord, claim_path, console_log};
-use bellwether_types::Epoch;
+use bellwether_types::{ClusterId, Epoch, VmId};
 
-use super::execute::on_storage;
-use super::{Command, Failure, Owner, Reply};
+use super::{Command, Details, Reply, VmHost};
 use crate::storage::{self, StorageError};
 
-impl Owner {
-    /// Removes old state files; `purge` also removes the claim and the console log of a VM that is being deleted.
-    pub(super) async fn remove_state(
-        &self,
-        command: &Command,
-        storage: &Path,
-        purge: bool,
-        kept: Option<&[u64]>,
-    ) -> Result<Reply, Failure> {
-        let (vm, up_to, in_use) = (self.vm, command.stamped.epoch, self.files_in_use());
-        let root = storage.to_owned();
-        let claim = purge.then(|| (claim_path(storage, vm), self.claimant(command)));
-        let (kept, task) = (kept.map(<[u64]>::to_vec), command.stamped.task);
-        let remove = move || {
-            let states = storage::remove_states(&root, vm, up_to, &in_use)?;
-            if let Some(kept) = kept {
-                storage::remove_checkpoints(&root, vm, task, &kept)?;
-            }
-            let claim = claim.map(|(path, ours)| remove_claim(&path, ours)).transpose()?;
-            if purge {
-                let path = console_log::directory(&root, vm);
-                let removed = console_log::remove(&path);
-                removed.map_err(|source| StorageError::Io { operation: "remove", path, source })?;
-            }
-            Ok(states + u64::from(claim.unwrap_or(false)))
-        };
-        Ok(Reply::Removed { files: on_storage(storage, remove).await? })
-    }
+/// Storage that does not answer must not hold up the agent: its calls run on threads of their own,
+/// and are waited for only so long.
+const STORAGE_MAX: Duration = Duration::from_secs(15);
 
-    /// The directory of the order's task, for its checkpoint.
-    pub(super) async fn make_checkpoint_dir(
-        &self,
-        command: &Command,
-        storage: &Path,
-    ) -> Result<(), Failure> {
-        let path = storage::checkpoint_dir(storage, self.vm, command.stamped.task);
-        on_storage(storage, move || storage::make_dir(&path)).await
-    }
-
-    fn claimant(&self, command: &Command) -> ClaimRecord {
-        ClaimRecord {
-            vm_id: self.vm,
-            epoch: command.stamped.epoch,
-            node: self.node.id,
-            boot_id: self.node.boot_id,
-            nonce: command.stamped.task,
+/// Removes old state files; `purge` also removes the claim and the console log of a VM that is being deleted.
+pub(super) async fn remove_state(
+    host: &VmHost,
+    command: &Command,
+    in_use: Vec<PathBuf>,
+) -> Result<Reply, Failure> {
+    let Details::RemoveState { storage, purge, kept } = &command.details else {
+        return Err(command.without_details());
+    };
+    let Stamped { epoch: up_to, task, .. } = command.stamped;
+    let (vm, root, purge, kept) = (host.vm, storage.clone(), *purge, kept.clone());
+    let (node, boot_id) = (host.node.id, host.node.boot_id);
+    let ours = ClaimRecord { vm_id: vm, epoch: up_to, node, boot_id, nonce: task };
+    let claim = purge.then(|| (claim_path(storage, vm), ours));
+    let remove = move || {
+        let states = storage::remove_states(&root, vm, up_to, &in_use)?;
+        if let Some(kept) = kept {
+            storage::remove_checkpoints(&root, vm, task, &kept)?;
         }
-    }
+        let claim = claim.map(|(path, ours)| remove_claim(&path, ours)).transpose()?;
+        if purge {
+            let path = console_log::directory(&root, vm);
+            let removed = console_log::remove(&path);
+            removed.map_err(|source| StorageError::Io { operation: "remove", path, source })?;
+        }
+        Ok(states + u64::from(claim.unwrap_or(false)))
+    };
+    Ok(Reply::Removed { files: on_storage(storage, remove).await? })
+}
 
-    /// State files that a VMM on this node may still read or write.
-    fn files_in_use(&self) -> Vec<PathBuf> {
-        let Some(current) = self.machine.current().filter(|current| current.is_live()) else {
-            return Vec::new();
-        };
-        let sealed = current.sealed.as_ref().map(|sealed| sealed.file.path.clone());
-        let loaded_all = self.sight.as_ref().is_some_and(|sight| {
-            current.phase == Phase::Active && sight.memory_loaded_bytes == sight.memory_total_bytes
-        });
-        let loaded = self.body.as_ref().and_then(|body| body.loaded_file.clone());
-        sealed.into_iter().chain(loaded.filter(|_| !loaded_all)).collect()
+pub(super) async fn remove_claimed(vm: VmId, file: &Path) {
+    let path = file.to_owned();
+    if storage::state_file_epoch(vm, file).is_none() {
+        tracing::warn!(vm_id = %vm, path = %path.display(), "not a state file's name");
+    } else if let Err(failure) = on_storage(file, move || storage::remove_state(&path)).await {
+        tracing::warn!(vm_id = %vm, reason = failure.status.message, "the claimed state file stays");
     }
 }
 
@@ -84,4 +65,68 @@ fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     let epoch = ours.epoch.max(stored.map_or(Epoch(0), Epoch::next));
     let removed = Claim::acquire(path, ClaimRecord { epoch, ..ours }).and_then(Claim::remove);
     removed.map(|()| true).map_err(StorageError::Claim)
+}
+
+/// Does something on the shared storage.
+pub(super) async fn on_storage<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, Failure> {
+    within(STORAGE_MAX, path, work).await
+}
+
+async fn within<T: Send + 'static>(
+    at_most: Duration,
+    path: &Path,
+    work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, Failure> {
+    match tokio::time::timeout(at_most, tokio::task::spawn_blocking(work)).await {
+        Ok(Ok(result)) => {
+            result.map_err(|error| Failure::failed(Code::FailedPrecondition, error.to_string()))
+        }
+        Ok(Err(error)) => Err(Failure::internal(format!("`{}`: {error}", path.display()))),
+        Err(_) => {
+            let text = format!(
+                "the storage `{}` has not answered for {} s; check its mount on this node",
+                path.display(),
+                at_most.as_secs()
+            );
+            Err(Failure::unknown(Code::DeadlineExceeded, text))
+        }
+    }
+}
+
+/// The storage is there, it is the cluster's, and the directories are in it.
+pub(super) async fn check_storage(storage: &Path, cluster: ClusterId) -> Result<(), Failure> {
+    let root = storage.to_owned();
+    checked(STORAGE_MAX, storage, move || storage::require_dirs(&root, cluster)).await
+}
+
+/// Nothing has been asked of a VMM yet, so even silence of the storage leaves nothing open.
+async fn checked(
+    at_most: Duration,
+    storage: &Path,
+    work: impl FnOnce() -> Result<(), StorageError> + Send + 'static,
+) -> Result<(), Failure> {
+    within(at_most, storage, work).await.map_err(|failure| Failure::definite(failure.status))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_agent_core::Outcome;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn hung_storage_before_a_prepare_or_a_save_leaves_nothing_open() {
+        let (hangs, answer) = std::sync::mpsc::channel::<()>();
+        let work = move || {
+            let _ = answer.recv_timeout(Duration::from_secs(60));
+            Ok(())
+        };
+        let failure = checked(Duration::from_millis(1), Path::new("/s"), work).await.unwrap_err();
+        assert_eq!(failure.status.code, Code::Internal, "another node is to be tried");
+        assert_eq!(failure.outcome(), Outcome::Failed);
+        drop(hangs);
+    }
 }

@@ -3,63 +3,46 @@
 use std::time::Duration;
 
 use bellwether_agent_core::Answer;
+use bellwether_agent_steps::{Command as _, Done, Failure, VmmError};
 use bellwether_claim::{Claim, claim_path};
 use bellwether_proto::v1;
 use bellwether_types::Handover;
-use tokio::task::JoinHandle;
-use tonic::Code;
 
-use super::execute::{millis, on_storage};
-use super::{Command, Failure, Owner, Reply};
-use crate::vmm::{CallError, bounded};
+use super::files::on_storage;
+use super::host::millis;
+use super::{Command, Reply, VmHost};
 
-/// What taking the locks takes besides waiting for their holder.
-const LOCK_MAX: Duration = Duration::from_secs(10);
-
-impl Owner {
-    pub(super) async fn lock(
-        &mut self,
-        command: &Command,
-        wait: Duration,
-    ) -> Result<Reply, Failure> {
-        let epoch = command.stamped.epoch;
-        let mut client = self.client()?;
-        let request = v1::LockRequest { epoch: epoch.0, wait_ms: millis(wait) };
-        let after = self.node.allow(LOCK_MAX).saturating_add(wait);
-        // Beside the order: a takeover that succeeds is not to wait for this.
-        let before = tokio::spawn(self.claim_serial());
-        match bounded("lock", after, self.recall(&command.stamped), client.lock(request)).await {
-            Ok(status) if status.locked => {
-                let handover = status.handover.map(Handover::try_from).transpose();
-                let handover = handover.map_err(|error| Failure::internal(error.to_string()))?;
-                Ok(Reply::Answer(Answer::TakenOver { handover }))
-            }
-            Ok(status) => Ok(self.not_held(status.reason, before).await),
-            Err(CallError::Refused(status)) if is_held(status.code()) => {
-                Ok(self.not_held(status.message().to_owned(), before).await)
-            }
-            Err(error) => Err(error.into()),
+pub(super) async fn lock(
+    host: &VmHost,
+    command: &Command,
+    at_most: Duration,
+) -> Result<Done<Reply>, Failure> {
+    let mut client = host.connection()?.client();
+    let request =
+        v1::LockRequest { epoch: command.stamped.epoch.0, wait_ms: millis(command.lock_wait()) };
+    // Beside the order: a takeover that succeeds is not to wait for this.
+    let before = tokio::spawn(claim_serial(host));
+    let locked = host.call(&command.stamped, at_most, client.lock(request)).await;
+    let holder = match locked.map_err(VmmError::from) {
+        Ok(status) if status.locked => {
+            let handover = status.handover.map(Handover::try_from).transpose();
+            let handover = handover.map_err(|error| Failure::internal(error.to_string()))?;
+            return Ok(Done::Answer(Answer::TakenOver { handover }));
         }
-    }
-
-    async fn not_held(&self, holder: String, before: JoinHandle<Option<u64>>) -> Reply {
-        let before = before.await.ok().flatten();
-        let lives = before.is_some() && self.claim_serial().await > before;
-        Reply::NotHeld { holder, lives }
-    }
-
-    /// How often the VM's claim was written; none if the storage does not say.
-    fn claim_serial(&self) -> impl Future<Output = Option<u64>> + Send + 'static {
-        let path = self.node.desk.storage().map(|storage| claim_path(&storage, self.vm));
-        async move {
-            let path = path?;
-            let look = path.clone();
-            on_storage(&path, move || Ok(Claim::serial(&look)?)).await.ok()
-        }
-    }
+        Ok(status) => status.reason,
+        Err(error) => error.holder().map(String::from).ok_or(error)?,
+    };
+    let before = before.await.ok().flatten();
+    let lives = before.is_some() && claim_serial(host).await > before;
+    Ok(Done::Other(Reply::NotHeld { holder, lives }))
 }
 
-/// The codes with which a VMM says that somebody else holds the claim or a disk.
-fn is_held(code: Code) -> bool {
-    matches!(code, Code::FailedPrecondition | Code::Aborted)
+/// How often the VM's claim was written; none if the storage does not say.
+fn claim_serial(host: &VmHost) -> impl Future<Output = Option<u64>> + Send + use<> {
+    let path = host.node.desk.storage().map(|storage| claim_path(&storage, host.vm));
+    async move {
+        let path = path?;
+        let look = path.clone();
+        on_storage(&path, move || Ok(Claim::serial(&look)?)).await.ok()
+    }
 }

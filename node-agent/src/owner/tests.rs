@@ -1,18 +1,23 @@
 //! What only happens to an owner when the kernel is slow.
 
 use std::process::{Command as Spawn, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
 
-use bellwether_agent_core::Order;
-use bellwether_types::{Arbiter, BootId, ClusterId, Epoch, NodeId};
+use bellwether_agent_core::{Action, Answer, Durable, Outcome, Stamped};
+use bellwether_types::{Arbiter, BootId, ClusterId, Epoch, NodeId, VmId, VmState};
+use tokio::sync::watch;
 
 use super::*;
 use crate::board::Board;
 use crate::desk::Desk;
 use crate::guests_group::GuestsGroup;
 use crate::launch::Launcher;
+use crate::node::Node;
 use crate::process::Process;
 use crate::runtime_dir::RuntimeDir;
 use crate::terms::Terms;
+use crate::vmm::LastRelease;
 
 fn node(dir: &std::path::Path) -> Arc<Node> {
     let boot_id = BootId::from_uuid(uuid::Uuid::from_u128(1));
@@ -39,7 +44,8 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
 fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
     let vm = VmId::from_uuid(uuid::Uuid::from_u128(3));
     let last = LastRelease { term: 0, epoch: Epoch(0) };
-    let mut owner = Owner::new(Arc::clone(node), vm, Durable::default(), watch::channel(last).1);
+    let host = VmHost::new(Arc::clone(node), vm, watch::channel(last).1);
+    let mut owner = Owner::new(host, vm, Durable::default());
     let standing =
         bellwether_agent_core::Standing { lease_live: true, contact_recent: true, term: 0 };
     let arbiter = Arbiter::Storage;
@@ -56,7 +62,7 @@ fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
     let mut body = Body::create(home, vm, node.boot_id, Epoch(4), arbiter).unwrap();
     let child = Spawn::new("cat").stdin(Stdio::piped()).spawn().unwrap();
     body.started(Process::open(child.id()).unwrap()).unwrap();
-    owner.body = Some(body);
+    owner.host.body = Some(body);
     (owner, child)
 }
 
@@ -66,17 +72,17 @@ async fn an_owner_without_a_vmm_waits_for_orders_alone() {
     let (mut owner, _child) = releasing(&node(dir.path()));
     let (_orders, mut inbox) = mpsc::channel(1);
     let mut tick = interval(Duration::from_millis(1));
-    assert!(matches!(owner.next(&mut inbox, &mut tick).await, Event::Tick));
-    owner.body = None;
-    let next = owner.next(&mut inbox, &mut tick);
+    assert!(matches!(super::next(&owner.host, &mut inbox, &mut tick).await, Event::Tick));
+    owner.host.body = None;
+    let next = super::next(&owner.host, &mut inbox, &mut tick);
     assert!(tokio::time::timeout(Duration::from_millis(50), next).await.is_err());
 }
 
 async fn ends(owner: &mut Owner) {
-    let process = owner.body.as_ref().and_then(Body::process).unwrap();
+    let process = owner.host.body.as_ref().and_then(Body::process).unwrap();
     process.kill().unwrap();
     process.exited().await.unwrap();
-    owner.exited();
+    owner.exited().await;
     owner.publish();
 }
 
@@ -89,7 +95,7 @@ async fn an_exit_after_a_release_that_timed_out_completes_it() {
     assert_eq!(node.board.all().len(), 1);
     ends(&mut owner).await;
     assert!(node.board.all().is_empty(), "{:?}", node.board.all());
-    let known = node.runtime.floor(owner.vm).unwrap();
+    let known = node.runtime.floor(owner.host.vm).unwrap();
     assert_eq!(known.floor, Epoch(4), "the floor is durable");
     assert_eq!(known.released.unwrap().reason, "killed");
     assert!(node.runtime.incarnations().unwrap().is_empty());

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use bellwether_agent_core::Order;
+use bellwether_agent_steps::Failure;
 use bellwether_proto::v1;
 use tonic::{Status, Streaming};
 
 use super::checkpoint::directory;
 use super::{AgentService, unexpected};
-use crate::owner::{Details, Failure, Reply};
+use crate::owner::{Details, Reply};
 use crate::storage;
 use crate::vmm::{CallError, Vmm, bounded};
 
@@ -97,5 +98,5 @@ impl AgentService {
 }
 
 pub(super) fn status(error: CallError) -> Status {
-    Failure::from(error).status
+    crate::wire::status_out(Failure::from(error).status)
 }

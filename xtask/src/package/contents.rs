@@ -15,8 +15,8 @@ pub enum Source {
     File(&'static str),
     /// A script of the repository.
     Script(&'static str),
-    /// The manual page of a program, of this section, with one line about it.
-    Manual(&'static str, u8, &'static str),
+    /// The manual page of a program, of this section.
+    Manual(&'static str, u8),
     /// What a program prints.
     Output(&'static str, &'static [&'static str]),
 }
@@ -39,14 +39,8 @@ const CONTROLLER: Package = Package {
         (Source::Program("bellwether-controller"), "/usr/bin/bellwether-controller"),
         (Source::Program("bellwether-power"), "/usr/bin/bellwether-power"),
         (Source::Script("deploy/nfs/fence_bellwether_nfs"), "/usr/sbin/fence_bellwether_nfs"),
-        (
-            Source::Manual("bellwether-power", 8, "tries the power switch of a host"),
-            "/usr/share/man/man8/bellwether-power.8",
-        ),
-        (
-            Source::Manual("bellwether-controller", 8, "one of the controllers of a cluster"),
-            "/usr/share/man/man8/bellwether-controller.8",
-        ),
+        (Source::Manual("bellwether-power", 8), "/usr/share/man/man8/bellwether-power.8"),
+        (Source::Manual("bellwether-controller", 8), "/usr/share/man/man8/bellwether-controller.8"),
         (
             Source::File("deploy/systemd/bellwether-controller.service"),
             "/usr/lib/systemd/system/bellwether-controller.service",
@@ -66,22 +60,13 @@ const AGENT: Package = Package {
         (Source::Program("bellwether-agent"), "/usr/bin/bellwether-agent"),
         (Source::Program("bellwether-vmm"), "/usr/bin/bellwether-vmm"),
         (Source::Program("bellwether-fencer"), "/usr/bin/bellwether-fencer"),
-        (
-            Source::Manual("bellwether-agent", 8, "the agent of a node"),
-            "/usr/share/man/man8/bellwether-agent.8",
-        ),
-        (
-            Source::Manual("bellwether-vmm", 8, "runs one virtual machine under KVM"),
-            "/usr/share/man/man8/bellwether-vmm.8",
-        ),
+        (Source::Manual("bellwether-agent", 8), "/usr/share/man/man8/bellwether-agent.8"),
+        (Source::Manual("bellwether-vmm", 8), "/usr/share/man/man8/bellwether-vmm.8"),
         (
             Source::File("deploy/systemd/bellwether-agent.service"),
             "/usr/lib/systemd/system/bellwether-agent.service",
         ),
-        (
-            Source::Manual("bellwether-fencer", 8, "ends what runs on without a lease"),
-            "/usr/share/man/man8/bellwether-fencer.8",
-        ),
+        (Source::Manual("bellwether-fencer", 8), "/usr/share/man/man8/bellwether-fencer.8"),
         (
             Source::File("deploy/systemd/bellwether-fencer.service"),
             "/usr/lib/systemd/system/bellwether-fencer.service",
@@ -102,10 +87,7 @@ const CLI: Package = Package {
     files: &[
         (Source::Program("bell"), "/usr/bin/bell"),
         (Source::Script("deploy/nfs/bellwether-nfs-revoke"), "/usr/sbin/bellwether-nfs-revoke"),
-        (
-            Source::Manual("bell", 1, "administers a Bellwether cluster"),
-            "/usr/share/man/man1/bell.1",
-        ),
+        (Source::Manual("bell", 1), "/usr/share/man/man1/bell.1"),
         (
             Source::Output("bell", &["completions", "bash"]),
             "/usr/share/bash-completion/completions/bell",

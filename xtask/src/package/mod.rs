@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! contents   which file is in which package       libraries  what the programs need
-//! manual     manual pages from --help             deb        a tree becomes a package
+//! trial      installs them in a scratch directory  deb        a tree becomes a package
 //! ```
 //!
 //! Control files and maintainer scripts are in `deploy/debian/`, units in `deploy/systemd/`.
@@ -10,7 +10,6 @@
 mod contents;
 mod deb;
 mod libraries;
-mod manual;
 mod trial;
 
 use std::fs;
@@ -19,29 +18,33 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::command::{Profile, cargo, is_installed, options, output, root, run};
+use crate::command::{Profile, cargo, is_installed, output, root, run};
 use contents::{PACKAGES, Package, Source};
 use deb::Tree;
 
-const HELP: &str = "\
-Make the Debian packages that users install.
-
-Usage: cargo xtask package [--debug] [--check] [--json]
-
-Builds the programs and packs them, without root, into target/package/: bellwether-controller,
-bellwether-agent (with VMM and fencer) and bellwether-cli (bell). docs/install.md says what to do with them.
-The same commit, toolchain and directory give the same bytes; SOURCE_DATE_EPOCH sets the time that
-is used instead of the commit's.
-
-Options:
-  --debug  Pack the debug build, which is quicker to make and has failpoints: for the lab
-  --check  Install the packages into a scratch directory, and verify the units; lintian if it is there
-  --json   Print the paths of the packages as one JSON object on standard output";
+/// Make the Debian packages that users install.
+///
+/// Builds the programs and packs them, without root, into target/package/: bellwether-controller,
+/// bellwether-agent (with VMM and fencer) and bellwether-cli (bell). docs/install.md says what to do with them.
+/// The same commit, toolchain and directory give the same bytes; SOURCE_DATE_EPOCH sets the time that
+/// is used instead of the commit's.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Pack the debug build, which is quicker to make and has failpoints: for the lab
+    #[arg(long)]
+    debug: bool,
+    /// Install the packages into a scratch directory, and verify the units; lintian if it is there
+    #[arg(long)]
+    check: bool,
+    /// Print the paths of the packages as one JSON object on standard output
+    #[arg(long)]
+    json: bool,
+}
 
 const MAINTAINER: &str = "The Bellwether authors <maintainers@bellwether.invalid>";
 const ARCHITECTURE: &str = "amd64";
 /// What is read beside `docs/`.
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 10] = [
     "README.md",
     "ARCHITECTURE.md",
     "CHANGELOG.md",
@@ -49,6 +52,7 @@ const PAGES: [&str; 9] = [
     "LICENSE",
     "cli/README.md",
     "hypervisor/README.md",
+    "tests/golden/README.md",
     "tests/guest/README.md",
     "tests/linux/README.md",
 ];
@@ -69,16 +73,12 @@ struct Release {
     place: PathBuf,
 }
 
-pub fn run_command(arguments: &[&str]) -> Result<()> {
-    if !options(arguments, &["--debug", "--check", "--json"], HELP)? {
-        return Ok(());
-    }
-    let debug = arguments.contains(&"--debug");
-    let (release, packages) = make(if debug { Profile::Dev } else { Profile::Release })?;
-    if arguments.contains(&"--check") {
+pub fn run_command(args: &Args) -> Result<()> {
+    let (release, packages) = make(if args.debug { Profile::Dev } else { Profile::Release })?;
+    if args.check {
         trial::check(&packages, &release.place.join("trial"))?;
     }
-    report(&packages, &release.version, arguments.contains(&"--json"));
+    report(&packages, &release.version, args.json);
     Ok(())
 }
 
@@ -172,13 +172,10 @@ impl Release {
                 let text = output(Command::new(self.programs.join(name)).args(words))?;
                 tree.file(at, text.as_bytes(), 0o644)
             }
-            Source::Manual(name, section, about) => {
-                let date = self.date("+%Y-%m-%d")?;
-                let program = self.programs.join(name);
-                let version = &self.version;
-                let page =
-                    manual::Page { program: &program, name, section, about, version, date: &date };
-                tree.file(at, manual::page(&page)?.as_bytes(), 0o644)?;
+            Source::Manual(name, section) => {
+                let words = ["--manual-page", &section.to_string(), &self.date("+%Y-%m-%d")?];
+                let page = output(Command::new(self.programs.join(name)).args(words))?;
+                tree.file(at, page.as_bytes(), 0o644)?;
                 compress(tree, at)
             }
         }

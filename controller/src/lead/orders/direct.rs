@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use bellwether_core::forecast::DirtyRate;
+use bellwether_core::reconcile::Stray;
 use bellwether_core::state::Node;
 use bellwether_core::{Place, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
-use bellwether_types::{StateFileRef, TaskId, VmId, VmSpec};
+use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId, VmSpec};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{SHORT, order, storage, within};
 use crate::controller::Controller;
+use crate::lead::Leadership;
 
 /// Longer than the agent's own limit, whose message says more.
 const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -120,9 +122,33 @@ async fn runner_of(
     };
     let confirmed = controller.raft.confirm_leadership().await;
     let term = confirmed.map_err(|error| Status::unavailable(error.to_string()))?.term;
-    let node = controller.state().nodes.get(&runner.node).cloned();
+    address(controller, term, runner.node, vm.id, runner.epoch)
+}
+
+pub async fn release_stray(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+    let Leadership { controller, term } = leadership;
+    let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
+    agent.release(within(SHORT, v1::ReleaseRequest { order })).await.map(drop)
+}
+
+pub async fn remove_stray_state(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+    let Leadership { controller, term } = leadership;
+    let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
+    let storage = storage(&controller.state());
+    let request = v1::RemoveStateRequest { order, storage, purge: false, checkpoints: None };
+    agent.remove_state(within(SHORT, request)).await.map(drop)
+}
+
+fn address(
+    controller: &Controller,
+    term: u64,
+    node: NodeId,
+    vm: VmId,
+    epoch: Epoch,
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+    let node = controller.state().nodes.get(&node).cloned();
     let node = node.ok_or_else(|| Status::unavailable("the VM's node is gone"))?;
     let agent = controller.links.agent(&node).map_err(Status::unavailable)?;
-    let order = order(term, TaskId(0), vm.id, runner.epoch, &node).map_err(Status::unavailable)?;
+    let order = order(term, TaskId(0), vm, epoch, &node).map_err(Status::unavailable)?;
     Ok((agent, Some(order)))
 }

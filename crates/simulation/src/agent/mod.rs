@@ -1,12 +1,10 @@
-//! An agent: the core's machines, with the shell's order of durability around them.
+//! An agent on virtual time.
 //!
-//! As in the product each VM has an owner, one task that executes one order at a time; the desk keeps
-//! the lease and writes the pages; the renewal reports. What is admitted, what has to be durable
-//! before what, what is told: from `bellwether-agent-core`.
+//! As in the product each VM has an owner, one task that executes one order at a time with the code of
+//! `bellwether-agent-steps`. The desk keeps the lease and writes the pages; the renewal reports.
 
-mod execute;
 mod heartbeat;
-mod lifecycle;
+mod host;
 mod owner;
 mod renewal;
 
@@ -16,8 +14,7 @@ use std::rc::Rc;
 
 use bellwether_agent_core::{Lease, LeaseAnswer, LeaseRequest, LeaseState};
 use bellwether_agent_core::{
-    Leftover, Observation, Order as What, Pulse, Refusal, RefusalKind, Stamp, Standing, Terms,
-    is_recent,
+    Leftover, Observation, Order as What, Pulse, Refusal, Stamp, Standing, Terms, is_recent,
 };
 use bellwether_core::fence::Promise;
 use bellwether_lease::{Grant, LeaseView, grant};
@@ -26,7 +23,7 @@ use bellwether_types::{BootId, Epoch, NodeId, VmId};
 use crate::kernel::{HostId, MS, Nanos, ProcId};
 use crate::net::{Address, Responder};
 use crate::sync::{Queue, Signal};
-use crate::wire::{Code, Order, Request, Response, Status};
+use crate::wire::{Code, Order, Request, Status};
 use crate::world::{Facts, Record, Shared};
 
 /// Between two looks at the status of a VMM.
@@ -193,10 +190,10 @@ async fn adopt(agent: &This) {
         let (handle, mut owner) = agent.make(vm, durable);
         if let Some(record) = kept {
             world.hit("agent", "adopted");
-            owner.adopt(record).await;
+            owner::adopt(&mut owner, record).await;
         }
         agent.owners.borrow_mut().insert(vm, handle);
-        world.kernel.spawn(agent.process, owner.run());
+        world.kernel.spawn(agent.process, owner::run(owner));
     }
 }
 
@@ -244,7 +241,7 @@ impl Agent {
             released: Rc::new(RefCell::new((0, Epoch(0)))),
             releases: Signal::new(kernel),
         };
-        let owner = owner::Owner::new(self, vm, durable, handle.clone());
+        let owner = owner::Owner::new(host::VmHost::new(self, vm, handle.clone()), vm, durable);
         (handle, owner)
     }
 
@@ -254,7 +251,7 @@ impl Agent {
         }
         let (handle, owner) = self.make(vm, Default::default());
         self.owners.borrow_mut().insert(vm, handle.clone());
-        self.world.kernel.spawn(self.process, owner.run());
+        self.world.kernel.spawn(self.process, owner::run(owner));
         handle
     }
 
@@ -316,12 +313,7 @@ impl Agent {
             Refusal::NotRegistered { .. } => "not registered",
         };
         self.world.hit("agent", format!("refused: {word}"));
-        let code = match refusal.kind() {
-            RefusalKind::NeverRan => Code::Aborted,
-            RefusalKind::Passing => Code::Unavailable,
-            RefusalKind::Lasting => Code::FailedPrecondition,
-        };
-        Status::new(code, refusal.to_string())
+        refusal.clone().into()
     }
 
     pub fn post(&self, vm: VmId, observation: Option<Observation>) {
@@ -452,9 +444,4 @@ impl Agent {
             }
         });
     }
-}
-
-/// What an answer to an order looks like on the wire.
-pub fn reply(result: Result<crate::wire::OrderReply, Status>) -> Result<Response, Status> {
-    result.map(Response::Order)
 }

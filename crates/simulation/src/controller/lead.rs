@@ -1,28 +1,29 @@
 //! What a controller does while it leads; all of it ends when the leadership does.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::rc::Rc;
+use std::time::Duration;
 
+use bellwether_agent_core::{Order as What, Stamped};
+use bellwether_controller_steps::{self as steps, Executor, Leader as _, Rounds, TICK};
 use bellwether_core::command::Change;
 use bellwether_core::fence::Vigil;
-use bellwether_core::leading::Attention;
-use bellwether_core::{reconcile, version};
+use bellwether_core::reconcile::{Stray, strays};
+use bellwether_core::{Observed, State, Task, Timing, version};
 use bellwether_types::{TaskId, WatchdogTiming};
 
-use super::strays::Strays;
-use super::{This, executor, switches};
-use crate::kernel::{MS, Nanos, TaskNo};
-use crate::raft::ProposeError;
+use super::orders::{Orders, SHORT, send};
+use super::{This, switches};
+use crate::kernel::{TaskNo, nanos};
 use crate::sync::{Queue, all, first};
-
-/// How often the leader looks although nothing has changed.
-const TICK: Nanos = 100 * MS;
-/// Rounds of planning in a row: what begins a task, what gives it a node, and what follows at once.
-const ROUNDS_MAX: usize = 3;
+use crate::wire::{Details, Order};
 
 /// One leadership. The term names it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone)]
 pub struct Leadership {
+    pub this: This,
     pub term: u64,
 }
 
@@ -49,7 +50,7 @@ pub async fn run(this: This) {
                 leader.end();
                 this.world.hit("raft", "deposed");
             }
-            None => this.sleep(TICK).await,
+            None => this.sleep(nanos(TICK)).await,
         }
     }
 }
@@ -57,40 +58,36 @@ pub async fn run(this: This) {
 struct Leader {
     this: This,
     leadership: Leadership,
-    attention: Attention,
+    rounds: Rounds<Leadership>,
     carried: BTreeMap<TaskId, TaskNo>,
     ended: Queue<TaskId>,
-    strays: Strays,
+    /// Releases that are under way.
+    strays: Rc<RefCell<BTreeSet<Stray>>>,
 }
 
 impl Leader {
     fn new(this: &This, term: u64) -> Self {
+        let leadership = Leadership { this: Rc::clone(this), term };
         Self {
             this: Rc::clone(this),
-            leadership: Leadership { term },
-            attention: Attention::new(this.now_ms()),
+            rounds: Rounds::new(leadership.clone()),
+            leadership,
             carried: BTreeMap::new(),
             ended: Queue::new(&this.world.kernel),
-            strays: Strays::default(),
+            strays: Rc::default(),
         }
     }
 
     async fn lead(&mut self) {
-        while self.still_leads() {
-            let (states, reports) = (self.this.raft.changed.version(), self.this.reports.version());
-            if self.start_what_is_needed().await {
+        while self.leadership.still_leads() {
+            let news = self.leadership.news();
+            if self.rounds.run().await {
                 self.carry_on();
-                self.strays.clear(&self.this, self.leadership);
+                self.clear_strays();
                 switches::look(&self.this);
-            } else {
-                self.regain().await;
             }
-            let news = first(
-                self.this.raft.changed.changed_since(states),
-                self.this.reports.changed_since(reports),
-            );
             let ended = self.ended.clone();
-            let tick = first(news, self.this.sleep(TICK));
+            let tick = first(news, self.leadership.sleep(TICK));
             if let futures::future::Either::Right(id) = first(tick, ended.pop()).await {
                 self.carried.remove(&id);
             }
@@ -104,73 +101,6 @@ impl Leader {
         }
     }
 
-    fn still_leads(&self) -> bool {
-        self.this.raft.is_leader() && self.this.raft.term() == self.leadership.term
-    }
-
-    fn plan(&self) -> Vec<Change> {
-        let observed = self.this.observed.borrow();
-        let (state, timing) = (self.this.state(), &self.this.world.timing);
-        let since = self.attention.since();
-        let mut changes = reconcile::plan(&state, &observed, timing, since, self.this.now_ms());
-        changes.extend(version::raise(&state, &self.this.world.support(self.this.id)));
-        changes
-    }
-
-    /// A task that has just begun gets its node from the next round, with all others that wait. False
-    /// when something was not committed.
-    async fn start_what_is_needed(&mut self) -> bool {
-        self.attention.round(self.this.now_ms());
-        for _ in 0..ROUNDS_MAX {
-            let mut changes = self.plan();
-            if changes.iter().any(|change| matches!(change, Change::NodeUnknown { .. })) {
-                // Without a quorum no word of a node counts, so all of them seem silent.
-                if self.this.raft.confirm().await.is_none() {
-                    return false;
-                }
-                self.attention.round(self.this.now_ms());
-                changes = self.plan();
-            }
-            if changes.is_empty() {
-                return true;
-            }
-            if !self.commit_all(changes).await {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Waits until a quorum says that this controller leads; silence counts anew from then on.
-    async fn regain(&self) {
-        self.this.world.hit("raft", "leader without quorum");
-        while self.still_leads() && self.this.raft.confirm().await.is_none() {
-            self.this.sleep(TICK).await;
-        }
-    }
-
-    /// Commits what a round has planned, all at a time; false when one of them was not committed.
-    async fn commit_all(&self, changes: Vec<Change>) -> bool {
-        let proposals = changes.into_iter().map(|change| self.commit(change));
-        all(proposals).await.into_iter().all(|result| result.is_ok())
-    }
-
-    async fn commit(&self, change: Change) -> Result<(), ProposeError> {
-        // Committing takes time in which a silent node may have been heard.
-        if self.is_overtaken(&change) {
-            return Ok(());
-        }
-        self.this.propose(change).await.map(drop)
-    }
-
-    fn is_overtaken(&self, change: &Change) -> bool {
-        let Change::NodeUnknown { node, .. } = change else { return false };
-        let observed = self.this.observed.borrow();
-        let (state, timing) = (self.this.state(), &self.this.world.timing);
-        let (since, now) = (self.attention.since(), self.this.now_ms());
-        !reconcile::is_silent(&state, &observed, timing, since, now, *node)
-    }
-
     /// Gives every task an executor.
     fn carry_on(&mut self) {
         while let Some(id) = self.ended.try_pop() {
@@ -181,14 +111,115 @@ impl Leader {
             if self.carried.contains_key(&task.id) {
                 continue;
             }
-            let executor = executor::Executor::new(&self.this, self.leadership, task.id);
-            let (id, ended) = (task.id, self.ended.clone());
+            let (leadership, id, ended) = (self.leadership.clone(), task.id, self.ended.clone());
             let work = async move {
-                executor.run().await;
+                Executor::new(&leadership, id).run().await;
                 ended.push(id);
             };
             let no = self.this.world.kernel.spawn(self.this.process, work);
             self.carried.insert(id, no);
         }
+    }
+
+    fn clear_strays(&self) {
+        let found = strays(&self.this.state(), &self.this.observed.borrow());
+        for stray in found {
+            if self.strays.borrow_mut().insert(stray) {
+                let (leadership, under_way) = (self.leadership.clone(), Rc::clone(&self.strays));
+                self.this.world.kernel.spawn(self.this.process, async move {
+                    steps::release_stray(&leadership, stray).await;
+                    under_way.borrow_mut().remove(&stray);
+                });
+            }
+        }
+    }
+}
+
+impl Leadership {
+    async fn order(&self, stray: Stray, order: What, details: Details) -> Result<(), String> {
+        let boot = self.this.boot_of(stray.node);
+        let stamped = Stamped { term: self.term, task: 0, epoch: stray.epoch, boot, order };
+        let order = Order { vm: stray.vm, stamped, details };
+        send(&self.this, stray.node, order, SHORT).await.map(drop).map_err(|status| status.message)
+    }
+}
+
+impl steps::Leader for Leadership {
+    type Agents = Orders;
+
+    fn term(&self) -> u64 {
+        self.term
+    }
+
+    fn timing(&self) -> &Timing {
+        &self.this.world.timing
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.this.now_ms()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        self.this.sleep(nanos(duration)).await;
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        self.this.state()
+    }
+
+    fn observed(&self) -> impl Deref<Target = Observed> {
+        self.this.observed.borrow()
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Observed)) {
+        self.this.note(change);
+    }
+
+    fn news(&self) -> impl Future<Output = ()> + use<> {
+        let (states, reports) = (&self.this.raft.changed, &self.this.reports);
+        let news =
+            first(states.changed_since(states.version()), reports.changed_since(reports.version()));
+        async move {
+            news.await;
+        }
+    }
+
+    fn still_leads(&self) -> bool {
+        self.this.raft.is_leader() && self.this.raft.term() == self.term
+    }
+
+    async fn confirm(&self) -> bool {
+        self.this.raft.confirm().await.is_some()
+    }
+
+    async fn propose(&self, change: Change) -> Result<(), String> {
+        self.this.propose(change).await.map(drop).map_err(|error| format!("{error:?}"))
+    }
+
+    async fn all(
+        &self,
+        proposals: Vec<impl Future<Output = Result<(), String>>>,
+    ) -> Result<(), String> {
+        all(proposals.into_iter()).await.into_iter().collect()
+    }
+
+    fn agents(&self, task: &Task) -> Orders {
+        Orders::new(self, task)
+    }
+
+    async fn release_stray(&self, stray: Stray) -> Result<(), String> {
+        self.order(stray, What::Release, Details::Plain).await
+    }
+
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String> {
+        self.order(stray, What::RemoveState, Details::RemoveState { purge: false }).await
+    }
+
+    fn also_planned(&self) -> Vec<Change> {
+        Vec::from_iter(version::raise(&self.this.state(), &self.this.world.support(self.this.id)))
+    }
+
+    fn count(&self, group: &'static str, name: &'static str) {
+        self.this.world.hit(group, name);
     }
 }

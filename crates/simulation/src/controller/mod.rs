@@ -1,13 +1,9 @@
-//! A controller: the core on top of the modelled log, with the shell's rules around it.
+//! A controller on the modelled log and virtual time.
 //!
-//! The shell of the product is async code on tokio and gRPC; here are the same steps on virtual time.
-//! What they decide comes from the same functions: `State::apply`, `reconcile`, `saga`, `contact`,
-//! `answer`, `leading`.
+//! It decides with the functions of `bellwether-core`, and leads with the code of `bellwether-controller-steps`.
 
-mod executor;
 mod lead;
 mod orders;
-mod strays;
 mod switches;
 
 use std::cell::RefCell;

@@ -1,233 +1,168 @@
-//! Orders to agents, and what their answers mean for a task.
+//! Orders to agents over the simulated network.
 
 use std::path::Path;
+use std::rc::Rc;
 
 use bellwether_agent_core::{Answer, Order as What, Stamped};
+use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
 use bellwether_core::answer::{self, Failure, Kind};
-use bellwether_core::command::Change;
-use bellwether_core::observe::Seen;
-use bellwether_core::reconcile::strays_of;
-use bellwether_core::state::{Dirtying, Runner};
+use bellwether_core::state::Runner;
 use bellwether_core::task::{Measures, Retry};
-use bellwether_core::{Attempt, StepEvent, Task, TaskKind, Vm, saga, state_file};
-use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef};
+use bellwether_core::{Attempt, StepEvent, Task, Vm, state_file};
+use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmId};
 
-use super::Controller;
 use super::lead::Leadership;
+use super::{Controller, This};
 use crate::kernel::{Nanos, SECOND};
 use crate::net::Address;
 use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status};
 
-const SHORT: Nanos = 15 * SECOND;
+pub const SHORT: Nanos = 15 * SECOND;
 const SEAL: Nanos = 600 * SECOND;
 
-pub type Result<T> = std::result::Result<T, Failure>;
-
 /// Orders on behalf of one task.
-pub struct Orders<'a> {
-    controller: &'a Controller,
-    leadership: Leadership,
-    task: &'a Task,
+pub struct Orders {
+    controller: This,
+    term: u64,
+    task: TaskId,
+    vm_id: VmId,
+    vm: Option<Vm>,
 }
 
-impl<'a> Orders<'a> {
-    pub fn new(controller: &'a Controller, leadership: Leadership, task: &'a Task) -> Self {
-        Self { controller, leadership, task }
+impl Agents for Orders {
+    type Tail = ();
+
+    fn vm(&self) -> Result<&Vm> {
+        self.vm.as_ref().ok_or_else(|| Failure::Unknown("the VM is gone from the state".into()))
     }
 
-    fn vm(&self) -> Result<Vm> {
-        let gone = || Failure::Unknown("the VM is gone from the state".into());
-        self.controller.state().vms.get(&self.task.vm).cloned().ok_or_else(gone)
-    }
-
-    async fn ask(
-        &self,
-        node: NodeId,
-        epoch: Epoch,
-        what: What,
-        details: Details,
-        at_most: Nanos,
-    ) -> std::result::Result<OrderReply, Status> {
-        let (term, task) = (self.leadership.term, self.task.id.0);
-        let boot = self.controller.boot_of(node);
-        let stamped = Stamped { term, task, epoch, boot, order: what };
-        let order = Order { vm: self.task.vm, stamped, details };
-        send(self.controller, node, order, at_most).await
-    }
-
-    pub async fn prepare(&self, attempt: Attempt) -> Result<StepEvent> {
-        self.clear_the_way(attempt).await?;
+    async fn prepare(&self, attempt: Attempt) -> Result<()> {
         let vm = self.vm()?;
-        let what = What::Prepare { arbiter: vm.arbiter() };
         let details = Details::Prepare { memory_mib: vm.spec.memory_mib };
-        let asked = self.ask(attempt.node, attempt.epoch, what, details, SHORT).await;
-        asked.map_err(|status| self.failure(status))?;
-        Ok(StepEvent::Prepared)
+        self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await.map(drop)
     }
 
-    /// An agent holds one incarnation of a VM at a time: what an earlier fault left there goes first.
-    async fn clear_the_way(&self, attempt: Attempt) -> Result<()> {
-        let state = self.controller.state();
-        let left =
-            strays_of(&state, &self.controller.observed.borrow(), attempt.node, self.task.vm);
-        for stray in left {
-            self.release(Attempt { node: stray.node, epoch: stray.epoch }).await?;
-        }
-        Ok(())
-    }
-
-    pub async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
+    async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
         let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
-        let asked = self.ask(attempt.node, attempt.epoch, What::TakeOver, details, SHORT).await;
-        Ok(match asked.map_err(|status| self.failure(status))? {
-            OrderReply::NotHeld { holder } => StepEvent::Busy { holder },
+        Ok(match self.ask(attempt, What::TakeOver, details).await? {
+            // The modelled VMM does not renew its claim, so no holder is taken for dead.
+            OrderReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
             OrderReply::Answer(Answer::TakenOver { handover: Some(handover) }) => {
-                let file = state_file::handed_over(Path::new(""), self.task.vm, &handover);
-                saga::held_with(&self.controller.state(), self.task.vm, file)
+                Locks::Held(Some(state_file::handed_over(Path::new(""), self.vm_id, &handover)))
             }
-            _ => StepEvent::Held,
+            _ => Locks::Held(None),
         })
     }
 
-    /// The rounds, of which the destination hears; an agent that has gone refuses.
-    pub async fn pre_copy(&self, source: &Runner, load_at: Option<Attempt>) -> Result<StepEvent> {
-        if let Some(Attempt { node, epoch }) = load_at {
-            let asked = self.ask(node, epoch, What::LoadAhead, Details::Plain, SHORT).await;
-            asked.map_err(|status| self.failure(status))?;
+    /// All rounds in one call. The destination is asked once.
+    async fn pre_copy(
+        &self,
+        source: &Runner,
+        load_at: Option<Attempt>,
+        progress: &Progress,
+    ) -> Result<(Measures, Option<()>)> {
+        if let Some(attempt) = load_at {
+            self.ask(attempt, What::LoadAhead, Details::Plain).await?;
         }
-        let (node, epoch) = (source.node, source.epoch);
-        let may_give_up = self.vm()?.rules.pre_copy == PreCopy::GiveUp;
-        let details = Details::PreCopy { may_give_up };
-        let asked = self.ask(node, epoch, What::PreCopy, details, SEAL).await;
-        let OrderReply::Copied(copied) = asked.map_err(|status| self.failure(status))? else {
-            return Ok(StepEvent::PreCopied { measures: Measures::new() });
+        let details =
+            Details::PreCopy { may_give_up: self.vm()?.rules.pre_copy == PreCopy::GiveUp };
+        let OrderReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await? else {
+            return Ok((Measures::new(), None));
         };
         let measures = Measures::from([
             ("dirty_bytes_per_s".to_owned(), copied.dirty),
             ("bandwidth_bytes_per_s".to_owned(), copied.bandwidth),
         ]);
-        match copied.gave_up {
-            true => Err(self.gave_up(&measures).await),
-            false => Ok(StepEvent::PreCopied { measures }),
+        progress.note(measures.clone());
+        if copied.gave_up {
+            let error = "the guest changes its memory faster than the storage takes it".into();
+            return Err(Failure::Refused { error, retry: Retry::OtherNode });
         }
+        Ok((measures, None))
     }
 
-    /// The guest goes on where it is; what was measured counts where it is placed next.
-    async fn gave_up(&self, measures: &Measures) -> Failure {
-        if let Some(dirtying) = Dirtying::measured(measures, self.controller.now_ms()) {
-            let change = Change::NoteDirtying { vm: self.task.vm, dirtying };
-            let _the_next_one_measures_again = self.controller.propose(change).await;
-        }
-        let error = "the guest changes its memory faster than the storage takes it".into();
-        Failure::Refused { error, retry: Retry::OtherNode }
+    async fn end_pre_copy(&self, source: &Runner) -> Result<()> {
+        self.ask(of(source), What::EndPreCopy, Details::Plain).await.map(drop)
     }
 
-    pub async fn seal(&self, source: &Runner) -> Result<StateFileRef> {
-        let asked = self.ask(source.node, source.epoch, What::Seal, Details::Seal, SEAL).await;
-        match asked.map_err(|status| self.failure(status))? {
-            OrderReply::Answer(Answer::Sealed(sealed)) => Ok(sealed.file),
+    async fn seal(&self, source: &Runner, _: Option<()>) -> Result<Sealed> {
+        match self.ask(of(source), What::Seal, Details::Seal).await? {
+            OrderReply::Answer(Answer::Sealed(sealed)) => {
+                Ok(Sealed { file: sealed.file, measures: Measures::new() })
+            }
             _ => Err(Failure::Unknown("the answer has no file".into())),
         }
     }
 
-    pub async fn load(&self, attempt: Attempt, file: &StateFileRef) -> Result<StepEvent> {
-        let what = What::LoadState { hash: file.hash };
+    async fn load(&self, attempt: Attempt, file: &StateFileRef) -> Result<StepEvent> {
         let details = Details::LoadState { file: file.clone() };
-        let asked = self.ask(attempt.node, attempt.epoch, what, details, SHORT).await;
-        asked.map_err(|status| self.failure(status))?;
+        self.ask(attempt, What::LoadState { hash: file.hash }, details).await?;
         Ok(StepEvent::Loaded { measures: Measures::new() })
     }
 
-    /// The source lets go and the attempt comes up, at once: the attempt waits for the locks.
-    pub async fn activate(
-        &self,
-        attempt: Attempt,
-        release: Option<Runner>,
-        file: Option<StateFileRef>,
-    ) -> Result<StepEvent> {
-        let release = async {
-            if let Some(source) = release {
-                let source = Attempt { node: source.node, epoch: source.epoch };
-                let _left_as_a_stray = self.release(source).await;
-            }
-        };
+    async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent> {
         let details = Details::Activate { wait_ms: self.controller.world.timing.lock_wait_ms };
         let what = What::Activate { hash: file.map(|file| file.hash) };
-        let activate = self.ask(attempt.node, attempt.epoch, what, details, SHORT);
-        let (reply, ()) = futures::join!(Box::pin(activate), Box::pin(release));
-        match reply {
+        match self.give(attempt, what, details).await {
             Ok(_) => Ok(StepEvent::Activated { measures: Measures::new() }),
             Err(status) => self.uncertain(status),
         }
     }
 
-    pub async fn claim_back(
+    async fn claim_back(
         &self,
         source: Attempt,
         sealed: Epoch,
         file: &StateFileRef,
     ) -> Result<StepEvent> {
-        let what = What::ClaimBack { sealed_epoch: sealed };
         let details = Details::ClaimBack { file: file.clone() };
-        match self.ask(source.node, source.epoch, what, details, SHORT).await {
+        match self.give(source, What::ClaimBack { sealed_epoch: sealed }, details).await {
             Ok(_) => Ok(StepEvent::ClaimedBack { measures: Measures::new() }),
             Err(status) => self.uncertain(status),
         }
     }
 
-    /// Whether the attempt's node answers or not, the task goes on: what is left there is a stray.
-    pub async fn abandon(&self, attempt: Attempt) -> Result<StepEvent> {
-        if let (TaskKind::Migrate, Some(source)) = (self.task.kind, self.vm()?.place.runner()) {
-            let (node, epoch) = (source.node, source.epoch);
-            let asked = self.ask(node, epoch, What::EndPreCopy, Details::Plain, SHORT).await;
-            let _gives_up_by_itself = asked;
-        }
-        Ok(self.release(attempt).await.unwrap_or_else(|_| {
-            let error = "the attempt was left behind as a stray".into();
-            StepEvent::Failed { error, retry: Retry::OtherNode }
-        }))
-    }
-
-    pub async fn release(&self, attempt: Attempt) -> Result<StepEvent> {
-        let (node, epoch) = (attempt.node, attempt.epoch);
-        let asked = self.ask(node, epoch, What::Release, Details::Plain, SHORT).await;
-        match asked.map_err(|status| self.failure(status))? {
+    async fn release(&self, attempt: Attempt) -> Result<StepEvent> {
+        match self.ask(attempt, What::Release, Details::Plain).await? {
             OrderReply::Released { reason, boot_id } => {
-                Ok(StepEvent::Released { proof: FenceProof::Released { node, boot_id }, reason })
+                let proof = FenceProof::Released { node: attempt.node, boot_id };
+                Ok(StepEvent::Released { proof, reason })
             }
             _ => Err(Failure::Unknown("the answer names no boot".into())),
         }
     }
 
-    pub async fn ask_guest(&self, runner: &Runner) -> Result<StepEvent> {
-        let Runner { node, epoch, boot_id } = *runner;
-        let seen = self.controller.observed.borrow().vm(self.task.vm, node, boot_id, epoch);
-        if seen != Seen::Ended {
-            let asked = self.ask(node, epoch, What::Shutdown, Details::Plain, SHORT).await;
-            asked.map_err(|status| self.failure(status))?;
-        }
-        let until = self.controller.now_ms() + self.controller.world.timing.shutdown_ms;
-        Ok(StepEvent::Asked { until })
+    async fn shut_down(&self, runner: &Runner) -> Result<()> {
+        self.ask(of(runner), What::Shutdown, Details::Plain).await.map(drop)
     }
 
-    /// Removes state files that an earlier fault left behind.
-    pub async fn sweep(&self, attempt: Attempt, below: Epoch) {
-        let Some(last) = below.0.checked_sub(1).filter(|last| *last > 0) else { return };
-        let details = Details::RemoveState { purge: false };
-        let asked = self.ask(attempt.node, Epoch(last), What::RemoveState, details, SHORT);
-        let _next_start_removes_them = asked.await;
+    async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()> {
+        let to = Attempt { node, epoch: up_to };
+        self.ask(to, What::RemoveState, Details::RemoveState { purge }).await.map(drop)
+    }
+}
+
+fn of(runner: &Runner) -> Attempt {
+    Attempt { node: runner.node, epoch: runner.epoch }
+}
+
+impl Orders {
+    pub fn new(leadership: &Leadership, task: &Task) -> Self {
+        let Leadership { this, term } = leadership;
+        let vm = this.state().vms.get(&task.vm).cloned();
+        Self { controller: Rc::clone(this), term: *term, task: task.id, vm_id: task.vm, vm }
     }
 
-    pub async fn purge(&self, node: NodeId) -> Result<StepEvent> {
-        let vm = self.vm()?;
-        if vm.task != Some(self.task.id) {
-            return Err(Failure::Unknown("another task works on the VM by now".into()));
-        }
-        let epoch = vm.epoch;
-        let details = Details::RemoveState { purge: self.task.kind == TaskKind::Delete };
-        let asked = self.ask(node, epoch, What::RemoveState, details, SHORT).await;
-        asked.map_err(|status| self.failure(status))?;
-        Ok(StepEvent::Purged)
+    async fn give(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply, Status> {
+        let at_most = if matches!(what, What::PreCopy | What::Seal) { SEAL } else { SHORT };
+        let (term, task, boot) = (self.term, self.task.0, self.controller.boot_of(to.node));
+        let stamped = Stamped { term, task, epoch: to.epoch, boot, order: what };
+        send(&self.controller, to.node, Order { vm: self.vm_id, stamped, details }, at_most).await
+    }
+
+    /// Gives an order that lets no guest run.
+    async fn ask(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply> {
+        self.give(to, what, details).await.map_err(|status| self.failure(status))
     }
 
     fn read(&self, status: &Status) -> (Kind, String) {
@@ -259,7 +194,7 @@ pub async fn send(
     node: NodeId,
     order: Order,
     at_most: Nanos,
-) -> std::result::Result<OrderReply, Status> {
+) -> Result<OrderReply, Status> {
     let request = Request::Order(Box::new(order));
     let net = controller.world.net.clone();
     match net.call(controller.host(), Address::Agent(node), request, at_most).await {

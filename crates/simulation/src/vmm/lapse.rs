@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use bellwether_agent_core::observe::SUPERSEDED;
 use bellwether_claim::record;
 use bellwether_types::{Arbiter, Epoch};
 
@@ -67,7 +68,8 @@ impl Vmm {
                 self.unlock();
                 if error.code == Code::Aborted {
                     self.world.hit("agent", "locks lost");
-                    self.state.borrow_mut().unlocked = None;
+                    let mut state = self.state.borrow_mut();
+                    (state.unlocked, state.reason) = (None, SUPERSEDED);
                 }
                 Err(error)
             }

@@ -68,6 +68,8 @@ struct State {
     locks: Option<Locks>,
     /// The epoch of those that were let go.
     unlocked: Option<Epoch>,
+    /// Why the guest is paused, if the agent needs to know.
+    reason: &'static str,
     nonce: u64,
     /// The server has refused a write under them.
     is_revoked: bool,
@@ -110,6 +112,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         holds: BTreeSet::from([Hold::NotStarted]),
         locks: None,
         unlocked: None,
+        reason: "",
         nonce: world.chance.borrow_mut().next(),
         counter: 0,
         is_revoked: false,
@@ -587,7 +590,7 @@ impl Vmm {
             state: word,
             epoch: self.epoch(),
             locked: state.locks.is_some(),
-            reason: String::new(),
+            reason: state.reason.to_owned(),
             memory_loaded_bytes: u64::from(state.memory_complete),
             memory_total_bytes: 1,
             guest_agent: false,

@@ -7,19 +7,21 @@ use std::future::{Future, pending};
 use std::pin::Pin;
 use std::time::Duration;
 
+use bellwether_controller_steps::{Agents, Progress};
 use bellwether_core::answer::Failure;
 use bellwether_core::state::Runner;
 use bellwether_core::task::Measures;
-use bellwether_core::{Attempt, StepEvent};
+use bellwether_core::{Attempt, TaskKind};
 use bellwether_proto::v1;
 use bellwether_proto::v1::MemoryPiece;
+use bellwether_types::PreCopy as Policy;
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use tonic::Streaming;
+use tonic::{Request, Streaming};
 
-use super::answers::refused;
-use super::orders::{Orders, Result};
+use super::{Orders, Result, SHORT, within};
+use crate::lead::answers::{if_implemented, refused, unless_unknown_rpc};
 
 /// Pieces of one order: at most 128 MiB of memory, so that the destination answers again and again.
 const PIECES_MAX: usize = 32;
@@ -32,15 +34,14 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 const HOLD_MAX: Duration = Duration::from_secs(15);
 /// A source that has nothing to tell for so long is asked again: its agent may be gone.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-
-/// Who is told how it goes.
-pub type OnProgress<'a> = &'a (dyn Fn(Measures) + Send + Sync);
+/// Reading what one order names.
+const AHEAD: Duration = Duration::from_secs(60);
 
 /// A pre-copy that the leader follows.
 pub struct PreCopy<'a> {
-    orders: &'a Orders<'a>,
+    orders: &'a Orders,
     load_at: Option<Attempt>,
-    on_progress: OnProgress<'a>,
+    progress: &'a Progress,
     /// The last message, without its pieces.
     last: v1::PreCopyProgress,
     /// Told by the source, and not asked of the destination yet.
@@ -57,15 +58,11 @@ pub struct PreCopy<'a> {
 type Load<'a> = Pin<Box<dyn Future<Output = Result<v1::LoadAheadReply>> + Send + 'a>>;
 
 impl<'a> PreCopy<'a> {
-    pub fn new(
-        orders: &'a Orders<'a>,
-        load_at: Option<Attempt>,
-        on_progress: OnProgress<'a>,
-    ) -> Self {
+    pub fn new(orders: &'a Orders, load_at: Option<Attempt>, progress: &'a Progress) -> Self {
         Self {
             orders,
             load_at,
-            on_progress,
+            progress,
             last: v1::PreCopyProgress::default(),
             waiting: VecDeque::new(),
             asked: 0,
@@ -78,14 +75,15 @@ impl<'a> PreCopy<'a> {
 
     /// Follows until the guest may be stopped; the source tells more until it is sealed. A side that does
     /// not know how leaves all to the seal.
-    pub async fn follow(mut self, source: &Runner) -> Result<(StepEvent, Option<Tail>)> {
-        let plain = (StepEvent::PreCopied { measures: Measures::new() }, None);
+    pub async fn follow(mut self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
+        let plain = (Measures::new(), None);
         if let Some(attempt) = self.load_at
             && !self.orders.can_load_ahead(attempt).await?
         {
             return Ok(plain);
         }
-        let Some(mut stream) = self.orders.pre_copy(source, self.load_at.is_some()).await? else {
+        let Some(mut stream) = self.orders.start_pre_copy(source, self.load_at.is_some()).await?
+        else {
             return Ok(plain);
         };
         let acknowledging = acknowledge(self.orders, source, self.read.subscribe());
@@ -95,7 +93,7 @@ impl<'a> PreCopy<'a> {
             failure = acknowledging, if load_at.is_some() => return Err(failure),
         }
         let tail = load_at.map(|attempt| Tail { attempt, stream });
-        Ok((StepEvent::PreCopied { measures: self.measures() }, tail))
+        Ok((self.measures(), tail))
     }
 
     async fn until_ready(&mut self, stream: &mut Streaming<v1::PreCopyProgress>) -> Result<()> {
@@ -176,7 +174,7 @@ impl<'a> PreCopy<'a> {
             return Err(no_answer(HOLD_MAX));
         }
         self.last = message;
-        (self.on_progress)(self.measures());
+        self.orders.report(self.progress, self.measures());
         match self.last.phase.as_str() {
             "copying" => {}
             "ready" => self.ready_at = self.ready_at.or(Some(Instant::now())),
@@ -226,11 +224,7 @@ fn no_answer(waited: Duration) -> Failure {
 }
 
 /// Passes on how many pieces the destination has read, beside its reading, until that fails.
-async fn acknowledge(
-    orders: &Orders<'_>,
-    source: &Runner,
-    mut read: watch::Receiver<u64>,
-) -> Failure {
+async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver<u64>) -> Failure {
     read.mark_changed();
     while read.changed().await.is_ok() {
         let pieces = *read.borrow_and_update();
@@ -250,7 +244,7 @@ pub struct Tail {
 
 impl Tail {
     /// Has them loaded until there are no more. Nothing depends on it: what fails is read from the sealed file.
-    pub async fn follow(mut self, orders: &Orders<'_>) {
+    pub async fn follow(mut self, orders: &Orders) {
         while let Ok(Some(mut message)) = self.stream.message().await {
             let mut pieces = std::mem::take(&mut message.pieces);
             // The pieces of one order are read side by side, so all that have come go into it.
@@ -270,4 +264,57 @@ impl Tail {
 fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiecesRequest {
     let v1::PreCopyProgress { path, epoch, generation, .. } = about;
     v1::LoadPiecesRequest { order: None, path, epoch, generation, pieces }
+}
+
+impl Orders {
+    /// Whether the attempt can load ahead; an older agent cannot.
+    async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
+        let reply = self.load_ahead(attempt, v1::LoadPiecesRequest::default()).await;
+        Ok(if_implemented(reply)?.is_some())
+    }
+
+    /// Loads pieces of the file that the source writes.
+    async fn load_ahead(
+        &self,
+        attempt: Attempt,
+        request: v1::LoadPiecesRequest,
+    ) -> Result<v1::LoadAheadReply> {
+        let order = self.order(attempt.node, attempt.epoch)?;
+        let request = v1::LoadPiecesRequest { order, ..request };
+        let mut agent = self.agent(attempt.node)?;
+        let reply = agent.load_ahead(within(AHEAD, request)).await.map_err(unless_unknown_rpc)?;
+        Ok(reply.into_inner())
+    }
+
+    /// Starts or joins the pre-copy of this task; none if the runner's VMM does not know how.
+    async fn start_pre_copy(
+        &self,
+        source: &Runner,
+        tell_pieces: bool,
+    ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
+        let rules = &self.vm()?.rules;
+        let request = v1::StartPreCopyRequest {
+            order: self.order(source.node, source.epoch)?,
+            storage: self.storage(),
+            downtime_ms: rules.downtime_ms,
+            finish_anyway: rules.pre_copy != Policy::GiveUp,
+            slow_down: rules.pre_copy == Policy::SlowDown,
+            rate_bytes_per_s: self.rate(),
+            tell_pieces,
+            compress: self.task.kind == TaskKind::SavePacked,
+            checkpoint: self.task.kind == TaskKind::Checkpoint,
+        };
+        // Without a deadline: it would be one of the whole stream.
+        let mut agent = self.agent(source.node)?;
+        let reply = agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc);
+        if_implemented(reply.map(tonic::Response::into_inner))
+    }
+
+    /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
+    async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
+        let order = self.order(source.node, source.epoch)?;
+        let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });
+        let reply = self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc);
+        if_implemented(reply).map(drop)
+    }
 }

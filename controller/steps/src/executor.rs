@@ -1,0 +1,298 @@
+//! Carries out one task: asks the core for the next step, gives its orders, and commits the result.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bellwether_core::answer::Failure;
+use bellwether_core::command::Change;
+use bellwether_core::leading::Patience;
+use bellwether_core::saga::{Action, given_up, is_overtaken, own_action, timed_out};
+use bellwether_core::state::{Dirtying, Runner};
+use bellwether_core::{Attempt, Step, StepEvent, Task};
+use bellwether_types::{StateFileRef, TaskId};
+use futures::future::{Either, join, select};
+
+use crate::orders::Orders;
+use crate::{Agents, Leader, Progress, Result, Sealed};
+
+/// The pause before an order with an unknown outcome is given again.
+const AGAIN: Duration = Duration::from_millis(200);
+/// For this long, a pre-copy that is joined again counts as alive even if it gets no further.
+const PRE_COPY_MS_MAX: u64 = 900_000;
+/// How often a waiting executor checks the clock, and one with an order under way checks that it still matters.
+const LOOK: Duration = Duration::from_millis(200);
+
+pub struct Executor<'a, L: Leader> {
+    leader: &'a L,
+    id: TaskId,
+    patience: Patience,
+    waiting: Patience,
+    /// Of the pre-copy that the seal ends.
+    tail: Option<<L::Agents as Agents>::Tail>,
+    /// The result of the load that was ordered along with a claim. Nothing else was ordered on that claim yet.
+    claimed: Option<Result<StepEvent>>,
+    /// The attempt that has loaded its file.
+    loaded: Option<Attempt>,
+}
+
+impl<'a, L: Leader> Executor<'a, L> {
+    pub fn new(leader: &'a L, id: TaskId) -> Self {
+        let (patience, waiting) = (Patience::default(), Patience::default());
+        Self { leader, id, patience, waiting, tail: None, claimed: None, loaded: None }
+    }
+
+    /// Works until the task has ended.
+    pub async fn run(mut self) {
+        loop {
+            // Before the state is read, so that no change is missed.
+            let news = self.leader.news();
+            let Some((task, action)) = self.next() else { return };
+            if let Some(loaded) = self.take_claim(&task) {
+                self.resume(&task, loaded).await;
+                continue;
+            }
+            match action {
+                Action::Wait { .. } => match self.waited_enough(&task) {
+                    Some(event) => advance(self.leader, &task, event).await,
+                    None => {
+                        select(pin!(news), pin!(self.leader.sleep(LOOK))).await;
+                    }
+                },
+                Action::Advance(event) => advance(self.leader, &task, event).await,
+                Action::PreCopy { source, load_at } => self.pre_copy(&task, source, load_at).await,
+                Action::Seal { source, load_at } => self.seal(&task, source, load_at).await,
+                action => self.carry_out(&task, action).await,
+            }
+        }
+    }
+
+    /// The task and what it does next; none when it has ended.
+    fn next(&self) -> Option<(Task, Action)> {
+        let state = self.leader.state();
+        let task = state.tasks.get(&self.id).filter(|task| task.outcome.is_none())?;
+        let action = own_action(&state, &self.leader.observed(), task, self.leader.now_ms());
+        Some((task.clone(), action))
+    }
+
+    fn waited_enough(&mut self, task: &Task) -> Option<StepEvent> {
+        let waited_ms = self.waiting.waited_ms(task.step_no, self.leader.now_ms());
+        timed_out(&self.leader.state(), task, waited_ms)
+    }
+
+    /// Gives the orders of a step and commits the result.
+    async fn carry_out(&mut self, task: &Task, action: Action) {
+        let (leader, progress) = (self.leader, Progress::default());
+        let orders = Orders::new(leader, task);
+        leader.failpoint(task, task.step.name(), "before").await;
+        if let Action::Activate { attempt, file: Some(file), .. } = &action
+            && self.loaded != Some(*attempt)
+        {
+            // The leader that claimed it may have died before this order. What cannot be loaded is not activated.
+            let _activate_tells =
+                unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
+        }
+        let result = unless_overtaken(leader, task, orders.give(action, &progress)).await;
+        if progress.latest().is_some() {
+            // It went on: only silence from here on counts.
+            self.patience = Patience::default();
+        }
+        leader.failpoint(task, task.step.name(), "after").await;
+        let runs = matches!(result, Ok(StepEvent::Activated { .. }));
+        if matches!(result, Ok(StepEvent::Loaded { .. })) {
+            self.loaded = task.step.attempt();
+        }
+        self.conclude(task, result).await;
+        leader.forget_progress(task.id);
+        if let (true, Step::Activate { attempt, file, .. }) = (runs, &task.step) {
+            orders.sweep_behind(*attempt, file.as_ref()).await;
+        }
+    }
+
+    /// Commits a known result. After an unknown one the task stays at its step, and the order is given again.
+    async fn conclude(&mut self, task: &Task, result: Result<StepEvent>) {
+        let leader = self.leader;
+        match result {
+            Ok(event) => advance(leader, task, event).await,
+            Err(Failure::Refused { error, retry }) => {
+                tracing::warn!(task = self.id.0, step = task.step.name(), %error, "refused");
+                advance(leader, task, StepEvent::Failed { error, retry }).await;
+            }
+            // What follows is known without it.
+            Err(Failure::Unknown(_)) if no_longer_matters(leader, task) => {}
+            Err(Failure::Unknown(error)) => {
+                tracing::warn!(task = self.id.0, step = task.step.name(), %error, "asking again");
+                match self.unanswered(task, error) {
+                    Some(event) => advance(leader, task, event).await,
+                    None => leader.sleep(AGAIN).await,
+                }
+            }
+        }
+    }
+
+    /// The destination reads along while the source writes and its guest runs.
+    async fn pre_copy(&mut self, task: &Task, source: Runner, load_at: Option<Attempt>) {
+        let (leader, progress) = (self.leader, Progress::default());
+        let agents = leader.agents(task);
+        leader.failpoint(task, task.step.name(), "before").await;
+        let following = agents.pre_copy(&source, load_at, &progress);
+        let result = unless_overtaken(leader, task, following).await.map(|(measures, tail)| {
+            self.tail = tail;
+            StepEvent::PreCopied { measures }
+        });
+        leader.failpoint(task, task.step.name(), "after").await;
+        let waited_ms = self.waiting.waited_ms(task.step_no, leader.now_ms());
+        let latest = progress.latest();
+        if progress.has_advanced() || (latest.is_some() && waited_ms < PRE_COPY_MS_MAX) {
+            // It went on: only silence from here on counts.
+            self.patience = Patience::default();
+        }
+        // Placement must know of a guest that changes its memory too fast to be migrated.
+        if matches!(result, Err(Failure::Refused { .. }))
+            && let Some(dirtying) = latest.and_then(|it| Dirtying::measured(&it, leader.now_ms()))
+        {
+            let _the_next_one_measures_again =
+                leader.propose(Change::NoteDirtying { vm: task.vm, dirtying }).await;
+        }
+        self.conclude(task, result).await;
+        leader.forget_progress(task.id);
+    }
+
+    /// The destination reads the sealed file while the seal and its claim are being committed: the guest
+    /// is paused, and neither needs the other's answer.
+    async fn seal(&mut self, task: &Task, source: Runner, load_at: Option<Attempt>) {
+        let leader = self.leader;
+        let agents = leader.agents(task);
+        leader.failpoint(task, task.step.name(), "before").await;
+        let sealing = agents.seal(&source, self.tail.take());
+        let Sealed { file, measures } = match unless_overtaken(leader, task, sealing).await {
+            Ok(sealed) => sealed,
+            Err(failure) => return self.conclude(task, Err(failure)).await,
+        };
+        leader.failpoint(task, task.step.name(), "after").await;
+        let Some(attempt) = load_at else {
+            return advance(leader, task, StepEvent::Sealed { file, measures }).await;
+        };
+        let claim = StepEvent::SealedFor { file: file.clone(), term: leader.term(), measures };
+        let claimed = Task { step_no: task.step_no + 1, ..task.clone() };
+        let loading = load(leader, &agents, &claimed, attempt, &file);
+        self.claimed = Some(join(advance(leader, task, claim), loading).await.1);
+    }
+
+    /// The result of the load, if the task stands at a claim that this executor has committed.
+    fn take_claim(&mut self, task: &Task) -> Option<Result<StepEvent>> {
+        self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
+    }
+
+    /// Starts the attempt and releases its source, once the attempt has loaded the file. Until then it is
+    /// certain that it has not run; afterwards only its agent can say so, as after any start.
+    async fn resume(&mut self, task: &Task, loaded: Result<StepEvent>) {
+        let Step::Resume { attempt, from, file, .. } = &task.step else { return };
+        let leader = self.leader;
+        let orders = Orders::new(leader, task);
+        let (event, branch) = match loaded {
+            Ok(loaded) => {
+                leader.failpoint(task, "activate", "before").await;
+                let order = orders.activate(*attempt, Some(from), Some(file));
+                let activated = unless_overtaken(leader, task, order).await;
+                leader.failpoint(task, "activate", "after").await;
+                activated_after(loaded, activated)
+            }
+            Err(Failure::Refused { error, retry }) => {
+                (StepEvent::Failed { error, retry }, "refused")
+            }
+            Err(Failure::Unknown(error)) => match self.given_up(task, error) {
+                Some(event) => (event, "given up"),
+                None => {
+                    leader.sleep(AGAIN).await;
+                    self.claimed = Some(load(leader, &orders.agents, task, *attempt, file).await);
+                    return;
+                }
+            },
+        };
+        leader.count("claim", branch);
+        let runs = matches!(event, StepEvent::Activated { .. });
+        advance(leader, task, event).await;
+        if runs {
+            orders.sweep_behind(*attempt, Some(file)).await;
+        }
+    }
+
+    /// What follows when a claim's load has no answer, and its node is lost or had long enough; none to ask again.
+    fn given_up(&mut self, task: &Task, error: String) -> Option<StepEvent> {
+        tracing::warn!(task = self.id.0, error, "no answer");
+        match no_longer_matters(self.leader, task) {
+            true => given_up(&self.leader.state(), task, error),
+            false => self.unanswered(task, error),
+        }
+    }
+
+    fn unanswered(&mut self, task: &Task, error: String) -> Option<StepEvent> {
+        let (state, observed) = (self.leader.state(), self.leader.observed());
+        self.patience.unanswered(&state, &observed, task, error, self.leader.now_ms())
+    }
+}
+
+/// Commits the result of a step. If this leader is deposed meanwhile, the next one finds the step done or to do.
+async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
+    // A save or a checkpoint has no attempt, and so no step Abandon that would end its pre-copy.
+    let leaves_pre_copy = matches!(event, StepEvent::Failed { .. })
+        && matches!(task.step, Step::PreCopy(None) | Step::Seal(None) | Step::Checkpoint);
+    let change = Change::Advance { task: task.id, step_no: task.step_no, event };
+    if let Err(error) = leader.propose(change).await {
+        tracing::warn!(task = task.id.0, %error, "a step was not committed");
+        leader.sleep(AGAIN).await;
+    } else if leaves_pre_copy {
+        Orders::new(leader, task).end_pre_copy().await;
+    }
+}
+
+async fn load<L: Leader>(
+    leader: &L,
+    agents: &L::Agents,
+    task: &Task,
+    attempt: Attempt,
+    file: &StateFileRef,
+) -> Result<StepEvent> {
+    leader.failpoint(task, "load", "before").await;
+    let loaded = unless_overtaken(leader, task, agents.load(attempt, file)).await;
+    leader.failpoint(task, "load", "after").await;
+    loaded
+}
+
+/// The result of an order, which is unknown once the state no longer waits for it: a connection to a dead
+/// host takes seconds to break. This polls, and does not wake at each change, because thousands of orders
+/// may be under way and most are answered before the first poll.
+async fn unless_overtaken<T>(
+    leader: &impl Leader,
+    task: &Task,
+    order: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let overtaken = async {
+        while !no_longer_matters(leader, task) {
+            leader.sleep(LOOK).await;
+        }
+    };
+    match select(pin!(order), pin!(overtaken)).await {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => {
+            leader.count("answer", "overtaken");
+            Err(Failure::Unknown("its node is lost meanwhile".into()))
+        }
+    }
+}
+
+fn no_longer_matters(leader: &impl Leader, task: &Task) -> bool {
+    is_overtaken(&leader.state(), &leader.observed(), task, leader.now_ms())
+}
+
+/// The result of a claim whose attempt was told to run, and the name of that branch. An answer that does not say
+/// that it runs is asked for again in the next step, where any leader may ask.
+fn activated_after(loaded: StepEvent, activated: Result<StepEvent>) -> (StepEvent, &'static str) {
+    match (loaded, activated) {
+        (StepEvent::Loaded { measures: mut all }, Ok(StepEvent::Activated { measures })) => {
+            all.extend(measures);
+            (StepEvent::Activated { measures: all }, "runs")
+        }
+        _ => (StepEvent::Adopted, "unknown"),
+    }
+}

@@ -1,0 +1,128 @@
+//! The I/O that the steps need.
+
+use std::ops::Deref;
+use std::time::Duration;
+
+use bellwether_core::answer::Failure;
+use bellwether_core::command::Change;
+use bellwether_core::reconcile::Stray;
+use bellwether_core::task::Measures;
+use bellwether_core::{Attempt, Observed, Runner, State, StepEvent, Task, Timing, Vm};
+use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId};
+
+use crate::Progress;
+
+pub type Result<T, E = Failure> = std::result::Result<T, E>;
+
+/// A controller during one term of its leadership.
+pub trait Leader {
+    type Agents: Agents;
+
+    fn term(&self) -> u64;
+    fn timing(&self) -> &Timing;
+    fn now_ms(&self) -> u64;
+    async fn sleep(&self, duration: Duration);
+
+    /// The replicated state. Do not hold it across an await.
+    fn state(&self) -> impl Deref<Target = State>;
+    /// What the agents have reported. Do not hold it across an await.
+    fn observed(&self) -> impl Deref<Target = Observed>;
+    /// Changes that, and wakes those who wait for news.
+    fn note(&self, change: impl FnOnce(&mut Observed));
+    /// Ends when the state or a report has changed since this call.
+    fn news(&self) -> impl Future<Output = ()> + use<Self>;
+
+    fn still_leads(&self) -> bool;
+    /// Asks a quorum whether this controller leads.
+    async fn confirm(&self) -> bool;
+    async fn propose(&self, change: Change) -> Result<(), String>;
+    /// Runs proposals concurrently. Fails if one does.
+    async fn all(
+        &self,
+        proposals: Vec<impl Future<Output = Result<(), String>>>,
+    ) -> Result<(), String>;
+
+    /// The means to give the orders of a task's current step.
+    fn agents(&self, task: &Task) -> Self::Agents;
+    async fn release_stray(&self, stray: Stray) -> Result<(), String>;
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String>;
+
+    /// Changes to commit in a round besides those of `reconcile::plan`.
+    fn also_planned(&self) -> Vec<Change> {
+        Vec::new()
+    }
+    /// A step has ended, so its progress need not be shown any more.
+    fn forget_progress(&self, _task: TaskId) {}
+    /// Passed `"before"` an order is given, and `"after"` it has a result that is not committed yet.
+    async fn failpoint(&self, _task: &Task, _order: &str, _when: &str) {}
+    /// Counts a rare branch for the simulator's coverage.
+    fn count(&self, _group: &'static str, _name: &'static str) {}
+}
+
+/// Orders to agents on behalf of one task; see `agent.proto`.
+pub trait Agents {
+    /// What a pre-copy goes on sending until the seal.
+    type Tail;
+
+    /// The task's VM as it was when the step began.
+    fn vm(&self) -> Result<&Vm>;
+
+    async fn prepare(&self, attempt: Attempt) -> Result<()>;
+    async fn take_over(&self, attempt: Attempt) -> Result<Locks>;
+    /// Follows the pre-copy until the guest may be stopped.
+    async fn pre_copy(
+        &self,
+        source: &Runner,
+        load_at: Option<Attempt>,
+        progress: &Progress,
+    ) -> Result<(Measures, Option<Self::Tail>)>;
+    async fn end_pre_copy(&self, source: &Runner) -> Result<()>;
+    async fn seal(&self, source: &Runner, tail: Option<Self::Tail>) -> Result<Sealed>;
+    async fn load(&self, attempt: Attempt, file: &StateFileRef) -> Result<StepEvent>;
+    async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent>;
+    async fn claim_back(
+        &self,
+        source: Attempt,
+        sealed: Epoch,
+        file: &StateFileRef,
+    ) -> Result<StepEvent>;
+    async fn release(&self, attempt: Attempt) -> Result<StepEvent>;
+    async fn shut_down(&self, runner: &Runner) -> Result<()>;
+    /// Removes state files up to an epoch, and checkpoints that do not count. A purge also removes the claim.
+    async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()>;
+
+    // The simulator's guests have no devices to change or to keep, so it leaves the rest as it is.
+
+    async fn plug(&self, _runner: &Runner, _ask: bool) -> Result<StepEvent> {
+        no_such_order()
+    }
+    async fn checkpoint(&self, _runner: &Runner, _progress: &Progress) -> Result<StepEvent> {
+        no_such_order()
+    }
+    async fn bring_back(
+        &self,
+        _attempt: Attempt,
+        _checkpoint: (TaskId, &StateFileRef),
+        _progress: &Progress,
+    ) -> Result<StepEvent> {
+        no_such_order()
+    }
+}
+
+pub(crate) fn no_such_order<T>() -> Result<T> {
+    Err(Failure::Unknown("no order belongs to this".into()))
+}
+
+/// The result of a takeover.
+pub enum Locks {
+    /// With the state file that the last runner handed over, if it did.
+    Held(Option<StateFileRef>),
+    /// `lives`: the holder has written the claim meanwhile.
+    Busy { holder: String, lives: bool },
+}
+
+/// A sealed state file, and how long the parts of the seal took.
+pub struct Sealed {
+    pub file: StateFileRef,
+    pub measures: Measures,
+}

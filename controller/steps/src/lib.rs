@@ -1,0 +1,22 @@
+//! What a leader does, step by step. The controller and the simulator both run this code, and the simulator tests it.
+//!
+//! `bellwether-core` decides what comes next. This crate sequences the calls, waits and commits that carry it out.
+//! It does no I/O and needs no particular async runtime: each side implements [`Leader`] and [`Agents`].
+#![forbid(unsafe_code)]
+#![allow(
+    async_fn_in_trait,
+    reason = "the futures are Send in the controller, and not in the simulator"
+)]
+
+mod executor;
+mod io;
+mod orders;
+mod progress;
+mod rounds;
+mod strays;
+
+pub use executor::Executor;
+pub use io::{Agents, Leader, Locks, Result, Sealed};
+pub use progress::Progress;
+pub use rounds::{Rounds, TICK};
+pub use strays::release_stray;

@@ -1,0 +1,178 @@
+//! The orders of each step, and what their answers mean for the task.
+
+use bellwether_core::answer::Failure;
+use bellwether_core::observe::Seen;
+use bellwether_core::reconcile::strays_of;
+use bellwether_core::saga::{self, Action};
+use bellwether_core::task::Retry;
+use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm};
+use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId};
+use futures::future::join;
+
+use crate::io::no_such_order;
+use crate::{Agents, Leader, Locks, Progress, Result};
+
+/// The orders of one step of a task.
+pub struct Orders<'a, L: Leader> {
+    leader: &'a L,
+    task: &'a Task,
+    pub agents: L::Agents,
+}
+
+impl<'a, L: Leader> Orders<'a, L> {
+    pub fn new(leader: &'a L, task: &'a Task) -> Self {
+        Self { leader, task, agents: leader.agents(task) }
+    }
+
+    pub async fn give(&self, action: Action, progress: &Progress) -> Result<StepEvent> {
+        match action {
+            Action::Prepare(attempt) => self.prepare(attempt).await,
+            Action::TakeOver(attempt) => self.take_over(attempt).await,
+            Action::Load { attempt, file } => self.agents.load(attempt, &file).await,
+            Action::Activate { attempt, release, file } => {
+                self.activate(attempt, release.as_ref(), file.as_ref()).await
+            }
+            Action::ClaimBack { source, sealed, file } => {
+                self.agents.claim_back(source, sealed, &file).await
+            }
+            Action::Abandon(attempt) => Ok(self.abandon(attempt).await),
+            Action::Release(attempt) => self.agents.release(attempt).await,
+            Action::AskGuest(runner) => self.ask_guest(&runner).await,
+            Action::Purge(node) => self.purge(node).await,
+            Action::Checkpoint(runner) => {
+                // A checkpoint that was cut off may take up the space that this one needs.
+                self.sweep(runner.node, Epoch(0)).await;
+                self.agents.checkpoint(&runner, progress).await
+            }
+            Action::BringBack { attempt, checkpoint, file } => {
+                self.bring_back(attempt, (checkpoint, &file), progress).await
+            }
+            Action::Plug { runner, ask } => self.agents.plug(&runner, ask).await,
+            Action::Wait { .. }
+            | Action::Advance(_)
+            | Action::PreCopy { .. }
+            | Action::Seal { .. } => no_such_order(),
+        }
+    }
+
+    /// An agent holds one VMM of a VM at a time, so what an earlier fault left there is released first.
+    async fn prepare(&self, attempt: Attempt) -> Result<StepEvent> {
+        let left =
+            strays_of(&self.leader.state(), &self.leader.observed(), attempt.node, self.task.vm);
+        for stray in left {
+            self.agents.release(Attempt { node: stray.node, epoch: stray.epoch }).await?;
+        }
+        self.agents.prepare(attempt).await?;
+        Ok(StepEvent::Prepared)
+    }
+
+    async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
+        let vm = self.task.vm;
+        Ok(match self.agents.take_over(attempt).await? {
+            Locks::Held(None) => StepEvent::Held,
+            Locks::Held(Some(file)) => saga::held_with(&self.leader.state(), vm, file),
+            Locks::Busy { holder, lives } => {
+                // This decides whether the old runner's host may be powered off.
+                if let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() {
+                    self.leader.note(|observed| observed.holders.meet(vm, old, lives));
+                }
+                StepEvent::Busy { holder }
+            }
+        })
+    }
+
+    /// Without the locks the attempt writes no disk.
+    async fn bring_back(
+        &self,
+        attempt: Attempt,
+        checkpoint: (TaskId, &StateFileRef),
+        progress: &Progress,
+    ) -> Result<StepEvent> {
+        if let StepEvent::Busy { holder } = self.take_over(attempt).await? {
+            let error = format!("the VM's locks are held ({holder})");
+            return Ok(StepEvent::NotBroughtBack { error, retry: Retry::OtherNode });
+        }
+        self.agents.bring_back(attempt, checkpoint, progress).await
+    }
+
+    /// Releases the source and starts the attempt concurrently: the attempt waits for the locks.
+    pub async fn activate(
+        &self,
+        attempt: Attempt,
+        source: Option<&Runner>,
+        file: Option<&StateFileRef>,
+    ) -> Result<StepEvent> {
+        let release = async {
+            if let Some(&Runner { node, epoch, .. }) = source
+                && let Err(failure) = self.agents.release(Attempt { node, epoch }).await
+            {
+                tracing::warn!(task = self.task.id.0, ?failure, "the source was not released");
+            }
+        };
+        join(self.agents.activate(attempt, file), release).await.0
+    }
+
+    /// The task goes on whether the attempt's node answers or not: what is left there is a stray.
+    async fn abandon(&self, attempt: Attempt) -> StepEvent {
+        let end_pre_copy = async {
+            if self.task.kind == TaskKind::Migrate {
+                self.end_pre_copy().await;
+            }
+        };
+        let (released, ()) = join(self.agents.release(attempt), end_pre_copy).await;
+        released.unwrap_or_else(|failure| {
+            tracing::warn!(task = self.task.id.0, ?failure, "an attempt was left behind");
+            let error = "the attempt was left behind as a stray".into();
+            StepEvent::Failed { error, retry: Retry::OtherNode }
+        })
+    }
+
+    /// Ends the pre-copy of this task. One that cannot be reached gives up by itself.
+    pub async fn end_pre_copy(&self) {
+        let Some(source) = self.agents.vm().ok().and_then(|vm| vm.place.runner()) else { return };
+        if let Err(failure) = self.agents.end_pre_copy(source).await {
+            tracing::warn!(task = self.task.id.0, ?failure, "a pre-copy may go on for a while");
+        }
+    }
+
+    async fn ask_guest(&self, runner: &Runner) -> Result<StepEvent> {
+        let Runner { node, epoch, boot_id } = *runner;
+        let has_ended =
+            self.leader.observed().vm(self.task.vm, node, boot_id, epoch) == Seen::Ended;
+        if !has_ended {
+            self.agents.shut_down(runner).await?;
+        }
+        Ok(StepEvent::Asked { until: self.leader.now_ms() + self.leader.timing().shutdown_ms })
+    }
+
+    /// Removes the state files of earlier faults. An attempt that runs may still read from its own.
+    pub async fn sweep_behind(&self, attempt: Attempt, file: Option<&StateFileRef>) {
+        let below = file.map_or(attempt.epoch, |file| file.epoch);
+        if below > Epoch(1) {
+            self.sweep(attempt.node, Epoch(below.0 - 1)).await;
+        }
+    }
+
+    /// What this cannot remove goes with the next start or checkpoint.
+    async fn sweep(&self, node: NodeId, up_to: Epoch) {
+        if let Err(failure) = self.agents.remove_state(node, up_to, false).await {
+            tracing::warn!(task = self.task.id.0, ?failure, "old state files may be left");
+        }
+    }
+
+    /// Removes all state files of the VM, and the claim of a VM that is deleted.
+    async fn purge(&self, node: NodeId) -> Result<StepEvent> {
+        let vm = self.agents.vm()?;
+        // A start can replace a discard, and the files of its epoch must stay.
+        if vm.task != Some(self.task.id) {
+            return Err(Failure::Unknown("another task works on the VM by now".into()));
+        }
+        let (up_to, is_deleted) = match self.task.kind {
+            // The VM may be running from a state file, or be saved in one.
+            TaskKind::DeleteCheckpoint => (Epoch(0), false),
+            kind => (vm.epoch, kind == TaskKind::Delete),
+        };
+        self.agents.remove_state(node, up_to, is_deleted).await?;
+        Ok(StepEvent::Purged)
+    }
+}

@@ -1,0 +1,124 @@
+//! The code of the DSDT (ACPI 6.5, chapter 20): the devices that a guest cannot find by itself.
+
+use acpi_tables::aml::{
+    AddressSpace, AddressSpaceCacheable, Device, EISAName, IO, Interrupt, Memory32Fixed, Method,
+    Name, Notify, Package, Path, ResourceTemplate, Scope,
+};
+use acpi_tables::{Aml, AmlSink};
+
+use super::plug;
+use crate::devices::panic_port::PanicPort;
+use crate::devices::vmclock;
+use crate::layout;
+
+/// Code that is encoded already, so that it borrows nothing.
+pub(super) struct Code(pub Vec<u8>);
+
+impl Code {
+    pub fn of(part: &dyn Aml) -> Self {
+        let mut bytes = Vec::new();
+        part.to_aml_bytes(&mut bytes);
+        Self(bytes)
+    }
+}
+
+impl Aml for Code {
+    fn to_aml_bytes(&self, sink: &mut dyn AmlSink) {
+        sink.vec(&self.0);
+    }
+}
+
+impl FromIterator<Self> for Code {
+    fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
+        Self(parts.into_iter().flat_map(|part| part.0).collect())
+    }
+}
+
+pub(super) fn name(path: &str, value: &dyn Aml) -> Name {
+    Name::new(path.into(), value)
+}
+
+pub(super) fn device(path: &str, body: &[&dyn Aml]) -> Code {
+    Code::of(&Device::new(path.into(), body.to_vec()))
+}
+
+fn resources(descriptors: &[&dyn Aml]) -> Name {
+    name("_CRS", &ResourceTemplate::new(descriptors.to_vec()))
+}
+
+fn ports(first: u16, count: u8) -> IO {
+    IO::new(first, first, 1, count)
+}
+
+pub(super) fn code() -> Vec<u8> {
+    let panic =
+        device("PNIC", &[&name("_HID", &"QEMU0001"), &resources(&[&ports(PanicPort::PORT, 1)])]);
+    let devices = Code::from_iter([pci_bridge(), serial_port(), motherboard(), restores(), panic]);
+    let system_bus = Code::of(&Scope::new("\\_SB_".into(), vec![&devices]));
+    // Sleep type 0 of the control port means off.
+    let off = Code::of(&name("_S5_", &Package::new(vec![&0u8, &0u8])));
+    Code::from_iter([system_bus, off, plug::event()]).0
+}
+
+fn pci_bridge() -> Code {
+    let (first, last) = (layout::PCI_WINDOW_START as u32, (layout::PCI_WINDOW_END - 1) as u32);
+    let windows = resources(&[
+        &AddressSpace::new_bus_number(0u16, 0),
+        &ports(0xcf8, 8),
+        &AddressSpace::new_io(0u16, 0xcf7, None),
+        &AddressSpace::new_io(0xd00u16, 0xffff, None),
+        &AddressSpace::new_memory(AddressSpaceCacheable::NotCacheable, true, first, last, None),
+    ]);
+    device("PCI0", &[&name("_HID", &EISAName::new("PNP0A03")), &windows, &plug::slots()])
+}
+
+fn serial_port() -> Code {
+    // `IRQNoFlags`, which the library lacks.
+    let [low, high] = (1u16 << layout::SERIAL_IRQ).to_le_bytes();
+    let uses = resources(&[&ports(layout::SERIAL_PORT, 8), &Code(vec![0x22, low, high])]);
+    device("COM1", &[&name("_HID", &EISAName::new("PNP0501")), &name("_UID", &1u8), &uses])
+}
+
+/// Linux uses the window of the MCFG only if it is a resource of the motherboard.
+fn motherboard() -> Code {
+    let window =
+        Memory32Fixed::new(true, layout::PCI_CONFIG_START as u32, layout::PCI_CONFIG_BYTES as u32);
+    device("MBRD", &[&name("_HID", &EISAName::new("PNP0C02")), &resources(&[&window])])
+}
+
+/// What tells of a restore: the VM generation ID, the VMCLOCK page, and the device whose interrupt says that
+/// both have changed.
+fn restores() -> Code {
+    const CHANGED: u8 = 0x80;
+    let generation = device(
+        "VGEN",
+        &[
+            &name("_HID", &"BWLL0001"),
+            &name("_CID", &"VM_Gen_Counter"),
+            &name("_DDN", &"VM_Gen_Counter"),
+            &name("ADDR", &Package::new(vec![&(layout::GENERATION_ID as u32), &0u8])),
+        ],
+    );
+    let page =
+        Memory32Fixed::new(false, vmclock::REGION.start as u32, vmclock::REGION.length as u32);
+    let clock = device(
+        "VCLK",
+        &[
+            &name("_HID", &"AMZNC10C"),
+            &name("_CID", &"VMCLOCK"),
+            &name("_DDN", &"VMCLOCK"),
+            &resources(&[&page]),
+        ],
+    );
+    let notify = |target| Code::of(&Notify::new(&Path::new(target), &CHANGED));
+    let edge = Interrupt::new(true, true, false, false, layout::GENERATION_IRQ);
+    let events = device(
+        "GEVT",
+        &[
+            &name("_HID", &"ACPI0013"),
+            &resources(&[&edge]),
+            &Method::new("_EVT".into(), 1, true, vec![&notify("VGEN"), &notify("VCLK")]),
+        ],
+    );
+    Code::from_iter([generation, clock, events])
+}

@@ -1,0 +1,316 @@
+//! The I/O of `bellwether-agent-steps` on a real node: the runtime directory, processes and gRPC.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_agent_core::{
+    ActivateTimings, Answer, Durable, Incarnation, Observation, Order, SealedState, Stamped,
+    Standing, VmmSight,
+};
+use bellwether_agent_steps::{Code, Command as _, Done, Failure, Host, Verb, VmmError};
+use bellwether_proto::v1;
+use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::body::{Body, exit_of};
+use super::{Command, Details, Reply, files, process, takeover};
+use crate::node::Node;
+use crate::vmm::{CallError, LastRelease, Recall, Vmm, bounded};
+use crate::{launch, storage, wire};
+
+/// A change of a running machine only reaches for its devices.
+const CHANGE_MAX: Duration = Duration::from_secs(10);
+
+/// One VM's part of this node.
+pub struct VmHost {
+    pub(super) node: Arc<Node>,
+    pub(super) vm: VmId,
+    pub(super) body: Option<Body>,
+    releases: watch::Receiver<LastRelease>,
+    made_at: Instant,
+}
+
+impl VmHost {
+    pub fn new(node: Arc<Node>, vm: VmId, releases: watch::Receiver<LastRelease>) -> Self {
+        Self { node, vm, body: None, releases, made_at: Instant::now() }
+    }
+
+    pub(super) fn connection(&self) -> Result<&Vmm, VmmError> {
+        self.body.as_ref().and_then(Body::vmm).ok_or_else(|| {
+            let vm = self.vm;
+            VmmError::Unreachable(format!(
+                "VM {vm}: its VMM cannot be reached; ask again or release it"
+            ))
+        })
+    }
+
+    /// Waits for the VMM's answer to a call on behalf of an order.
+    pub(super) async fn call<T>(
+        &self,
+        order: &Stamped,
+        at_most: Duration,
+        call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    ) -> Result<T, CallError> {
+        let Stamped { term, epoch, .. } = *order;
+        let recall = Recall { releases: self.releases.clone(), term, epoch };
+        bounded(order.order.word(), at_most, Some(recall), call).await
+    }
+}
+
+impl Host for VmHost {
+    type Command = Command;
+    type Reply = Reply;
+
+    fn standing(&self) -> Standing {
+        self.node.desk.standing(self.node.terms.highest())
+    }
+
+    fn publish(&self, observation: Option<Observation>) {
+        self.node.board.post(self.vm, observation);
+    }
+
+    fn now(&self) -> Duration {
+        self.made_at.elapsed()
+    }
+
+    fn allow(&self, usual: Duration) -> Duration {
+        self.node.allow(usual)
+    }
+
+    async fn save_floor(&self, durable: &Durable) -> Result<(), String> {
+        self.node.runtime.save_floor(self.vm, durable).map_err(|error| error.to_string())
+    }
+
+    fn save_record(&mut self, current: &Incarnation) -> Result<(), String> {
+        let Some(body) = &mut self.body else { return Ok(()) };
+        body.save_record(current).map_err(|error| error.to_string())
+    }
+
+    fn loaded_file(&self) -> Option<&Path> {
+        self.body.as_ref()?.loaded_file.as_deref()
+    }
+
+    fn set_loaded_file(&mut self, path: &Path) {
+        if let Some(body) = &mut self.body {
+            body.loaded_file = Some(path.into());
+        }
+    }
+
+    fn show_epoch(&self, epoch: Epoch) {
+        self.node.desk.show_epoch(self.vm, epoch);
+    }
+
+    async fn await_grant(&self, epoch: Epoch, at_most: Duration) -> bool {
+        let newest = self.node.desk.newest_request();
+        self.node.board.hurry();
+        self.node.desk.granted(self.vm, epoch, newest, at_most).await
+    }
+
+    async fn check_storage(&self, command: &Command) -> Result<(), Failure> {
+        files::check_storage(command.storage()?, self.node.cluster).await
+    }
+
+    async fn remove_claimed(&self, file: &StateFileRef) {
+        files::remove_claimed(self.vm, &file.path).await;
+    }
+
+    async fn remove_state(
+        &self,
+        command: &Command,
+        in_use: Vec<PathBuf>,
+    ) -> Result<Reply, Failure> {
+        files::remove_state(self, command, in_use).await
+    }
+
+    fn has_vmm(&self) -> bool {
+        self.body.is_some()
+    }
+
+    fn has_process(&self) -> bool {
+        self.body.as_ref().and_then(Body::process).is_some()
+    }
+
+    async fn create(&mut self, command: &Command, arbiter: Arbiter) -> Result<(), Failure> {
+        process::create(self, command, arbiter).await
+    }
+
+    async fn stop(&self, at_most: Duration) -> bool {
+        let Ok(mut client) = self.connection().map(Vmm::client) else { return false };
+        if let Err(error) = bounded("stop", at_most, None, client.stop(v1::StopRequest {})).await {
+            tracing::debug!(vm_id = %self.vm, %error, "the VMM did not confirm its stop");
+        }
+        true
+    }
+
+    async fn ends_within(&self, at_most: Duration) -> bool {
+        timeout(at_most, exit_of(self.body.as_ref())).await.is_ok()
+    }
+
+    async fn reap(&self, grace: Duration) -> Result<(), Failure> {
+        match self.body.as_ref().and_then(Body::process) {
+            Some(running) => process::reap(running, grace).await,
+            None => Ok(()),
+        }
+    }
+
+    fn forget_process(&mut self) -> String {
+        let Some(body) = &mut self.body else { return "none".to_owned() };
+        body.forget_process();
+        body.exit_reason()
+    }
+
+    fn clean_up(&mut self) {
+        self.node.desk.drop_page(self.vm);
+        if let Some(body) = self.body.take()
+            && let Err(error) = body.home().remove()
+        {
+            tracing::warn!(vm_id = %self.vm, %error, "cannot remove the incarnation's directory");
+        }
+    }
+
+    /// Connects first if an earlier try failed.
+    async fn status(&mut self) -> Option<VmmSight> {
+        let body = self.body.as_mut()?;
+        let status = body.connected().await?.status().await;
+        let (_, sight) = status
+            .inspect_err(|error| tracing::debug!(vm_id = %self.vm, %error, "no status"))
+            .ok()?;
+        if let Err(error) = launch::bound_log(body.home()) {
+            tracing::debug!(vm_id = %self.vm, %error, "cannot bound the VMM's log");
+        }
+        Some(sight)
+    }
+
+    async fn lock(&self, command: &Command, at_most: Duration) -> Result<Done<Reply>, Failure> {
+        takeover::lock(self, command, at_most).await
+    }
+
+    async fn load(
+        &self,
+        order: &Stamped,
+        file: &StateFileRef,
+        at_most: Duration,
+    ) -> Result<u64, VmmError> {
+        let mut client = self.connection()?.client();
+        // The VMM that sealed it may have been cut off in the middle of a change of its devices.
+        let request = v1::LoadRequest { file: Some(file.into()), fit: true, ..Default::default() };
+        Ok(self.call(order, at_most, client.load(request)).await?.load_us)
+    }
+
+    async fn start(
+        &self,
+        command: &Command,
+        consume_state_file: bool,
+        at_most: Duration,
+    ) -> Result<ActivateTimings, VmmError> {
+        let mut client = self.connection()?.client();
+        let (epoch, lock_wait_ms) = (command.stamped.epoch.0, millis(command.lock_wait()));
+        let call = client.start(v1::StartRequest { epoch, lock_wait_ms, consume_state_file });
+        let reply = self.call(&command.stamped, at_most, call).await?;
+        Ok(wire::activate_timings(reply.timings.unwrap_or_default()))
+    }
+
+    async fn save(&self, command: &Command, at_most: Duration) -> Result<SealedState, Failure> {
+        let mut client = self.connection()?.client();
+        let request = v1::SaveRequest {
+            directory: storage::state_dir(command.storage()?).display().to_string(),
+            generation: command.stamped.task,
+            compress: matches!(command.details, Details::Seal { compress: true, .. }),
+        };
+        let saved = self.call(&command.stamped, at_most, client.save(request)).await;
+        let reply = saved.map_err(|error| save_failure(&self.vm.to_string(), error))?;
+        wire::saved(reply).map_err(|error| {
+            Failure::unknown(Code::Internal, format!("the VMM's answer to save: {error}"))
+        })
+    }
+
+    async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
+        let mut client = self.connection()?.client();
+        let call = async {
+            Ok(match verb {
+                Verb::EndPreCopy => {
+                    client.abort_pre_copy(v1::AbortPreCopyRequest {}).await?.map(drop)
+                }
+                Verb::HandOver => client.hand_over(v1::HandOverRequest {}).await?.map(drop),
+                Verb::Pause => client.pause(v1::PauseRequest {}).await?.map(drop),
+                Verb::Resume => client.resume(v1::ResumeRequest {}).await?.map(drop),
+                Verb::Shutdown => client.shutdown(v1::ShutdownRequest {}).await?.map(drop),
+            })
+        };
+        Ok(self.call(order, at_most, call).await?)
+    }
+
+    async fn pass_on(&self, command: &Command) -> Result<Done<Reply>, Failure> {
+        let order = &command.stamped;
+        if let Details::PreCopy { storage, checkpoint: true } = &command.details {
+            let path = storage::checkpoint_dir(storage, self.vm, order.task);
+            files::on_storage(storage, move || storage::make_dir(&path)).await?;
+        }
+        let vmm = self.connection()?;
+        Ok(match &command.details {
+            Details::Change(change) => {
+                self.call(order, self.node.allow(CHANGE_MAX), change.call(vmm)).await?;
+                Done::Answer(Answer::Done)
+            }
+            _ if order.order == Order::Console => {
+                Done::Other(Reply::Connection(vmm.separate_connection()))
+            }
+            _ => Done::Other(Reply::Connection(vmm.clone())),
+        })
+    }
+}
+
+/// An error of a save, with the code that its cause deserves.
+fn save_failure(vm: &str, error: CallError) -> Failure {
+    let CallError::Refused(status) = error else { return error.into() };
+    let status = wire::status_in(&status);
+    let full =
+        status.message.contains("No space left") || status.message.contains("quota exceeded");
+    let code = match status.code {
+        _ if full => Code::ResourceExhausted,
+        Code::ResourceExhausted | Code::FailedPrecondition | Code::InvalidArgument => status.code,
+        _ => Code::Internal,
+    };
+    Failure::failed(code, format!("save VM {vm}: {}", status.message))
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_agent_core::Outcome;
+    use tonic::Status;
+
+    use super::*;
+
+    #[test]
+    fn a_full_storage_has_its_own_kind() {
+        let enospc = Status::internal("write x: No space left on device (os error 28)");
+        let failure = save_failure("v", CallError::Refused(enospc));
+        assert_eq!(failure.status.code, Code::ResourceExhausted);
+        assert_eq!(failure.outcome(), Outcome::Failed);
+        let other = save_failure("v", CallError::Refused(Status::unknown("checksum")));
+        assert_eq!(other.status.code, Code::Internal);
+    }
+
+    #[test]
+    fn a_lost_save_is_unknown_whatever_its_code_was() {
+        let lost = CallError::Lost { what: "save", detail: "h2: enhance your calm".into() };
+        let failure = save_failure("v", lost);
+        assert_eq!(failure.status.code, Code::DeadlineExceeded);
+        assert_eq!(failure.outcome(), Outcome::Unknown);
+    }
+
+    #[test]
+    fn a_timeout_is_unknown_and_never_a_failure() {
+        let timeout = CallError::Timeout { what: "start", after: Duration::from_millis(5) };
+        let failure = Failure::from(timeout);
+        assert_eq!(failure.status.code, Code::DeadlineExceeded);
+        assert_eq!(failure.outcome(), Outcome::Unknown);
+        assert!(failure.status.message.contains("outcome unknown"));
+    }
+}

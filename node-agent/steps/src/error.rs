@@ -1,0 +1,123 @@
+//! How an order fails, and what that tells the controller (`agent.proto`).
+
+use bellwether_agent_core::{Outcome, Refusal, RefusalKind};
+
+macro_rules! codes {
+    ($($name:ident = $number:literal),* $(,)?) => {
+        /// The error codes of gRPC.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Code { $($name = $number),* }
+
+        impl Code {
+            pub const fn from_number(number: i32) -> Self {
+                match number { $($number => Self::$name,)* _ => Self::Unknown }
+            }
+        }
+    };
+}
+
+codes! {
+    Cancelled = 1, Unknown = 2, InvalidArgument = 3, DeadlineExceeded = 4, NotFound = 5, AlreadyExists = 6,
+    PermissionDenied = 7, ResourceExhausted = 8, FailedPrecondition = 9, Aborted = 10, OutOfRange = 11,
+    Unimplemented = 12, Internal = 13, Unavailable = 14, DataLoss = 15, Unauthenticated = 16,
+}
+
+/// An answer that is an error.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Status {
+    pub code: Code,
+    pub message: String,
+}
+
+impl Status {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+}
+
+impl From<Refusal> for Status {
+    fn from(refusal: Refusal) -> Self {
+        let code = match refusal.kind() {
+            RefusalKind::NeverRan => Code::Aborted,
+            RefusalKind::Passing => Code::Unavailable,
+            RefusalKind::Lasting => Code::FailedPrecondition,
+        };
+        Self::new(code, refusal.to_string())
+    }
+}
+
+/// An execution that did not succeed.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    pub status: Status,
+    /// It may have happened, or may still happen.
+    pub unknown: bool,
+}
+
+impl Failure {
+    /// It did not happen.
+    pub fn failed(code: Code, text: impl Into<String>) -> Self {
+        Self { status: Status::new(code, text), unknown: false }
+    }
+
+    /// It may have happened.
+    pub fn unknown(code: Code, text: impl Into<String>) -> Self {
+        Self { status: Status::new(code, text), unknown: true }
+    }
+
+    pub fn internal(text: impl Into<String>) -> Self {
+        Self::failed(Code::Internal, text)
+    }
+
+    /// It is known not to have happened. That must not reach the controller under a code that leaves the outcome
+    /// open, or the order would be given again for ever.
+    pub fn definite(status: Status) -> Self {
+        match status.code {
+            Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
+                Self::internal(status.message)
+            }
+            code => Self::failed(code, status.message),
+        }
+    }
+
+    pub fn outcome(&self) -> Outcome {
+        if self.unknown { Outcome::Unknown } else { Outcome::Failed }
+    }
+}
+
+/// Why a call to a VMM has no result.
+#[derive(Debug)]
+pub enum VmmError {
+    /// The VMM says that nothing has changed.
+    Refused(Status),
+    /// There is no connection, so nothing was sent.
+    Unreachable(String),
+    /// The connection broke during the call.
+    Lost(String),
+    /// The time ran out, or a release of the epoch called the wait off.
+    NoAnswer(String),
+}
+
+impl VmmError {
+    /// After a call that takes the locks: who holds the claim or a disk, if that is the reason.
+    pub fn holder(&self) -> Option<&str> {
+        match self {
+            Self::Refused(Status { code: Code::FailedPrecondition | Code::Aborted, message }) => {
+                Some(message)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl From<VmmError> for Failure {
+    fn from(error: VmmError) -> Self {
+        match error {
+            VmmError::Refused(status) => Self::definite(status),
+            VmmError::Unreachable(text) => Self::failed(Code::Unavailable, text),
+            VmmError::Lost(text) | VmmError::NoAnswer(text) => {
+                Self::unknown(Code::DeadlineExceeded, format!("{text}; outcome unknown"))
+            }
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Executes an admitted action.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bellwether_agent_core::{Action, ActivateTimings, Answer, Phase, Stamped, VmmState};
+use bellwether_types::{Arbiter, Epoch};
+
+use crate::owner::Executed;
+use crate::{Code, Command, Done, Failure, Host, Owner, Status, Verb, VmmError};
+
+/// What taking the locks takes besides waiting for their holder.
+const LOCK_MAX: Duration = Duration::from_secs(10);
+/// Without userfaultfd a load reads all memory, and a VMM refuses a second one behind it. So the leader says
+/// how long is too long: its release calls the wait off.
+const LOAD_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The first instruction after the locks are held.
+const START_MAX: Duration = Duration::from_secs(30);
+/// Writing all memory of a large guest to slow storage.
+const SAVE_MAX: Duration = Duration::from_secs(1800);
+/// A handover writes the claim. The end of a pre-copy waits up to ten seconds for the writes under way.
+const WRITE_MAX: Duration = Duration::from_secs(15);
+/// Pause, resume and shutdown only reach for the vCPUs.
+const SHORT_MAX: Duration = Duration::from_secs(10);
+/// From the end of a VMM's connection to the end of its process.
+const EXIT_MAX: Duration = Duration::from_secs(2);
+/// How long a start under the lease arbiter waits for the grant of its epoch.
+const GRANT_MAX: Duration = Duration::from_secs(3);
+
+impl<H: Host> Owner<H> {
+    pub(crate) async fn execute(&mut self, action: Action, command: &H::Command) -> Executed<H> {
+        let (order, file) = (command.stamped(), command.state_file());
+        if let (Action::Load, Some(file)) = (&action, file) {
+            self.host.set_loaded_file(&file.path);
+        }
+        // Persist before send: a later agent must know that the guest may have run, and which file
+        // may be loaded.
+        if let Err(error) = self.save_record()
+            && action.needs_record()
+        {
+            let text = format!("{error}; the VMM was not asked for anything, ask again");
+            return Err(Failure::failed(Code::Unavailable, text));
+        }
+        let answer = match action {
+            Action::Answer(answer) => answer,
+            Action::Prepare { .. } => self.prepare(command).await?,
+            Action::Release => Answer::Released { reason: self.release().await? },
+            Action::GiveUp(why) => return Err(self.give_up(order, why).await),
+            Action::Lock => {
+                let at_most = self.host.allow(LOCK_MAX).saturating_add(command.lock_wait());
+                return self.host.lock(command, at_most).await;
+            }
+            Action::Load => {
+                let file = file.ok_or_else(|| Failure::internal("a load without its file"))?;
+                Answer::Loaded { load_us: self.host.load(order, file, LOAD_MAX).await? }
+            }
+            Action::Start => {
+                let loaded = self.machine.current().is_some_and(|it| it.loaded.is_some());
+                Answer::Activated(self.start(command, loaded).await?)
+            }
+            Action::ClaimBack => self.claim_back(command).await?,
+            Action::Save => {
+                self.host.check_storage(command).await?;
+                Answer::Sealed(self.host.save(command, SAVE_MAX).await?)
+            }
+            Action::HandOver => self.hand_over(order).await?,
+            Action::EndPreCopy => self.end_pre_copy(order).await?,
+            Action::Pause => self.reach(order, Verb::Pause, VmmState::Paused).await?,
+            Action::Resume => self.reach(order, Verb::Resume, VmmState::Running).await?,
+            Action::Shutdown => self.shut_down(order).await?,
+            Action::PreCopy => {
+                self.host.check_storage(command).await?;
+                return self.host.pass_on(command).await;
+            }
+            Action::Connect => return self.host.pass_on(command).await,
+            Action::Adjust => {
+                let done = self.host.pass_on(command).await?;
+                // The change may have ended a warning.
+                self.look().await;
+                return Ok(done);
+            }
+            Action::RemoveState => {
+                return self.host.remove_state(command, self.files_in_use()).await.map(Done::Other);
+            }
+        };
+        Ok(Done::Answer(answer))
+    }
+
+    async fn start(
+        &self,
+        command: &H::Command,
+        consume_state_file: bool,
+    ) -> Result<ActivateTimings, Failure> {
+        self.show_page(command.stamped().epoch).await?;
+        let at_most = self.host.allow(START_MAX).saturating_add(command.lock_wait());
+        match self.host.start(command, consume_state_file, at_most).await {
+            // To the leader ABORTED promises that the guest never ran. Only `give_up` can know that.
+            Err(VmmError::Refused(Status { code: Code::Aborted, message })) => {
+                Err(Failure::failed(Code::FailedPrecondition, message))
+            }
+            started => Ok(started?),
+        }
+    }
+
+    /// The lease page comes before the start, because the VMM reads it before its first instruction.
+    async fn show_page(&self, epoch: Epoch) -> Result<(), Failure> {
+        if self.machine.current().is_some_and(|current| current.arbiter == Arbiter::Storage) {
+            self.host.show_epoch(epoch);
+            return Ok(());
+        }
+        // The lease may be older than this epoch: only an answer that names it allows it to run.
+        // That must also answer a request made after the record said that this VM may run:
+        // such a request told of a watchdog that could not be disarmed any more.
+        let wait = self.host.allow(GRANT_MAX);
+        if self.host.await_grant(epoch, wait).await {
+            return Ok(());
+        }
+        let text = format!(
+            "VM {} under epoch {epoch}: no controller has granted it to this node within {} ms; ask again \
+             when the node renews its lease",
+            self.vm,
+            wait.as_millis()
+        );
+        Err(Failure::failed(Code::Unavailable, text))
+    }
+
+    async fn claim_back(&self, command: &H::Command) -> Result<Answer, Failure> {
+        let timings = self.start(command, true).await?;
+        // The guest has gone on, so the file must never be restored. The replicated state forbids that
+        // already; a file that cannot be removed only takes up space.
+        if let Some(file) = command.state_file() {
+            self.host.remove_claimed(file).await;
+        }
+        Ok(Answer::ClaimedBack(timings))
+    }
+
+    /// Records the handover in the claim, and ends the VMM, whose locks go with it. What was sealed is still
+    /// told to whoever asks.
+    async fn hand_over(&mut self, order: &Stamped) -> Result<Answer, Failure> {
+        self.host.ask(order, Verb::HandOver, WRITE_MAX).await?;
+        let reason = self.end_process().await?;
+        self.machine.ended(&reason);
+        Ok(Answer::Done)
+    }
+
+    async fn end_pre_copy(&self, order: &Stamped) -> Result<Answer, Failure> {
+        match self.host.ask(order, Verb::EndPreCopy, WRITE_MAX).await {
+            // A VMM that knows no pre-copy has none to end.
+            Ok(()) | Err(VmmError::Refused(Status { code: Code::Unimplemented, .. })) => {
+                Ok(Answer::Done)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The VMM refuses an order that was carried out before; it is still answered as before.
+    async fn reach(
+        &mut self,
+        order: &Stamped,
+        verb: Verb,
+        goal: VmmState,
+    ) -> Result<Answer, Failure> {
+        let result = match self.host.ask(order, verb, self.host.allow(SHORT_MAX)).await {
+            Err(error @ VmmError::Unreachable(_)) => return Err(error.into()),
+            result => result,
+        };
+        self.look().await;
+        match result {
+            Err(error) if self.sight.as_ref().is_none_or(|it| it.state != goal) => {
+                Err(error.into())
+            }
+            _ => Ok(Answer::Done),
+        }
+    }
+
+    async fn shut_down(&self, order: &Stamped) -> Result<Answer, Failure> {
+        match self.host.ask(order, Verb::Shutdown, self.host.allow(SHORT_MAX)).await {
+            // A quick guest ends its VMM before the answer is out.
+            Err(VmmError::Lost(_)) if self.host.ends_within(EXIT_MAX).await => {}
+            other => other?,
+        }
+        Ok(Answer::Done)
+    }
+
+    /// State files that a VMM on this node may still read or write.
+    fn files_in_use(&self) -> Vec<PathBuf> {
+        let Some(current) = self.machine.current().filter(|current| current.is_live()) else {
+            return Vec::new();
+        };
+        let sealed = current.sealed.as_ref().map(|sealed| sealed.file.path.clone());
+        let loaded_all = self.sight.as_ref().is_some_and(|sight| {
+            current.phase == Phase::Active && sight.memory_loaded_bytes == sight.memory_total_bytes
+        });
+        let loaded = self.host.loaded_file().filter(|_| !loaded_all);
+        sealed.into_iter().chain(loaded.map(PathBuf::from)).collect()
+    }
+}

@@ -1,0 +1,133 @@
+//! The I/O that the owner of a VM needs.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bellwether_agent_core::{
+    ActivateTimings, Answer, Durable, Incarnation, Observation, Refusal, SealedState, Stamped,
+    Standing, VmmSight,
+};
+use bellwether_types::{Arbiter, Epoch, StateFileRef};
+
+use crate::{Failure, VmmError};
+
+/// An order with its arguments.
+pub trait Command {
+    fn stamped(&self) -> &Stamped;
+    /// How long a takeover or a start may wait for the locks.
+    fn lock_wait(&self) -> Duration;
+    /// What is to be loaded, or is claimed back.
+    fn state_file(&self) -> Option<&StateFileRef>;
+}
+
+/// The result of an order.
+pub enum Done<R> {
+    /// It may change the VM's phase, and is given again if the order is repeated.
+    Answer(Answer),
+    /// Only for the caller.
+    Other(R),
+}
+
+/// Calls to the VMM that have no arguments and no result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verb {
+    EndPreCopy,
+    HandOver,
+    Pause,
+    Resume,
+    Shutdown,
+}
+
+/// What the simulator's oracle and coverage are told.
+pub enum Witnessed<'a> {
+    Refused(&'a Refusal),
+    Admitted(&'a Stamped),
+    /// The VMM is about to be killed to make way for another one.
+    Replacing,
+    GivingUp,
+}
+
+/// One VM's part of a node: its VMM process, its files and its lease page.
+///
+/// A call to the VMM waits for `at_most`, and no longer than until a release of its order's epoch arrives.
+pub trait Host {
+    type Command: Command;
+    type Reply;
+
+    fn standing(&self) -> Standing;
+    /// Posts what the controllers are told of the VM.
+    fn publish(&self, observation: Option<Observation>);
+    /// A monotonic clock.
+    fn now(&self) -> Duration;
+    /// How long something may take on this node that usually takes at most `usual`.
+    fn allow(&self, usual: Duration) -> Duration;
+    fn witness(&self, _event: Witnessed<'_>) {}
+
+    /// Makes the released epochs durable.
+    async fn save_floor(&self, durable: &Durable) -> Result<(), String>;
+    /// Writes the VMM's record for a later agent, if it has changed.
+    fn save_record(&mut self, current: &Incarnation) -> Result<(), String>;
+    /// The state file that the guest comes from. It is part of the record.
+    fn loaded_file(&self) -> Option<&Path>;
+    fn set_loaded_file(&mut self, path: &Path);
+
+    /// Writes the epoch into the lease page.
+    fn show_epoch(&self, epoch: Epoch);
+    /// Waits until a controller grants the epoch, in answer to a request that is made after this call.
+    async fn await_grant(&self, epoch: Epoch, at_most: Duration) -> bool;
+
+    /// Checks that the order's storage is mounted. A failure leaves nothing open.
+    async fn check_storage(&self, command: &Self::Command) -> Result<(), Failure>;
+    /// Removes the file that a guest was claimed back from, if it can.
+    async fn remove_claimed(&self, file: &StateFileRef);
+    async fn remove_state(
+        &self,
+        command: &Self::Command,
+        in_use: Vec<PathBuf>,
+    ) -> Result<Self::Reply, Failure>;
+
+    /// Whether there is a VMM's directory, with or without a process.
+    fn has_vmm(&self) -> bool;
+    fn has_process(&self) -> bool;
+    /// Makes the directory, starts the process, and has it create the VM.
+    async fn create(&mut self, command: &Self::Command, arbiter: Arbiter) -> Result<(), Failure>;
+    /// Asks the VMM to stop. False if there is no connection.
+    async fn stop(&self, at_most: Duration) -> bool;
+    /// Whether the process ends within this time.
+    async fn ends_within(&self, at_most: Duration) -> bool;
+    /// Waits for the process for `grace`, then kills it, and returns when it is gone.
+    async fn reap(&self, grace: Duration) -> Result<(), Failure>;
+    /// Forgets the process, which has ended, and says why it has.
+    fn forget_process(&mut self) -> String;
+    /// Removes the directory and the lease page.
+    fn clean_up(&mut self);
+
+    /// None if the VMM does not answer.
+    async fn status(&mut self) -> Option<VmmSight>;
+    async fn lock(
+        &self,
+        command: &Self::Command,
+        at_most: Duration,
+    ) -> Result<Done<Self::Reply>, Failure>;
+    /// Returns the microseconds that it took.
+    async fn load(
+        &self,
+        order: &Stamped,
+        file: &StateFileRef,
+        at_most: Duration,
+    ) -> Result<u64, VmmError>;
+    async fn start(
+        &self,
+        command: &Self::Command,
+        consume_state_file: bool,
+        at_most: Duration,
+    ) -> Result<ActivateTimings, VmmError>;
+    async fn save(
+        &self,
+        command: &Self::Command,
+        at_most: Duration,
+    ) -> Result<SealedState, Failure>;
+    async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError>;
+    /// Carries out an admitted order that changes no phase: a pre-copy, a console, a change of devices.
+    async fn pass_on(&self, command: &Self::Command) -> Result<Done<Self::Reply>, Failure>;
+}

@@ -1,0 +1,145 @@
+//! The start and the end of a VMM process: prepare, release, exit and adoption.
+
+use std::time::Duration;
+
+use bellwether_agent_core::{Answer, Incarnation, Order, Outcome, Stamped};
+use bellwether_types::Arbiter;
+
+use crate::{Code, Failure, Host, Owner, Status, Witnessed};
+
+/// What a VMM gets to drain its I/O and end by itself.
+const STOP_GRACE: Duration = Duration::from_secs(2);
+
+impl<H: Host> Owner<H> {
+    /// Creates the whole VMM. Whatever fails, it is killed again, so that the outcome is known.
+    pub(crate) async fn prepare(&mut self, command: &H::Command) -> Result<Answer, Failure> {
+        let begun = self.host.now();
+        self.demolish().await?;
+        self.host.check_storage(command).await?;
+        let arbiter = self.machine.current().map_or(Arbiter::Storage, |current| current.arbiter);
+        if let Err(failure) = self.host.create(command, arbiter).await {
+            // If even this fails, the process is still there, and the outcome is unknown.
+            self.demolish().await?;
+            return Err(Failure::definite(failure.status));
+        }
+        let took = self.host.now().saturating_sub(begun);
+        Ok(Answer::Prepared { prepare_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX) })
+    }
+
+    /// Removes what is left of a VMM that never ran a guest or has ended.
+    pub(crate) async fn demolish(&mut self) -> Result<(), Failure> {
+        if self.host.has_vmm() {
+            self.host.witness(Witnessed::Replacing);
+            self.host.reap(Duration::ZERO).await?;
+            self.clean_up();
+        }
+        Ok(())
+    }
+
+    /// Ends the VMM and removes its directory. Says how it ended.
+    pub(crate) async fn release(&mut self) -> Result<String, Failure> {
+        let reason = self.end_process().await?;
+        if self.host.has_vmm() {
+            self.clean_up();
+        }
+        Ok(reason)
+    }
+
+    /// Stops the VMM, kills it if it does not stop, and reaps it. Says how it ended.
+    pub(crate) async fn end_process(&mut self) -> Result<String, Failure> {
+        if !self.host.has_vmm() {
+            return Ok("none".to_owned());
+        }
+        let stop_grace = self.host.allow(STOP_GRACE);
+        let deadline = self.host.now() + stop_grace;
+        // Without a connection nothing could make it stop by itself.
+        let grace = match self.host.stop(stop_grace).await {
+            true => deadline.saturating_sub(self.host.now()),
+            false => Duration::ZERO,
+        };
+        self.host.reap(grace).await?;
+        Ok(self.host.forget_process())
+    }
+
+    /// After a start that failed: if it is proven that the guest has not run, makes sure that it never will.
+    /// The controller can then start it elsewhere at once. None if nothing is proven.
+    pub(crate) async fn maybe_give_up(
+        &mut self,
+        order: &Stamped,
+        failure: &Failure,
+    ) -> Option<Status> {
+        let starts = matches!(order.order, Order::Activate { .. } | Order::ClaimBack { .. });
+        // What may succeed when asked again is not given up.
+        let passes = failure.unknown || failure.status.code == Code::Unavailable;
+        if !starts || passes || !self.machine.give_up(order) {
+            return None;
+        }
+        Some(self.give_up(order, &failure.status.message).await.status)
+    }
+
+    /// Releases a VMM whose guest never ran. Returns the failure of the order.
+    pub(crate) async fn give_up(&mut self, order: &Stamped, why: &str) -> Failure {
+        self.host.witness(Witnessed::GivingUp);
+        if let Err(failure) = self.release_unstarted(order).await {
+            return failure;
+        }
+        let epoch = order.epoch;
+        let text = format!(
+            "{why}; the guest has not run under epoch {epoch} and will not; its VMM is released"
+        );
+        Failure::failed(Code::Aborted, text)
+    }
+
+    async fn release_unstarted(&mut self, order: &Stamped) -> Result<(), Failure> {
+        let unknown = |status| Failure { status, unknown: true };
+        self.save_floor().await.map_err(unknown)?;
+        self.release().await?;
+        self.machine.complete(order, &Outcome::Done(Answer::GivenUp));
+        self.save_floor().await.map_err(unknown)
+    }
+
+    fn clean_up(&mut self) {
+        self.host.clean_up();
+        self.sight = None;
+        self.silence = 0;
+    }
+
+    /// The process has ended by itself.
+    pub async fn exited(&mut self) {
+        let reason = self.host.forget_process();
+        tracing::warn!(vm_id = %self.vm, reason, "the VMM has ended");
+        // What was released and would not end in time has ended now. While the floor cannot be made
+        // durable it is only a VMM that has ended; the release is to be ordered again.
+        match self.machine.is_releasing() && self.save_floor().await.is_ok() {
+            true => {
+                self.clean_up();
+                self.complete_release(&reason).await;
+            }
+            false => self.machine.ended(&reason),
+        }
+    }
+
+    /// Takes up the VMM that an earlier agent left and the host now has, before any order is served.
+    pub async fn adopt(&mut self, found: Incarnation) {
+        if !self.machine.adopt(found) {
+            // That agent died within a release: the floor says that this VMM has to go.
+            match self.release().await {
+                Ok(reason) => self.complete_release(&reason).await,
+                Err(Failure { status, .. }) => {
+                    let reason = status.message;
+                    tracing::error!(vm_id = %self.vm, reason, "a released VMM is still there");
+                }
+            }
+        } else if self.host.has_process() {
+            self.look().await;
+        }
+        // Before the node registers: a registration without this VM would say that it is gone.
+        self.publish();
+    }
+
+    /// The process is gone, and the floor was durable before, so how it ended may be written later.
+    async fn complete_release(&mut self, reason: &str) {
+        self.machine.finish_release(reason);
+        let _logged_there = self.save_floor().await;
+    }
+}

@@ -1,0 +1,165 @@
+//! The owner of one VM on a node: it admits an order, executes it, and records the result.
+
+use bellwether_agent_core::{
+    Action, Durable, Machine, Observation, Order, Outcome, Phase, Saved, Stamped, VmmSight, observe,
+};
+use bellwether_types::{VmId, VmState};
+
+use crate::{Code, Command, Done, Failure, Host, Status, Witnessed};
+
+/// After so many unanswered status calls in a row a VMM is reported as unknown.
+const SILENCE_MAX: u32 = 4;
+
+/// Executes one order at a time. Its caller also has it [`look`](Self::look) at intervals, tells it when the VMM has
+/// [`exited`](Self::exited), and has it [`publish`](Self::publish) after each of these.
+pub struct Owner<H> {
+    pub host: H,
+    pub machine: Machine,
+    pub(crate) vm: VmId,
+    /// What of the machine is on the disk.
+    saved: Saved,
+    pub(crate) sight: Option<VmmSight>,
+    /// Status calls in a row that had no answer.
+    pub(crate) silence: u32,
+}
+
+pub(crate) type Executed<H> = Result<Done<<H as Host>::Reply>, Failure>;
+
+impl<H: Host> Owner<H> {
+    pub fn new(host: H, vm: VmId, durable: Durable) -> Self {
+        let machine = Machine::new(vm, durable.clone());
+        Self { host, machine, vm, saved: Saved::new(durable), sight: None, silence: 0 }
+    }
+
+    pub async fn obey(&mut self, command: &H::Command) -> Result<Done<H::Reply>, Status> {
+        let order = command.stamped();
+        if self.machine.current().is_some_and(|current| current.uncertain) {
+            self.look().await;
+        }
+        let admitted = self.machine.admit(order, self.host.standing());
+        let action = admitted.inspect_err(|it| self.host.witness(Witnessed::Refused(it)))?;
+        self.host.witness(Witnessed::Admitted(order));
+        if self.saved.is_due_before(self.machine.durable(), &action)
+            && let Err(status) = self.save_floor().await
+        {
+            // Nothing was done yet, and without the floor nothing may be.
+            self.call_off(order).await;
+            return Err(status);
+        }
+        self.publish();
+        let result = match action {
+            Action::Answer(answer) => return Ok(Done::Answer(answer)),
+            action => self.execute(action, command).await,
+        };
+        self.settle(order, result).await
+    }
+
+    /// An admitted order cannot begin. What a prepare was to replace goes nevertheless: the machine has given
+    /// it up, and it never ran.
+    async fn call_off(&mut self, order: &Stamped) {
+        let outcome = match order.order {
+            Order::Prepare { .. } => {
+                self.demolish().await.map_or_else(|it| it.outcome(), |()| Outcome::Failed)
+            }
+            _ => Outcome::Unknown,
+        };
+        self.machine.complete(order, &outcome);
+    }
+
+    /// Takes the result of an execution into the machine, and makes it durable before it is told.
+    async fn settle(
+        &mut self,
+        order: &Stamped,
+        result: Executed<H>,
+    ) -> Result<Done<H::Reply>, Status> {
+        match result {
+            Ok(done) => {
+                if let Done::Answer(answer) = &done {
+                    self.machine.complete(order, &Outcome::Done(answer.clone()));
+                }
+                self.note_record();
+                self.save_floor().await?;
+                Ok(done)
+            }
+            Err(failure) => {
+                self.machine.complete(order, &failure.outcome());
+                if let Some(given_up) = self.maybe_give_up(order, &failure).await {
+                    return Err(given_up);
+                }
+                // The VMM's status is better than a guess about what it did.
+                self.look().await;
+                self.note_record();
+                match self.machine.started_before(order) {
+                    Some(answer) => Ok(Done::Answer(answer)),
+                    None => Err(self.explain(order, failure.status)),
+                }
+            }
+        }
+    }
+
+    /// Adds to the error of a seal what became of the guest.
+    fn explain(&self, order: &Stamped, mut status: Status) -> Status {
+        let active = self.machine.current().is_some_and(|current| current.phase == Phase::Active);
+        if order.order == Order::Seal && active && self.silence == 0 {
+            status.message.push_str("; the guest goes on here, nothing is lost");
+        }
+        status
+    }
+
+    pub(crate) async fn save_floor(&mut self) -> Result<(), Status> {
+        let durable = self.machine.durable();
+        if !self.saved.is_due(durable) {
+            return Ok(());
+        }
+        if let Err(error) = self.host.save_floor(durable).await {
+            tracing::error!(vm_id = %self.vm, %error, "cannot make the released epoch durable");
+            let text = format!("{error}; the release is not complete, ask again");
+            return Err(Status::new(Code::Unavailable, text));
+        }
+        self.saved.note(durable);
+        Ok(())
+    }
+
+    /// Asks the VMM for its status.
+    pub async fn look(&mut self) {
+        if !self.host.has_vmm() {
+            return;
+        }
+        let Some(sight) = self.host.status().await else {
+            self.silence = self.silence.saturating_add(1);
+            return;
+        };
+        self.silence = 0;
+        self.machine.see(&sight);
+        self.sight = Some(sight);
+        self.note_record();
+    }
+
+    /// Posts what is seen now.
+    pub fn publish(&self) {
+        self.host.publish(self.observation());
+    }
+
+    fn observation(&self) -> Option<Observation> {
+        let current = self.machine.current()?;
+        let sight = self.sight.as_ref().filter(|_| current.is_live());
+        let mut observation = observe(current, sight);
+        if self.silence >= SILENCE_MAX && current.phase == Phase::Active {
+            observation.state = VmState::Unknown;
+            observation.reason = "the VMM does not answer".to_owned();
+        }
+        Some(observation)
+    }
+
+    pub(crate) fn save_record(&mut self) -> Result<(), String> {
+        let Some(current) = self.machine.current() else { return Ok(()) };
+        self.host.save_record(current).inspect_err(|error| {
+            tracing::error!(vm_id = %self.vm, %error, "cannot record the incarnation");
+        })
+    }
+
+    /// For what the VMM can tell again, so that it may be written later or never.
+    fn note_record(&mut self) {
+        let _tried_again_after_the_next_status = self.save_record();
+    }
+}
