@@ -161,6 +161,7 @@ struct Join {
 
 #[allow(clippy::print_stderr, reason = "the last word of a command to whoever started it")]
 fn main() -> ExitCode {
+    bellwether_log::abort_on_panic();
     bellwether_manual::print_if_asked::<Cli>();
     match start(Cli::parse().command) {
         Ok(()) => ExitCode::SUCCESS,

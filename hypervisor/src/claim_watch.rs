@@ -210,8 +210,9 @@ impl Shared {
                 Heard::TooLongAgo => next = Next::AtOnce,
             }),
             (Err(error), _) => {
-                self.hold(format!("claim-lost: {error}"));
-                if matches!(error, ClaimError::Lost { .. }) {
+                let is_final = matches!(error, ClaimError::Lost { .. });
+                self.hold(claim_lost(&error, is_final));
+                if is_final {
                     next = Next::Never;
                 }
             }
@@ -242,6 +243,11 @@ impl Shared {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The reason of a guest that is paused for its claim. The agent reports the VM as failed if it says "for good".
+pub fn claim_lost(error: &impl std::fmt::Display, is_final: bool) -> String {
+    format!("claim-lost: {}{error}", if is_final { "for good: " } else { "" })
 }
 
 #[cfg(test)]

@@ -165,7 +165,7 @@ async fn a_later_runners_record_holds_the_guest_for_good() {
         nonce: 1,
     };
     let later = Claim::acquire(&path, record).unwrap();
-    let held = vmm.wait_state("paused", "claim-lost").await;
+    let held = vmm.wait_state("paused", "claim-lost: for good").await;
     assert!(held.reason.contains("epoch 4 on node 42"), "{}", held.reason);
     drop(later);
     // A claim that is lost for good is let go as any other.

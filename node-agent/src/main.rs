@@ -19,6 +19,7 @@ use tracing_subscriber::EnvFilter;
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
+    bellwether_log::abort_on_panic();
     bellwether_manual::print_if_asked::<Cli>();
     match Cli::parse().command {
         // This process is about to be a VMM: it must be nothing else before.

@@ -41,6 +41,15 @@ impl Visit for EscapingVisitor<'_> {
     }
 }
 
+/// Makes a panic end the process in every build, as it does in a release, so that no test survives one unnoticed.
+pub fn abort_on_panic() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        std::process::abort();
+    }));
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

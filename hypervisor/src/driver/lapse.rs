@@ -26,6 +26,7 @@
 use bellwether_claim::ClaimError;
 
 use super::{Driver, VmmError};
+use crate::claim_watch::claim_lost;
 use crate::gate::Hold;
 use crate::lifecycle::Phase;
 use crate::locks::{Host, LockError, Locks};
@@ -97,8 +98,7 @@ impl Driver {
     /// The guest stays held. If a later runner was granted the claim, nothing is tried any more.
     fn not_taken_back(&mut self, error: &LockError) {
         let is_final = matches!(error, LockError::Claim(ClaimError::Lost { .. }));
-        // The agent knows these first words, and reports the VM as failed.
-        let fault = format!("claim-lost: {}{error}", if is_final { "for good: " } else { "" });
+        let fault = claim_lost(error, is_final);
         if self.board.view().claim_fault != fault {
             tracing::warn!(%error, "the locks cannot be taken back");
         }

@@ -1,0 +1,155 @@
+//! Opens what a cluster of the released commit has stored (`README.md`).
+#![forbid(unsafe_code)]
+#![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bellwether_agent::config::AgentConfig;
+use bellwether_agent::runtime_dir::RuntimeDir;
+use bellwether_claim::{Claim, claim_path};
+use bellwether_controller::ControllerConfig;
+use bellwether_core::{Place, State, Vm};
+use bellwether_lease::LeasePage;
+use bellwether_member::MemberConfig;
+use bellwether_pki::IdentityFiles;
+use bellwether_raft::{RaftConfig, RaftHandle};
+use bellwether_statefile::{AlignedBuf, CHUNK_SIZE, Expect, Known, StateFile, StateKey};
+use bellwether_types::{MemberRole, StateFileRef};
+use serde_json::Value;
+use tempfile::TempDir;
+
+fn golden(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("9f4eb5a").join(name)
+}
+
+/// A copy of the files of the first node and of the storage, and the state that its controller starts with.
+struct Cluster {
+    copy: TempDir,
+    state: Arc<State>,
+}
+
+impl Cluster {
+    async fn open() -> Self {
+        let copy = tempfile::tempdir().unwrap();
+        let mut tar = Command::new("tar");
+        tar.args(["--no-same-owner", "-xzf"])
+            .arg(golden("cluster.tar.gz"))
+            .arg("-C")
+            .arg(copy.path());
+        assert!(tar.status().unwrap().success());
+        let config = RaftConfig::new(1, copy.path().join("controller"));
+        let alone = |_, _| async { Err("no other controller runs".into()) };
+        let raft = RaftHandle::start(config, alone).await.unwrap();
+        let state = raft.view().state;
+        raft.shutdown().await.unwrap();
+        Self { copy, state }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.copy.path().join(name)
+    }
+
+    fn vm(&self, name: &str) -> &Vm {
+        self.state.vms.values().find(|vm| vm.spec.name == name).unwrap()
+    }
+
+    /// As at the time of the last event, so that the certificates never expire.
+    fn identity(&self, directory: &str) -> IdentityFiles {
+        let then = UNIX_EPOCH + Duration::from_millis(self.state.events.back().unwrap().at);
+        IdentityFiles::load_at(&self.path(directory), then).unwrap()
+    }
+
+    /// Decrypts and checks all of a state file. Returns the pages of memory in it.
+    fn read_state_file(&self, path: &Path, vm: &Vm, file: &StateFileRef) -> u32 {
+        let key = StateKey::new(*self.identity("controller").ca().unwrap().state_key());
+        let expect = Expect { vm_id: vm.id, epoch: file.epoch, generation: None, hash: file.hash };
+        let file = StateFile::open_knowing(path, &expect, Some(&key), Known::default()).unwrap();
+        let mut buffer = AlignedBuf::new(CHUNK_SIZE as usize);
+        let pages = (0..file.layout().chunk_count()).map(|chunk| {
+            file.read_group(chunk, 1, &mut buffer).unwrap();
+            file.present(chunk).unwrap().count_ones()
+        });
+        pages.sum()
+    }
+}
+
+#[tokio::test]
+async fn the_database_holds_the_vms_that_the_released_bell_listed() {
+    let cluster = Cluster::open().await;
+    assert_eq!(cluster.state.invariants(), Ok(()));
+    let listed: Vec<Value> =
+        serde_json::from_slice(&fs::read(cluster.path("vms.json")).unwrap()).unwrap();
+    assert_eq!((listed.len(), cluster.state.vms.len(), cluster.state.nodes.len()), (5, 5, 3));
+    for shown in listed {
+        let vm = cluster.vm(shown["spec"]["name"].as_str().unwrap());
+        assert_eq!(shown["id"], vm.id.to_string());
+        assert_eq!(shown["epoch"], vm.epoch.0);
+        assert_eq!(shown["spec"]["cmdline"], vm.spec.cmdline);
+        assert_eq!(shown["state"] == "running", vm.place.runner().is_some());
+        assert_eq!(shown["checkpoints"].as_array().unwrap().len(), vm.checkpoints.len());
+    }
+}
+
+#[tokio::test]
+async fn the_members_are_who_they_were() {
+    let cluster = Cluster::open().await;
+    for (directory, role) in [("controller", MemberRole::Controller), ("agent", MemberRole::Agent)]
+    {
+        let member = MemberConfig::load(&cluster.path(directory)).unwrap();
+        assert_eq!((member.id.0, member.role, &*member.name), (1, role, "node1"));
+        assert_eq!(member.cluster_id, cluster.state.cluster.as_ref().unwrap().id);
+        assert_eq!(cluster.identity(directory).identity().cluster, member.cluster_id);
+    }
+}
+
+#[tokio::test]
+async fn claims_records_and_lease_pages_name_the_runners() {
+    let cluster = Cluster::open().await;
+    for name in ["web", "db"] {
+        let (vm, runner) = (cluster.vm(name), cluster.vm(name).place.runner().unwrap());
+        let claim =
+            Claim::peek(&claim_path(&cluster.path("storage"), vm.id)).unwrap().record.unwrap();
+        assert_eq!(
+            (claim.epoch, claim.node, claim.boot_id),
+            (runner.epoch, runner.node, runner.boot_id)
+        );
+    }
+    let runtime = RuntimeDir::open(&cluster.path("run")).unwrap();
+    let (web, found) = (cluster.vm("web"), runtime.incarnations().unwrap());
+    let (home, record) = found.iter().find(|(_, record)| record.vm_id == web.id).unwrap();
+    assert!(record.may_have_run && record.epoch == web.epoch, "{record:?}");
+    assert_eq!(LeasePage::open(&home.lease_page()).unwrap().read().unwrap().epoch, web.epoch.0);
+    assert!(runtime.term(cluster.state.cluster.as_ref().unwrap().id).unwrap() > 0);
+    // It was stopped on this node.
+    let snap = cluster.vm("snap");
+    assert_eq!(runtime.floor(snap.id).unwrap().released.unwrap().epoch, snap.epoch);
+}
+
+#[tokio::test]
+async fn a_saved_vm_and_a_checkpoint_are_read_whole() {
+    let cluster = Cluster::open().await;
+    let (saved, snap, states) =
+        (cluster.vm("saved"), cluster.vm("snap"), cluster.path("storage/state"));
+    let Place::Sealed { file, .. } = &saved.place else { panic!("{:?}", saved.place) };
+    assert!(
+        cluster.read_state_file(&states.join(file.path.file_name().unwrap()), saved, file) > 10
+    );
+
+    let (task, file) =
+        (snap.checkpoints[0].task.0, &snap.checkpoints[0].taken.as_ref().unwrap().file);
+    let directory = states.join(format!("{}.checkpoint.{task}", snap.id));
+    let path = directory.join(format!("{}.{}.{task}.state", snap.id, file.epoch));
+    assert!(cluster.read_state_file(&path, snap, file) > 10);
+}
+
+#[test]
+fn settings_with_every_documented_key_are_read() {
+    let controller = ControllerConfig::load(&golden("settings")).unwrap();
+    assert_eq!((controller.timing.lease_ms, controller.watchdog.unwrap().wait_ms), (3_000, 10_000));
+    let agent = AgentConfig::load(Some(&golden("settings/agent.toml"))).unwrap();
+    assert_eq!((agent.memory_mib, agent.handover_after_ms), (Some(8_192), 30_000));
+}
