@@ -15,7 +15,7 @@ use crate::{lab, sim};
 /// the lab's emulated hosts, with running, saved and checkpointed VMs. Then it runs
 /// tests/lab/upgrade.scenario: the controllers are upgraded, one is rolled back midway, the agents
 /// follow, and VMs migrate from old VMMs to new ones. No guest may reboot, and the released `bell` gives
-/// all commands. It needs no /dev/kvm.
+/// all commands. It needs no /dev/kvm, and takes about 15 minutes on two cores after the builds.
 #[derive(clap::Args)]
 pub struct Args {
     /// Only form the cluster of the released commit, and leave it running for `cargo xtask lab --profile dev`
