@@ -16,7 +16,8 @@ const DATA: &str = "/var/lib/bellwether";
 const EXPORT: &str = "/export";
 const STORAGE_PATH: &str = "/srv/bellwether";
 /// One command of an administrator; TLS is slow under emulation.
-const COMMAND: Duration = Duration::from_secs(60);
+/// Starting a VM can take a minute on hosts that run the debug build.
+const COMMAND: Duration = Duration::from_secs(150);
 /// A node that boots before the storage host does tries again and again.
 const MOUNT: Duration = Duration::from_secs(120);
 

@@ -193,12 +193,12 @@ impl Runner<'_> {
     fn vm(&mut self, vm: &str, node: Option<&str>, form: VmForm) -> Result<()> {
         let id = cluster::create_vm(self.lab, vm, form)?;
         self.vms.insert(vm.to_owned(), OwnVm { id, boots: 0 });
-        self.await_tick(vm, COMMAND)?;
+        self.await_tick(vm, 2 * COMMAND)?;
         if let Some(node) = node {
             let node = self.name(node)?;
             if cluster::vm(self.lab, vm)?["node"] != node.as_str() {
                 self.migrate(vm, Some(&node), true)?;
-                self.await_tick(vm, COMMAND)?;
+                self.await_tick(vm, 2 * COMMAND)?;
             }
         }
         Ok(())
