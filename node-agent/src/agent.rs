@@ -68,8 +68,9 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let handover_after = Duration::from_millis(config.handover_after_ms);
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let watch = Watch::new(Arc::clone(&node), registry, handover_after);
-    let processor = capacity::processor(&node.launcher.vmm).await;
-    let capabilities = capacity::capabilities(&node.launcher.vmm).await;
+    let vmm = &node.launcher.vmm;
+    let (processor, capabilities) =
+        tokio::join!(capacity::processor(vmm), capacity::capabilities(vmm));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
         .with_capabilities(capabilities);

@@ -33,7 +33,7 @@ impl Observation {
     }
 }
 
-/// How the reason of a VMM begins that has found a later runner in its claim (`hypervisor/src/driver/lapse.rs`).
+/// How the reason of a VMM begins that has found a later runner in its claim (`hypervisor/src/claim_watch.rs`).
 pub const SUPERSEDED: &str = "claim-lost: for good";
 
 /// The observation of an incarnation, with the last thing its VMM said, if it said any.

@@ -141,7 +141,7 @@ impl Host for VmHost {
     fn witness(&self, event: Witnessed<'_>) {
         let (world, node) = (&self.agent.world, self.agent.node);
         match event {
-            Witnessed::Refused(refusal) => drop(self.agent.refuse(refusal)),
+            Witnessed::Refused(refusal) => self.agent.count_refusal(refusal),
             Witnessed::Admitted(order) => {
                 let terms = (order.term, world.runtime(node, |runtime| runtime.term));
                 world.oracle.borrow_mut().obeyed(node, self.agent.boot, terms, order.order.word());

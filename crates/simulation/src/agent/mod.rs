@@ -143,7 +143,7 @@ fn listen(agent: &This) {
 /// Gives an order to the owner of its VM.
 async fn take(this: This, order: Order, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
-        return responder.answer(Err(this.refuse(&refusal)));
+        return responder.answer(Err(this.refuse(refusal)));
     }
     if let Err(status) = this.check_term(&order).await {
         return responder.answer(Err(status));
@@ -265,7 +265,7 @@ impl Agent {
             )
         })?;
         match term < seen {
-            true => Err(self.refuse(&Refusal::OldTerm { vm: order.vm, order: word, term, seen })),
+            true => Err(self.refuse(Refusal::OldTerm { vm: order.vm, order: word, term, seen })),
             false => Ok(()),
         }
     }
@@ -294,7 +294,12 @@ impl Agent {
     }
 
     /// A refusal under the code that tells the controller what to make of it.
-    pub fn refuse(&self, refusal: &Refusal) -> Status {
+    fn refuse(&self, refusal: Refusal) -> Status {
+        self.count_refusal(&refusal);
+        refusal.into()
+    }
+
+    pub fn count_refusal(&self, refusal: &Refusal) {
         let word = match refusal {
             Refusal::OtherBoot { .. } => "other boot",
             Refusal::OldTerm { .. } => "old term",
@@ -313,7 +318,6 @@ impl Agent {
             Refusal::NotRegistered { .. } => "not registered",
         };
         self.world.hit("agent", format!("refused: {word}"));
-        refusal.clone().into()
     }
 
     pub fn post(&self, vm: VmId, observation: Option<Observation>) {

@@ -1,7 +1,6 @@
 //! Registration and renewal: one task that keeps in touch with the controllers.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bellwether_agent_core::{LeaseAnswer, Observation, Pulse, Rotation};
 use bellwether_core::command::Registration;
@@ -9,7 +8,7 @@ use bellwether_core::observe::VmReport;
 use bellwether_types::{BootId, VmId};
 
 use super::This;
-use crate::kernel::{MS, Nanos, SECOND};
+use crate::kernel::{MS, Nanos, SECOND, nanos};
 use crate::net::Address;
 use crate::sync::first;
 use crate::wire::{Api, ApiCall, ApiReply, Request, Response};
@@ -43,10 +42,6 @@ pub async fn run(agent: This) {
         let hurry = renewal.agent.hurry.changed_since(seen);
         first(renewal.agent.world.sleep(renewal.agent.host(), pause), hurry).await;
     }
-}
-
-fn nanos(duration: Duration) -> Nanos {
-    u64::try_from(duration.as_nanos()).unwrap_or(SECOND)
 }
 
 struct Renewal {
