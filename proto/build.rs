@@ -17,12 +17,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "backup.proto",
         "mover.proto",
         "capture.proto",
+        "dr.proto",
+        "replica.proto",
+        "site_link.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
     }
     let descriptors = protox::compile(files, ["proto"])?;
-    let secrets = [".bellwether.v1.RepositorySecrets"];
+    let secrets = ["RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
+        .map(|name| format!(".bellwether.v1.{name}"));
     tonic_prost_build::configure().btree_map(".").skip_debug(secrets).compile_fds(descriptors)?;
     Ok(())
 }

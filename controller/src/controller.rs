@@ -46,6 +46,7 @@ pub struct Controller {
     pub inventory: Inventory,
     pub networks: NetworkCache,
     pub backups: Activity,
+    pub dr: crate::dr::Activity,
     /// Held from the check to the commit, by a join of a controller and by a raise of the cluster version.
     pub version_turn: tokio::sync::Mutex<()>,
     observed: Mutex<Observed>,
@@ -95,6 +96,7 @@ impl Controller {
             inventory: Inventory::default(),
             networks: NetworkCache::default(),
             backups: Activity::default(),
+            dr: crate::dr::Activity::default(),
             version_turn: tokio::sync::Mutex::default(),
             observed: Mutex::default(),
             capability_news: Mutex::default(),

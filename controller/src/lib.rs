@@ -13,6 +13,7 @@ pub mod certificates;
 mod clock;
 mod config;
 mod controller;
+mod dr;
 mod files;
 mod forward;
 mod inventory;

@@ -13,8 +13,14 @@ pub mod v1 {
     tonic::include_proto!("bellwether.v1");
 }
 
-impl std::fmt::Debug for v1::RepositorySecrets {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RepositorySecrets").finish_non_exhaustive()
-    }
+macro_rules! debug_without_secrets {
+    ($($name:ident),*) => {$(
+        impl std::fmt::Debug for v1::$name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($name)).finish_non_exhaustive()
+            }
+        }
+    )*};
 }
+
+debug_without_secrets!(RepositorySecrets, MemorySealed, MirrorJob, ReceiveJob);

@@ -1,10 +1,10 @@
 //! The services of the API port and the join port.
 
-mod admin;
+pub mod admin;
 mod console;
 mod join;
 mod nodes;
-mod serve;
+pub mod serve;
 pub mod view;
 
 use std::sync::Arc;
@@ -19,6 +19,10 @@ use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
 use bellwether_proto::v1::nodes_server::NodesServer;
+use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
+use bellwether_proto::v1::recovery_server::RecoveryServer;
+use bellwether_proto::v1::replications_server::ReplicationsServer;
+use bellwether_proto::v1::sites_server::SitesServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
 use bellwether_raft::{ConfirmedLeadership, ProposeError};
 use tonic::Status;
@@ -41,6 +45,10 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(BackupsServer::with_interceptor(api.clone(), only()))
         .add_service(MachinesServer::with_interceptor(api.clone(), only()))
         .add_service(NetworksServer::with_interceptor(api.clone(), only()))
+        .add_service(RecoveryServer::with_interceptor(api.clone(), only()))
+        .add_service(RecoveryPlansServer::with_interceptor(api.clone(), only()))
+        .add_service(ReplicationsServer::with_interceptor(api.clone(), only()))
+        .add_service(SitesServer::with_interceptor(api.clone(), only()))
         .add_service(StoragesServer::with_interceptor(api, only()))
 }
 

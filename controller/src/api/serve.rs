@@ -33,3 +33,20 @@ macro_rules! serve {
 }
 
 pub(super) use serve;
+
+/// Streams the reports, and then the result.
+pub fn relay<T: Clone + Send + Sync + 'static>(
+    reports: tokio::sync::watch::Receiver<T>,
+    result: impl Future<Output = Result<T, tonic::Status>> + Send + 'static,
+) -> BoxStream<T> {
+    Box::pin(futures::stream::unfold(Some((reports, Box::pin(result))), |running| async move {
+        let (mut reports, mut result) = running?;
+        tokio::select! {
+            Ok(()) = reports.changed() => {
+                let report = reports.borrow_and_update().clone();
+                Some((Ok(report), Some((reports, result))))
+            }
+            last = &mut result => Some((last, None)),
+        }
+    }))
+}

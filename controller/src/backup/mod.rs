@@ -32,7 +32,7 @@ pub async fn while_leading<T>(
     tokio::select! {
         result = work => result,
         _ = status.wait_for(|now| !now.is_leader() || now.term != term) => Err(Status::aborted(
-            "the work was interrupted by a change of leader; see `bell backup status`, and repeat the command",
+            "the work was interrupted by a change of leader; check what it has done, and repeat the command",
         )),
     }
 }

@@ -81,13 +81,21 @@ impl Mover {
         access: &Access,
         job: Job,
     ) -> Result<Self, Status> {
+        Self::start(controller, node, access.job(job)).await
+    }
+
+    pub async fn start(
+        controller: &Controller,
+        node: &Node,
+        job: v1::MoverJob,
+    ) -> Result<Self, Status> {
         let name = node.name.clone();
         let channel =
             controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
         let mut client =
             HostBackupsClient::new(channel).max_decoding_message_size(OUTPUT_BYTES_MAX);
         let (input, queue) = mpsc::channel(INPUTS_MAX);
-        let _is_empty = input.try_send(v1::MoverInput { kind: Some(Input::Job(access.job(job))) });
+        let _is_empty = input.try_send(v1::MoverInput { kind: Some(Input::Job(job)) });
         let started = timeout(SILENCE_MAX, client.run(ReceiverStream::new(queue))).await;
         let started = started.map_err(|_| silent(&name))?;
         let output = started.map_err(|status| failed(&name, &status))?.into_inner();
@@ -108,6 +116,11 @@ impl Mover {
             }
         }
         Err(failure)
+    }
+
+    /// For sending while another future waits for the output. The job lasts until all of these are dropped, too.
+    pub fn sender(&self) -> mpsc::Sender<v1::MoverInput> {
+        self.input.clone()
     }
 
     pub async fn send(&mut self, input: Input) {

@@ -112,6 +112,7 @@ impl Leader {
         background.spawn(policies::keep(Arc::clone(&self.controller)));
         background.spawn(policies::correct_last_backups(Arc::clone(&self.controller)));
         background.spawn(restores::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::dr::keep(Arc::clone(&self.controller)));
         background.spawn(certificates::watch(Arc::clone(&self.controller)));
         while self.leadership.still_leads() {
             states.mark_unchanged();

@@ -24,3 +24,5 @@ pub const NETWORKS: &str = "networks";
 pub const GUEST_SERVICES: &str = "guest-services";
 /// The agent runs data movers: it serves `HostBackups`.
 pub const BACKUPS: &str = "backups";
+/// The data movers of the agent send and receive replicas.
+pub const REPLICATION: &str = "replication";

@@ -8,6 +8,7 @@ mod cloud_init;
 mod cluster;
 mod devices;
 mod disk_checkpoints;
+pub mod dr;
 mod forecast;
 mod hardware;
 mod networks;

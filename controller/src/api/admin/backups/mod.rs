@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bellwether_proto::v1;
 use bellwether_proto::v1::backups_server::Backups;
-use futures::stream;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
@@ -60,19 +59,9 @@ impl AdminApi {
     }
 }
 
-/// Streams the reports, and then the result.
 fn relay(
     reports: watch::Receiver<v1::BackupProgress>,
     result: impl Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
 ) -> Reports {
-    Box::pin(stream::unfold(Some((reports, Box::pin(result))), |running| async move {
-        let (mut reports, mut result) = running?;
-        tokio::select! {
-            Ok(()) = reports.changed() => {
-                let report = reports.borrow_and_update().clone();
-                Some((Ok(report), Some((reports, result))))
-            }
-            last = &mut result => Some((last.map(|last| v1::BackupProgress { done: true, ..last }), None)),
-        }
-    }))
+    crate::api::serve::relay(reports, async { Ok(v1::BackupProgress { done: true, ..result.await? }) })
 }

@@ -1,0 +1,126 @@
+//! Disaster recovery: the paired sites, and which site may run each replicated VM (ADR 0043).
+//!
+//! ```text
+//!            BeginSwitchover            Surrender               Learn: taken
+//!   Owner ------------------> Switching ---------> Surrendered --------------> Leaving --> Replica
+//!     ^ ^--- AbortSwitchover ----/                      |                         ^           |
+//!     | \----------------------- Learn: refused --------/      Learn: a higher ---/           |
+//!     |                                                        generation, in any role        |
+//!     \------------------ Arrived ------------ Arriving <---- Accept, or Failover ------------/
+//! ```
+//!
+//! The site at which replication was enabled owns the odd generations, and the other site the even ones. So two sites
+//! never own the same generation, even if both fail over while the link is cut.
+//!
+//! Fields of the type [`Encoded`] hold messages of the public API, which `apply` does not look into.
+
+mod change;
+mod duty;
+mod replication;
+pub mod witness;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use bellwether_types::{ClusterId, VmId};
+pub use change::{DrChange, Install, Memory, SiteEdit};
+pub use duty::{Duty, duty};
+pub use replication::{
+    Automatic, PeerView, Prepared, ReplicaFile, ReplicaVm, Replication, ReplicationId, Role,
+    Settings,
+};
+
+/// How many reports of plans are kept.
+pub const REPORTS_MAX: usize = 100;
+
+/// A message in Protocol Buffers.
+pub type Encoded = Vec<u8>;
+
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct Dr {
+    /// The PEM key with which this cluster calls other sites. It is made for the first invitation or pairing.
+    pub key: Option<SiteKey>,
+    /// By the hash of the token's secret.
+    pub invitations: BTreeMap<[u8; 32], Invitation>,
+    pub sites: BTreeMap<ClusterId, Site>,
+    pub replications: BTreeMap<ReplicationId, Replication>,
+    /// What this cluster has decided as a witness.
+    pub votes: BTreeMap<ReplicationId, Vote>,
+    pub plans: BTreeMap<String, Plan>,
+    pub reports: VecDeque<Report>,
+    pub tests: BTreeMap<String, Test>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct SiteKey(pub String);
+
+impl fmt::Debug for SiteKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SiteKey")
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Invitation {
+    /// Empty for the name that the other cluster has.
+    pub name: String,
+    pub quota_bytes: u64,
+    pub expires_at: u64,
+    /// The addresses in the token, if the operator chose them.
+    pub addresses: Vec<String>,
+    /// The public key that has used it, and may repeat that.
+    pub used_by: Option<Vec<u8>>,
+}
+
+/// A paired cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Site {
+    pub id: ClusterId,
+    pub name: String,
+    pub ca_pin: String,
+    pub public_key: Vec<u8>,
+    /// `HOST:PORT` of its controllers.
+    pub addresses: Vec<String>,
+    /// An operator chose the addresses, so they do not follow what the site reports.
+    pub has_fixed_addresses: bool,
+    /// The limits for its replicas here, and for what is sent to it; 0 for none.
+    pub quota_bytes: u64,
+    pub bytes_per_s: u64,
+    /// From its names to those of this cluster.
+    pub storages: BTreeMap<String, String>,
+    pub networks: BTreeMap<String, String>,
+}
+
+/// The newest generation of a replication between two other sites.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Vote {
+    pub generation: u64,
+    pub owner: ClusterId,
+    pub peer: ClusterId,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Plan {
+    /// A `RecoveryPlan`.
+    pub definition: Encoded,
+    /// When its last drill began, or else when it was set.
+    pub drilled_at: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Report {
+    pub number: u64,
+    pub plan: String,
+    pub has_ended: bool,
+    /// A `RecoveryReport`.
+    pub report: Encoded,
+}
+
+/// What a test failover has created or is about to, so that any leader can remove it.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Test {
+    pub vms: BTreeSet<VmId>,
+    pub networks: BTreeSet<String>,
+    /// 0 while the leader that began it is still working on it.
+    pub expires_at: u64,
+}

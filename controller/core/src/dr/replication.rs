@@ -1,0 +1,133 @@
+//! One replicated VM or consistency group, as one site records it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_types::{ClusterId, VmId};
+
+use super::Encoded;
+
+/// A UUID, the same at both sites.
+pub type ReplicationId = String;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Replication {
+    pub id: ReplicationId,
+    /// The group's name, or that of the only VM.
+    pub name: String,
+    pub peer: ClusterId,
+    /// Replication was enabled at this site, which therefore owns the odd generations.
+    pub is_home: bool,
+    pub generation: u64,
+    pub role: Role,
+    /// A VM has the same ID at both sites. A site has a `Vm` for it once it has been the owner.
+    pub vms: BTreeMap<VmId, ReplicaVm>,
+    pub settings: Settings,
+    pub automatic: Option<Automatic>,
+    pub is_paused: bool,
+    /// The other site knows the replication.
+    pub is_announced: bool,
+    /// The repository from which the first copy starts; empty once that is done, or for none.
+    pub seed_repository: String,
+    /// This site was down, and starts none of the VMs until the other site or an operator confirms that it owns them.
+    pub is_unconfirmed: bool,
+    pub is_rpo_missed: bool,
+    /// The number of the last switchover that either site has begun, as far as this one knows.
+    pub attempt: u64,
+    /// Of an owner: the VMs that an aborted switchover has yet to start again.
+    pub to_resume: BTreeSet<VmId>,
+    /// Of a replica: the final point of a switchover.
+    pub prepared: Option<Prepared>,
+    /// Of a replica: the last attempt of this generation that it has refused, and why.
+    pub refused: Option<(u64, String)>,
+    /// Of a replica: a `RecoveryPlan` whose networks and addresses apply to the next arrival; empty for none.
+    pub arrival_plan: Encoded,
+    /// How this site got its generation; see [`PeerView`].
+    pub by_attempt: u64,
+    pub base_tokens: BTreeMap<String, String>,
+}
+
+/// What a site does with a replication.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Role {
+    Owner,
+    /// An owner that copies for a switchover. `ran` are the VMs that were to run before it.
+    Switching { ran: BTreeSet<VmId> },
+    /// It has offered the VMs, and may not run them until the other site has refused.
+    Surrendered { ran: BTreeSet<VmId> },
+    /// The other site owns a newer generation. The VMs are being stopped, and their disks made a replica.
+    Leaving { unreplicated: bool, base_tokens: BTreeMap<String, String> },
+    Replica,
+    /// It owns the generation, and is creating the VMs. A failover first reverts the replica to the point `number`, or
+    /// to the newest for 0, and then sets `point`, a `ReplicaPoint`.
+    Arriving { number: u64, point: Option<Encoded>, start: bool, installed: BTreeSet<VmId> },
+    /// An owner that waits for the other site to drop the replica.
+    Disabling,
+    /// The files of the replication are being deleted. Unless `keeps_vms`, so are the VMs.
+    Removing { keeps_vms: bool },
+}
+
+/// One VM of a replication.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct ReplicaVm {
+    /// Its name at the owner site.
+    pub name: String,
+    /// The files that a replica receives, by their names in a point. Empty for an owner.
+    pub files: BTreeMap<String, ReplicaFile>,
+}
+
+/// Where a replica keeps a file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReplicaFile {
+    /// Empty for a disk that was given by its path.
+    pub storage: String,
+    pub path: String,
+    pub bytes: u64,
+}
+
+/// See `ReplicationSettings` in `dr.proto`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Settings {
+    pub rpo_ms: u64,
+    pub bytes_per_s: u64,
+    pub journal_s: u64,
+    /// 0 for a fifth of the disks, but at least 1 GiB.
+    pub journal_bytes: u64,
+    pub freeze_interval_s: u64,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            rpo_ms: 5_000,
+            bytes_per_s: 0,
+            journal_s: 3_600,
+            journal_bytes: 0,
+            freeze_interval_s: 0,
+        }
+    }
+}
+
+/// Automatic failover. The owner's VMs run only while it has a lease from the other site or the witness.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Automatic {
+    pub witness: ClusterId,
+    /// How long after the end of that lease they are certainly stopped.
+    pub fence_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Prepared {
+    pub attempt: u64,
+    /// A `ReplicaPoint`.
+    pub point: Encoded,
+}
+
+/// What the other site has committed; see `ReplicationView` in `site_link.proto`.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct PeerView {
+    pub generation: u64,
+    pub by_attempt: u64,
+    pub base_tokens: BTreeMap<String, String>,
+    pub refused_attempt: u64,
+    pub refusal: String,
+}

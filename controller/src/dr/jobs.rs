@@ -1,0 +1,53 @@
+//! Starts the data mover's jobs on replicas.
+
+use bellwether_core::dr::Replication;
+use bellwether_core::{Node, State};
+use bellwether_proto::v1;
+use bellwether_types::capability::REPLICATION;
+use tonic::{Code, Status};
+
+use crate::api::refusal;
+use crate::backup::mover::{self, Job, Mover};
+use crate::controller::Controller;
+use crate::files::{NODES_TRIED_MAX, storage_ref};
+
+pub fn replica_ref(state: &State, replication: &Replication) -> Result<v1::ReplicaRef, Status> {
+    let storage = state.storage(bellwether_core::catalog::DEFAULT_STORAGE).map_err(refusal)?;
+    let (id, generation) = (replication.id.clone(), replication.generation);
+    Ok(v1::ReplicaRef { id, storage: Some(storage_ref(&storage)), generation })
+}
+
+/// The cluster's key for state files.
+pub fn state_key(controller: &Controller) -> Result<Vec<u8>, Status> {
+    let none = || {
+        Status::failed_precondition(
+            "the leader lacks the CA key; copy `ca-key.pem` from another controller's data directory",
+        )
+    };
+    Ok(controller.files.ca().ok_or_else(none)?.state_key().to_vec())
+}
+
+pub async fn on(controller: &Controller, node: &Node, job: Job) -> Result<Mover, Status> {
+    if !node.capabilities.contains(REPLICATION) {
+        let text = format!("the agent of {} cannot replicate; upgrade it", node.name);
+        return Err(Status::failed_precondition(text));
+    }
+    Mover::start(controller, node, v1::MoverJob { kind: Some(job), ..<_>::default() }).await
+}
+
+/// Starts a job on the first node that answers. `turn` picks the first to try, which spreads the replications over
+/// the nodes, and lets a retry avoid the node that has failed.
+pub async fn anywhere(controller: &Controller, turn: usize, job: Job) -> Result<Mover, Status> {
+    let mut nodes = mover::nodes(&controller.state());
+    nodes.retain(|node| node.capabilities.contains(REPLICATION));
+    let preferred = nodes.iter().filter(|node| !node.cordoned).count();
+    nodes[..preferred].rotate_left(turn % preferred.max(1));
+    let mut failure = Status::failed_precondition("no node that can replicate is online");
+    for node in nodes.iter().take(NODES_TRIED_MAX) {
+        match on(controller, node, job.clone()).await {
+            Err(status) if status.code() == Code::Aborted => failure = status,
+            started => return started,
+        }
+    }
+    Err(failure)
+}

@@ -1,0 +1,67 @@
+//! The leader's part in disaster recovery (ADR 0043).
+//!
+//! | module | job |
+//! |---|---|
+//! | [`link`] | pairing, calls to other sites, and the witness's leases |
+//! | [`outgoing`] | sends points, and switches over |
+//! | [`incoming`] | receives points, and takes over or gives up the VMs |
+//! | [`plans`] | tests, recovery plans and drills |
+
+mod duties;
+pub mod incoming;
+pub mod jobs;
+pub mod link;
+pub mod outgoing;
+pub mod plans;
+
+use bellwether_core::Outcome;
+use bellwether_core::command::Change;
+use bellwether_core::dr::{DrChange, Replication};
+use bellwether_proto::v1;
+pub use duties::keep;
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::api::{commit, refusal};
+use crate::controller::Controller;
+
+/// What only the leader knows. A new leadership begins without it.
+#[derive(Default)]
+pub struct Activity {
+    pub links: link::Links,
+    pub outgoing: outgoing::Outgoing,
+    pub incoming: incoming::Incoming,
+    pub plans: plans::Runs,
+    pub problems: duties::Problems,
+}
+
+/// Where long work says how far it has come.
+pub type Progress = watch::Sender<v1::RecoveryProgress>;
+
+pub fn report(progress: &Progress, step: impl Into<String>, bytes: u64, total_bytes: u64) {
+    let step = step.into();
+    progress.send_replace(v1::RecoveryProgress { step, bytes, total_bytes, ..<_>::default() });
+}
+
+pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Status> {
+    commit(controller, Change::Dr(change)).await
+}
+
+/// A replication by its ID, or by a name as in `ReplicationRequest`.
+pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> {
+    controller.state().find_replication(name).cloned().map_err(refusal)
+}
+
+/// Waits until `test` finds something in the replicated state.
+pub async fn until<T>(
+    controller: &Controller,
+    mut test: impl FnMut(&bellwether_core::State) -> Option<T>,
+) -> Result<T, Status> {
+    let mut states = controller.raft.watch_state();
+    loop {
+        if let Some(found) = test(&controller.state()) {
+            return Ok(found);
+        }
+        states.changed().await.map_err(|_| Status::aborted("this controller is stopping"))?;
+    }
+}
