@@ -155,6 +155,38 @@ async fn a_point_that_fails_or_is_abandoned_leaves_the_guest_running_and_thawed(
 }
 
 #[tokio::test]
+async fn two_consumers_have_points_at_once_and_one_adds_blocks_of_its_own() {
+    let (directory, disk, config) = machine();
+    let mut vmm = Vmm::running(directory.path(), &config, 1).await;
+    let mut cut = CutPoint {
+        consumer: "replica".into(),
+        block_bytes: BLOCK as u32,
+        scratch_directory: directory.path().display().to_string(),
+        hold: true,
+        ..Default::default()
+    };
+    let mut first = Session::open(&vmm).await;
+    first.step(Step::Cut(cut.clone())).await.unwrap();
+    let at_cut = fs::read(&disk).unwrap();
+    let ready = first.resume().await.unwrap();
+    back_up(&mut vmm, &disk, &mut vec![0; DISK as usize], &mut String::new()).await;
+    let stream = UnixStream::connect(&ready.nbd_socket).unwrap();
+    let mut start = vec![0; 2 * MIB as usize];
+    bellwether_nbd::Client::connect(stream, "disk-0").unwrap().read(0, &mut start).unwrap();
+    assert!(at_cut.starts_with(&start), "the other point has displaced this one");
+    drop(first);
+
+    let mut also = Bitmap::new(BLOCK);
+    also.set(&(33 * MIB..33 * MIB + 1));
+    cut.since = [(0, ready.disks[0].token.clone())].into();
+    cut.also = [(0, also.to_bytes(DISK))].into();
+    let mut second = Session::open(&vmm).await;
+    second.step(Step::Cut(cut)).await.unwrap();
+    let wanted = Bitmap::from_bytes(BLOCK, &second.resume().await.unwrap().disks[0].wanted);
+    assert!(wanted.blocks_from(4 * MIB).eq(also.blocks_from(0)));
+}
+
+#[tokio::test]
 async fn a_migration_ends_the_point() {
     let (directory, _disk, config) = machine();
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;

@@ -75,7 +75,10 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(&registry)))))
         .add_service(guarded(HostFilesServer::new(host_files)))
-        .add_service(guarded(HostBackupsServer::new(backups)))
+        .add_service(guarded(
+            HostBackupsServer::new(backups)
+                .max_decoding_message_size(bellwether_mover::pipe::MESSAGE_BYTES_MAX as usize),
+        ))
         .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(&registry)))))
         .add_service(guarded(networks))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
@@ -86,7 +89,12 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let vmm = &node.launcher.vmm;
     let (processor, mut capabilities) =
         tokio::join!(capacity::processor(vmm), capacity::capabilities(vmm));
-    let services = [capability::VOLUMES, capability::GUEST_SERVICES, capability::BACKUPS];
+    let services = [
+        capability::VOLUMES,
+        capability::GUEST_SERVICES,
+        capability::BACKUPS,
+        capability::REPLICATION,
+    ];
     capabilities.extend(services.map(String::from));
     capabilities.extend(networks::is_supported().then(|| capability::NETWORKS.into()));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)

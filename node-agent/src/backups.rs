@@ -27,6 +27,8 @@ use crate::{guests, wire};
 const MOVERS_MAX: usize = 48;
 /// Guests wait for the movers of instant restores, so those have a limit of their own.
 const FEEDERS_MAX: usize = 64;
+/// Each replicated VM has a sender, and each replica a receiver, for as long as the link is up.
+const REPLICATORS_MAX: usize = 512;
 const QUEUED_OUTPUTS_MAX: usize = 2;
 /// A mover normally ends by itself before this.
 const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
@@ -39,6 +41,7 @@ pub struct BackupsService {
     files: FilesService,
     movers: Arc<Semaphore>,
     feeders: Arc<Semaphore>,
+    replicators: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
@@ -59,7 +62,8 @@ impl HostBackups for BackupsService {
 impl BackupsService {
     pub fn new(node: Arc<Node>, files: FilesService) -> Self {
         let limit = |permits| Arc::new(Semaphore::new(permits));
-        Self { node, files, movers: limit(MOVERS_MAX), feeders: limit(FEEDERS_MAX) }
+        let (movers, feeders) = (limit(MOVERS_MAX), limit(FEEDERS_MAX));
+        Self { node, files, movers, feeders, replicators: limit(REPLICATORS_MAX) }
     }
 
     async fn serve(self, mut inputs: Streaming<v1::MoverInput>, outputs: Outputs) {
@@ -90,12 +94,15 @@ impl BackupsService {
             self.files.require_mounted(storage).await?;
         }
         let runner = match &job.kind {
-            Some(mover_job::Kind::Backup(backup)) => backup.runner.as_ref(),
-            Some(mover_job::Kind::Feed(feed)) => feed.runner.as_ref(),
+            Some(mover_job::Kind::Backup(backup)) => backup.runner.clone(),
+            Some(mover_job::Kind::Feed(feed)) => feed.runner.clone(),
+            Some(mover_job::Kind::Send(send)) if send.runs_here => {
+                Some(v1::RunnerRef { vm_id: send.vm_id.clone() })
+            }
             _ => None,
         };
         job.vmm_socket = match runner {
-            Some(runner) => self.vmm_socket(runner).await?,
+            Some(runner) => self.vmm_socket(&runner).await?,
             None => String::new(),
         };
         Ok(job)
@@ -113,11 +120,14 @@ impl BackupsService {
 
     fn start(&self, job: &v1::MoverJob) -> Result<Mover, Status> {
         let node = self.node.name.clone();
-        let is_feeder = matches!(job.kind, Some(mover_job::Kind::Feed(_)));
-        let limit = if is_feeder { &self.feeders } else { &self.movers };
+        let limit = match &job.kind {
+            Some(mover_job::Kind::Feed(_)) => &self.feeders,
+            _ if job.location.is_none() => &self.replicators,
+            _ => &self.movers,
+        };
         let permit = Arc::clone(limit).try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "node {node} runs too many backup jobs; try again when some have ended"
+                "node {node} runs too many data movers; try again when some have ended"
             ))
         })?;
         let mut command = Command::new(&self.node.launcher.shim);
@@ -133,6 +143,7 @@ impl BackupsService {
 /// The storages that a job reads or writes, each once.
 fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
     let of = |file: &Option<v1::FileRef>| file.as_ref()?.storage.clone();
+    let of_replica = |replica: &Option<v1::ReplicaRef>| replica.as_ref()?.storage.clone();
     let mut storages: Vec<_> = match &job.kind {
         Some(mover_job::Kind::Backup(backup)) => {
             let default = v1::StorageRef { path: backup.storage.clone(), marker: String::new() };
@@ -141,6 +152,18 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
         Some(mover_job::Kind::Restore(restore)) => {
             restore.targets.iter().filter_map(|target| of(&target.file)).collect()
         }
+        Some(mover_job::Kind::CopyPoint(copy)) => {
+            let targets = copy.targets.values().filter_map(|file| file.storage.clone());
+            targets.chain(of_replica(&copy.replica)).collect()
+        }
+        Some(
+            mover_job::Kind::Send(v1::SendJob { replica, .. })
+            | mover_job::Kind::Receive(v1::ReceiveJob { replica, .. })
+            | mover_job::Kind::Points(v1::PointsJob { replica, .. })
+            | mover_job::Kind::Promote(v1::PromoteJob { replica, .. })
+            | mover_job::Kind::Demote(v1::DemoteJob { replica, .. })
+            | mover_job::Kind::RemoveReplica(v1::RemoveReplicaJob { replica, .. }),
+        ) => of_replica(replica).into_iter().collect(),
         _ => Vec::new(),
     };
     storages.sort_by(|a, b| a.path.cmp(&b.path));

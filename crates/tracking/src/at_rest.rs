@@ -8,8 +8,9 @@ use bellwether_claim::{Claim, claim_path};
 use bellwether_types::VmId;
 
 use crate::files::{Files, remove_file};
-use crate::record::{Version, load};
-use crate::{Bitmap, Doubt};
+use crate::record::{Bits, Marks, Since, Version, load};
+use crate::tracker::REGION_BYTES;
+use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
 /// The blocks of a disk that may have changed since the point `token`. `storage` is the default storage.
 ///
@@ -25,10 +26,37 @@ pub fn changes_at_rest(
         return Err(Doubt::Device);
     }
     let claim = claim_path(storage, vm);
-    let record = Claim::peek(&claim).ok().and_then(|view| view.record);
-    let (_, bits) = load(&Files::new(&claim, slot), (path, file), record.map(|it| it.epoch.0))?;
+    let (_, bits) = load(&Files::new(&claim, slot), (path, file), last_epoch(&claim))?;
     let point = bits.points.iter().find(|point| point.token == token);
     point.ok_or(Doubt::UnknownPoint)?.changes(metadata.len())
+}
+
+/// Begins to track a disk as it is now, as the point `token`, and forgets its other points. The caller holds the disk's
+/// write lock, and has flushed it. A block device is left untracked.
+pub fn begin_at_rest(
+    storage: &Path,
+    (vm, slot): (VmId, usize),
+    (path, file): (&Path, &File),
+    consumer: &str,
+    token: &str,
+) -> io::Result<()> {
+    let claim = claim_path(storage, vm);
+    fs::create_dir_all(claim.parent().unwrap_or(storage))?;
+    let (files, version) = (Files::new(&claim, slot), Version::of(file)?);
+    if version.is_none() {
+        return files.remove();
+    }
+    let epoch = last_epoch(&claim).unwrap_or(0);
+    let (lineage, serial) = (uuid::Uuid::new_v4().as_u64_pair().1, (epoch, 0));
+    let (disk_bytes, changed) = (file.metadata()?.len(), Bitmap::new(BLOCK_BYTES));
+    let point = Since { consumer: consumer.into(), token: token.into(), disk_bytes, changed };
+    files.write_bits(&Bits { lineage, serial, points: vec![point] })?;
+    let (disk, regions) = (path.to_owned(), Bitmap::new(REGION_BYTES));
+    files.write_marks(&Marks { lineage, serial, epoch, disk, version, written_until_s: 0, regions })
+}
+
+fn last_epoch(claim: &Path) -> Option<u64> {
+    Some(Claim::peek(claim).ok()?.record?.epoch.0)
 }
 
 /// Runs `grow`, which may only lengthen the file, and keeps the disk's tracking valid if it can. The caller holds the

@@ -20,7 +20,7 @@ mod record;
 pub mod restoring;
 mod tracker;
 
-pub use at_rest::{changes_at_rest, grow_at_rest, remove_files};
+pub use at_rest::{begin_at_rest, changes_at_rest, grow_at_rest, remove_files};
 pub use bitmap::Bitmap;
 pub use record::Doubt;
 pub use tracker::{Cut, Owner, SAVE_PERIOD, Tracker};

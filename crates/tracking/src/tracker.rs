@@ -26,7 +26,7 @@ use crate::{BLOCK_BYTES, Bitmap, Doubt};
 pub const SAVE_PERIOD: Duration = Duration::from_secs(5);
 /// Two periods, and some difference between the clocks of the host and the storage.
 const WRITTEN_WITHIN_S: i64 = 15;
-const REGION_BYTES: u64 = 4 << 20;
+pub(crate) const REGION_BYTES: u64 = 4 << 20;
 /// Marks widen while they take more than one part in this many of the time.
 const MARK_TIME_SHARE: u32 = 50;
 /// Two points each for four consumers. The oldest goes first.
@@ -214,7 +214,7 @@ impl Tracker {
 
     fn fail(&self, inner: &mut Inner, error: &io::Error) {
         let disk = self.path.display();
-        tracing::warn!(%disk, %error, "cannot track changes; the next backup reads the whole disk");
+        tracing::warn!(%disk, %error, "cannot track changes; the next point reads the whole disk");
         inner.end(Doubt::NotSaved);
     }
 

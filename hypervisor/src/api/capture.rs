@@ -79,6 +79,15 @@ impl Capture for Service {
         Ok(spawn(request, |call| point::take(self.clone(), call)))
     }
 
+    async fn count_writes(
+        &self,
+        _: Request<bellwether_proto::v1::CountWritesRequest>,
+    ) -> Result<Response<bellwether_proto::v1::WriteCount>, Status> {
+        let disks = self.running_machine()?.writable_disks();
+        let bytes = disks.iter().map(|unit| unit.device.disk().written_bytes()).sum();
+        Ok(Response::new(bellwether_proto::v1::WriteCount { bytes }))
+    }
+
     async fn fill_disks(
         &self,
         request: Request<Streaming<FillBlock>>,

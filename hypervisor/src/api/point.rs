@@ -1,6 +1,6 @@
 //! The steps of `TakePoint`, with the deadlines that protect the guest from a caller that stalls.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,12 +46,13 @@ impl From<PointError> for Status {
 }
 
 pub(super) async fn take(service: Service, mut call: Call) -> Result<(), Status> {
-    let busy = |_| Status::aborted("another backup of this VM is under way");
-    let _turn = timeout(TURN_MAX, service.point_turn.lock()).await.map_err(busy)?;
+    let busy = |_| Status::aborted("another point of this VM is under way");
+    let turn = timeout(TURN_MAX, service.point_turn.lock()).await.map_err(busy)?;
     let machine = service.running_machine()?;
     let (freeze, cut) = freeze_until_cut(&machine, &mut call).await?;
     let (hold, options) = (cut.hold, to_options(cut)?);
 
+    let seat = timeout(TURN_MAX, service.seats.take(&options.consumer)).await.map_err(busy)?;
     let cutting = service.handle.call(move |driver| Ok(driver.cut(options)));
     let cut = timeout(CUT_MAX, cutting).await.ok().and_then(Result::ok);
     let (point, pause) = cut.unwrap_or(Err(PointError::Aborted("the VMM is busy or exiting")))?;
@@ -68,12 +69,13 @@ pub(super) async fn take(service: Service, mut call: Call) -> Result<(), Status>
         pause_us
     };
     let consistency = thaw(freeze).await;
+    drop(turn);
     if !hold {
         expect_resume(&mut call).await?;
     }
-    tracing::info!(consistency = consistency.level, pause_us, "point taken");
+    tracing::debug!(consistency = consistency.level, pause_us, "point taken");
     let ready = PointReady { consistency: Some(consistency), pause_us, ..PointReady::default() };
-    serve(&service, &mut call, point, ready).await
+    serve(&seat.socket(&service.nbd_socket), &mut call, point, ready).await
 }
 
 async fn freeze_until_cut<'a>(
@@ -130,7 +132,7 @@ fn consistency(freeze: &Freeze<'_>) -> Consistency {
 
 /// Serves the point until it fails or the stream ends.
 async fn serve(
-    service: &Service,
+    nbd_socket: &Path,
     call: &mut Call,
     point: Arc<Point>,
     ready: PointReady,
@@ -139,8 +141,8 @@ async fn serve(
     let offered = Arc::clone(&point);
     let disks = spawn_blocking(move || offered.offer().map(|wanted| describe(&offered, &wanted)));
     let disks = disks.await.map_err(|error| internal(&error))??;
-    let socket = Listener::bind(&service.nbd_socket).map_err(|error| internal(&error))?;
-    let nbd_socket = service.nbd_socket.display().to_string();
+    let socket = Listener::bind(nbd_socket).map_err(|error| internal(&error))?;
+    let nbd_socket = nbd_socket.display().to_string();
     call.send(reply(Reply::Ready(PointReady { nbd_socket, disks, ..ready }))).await?;
     tokio::select! {
         served = serve_nbd(&point, &socket.listener) => served.map_err(|error| internal(&error)),
@@ -173,7 +175,7 @@ fn reply(kind: Reply) -> PointReply {
 }
 
 fn to_options(cut: CutPoint) -> Result<PointOptions, Status> {
-    let CutPoint { consumer, since, everything, scratch_bytes_max, .. } = cut;
+    let CutPoint { consumer, since, also, everything, scratch_bytes_max, .. } = cut;
     let (block_bytes, scratch_directory) =
         (u64::from(cut.block_bytes), PathBuf::from(cut.scratch_directory));
     if !block_bytes.is_power_of_two() || !(BLOCK_BYTES..=BLOCK_BYTES_MAX).contains(&block_bytes) {
@@ -190,6 +192,7 @@ fn to_options(cut: CutPoint) -> Result<PointOptions, Status> {
     Ok(PointOptions {
         consumer,
         since,
+        also: also.iter().map(|(slot, it)| (*slot, Bitmap::from_bytes(block_bytes, it))).collect(),
         everything,
         block_bytes,
         scratch_directory,

@@ -34,14 +34,16 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
 #[derive(Clone)]
 pub struct Service {
     pub(super) handle: Handle,
-    /// Where a point is served, and the right to take one.
+    /// Where the first point is served.
     pub(super) nbd_socket: PathBuf,
+    /// Held while a point has the guest frozen or paused.
     pub(super) point_turn: Arc<Mutex<()>>,
+    pub(super) seats: Arc<super::seats::Seats>,
 }
 
 impl Service {
     pub fn new(handle: Handle, nbd_socket: PathBuf) -> Self {
-        Self { handle, nbd_socket, point_turn: Arc::default() }
+        Self { handle, nbd_socket, point_turn: Arc::default(), seats: Arc::default() }
     }
 
     fn status(&self) -> VmmStatus {

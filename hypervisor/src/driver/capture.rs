@@ -17,14 +17,15 @@ impl Driver {
         let machine = self.machine.as_ref().filter(is_running);
         let machine = machine.ok_or(PointError::Aborted("the VM is not running on this node"))?;
         let (point, pause) = Point::cut(machine, options)?;
-        self.point = Arc::downgrade(&point.budget);
+        self.points.retain(|it| it.strong_count() > 0);
+        self.points.push(Arc::downgrade(&point.budget));
         Ok((point, pause))
     }
 
-    /// Ends the checkpoint and the point that are reading the disks. `why` completes "the backup was interrupted".
+    /// Ends the checkpoint and the points that are reading the disks. `why` completes "the point was interrupted".
     pub(super) fn end_copies(&mut self, why: &'static str) {
         self.taking = None;
-        if let Some(point) = self.point.upgrade() {
+        for point in self.points.iter().filter_map(std::sync::Weak::upgrade) {
             point.fail(PointError::Aborted(why));
         }
     }

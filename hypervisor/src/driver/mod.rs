@@ -89,7 +89,7 @@ pub struct Driver {
     /// Disks on their way back to one.
     coming_back: Option<BringingBack>,
     /// What ends the last point, while it exists.
-    point: Weak<Budget>,
+    points: Vec<Weak<Budget>>,
     /// Where the console log goes once the guest starts.
     log_directory: Option<PathBuf>,
     console_log: Option<Periodic>,
@@ -154,7 +154,7 @@ impl Driver {
             sample: None,
             taking: None,
             coming_back: None,
-            point: Weak::new(),
+            points: Vec::new(),
             log_directory: None,
             console_log: None,
             disk_watch: None,

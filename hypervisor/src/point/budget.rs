@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PointError {
     /// A new attempt may succeed.
-    #[error("the backup was interrupted: {0}")]
+    #[error("the point was interrupted: {0}")]
     Aborted(&'static str),
     #[error(
         "the guest changed its disks faster than the backup could read them: {0}; use a faster \

@@ -41,6 +41,7 @@ const READ_BYTES: u64 = 2 << 20;
 pub struct PointOptions {
     pub consumer: String,
     pub since: BTreeMap<u32, String>,
+    pub also: BTreeMap<u32, Bitmap>,
     pub everything: bool,
     pub block_bytes: u64,
     pub scratch_directory: PathBuf,
@@ -101,7 +102,12 @@ impl Point {
         let cut = |(unit, preserved): (Arc<Unit<Block>>, Arc<Preserved>)| {
             let disk = unit.device.disk();
             let since = options.since.get(&(disk.index() as u32)).map(String::as_str);
-            let cut = disk.tracker().cut(disk.file(), disk.bytes(), &options.consumer, since);
+            let mut cut = disk.tracker().cut(disk.file(), disk.bytes(), &options.consumer, since);
+            if let (Ok(changed), Some(also)) =
+                (&mut cut.changed, options.also.get(&(disk.index() as u32)))
+            {
+                changed.add(also);
+            }
             disk.preserve(&preserved);
             PointDisk { unit, preserved, cut }
         };

@@ -36,7 +36,10 @@ pub struct Encryption {
 /// The two halves of a tag.
 pub(crate) type TagHalves = [u64; 2];
 
-/// The key of one file.
+/// The key of one file, which may be given to another cluster.
+pub struct FileKey(pub [u8; 32]);
+
+/// Encrypts and decrypts one file.
 #[derive(Debug)]
 pub(crate) struct Cipher(LessSafeKey);
 
@@ -45,7 +48,14 @@ impl StateKey {
         Self(key)
     }
 
-    fn id(&self) -> [u8; 8] {
+    /// Hides or reveals the key of another cluster's file. A salt is used for one key only.
+    pub(crate) fn mask(&self, salt: &[u8; 16], key: &[u8; 32]) -> [u8; 32] {
+        let mut hasher = blake3::Hasher::new_derive_key("Bellwether 2026-12-26 adopted state file");
+        let pad = hasher.update(&self.0).update(salt).finalize();
+        std::array::from_fn(|at| key[at] ^ pad.as_bytes()[at])
+    }
+
+    pub(crate) fn id(&self) -> [u8; 8] {
         let name =
             blake3::derive_key("Bellwether 2026-12-17 name of a key of state files", &self.0);
         std::array::from_fn(|at| name[at])
@@ -67,12 +77,20 @@ impl Encryption {
         Ok(Self { key_id: key.id(), salt })
     }
 
-    /// The key of the file, from that of the cluster.
     pub(crate) fn cipher(
         &self,
         key: Option<&StateKey>,
         identity: &Identity,
     ) -> Result<Cipher, FormatError> {
+        self.file_key(key, identity)?.cipher()
+    }
+
+    /// The key of the file, from that of the cluster.
+    pub(crate) fn file_key(
+        &self,
+        key: Option<&StateKey>,
+        identity: &Identity,
+    ) -> Result<FileKey, FormatError> {
         let key = key.ok_or(FormatError::NoKey)?;
         if key.id() != self.key_id {
             let text = |id| format!("{:016x}", u64::from_be_bytes(id));
@@ -82,7 +100,13 @@ impl Encryption {
             blake3::Hasher::new_derive_key("Bellwether 2026-12-17 key of a state file");
         hasher.update(&key.0).update(&self.salt).update(identity.vm_id.uuid().as_bytes());
         hasher.update(&identity.epoch.0.to_le_bytes()).update(&identity.generation.to_le_bytes());
-        match UnboundKey::new(&AES_256_GCM, hasher.finalize().as_bytes()) {
+        Ok(FileKey(hasher.finalize().into()))
+    }
+}
+
+impl FileKey {
+    pub(crate) fn cipher(&self) -> Result<Cipher, FormatError> {
+        match UnboundKey::new(&AES_256_GCM, &self.0) {
             Ok(key) => Ok(Cipher(LessSafeKey::new(key))),
             Err(_) => Err(FormatError::NoKey),
         }

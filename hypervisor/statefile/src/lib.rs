@@ -40,6 +40,7 @@ mod bytes;
 pub mod chunk;
 mod cipher;
 mod error;
+pub mod export;
 pub mod header;
 mod io;
 mod layout;
@@ -56,8 +57,9 @@ mod writer;
 
 pub use buffer::AlignedBuf;
 pub use chunk::{CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
-pub use cipher::{Encryption, StateKey};
+pub use cipher::{Encryption, FileKey, StateKey};
 pub use error::{FormatError, StateFileError};
+pub use export::{Export, adopt};
 pub use header::{
     FORMAT_ENCRYPTED, FORMAT_FIXED, FORMAT_PACKED, FORMAT_ROUNDS, FORMAT_VERSION, Header, Identity,
 };

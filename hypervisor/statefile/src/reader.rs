@@ -15,6 +15,7 @@ use crate::bytes::Decoder;
 use crate::chunk::{self, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, PAGE_SIZE};
 use crate::cipher::{Cipher, StateKey};
 use crate::error::{FormatError, StateFileError, invalid, io_error};
+use crate::export::adopted;
 use crate::header::{HEADER_AREA, Header, Identity, SLOT, TableRef};
 use crate::io::DirectFile;
 use crate::layout::Layout;
@@ -108,7 +109,8 @@ impl StateFile {
         check_identity(&header, length, &hash, expect).map_err(invalid(path))?;
         let layout =
             Layout::new(&header.regions).map_err(FormatError::from).map_err(invalid(path))?;
-        let cipher = cipher(&header, key).map_err(invalid(path))?;
+        let adopted = |error| key.and_then(|key| adopted(&file, key)).map(Some).ok_or(error);
+        let cipher = cipher(&header, key).or_else(adopted).map_err(invalid(path))?;
         let table = read_section_table(&file, &header)?;
         let tags = table.tags.as_ref().map(table_of);
         let chunks = read_chunks(&file, &header.chunk_table, tags, known.chunks)?;

@@ -165,3 +165,21 @@ fn the_golden_file_of_format_3_still_opens() {
     assert!(read_all(&file).unwrap() == memories);
     assert_eq!(file.take_sections().take("serial").unwrap().bytes, SECRET);
 }
+
+#[test]
+fn another_cluster_adopts_a_file_with_its_key_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let (sealed, memories, segments) = written(directory.path());
+    let export = Export::open(&sealed.path).unwrap();
+    let head_and_three_pages = segments[0].offset..segments[0].offset + 4 * PAGE_SIZE;
+    assert_eq!(export.segment(&segments[0]).unwrap(), head_and_three_pages);
+    let (file_key, theirs) = (export.key(&key()).unwrap().unwrap(), StateKey::new([8; 32]));
+    let file = OpenOptions::new().write(true).open(&sealed.path).unwrap();
+
+    adopt(&file, &FileKey([0; 32]), &theirs).unwrap();
+    assert!(open(&sealed, Some(&theirs)).is_err());
+    adopt(&file, &file_key, &theirs).unwrap();
+    assert!(read_all(&open(&sealed, Some(&theirs)).unwrap()).unwrap() == memories);
+    assert!(open(&sealed, Some(&StateKey::new([9; 32]))).is_err());
+    assert!(!fs::read(&sealed.path).unwrap().windows(32).any(|part| part == file_key.0));
+}

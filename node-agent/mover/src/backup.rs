@@ -17,12 +17,12 @@ use prost::Message;
 use tonic::Status;
 
 use self::at_rest::AtRest;
-pub use self::at_rest::is_unchanged;
+pub use self::at_rest::{is_unchanged, version};
 use self::file::{File, Upload, Uploader};
-use self::point::Point;
 use crate::catalog::Catalog;
 use crate::failure::{Result, cancelled, pass};
 use crate::link::{Inputs, Link};
+use crate::point::Point;
 
 pub fn run(
     catalog: &Catalog,

@@ -1,4 +1,4 @@
-//! The data mover, which runs one job on a backup repository. See `mover.proto`.
+//! The data mover, which runs one job on a backup repository or a replica. See `mover.proto`.
 //!
 //! The repository's calls block, perhaps for ever, so a job has a thread of its own. [`run`] stays responsive beside
 //! it: it reports the progress, and gives up on a cancelled job that does not end. Ending the process at any moment
@@ -10,10 +10,14 @@ mod catalog;
 mod failure;
 mod feed;
 mod link;
+mod memory;
 pub mod pipe;
+mod point;
 pub mod process;
 mod read;
+mod replica;
 mod restore;
+mod send;
 mod vmm;
 
 use std::sync::Arc;
@@ -76,21 +80,33 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
     let kind = job.kind.as_ref().ok_or_else(|| {
         Status::unimplemented("this node's agent does not know the job; upgrade it")
     })?;
-    link.meter.begin(format!("opening {}", job.repository_name), 0);
-    let (catalog, created) = catalog::Catalog::open(job)?;
+    let open = || {
+        link.meter.begin(format!("opening {}", job.repository_name), 0);
+        catalog::Catalog::open(job)
+    };
+    let catalog = || open().map(|(catalog, _)| catalog);
     match kind {
+        Kind::Send(send) => send::run(send, &job.vmm_socket, inputs, link),
+        Kind::Mirror(mirror) => memory::mirror(mirror, inputs, link),
+        Kind::Receive(_)
+        | Kind::Points(_)
+        | Kind::Promote(_)
+        | Kind::Demote(_)
+        | Kind::CopyPoint(_)
+        | Kind::RemoveReplica(_) => replica::run(kind, inputs, link),
         Kind::Open(_) => {
+            let (catalog, created) = open()?;
             let (name, location) = (job.repository_name.clone(), job.location.clone());
             let opened = v1::Repository { name, location, id: catalog.id().into(), created };
             link.send(mover_output::Kind::Opened(opened)).map(|()| <_>::default())
         }
-        Kind::Backup(backup) => backup::run(&catalog, backup, &job.vmm_socket, inputs, link),
-        Kind::List(list) => catalog.list(list, link),
-        Kind::Verify(verify) => catalog.verify(verify, link),
-        Kind::Prune(prune) => catalog.prune(prune, link),
-        Kind::Restore(restore) => restore::run(&catalog, restore, link),
-        Kind::Feed(feed) => feed::run(&catalog, feed, &job.vmm_socket, link),
-        Kind::Read(read) => read::run(&catalog, read, inputs, link),
+        Kind::Backup(backup) => backup::run(&catalog()?, backup, &job.vmm_socket, inputs, link),
+        Kind::List(list) => catalog()?.list(list, link),
+        Kind::Verify(verify) => catalog()?.verify(verify, link),
+        Kind::Prune(prune) => catalog()?.prune(prune, link),
+        Kind::Restore(restore) => restore::run(&catalog()?, restore, link),
+        Kind::Feed(feed) => feed::run(&catalog()?, feed, &job.vmm_socket, link),
+        Kind::Read(read) => read::run(&catalog()?, read, inputs, link),
     }
 }
 

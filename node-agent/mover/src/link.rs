@@ -53,6 +53,20 @@ impl Link {
         self.wait(self.post(output))
     }
 
+    pub fn send_frame(&self, frame: v1::replica_frame::Kind) -> Result<()> {
+        self.send(mover_output::Kind::Frame(v1::ReplicaFrame { kind: Some(frame) }))
+    }
+
+    /// The next input of a kind that this release knows.
+    pub fn receive(&self, inputs: &mut Inputs) -> Result<v1::mover_input::Kind> {
+        loop {
+            if let Some(kind) = self.wait(async { inputs.recv().await.ok_or_else(cancelled) })?.kind
+            {
+                return Ok(kind);
+            }
+        }
+    }
+
     pub async fn post(&self, output: mover_output::Kind) -> Result<()> {
         self.outputs.send(v1::MoverOutput { kind: Some(output) }).await.map_err(|_| cancelled())
     }

@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind, Read};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Twice what gRPC lets through.
-const MESSAGE_BYTES_MAX: u32 = 8 << 20;
+/// As between two sites.
+pub const MESSAGE_BYTES_MAX: u32 = 16 << 20;
 
 pub fn encode(message: &impl Message) -> Vec<u8> {
     let mut frame = (message.encoded_len() as u32).to_be_bytes().to_vec();

@@ -17,6 +17,12 @@ pub async fn connect(socket: &str) -> Result<CaptureClient<Channel>> {
     Ok(CaptureClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
 }
 
+pub async fn written_bytes(socket: &str) -> Result<u64> {
+    let counted =
+        connect(socket).await?.count_writes(bellwether_proto::v1::CountWritesRequest {}).await;
+    Ok(counted.map_err(failed)?.into_inner().bytes)
+}
+
 /// The VM has migrated, stopped or crashed, so a new attempt may succeed.
 pub fn lost(detail: impl std::fmt::Display) -> Failure {
     Failure(Status::aborted(format!("the connection to the VM's VMM was lost ({detail})")))
@@ -26,7 +32,7 @@ pub fn lost(detail: impl std::fmt::Display) -> Failure {
 pub fn failed(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure(Status::failed_precondition(
-            "the VM runs in a VMM from before backups were supported; migrate or restart the VM once",
+            "the VM runs in a VMM from before backups and replication; migrate or restart the VM once",
         )),
         Code::Unavailable | Code::Unknown | Code::Cancelled => lost(status.message()),
         // Only an error of the transport has a source.

@@ -105,8 +105,9 @@ pub struct Disk {
     has_lost: AtomicBool,
     /// Where that goes which is about to be changed, while a checkpoint needs it.
     old: RwLock<Option<Arc<OldContent>>>,
-    /// The same for a backup's point.
-    preserved: RwLock<Weak<Preserved>>,
+    /// The same for the points of backups and replicas.
+    preserved: RwLock<Vec<Weak<Preserved>>>,
+    written_bytes: AtomicU64,
     tracker: Tracker,
     filling: Filling,
 }
@@ -169,6 +170,7 @@ impl Disk {
             has_lost: AtomicBool::new(false),
             old: RwLock::default(),
             preserved: RwLock::default(),
+            written_bytes: AtomicU64::new(0),
         })
     }
 
@@ -325,7 +327,14 @@ impl Disk {
 
     /// The same for a point, for as long as it exists.
     pub fn preserve(&self, preserved: &Arc<Preserved>) {
-        *self.preserved.write().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(preserved);
+        let mut points = self.preserved.write().unwrap_or_else(PoisonError::into_inner);
+        points.retain(|it| it.strong_count() > 0);
+        points.push(Arc::downgrade(preserved));
+    }
+
+    /// About how much the guest has written in this VMM.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Records a change for the next backup. If that is not possible now, it returns false and the change must wait.
@@ -335,8 +344,10 @@ impl Disk {
 
     /// To be told before each change of the disk.
     pub fn is_to_change(&self, range: &Range<u64>) {
-        let preserved = self.preserved.read().unwrap_or_else(PoisonError::into_inner).upgrade();
-        if let Some(preserved) = preserved {
+        // Only a discard is larger than this, and it has no data.
+        self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
+        let points = self.preserved.read().unwrap_or_else(PoisonError::into_inner);
+        for preserved in points.iter().filter_map(Weak::upgrade) {
             preserved.save(&self.file, range);
         }
         if let Some(old) = &*self.old.read().unwrap_or_else(PoisonError::into_inner) {

@@ -83,7 +83,7 @@ fn describe(version: DiskVersion, epoch: u64, path: &Path) -> String {
     format!("{version} epoch={epoch} path={}", path.display())
 }
 
-fn version(file: &Source) -> Result<Option<DiskVersion>> {
+pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
     let (operation, path) = ("read the version of", file.path.clone());
     Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)
 }

@@ -1,0 +1,98 @@
+//! Copies a state file to another cluster, byte for byte, while it is being written.
+//!
+//! Memory is written once at each offset, so a piece that the writer has announced is final. The other cluster gets
+//! the key of this one file, and stores it under its own key in header slot A, which a sealed file no longer needs:
+//!
+//! | offset | size | field |
+//! |---|---|---|
+//! | 0 | 8 | magic `BWADOPT\n` |
+//! | 8 | 8 | the name of the adopting cluster's key |
+//! | 16 | 16 | a random salt |
+//! | 32 | 32 | the file's key, XORed with a hash of the cluster's key and that salt |
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use crate::buffer::AlignedBuf;
+use crate::chunk::PAGE_SIZE;
+use crate::cipher::{Cipher, Encryption, FileKey, StateKey};
+use crate::error::{FormatError, StateFileError, invalid};
+use crate::header::{Header, SLOT};
+use crate::io::DirectFile;
+use crate::layout::Layout;
+use crate::reader;
+use crate::segment::{SEGMENT_PAGES_MAX, SegmentRef};
+
+const MAGIC: &[u8; 8] = b"BWADOPT\n";
+/// Where a segment says how many of its pages have data.
+const DATA_PAGES_AT: usize = 52;
+
+/// A state file, sealed or not, whose bytes are read without being decrypted or verified.
+#[derive(Debug)]
+pub struct Export {
+    file: DirectFile,
+    header: Header,
+    layout: Layout,
+}
+
+impl Export {
+    pub fn open(path: &Path) -> Result<Self, StateFileError> {
+        let file = reader::open(path)?;
+        let header = reader::read_header(&file)?.0.header;
+        let layout = Layout::new(&header.regions).map_err(FormatError::from);
+        Ok(Self { layout: layout.map_err(invalid(path))?, file, header })
+    }
+
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Whether this is the file that the path names now.
+    pub fn is_at(&self, path: &Path) -> bool {
+        let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|it| it.ino());
+        inode(path.metadata()).is_some_and(|it| Some(it) == inode(self.file.buffered().metadata()))
+    }
+
+    /// `None` if the file is not encrypted.
+    pub fn key(&self, key: &StateKey) -> Result<Option<FileKey>, StateFileError> {
+        let of_file = |it: Encryption| it.file_key(Some(key), &self.header.identity);
+        self.header.encryption.map(of_file).transpose().map_err(invalid(self.file.path()))
+    }
+
+    /// Where a segment is.
+    pub fn segment(&self, segment: &SegmentRef) -> Result<Range<u64>, StateFileError> {
+        segment.check_place().map_err(invalid(self.file.path()))?;
+        let mut page = AlignedBuf::new(PAGE_SIZE as usize);
+        self.read(segment.offset, page.as_mut_slice())?;
+        let count = std::array::from_fn(|at| page.as_mut_slice()[DATA_PAGES_AT + at]);
+        let pages = u64::from(u32::from_le_bytes(count)).min(SEGMENT_PAGES_MAX as u64);
+        let head = segment.head_length(self.header.encryption.is_some()) as u64;
+        Ok(segment.offset..segment.offset + head + pages * PAGE_SIZE)
+    }
+
+    /// Reads what is in the file now, whatever an earlier read has cached.
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), StateFileError> {
+        self.file.forget_cached(offset, into.len() as u64);
+        self.file.read_exact_at("reading", into, offset)
+    }
+}
+
+/// Lets the cluster with `key` open a sealed file of another cluster. The caller flushes the file.
+pub fn adopt(file: &File, file_key: &FileKey, key: &StateKey) -> io::Result<()> {
+    let Encryption { key_id, salt } = Encryption::fresh(key)?;
+    let mut slot = [&MAGIC[..], &key_id, &salt, &key.mask(&salt, &file_key.0)].concat();
+    slot.resize(SLOT, 0);
+    file.write_all_at(&slot, 0)
+}
+
+/// The cipher of a file that this cluster has adopted.
+pub(crate) fn adopted(file: &DirectFile, key: &StateKey) -> Option<Cipher> {
+    let mut slot = [0; 64];
+    file.read_exact_at("reading the header", &mut slot, 0).ok()?;
+    let rest = slot.strip_prefix(MAGIC)?.strip_prefix(&key.id())?;
+    let (salt, masked) = rest.split_first_chunk()?;
+    FileKey(key.mask(salt, masked.first_chunk()?)).cipher().ok()
+}

@@ -1,0 +1,146 @@
+//! Receives state files. They have temporary names until the final point, so a broken stream leaves nothing.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use bellwether_claim::identity::{DiskVersion, accepted_path};
+use bellwether_proto::v1;
+use bellwether_replica::wire::FILE_BYTES_MAX;
+use bellwether_statefile::{Expect, FileKey, Known, StateFile, adopt};
+use bellwether_types::{Epoch, VmId};
+use tonic::{Code, Status};
+
+use crate::failure::{Failure, Result};
+
+/// The largest consistency group.
+const FILES_MAX: usize = 32;
+
+/// The state files of one stream. The caller holds the replica's lock.
+pub struct Incoming {
+    directory: PathBuf,
+    replication: String,
+    state_key: Vec<u8>,
+    parts: BTreeMap<VmId, Part>,
+}
+
+struct Part {
+    path: PathBuf,
+    file: File,
+    sealed: Option<v1::MemorySealed>,
+}
+
+impl Incoming {
+    /// `storage` is the default storage. This removes what an earlier stream of the replication has left.
+    pub fn new(storage: &Path, replication: &str, state_key: &[u8]) -> Self {
+        let (directory, state_key) = (storage.join("state"), state_key.to_vec());
+        let incoming =
+            Self { directory, replication: replication.into(), state_key, parts: BTreeMap::new() };
+        let names = fs::read_dir(&incoming.directory).into_iter().flatten().flatten();
+        for left in
+            names.filter(|it| it.file_name().to_string_lossy().starts_with(&incoming.prefix()))
+        {
+            let _overwritten_if_needed = fs::remove_file(left.path());
+        }
+        incoming
+    }
+
+    /// For a `memory` frame.
+    pub fn write(&mut self, range: &v1::MemoryRange) -> Result<()> {
+        if range.offset > FILE_BYTES_MAX {
+            return Err(Status::invalid_argument("a part of a state file is out of range").into());
+        }
+        let part = self.part(&range.vm_id)?;
+        part.file.write_all_at(&range.data, range.offset).map_err(failed(&part.path))
+    }
+
+    /// Before a `mark` is answered.
+    pub fn sync(&mut self, vm_id: &str) -> Result<()> {
+        let part = self.part(vm_id)?;
+        part.file.sync_data().map_err(failed(&part.path))
+    }
+
+    /// For a `sealed` frame.
+    pub fn seal(&mut self, sealed: v1::MemorySealed) -> Result<()> {
+        let part = self.part(&sealed.vm_id)?;
+        part.sealed = Some(sealed);
+        Ok(())
+    }
+
+    /// Verifies a VM's state file, and makes it one of this cluster, to resume on `disks` as they are now. That includes
+    /// the read-only disks. `None` if the VM has come without memory.
+    pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
+        let vm = parse(vm_id)?;
+        let Some(part) = self.parts.get(&vm) else { return Ok(None) };
+        let incomplete = || Status::invalid_argument("a state file was not sent completely");
+        let sealed = part.sealed.as_ref().ok_or_else(incomplete)?;
+        let described = sealed.file.as_ref().filter(|it| it.bytes <= FILE_BYTES_MAX);
+        let described = described.ok_or_else(incomplete)?;
+        let hash = described.hash.as_slice().try_into().map_err(|_| incomplete())?;
+        part.file.set_len(described.bytes).map_err(failed(&part.path))?;
+        let key = super::state_key(&self.state_key)?;
+        if let Ok(file_key) = sealed.key.as_slice().try_into() {
+            adopt(&part.file, &FileKey(file_key), &key).map_err(failed(&part.path))?;
+        }
+        part.file.sync_data().map_err(failed(&part.path))?;
+        let expect = Expect { vm_id: vm, epoch: Epoch(described.epoch), generation: None, hash };
+        let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
+
+        let path = self.directory.join(opened.header().identity.file_name());
+        // The sites may use the same paths, and the file names the source's disks.
+        let publish = || {
+            let versions = disks.iter().map(|disk| DiskVersion::at(disk));
+            let versions: Vec<_> = versions.collect::<io::Result<_>>()?;
+            let list: String = versions.iter().flatten().map(|it| format!("{it}\n")).collect();
+            let accepted = File::create(accepted_path(&path))?;
+            accepted.write_all_at(list.as_bytes(), 0)?;
+            fs::rename(&part.path, &path)?;
+            accepted.sync_data()?;
+            File::open(&self.directory)?.sync_all()
+        };
+        publish().map_err(failed(&path))?;
+        Ok(Some(v1::StateFile { path: path.display().to_string(), ..described.clone() }))
+    }
+
+    fn prefix(&self) -> String {
+        format!("incoming.{}.", self.replication)
+    }
+
+    fn part(&mut self, vm_id: &str) -> Result<&mut Part> {
+        let vm = parse(vm_id)?;
+        if !self.parts.contains_key(&vm) && self.parts.len() < FILES_MAX {
+            let path = self.directory.join(format!("{}{vm}", self.prefix()));
+            let mut options = File::options();
+            options.read(true).write(true).create(true).truncate(true).mode(0o600);
+            let file = fs::create_dir_all(&self.directory).and_then(|()| options.open(&path));
+            let file = file.map_err(failed(&path))?;
+            self.parts.insert(vm, Part { path, file, sealed: None });
+        }
+        Ok(self
+            .parts
+            .get_mut(&vm)
+            .ok_or_else(|| Status::invalid_argument("too many state files"))?)
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        for part in self.parts.values() {
+            let _renamed_if_finished = fs::remove_file(&part.path);
+        }
+    }
+}
+
+fn parse(vm_id: &str) -> Result<VmId> {
+    Ok(vm_id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?)
+}
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| {
+        let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        let code = if is_full { Code::ResourceExhausted } else { Code::FailedPrecondition };
+        Failure(Status::new(code, format!("write `{}`: {error}", path.display())))
+    }
+}

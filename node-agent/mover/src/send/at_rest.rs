@@ -1,0 +1,112 @@
+//! The files of a point that no VMM writes. They are read without a lock, so that replication never keeps a VM from
+//! starting; the leader rejects the point if the VM has run meanwhile.
+
+use std::path::PathBuf;
+
+use bellwether_claim::identity::DiskVersion;
+use bellwether_claim::{Claim, claim_path};
+use bellwether_proto::v1;
+use bellwether_replica::wire::{BLOCK_BYTES, DATA_BYTES_MAX, unpack_blocks};
+use bellwether_tracking::{Bitmap, changes_at_rest};
+use bellwether_types::VmId;
+use bellwether_volume::Source;
+use tonic::Status;
+
+use super::{Offer, Sender, all_blocks, base_of, describe, malformed, path_of};
+use crate::backup::version;
+use crate::failure::Result;
+
+pub struct AtRest {
+    source: Source,
+    seen: Seen,
+}
+
+/// A file as a point has shown it.
+pub struct Seen {
+    state: FileState,
+    content_hash: Vec<u8>,
+}
+
+#[derive(PartialEq, Eq)]
+struct FileState {
+    path: PathBuf,
+    bytes: u64,
+    version: Option<DiskVersion>,
+    /// Of the last runner, for a writable disk.
+    epoch: u64,
+}
+
+impl Sender<'_> {
+    pub(super) fn offer_at_rest(
+        &self,
+        request: &v1::CutRequest,
+        of: &v1::FileSource,
+    ) -> Result<Offer> {
+        let vm: VmId =
+            self.job.vm_id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?;
+        let source = Source::open(path_of(of))?;
+        let claim = of.slot.and_then(|_| Claim::peek(&claim_path(&self.storage, vm)).ok()?.record);
+        let (path, bytes) = (source.path.clone(), source.bytes);
+        let epoch = claim.map_or(0, |record| record.epoch.0);
+        let state = FileState { path, bytes, version: version(&source)?, epoch };
+        let before = self.seen.get(&of.name).filter(|it| it.state == state && !request.compare);
+        let (mut file, mut candidates) = (describe(of, bytes), all_blocks(bytes));
+        if let Some(slot) = of.slot {
+            let disk = (source.path.as_path(), &source.file);
+            let tracked = base_of(request, of).and_then(|base| {
+                let changed =
+                    changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
+                Some((base, changed.ok()?))
+            });
+            // The changes since that token also cover those since this point.
+            if let Some((base, mut changed)) = tracked {
+                file.token.clone_from(&base.token);
+                changed.add(&unpack_blocks(&base.also, bytes).map_err(malformed)?);
+                candidates = if request.compare { candidates } else { changed };
+            }
+            if before.is_some() && request.follows {
+                candidates = Bitmap::new(BLOCK_BYTES);
+            }
+        } else {
+            let known = before.map(|it| Ok(it.content_hash.clone()));
+            file.content_hash = known.unwrap_or_else(|| self.hash(&source))?;
+        }
+        // Looking for holes takes long in a fragmented file, and is only worth it if much is to be read.
+        let mut data = candidates.clone();
+        if candidates.bytes() >= bytes && before.is_none() {
+            data = Bitmap::new(BLOCK_BYTES);
+            source.for_each_chunk(u64::MAX, |extent| {
+                data.set(&extent);
+                Ok(())
+            })?;
+        }
+        let seen = Seen { state, content_hash: file.content_hash.clone() };
+        Ok(Offer { file, candidates, data, at_rest: Some(AtRest { source, seen }) })
+    }
+
+    fn hash(&self, source: &Source) -> Result<Vec<u8>> {
+        let (mut hasher, mut buffer) = (blake3::Hasher::new(), vec![0; DATA_BYTES_MAX]);
+        for offset in (0..source.bytes).step_by(DATA_BYTES_MAX) {
+            self.link.check()?;
+            let part = &mut buffer[..(source.bytes - offset).min(DATA_BYTES_MAX as u64) as usize];
+            source.read_into(offset, part)?;
+            hasher.update(part);
+        }
+        Ok(hasher.finalize().as_bytes().to_vec())
+    }
+}
+
+impl AtRest {
+    pub fn read(&self, offset: u64, into: &mut [u8]) -> Result<()> {
+        Ok(self.source.read_into(offset, into)?)
+    }
+
+    /// Checks that what was read shows one instant.
+    pub fn finish(self) -> Result<Seen> {
+        if version(&self.source)? == self.seen.state.version {
+            return Ok(self.seen);
+        }
+        let path = self.source.path.display();
+        Err(Status::aborted(format!("`{path}` was modified while it was replicated")).into())
+    }
+}
