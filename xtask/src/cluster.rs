@@ -20,6 +20,9 @@ pub struct Demo {
     /// Leave the cluster running at the end, and print how to connect to it
     #[arg(long)]
     keep: bool,
+    /// Show disaster recovery instead: replication to a second cluster, a test, switchovers, a failover and a failback
+    #[arg(long, conflicts_with = "keep")]
+    dr: bool,
     /// Use the release build, which takes twice as long to compile and migrates faster
     #[arg(long)]
     release: bool,
@@ -161,12 +164,15 @@ pub fn demo(args: &Demo) -> Result<()> {
         );
         return lab::run_command(match args {
             Demo { keep: true, .. } => &["up", "--keep"],
+            Demo { dr: true, json: true, .. } => &["run", "dr", "--json"],
+            Demo { dr: true, .. } => &["run", "dr"],
             Demo { json: true, .. } => &["run", "demo", "--json"],
             _ => &["run", "demo"],
         });
     }
     let profile = if args.release { Profile::Release } else { Profile::Dev };
-    launch("bellwether-demo", profile, &forwarded(&[("json", args.json), ("keep", args.keep)], &[]))
+    let flags = [("json", args.json), ("keep", args.keep), ("dr", args.dr)];
+    launch("bellwether-demo", profile, &forwarded(&flags, &[]))
 }
 
 pub fn bench(which: &Bench) -> Result<()> {

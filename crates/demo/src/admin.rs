@@ -24,7 +24,7 @@ pub type Client = AdminClient<Channel>;
 /// The controllers of a cluster, as an administrator sees them.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    clients: Vec<Client>,
+    channels: Vec<Channel>,
 }
 
 impl Admin {
@@ -33,19 +33,19 @@ impl Admin {
             .with_context(|| format!("read the identity in {}", identity_dir.display()))?;
         let tls = client_config(&files)?;
         let connect = |endpoint: &SocketAddr| {
-            AdminClient::new(connect_channel(*endpoint, tls.clone(), ServerIdentity::AnyController))
+            connect_channel(*endpoint, tls.clone(), ServerIdentity::AnyController)
         };
-        Ok(Self { clients: endpoints.iter().map(connect).collect() })
+        Ok(Self { channels: endpoints.iter().map(connect).collect() })
     }
 
     /// Knows no controller yet.
     pub fn none() -> Self {
-        Self { clients: Vec::new() }
+        Self { channels: Vec::new() }
     }
 
     /// The client of one controller, counted from 1.
     pub fn of(&self, node: usize) -> Client {
-        self.clients[node - 1].clone()
+        AdminClient::new(self.channels[node - 1].clone())
     }
 
     /// Asks one controller after the other until one answers. Only for what may be asked twice.
@@ -53,10 +53,18 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.ask_over(|channel| question(AdminClient::new(channel))).await
+    }
+
+    /// The same for the other services of a controller.
+    pub async fn ask_over<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let started = Instant::now();
         loop {
-            for client in &self.clients {
-                match tokio::time::timeout(RPC_TIMEOUT, question(client.clone())).await {
+            for channel in &self.channels {
+                match tokio::time::timeout(RPC_TIMEOUT, question(channel.clone())).await {
                     Ok(Ok(reply)) => return Ok(reply.into_inner()),
                     Ok(Err(status)) if !is_passing(&status) => return Err(status),
                     Ok(Err(status)) if started.elapsed() > RETRY_TIMEOUT => return Err(status),

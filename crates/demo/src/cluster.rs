@@ -30,6 +30,7 @@ const UP: Duration = Duration::from_secs(60);
 /// A cluster of real processes. Dropping it ends all of them.
 #[derive(Debug)]
 pub struct Cluster {
+    name: &'static str,
     root: PathBuf,
     nodes: Vec<Node>,
     agents: bool,
@@ -94,6 +95,7 @@ impl Cluster {
         // Without endpoints until `found` has made the administrator's identity.
         let (admin, identity) = (Admin::none(), PathBuf::new());
         Ok(Self {
+            name: options.name,
             identity,
             root,
             nodes,
@@ -123,7 +125,7 @@ impl Cluster {
                 "--name",
                 "node1",
                 "--cluster-name",
-                "demo",
+                self.name,
                 "--address",
                 &address,
                 "--storage",
@@ -218,6 +220,9 @@ impl Cluster {
         Ok(())
     }
 
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -275,6 +280,18 @@ impl Cluster {
     /// Starts every controller and agent that is not running.
     pub fn ensure_running(&mut self) -> Result<()> {
         self.nodes.iter_mut().try_for_each(Node::ensure_running)
+    }
+
+    /// SIGKILL to every process of every node.
+    pub fn power_off(&mut self) {
+        kill_all_of(&self.root);
+        self.nodes.iter_mut().for_each(Node::power_off);
+    }
+
+    /// Boots every node, and waits until the cluster is up.
+    pub async fn power_on(&mut self) -> Result<()> {
+        self.nodes.iter_mut().try_for_each(Node::power_on)?;
+        self.wait_whole().await
     }
 
     /// Where the sockets of the VMMs of each node are.
@@ -407,8 +424,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        kill_all_of(&self.root);
-        self.nodes.iter_mut().for_each(Node::power_off);
+        self.power_off();
         if !self.finished {
             self.keep_logs();
         }

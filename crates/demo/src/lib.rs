@@ -9,6 +9,8 @@
 //!                             whether it ever ran twice
 //! ```
 //!
+//! [`sites`] pairs two such clusters over a [`wan::Wan`].
+//!
 //! The harness kills only what it started: it finds processes by the cluster's temporary directory in their command
 //! line or environment. A second process, the reaper, does the same if the harness dies, so that nothing is left
 //! after a panic or a `kill -9`.
@@ -30,9 +32,11 @@ pub mod node;
 pub mod options;
 pub mod process;
 pub mod reaper;
+pub mod sites;
 pub mod storage;
 pub mod vmm;
 pub mod wait;
+pub mod wan;
 pub mod watch;
 
 pub use cluster::Cluster;

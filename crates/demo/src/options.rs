@@ -17,6 +17,8 @@ pub enum StorageKind {
 /// The options of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The name of the cluster.
+    pub name: &'static str,
     pub nodes: usize,
     /// Each node has an agent; without them these are controllers alone.
     pub agents: bool,
@@ -43,6 +45,7 @@ impl Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
+            name: "demo",
             nodes: 3,
             agents: true,
             memory_mib: 2048,

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use crate::lines::Line;
 use crate::wait::wait_for;
-pub use record::{Gap, Heard, Pause, Record, Tick};
+pub use record::{Gap, Heard, NODES_PER_SITE, Pause, Record, Tick};
 
 type Shared = Arc<Mutex<Record>>;
 
@@ -96,6 +96,11 @@ impl Watch {
     /// Fails if the guest found anything wrong, or if the VM ever ran twice.
     pub fn check(&self) -> Result<()> {
         self.record().check()
+    }
+
+    /// Allows the VMMs that exist now to run beside those of another site, as they may after a forced failover.
+    pub fn expect_forced_failover(&self) {
+        self.record().expect_forced_failover();
     }
 
     /// The largest time without a tick after a mark, by the guest's clock and by the host's.

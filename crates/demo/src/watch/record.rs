@@ -1,5 +1,6 @@
 //! The observations of a VM, and the checks on them.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -10,6 +11,9 @@ use crate::vmm::Incarnation;
 /// A line that a VMM had printed before it was killed may be read a little later than the first
 /// line of its successor.
 const DRAIN: Duration = Duration::from_millis(500);
+
+/// A record of several sites adds this to the node numbers of each further site.
+pub const NODES_PER_SITE: usize = 100;
 
 /// One line of the guest.
 #[derive(Clone, Debug)]
@@ -69,6 +73,14 @@ pub struct Seen {
     first_running: Option<Instant>,
     /// When a question that was answered with "running" was asked for the last time.
     last_running: Option<Instant>,
+    /// Another site may take over without its consent.
+    may_be_overruled: bool,
+}
+
+impl Seen {
+    fn site(&self) -> usize {
+        self.incarnation.node / NODES_PER_SITE
+    }
 }
 
 /// Everything seen of one VM.
@@ -86,8 +98,17 @@ impl Record {
             return (index, false);
         }
         let incarnation = incarnation.clone();
-        self.incarnations.push(Seen { incarnation, first_running: None, last_running: None });
+        self.incarnations.push(Seen {
+            incarnation,
+            first_running: None,
+            last_running: None,
+            may_be_overruled: false,
+        });
         (self.incarnations.len() - 1, true)
+    }
+
+    pub(super) fn expect_forced_failover(&mut self) {
+        self.incarnations.iter_mut().for_each(|seen| seen.may_be_overruled = true);
     }
 
     pub(super) fn hear(&mut self, who: usize, text: &str) {
@@ -185,9 +206,8 @@ impl Record {
     /// An incarnation that was followed by another never runs again: in the order of epochs, the
     /// times in which incarnations ran lie one behind the other.
     fn check_one_runner(&self) -> Result<()> {
-        let mut order: Vec<usize> = (0..self.incarnations.len()).collect();
-        order.sort_by_key(|who| self.incarnations[*who].incarnation.home);
         let heard = self.heard_of_each();
+        let order = self.order(&heard);
         for (position, &later) in order.iter().enumerate() {
             // Between the two: a cold boot, after which ticks count from 1 again.
             let mut booted = heard[later].booted;
@@ -197,6 +217,23 @@ impl Record {
             }
         }
         Ok(())
+    }
+
+    /// By epoch within a site. The epochs of two sites are unrelated, so they take turns by their first signs of life.
+    fn order(&self, heard: &[HeardOf]) -> Vec<usize> {
+        let mut order: Vec<usize> = (0..self.incarnations.len()).collect();
+        order.sort_by_key(|who| self.incarnations[*who].incarnation.home);
+        let (never, mut earliest) = (Instant::now(), BTreeMap::new());
+        let mut turns = vec![never; order.len()];
+        for &who in order.iter().rev() {
+            let seen = &self.incarnations[who];
+            let turn = earliest.entry(seen.site()).or_insert(never);
+            let signs = seen.first_running.into_iter().chain(heard[who].first.map(|tick| tick.at));
+            *turn = signs.fold(*turn, Instant::min);
+            turns[who] = *turn;
+        }
+        order.sort_by_key(|who| turns[*who]);
+        order
     }
 
     /// In one pass, because a long test has hundreds of incarnations and their lines.
@@ -220,6 +257,9 @@ impl Record {
         booted: bool,
     ) -> Result<()> {
         let (one, two) = (&self.incarnations[earlier], &self.incarnations[later]);
+        if one.may_be_overruled && !two.may_be_overruled && one.site() != two.site() {
+            return Ok(());
+        }
         let names = || {
             let name = |seen: &Seen| {
                 format!("epoch {} on node{}", seen.incarnation.home, seen.incarnation.node)
@@ -323,6 +363,30 @@ mod tests {
         record.saw_running(0, t0 + ms(20), t0 + ms(21));
         let wrong = record.check().unwrap_err().to_string();
         assert!(wrong.contains("ran at once") && wrong.contains("node2"), "{wrong}");
+    }
+
+    #[test]
+    fn two_sites_take_turns_whatever_their_epochs_and_overlap_only_in_a_forced_failover() {
+        let ms = Duration::from_millis;
+        let t0 = Instant::now().checked_sub(ms(100)).unwrap();
+        for is_forced in [false, true] {
+            let mut record = record(&[(1, 7)]);
+            if is_forced {
+                record.expect_forced_failover();
+            }
+            for (node, home) in [(NODES_PER_SITE + 1, 1), (1, 8)] {
+                let socket = "/nowhere".into();
+                record.enter(&Incarnation { node, vm_id: "vm".into(), home, socket });
+            }
+            for (who, at) in [(0, 0), (1, 10), (2, 20)] {
+                record.saw_running(who, t0 + ms(at), t0 + ms(at + 1));
+            }
+            record.check().unwrap();
+            record.saw_running(0, t0 + ms(15), t0 + ms(16));
+            assert_eq!(record.check().is_ok(), is_forced);
+            record.saw_running(1, t0 + ms(30), t0 + ms(31));
+            assert!(record.check().is_err());
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod backup;
+mod dr;
 mod kvm;
 mod report;
 mod steps;
@@ -22,7 +23,6 @@ use report::Report;
 /// Starts three nodes, each with a controller and an agent, on loopback addresses and in a directory below /tmp. It
 /// then creates a VM, migrates it, kills its node, kills the leader, restarts the node, saves and restores the VM,
 /// backs it up, deletes it and restores it from the backup.
-/// Last it backs the VM up, deletes it, and restores it from the backup.
 /// The exit status is 0 only if every check passes. `bell demo` runs this program.
 ///
 /// It needs access to /dev/kvm, but not root. The programs bell, bellwether-controller, bellwether-agent and
@@ -36,6 +36,9 @@ struct Cli {
     /// Leave the cluster running at the end, and print how to connect to it
     #[arg(long)]
     keep: bool,
+    /// Show disaster recovery instead: replication to a second cluster, a test, switchovers, a failover and a failback
+    #[arg(long, conflicts_with_all = ["keep", "stop"])]
+    dr: bool,
     /// Stop the cluster that --keep left in this directory, and remove its files
     #[arg(long, value_name = "DIR", conflicts_with = "keep")]
     stop: Option<PathBuf>,
@@ -87,6 +90,11 @@ async fn run(cli: &Cli) -> ExitCode {
 /// With --keep it gives what a person needs to know about the cluster that is left.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     kvm::check(Path::new("/dev/kvm"))?;
+    if cli.dr {
+        dr::all(report).await?;
+        report.check("all processes are stopped and all files are removed", true)?;
+        return Ok(None);
+    }
     report.step("Start three nodes, each with a controller and an agent, connected by mutual TLS");
     let cluster = Cluster::start(Options::default()).await?;
     report.say(&format!("cluster directory: {}", cluster.root().display()));

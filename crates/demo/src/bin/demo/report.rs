@@ -18,6 +18,8 @@ pub struct Report {
     pub leader_gap_s: Option<f64>,
     pub journal_records: Option<u64>,
     pub journal_lost: Option<u64>,
+    pub switchover_downtime_ms: Option<f64>,
+    pub lost_s: Option<f64>,
 }
 
 impl Report {
@@ -34,6 +36,8 @@ impl Report {
             leader_gap_s: None,
             journal_records: None,
             journal_lost: None,
+            switchover_downtime_ms: None,
+            lost_s: None,
         }
     }
 
@@ -99,6 +103,8 @@ impl Report {
             "leader_gap_s": self.leader_gap_s,
             "journal_records": self.journal_records,
             "journal_lost": self.journal_lost,
+            "switchover_downtime_ms": self.switchover_downtime_ms,
+            "lost_s": self.lost_s,
         })
     }
 }

@@ -1,0 +1,104 @@
+//! Clusters that are paired as sites over a [`Wan`].
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use bellwether_proto::v1;
+use bellwether_proto::v1::replications_client::ReplicationsClient;
+use tokio_stream::StreamExt;
+use tonic::transport::Channel;
+
+use crate::lines::Line;
+use crate::wan::{Shape, Wan};
+use crate::watch::{Heard, NODES_PER_SITE};
+use crate::{Cluster, Watch, wait_for};
+
+/// Pairs two clusters under their own names. They are the ends 0 and 1 of the link, and have no other way to each other.
+pub async fn pair(sites: [&Cluster; 2], shape: Shape) -> Result<Wan> {
+    let ([first, second], mut wan) = (sites, Wan::new(shape));
+    let invite = with_addresses(&mut wan, 1, second, &["site", "invite", first.name()])?;
+    let invitation = second.bell().json(&as_words(&invite)).await?;
+    let token = invitation["token"].as_str().context("`bell site invite` printed no token")?;
+    let pair = with_addresses(&mut wan, 0, first, &["site", "pair", second.name(), token])?;
+    first.bell().text(&as_words(&pair)).await?;
+    Ok(wan)
+}
+
+fn with_addresses(
+    wan: &mut Wan,
+    end: usize,
+    site: &Cluster,
+    words: &[&str],
+) -> Result<Vec<String>> {
+    let mut words: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
+    for node in site.nodes() {
+        words.push(format!("--address={}", wan.expose(end, node.join_port())?));
+    }
+    Ok(words)
+}
+
+fn as_words(words: &[String]) -> Vec<&str> {
+    words.iter().map(String::as_str).collect()
+}
+
+/// Follows a VM at both sites. Its [`Watch::check`] also fails if the VM ever ran at both.
+pub fn watch(sites: [&Cluster; 2], vm_id: &str) -> Watch {
+    let numbered = |(index, site): (usize, &Cluster)| {
+        let renumber = move |(node, dir): (usize, PathBuf)| (index * NODES_PER_SITE + node, dir);
+        site.runtime_dirs().into_iter().map(renumber)
+    };
+    Watch::start(sites.into_iter().enumerate().flat_map(numbered).collect(), vm_id)
+}
+
+/// A replication, as one site sees it.
+pub async fn replication(site: &Cluster, name: &str) -> Result<v1::Replication> {
+    let list = |channel: Channel| async move {
+        let request = v1::ListReplicationsRequest { name: name.to_owned() };
+        ReplicationsClient::new(channel).list_replications(request).await
+    };
+    let found = site.admin().ask_over(list).await?.replications.pop();
+    found.with_context(|| format!("{} has no replication {name}", site.name()))
+}
+
+/// The recovery points that a site holds, the oldest first.
+pub async fn points(site: &Cluster, name: &str) -> Result<Vec<v1::RecoveryPoint>> {
+    let list = |channel: Channel| async move {
+        let request = v1::ReplicationRequest { name: name.to_owned() };
+        ReplicationsClient::new(channel).list_recovery_points(request).await
+    };
+    Ok(site.admin().ask_over(list).await?.collect::<Result<Vec<_>, _>>().await?)
+}
+
+/// Waits until a site is the replica, and has a point that was taken after this call.
+pub async fn caught_up(replica: &Cluster, name: &str, timeout: Duration) -> Result<()> {
+    let started = Instant::now();
+    wait_for(&format!("a new point of {name} at {}", replica.name()), timeout, async || {
+        let (waited, now) = (started.elapsed(), replication(replica, name).await?);
+        let is_new = now.achieved_rpo_ms.is_some_and(|age| Duration::from_millis(age) < waited);
+        ensure!(now.role == "replica" && now.state == "receiving" && is_new, "{now:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+/// Waits until a guest has booted after a mark and has read an undamaged journal. Returns its newest record.
+pub async fn recovered(watch: &Watch, mark: usize, timeout: Duration) -> Result<u64> {
+    let is_scan = |line: &Line| matches!(line, Line::Disk { .. });
+    let scan = watch.heard_since(mark, "the guest to read its journal", timeout, is_scan).await?;
+    match scan.line {
+        Line::Disk { last, bad: 0, .. } => Ok(last),
+        damaged => anyhow::bail!("broken promise: the guest found {damaged:?}"),
+    }
+}
+
+/// How much of the guest's work before a mark is lost if its journal ends with the record `last`: the time from that
+/// record to the newest that was acknowledged. `None` if that record was not seen.
+pub fn lost_time(watch: &Watch, mark: usize, last: u64) -> Option<Duration> {
+    let record = watch.record();
+    let is_record = |heard: &&Heard| matches!(heard.line, Line::Journal(_));
+    let mut records = record.lines[..mark].iter().rev().filter(is_record).peekable();
+    let newest = records.peek()?.at;
+    let kept = records.find(|heard| matches!(heard.line, Line::Journal(seq) if seq <= last))?;
+    Some(newest - kept.at)
+}
