@@ -17,6 +17,10 @@ use bellwether_proto::v1::admin_client::AdminClient;
 use bellwether_proto::v1::backups_client::BackupsClient;
 use bellwether_proto::v1::machines_client::MachinesClient;
 use bellwether_proto::v1::networks_client::NetworksClient;
+use bellwether_proto::v1::recovery_client::RecoveryClient;
+use bellwether_proto::v1::recovery_plans_client::RecoveryPlansClient;
+use bellwether_proto::v1::replications_client::ReplicationsClient;
+use bellwether_proto::v1::sites_client::SitesClient;
 use bellwether_proto::v1::storages_client::StoragesClient;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
@@ -29,6 +33,10 @@ pub type Backups = BackupsClient<Channel>;
 pub type Client = AdminClient<Channel>;
 pub type Machines = MachinesClient<Channel>;
 pub type Networks = NetworksClient<Channel>;
+pub type Recovery = RecoveryClient<Channel>;
+pub type RecoveryPlans = RecoveryPlansClient<Channel>;
+pub type Replications = ReplicationsClient<Channel>;
+pub type Sites = SitesClient<Channel>;
 pub type Storages = StoragesClient<Channel>;
 
 /// A client of one of the controllers' services.
@@ -52,8 +60,8 @@ macro_rules! services {
     )*};
 }
 
-services!(ChannelTimes::default() => Client, Machines, Networks);
-services!(ChannelTimes::bulk() => Backups, Storages);
+services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Sites);
+services!(ChannelTimes::bulk() => Backups, Recovery, RecoveryPlans, Storages);
 
 /// How long an answer is awaited unless `--timeout` says otherwise: several election times.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);

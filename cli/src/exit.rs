@@ -109,9 +109,11 @@ impl Failure {
                 exit,
                 message: format!("cannot {what}: {said}"),
                 details: Vec::new(),
-                // Refusals about backups often end with their own remedy.
-                remedy: remedy(status.code(), subject)
-                    .filter(|_| *subject != Subject::Backup || !said.contains("`bell ")),
+                // Refusals about backups and recovery often end with their own remedy.
+                remedy: remedy(status.code(), subject).filter(|_| {
+                    !matches!(subject, Subject::Backup | Subject::Recovery)
+                        || !said.contains("`bell ")
+                }),
             },
         }
     }
@@ -128,6 +130,8 @@ pub enum Subject {
     Task(u64),
     /// Anything of `bell backup`.
     Backup,
+    /// Anything of `bell site`, `bell replication` and `bell dr`.
+    Recovery,
 }
 
 /// The exit code for a gRPC code.
@@ -159,13 +163,17 @@ fn remedy(code: Code, subject: &Subject) -> Option<String> {
         (Code::NotFound, Subject::Backup) => {
             "check the names with `bell backup list`, `bell backup repo list` or `bell vm list`".into()
         }
+        (Code::NotFound, Subject::Recovery) => {
+            "check the names with `bell site list`, `bell replication status` or `bell dr plan list`".into()
+        }
         (Code::DataLoss, Subject::Backup) => {
             "`bell backup verify` names the backups that the damage affects".into()
         }
-        // These can come from the repository as well as from the cluster, and the message says which.
-        (Code::PermissionDenied | Code::Unauthenticated | Code::ResourceExhausted, Subject::Backup) => {
-            return None;
-        }
+        // These can come from a repository or another site as well as from the cluster. The message says which.
+        (
+            Code::PermissionDenied | Code::Unauthenticated | Code::ResourceExhausted,
+            Subject::Backup | Subject::Recovery,
+        ) => return None,
         (Code::AlreadyExists, Subject::Vm(name) | Subject::NewVm(name)) => {
             format!("choose another name, or inspect the existing VM with `bell vm show {name}`")
         }

@@ -15,8 +15,12 @@ use clap::Args;
 /// on this host. The packages bellwether-agent and bellwether-controller contain the programs that it runs.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell demo\n  bell demo -o json\n  bell demo --keep\n  \
+                        bell demo --dr\n  \
                         bell demo --stop /tmp/bw-1a2b3c4d")]
 pub struct DemoArgs {
+    /// Show disaster recovery instead: two sites, replication, a test, a switchover, a failover and a failback
+    #[arg(long, conflicts_with = "stop")]
+    pub dr: bool,
     /// Leave the cluster running at the end, and print how to connect to it
     #[arg(long)]
     pub keep: bool,

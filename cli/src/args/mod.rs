@@ -4,11 +4,14 @@ mod backup;
 mod cluster;
 mod demo;
 mod disk;
+mod dr;
 mod image;
 mod network;
 mod node;
+mod replication;
 mod rules;
 mod setup;
+mod site;
 mod storage;
 mod transfer;
 mod vm;
@@ -24,11 +27,14 @@ pub use backup::*;
 pub use cluster::*;
 pub use demo::*;
 pub use disk::*;
+pub use dr::*;
 pub use image::*;
 pub use network::*;
 pub use node::{ConfirmDown, NodeCommand};
+pub use replication::*;
 pub use rules::*;
 pub use setup::*;
+pub use site::*;
 pub use storage::*;
 pub use transfer::*;
 pub use vm::*;
@@ -126,6 +132,28 @@ pub enum Command {
     /// and --key-file, in place of --repo.
     #[command(subcommand, verbatim_doc_comment)]
     Backup(BackupCommand),
+    /// Pair this cluster with other sites, for disaster recovery
+    ///
+    /// A site is an independent cluster. To protect a VM of the site east at the site west:
+    ///
+    ///     bell --context west site invite
+    ///     bell --context east site pair west TOKEN
+    ///     bell --context east replication enable web-1 --to west
+    #[command(subcommand, verbatim_doc_comment)]
+    Site(SiteCommand),
+    /// Replicate VMs to a paired site, and show how far behind their replicas are
+    #[command(subcommand)]
+    Replication(ReplicationCommand),
+    /// Disaster recovery: switch over or fail over to another site, and test that
+    ///
+    /// These commands work on replicated VMs; see `bell replication --help`.
+    ///
+    ///     both sites are up          bell dr switchover web-1   loses nothing
+    ///     the VM's site is lost      bell dr failover web-1     loses the unreplicated writes
+    ///     that site has returned     bell dr failback web-1     loses nothing
+    ///     to check that it works     bell dr test web-1         does not affect the VM
+    #[command(subcommand, verbatim_doc_comment)]
+    Dr(DrCommand),
     /// Show running and finished tasks, such as starts, migrations and failovers
     #[command(subcommand)]
     Task(TaskCommand),

@@ -6,13 +6,16 @@ mod cluster;
 mod context;
 mod demo;
 mod disk;
+mod dr;
 mod event;
 mod image;
 mod log;
 mod network;
 mod node;
+mod replication;
 mod setup;
 mod simulate;
+mod site;
 mod storage;
 mod task;
 mod transfer;
@@ -125,6 +128,9 @@ pub async fn run(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Storage(command) => storage::run(&session, command).await,
         Command::Network(command) => network::run(&session, command).await,
         Command::Backup(command) => backup::run(&session, command).await,
+        Command::Site(command) => site::run(&session, command).await,
+        Command::Replication(command) => replication::run(&session, command).await,
+        Command::Dr(command) => dr::run(&session, command).await,
         Command::Cluster(command) => cluster::run(&session, command).await,
         Command::Status => cluster::run(&session, ClusterCommand::Status).await,
         Command::Node(command) => node::run(&session, command).await,

@@ -194,6 +194,6 @@ fn with_note(text: &str, note: &str) -> String {
     if note.is_empty() { text.to_owned() } else { format!("{text} ({note})") }
 }
 
-fn unless_zero(value: u64, show: impl FnOnce(u64) -> String) -> String {
+pub(super) fn unless_zero(value: u64, show: impl FnOnce(u64) -> String) -> String {
     if value == 0 { String::new() } else { show(value) }
 }

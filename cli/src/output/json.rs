@@ -4,6 +4,7 @@
 //! form is defined here.
 
 mod backup;
+mod dr;
 mod vm;
 
 use bellwether_proto::v1;

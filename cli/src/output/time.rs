@@ -39,6 +39,16 @@ pub fn duration_us(us: u64) -> String {
     }
 }
 
+/// Like [`coarse`], for a setting in seconds.
+pub fn coarse_s(s: u64) -> String {
+    coarse(s.saturating_mul(1000))
+}
+
+/// A duration that was measured in milliseconds: `430 ms`, `4.20 s`, `12 min`.
+pub fn measured_ms(ms: u64) -> String {
+    if (1000..120_000).contains(&ms) { duration_us(ms * 1000) } else { coarse(ms) }
+}
+
 /// A point in time in the local time zone.
 pub fn local(at_ms: u64) -> String {
     match timestamp(at_ms) {

@@ -2,6 +2,7 @@
 
 mod backup;
 mod devices;
+mod dr;
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartP
 
 pub use self::backup::{backup_id, bytes_per_s, instant_ms, time_zone};
 pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
+pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 
 /// The longest host name. The cluster's own names are shorter.
 const NAME_BYTES_MAX: usize = 253;

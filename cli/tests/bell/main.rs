@@ -5,6 +5,7 @@
 mod backup;
 mod cluster;
 mod disk;
+mod dr;
 mod init;
 mod input;
 mod many_vms;

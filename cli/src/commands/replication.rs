@@ -1,0 +1,182 @@
+//! `bell replication …`.
+
+use std::time::Duration;
+
+use bellwether_proto::v1;
+use bellwether_types::text::shell_word;
+use serde_json::json;
+
+use super::Session;
+use super::dr::{broken, change, only, query, until_interrupted};
+use super::work::Meter;
+use crate::args::{ReplicationCommand, ReplicationEnableArgs, ReplicationSetArgs};
+use crate::client::{Cluster, Replications};
+use crate::exit::{Exit, Failure};
+use crate::output::{ToJson, escape, replication as view};
+
+/// How often `--wait` asks for the progress of the first copy.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub async fn run(session: &Session<'_>, command: ReplicationCommand) -> Result<(), Failure> {
+    match command {
+        ReplicationCommand::Enable(args) => enable(session, args).await,
+        ReplicationCommand::Set(args) => set(session, args).await,
+        ReplicationCommand::Disable { of, force, yes } => {
+            disable(session, of.name, force, yes).await
+        }
+        ReplicationCommand::Pause(of) => set_paused(session, of.name, true).await,
+        ReplicationCommand::Resume(of) => set_paused(session, of.name, false).await,
+        ReplicationCommand::Status { name } => status(session, name).await,
+        ReplicationCommand::Points { of, delete: None } => points(session, of.name).await,
+        ReplicationCommand::Points { of, delete: Some(number) } => {
+            delete_point(session, of.name, number).await
+        }
+    }
+}
+
+async fn enable(session: &Session<'_>, args: ReplicationEnableArgs) -> Result<(), Failure> {
+    if args.vms.len() > 1 && args.group.is_none() {
+        return Err(Failure::usage("several VMs form a consistency group, which needs a name")
+            .remedy("add --group NAME, or enable replication for each VM separately"));
+    }
+    let what = format!("replicate {} to site {}", args.vms.join(", "), args.to);
+    let request = v1::EnableReplicationRequest {
+        settings: args.settings.settings(),
+        vms: args.vms,
+        group: args.group.unwrap_or_default(),
+        site: args.to,
+        seed_repository: args.seed.unwrap_or_default(),
+    };
+    let cluster = session.cluster()?;
+    let call = async |mut client: Replications| client.enable_replication(request.clone()).await;
+    let mut replication = change(&cluster, &what, call).await?;
+    let warned = replication.notes.clone();
+    warned.iter().for_each(|note| session.output.warning(note));
+    let mut outcome = "has begun; `bell replication status` shows its progress";
+    if session.global.wait {
+        let copy = first_copy(session, &cluster, replication);
+        replication = until_interrupted(session, "the first copy continues", copy).await?;
+        let new = replication.notes.iter().filter(|note| !warned.contains(note));
+        new.for_each(|note| session.output.warning(note));
+        outcome = "is complete";
+    }
+    let v1::Replication { name, site, .. } = &replication;
+    let text = || escape(&format!("the first copy of {name} to site {site} {outcome}"));
+    session.output.result(&replication.to_json(), text)
+}
+
+/// Shows progress until the replica has a recovery point.
+async fn first_copy(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    mut replication: v1::Replication,
+) -> Result<v1::Replication, Failure> {
+    let mut meter = Meter::new(session.output);
+    while replication.state == "first-copy" || replication.achieved_rpo_ms.is_none() {
+        let v1::Replication { id, name, state, problem, .. } = &replication;
+        if matches!(state.as_str(), "paused" | "disabling" | "removing") {
+            let message = format!("the first copy of {name} has stopped: its state is `{state}`");
+            return Err(Failure::new(Exit::Conflict, message)
+                .remedy("`bell event list` shows who changed the replication"));
+        }
+        let done_bytes = replication.point_done_bytes;
+        match problem.is_empty() {
+            true => meter.show("first copy", done_bytes, replication.backlog_bytes.max(done_bytes)),
+            false => meter.show(&format!("the first copy is waiting: {problem}"), 0, 0),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        replication = only(list(cluster, id).await?, "replication", name)?;
+    }
+    Ok(replication)
+}
+
+async fn set(session: &Session<'_>, args: ReplicationSetArgs) -> Result<(), Failure> {
+    let request = v1::EditReplicationRequest {
+        name: args.of.name,
+        settings: args.settings.settings(),
+        paused: None,
+        witness: args.witness.or(args.no_witness.then(String::new)),
+        compare: args.compare,
+    };
+    let replication = edit(session, "change", request).await?;
+    session.output.result(&replication.to_json(), || view::replication(&replication))
+}
+
+async fn set_paused(session: &Session<'_>, name: String, paused: bool) -> Result<(), Failure> {
+    let verb = if paused { "pause" } else { "resume" };
+    let request = v1::EditReplicationRequest { name, paused: Some(paused), ..Default::default() };
+    let replication = edit(session, verb, request).await?;
+    let text = || escape(&format!("replication of {} {verb}d", replication.name));
+    session.output.result(&replication.to_json(), text)
+}
+
+async fn edit(
+    session: &Session<'_>,
+    verb: &str,
+    request: v1::EditReplicationRequest,
+) -> Result<v1::Replication, Failure> {
+    let what = format!("{verb} the replication of {}", request.name);
+    let call = async |mut client: Replications| client.edit_replication(request.clone()).await;
+    change(&session.cluster()?, &what, call).await
+}
+
+async fn disable(
+    session: &Session<'_>,
+    name: String,
+    force: bool,
+    yes: bool,
+) -> Result<(), Failure> {
+    let word = shell_word(&name);
+    let command = format!("replication disable {word}{}", if force { " --force" } else { "" });
+    let question =
+        format!("End the replication of {word}, and delete its replica and recovery points?");
+    let instead = format!("`bell replication pause {word}` keeps the replica");
+    session.confirm(yes, &command, &question, &instead)?;
+    let request = v1::DisableReplicationRequest { name: name.clone(), force };
+    let call = async |mut client: Replications| client.disable_replication(request.clone()).await;
+    change(&session.cluster()?, &format!("disable the replication of {name}"), call).await?;
+    let text = || escape(&format!("replication of {name} disabled"));
+    session.output.result(&json!({ "disabled": name }), text)
+}
+
+async fn status(session: &Session<'_>, name: Option<String>) -> Result<(), Failure> {
+    let all = list(&session.cluster()?, name.as_deref().unwrap_or_default()).await?;
+    let json = all.to_json();
+    let Some(name) = name else {
+        let empty = "nothing is replicated yet; see `bell replication enable --help`";
+        return session.output.table(&json, &view::replications(&all), empty);
+    };
+    let replication = only(all, "replication", &name)?;
+    session.output.result(&json, || view::replication(&replication))
+}
+
+async fn list(cluster: &Cluster, name: &str) -> Result<Vec<v1::Replication>, Failure> {
+    let request = v1::ListReplicationsRequest { name: name.to_owned() };
+    let call = async |mut client: Replications| client.list_replications(request.clone()).await;
+    Ok(query(cluster, "show the replication status", call).await?.replications)
+}
+
+async fn points(session: &Session<'_>, name: String) -> Result<(), Failure> {
+    let what = format!("list the recovery points of {name}");
+    let request = v1::ReplicationRequest { name };
+    let call = async |mut client: Replications| client.list_recovery_points(request.clone()).await;
+    let mut replies = query(&session.cluster()?, &what, call).await?;
+    let mut all = Vec::new();
+    let read = async {
+        while let Some(point) = replies.message().await.map_err(|it| broken(&what, &it))? {
+            all.push(point);
+        }
+        Ok(())
+    };
+    until_interrupted(session, "the list is incomplete", read).await?;
+    let empty = "no recovery points at this site; they are kept at the site that has the replica";
+    session.output.table(&all.to_json(), &view::points(&all), empty)
+}
+
+async fn delete_point(session: &Session<'_>, name: String, number: u64) -> Result<(), Failure> {
+    let request = v1::PointChoice { name, number, ..Default::default() };
+    let call = async |mut client: Replications| client.delete_recovery_point(request.clone()).await;
+    change(&session.cluster()?, &format!("delete recovery point {number}"), call).await?;
+    let text = || format!("recovery point {number} deleted");
+    session.output.result(&json!({ "deleted": number }), text)
+}
