@@ -99,6 +99,7 @@ pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
     let report = vm.place.runner().and_then(|it| observed.report(it.node, vm.id, it.epoch));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
     let waiting = &vm.changes;
+    let barred = if is_up { None } else { state.barred(vm.id) };
     let (node, file) = match &vm.place {
         Place::Runner(runner) => (state.node_name(runner.node), None),
         Place::Sealed { file, .. } => (String::new(), Some(file.into())),
@@ -116,7 +117,7 @@ pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
         state_file: file,
         arbiter: vm.arbiter().to_string(),
         fence_proof: vm.last_proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
-        pending: vm.pending.clone().unwrap_or_default(),
+        pending: barred.or_else(|| vm.pending.clone()).unwrap_or_default(),
         rules: Some(rules(state, &vm.rules)),
         guest_agent: seen == VmState::Running && report.is_some_and(|report| report.guest_agent),
         balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),

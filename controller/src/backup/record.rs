@@ -1,6 +1,6 @@
 //! What a backup records of a VM, and the VM that such a record describes in this cluster.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bellwether_core::profile::{Edit, Profile};
 use bellwether_core::{State, Vm, all_nics};
@@ -16,12 +16,18 @@ pub const INITRD: &str = "initrd";
 /// The remedy for a NIC that cannot be restored.
 pub const WITHOUT_NICS: &str = "restore the VM without its NICs with --no-nics";
 
-fn disk_file(index: usize, disk: &DiskSpec) -> String {
+pub fn disk_file(index: usize, disk: &DiskSpec) -> String {
     format!("disk-{}", disk.slot_at(index))
 }
 
 pub fn cluster_id(state: &State) -> String {
     state.cluster.as_ref().map(|cluster| cluster.id.to_string()).unwrap_or_default()
+}
+
+/// The paths of the disks, the kernel and the initrd.
+pub fn paths(spec: &mut VmSpec) -> Vec<&mut PathBuf> {
+    let disks = spec.disks.iter_mut().map(|disk| &mut disk.path);
+    disks.chain(&mut spec.kernel).chain(&mut spec.initrd).collect()
 }
 
 /// All disks, the kernel and the initrd.
@@ -74,6 +80,7 @@ pub enum Nics {
 }
 
 /// The VM of a record, still with its old paths, and notes on what this cluster cannot give it.
+/// A malformed record is DATA_LOSS, with a message that the caller has to complete.
 pub fn revive(
     state: &State,
     record: &v1::BackedUpVm,
@@ -83,7 +90,7 @@ pub fn revive(
     let spec = v1::VmSpec { name: name.into(), ..record.spec.clone().unwrap_or_default() };
     let mut spec = VmSpec::try_from(spec)?;
     if record.disks.len() != spec.disks.len() || record.networks.len() != spec.nics.len() {
-        return Err(unreadable("its lists of disks or NICs differ"));
+        return Err(Status::data_loss("its lists of disks or NICs differ"));
     }
     let old_rules = record.rules.clone().unwrap_or_default();
     let mut rules = revive_rules(state, &old_rules)?;
@@ -111,13 +118,13 @@ pub fn revive(
     for ((index, nic), old) in (0..).zip(&mut spec.nics).zip(&record.networks) {
         revive_nic(state, nic, old, nics)?;
         let firewall: Result<Vec<_>, _> = old.firewall.iter().map(|rule| rule.parse()).collect();
-        let firewall = firewall.map_err(|_| unreadable("a firewall rule is invalid"))?;
+        let firewall = firewall.map_err(|_| Status::data_loss("a firewall rule is invalid"))?;
         let mac = nic.mac.unwrap_or_else(|| Mac::of(id, index));
         profile.firewalls.extend((!firewall.is_empty()).then_some((mac, firewall)));
     }
     profile.firewalls.sort_by_key(|(mac, _)| *mac);
     let arbiter =
-        Arbiter::from_word(&record.arbiter).ok_or_else(|| unreadable("unknown arbiter"))?;
+        Arbiter::from_word(&record.arbiter).ok_or_else(|| Status::data_loss("unknown arbiter"))?;
     Ok((Vm { arbiter, profile, ..Vm::new(id, spec, rules, 0) }, notes))
 }
 
@@ -151,7 +158,7 @@ fn revive_nic(
             nic.options.tap
         )));
     }
-    let mac = old.mac.parse().map_err(|_| unreadable("a MAC address is invalid"))?;
+    let mac = old.mac.parse().map_err(|_| Status::data_loss("a MAC address is invalid"))?;
     nic.mac = (nics == Nics::OldAddresses).then_some(mac);
     if !old.network.is_empty() {
         let network = state.network(&old.network).map_err(|_| {

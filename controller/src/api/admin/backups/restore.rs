@@ -3,7 +3,7 @@
 //! For an instant restore the disks are almost empty at that commit, which therefore also marks the VM as restoring.
 //! From then on the leader fills them (`lead/restores.rs`), and this request only watches.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bellwether_core::backup::{BackupChange, Replacement, Restoring};
@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::{DiskSpec, TaskId, VmId, VmSpec};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::create::about;
 use super::{AdminApi, Reports};
@@ -22,7 +22,7 @@ use crate::api::admin::vms::possible_node;
 use crate::api::admin::work::{self, NewVolumes};
 use crate::api::refusal;
 use crate::backup::mover::{self, Access, Job, Mover};
-use crate::backup::record::{self, INITRD, KERNEL, Nics, WITHOUT_NICS};
+use crate::backup::record::{self, INITRD, KERNEL, Nics, WITHOUT_NICS, paths};
 use crate::backup::{self, Progress, repository};
 use crate::files::no_worker;
 use crate::lead::orders;
@@ -57,12 +57,6 @@ struct File {
 
 fn is_instant(request: &v1::RestoreBackupRequest) -> bool {
     request.start && !request.copy_first
-}
-
-/// The paths of the disks, the kernel and the initrd.
-fn paths(spec: &mut VmSpec) -> Vec<&mut PathBuf> {
-    let disks = spec.disks.iter_mut().map(|disk| &mut disk.path);
-    disks.chain(&mut spec.kernel).chain(&mut spec.initrd).collect()
 }
 
 fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
@@ -183,7 +177,11 @@ impl AdminApi {
             None if !request.no_nics => Nics::NewAddresses,
             _ => Nics::Omitted,
         };
-        let (mut vm, mut notes) = record::revive(&state, record, (new_id(), name), nics)?;
+        let revived = record::revive(&state, record, (new_id(), name), nics);
+        let (mut vm, mut notes) = revived.map_err(|status| match status.code() {
+            Code::DataLoss => record::unreadable(status.message()),
+            _ => status,
+        })?;
         if let Some(old) = existing {
             state.check_replaceable(old).map_err(refusal)?;
             let VmSpec { disks, kernel, initrd, cmdline, .. } = vm.spec;

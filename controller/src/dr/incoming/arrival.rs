@@ -1,0 +1,304 @@
+//! The destination's part in a switchover, and the wait for VMs that arrive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::catalog::DEFAULT_STORAGE;
+use bellwether_core::dr::{DrChange, ReplicaFile, Replication, Role};
+use bellwether_core::planner::{Planner, Wish};
+use bellwether_core::{Desired, Place, State, TaskKind, Vm};
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_types::{Epoch, StateFileRef};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::described::{self, Described};
+use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
+use super::{files, points};
+use crate::controller::Controller;
+use crate::dr::{Progress, change, find, link, report};
+
+/// How often a wait looks for problems, which are not part of the replicated state.
+const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a request watches work that is held up.
+const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Checks that this site could run the VMs now.
+pub async fn check_arrival(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    request: &v1::CheckArrivalRequest,
+) -> Result<(), Status> {
+    if !matches!(replication.role, Role::Replica | Role::Leaving { .. }) {
+        return Err(Status::failed_precondition("the other site does not hold a replica"));
+    }
+    check_vms(&controller.state(), replication, &request.vms, request.cold)
+}
+
+pub(super) fn check_vms(
+    state: &State,
+    replication: &Replication,
+    sent: &[v1::ReplicaVm],
+    cold: bool,
+) -> Result<(), Status> {
+    let expected = replication.vms.keys().copied().collect();
+    let described = described::from_peer(state, sent, Some(expected))?;
+    let plan = arrival_plan(replication);
+    let mut to_start = Vec::new();
+    for (sent, described) in sent.iter().zip(&described) {
+        let (mut vm, _) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
+        check_macs(state, &vm)?;
+        let has_memory = !cold && (sent.runs || sent.processor.is_some());
+        if has_memory {
+            check_addresses_stay(&vm, described)?;
+            // The planner asks for a CPU and capabilities only if the VM has memory.
+            let file =
+                StateFileRef { path: <_>::default(), hash: [0; 32], epoch: Epoch(0), bytes: 0 };
+            vm.place = Place::Sealed { file, sealer: None };
+            (vm.shown, vm.needs) =
+                (described::processor(sent)?, sent.needs.iter().cloned().collect());
+        }
+        vm.rules.start_after.clear();
+        if sent.runs || has_memory {
+            to_start.push(vm);
+        }
+    }
+    check_capacity(state, to_start)
+}
+
+pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
+    state.check_macs_free(vm.id, &vm.spec, &[]).map_err(|_| {
+        Status::failed_precondition(format!(
+            "another VM at the recovery site has a MAC address of VM {}; delete that VM, or give it another address",
+            vm.spec.name
+        ))
+    })
+}
+
+/// A guest that keeps its memory also keeps the addresses that it has configured.
+fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
+    let stays = |old: &v1::NicNetwork| {
+        let attachment = old.mac.parse().ok().and_then(|mac| vm.profile.attachment(mac));
+        let address = attachment.and_then(|it| it.address).map(|it| it.to_string());
+        address.unwrap_or_default() == old.address
+    };
+    let value = vm.profile.values.get(ADDRESS_VALUE);
+    match theirs.record.networks.iter().all(stays)
+        && value == theirs.record.values.get(ADDRESS_VALUE)
+    {
+        true => Ok(()),
+        false => Err(Status::failed_precondition(format!(
+            "VM {} would get another address at the recovery site, which a running guest does not notice; switch \
+             over with --cold",
+            vm.spec.name
+        ))),
+    }
+}
+
+fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
+    vms.sort_by_key(bellwether_core::planner::urgency);
+    let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
+    for vm in &vms {
+        let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
+        let choice = planner.choose(&wish).map_err(|none| {
+            let booted = Vm { place: Place::Stopped, ..vm.clone() };
+            let remedy = match planner.choose(&Wish { vm: &booted, ..wish.clone() }) {
+                Ok(_) => "switch over with --cold",
+                Err(_) => "make room there, or add a node",
+            };
+            Status::failed_precondition(format!("at the recovery site, {none}; {remedy}"))
+        })?;
+        planner.take(choice.node, vm);
+    }
+    Ok(())
+}
+
+/// Accepts or refuses a surrender, for good.
+pub async fn take_ownership(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    generation: u64,
+    attempt: u64,
+) -> Result<v1::ReplicationView, Status> {
+    if generation > replication.generation {
+        return Err(Status::aborted("the other site has not learned of this generation yet"));
+    }
+    if generation == replication.generation {
+        let objection = objection(&controller.state(), replication, attempt);
+        answer(controller, replication, attempt, objection).await?;
+        failpoint::hold("dr.arrival.accepted").await;
+    }
+    Ok(link::view(&find(controller, &replication.id)?))
+}
+
+fn objection(state: &State, replication: &Replication, attempt: u64) -> Option<String> {
+    let prepared = replication.prepared.as_ref().filter(|it| it.attempt == attempt)?;
+    let checked = points::decode(&prepared.point).and_then(|point| {
+        let cold = point.vms.iter().all(|vm| vm.memory.is_none());
+        check_vms(state, replication, &point.vms, cold)
+    });
+    checked.err().map(|status| status.message().to_owned())
+}
+
+/// Commits `Accept`. After a refusal it deletes the state files that came with the attempt.
+pub(super) async fn answer(
+    controller: &Controller,
+    replication: &Replication,
+    attempt: u64,
+    objection: Option<String>,
+) -> Result<(), Status> {
+    let (id, generation) = (replication.id.clone(), replication.generation);
+    change(controller, DrChange::Accept { id, generation, attempt, objection }).await?;
+    let prepared = replication.prepared.as_ref().filter(|it| it.attempt == attempt);
+    let now = find(controller, &replication.id)?;
+    let is_refused = now.generation == generation && now.prepared.is_none();
+    if let Some(prepared) = prepared.filter(|_| is_refused) {
+        let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
+        let file = |it: v1::StateFile| ReplicaFile {
+            storage: DEFAULT_STORAGE.into(),
+            path: it.path,
+            bytes: 0,
+        };
+        let unused = memory.map(file).collect();
+        files::discard(controller, unused).await;
+    }
+    Ok(())
+}
+
+/// Waits until the VMs of this generation exist here, and those that are to run have started.
+pub async fn await_arrival(
+    controller: &Arc<Controller>,
+    id: &str,
+    generation: u64,
+) -> Result<(), Status> {
+    follow(controller, id, generation, &Progress::default()).await
+}
+
+/// [`await_arrival`], with progress.
+pub(super) async fn follow(
+    controller: &Controller,
+    id: &str,
+    generation: u64,
+    progress: &Progress,
+) -> Result<(), Status> {
+    wait(controller, id, progress, |state, replication| {
+        if replication.generation != generation || !replication.owns() {
+            return Err(Status::failed_precondition(format!(
+                "the site does not own generation {generation} of {0}; see `bell replication status {0}`",
+                replication.name
+            )));
+        }
+        match &replication.role {
+            Role::Arriving { point: None, .. } => Ok(Some(("preparing the disks".into(), None))),
+            Role::Arriving { .. } => Ok(Some(("creating the VMs".into(), None))),
+            _ => {
+                let vms = replication.vms.keys().filter_map(|id| state.vms.get(id));
+                let waits: Result<Vec<_>, _> = vms.map(|vm| starting(state, vm)).collect();
+                Ok(waits?.into_iter().flatten().max_by_key(|(_, problem)| problem.is_some()))
+            }
+        }
+    })
+    .await
+}
+
+/// What is being waited for, and what holds it up; `None` when it is done.
+type Waiting = Option<(String, Option<String>)>;
+
+fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
+    let name = &vm.spec.name;
+    if state.is_up(vm.id) {
+        return Ok(None);
+    }
+    if vm.desired == Desired::Running && vm.halted.is_none() {
+        let failed =
+            (vm.failures > 0).then(|| "it has failed to start; see `bell task list`".into());
+        return Ok(Some((format!("starting {name}"), vm.pending.clone().or(failed))));
+    }
+    let last = state.tasks.values().rev().find(|task| task.vm == vm.id);
+    let start = last.filter(|task| {
+        matches!(task.kind, TaskKind::Start | TaskKind::Restore) && task.ended_at >= vm.changed_at
+    });
+    match vm.halted.as_ref().or_else(|| start?.outcome.as_ref()?.as_ref().err()) {
+        None => Ok(None),
+        Some(why) => Err(Status::failed_precondition(format!(
+            "VM {name} has arrived, but did not start: {why}; see `bell vm show {name}` at its new site"
+        ))),
+    }
+}
+
+/// Reports what `look` finds until that is nothing, or has been held up for too long.
+async fn wait(
+    controller: &Controller,
+    id: &str,
+    progress: &Progress,
+    look: impl Fn(&State, &Replication) -> Result<Waiting, Status>,
+) -> Result<(), Status> {
+    let (mut states, mut good_at) = (controller.raft.watch_state(), Instant::now());
+    loop {
+        let waiting = {
+            let state = controller.state();
+            look(&state, state.find_replication(id).map_err(crate::api::refusal)?)?
+        };
+        let Some((mut step, problem)) = waiting else { return Ok(()) };
+        match problem.or_else(|| controller.dr.problems.of(id)) {
+            None => good_at = Instant::now(),
+            Some(problem) => step = format!("{step}: {problem}"),
+        }
+        if good_at.elapsed() > STALL_WAIT_MAX {
+            return Err(Status::failed_precondition(format!("{step}; the cluster keeps trying")));
+        }
+        let is_new = progress.borrow().step != step;
+        if is_new {
+            report(progress, step, 0, 0);
+        }
+        if let Ok(Err(_)) = timeout(PROBLEM_INTERVAL, states.changed()).await {
+            return Err(Status::aborted("this controller is stopping"));
+        }
+    }
+}
+
+/// Waits until a site that has given up its VMs is a replica, and returns the replication as it is then.
+pub(super) async fn until_left(
+    controller: &Controller,
+    id: &str,
+    progress: &Progress,
+) -> Result<Replication, Status> {
+    wait(controller, id, progress, |_, replication| {
+        let is_leaving = matches!(replication.role, Role::Leaving { .. });
+        Ok(is_leaving.then(|| ("waiting for this site's disks to become a replica".into(), None)))
+    })
+    .await?;
+    find(controller, id)
+}
+
+/// Asks the owner for a switchover to this site, and passes its progress on.
+pub async fn switchover_here(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    cold: bool,
+    progress: &Progress,
+) -> Result<v1::RecoveryReport, Status> {
+    let Replication { id, name, peer, generation, role, .. } =
+        until_left(controller, &replication.id, progress).await?;
+    if role != Role::Replica {
+        return Err(Status::failed_precondition(format!(
+            "this site holds no replica of {name}; see `bell replication status {name}`"
+        )));
+    }
+    let failed = |status: Status| link::failed(controller, peer, &status);
+    let request =
+        v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
+    let mut client = link::bulk(controller, peer).await?;
+    let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();
+    while let Some(next) = reports.message().await.map_err(failed)? {
+        if next.done {
+            return Ok(next.report.unwrap_or_default());
+        }
+        report(progress, next.step, next.bytes, next.total_bytes);
+    }
+    Err(Status::aborted(format!(
+        "the owner stopped reporting, so the outcome is unknown; see `bell replication status {name}`"
+    )))
+}

@@ -1,0 +1,157 @@
+//! Checks the VMs that the other site describes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use bellwether_core::State;
+use bellwether_core::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::{Processor, VmId, VmSpec};
+use prost::Message;
+use tonic::Status;
+
+use crate::backup::record::{self, INITRD, KERNEL, disk_file};
+
+/// The largest consistency group.
+const VMS_MAX: usize = 32;
+/// Enough for the most tags, guest values and firewall rules that a VM can have.
+const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
+/// The longest token, hash or name of a capability.
+const WORD_BYTES_MAX: usize = 128;
+const NEEDS_MAX: usize = 64;
+/// Leaves room for all the epochs that this site will give out.
+pub const EPOCH_MAX: u64 = 1 << 62;
+
+/// One VM of a point, with its description decoded.
+pub struct Described {
+    pub id: VmId,
+    pub record: v1::BackedUpVm,
+    /// With the paths, bridges and nodes of the site that wrote it.
+    pub spec: VmSpec,
+    /// In the order of [`record::paths`].
+    pub files: Vec<File>,
+}
+
+/// A disk, kernel or initrd, as the owner has it.
+pub struct File {
+    pub name: String,
+    /// Set for a writable disk.
+    pub slot: Option<u32>,
+    pub kind: VolumeKind,
+    pub storage: String,
+    pub path: PathBuf,
+}
+
+pub fn invalid(vm: &v1::ReplicaVm, why: impl Display) -> Status {
+    Status::invalid_argument(format!(
+        "the description of VM {} is not valid: {why}; check that both sites run the same release",
+        excerpt(&vm.name)
+    ))
+}
+
+impl Described {
+    pub fn of(vm: &v1::ReplicaVm) -> Result<Self, Status> {
+        // The ID becomes part of file names and keys, so it must have one spelling.
+        let id = vm.vm_id.parse::<VmId>().ok().filter(|id| id.to_string() == vm.vm_id);
+        let id = id.ok_or_else(|| invalid(vm, "its ID is not a UUID"))?;
+        if vm.description.len() > DESCRIPTION_BYTES_MAX {
+            return Err(invalid(vm, "it is too long"));
+        }
+        let record =
+            v1::BackedUpVm::decode(vm.description.as_slice()).map_err(|it| invalid(vm, it))?;
+        let spec = v1::VmSpec { name: vm.name.clone(), ..record.spec.clone().unwrap_or_default() };
+        let spec = VmSpec::try_from(spec).map_err(|it| invalid(vm, it))?;
+        if record.disks.len() != spec.disks.len() || record.networks.len() != spec.nics.len() {
+            return Err(invalid(vm, "its lists of disks or NICs differ"));
+        }
+        Ok(Self { id, files: files(&record, &spec), record, spec })
+    }
+
+    /// Checks that `vm` lists exactly the files of its description.
+    pub fn check_files(&self, vm: &v1::ReplicaVm) -> Result<(), Status> {
+        let expected = BTreeSet::from_iter(self.files.iter().map(|it| (&it.name, it.slot)));
+        let listed = BTreeSet::from_iter(vm.files.iter().map(|it| (&it.name, it.slot)));
+        if listed != expected || vm.files.len() != expected.len() {
+            return Err(invalid(vm, "its files are not those of its specification"));
+        }
+        let fits = |file: &v1::ReplicaFile| {
+            let longest = file.token.len().max(file.content_hash.len());
+            file.bytes <= VOLUME_BYTES_MAX && longest <= WORD_BYTES_MAX
+        };
+        match vm.files.iter().all(fits) {
+            true => Ok(()),
+            false => Err(invalid(vm, "a file, its token or its hash is too large")),
+        }
+    }
+
+    /// Paths for checking the VM before it has files.
+    pub fn placeholders(&self) -> BTreeMap<String, String> {
+        let path = |file: &File| (file.name.clone(), format!("/new {} of {}", file.name, self.id));
+        self.files.iter().map(path).collect()
+    }
+}
+
+fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
+    let disks = spec.disks.iter().zip(&record.disks).enumerate().map(|(index, (disk, was))| {
+        let is_seed = disk.read_only && was.kind == VolumeKind::Seed.as_str();
+        File {
+            name: disk_file(index, disk),
+            slot: u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only),
+            kind: if is_seed { VolumeKind::Seed } else { VolumeKind::Disk },
+            storage: if was.storage.is_empty() { DEFAULT_STORAGE } else { &was.storage }.into(),
+            path: disk.path.clone(),
+        }
+    });
+    let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
+    let boot = boot.filter_map(|(name, path)| {
+        Some(File {
+            name: name.into(),
+            slot: None,
+            kind: VolumeKind::Kernel,
+            storage: DEFAULT_STORAGE.into(),
+            path: path.clone()?,
+        })
+    });
+    disks.chain(boot).collect()
+}
+
+/// Checks VMs that have just come from the other site. They must be those that are `expected`, if that is given.
+pub fn from_peer(
+    state: &State,
+    vms: &[v1::ReplicaVm],
+    expected: Option<BTreeSet<VmId>>,
+) -> Result<Vec<Described>, Status> {
+    if !(1..=VMS_MAX).contains(&vms.len()) {
+        return Err(Status::invalid_argument(format!("a replication has 1 to {VMS_MAX} VMs")));
+    }
+    let all = vms.iter().map(|vm| one_from_peer(state, vm)).collect::<Result<Vec<_>, _>>()?;
+    let ids = BTreeSet::from_iter(all.iter().map(|vm| vm.id));
+    match ids.len() == all.len() && expected.is_none_or(|expected| expected == ids) {
+        true => Ok(all),
+        false => Err(Status::invalid_argument(
+            "these are not the VMs of the replication; disable it, and enable it again",
+        )),
+    }
+}
+
+fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {
+    let described = Described::of(vm)?;
+    // The networks in this site's own descriptions are not mapped.
+    if described.record.cluster_id == record::cluster_id(state) {
+        return Err(invalid(vm, "it claims to be from the receiving site"));
+    }
+    let is_word = |text: &String| text.len() <= WORD_BYTES_MAX && !text.contains(char::is_control);
+    let are_words = vm.needs.iter().chain([&vm.consistency]).all(is_word);
+    if vm.epoch > EPOCH_MAX || vm.needs.len() > NEEDS_MAX || !are_words {
+        return Err(invalid(vm, "its epoch, consistency or capabilities are out of range"));
+    }
+    processor(vm)?;
+    Ok(described)
+}
+
+/// The CPU that the guest has seen.
+pub fn processor(vm: &v1::ReplicaVm) -> Result<Option<Processor>, Status> {
+    vm.processor.clone().map(Processor::try_from).transpose().map_err(|it| invalid(vm, it))
+}

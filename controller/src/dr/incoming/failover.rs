@@ -1,0 +1,131 @@
+//! Takes the VMs over without the owner's consent.
+
+use std::sync::Arc;
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_proto::v1;
+use tonic::Status;
+
+use super::arrival::{follow, until_left};
+use super::local::{Arrival, arrival_plan};
+use super::points::point;
+use crate::controller::Controller;
+use crate::dr::{Progress, change, find, link, report};
+
+/// Fails over, or with `dry_run` reports what that would lose.
+pub async fn failover(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    request: &v1::FailoverRequest,
+    by: &str,
+    progress: &Progress,
+) -> Result<v1::RecoveryReport, Status> {
+    let begun_ms = controller.clock.now_ms();
+    let replication = &until_left(controller, &replication.id, progress).await?;
+    let Replication { id, name, .. } = replication;
+    let choice = request.point.clone().unwrap_or_default();
+    let is_chosen = choice.number != 0 || choice.at_ms != 0 || choice.frozen;
+    let mut told = v1::RecoveryReport { mode: "failover".into(), begun_ms, ..<_>::default() };
+    told.vms = own_vms(&controller.state(), replication);
+    let number = match &replication.role {
+        Role::Replica => {
+            report(progress, "reading the recovery point", 0, 0);
+            let point = point(controller, replication, &choice).await?;
+            preview(&controller.state(), replication, &point, &mut told)?;
+            // Without a choice, a point that is committed meanwhile is even better.
+            Some(point.summary.filter(|_| is_chosen).map_or(0, |summary| summary.number))
+        }
+        Role::Surrendered { .. } if !is_chosen => {
+            told.notes.push(
+                "this site was switching over, and keeps its disks; what the other site may have written since is lost"
+                    .into(),
+            );
+            Some(0)
+        }
+        _ if replication.owns() => {
+            told.notes.push(format!("this site already owns {name}; nothing was changed"));
+            None
+        }
+        _ => {
+            return Err(Status::failed_precondition(format!(
+                "this site holds no recovery points of {name}; see `bell replication status {name}`"
+            )));
+        }
+    };
+    if number.is_some() {
+        told.notes.extend(warnings(controller, replication, is_chosen));
+    }
+    if !request.dry_run {
+        let mut generation = replication.generation;
+        if let Some(number) = number {
+            let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
+            change(controller, DrChange::Failover { id, generation, number, start, by }).await?;
+            generation = replication.next_generation();
+        }
+        if number.is_some() || matches!(replication.role, Role::Arriving { .. }) {
+            follow(controller, id, generation, progress).await?;
+        }
+        let rto_ms = controller.clock.now_ms().saturating_sub(begun_ms);
+        let now = find(controller, id)?;
+        for (vm, own) in told.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
+            (vm.started_as, vm.rto_ms) = (own.started_as, rto_ms);
+        }
+    }
+    told.ended_ms = controller.clock.now_ms();
+    Ok(told)
+}
+
+/// One entry for each VM, in the order of their IDs.
+fn own_vms(state: &State, replication: &Replication) -> Vec<v1::RecoveredVm> {
+    let all = replication.vms.iter().map(|(id, vm)| v1::RecoveredVm {
+        vm: vm.name.clone(),
+        started_as: state.vms.get(id).map(|vm| vm.spec.name.clone()).unwrap_or_default(),
+        ..<_>::default()
+    });
+    all.collect()
+}
+
+/// Adds what would be lost, and fails if a VM of the point could not be created.
+fn preview(
+    state: &State,
+    replication: &Replication,
+    point: &v1::ReplicaPoint,
+    told: &mut v1::RecoveryReport,
+) -> Result<(), Status> {
+    let plan = arrival_plan(replication);
+    let until_ms = point.summary.as_ref().map_or(0, |it| it.until_ms.max(it.at_ms));
+    for (id, recovered) in replication.vms.keys().zip(&mut told.vms) {
+        let sent = point.vms.iter().find(|vm| vm.vm_id == id.to_string()).ok_or_else(|| {
+            let text = format!("the recovery point lacks VM {}; choose another one", recovered.vm);
+            Status::failed_precondition(text)
+        })?;
+        let (vm, notes) = Arrival::of(state, replication, plan.as_ref()).draft(sent)?;
+        recovered.started_as = vm.spec.name;
+        recovered.point.clone_from(&point.summary);
+        recovered.rpo_ms = told.begun_ms.saturating_sub(until_ms);
+        told.notes.extend(notes);
+    }
+    Ok(())
+}
+
+fn warnings(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    is_chosen: bool,
+) -> Vec<String> {
+    let (name, site) = (&replication.name, controller.state().site_name(replication.peer));
+    let mut notes = Vec::new();
+    if link::contact(controller, replication.peer).reachable {
+        notes.push(format!(
+            "site {site} answers right now, so `bell dr switchover {name}` would lose nothing"
+        ));
+    }
+    if replication.automatic.is_none() {
+        notes.push(format!("without a witness, both sites may run {name} until the link returns"));
+    }
+    if is_chosen {
+        notes.push("recovery points that are newer than this one are discarded".into());
+    }
+    notes
+}

@@ -1,0 +1,188 @@
+//! Chooses where a replica keeps each file.
+//!
+//! A file that the owner no longer has is *retired*: it stays in the record as `NAME@TIME`, counts against the quota,
+//! and is deleted once the journal no longer reaches back to that time.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use bellwether_core::State;
+use bellwether_core::dr::{ReplicaFile, ReplicaVm};
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::{ClusterId, VmId};
+use tonic::Status;
+
+use super::described::{Described, File};
+use crate::api::refusal;
+use crate::backup::record;
+use crate::controller::Controller;
+use crate::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
+use crate::lead::orders::within;
+
+const DIRECTORY: &str = "replicas";
+/// Bounds the record of a VM whose disks come and go.
+const FILES_MAX: usize = 256;
+
+/// The owner's path of each file, by VM and name. A change shows that a disk was replaced by another.
+pub type Origins = BTreeMap<(VmId, String), PathBuf>;
+
+pub fn origins(vms: &[Described]) -> Origins {
+    let of = |vm: &Described| {
+        Vec::from_iter(vm.files.iter().map(|it| ((vm.id, it.name.clone()), it.path.clone())))
+    };
+    vms.iter().flat_map(of).collect()
+}
+
+/// The files of one replication.
+pub struct Layout<'a> {
+    pub state: &'a State,
+    pub id: &'a str,
+    pub peer: ClusterId,
+}
+
+impl Layout<'_> {
+    /// The record of a VM with the files that `sent` lists. `old` is its record so far.
+    pub fn place(
+        &self,
+        (sent, described): (&v1::ReplicaVm, &Described),
+        old: &ReplicaVm,
+        origins: &Origins,
+        now_ms: u64,
+    ) -> Result<ReplicaVm, Status> {
+        described.check_files(sent)?;
+        let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
+        for file in &described.files {
+            let origin = origins.get(&(described.id, file.name.clone()));
+            let is_replaced = origin.is_some_and(|origin| *origin != file.path);
+            let may_write = |known: &ReplicaFile| {
+                let is_same_disk = file.slot.is_some() && !is_replaced;
+                !is_in_use(self.state, &known.path)
+                    || (is_same_disk && self.is_own_disk(described.id, &known.path))
+            };
+            let known = match rest.get(&file.name).is_some_and(may_write) {
+                true => rest.remove(&file.name),
+                false => None,
+            };
+            let place = match known {
+                Some(known) => known,
+                None => self.new_file(described.id, &file.name, &self.storage_for(file)?, old)?,
+            };
+            let listed = sent.files.iter().find(|it| it.name == file.name);
+            let bytes = listed.map_or(0, |it| it.bytes);
+            files.insert(file.name.clone(), ReplicaFile { bytes, ..place });
+        }
+        files.extend(rest.into_iter().map(|(name, file)| match retired_at(&name) {
+            Some(_) => (name, file),
+            None => (format!("{name}@{now_ms}"), file),
+        }));
+        if files.len() > FILES_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "the journal of VM {} has too many removed disks; shorten it, or wait until they expire",
+                sent.name
+            )));
+        }
+        Ok(ReplicaVm { name: sent.name.clone(), files })
+    }
+
+    fn is_own_disk(&self, vm: VmId, path: &str) -> bool {
+        let mut disks = self.state.vms.get(&vm).into_iter().flat_map(|vm| &vm.spec.disks);
+        disks.any(|disk| !disk.read_only && disk.path == Path::new(path))
+    }
+
+    fn storage_for(&self, file: &File) -> Result<String, Status> {
+        let site = self.state.dr.sites.get(&self.peer);
+        let name = site.and_then(|site| site.storages.get(&file.storage)).unwrap_or(&file.storage);
+        self.state.storage(name).map(|_| name.clone()).map_err(|_| {
+            Status::failed_precondition(format!(
+                "the recovery site has no storage {}; there, add it with `bell storage add`, or run `bell site set \
+                 {} --map-storage {}=OURS`",
+                excerpt(name),
+                self.state.site_name(self.peer),
+                excerpt(&file.storage)
+            ))
+        })
+    }
+
+    /// A path that nothing uses. The plain one may be a volume by now, or a retired file.
+    pub fn new_file(
+        &self,
+        vm: VmId,
+        name: &str,
+        storage: &str,
+        old: &ReplicaVm,
+    ) -> Result<ReplicaFile, Status> {
+        let root = self.state.storage(storage).map_err(refusal)?.path;
+        let plain = root.join(DIRECTORY).join(self.id).join(format!("{vm}.{name}"));
+        let plain = plain.display().to_string();
+        let numbered = (2..u32::MAX).map(|number| format!("{plain}.{number}"));
+        let is_free = |path: &String| {
+            !is_in_use(self.state, path) && old.files.values().all(|it| it.path != *path)
+        };
+        let path = std::iter::once(plain.clone()).chain(numbered).find(is_free);
+        Ok(ReplicaFile { storage: storage.into(), path: path.unwrap_or_default(), bytes: 0 })
+    }
+
+    /// The storage of a file that was created for this replica; `None` for any other file.
+    pub fn storage_of(&self, path: &str) -> Option<String> {
+        let is_below =
+            |root: &Path| Path::new(path).starts_with(root.join(DIRECTORY).join(self.id));
+        self.state.storages().into_iter().find(|(_, it)| is_below(&it.path)).map(|(name, _)| name)
+    }
+
+    /// Whether only the replica has this file, so that it may delete it.
+    pub fn is_spare(&self, file: &ReplicaFile) -> bool {
+        self.storage_of(&file.path).is_some() && !is_in_use(self.state, &file.path)
+    }
+
+    /// Sets `file` and `original` in the files of a point, whatever the other site has put there.
+    pub fn direct(&self, id: VmId, sent: &mut v1::ReplicaVm, placed: &ReplicaVm) {
+        let kept = self.state.vms.get(&id).map(|vm| record::sources(self.state, vm));
+        let kept = kept.unwrap_or_default();
+        for file in &mut sent.files {
+            file.file = placed.files.get(&file.name).map(|it| reference(self.state, it));
+            let is_read_only = file.slot.is_none();
+            let original = kept.iter().find(|it| it.name == file.name && it.slot.is_none());
+            let original = original.filter(|_| is_read_only).and_then(|it| it.file.as_ref());
+            file.original = original.map(|it| it.path.clone()).unwrap_or_default();
+        }
+    }
+}
+
+/// Whether a VM or the catalog has this file.
+pub fn is_in_use(state: &State, path: &str) -> bool {
+    state.catalog.volumes.contains_key(path) || state.users_of(path).next().is_some()
+}
+
+/// When the file of this name in the record was retired.
+pub fn retired_at(name: &str) -> Option<u64> {
+    name.split_once('@')?.1.parse().ok()
+}
+
+pub fn reference(state: &State, file: &ReplicaFile) -> v1::FileRef {
+    match state.storage(&file.storage) {
+        Ok(storage) => {
+            v1::FileRef { storage: Some(storage_ref(&storage)), path: file.path.clone() }
+        }
+        Err(_) => file_ref(state, &file.path),
+    }
+}
+
+/// Deletes a file that nothing has. A missing one is no error.
+async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Status> {
+    let storage = controller.state().storage(&file.storage).map_err(refusal)?;
+    let worker = Worker::find(controller, &storage, None).await?;
+    let file = v1::FileRef { storage: Some(storage_ref(&storage)), path: file.path.clone() };
+    let removed = worker.client.clone().remove_file(within(CALL_TIMEOUT, file)).await;
+    removed.map(drop).map_err(|status| worker.failed(&status))
+}
+
+/// Deletes files that no record will name any more. One that stays costs only space.
+pub async fn discard(controller: &Controller, files: Vec<ReplicaFile>) {
+    for file in files {
+        if let Err(status) = delete(controller, &file).await {
+            let (path, error) = (file.path.as_str(), status.message());
+            tracing::warn!(path, error, "cannot delete a file that a replica no longer needs");
+        }
+    }
+}

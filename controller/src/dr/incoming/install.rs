@@ -1,0 +1,137 @@
+//! Makes the files of a point the VMs of this site.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::State;
+use bellwether_core::catalog::{Volume, VolumeKind, VolumeState};
+use bellwether_core::dr::{DrChange, Install, Memory, ReplicaFile, Replication, Role};
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_types::{Epoch, StateFileRef, VmId};
+use tonic::Status;
+
+use super::described::{self, Described};
+use super::files::{self, Layout};
+use super::local::{LocalVm, arrival_plan, local_vm};
+use super::{points, run};
+use crate::backup::mover::Job;
+use crate::controller::Controller;
+use crate::dr::change;
+
+/// Reverts the replica to the point of a failover.
+pub async fn promote(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<(), Status> {
+    let Role::Arriving { number, .. } = replication.role else { return Ok(()) };
+    let (id, generation) = (replication.id.clone(), replication.generation);
+    controller.dr.incoming.end_stream(&id);
+    let job = |replica| Job::Promote(v1::PromoteJob { replica, number });
+    let point = points::restored(replication, run(controller, replication, job).await?)?;
+    failpoint::hold("dr.arrival.promoted").await;
+    let tokens = point.vms.iter().flat_map(|vm| {
+        let tracked = vm.files.iter().filter(|file| !file.token.is_empty());
+        tracked.map(move |file| (format!("{}/{}", vm.vm_id, file.name), file.token.clone()))
+    });
+    let base_tokens = tokens.collect();
+    let promoted = DrChange::Promoted { id, generation, point: points::encode(point), base_tokens };
+    change(controller, promoted).await.map(drop)
+}
+
+/// Creates a VM that arrives, or updates the one that this site has kept.
+pub async fn install(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    vm: VmId,
+) -> Result<(), Status> {
+    let turn = Arc::clone(&controller.dr.incoming.install_turn).lock_owned().await;
+    let (new, spare) = build(&controller.state(), replication, vm)?;
+    let (id, generation) = (replication.id.clone(), replication.generation);
+    let controller = Arc::clone(controller);
+    // The commit ends this duty, and so would cancel whatever follows it here.
+    let task = tokio::spawn(async move {
+        change(&controller, DrChange::Install { id, generation, vm: Box::new(new) }).await?;
+        drop(turn);
+        failpoint::hold("dr.arrival.installed").await;
+        files::discard(&controller, spare).await;
+        Ok::<(), Status>(())
+    });
+    task.await.map_err(|error| Status::internal(format!("install VM {vm}: {error}")))?
+}
+
+/// The VM, and the files of its replica that it does not get.
+pub(super) fn build(
+    state: &State,
+    replication: &Replication,
+    id: VmId,
+) -> Result<(Install, Vec<ReplicaFile>), Status> {
+    let Role::Arriving { point: Some(point), start, .. } = &replication.role else {
+        return Err(Status::aborted("no VMs are arriving"));
+    };
+    let point = points::decode(point)?;
+    let sent = point.vms.iter().find(|vm| vm.vm_id == id.to_string());
+    let sent = sent.ok_or_else(|| Status::internal(format!("the recovery point lacks VM {id}")))?;
+    let path = |file: &v1::ReplicaFile| Some((file.name.clone(), file.file.clone()?.path));
+    let paths: BTreeMap<String, String> = sent.files.iter().filter_map(path).collect();
+    let LocalVm { spec, rules, arbiter, profile, notes } =
+        local_vm(state, replication, sent, &paths, arrival_plan(replication).as_ref())?;
+    for note in notes {
+        tracing::info!(vm_id = %id, note = note.as_str(), "a VM arrives with changes");
+    }
+    let layout = Layout { state, id: &replication.id, peer: replication.peer };
+    let volumes = volumes(&layout, sent, &spec.name)?;
+    let memory = memory(sent)?;
+    let epoch = memory.iter().map(|it| it.file.epoch).fold(Epoch(sent.epoch), Epoch::max);
+    let held = replication.vms.get(&id).into_iter().flat_map(|vm| vm.files.values());
+    let spare =
+        held.filter(|it| layout.is_spare(it) && paths.values().all(|path| *path != it.path));
+    let (spare, start) = (spare.cloned().collect(), *start && sent.runs);
+    Ok((Install { id, spec, rules, arbiter, profile, volumes, epoch, memory, start }, spare))
+}
+
+/// The replica's files that become volumes, and the volumes that have grown.
+fn volumes(
+    layout: &Layout<'_>,
+    sent: &v1::ReplicaVm,
+    vm_name: &str,
+) -> Result<BTreeMap<String, Volume>, Status> {
+    let state = layout.state;
+    let mut disk_names = (0..u32::MAX)
+        .map(|number| format!("{vm_name}-{number}"))
+        .filter(|name| state.find_volume(VolumeKind::Disk, name).is_none());
+    let mut volumes = BTreeMap::new();
+    for file in Described::of(sent)?.files {
+        let Some(listed) = sent.files.iter().find(|it| it.name == file.name) else { continue };
+        let (path, bytes) = (listed.file.clone().unwrap_or_default().path, listed.bytes);
+        let volume = match (state.catalog.volumes.get(&path), layout.storage_of(&path)) {
+            (Some(known), _) if known.bytes != bytes && file.slot.is_some() => {
+                Volume { bytes, ..known.clone() }
+            }
+            (None, Some(storage)) => Volume {
+                name: match file.kind {
+                    VolumeKind::Disk => disk_names.next().unwrap_or_default(),
+                    _ => vm_name.into(),
+                },
+                kind: file.kind,
+                storage,
+                bytes,
+                state: VolumeState::Ready,
+                created_at: 0,
+                source: format!("site {}", state.site_name(layout.peer)),
+            },
+            _ => continue,
+        };
+        volumes.insert(path, volume);
+    }
+    Ok(volumes)
+}
+
+fn memory(sent: &v1::ReplicaVm) -> Result<Option<Memory>, Status> {
+    let Some(file) = sent.memory.clone() else { return Ok(None) };
+    Ok(Some(Memory {
+        file: StateFileRef::try_from(file)?,
+        shown: described::processor(sent)?,
+        needs: sent.needs.iter().cloned().collect(),
+    }))
+}

@@ -1,0 +1,246 @@
+//! Turns the other site's description of a VM into a VM of this site.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use bellwether_core::dr::Replication;
+use bellwether_core::network::Overlay;
+use bellwether_core::profile::{Attachment, Edit, Profile};
+use bellwether_core::{State, Vm, all_nics};
+use bellwether_proto::v1;
+use bellwether_types::spec::NAME_LEN_MAX;
+use bellwether_types::text::excerpt;
+use bellwether_types::{Arbiter, ClusterId, Mac, NicSpec, VmId, VmRules, VmSpec};
+use tonic::{Code, Status};
+
+use super::described::{Described, invalid};
+use crate::api::refusal;
+use crate::backup::record::{self, Nics};
+
+/// The guest value that carries a plan's address where the cluster serves no DHCP.
+pub const ADDRESS_VALUE: &str = "dr.address";
+
+/// A VM as it would be at this site.
+#[derive(Clone, Debug)]
+pub struct LocalVm {
+    pub spec: VmSpec,
+    pub rules: VmRules,
+    pub arbiter: Arbiter,
+    pub profile: Profile,
+    /// How it differs from the VM at the other site.
+    pub notes: Vec<String>,
+}
+
+/// The VM of a point, with `paths` by the names of its files, and with this site's networks and addresses.
+pub fn local_vm(
+    state: &State,
+    replication: &Replication,
+    vm: &v1::ReplicaVm,
+    paths: &BTreeMap<String, String>,
+    plan: Option<&v1::RecoveryPlan>,
+) -> Result<LocalVm, Status> {
+    let (vm, notes) = Arrival::of(state, replication, plan).vm(vm, paths)?;
+    let Vm { spec, rules, arbiter, profile, .. } = vm;
+    Ok(LocalVm { spec, rules, arbiter, profile, notes })
+}
+
+/// What decides how VMs from one site arrive.
+pub struct Arrival<'a> {
+    pub state: &'a State,
+    pub peer: ClusterId,
+    pub plan: Option<&'a v1::RecoveryPlan>,
+}
+
+impl<'a> Arrival<'a> {
+    pub fn of(
+        state: &'a State,
+        replication: &Replication,
+        plan: Option<&'a v1::RecoveryPlan>,
+    ) -> Self {
+        Self { state, peer: replication.peer, plan }
+    }
+
+    /// The VM without its files, if this site could create it.
+    pub fn draft(&self, sent: &v1::ReplicaVm) -> Result<(Vm, Vec<String>), Status> {
+        let (vm, notes) = self.vm(sent, &Described::of(sent)?.placeholders())?;
+        match self.state.vms.contains_key(&vm.id) {
+            true => self.state.check_addresses(&vm).map_err(refusal)?,
+            false => self.state.check_new_vm(&vm).map_err(refusal)?,
+        }
+        Ok((vm, notes))
+    }
+
+    fn vm(
+        &self,
+        sent: &v1::ReplicaVm,
+        paths: &BTreeMap<String, String>,
+    ) -> Result<(Vm, Vec<String>), Status> {
+        let Described { id, mut record, files, .. } = Described::of(sent)?;
+        let kept = self.state.vms.get(&id);
+        self.map_nics(sent, &mut record, kept)?;
+        // Without a cluster, the record's node IDs name no node.
+        record.cluster_id.clear();
+        let name = kept.map_or_else(|| self.free_name(&sent.name), |kept| kept.spec.name.clone());
+        let revived = record::revive(self.state, &record, (id, name.as_str()), Nics::OldAddresses);
+        let (mut vm, mut notes) = revived.map_err(|status| match status.code() {
+            Code::DataLoss => invalid(sent, status.message()),
+            _ => status,
+        })?;
+        for (path, file) in record::paths(&mut vm.spec).into_iter().zip(&files) {
+            let local = paths.get(&file.name).ok_or_else(|| invalid(sent, "a file is missing"))?;
+            *path = local.into();
+        }
+        if let Some(kept) = kept {
+            (vm.spec, vm.rules) = (kept.spec_of(&vm.spec), kept.rules.clone());
+            notes.clear();
+        } else {
+            vm.rules.start_after.retain(|other| self.has_arrived(*other));
+            if name != sent.name {
+                notes.push(format!("it is named {name} here, because another VM has its name"));
+            }
+        }
+        if self.state.check_macs_free(id, &vm.spec, &[]).is_err() {
+            notes.push("another VM at this site has one of its MAC addresses".into());
+        }
+        self.assign_addresses(&mut vm, sent, &record, &mut notes)?;
+        let notes = notes.iter().map(|note| format!("VM {}: {note}", sent.name)).collect();
+        Ok((vm, notes))
+    }
+
+    /// A VM of this site that merely has the same name is no start dependency.
+    fn has_arrived(&self, id: VmId) -> bool {
+        self.state.replication_of(id).is_some_and(|it| it.peer == self.peer && it.owns())
+    }
+
+    /// `NAME`, or else `NAME-SITE`, `NAME-SITE-2` and so on.
+    fn free_name(&self, name: &str) -> String {
+        let site = self.state.site_name(self.peer);
+        let site = site.replace(|it: char| !it.is_ascii_alphanumeric(), "-");
+        let numbered = (1..u32::MAX).map(|number| {
+            let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+            let mut stem = format!("{name}-{site}");
+            stem.truncate(NAME_LEN_MAX - suffix.len());
+            stem + &suffix
+        });
+        let mut names = std::iter::once(name.to_owned()).chain(numbered);
+        names.find(|name| self.state.find_vm(name).is_none()).unwrap_or_default()
+    }
+
+    /// Replaces each NIC's bridge, VLAN, tap device and network by those of this site.
+    fn map_nics(
+        &self,
+        sent: &v1::ReplicaVm,
+        record: &mut v1::BackedUpVm,
+        kept: Option<&Vm>,
+    ) -> Result<(), Status> {
+        let is_own = record.cluster_id == record::cluster_id(self.state);
+        let site = self.state.dr.sites.get(&self.peer).filter(|_| !is_own);
+        let nics = record.spec.iter_mut().flat_map(|spec| &mut spec.nics);
+        for (nic, old) in nics.zip(&mut record.networks) {
+            let theirs =
+                [&old.network, &nic.bridge, &nic.tap].into_iter().find(|it| !it.is_empty());
+            let theirs = theirs.cloned().unwrap_or_default();
+            let mapped = self.plan.and_then(|plan| plan.networks.get(&theirs));
+            let mapped = mapped.or_else(|| site?.networks.get(&theirs));
+            let had = kept.and_then(|kept| nic_of(kept, old.mac.parse().ok()?));
+            let name = mapped.unwrap_or(&theirs);
+            let (place, network) = match (self.state.network(name), had) {
+                // A VM that returns needs no mapping for the NICs that it had here.
+                (found, Some(had)) if mapped.is_none() && (is_own || found.is_err()) => had,
+                (Ok(network), _) => {
+                    let mut place = NicSpec::on(&network.bridge);
+                    place.options.vlan = network.vlan;
+                    (place, name.clone())
+                }
+                (Err(_), _) => return Err(self.unmapped(sent, &theirs, name)),
+            };
+            nic.isolated &= place.options.tap.is_empty();
+            (nic.bridge, nic.tap, nic.vlan) =
+                (place.bridge, place.options.tap, place.options.vlan.into());
+            old.network = network;
+        }
+        Ok(())
+    }
+
+    fn unmapped(&self, vm: &v1::ReplicaVm, theirs: &str, ours: &str) -> Status {
+        let (site, theirs, ours) =
+            (self.state.site_name(self.peer), excerpt(theirs), excerpt(ours));
+        Status::failed_precondition(format!(
+            "VM {} has a NIC on {theirs}, and the recovery site has no network {ours}; there, create one with \
+             `bell network create`, or run `bell site set {site} --map-network {theirs}=OURS`",
+            vm.name
+        ))
+    }
+
+    /// Attaches each NIC to its network. One that is left without an address gets any when the VM is installed.
+    fn assign_addresses(
+        &self,
+        vm: &mut Vm,
+        sent: &v1::ReplicaVm,
+        record: &v1::BackedUpVm,
+        notes: &mut Vec<String>,
+    ) -> Result<(), Status> {
+        let kept = self.state.vms.get(&vm.id).map(|kept| &kept.profile);
+        let planned =
+            |name: &String| self.plan.and_then(|plan| plan.addresses.get(name)).map(String::as_str);
+        let mut planned = planned(&sent.name).or_else(|| planned(&vm.spec.name));
+        let others = self.state.vms.values().filter(|other| other.id != vm.id);
+        let others = others.flat_map(|other| &other.profile.attachments);
+        let mut used = BTreeSet::from_iter(others.filter_map(|it| it.address));
+        for (index, ((mac, _), old)) in all_nics(vm).into_iter().zip(&record.networks).enumerate() {
+            let Ok(network) = self.state.network(&old.network) else { continue };
+            let mut address = None;
+            if let Some(overlay) = &network.overlay {
+                let is_free = |it: &Ipv4Addr| is_for_vms(overlay, *it) && !used.contains(it);
+                if let Some(text) = planned.take_if(|_| index == 0) {
+                    let parsed = text.split('/').next().and_then(|it| it.parse().ok());
+                    let unusable = || unusable(&sent.name, text, &old.network, overlay);
+                    address = Some(parsed.filter(is_free).ok_or_else(unusable)?);
+                }
+                let had = kept.and_then(|kept| kept.attachment(mac)?.address);
+                let theirs: Option<Ipv4Addr> = old.address.parse().ok();
+                address = address.or(had.into_iter().chain(theirs).find(is_free));
+                used.extend(address);
+                if let Some(theirs) = theirs.filter(|it| Some(*it) != address) {
+                    notes.push(format!("its address {theirs} changes on network {}", old.network));
+                }
+            }
+            vm.profile.attachments.push(Attachment { mac, network: old.network.clone(), address });
+        }
+        // The value that came with the VM was meant for the other site.
+        let value = planned.map(str::to_owned).or_else(|| kept?.values.get(ADDRESS_VALUE).cloned());
+        let edit = Edit {
+            remove_values: vec![ADDRESS_VALUE.into()],
+            set_values: value.map(|it| (ADDRESS_VALUE.into(), it)).into_iter().collect(),
+            ..Edit::default()
+        };
+        vm.profile = vm.profile.edited(edit).map_err(refusal)?;
+        Ok(())
+    }
+}
+
+/// A NIC of a VM, and the name of its network, if it is on one.
+fn nic_of(vm: &Vm, mac: Mac) -> Option<(NicSpec, String)> {
+    let (_, nic) = all_nics(vm).into_iter().find(|(it, _)| *it == mac)?;
+    Some((nic, vm.profile.attachment(mac).map(|it| it.network.clone()).unwrap_or_default()))
+}
+
+fn is_for_vms(overlay: &Overlay, address: Ipv4Addr) -> bool {
+    (overlay.first..=overlay.last).contains(&address)
+}
+
+fn unusable(vm: &str, address: &str, network: &str, overlay: &Overlay) -> Status {
+    Status::failed_precondition(format!(
+        "the plan gives VM {vm} the address {}, which is not free on network {network}; choose a free one from {} \
+         to {}",
+        excerpt(address),
+        overlay.first,
+        overlay.last
+    ))
+}
+
+/// The plan that applies to the next arrival.
+pub fn arrival_plan(replication: &Replication) -> Option<v1::RecoveryPlan> {
+    let encoded = Some(replication.arrival_plan.as_slice()).filter(|it| !it.is_empty())?;
+    prost::Message::decode(encoded).ok()
+}

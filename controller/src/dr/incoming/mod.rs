@@ -1,0 +1,63 @@
+//! The replica's side of a replication: it receives points, takes the VMs over, and gives them up again.
+//!
+//! The other site is not trusted. [`described`] checks what it sends, [`files`] chooses the paths, and [`local`] the
+//! names, networks and addresses.
+
+mod arrival;
+mod described;
+mod failover;
+mod files;
+mod install;
+mod local;
+mod points;
+mod receive;
+mod reception;
+mod replica;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+pub use arrival::{await_arrival, check_arrival, switchover_here, take_ownership};
+use bellwether_core::dr::Replication;
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+pub use failover::failover;
+pub use install::{install, promote};
+pub use local::{LocalVm, local_vm};
+pub use points::{delete_point, point, points};
+pub use reception::{Incoming, Reception, status};
+pub use replica::{create, demote, remove_files, seed};
+pub use stream::replicate;
+use tonic::Status;
+
+use super::jobs;
+use crate::backup::mover::{Job, Mover, Output};
+use crate::controller::Controller;
+
+/// Starts a job on the replica's files.
+async fn start(
+    controller: &Controller,
+    replication: &Replication,
+    job: impl FnOnce(Option<v1::ReplicaRef>) -> Job,
+) -> Result<Mover, Status> {
+    let replica = jobs::replica_ref(&controller.state(), replication)?;
+    let turn = controller.dr.incoming.next_turn(&replication.id);
+    jobs::anywhere(controller, turn, job(Some(replica))).await
+}
+
+/// Runs a job on the replica's files to its end, and returns the frames that it has sent.
+async fn run(
+    controller: &Controller,
+    replication: &Replication,
+    job: impl FnOnce(Option<v1::ReplicaRef>) -> Job,
+) -> Result<Vec<Kind>, Status> {
+    let mut frames = Vec::new();
+    let mut mover = start(controller, replication, job).await?;
+    let ended = mover.drain(|output| {
+        if let Output::Frame(frame) = output {
+            frames.extend(frame.kind);
+        }
+    });
+    ended.await?;
+    Ok(frames)
+}

@@ -1,0 +1,79 @@
+//! Lists, describes and deletes the recovery points that this site holds.
+
+use std::sync::Arc;
+
+use bellwether_core::dr::{Encoded, Replication};
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+use prost::Message;
+use tonic::Status;
+
+use super::run;
+use crate::backup::mover::Job;
+use crate::controller::Controller;
+
+/// The oldest first.
+pub async fn points(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<Vec<v1::RecoveryPoint>, Status> {
+    let job = |replica| Job::Points(v1::PointsJob { replica, choice: None });
+    let listed = |frame| match frame {
+        Kind::Listed(point) => Some(point),
+        _ => None,
+    };
+    Ok(run(controller, replication, job).await?.into_iter().filter_map(listed).collect())
+}
+
+/// A point with its summary and its paths.
+pub async fn point(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    choice: &v1::PointChoice,
+) -> Result<v1::ReplicaPoint, Status> {
+    let job = |replica| Job::Points(v1::PointsJob { replica, choice: Some(choice.clone()) });
+    restored(replication, run(controller, replication, job).await?)
+}
+
+/// Deletes a point of the kind `unreplicated`.
+pub async fn delete_point(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    number: u64,
+) -> Result<(), Status> {
+    // Without a number, the job would delete the whole journal.
+    if number == 0 {
+        return Err(Status::invalid_argument("give the number of the recovery point to delete"));
+    }
+    let job =
+        |replica| Job::RemoveReplica(v1::RemoveReplicaJob { replica, files: Vec::new(), number });
+    run(controller, replication, job).await.map(drop)
+}
+
+/// The point among the frames of a job.
+pub(super) fn restored(
+    replication: &Replication,
+    frames: Vec<Kind>,
+) -> Result<v1::ReplicaPoint, Status> {
+    let point = frames.into_iter().find_map(|frame| match frame {
+        Kind::Restored(point) => Some(point),
+        _ => None,
+    });
+    point.ok_or_else(|| {
+        Status::not_found(format!(
+            "replication {0} has no such recovery point; see `bell replication status {0}`",
+            replication.name
+        ))
+    })
+}
+
+/// A point as the cluster stores it, without the block sets.
+pub(super) fn encode(mut point: v1::ReplicaPoint) -> Encoded {
+    point.vms.iter_mut().flat_map(|vm| &mut vm.files).for_each(|file| file.candidates.clear());
+    point.encode_to_vec()
+}
+
+pub(super) fn decode(encoded: &[u8]) -> Result<v1::ReplicaPoint, Status> {
+    v1::ReplicaPoint::decode(encoded)
+        .map_err(|error| Status::internal(format!("decode the recorded recovery point: {error}")))
+}

@@ -1,0 +1,265 @@
+//! Checks and completes the frames of one stream, and commits what they change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Prepared, ReplicaVm, Replication};
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+use bellwether_types::VmId;
+use bellwether_types::size::describe;
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::described::{self, Described, EPOCH_MAX};
+use super::files::{self, Layout, Origins};
+use super::reception::Newest;
+use super::{arrival, points};
+use crate::backup::record;
+use crate::controller::Controller;
+use crate::dr::{change, find};
+
+/// A state file holds the memory, and the pages that each round of a pre-copy has written again.
+const STATE_FILE_FACTOR: u64 = 6;
+/// The rounds of a small guest may append 4 GiB. The rest is for devices and tables.
+const STATE_FILE_EXTRA_BYTES: u64 = 5 << 30;
+const RANGE_BYTES_MAX: usize = 1 << 20;
+
+/// What both directions of a stream share.
+pub struct Receiving<'a> {
+    controller: &'a Arc<Controller>,
+    /// As it was when the stream began.
+    replication: &'a Replication,
+    /// The time of the point whose `end` was passed on last.
+    ended_ms: AtomicU64,
+    /// The time of the point that was committed last; 0 for none in this stream.
+    committed_ms: AtomicU64,
+}
+
+impl<'a> Receiving<'a> {
+    pub fn new(controller: &'a Arc<Controller>, replication: &'a Replication) -> Self {
+        Self {
+            controller,
+            replication,
+            ended_ms: AtomicU64::new(0),
+            committed_ms: AtomicU64::new(0),
+        }
+    }
+
+    pub fn count(&self, bytes: usize) {
+        self.controller.dr.incoming.count(&self.replication.id, bytes, self.now_ms());
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.controller.clock.now_ms()
+    }
+
+    /// What the other site is told of a frame of the receiver.
+    pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Status> {
+        let (dr, id) = (&self.controller.dr, &self.replication.id);
+        match kind {
+            Kind::Base(base) => {
+                let at = Newest::At(self.now_ms().saturating_sub(base.age_ms));
+                dr.incoming.note_newest(id, if base.has_point { at } else { Newest::Absent });
+                Ok(Some(Kind::Base(base)))
+            }
+            Kind::Committed(point) => {
+                let at_ms = self.ended_ms.load(Ordering::Relaxed);
+                self.committed_ms.store(at_ms, Ordering::Relaxed);
+                dr.incoming.note_newest(id, Newest::At(at_ms));
+                dr.problems.clear(id);
+                let (number, attempt) = (point.number, point.attempt);
+                if attempt != 0 {
+                    self.prepare(point).await?;
+                }
+                Ok(Some(Kind::Committed(v1::ReplicaPoint { number, attempt, ..<_>::default() })))
+            }
+            kind @ (Kind::Hashes(_) | Kind::Mark(_)) => Ok(Some(kind)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn prepare(&self, point: v1::ReplicaPoint) -> Result<(), Status> {
+        let (id, generation) = (self.replication.id.clone(), self.replication.generation);
+        let prepared = Prepared { attempt: point.attempt, point: points::encode(point) };
+        change(self.controller, DrChange::Prepare { id, generation, prepared }).await?;
+        failpoint::hold("dr.arrival.prepared").await;
+        Ok(())
+    }
+}
+
+/// The direction from the other site.
+pub struct Inbound<'a> {
+    stream: &'a Receiving<'a>,
+    /// When the last `begin` came.
+    begun_ms: u64,
+    /// Of the last `begin`.
+    origins: Option<Origins>,
+    memory: Memory,
+}
+
+impl<'a> Inbound<'a> {
+    pub fn new(stream: &'a Receiving<'a>) -> Self {
+        Self { stream, begun_ms: 0, origins: None, memory: Memory::default() }
+    }
+
+    /// The frame for the receiver.
+    pub async fn admit(&mut self, kind: Kind) -> Result<Kind, Status> {
+        let Receiving { controller, replication, .. } = *self.stream;
+        match kind {
+            Kind::Begin(point) => self.begin(point).await.map(Kind::Begin),
+            Kind::Pages(pages) => Ok(Kind::Pages(pages)),
+            Kind::End(end) => {
+                // The time that `end` has spent on the link is not in its age, but the cut came before `begin`.
+                let at_ms = self.stream.now_ms().saturating_sub(end.age_ms).min(self.begun_ms);
+                self.stream.ended_ms.store(at_ms, Ordering::Relaxed);
+                Ok(Kind::End(v1::PointEnd { at_ms, ..end }))
+            }
+            Kind::Memory(range) => {
+                if range.data.len() > RANGE_BYTES_MAX {
+                    return Err(Status::invalid_argument("a part of a state file is too long"));
+                }
+                let end = range.offset.saturating_add(range.data.len() as u64);
+                self.memory.reach(&controller.state(), replication, &range.vm_id, end)?;
+                Ok(Kind::Memory(range))
+            }
+            Kind::Mark(mark) => member(replication, &mark.vm_id).map(|_| Kind::Mark(mark)),
+            Kind::Sealed(mut sealed) => {
+                let file = sealed.file.as_mut().filter(|file| file.epoch <= EPOCH_MAX);
+                let file = file.ok_or_else(|| Status::invalid_argument("a seal is not valid"))?;
+                file.path.clear();
+                self.memory.reach(&controller.state(), replication, &sealed.vm_id, file.bytes)?;
+                Ok(Kind::Sealed(sealed))
+            }
+            _ => Err(Status::invalid_argument("an owner does not send frames of this kind")),
+        }
+    }
+
+    async fn begin(&mut self, point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint, Status> {
+        let v1::ReplicaPoint { mut vms, attempt, .. } = point;
+        let Receiving { controller, replication: opened, .. } = *self.stream;
+        self.begun_ms = self.stream.now_ms();
+        let expected = opened.vms.keys().copied().collect();
+        let described = described::from_peer(&controller.state(), &vms, Some(expected))?;
+        let replication = find(controller, &opened.id)?;
+        // This point overwrites the final one of that attempt, whose memory must then never resume.
+        if let Some(prepared) = replication.prepared.as_ref().filter(|it| it.attempt != attempt) {
+            let why = "the owner has continued to replicate".to_owned();
+            arrival::answer(controller, &replication, prepared.attempt, Some(why)).await?;
+        }
+        let before = match self.origins.replace(files::origins(&described)) {
+            Some(before) => before,
+            None => stored_origins(controller, &replication).await?,
+        };
+        let mut placed = BTreeMap::new();
+        for (sent, vm) in vms.iter_mut().zip(&described) {
+            let state = controller.state();
+            let layout = Layout { state: &state, id: &opened.id, peer: opened.peer };
+            let old = replication.vms.get(&vm.id).cloned().unwrap_or_default();
+            let record = layout.place((&*sent, vm), &old, &before, self.begun_ms)?;
+            layout.direct(vm.id, sent, &record);
+            sent.memory = None;
+            self.memory.sizes_mib.insert(vm.id, vm.spec.memory_mib);
+            placed.insert(vm.id, record);
+        }
+        // A final point is sent while the guests are paused.
+        if attempt == 0 {
+            self.expire(&mut placed).await;
+        }
+        if placed != replication.vms {
+            let (id, generation) = (opened.id.clone(), opened.generation);
+            change(controller, DrChange::SetFiles { id, generation, vms: placed }).await?;
+        }
+        Ok(v1::ReplicaPoint { vms, attempt, ..<_>::default() })
+    }
+
+    /// Deletes the retired files that no point needs any more.
+    async fn expire(&self, placed: &mut BTreeMap<VmId, ReplicaVm>) {
+        let Receiving { controller, replication, .. } = *self.stream;
+        let journal_ms = replication.settings.journal_s.saturating_mul(1_000);
+        let oldest_ms = self.stream.committed_ms.load(Ordering::Relaxed).saturating_sub(journal_ms);
+        let mut spare = Vec::new();
+        for vm in placed.values_mut() {
+            let state = controller.state();
+            let layout = Layout { state: &state, id: &replication.id, peer: replication.peer };
+            vm.files.retain(|name, file| {
+                let has_expired = files::retired_at(name).is_some_and(|at_ms| at_ms < oldest_ms);
+                spare.extend((has_expired && layout.is_spare(file)).then(|| file.clone()));
+                !has_expired
+            });
+        }
+        files::discard(controller, spare).await;
+    }
+}
+
+/// The owner's paths in the newest point. They matter only while the replica writes disks that this site knows.
+async fn stored_origins(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<Origins, Status> {
+    if !replication.vms.keys().any(|id| controller.state().vms.contains_key(id)) {
+        return Ok(Origins::new());
+    }
+    let vms = match points::point(controller, replication, &v1::PointChoice::default()).await {
+        Ok(point) => point.vms,
+        Err(status) if status.code() == Code::NotFound => Vec::new(),
+        Err(status) => return Err(status),
+    };
+    let own = record::cluster_id(&controller.state());
+    let described = vms.iter().filter_map(|vm| Described::of(vm).ok());
+    Ok(files::origins(&Vec::from_iter(described.filter(|vm| vm.record.cluster_id != own))))
+}
+
+fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Status> {
+    let id = vm_id.parse::<VmId>().ok().filter(|id| replication.vms.contains_key(id));
+    id.ok_or_else(|| Status::invalid_argument("a state file belongs to no VM of the replication"))
+}
+
+/// Limits the state files of one stream.
+#[derive(Default)]
+pub struct Memory {
+    /// The VMs' memory, as far as a point has told it.
+    pub sizes_mib: BTreeMap<VmId, u64>,
+    lengths: BTreeMap<VmId, u64>,
+}
+
+impl Memory {
+    /// Lets the state file of a VM grow to `end` bytes.
+    pub fn reach(
+        &mut self,
+        state: &State,
+        replication: &Replication,
+        vm_id: &str,
+        end: u64,
+    ) -> Result<(), Status> {
+        let id = member(replication, vm_id)?;
+        let length = self.lengths.entry(id).or_default();
+        if end <= *length {
+            return Ok(());
+        }
+        *length = end;
+        let largest_mib = state.nodes.values().map(|node| node.memory_mib).max().unwrap_or(0);
+        let memory_mib = self.sizes_mib.get(&id).map_or(largest_mib, |it| largest_mib.min(*it));
+        let limit = memory_mib.saturating_mul(STATE_FILE_FACTOR << 20);
+        if end.saturating_sub(STATE_FILE_EXTRA_BYTES) > limit {
+            return Err(Status::resource_exhausted(format!(
+                "a state file has grown to over {STATE_FILE_FACTOR} times the VM's memory; switch over when the \
+                 guest is less busy, or with --cold"
+            )));
+        }
+        let quota = state.dr.sites.get(&replication.peer).map_or(0, |site| site.quota_bytes);
+        let used = state.site_used_bytes(replication.peer);
+        if quota != 0 && used.saturating_add(self.lengths.values().sum()) > quota {
+            return Err(Status::resource_exhausted(format!(
+                "the VMs' memory does not fit the quota of {}; raise it at the recovery site with `bell site set {} \
+                 --quota SIZE`, or switch over with --cold",
+                describe(quota),
+                state.site_name(replication.peer)
+            )));
+        }
+        Ok(())
+    }
+}

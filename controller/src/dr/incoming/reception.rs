@@ -1,0 +1,168 @@
+//! What this leader knows of the streams that it receives. None of it is replicated.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bellwether_core::dr::ReplicationId;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::controller::Controller;
+
+/// The link's rate is the average over this time.
+const WINDOW_S: u64 = 10;
+
+#[derive(Default)]
+pub struct Incoming {
+    entries: Mutex<BTreeMap<ReplicationId, Entry>>,
+    /// Held from the choice of a VM's name and addresses to their commit.
+    pub(super) install_turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// Dropping it ends the stream.
+    stream: Option<oneshot::Sender<()>>,
+    term: u64,
+    jobs: usize,
+    newest: Newest,
+    link_bytes: u64,
+    /// The bytes of each recent second.
+    recent: VecDeque<(u64, u64)>,
+}
+
+/// The newest point of a replica.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub enum Newest {
+    #[default]
+    Unknown,
+    Absent,
+    At(u64),
+}
+
+/// How a replica is doing.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Reception {
+    pub connected: bool,
+    /// False only if the replica is known to have none.
+    pub has_point: bool,
+    pub age_ms: Option<u64>,
+    pub link_bytes: u64,
+    pub link_bytes_per_s: u64,
+}
+
+pub fn status(controller: &Controller, id: &str) -> Reception {
+    controller.dr.incoming.reception(id, controller.clock.now_ms())
+}
+
+impl Incoming {
+    /// Forgets everything, and ends all streams.
+    pub fn forget(&self) {
+        self.lock().clear();
+    }
+
+    pub(super) fn remove(&self, id: &str) {
+        self.lock().remove(id);
+    }
+
+    /// Ends the previous stream. The result completes when the new one has to end in turn.
+    pub(super) fn begin_stream(
+        &self,
+        id: &str,
+        term: u64,
+    ) -> Result<oneshot::Receiver<()>, Status> {
+        self.with(id, |entry| {
+            if term < entry.term {
+                return Err(Status::aborted(
+                    "a newer leader of the owner site has opened a stream",
+                ));
+            }
+            let (stream, ended) = oneshot::channel();
+            (entry.stream, entry.term) = (Some(stream), term);
+            Ok(ended)
+        })
+    }
+
+    pub(super) fn end_stream(&self, id: &str) {
+        self.with(id, |entry| entry.stream = None);
+    }
+
+    /// Differs between replications, and between consecutive jobs of one.
+    pub(super) fn next_turn(&self, id: &str) -> usize {
+        self.with(id, |entry| {
+            entry.jobs += 1;
+            entry.jobs + id.bytes().map(usize::from).sum::<usize>()
+        })
+    }
+
+    pub(super) fn note_newest(&self, id: &str, newest: Newest) {
+        self.with(id, |entry| entry.newest = newest);
+    }
+
+    pub(super) fn count(&self, id: &str, bytes: usize, now_ms: u64) {
+        let (second, bytes) = (now_ms / 1_000, bytes as u64);
+        self.with(id, |entry| {
+            entry.link_bytes += bytes;
+            match entry.recent.back_mut() {
+                Some(last) if last.0 == second => last.1 += bytes,
+                _ => entry.recent.push_back((second, bytes)),
+            }
+            entry.recent.retain(|(then, _)| then + WINDOW_S > second);
+        });
+    }
+
+    fn reception(&self, id: &str, now_ms: u64) -> Reception {
+        self.with(id, |entry| {
+            let recent = entry.recent.iter().filter(|(then, _)| then + WINDOW_S > now_ms / 1_000);
+            Reception {
+                connected: entry.stream.as_ref().is_some_and(|stream| !stream.is_closed()),
+                has_point: entry.newest != Newest::Absent,
+                age_ms: match entry.newest {
+                    Newest::At(at_ms) => Some(now_ms.saturating_sub(at_ms)),
+                    Newest::Unknown | Newest::Absent => None,
+                },
+                link_bytes: entry.link_bytes,
+                link_bytes_per_s: recent.map(|(_, bytes)| bytes).sum::<u64>() / WINDOW_S,
+            }
+        })
+    }
+
+    fn with<T>(&self, id: &str, change: impl FnOnce(&mut Entry) -> T) -> T {
+        change(self.lock().entry(id.to_owned()).or_default())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicationId, Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn a_stream_displaces_the_one_before_unless_its_term_is_lower() {
+        let incoming = Incoming::default();
+        let mut first = incoming.begin_stream("r", 5).unwrap();
+        assert!(incoming.begin_stream("r", 4).is_err());
+        assert_eq!(first.try_recv(), Err(TryRecvError::Empty));
+        let second = incoming.begin_stream("r", 5).unwrap();
+        assert_eq!(first.try_recv(), Err(TryRecvError::Closed));
+        assert!(incoming.reception("r", 0).connected);
+        drop(second);
+        assert!(!incoming.reception("r", 0).connected);
+    }
+
+    #[test]
+    fn the_rate_covers_the_last_ten_seconds() {
+        let incoming = Incoming::default();
+        incoming.count("r", 700, 1_000);
+        incoming.count("r", 300, 9_000);
+        incoming.note_newest("r", Newest::At(8_000));
+        let at = |now_ms| incoming.reception("r", now_ms);
+        assert_eq!((at(9_500).link_bytes_per_s, at(9_500).age_ms), (100, Some(1_500)));
+        assert_eq!((at(12_000).link_bytes_per_s, at(12_000).link_bytes), (30, 1_000));
+    }
+}

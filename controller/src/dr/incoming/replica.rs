@@ -1,0 +1,232 @@
+//! Creates a replica, from nothing, from backups or from this site's own VMs, and deletes it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::catalog::{DEFAULT_STORAGE, check_name};
+use bellwether_core::dr::{DrChange, ReplicaFile, ReplicaVm, Replication, Role, Settings};
+use bellwether_core::{State, Vm};
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::{ClusterId, VmId};
+use prost::Message;
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::arrival::check_macs;
+use super::files::{self, Layout, Origins};
+use super::local::Arrival;
+use super::reception::Newest;
+use super::{described, run};
+use crate::api::refusal;
+use crate::backup::mover::{Access, Job, Mover};
+use crate::backup::{record, repository};
+use crate::controller::Controller;
+use crate::dr::{change, outgoing};
+
+/// Serves `SiteLink.CreateReplica`. It refuses what would otherwise be found only in a disaster.
+pub async fn create(
+    controller: &Arc<Controller>,
+    peer: ClusterId,
+    request: v1::CreateReplicaRequest,
+) -> Result<(), Status> {
+    let known = controller.state().dr.replications.get(&request.id).map(|it| it.peer);
+    match known {
+        Some(known) if known == peer => return Ok(()),
+        Some(_) => return Err(Status::already_exists("another site uses this replication's ID")),
+        None => {}
+    }
+    let vms = first_files(&controller.state(), peer, &request)?;
+    let v1::CreateReplicaRequest { id, name, settings, seed_repository, .. } = request;
+    let settings = outgoing::settings(Settings::default(), settings.as_ref())?;
+    if !seed_repository.is_empty() {
+        check_name("repository", &seed_repository).map_err(refusal)?;
+        let access = Access::to(controller, &seed_repository)?;
+        for (id, vm) in &vms {
+            newest_backup(controller, &access, peer, *id).await?.ok_or_else(|| {
+                Status::failed_precondition(format!(
+                    "repository {seed_repository} of the recovery site has no good backup of VM {}; back it up \
+                     into that repository, or enable replication without a seed",
+                    vm.name
+                ))
+            })?;
+        }
+    }
+    let created = DrChange::Create {
+        id: id.clone(),
+        name,
+        peer,
+        is_home: false,
+        vms,
+        settings,
+        seed_repository,
+    };
+    change(controller, created).await?;
+    controller.dr.incoming.note_newest(&id, Newest::Absent);
+    Ok(())
+}
+
+pub(super) fn first_files(
+    state: &State,
+    peer: ClusterId,
+    request: &v1::CreateReplicaRequest,
+) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+    let id = request.id.as_str();
+    if !Uuid::parse_str(id).is_ok_and(|uuid| uuid.to_string() == id) {
+        return Err(Status::invalid_argument(format!("`{}` is not a UUID", excerpt(id))));
+    }
+    check_name("replication", &request.name).map_err(refusal)?;
+    let (layout, arrival) = (Layout { state, id, peer }, Arrival { state, peer, plan: None });
+    let mut vms = BTreeMap::new();
+    for (sent, vm) in request.vms.iter().zip(&described::from_peer(state, &request.vms, None)?) {
+        // It would count as kept, and its disks would be overwritten.
+        if state.vms.contains_key(&vm.id) {
+            return Err(Status::already_exists(format!(
+                "the recovery site still has VM {} from an earlier replication; delete it there",
+                sent.name
+            )));
+        }
+        check_macs(state, &arrival.draft(sent)?.0)?;
+        vms.insert(vm.id, layout.place((sent, vm), &ReplicaVm::default(), &Origins::new(), 0)?);
+    }
+    Ok(vms)
+}
+
+/// Only a backup that the other site has made counts, or it could read any VM of the repository.
+async fn newest_backup(
+    controller: &Controller,
+    access: &Access,
+    peer: ClusterId,
+    vm: VmId,
+) -> Result<Option<v1::Backup>, Status> {
+    let choice = v1::BackupChoice { vm: vm.to_string(), ..<_>::default() };
+    let opened = match repository::open(controller, access, choice, false).await {
+        Ok((_, opened)) => opened,
+        Err(status) if status.code() == Code::NotFound => return Ok(None),
+        Err(status) => return Err(status),
+    };
+    let record = v1::BackedUpVm::decode(opened.specification.as_slice()).unwrap_or_default();
+    let is_theirs = record.cluster_id == peer.to_string();
+    Ok(opened.backup.filter(|it| is_theirs && !access.repository.damaged.contains(&it.id)))
+}
+
+/// Restores the newest backups into the replica's files. What has gone since `create` is sent over the link instead.
+pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
+    if let Ok(access) = Access::to(controller, &replication.seed_repository) {
+        for (id, vm) in &replication.vms {
+            match newest_backup(controller, &access, replication.peer, *id).await? {
+                Some(backup) => restore(controller, &access, &backup, vm).await?,
+                None => {
+                    tracing::warn!(vm_id = %id, "the backup that was to seed a replica is gone")
+                }
+            }
+        }
+    }
+    change(controller, DrChange::Seeded { id: replication.id.clone() }).await.map(drop)
+}
+
+async fn restore(
+    controller: &Controller,
+    access: &Access,
+    backup: &v1::Backup,
+    vm: &ReplicaVm,
+) -> Result<(), Status> {
+    let _pin = controller.backups.pin(&access.name, &backup.id);
+    let target = |stored: &v1::BackupFile| {
+        // A larger file is another disk, and the quota does not cover it.
+        let file = vm.files.get(&stored.name).filter(|file| stored.bytes <= file.bytes)?;
+        let file = Some(files::reference(&controller.state(), file));
+        Some(v1::RestoreTarget { name: stored.name.clone(), file, on_demand: false })
+    };
+    let targets = backup.files.iter().filter_map(target).collect();
+    let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
+    Mover::anywhere(controller, access, job).await?.drain(drop).await.map(drop)
+}
+
+/// Makes the disks of the stopped VMs a replica of the other site's generation.
+pub async fn demote(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
+    let Role::Leaving { unreplicated, base_tokens } = replication.role.clone() else {
+        return Ok(());
+    };
+    let (point, vms) = as_replica(&controller.state(), replication)?;
+    let (point, now_ms) = (Some(point), controller.clock.now_ms());
+    let job =
+        |replica| Job::Demote(v1::DemoteJob { replica, point, unreplicated, base_tokens, now_ms });
+    run(controller, replication, job).await?;
+    failpoint::hold("dr.leaving.demoted").await;
+    let (id, generation) = (replication.id.clone(), replication.generation);
+    controller.dr.incoming.note_newest(&id, Newest::Unknown);
+    change(controller, DrChange::Left { id, generation, vms }).await.map(drop)
+}
+
+/// The kept VMs as a point, and the records of all. A VM that never arrived here keeps the files that it has.
+pub(super) fn as_replica(
+    state: &State,
+    replication: &Replication,
+) -> Result<(v1::ReplicaPoint, BTreeMap<VmId, ReplicaVm>), Status> {
+    let layout = Layout { state, id: &replication.id, peer: replication.peer };
+    let (mut point, mut vms) = (v1::ReplicaPoint::default(), replication.vms.clone());
+    for (id, placed) in &mut vms {
+        let Some(vm) = state.vms.get(id) else { continue };
+        let mut sent = v1::ReplicaVm {
+            vm_id: id.to_string(),
+            name: vm.spec.name.clone(),
+            description: record::of(state, vm).encode_to_vec(),
+            consistency: "crash".into(),
+            epoch: vm.epoch.0,
+            // It was stopped for leaving, so whoever fails over to this point expects it to start.
+            runs: true,
+            ..<_>::default()
+        };
+        placed.files.clear();
+        for source in record::sources(state, vm) {
+            placed.files.insert(source.name.clone(), kept_file(&layout, vm, &source)?);
+            sent.files.push(v1::ReplicaFile {
+                name: source.name,
+                slot: source.slot,
+                ..<_>::default()
+            });
+        }
+        layout.direct(*id, &mut sent, placed);
+        point.vms.push(sent);
+    }
+    Ok((point, vms))
+}
+
+/// A writable disk stays where it is. Other VMs may share a read-only file, so a new version gets a path of its own.
+fn kept_file(
+    layout: &Layout<'_>,
+    vm: &Vm,
+    source: &v1::BackupSource,
+) -> Result<ReplicaFile, Status> {
+    let path = source.file.clone().unwrap_or_default().path;
+    let volume = layout.state.catalog.volumes.get(&path);
+    let (storage, bytes) = (volume.map(|it| it.storage.as_str()), volume.map_or(0, |it| it.bytes));
+    if source.slot.is_some() {
+        return Ok(ReplicaFile { storage: storage.unwrap_or_default().into(), path, bytes });
+    }
+    let storage = storage.unwrap_or(DEFAULT_STORAGE);
+    let file = layout.new_file(vm.id, &source.name, storage, &ReplicaVm::default())?;
+    Ok(ReplicaFile { bytes, ..file })
+}
+
+/// Deletes the journal, and the files that only the replica has.
+pub async fn remove_files(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<(), Status> {
+    let id = replication.id.clone();
+    controller.dr.incoming.end_stream(&id);
+    let files = spare_files(&controller.state(), replication);
+    let job = |replica| Job::RemoveReplica(v1::RemoveReplicaJob { replica, files, number: 0 });
+    run(controller, replication, job).await?;
+    controller.dr.incoming.remove(&id);
+    change(controller, DrChange::Removed { id }).await.map(drop)
+}
+
+pub(super) fn spare_files(state: &State, replication: &Replication) -> Vec<v1::FileRef> {
+    let layout = Layout { state, id: &replication.id, peer: replication.peer };
+    let all = replication.vms.values().flat_map(|vm| vm.files.values());
+    all.filter(|file| layout.is_spare(file)).map(|file| files::reference(state, file)).collect()
+}

@@ -1,0 +1,192 @@
+//! Accepts a stream of points, and relays it between the other site and a receiver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::catalog::check_name;
+use bellwether_core::dr::{DrChange, Replication, Role, Settings};
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+use bellwether_types::ClusterId;
+use bellwether_types::text::excerpt;
+use futures::StreamExt;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::receive::{Inbound, Receiving};
+use super::start;
+use crate::api::refusal;
+use crate::api::serve::BoxStream;
+use crate::backup::mover::{Input, Job, Mover, Output};
+use crate::backup::while_leading;
+use crate::controller::Controller;
+use crate::dr::{change, jobs, outgoing, until};
+
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a caller that has closed its direction can still get answers.
+const LINGER: Duration = Duration::from_secs(10);
+/// How many answers may wait for the link.
+const ANSWERS_MAX: usize = 8;
+
+type Frames = Streaming<v1::ReplicaFrame>;
+
+/// Serves `SiteLink.Replicate`.
+pub async fn replicate(
+    controller: &Arc<Controller>,
+    peer: ClusterId,
+    mut input: Frames,
+) -> Result<BoxStream<v1::ReplicaFrame>, Status> {
+    let first = timeout(OPEN_WAIT_MAX, input.message()).await.unwrap_or(Ok(None))?;
+    let Some(Kind::Open(open)) = first.and_then(|frame| frame.kind) else {
+        return Err(Status::invalid_argument("a replication stream begins with `open`"));
+    };
+    let known = controller.state().dr.replications.get(&open.id).cloned();
+    let mut replication = check_open(known.filter(|it| it.peer == peer), &open)?;
+    let displaced = controller.dr.incoming.begin_stream(&open.id, open.term)?;
+    configure(controller, &mut replication, open).await?;
+
+    // A stalled link stops polling the reply. The receiver must end all the same, because a failover needs its locks.
+    let (answers, queue) = mpsc::channel(ANSWERS_MAX);
+    let task = tokio::spawn(serve(Arc::clone(controller), replication, input, answers, displaced));
+    let failure = futures::stream::once(task).filter_map(|ended| async move {
+        let result = ended.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
+        result.err().map(Err::<v1::ReplicaFrame, Status>)
+    });
+    Ok(Box::pin(ReceiverStream::new(queue).map(Ok).chain(failure)))
+}
+
+pub(super) fn check_open(
+    replication: Option<Replication>,
+    open: &v1::StreamOpen,
+) -> Result<Replication, Status> {
+    let unknown = || Status::not_found(format!("there is no replication {}", excerpt(&open.id)));
+    let replication = replication.ok_or_else(unknown)?;
+    let (ours, theirs) = (replication.generation, open.generation);
+    let not_yet = |why: &str| Err(Status::aborted(format!("the recovery site {why}")));
+    match replication.role {
+        _ if theirs < ours => Err(Status::failed_precondition(format!(
+            "generation {theirs} has ended, and the other site has generation {ours}"
+        ))),
+        _ if theirs > ours => not_yet("has not learned of the new owner yet"),
+        Role::Leaving { .. } => not_yet("is still stopping its VMs and making them a replica"),
+        Role::Replica if !replication.seed_repository.is_empty() => {
+            not_yet("is still restoring the backups from which the first copy starts")
+        }
+        Role::Replica => Ok(replication),
+        _ => Err(Status::failed_precondition("the other site does not hold a replica")),
+    }
+}
+
+/// Adopts the owner's name and settings.
+async fn configure(
+    controller: &Controller,
+    replication: &mut Replication,
+    v1::StreamOpen { id, generation, name, settings, .. }: v1::StreamOpen,
+) -> Result<(), Status> {
+    check_name("replication", &name).map_err(refusal)?;
+    let settings = outgoing::settings(Settings::default(), settings.as_ref())?;
+    if name != replication.name || settings != replication.settings || replication.is_paused {
+        replication.settings = settings;
+        change(
+            controller,
+            DrChange::Configure { id, generation, name, settings, is_paused: false },
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+async fn serve(
+    controller: Arc<Controller>,
+    replication: Replication,
+    input: Frames,
+    answers: mpsc::Sender<v1::ReplicaFrame>,
+    displaced: oneshot::Receiver<()>,
+) -> Result<(), Status> {
+    let id = &replication.id;
+    let outdated = until(&controller, |state| {
+        let is_same = |now: &Replication| {
+            now.role == Role::Replica && now.generation == replication.generation
+        };
+        (!state.dr.replications.get(id).is_some_and(is_same)).then_some(())
+    });
+    let relayed = while_leading(&controller, relay(&controller, &replication, input, &answers));
+    let result = tokio::select! {
+        biased;
+        _ = outdated => Err(Status::aborted("the other site no longer holds this replica")),
+        _ = displaced => Err(Status::aborted("a newer stream has replaced this one")),
+        () = answers.closed() => Ok(()),
+        result = relayed => result,
+    };
+    if let Some(status) = result.as_ref().err().filter(|it| it.code() != Code::Aborted) {
+        controller.dr.problems.note(id, status.message());
+    }
+    result
+}
+
+async fn relay(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    input: Frames,
+    answers: &mpsc::Sender<v1::ReplicaFrame>,
+) -> Result<(), Status> {
+    let files = replication.vms.values().flat_map(|vm| vm.files.values());
+    let job = v1::ReceiveJob {
+        replica: None,
+        journal_s: replication.settings.journal_s,
+        journal_bytes: replication.journal_bytes(files.map(|file| file.bytes).sum()),
+        now_ms: controller.clock.now_ms(),
+        state_key: jobs::state_key(controller)?,
+    };
+    let job = |replica| Job::Receive(v1::ReceiveJob { replica, ..job });
+    let mover = start(controller, replication, job).await?;
+    let receiving = Receiving::new(controller, replication);
+    let inward = inward(&receiving, input, mover.sender());
+    tokio::select! {
+        result = outward(&receiving, mover, answers) => result,
+        result = inward => result,
+    }
+}
+
+async fn inward(
+    receiving: &Receiving<'_>,
+    mut input: Frames,
+    receiver: mpsc::Sender<v1::MoverInput>,
+) -> Result<(), Status> {
+    let mut inbound = Inbound::new(receiving);
+    let broken = |status: Status| Status::aborted(format!("the link failed: {}", status.message()));
+    while let Some(frame) = input.message().await.map_err(broken)? {
+        receiving.count(frame.encoded_len());
+        // A later release may send other kinds.
+        let Some(kind) = frame.kind else { continue };
+        let frame = v1::ReplicaFrame { kind: Some(inbound.admit(kind).await?) };
+        let _explained_by_the_output =
+            receiver.send(v1::MoverInput { kind: Some(Input::Frame(frame)) }).await;
+    }
+    sleep(LINGER).await;
+    Ok(())
+}
+
+async fn outward(
+    receiving: &Receiving<'_>,
+    mut receiver: Mover,
+    answers: &mpsc::Sender<v1::ReplicaFrame>,
+) -> Result<(), Status> {
+    loop {
+        let kind = match receiver.next().await? {
+            Output::Progress(last) if last.done => return Ok(()),
+            Output::Frame(v1::ReplicaFrame { kind: Some(kind) }) => receiving.answer(kind).await?,
+            _ => None,
+        };
+        if kind.is_some() {
+            let frame = v1::ReplicaFrame { kind };
+            receiving.count(frame.encoded_len());
+            if answers.send(frame).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}

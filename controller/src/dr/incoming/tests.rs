@@ -1,0 +1,331 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_core::catalog::{Storage, Volume, VolumeKind, VolumeState};
+use bellwether_core::dr::{ReplicaVm, Replication, Role, Settings, Site};
+use bellwether_core::network::{Network, Overlay};
+use bellwether_core::profile::Attachment;
+use bellwether_core::state::{Cluster, Index};
+use bellwether_core::{Liveness, Node, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::capability::NETWORKS;
+use bellwether_types::{ClusterId, DiskSpec, Mac, NicSpec, NodeId, VmId, VmRules};
+use prost::Message;
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::described::{Described, from_peer};
+use super::files::{Layout, Origins, origins};
+use super::receive::Memory;
+use super::{LocalVm, arrival, install, local_vm, points, replica, stream};
+use crate::backup::record;
+
+const ID: &str = "00000000-0000-0000-0000-000000000009";
+const PEER: ClusterId = ClusterId::from_uuid(Uuid::from_u128(1));
+const WEB: VmId = VmId::from_uuid(Uuid::from_u128(7));
+
+fn cluster(id: ClusterId, storage: &str) -> State {
+    let cluster = Some(Cluster { id, name: "c".into(), storage: storage.into() });
+    State { cluster, ..State::default() }
+}
+
+/// The recovery site, with one node and the network `lan` on this subnet.
+fn here(subnet: &str) -> State {
+    let mut state = cluster(ClusterId::from_uuid(Uuid::from_u128(2)), "/here");
+    let joining = Node::joining(NodeId(1), "n1".into(), String::new(), 1);
+    let (liveness, capabilities) = (Liveness::Online, [NETWORKS.to_owned()].into());
+    let node = Node { liveness, capabilities, memory_mib: 128, vcpus: 4, ..joining };
+    state.nodes.insert(node.id, node);
+    let overlay = Some(Overlay::new(true, subnet.parse().unwrap(), None, 1450).unwrap());
+    let lan = Network { bridge: "bwbr1".into(), vlan: 0, overlay, firewall: Vec::new() };
+    state.catalog.networks.insert("lan".into(), lan);
+    let site = Site {
+        id: PEER,
+        name: "main".into(),
+        ca_pin: String::new(),
+        public_key: Vec::new(),
+        addresses: Vec::new(),
+        has_fixed_addresses: false,
+        quota_bytes: 0,
+        bytes_per_s: 0,
+        storages: BTreeMap::new(),
+        networks: BTreeMap::new(),
+    };
+    state.dr.sites.insert(PEER, site);
+    state
+}
+
+fn replication() -> Replication {
+    Replication {
+        id: ID.into(),
+        name: "web".into(),
+        peer: PEER,
+        is_home: false,
+        generation: 3,
+        role: Role::Replica,
+        vms: [(WEB, ReplicaVm::default())].into(),
+        settings: Settings::default(),
+        automatic: None,
+        is_paused: false,
+        is_announced: true,
+        seed_repository: String::new(),
+        is_unconfirmed: false,
+        is_rpo_missed: false,
+        attempt: 0,
+        to_resume: BTreeSet::new(),
+        prepared: None,
+        refused: None,
+        arrival_plan: Vec::new(),
+        by_attempt: 0,
+        base_tokens: BTreeMap::new(),
+    }
+}
+
+/// A VM with a kernel and a disk in this directory, and the address 10.1.0.9 on `lan`.
+fn web(directory: &str) -> Vm {
+    let (name, kernel) = ("web".into(), format!("{directory}/kernel"));
+    let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+    let mut vm = Vm::new(WEB, spec.try_into().unwrap(), VmRules::default(), 0);
+    vm.spec.disks = vec![DiskSpec::raw(format!("{directory}/disk"))];
+    vm.spec.nics = vec![NicSpec::on("theirs0")];
+    vm.spec.possible_owners = [NodeId(1)].into();
+    let (mac, address) = (Mac::of(WEB, 0), "10.1.0.9".parse().ok());
+    vm.profile.attachments = vec![Attachment { mac, network: "lan".into(), address }];
+    vm
+}
+
+/// A VM as the other site sends it.
+fn sent(vm: &Vm) -> v1::ReplicaVm {
+    let there = cluster(PEER, "/there");
+    let file = |it: v1::BackupSource| v1::ReplicaFile {
+        name: it.name,
+        slot: it.slot,
+        bytes: 4096,
+        original: "/there/original".into(),
+        file: it.file,
+        ..Default::default()
+    };
+    v1::ReplicaVm {
+        vm_id: vm.id.to_string(),
+        name: vm.spec.name.clone(),
+        description: record::of(&there, vm).encode_to_vec(),
+        files: record::sources(&there, vm).into_iter().map(file).collect(),
+        runs: true,
+        ..Default::default()
+    }
+}
+
+fn add(state: &mut State, vm: Vm) {
+    state.vms.insert(vm.id, vm);
+    state.index = Index::of(state);
+}
+
+fn add_volume(state: &mut State, path: &str) {
+    let volume = Volume {
+        name: "web-0".into(),
+        kind: VolumeKind::Disk,
+        storage: "default".into(),
+        bytes: 4096,
+        state: VolumeState::Ready,
+        created_at: 0,
+        source: String::new(),
+    };
+    state.catalog.volumes.insert(path.into(), volume);
+}
+
+fn local(state: &State, vm: &Vm, plan: Option<&v1::RecoveryPlan>) -> Result<LocalVm, Status> {
+    let sent = sent(vm);
+    local_vm(state, &replication(), &sent, &Described::of(&sent).unwrap().placeholders(), plan)
+}
+
+fn address(vm: &LocalVm) -> Option<String> {
+    vm.profile.attachments[0].address.map(|it| it.to_string())
+}
+
+fn place(state: &State, vm: &Vm, old: &ReplicaVm, before: &Origins) -> ReplicaVm {
+    let (layout, sent) = (Layout { state, id: ID, peer: PEER }, sent(vm));
+    layout.place((&sent, &Described::of(&sent).unwrap()), old, before, 5).unwrap()
+}
+
+fn plain_path(name: &str) -> String {
+    format!("/here/replicas/{ID}/{WEB}.{name}")
+}
+
+#[test]
+fn a_vm_arrives_without_the_paths_bridges_and_nodes_of_the_other_site() {
+    let vm = local(&here("10.1.0.0/24"), &web("/there"), None).unwrap();
+    assert!(!format!("{:?}", vm.spec).contains("/there"));
+    assert!(vm.spec.possible_owners.is_empty());
+    assert_eq!(vm.spec.nics, [NicSpec { mac: Some(Mac::of(WEB, 0)), ..NicSpec::on("bwbr1") }]);
+    assert_eq!(address(&vm).as_deref(), Some("10.1.0.9"));
+}
+
+#[test]
+fn a_plain_bridge_or_tap_needs_a_mapping() {
+    for nic in ["bridge=br7", "tap=br7"] {
+        let (mut state, mut vm) = (here("10.1.0.0/24"), web("/there"));
+        (vm.spec.nics, vm.profile.attachments) = (vec![nic.parse().unwrap()], Vec::new());
+        let refused = local(&state, &vm, None).unwrap_err();
+        assert!(refused.message().contains("bell site set main --map-network br7="), "{refused}");
+        state.dr.sites.get_mut(&PEER).unwrap().networks.insert("br7".into(), "lan".into());
+        let nics = local(&state, &vm, None).unwrap().spec.nics;
+        assert_eq!((nics[0].bridge.as_str(), nics[0].options.tap.as_str()), ("bwbr1", ""));
+    }
+}
+
+#[test]
+fn a_name_and_an_address_that_are_taken_are_replaced() {
+    let mut state = here("10.1.0.0/24");
+    add(&mut state, Vm { id: VmId::from_uuid(Uuid::from_u128(8)), ..web("/other") });
+    let vm = local(&state, &web("/there"), None).unwrap();
+    assert_eq!((vm.spec.name.as_str(), address(&vm)), ("web-main", None));
+}
+
+#[test]
+fn a_kept_vm_has_its_own_name_owners_and_bridge() {
+    let (mut state, mut kept) = (here("10.1.0.0/24"), web("/here"));
+    state.catalog.networks.clear();
+    (kept.spec.name, kept.spec.nics) = ("old".into(), vec![NicSpec::on("br3")]);
+    kept.profile.attachments.clear();
+    add(&mut state, kept);
+    let spec = local(&state, &web("/there"), None).unwrap().spec;
+    assert_eq!((spec.name.as_str(), spec.nics[0].bridge.as_str()), ("old", "br3"));
+    assert_eq!(spec.possible_owners, BTreeSet::from([NodeId(1)]));
+}
+
+#[test]
+fn the_address_of_a_plan_is_a_lease_or_a_guest_value() {
+    let addresses = [("web".to_owned(), "10.2.0.20/24".to_owned())].into();
+    let (plan, vm) = (v1::RecoveryPlan { addresses, ..Default::default() }, web("/there"));
+    let mut state = here("10.2.0.0/24");
+    assert_eq!(address(&local(&state, &vm, Some(&plan)).unwrap()).as_deref(), Some("10.2.0.20"));
+    assert!(local(&here("10.3.0.0/24"), &vm, Some(&plan)).is_err());
+    state.catalog.networks.get_mut("lan").unwrap().overlay = None;
+    let bridged = local(&state, &vm, Some(&plan)).unwrap();
+    assert_eq!(bridged.profile.values["dr.address"], "10.2.0.20/24");
+}
+
+#[test]
+fn a_switchover_needs_room_and_if_warm_the_same_addresses() {
+    let check =
+        |state: &State, vm: &Vm, cold| arrival::check_vms(state, &replication(), &[sent(vm)], cold);
+    let mut vm = web("/there");
+    check(&here("10.1.0.0/24"), &vm, false).unwrap();
+    check(&here("10.2.0.0/24"), &vm, true).unwrap();
+    assert!(check(&here("10.2.0.0/24"), &vm, false).unwrap_err().message().contains("--cold"));
+    vm.spec.memory_mib = 256;
+    assert!(check(&here("10.1.0.0/24"), &vm, true).is_err());
+}
+
+#[test]
+fn a_point_has_exactly_the_vms_and_files_that_it_should() {
+    let state = here("10.1.0.0/24");
+    let passes = |change: fn(&mut v1::ReplicaVm)| {
+        let mut vms = [sent(&web("/there"))];
+        change(&mut vms[0]);
+        let described = from_peer(&state, &vms, Some([WEB].into()));
+        described.and_then(|all| all[0].check_files(&vms[0])).is_ok()
+    };
+    assert!(passes(|_| {}));
+    assert!(!passes(|vm| vm.vm_id = ID.into()));
+    assert!(!passes(|vm| vm.files[0].name = "../disk-0".into()));
+    assert!(!passes(|vm| vm.files[0].slot = None));
+    assert!(!passes(|vm| vm.files[0].bytes = u64::MAX));
+    assert!(!passes(|vm| vm.files.truncate(1)));
+    assert!(!passes(|vm| vm.epoch = u64::MAX));
+}
+
+#[test]
+fn a_new_replica_gets_local_paths_on_the_mapped_storage() {
+    let mut state = here("10.1.0.0/24");
+    let (id, name, vms) = (ID.into(), "web".into(), vec![sent(&web("/there"))]);
+    let mut request = v1::CreateReplicaRequest { id, name, vms, ..Default::default() };
+    state.dr.sites.get_mut(&PEER).unwrap().storages.insert("default".into(), "slow".into());
+    let refused = replica::first_files(&state, PEER, &request).unwrap_err();
+    assert!(refused.message().contains("--map-storage default="), "{refused}");
+
+    let slow = Storage { path: "/slow".into(), marker: "m".into() };
+    state.catalog.storages.insert("slow".into(), slow);
+    let placed = replica::first_files(&state, PEER, &request).unwrap();
+    Layout { state: &state, id: ID, peer: PEER }.direct(WEB, &mut request.vms[0], &placed[&WEB]);
+    let disk = &request.vms[0].files[0];
+    assert_eq!(disk.file.as_ref().unwrap().path, format!("/slow/replicas/{ID}/{WEB}.disk-0"));
+    assert!(request.vms[0].files.iter().all(|file| file.original.is_empty()));
+
+    add(&mut state, web("/here"));
+    let refused = replica::first_files(&state, PEER, &request).unwrap_err();
+    assert_eq!(refused.code(), Code::AlreadyExists);
+}
+
+#[test]
+fn a_disk_that_replaces_another_does_not_overwrite_a_volume() {
+    let (mut state, mut theirs) = (here("10.1.0.0/24"), web("/there"));
+    add(&mut state, web("/here"));
+    add_volume(&mut state, "/here/disk");
+    add_volume(&mut state, &plain_path("disk-0"));
+    let (point, vms) = replica::as_replica(&state, &replication()).unwrap();
+    let kernel = &point.vms[0].files[1];
+    assert_eq!(kernel.original, "/here/kernel");
+    assert_eq!(kernel.file.as_ref().unwrap().path, plain_path("kernel"));
+
+    let before = origins(&[Described::of(&sent(&theirs)).unwrap()]);
+    let same = place(&state, &theirs, &vms[&WEB], &before);
+    assert_eq!(same.files["disk-0"].path, "/here/disk");
+    assert_eq!(place(&state, &theirs, &same, &before), same);
+    theirs.spec.disks[0].path = "/there/other".into();
+    let replaced = place(&state, &theirs, &same, &before);
+    assert_eq!(replaced.files["disk-0"].path, plain_path("disk-0.2"));
+    assert_eq!(replaced.files["disk-0@5"].path, "/here/disk");
+
+    let removing = Replication { vms: [(WEB, replaced)].into(), ..replication() };
+    let spare = replica::spare_files(&state, &removing).into_iter().map(|file| file.path);
+    assert_eq!(Vec::from_iter(spare), [plain_path("disk-0.2"), plain_path("kernel")]);
+}
+
+#[test]
+fn the_files_of_the_point_become_volumes_and_removed_ones_are_spare() {
+    let (state, mut theirs) = (here("10.1.0.0/24"), web("/there"));
+    theirs.spec.disks.push(DiskSpec::raw("/there/second"));
+    let both = place(&state, &theirs, &ReplicaVm::default(), &Origins::new());
+    theirs.spec.disks.pop();
+    let placed = place(&state, &theirs, &both, &Origins::new());
+    let mut vm = v1::ReplicaVm { epoch: 4, ..sent(&theirs) };
+    Layout { state: &state, id: ID, peer: PEER }.direct(WEB, &mut vm, &placed);
+    let point = Some(points::encode(v1::ReplicaPoint { vms: vec![vm], ..Default::default() }));
+    let role = Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new() };
+    let arriving = Replication { role, vms: [(WEB, placed)].into(), ..replication() };
+    let (new, spare) = install::build(&state, &arriving, WEB).unwrap();
+    let kinds = Vec::from_iter(new.volumes.values().map(|volume| volume.kind));
+    assert_eq!(kinds, [VolumeKind::Disk, VolumeKind::Kernel]);
+    assert_eq!(new.spec.disks, [DiskSpec::raw(plain_path("disk-0"))]);
+    assert_eq!((new.start, new.epoch.0), (true, 4));
+    assert_eq!(Vec::from_iter(spare.into_iter().map(|file| file.path)), [plain_path("disk-1")]);
+}
+
+#[test]
+fn only_a_seeded_replica_of_the_same_generation_takes_a_stream() {
+    let code = |replication, generation| {
+        let open = v1::StreamOpen { generation, ..Default::default() };
+        stream::check_open(replication, &open).err().map(|status| status.code())
+    };
+    assert_eq!(code(Some(replication()), 3), None);
+    assert_eq!(code(None, 3), Some(Code::NotFound));
+    assert_eq!(code(Some(replication()), 1), Some(Code::FailedPrecondition));
+    assert_eq!(code(Some(replication()), 5), Some(Code::Aborted));
+    let seeding = Replication { seed_repository: "r".into(), ..replication() };
+    assert_eq!(code(Some(seeding), 3), Some(Code::Aborted));
+    let owner = Replication { role: Role::Owner, ..replication() };
+    assert_eq!(code(Some(owner), 3), Some(Code::FailedPrecondition));
+}
+
+#[test]
+fn a_state_file_is_limited_by_the_memory_and_the_quota() {
+    let mut state = here("10.1.0.0/24");
+    let fits = |state: &State, vm: &str, end| {
+        Memory::default().reach(state, &replication(), vm, end).is_ok()
+    };
+    let web = WEB.to_string();
+    assert!(fits(&state, &web, 200 << 20));
+    assert!(!fits(&state, &web, 6 << 30) && !fits(&state, ID, 1));
+    state.dr.sites.get_mut(&PEER).unwrap().quota_bytes = 100 << 20;
+    assert!(!fits(&state, &web, 200 << 20));
+}
