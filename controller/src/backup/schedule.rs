@@ -39,12 +39,17 @@ pub fn check(schedule: &str, zone: &TimeZone, now_ms: u64) -> Result<(), Status>
 }
 
 /// The first scheduled time of a job that has not been handled, in Unix milliseconds.
-///
-/// A controller that lacks the policy's time zone uses UTC: a backup at the wrong hour is better than none.
 pub fn due_at(policy: &Policy, job: PolicyJob) -> Option<u64> {
-    let cron = parse(policy.settings.schedule_of(job)).ok()?;
-    let zone = time_zone(&policy.settings.time_zone).unwrap_or(TimeZone::UTC);
-    next_after(&cron, &zone, policy.runs(job).handled_until)
+    let settings = &policy.settings;
+    next(settings.schedule_of(job), &settings.time_zone, policy.runs(job).handled_until)
+}
+
+/// The first time of a schedule after `after_ms`; `None` for an empty schedule.
+///
+/// A controller that lacks the time zone uses UTC: a run at the wrong hour is better than none.
+pub fn next(schedule: &str, zone: &str, after_ms: u64) -> Option<u64> {
+    let cron = parse(schedule).ok()?;
+    next_after(&cron, &time_zone(zone).unwrap_or(TimeZone::UTC), after_ms)
 }
 
 fn parse(schedule: &str) -> Result<Cron, CronError> {

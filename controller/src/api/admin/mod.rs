@@ -15,7 +15,7 @@ mod networks;
 mod nodes;
 mod plan;
 mod profile;
-mod provision;
+pub mod provision;
 mod removal;
 mod rules;
 mod sharing;
@@ -25,7 +25,7 @@ mod transfer;
 mod validate;
 mod vms;
 mod volumes;
-mod work;
+pub mod work;
 
 use std::sync::Arc;
 

@@ -84,7 +84,7 @@ impl AdminApi {
         Ok(())
     }
 
-    pub(super) async fn create_network(
+    pub async fn create_network(
         &self,
         request: v1::CreateNetworkRequest,
     ) -> Result<v1::Network, Status> {
@@ -142,10 +142,7 @@ impl AdminApi {
         Overlay::new(request.kind == "nat", subnet, range(&request.range)?, mtu).map_err(refusal)
     }
 
-    pub(super) async fn delete_network(
-        &self,
-        request: v1::NetworkRequest,
-    ) -> Result<v1::Done, Status> {
+    pub async fn delete_network(&self, request: v1::NetworkRequest) -> Result<v1::Done, Status> {
         self.change_network(CatalogChange::DeleteNetwork { name: request.name }).await?;
         Ok(v1::Done {})
     }

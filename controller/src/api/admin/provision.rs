@@ -19,11 +19,11 @@ use crate::files::CALL_TIMEOUT;
 use crate::lead::orders::within;
 
 /// A path that stands for a disk whose file does not exist yet, so that the VM can be checked before any copy.
-pub(super) fn placeholder(index: usize) -> PathBuf {
+pub fn placeholder(index: usize) -> PathBuf {
     format!("/new disk {index}").into()
 }
 
-pub(super) fn new_id() -> VmId {
+pub fn new_id() -> VmId {
     VmId::from_uuid(Uuid::now_v7())
 }
 
@@ -127,7 +127,7 @@ impl AdminApi {
     }
 
     /// Checks the VM on a node, as `CreateVm` does, and creates it.
-    pub(super) async fn commit_provision(
+    pub async fn commit_provision(
         &self,
         vm: Vm,
         new: &NewVolumes,

@@ -21,7 +21,7 @@ use crate::inventory::Hold;
 pub(super) type Work = BoxStream<v1::WorkProgress>;
 
 /// Where work reports how far it is. Reports that the client is too slow for are dropped.
-pub(super) struct Progress(mpsc::Sender<v1::WorkProgress>);
+pub struct Progress(mpsc::Sender<v1::WorkProgress>);
 
 /// Runs `work` while the stream is read, so that a client that goes away cancels it.
 pub(super) fn run<F>(work: impl FnOnce(Progress) -> F) -> Work
@@ -65,7 +65,7 @@ impl Progress {
 }
 
 /// The volumes that one request is creating. If the request is dropped, the leader cleans them up.
-pub(super) struct NewVolumes {
+pub struct NewVolumes {
     controller: Arc<Controller>,
     added: Vec<(String, Hold)>,
     /// Those whose files are complete.
@@ -73,13 +73,13 @@ pub(super) struct NewVolumes {
 }
 
 /// A volume that is recorded and has no file yet, and the node that is to write it.
-pub(super) struct Target {
+pub struct Target {
     pub file: v1::FileRef,
     pub worker: Worker,
 }
 
 /// A volume to add. An empty storage name means the default storage.
-pub(super) fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volume {
+pub fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volume {
     Volume {
         name: name.into(),
         kind,
@@ -92,7 +92,7 @@ pub(super) fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) 
 }
 
 /// Eight random hexadecimal digits.
-pub(super) fn random_suffix() -> String {
+pub fn random_suffix() -> String {
     format!("{:08x}", Uuid::new_v4().as_fields().0)
 }
 

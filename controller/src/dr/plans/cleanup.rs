@@ -1,0 +1,168 @@
+//! Removes what a test has created, and nothing else: VMs by their recorded IDs, networks by their recorded names, and
+//! the volumes that name the test as their source.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::catalog::VolumeState;
+use bellwether_core::command::Change;
+use bellwether_core::dr::{DrChange, Replication, Test};
+use bellwether_core::task::TaskRequest;
+use bellwether_core::{Place, State, TaskKind};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::Subject;
+use super::isolation::ORIGINAL_TAG;
+use crate::api::admin::AdminApi;
+use crate::api::commit;
+use crate::controller::Controller;
+use crate::{dr, files};
+
+const BY_TEST: &str = "a recovery test";
+pub const ORIGINAL_ARRIVES: &str =
+    "the test was ended, because an original is moving to this site and needs its MAC addresses";
+/// A copy's stop or deletion is requested this often, with this wait for its task in between.
+const REQUESTS_MAX: usize = 60;
+const TASK_WAIT_MAX: Duration = Duration::from_secs(1);
+
+pub fn volume_source(test: &str) -> String {
+    format!("recovery test {test}")
+}
+
+/// The originals whose MAC addresses the copies of a test have kept.
+pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
+    let copies = test.vms.iter().filter_map(|id| state.vms.get(id));
+    let with_macs = copies.filter(|vm| vm.spec.nics.iter().any(|nic| nic.mac.is_some()));
+    with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
+}
+
+/// Why a test is to be removed now, if it is.
+pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Option<&'static str> {
+    let is_here = |vm: VmId| state.replication_of(vm).is_some_and(Replication::owns);
+    match test.expires_at {
+        0 if !is_claimed => Some("the test was interrupted"),
+        at if at != 0 && at <= now_ms => Some("the test has expired"),
+        _ => originals_blocked(state, test).into_iter().any(is_here).then_some(ORIGINAL_ARRIVES),
+    }
+}
+
+/// Removes a test. A request that is still working on it fails with `why`.
+pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Status> {
+    let subject = Subject::Test(name.into());
+    let _claim = controller.dr.plans.take_over(&subject, why).await;
+    remove(controller, name).await
+}
+
+/// The caller has the test's claim. After a failure the test stays recorded as expired, so the leader repeats this.
+pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
+    let test = controller.state().dr.tests.get(name).cloned();
+    let Some(test) = test else { return Ok(()) };
+    // This commit also follows whatever a cancelled request has proposed, so the state then shows all that it created.
+    let expired = Test { expires_at: controller.clock.now_ms(), ..test.clone() };
+    dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
+    let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));
+    join_all(deletions).await.into_iter().collect::<Result<(), Status>>()?;
+    let volumes = volumes_of(&controller.state(), name);
+    for path in volumes {
+        unless_in_use(name, files::delete_volume(controller, &path).await)?;
+    }
+    let api = AdminApi::new(Arc::clone(controller));
+    for network in test.networks {
+        let deleted = api.delete_network(v1::NetworkRequest { name: network }).await;
+        unless_in_use(name, deleted.map(drop))?;
+    }
+    dr::change(controller, DrChange::EndTest { name: name.into() }).await.map(drop)
+}
+
+fn volumes_of(state: &State, test: &str) -> Vec<String> {
+    let (source, volumes) = (volume_source(test), state.catalog.volumes.iter());
+    let own = volumes.filter(|(_, it)| it.source == source && it.state != VolumeState::Deleting);
+    own.map(|(path, _)| path.clone()).collect()
+}
+
+/// A disk or network that an operator has given to another VM stays with that VM.
+fn unless_in_use(test: &str, deleted: Result<(), Status>) -> Result<(), Status> {
+    match deleted {
+        Err(status) if status.code() == Code::NotFound => Ok(()),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            tracing::warn!(test, why = status.message(), "a part of a recovery test is kept");
+            Ok(())
+        }
+        deleted => deleted,
+    }
+}
+
+async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Status> {
+    for _ in 0..REQUESTS_MAX {
+        let kind = match controller.state().vms.get(&id).map(|vm| &vm.place) {
+            None => return Ok(()),
+            Some(Place::Runner(_) | Place::Revoked(_)) => TaskKind::Stop,
+            Some(Place::Stopped | Place::Sealed { .. }) => TaskKind::Delete,
+        };
+        let task_of = |state: &State| state.vms.get(&id).and_then(|vm| vm.task);
+        let was_busy = task_of(&controller.state()).is_some();
+        let request = TaskRequest { vm: id, kind, node: None, by: BY_TEST.into() };
+        let begun = commit(controller, Change::BeginTask(request)).await;
+        let is_busy = was_busy || task_of(&controller.state()).is_some();
+        if let Err(status) = begun
+            && !is_busy
+            && status.code() != Code::NotFound
+        {
+            return Err(status);
+        }
+        let idle = dr::until(controller, |state| task_of(state).is_none().then_some(()));
+        timeout(TASK_WAIT_MAX, idle).await.unwrap_or(Ok(()))?;
+    }
+    let name = controller.state().vm_name(id);
+    Err(Status::failed_precondition(format!(
+        "VM {name} is still being stopped or deleted; see `bell task list`"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::catalog::VolumeKind;
+    use bellwether_types::{Mac, NicSpec};
+
+    use super::super::fixtures::{id, vm};
+    use super::super::isolation::bare_copy;
+    use super::*;
+    use crate::api::admin::work::volume;
+
+    #[test]
+    fn a_test_is_over_once_it_is_abandoned_or_has_expired() {
+        let state = State::default();
+        for (expires_at, is_claimed, is_over) in
+            [(0, true, false), (0, false, true), (11, false, false), (10, false, true)]
+        {
+            let test = Test { expires_at, ..Test::default() };
+            assert_eq!(why_over(&state, &test, is_claimed, 10).is_some(), is_over, "{expires_at}");
+        }
+    }
+
+    #[test]
+    fn only_a_copy_with_the_mac_address_of_its_original_blocks_it() {
+        let (mut state, test) = (State::default(), Test { vms: [id(2)].into(), ..Test::default() });
+        let mut copy = bare_copy(&state, &vm(1, "web"), id(2), "t");
+        for (mac, blocked) in [(None, vec![]), (Some(Mac::of(id(1), 0)), vec![id(1)])] {
+            copy.spec.nics = vec![NicSpec { mac, ..NicSpec::on("br0") }];
+            state.vms.insert(copy.id, copy.clone());
+            assert_eq!(originals_blocked(&state, &test), blocked);
+        }
+    }
+
+    #[test]
+    fn volumes_of_other_tests_and_of_operators_are_left_alone() {
+        let mut state = State::default();
+        for (path, source) in
+            [("/a", volume_source("t")), ("/b", volume_source("t2")), ("/c", "VM web-test".into())]
+        {
+            state.catalog.volumes.insert(path.into(), volume(VolumeKind::Disk, "d", "", &source));
+        }
+        assert_eq!(volumes_of(&state, "t"), ["/a"]);
+    }
+}

@@ -1,0 +1,258 @@
+//! A test failover: creates copies of recovery points, and starts them.
+
+use std::collections::BTreeMap;
+
+use bellwether_core::catalog::VolumeKind;
+use bellwether_core::dr::{DrChange, Replication, Test};
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use futures::future::try_join_all;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::isolation::{self, Networks, Port, TestNetwork};
+use super::run::{Recovered, Run, about};
+use super::{Subject, cleanup};
+use crate::api::admin::AdminApi;
+use crate::api::admin::provision::new_id;
+use crate::api::admin::work::{self, NewVolumes};
+use crate::api::refusal;
+use crate::backup::mover::{Job, Output};
+use crate::backup::record::{INITRD, KERNEL};
+use crate::dr::{self, jobs};
+
+/// How many points are copied at once.
+const COPY_JOBS_MAX: usize = 4;
+
+/// What a test is going to create.
+#[derive(Default)]
+struct Draft {
+    networks: Networks,
+    groups: Vec<Group>,
+}
+
+/// The copies that come from one point.
+struct Group {
+    replication: Replication,
+    point: v1::RecoveryPoint,
+    vms: Vec<DraftVm>,
+}
+
+struct DraftVm {
+    id: VmId,
+    source: Recovered,
+    record: v1::BackedUpVm,
+    ports: Vec<Port>,
+}
+
+impl Run<'_> {
+    pub(super) async fn test(&mut self, keep_s: u64, dry_run: bool) -> Result<(), Status> {
+        let (controller, name) = (self.controller, format!("test-{}", work::random_suffix()));
+        let draft = self.draft(&name).await?;
+        if dry_run {
+            return Ok(());
+        }
+        let record = Test {
+            vms: draft.groups.iter().flat_map(|it| &it.vms).map(|vm| vm.id).collect(),
+            networks: draft.networks.all().into_iter().map(|it| it.name.clone()).collect(),
+            expires_at: 0,
+        };
+        let is_new = is_unused(&controller.state(), &name, &record);
+        let claim = controller.dr.plans.claim(&Subject::Test(name.clone())).filter(|_| is_new);
+        let mut claim =
+            claim.ok_or_else(|| Status::aborted(format!("{name} is in use; try again")))?;
+        let result = tokio::select! {
+            result = self.carry_out(&name, &draft, record, keep_s) => result,
+            why = claim.stopped() => Err(Status::aborted(why)),
+        };
+        if result.is_ok() && keep_s > 0 {
+            self.report.test = name;
+            return Ok(());
+        }
+        dr::report(self.progress, "removing the copies", 0, 0);
+        if let Err(status) = cleanup::remove(controller, &name).await {
+            let why = status.message();
+            self.report
+                .notes
+                .push(format!("{name} is not removed yet: {why}; the cluster retries"));
+        }
+        result
+    }
+
+    /// Chooses the points and checks the copies. It changes nothing.
+    async fn draft(&mut self, test: &str) -> Result<Draft, Status> {
+        let replications = Vec::from_iter(self.resolved.replications.values().cloned());
+        if let Some(owned) = replications.iter().find(|it| it.owns() && self.choice.number == 0) {
+            return Err(Status::failed_precondition(format!(
+                "this site owns {}; run the test at site {}, which has its replica",
+                owned.name,
+                self.controller.state().site_name(owned.peer)
+            )));
+        }
+        let points = self.points(&replications).await?;
+        let (state, mut draft) = (self.controller.state(), Draft::default());
+        for (replication, (point, sources)) in replications.into_iter().zip(points) {
+            let mut vms = Vec::new();
+            for source in sources {
+                let (id, original) = (new_id(), &source.vm);
+                state
+                    .check_new_vm(&isolation::bare_copy(&state, original, id, test))
+                    .map_err(refusal)?;
+                let record = v1::BackedUpVm::decode(source.stored.description.as_slice());
+                let record = record.map_err(|error| {
+                    about(&original.spec.name, &Status::failed_precondition(error.to_string()))
+                })?;
+                let ports =
+                    draft.networks.connect(test, replication.peer, original, &record.networks);
+                self.note_point(original.id, &point);
+                self.report.notes.extend(source.notes.iter().cloned());
+                vms.push(DraftVm { id, source, record, ports });
+            }
+            draft.groups.push(Group { replication, point, vms });
+        }
+        Ok(draft)
+    }
+
+    async fn carry_out(
+        &mut self,
+        name: &str,
+        draft: &Draft,
+        test: Test,
+        keep_s: u64,
+    ) -> Result<(), Status> {
+        let controller = self.controller;
+        dr::change(controller, DrChange::SetTest { name: name.into(), test: test.clone() }).await?;
+        let api = AdminApi::new(controller.clone());
+        for network in draft.networks.all() {
+            dr::report(self.progress, format!("creating network {}", network.name), 0, 0);
+            create_network(&api, network).await?;
+        }
+        let (slots, mut jobs) = (Semaphore::new(COPY_JOBS_MAX), Vec::new());
+        for (turn, group) in draft.groups.iter().enumerate() {
+            jobs.push(self.copy_group(&api, name, (turn, group), &slots));
+        }
+        let notes = try_join_all(jobs).await?;
+        self.report.notes.extend(notes.into_iter().flatten());
+        for group in &draft.groups {
+            self.copies.extend(group.vms.iter().map(|vm| (vm.source.vm.id, vm.id)));
+        }
+        for tier in 0..self.resolved.tiers.len() {
+            self.bring_up(tier).await?;
+        }
+        if keep_s > 0 {
+            let test = Test { expires_at: controller.clock.now_ms() + keep_s * 1_000, ..test };
+            dr::change(controller, DrChange::SetTest { name: name.into(), test }).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the volumes and the VMs of one point, and returns notes. Clean-up removes what a failure leaves.
+    async fn copy_group(
+        &self,
+        api: &AdminApi,
+        test: &str,
+        (turn, group): (usize, &Group),
+        slots: &Semaphore,
+    ) -> Result<Vec<String>, Status> {
+        let _slot = slots.acquire().await;
+        let (controller, replication) = (self.controller, &group.replication);
+        let (mut targets, mut written) = (BTreeMap::new(), Vec::new());
+        for vm in &group.vms {
+            let (mut new, mut paths) = (NewVolumes::new(controller), BTreeMap::new());
+            let (stored, original) = (&vm.source.stored, &vm.source.vm);
+            for (index, file) in stored.files.iter().enumerate() {
+                let replica =
+                    replication.vms.get(&original.id).and_then(|it| it.files.get(&file.name));
+                let volume = work::volume(
+                    kind_of(&vm.record, &file.name),
+                    &format!("{}-{test}-{index}", original.spec.name),
+                    replica.map_or("", |it| it.storage.as_str()),
+                    &cleanup::volume_source(test),
+                );
+                let target = new.add(volume, Some(&original.spec)).await?.file;
+                new.finished.insert(target.path.clone(), file.bytes);
+                paths.insert(file.name.clone(), target.path.clone());
+                targets.insert(format!("{}/{}", stored.vm_id, file.name), target);
+            }
+            written.push((vm, new, paths));
+        }
+        let copied = self.copy_point(turn, group, targets).await;
+        copied.map_err(|status| about(&replication.name, &status))?;
+        let (_naming, mut notes) = (controller.dr.plans.naming.lock().await, Vec::new());
+        for (vm, new, paths) in written {
+            let (copy, changes) = self.complete(test, replication, vm, &paths)?;
+            api.commit_provision(copy, &new, None).await?;
+            notes.extend(changes);
+        }
+        Ok(notes)
+    }
+
+    async fn copy_point(
+        &self,
+        turn: usize,
+        group: &Group,
+        targets: BTreeMap<String, v1::FileRef>,
+    ) -> Result<(), Status> {
+        let step = format!("copying the recovery point of {}", group.replication.name);
+        dr::report(self.progress, step.as_str(), 0, 0);
+        let replica = Some(jobs::replica_ref(&self.controller.state(), &group.replication)?);
+        let job = Job::CopyPoint(v1::CopyPointJob { replica, number: group.point.number, targets });
+        let mut mover = jobs::anywhere(self.controller, turn, job).await?;
+        let relay = |output: Output| {
+            if let Output::Progress(done) = output {
+                dr::report(self.progress, step.as_str(), done.bytes, done.total_bytes);
+            }
+        };
+        mover.drain(relay).await.map(drop)
+    }
+
+    /// The copy with its files and NICs, and notes on them.
+    fn complete(
+        &self,
+        test: &str,
+        replication: &Replication,
+        vm: &DraftVm,
+        paths: &BTreeMap<String, String>,
+    ) -> Result<(Vm, Vec<String>), Status> {
+        let original = self.recovered(replication, vm.source.stored.clone(), paths)?.vm;
+        let state = self.controller.state();
+        let mut copy = isolation::bare_copy(&state, &original, vm.id, test);
+        let notes = isolation::add_nics(&state, &mut copy, &original, &vm.ports)?;
+        Ok((copy, notes))
+    }
+}
+
+/// Clean-up goes by these names, so nothing may have them yet.
+fn is_unused(state: &State, name: &str, test: &Test) -> bool {
+    let source = cleanup::volume_source(name);
+    !state.dr.tests.contains_key(name)
+        && test.networks.iter().all(|it| state.network(it).is_err())
+        && state.catalog.volumes.values().all(|it| it.source != source)
+}
+
+fn kind_of(record: &v1::BackedUpVm, file: &str) -> VolumeKind {
+    match record.disks.iter().find(|disk| disk.file == file) {
+        Some(disk) if disk.kind == VolumeKind::Seed.as_str() => VolumeKind::Seed,
+        None if [KERNEL, INITRD].contains(&file) => VolumeKind::Kernel,
+        _ => VolumeKind::Disk,
+    }
+}
+
+/// Uses the guests' own subnet unless a network or a host of this site has it.
+async fn create_network(api: &AdminApi, network: &TestNetwork) -> Result<(), Status> {
+    let request = |subnet: String| v1::CreateNetworkRequest {
+        name: network.name.clone(),
+        kind: "isolated".into(),
+        subnet,
+        ..Default::default()
+    };
+    if let Some(subnet) = network.subnet()
+        && api.create_network(request(subnet)).await.is_ok()
+    {
+        return Ok(());
+    }
+    let created = api.create_network(request(String::new())).await;
+    created.map(drop).map_err(|status| about("cannot create the test's network", &status))
+}

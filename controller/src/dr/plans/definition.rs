@@ -1,0 +1,313 @@
+//! Validates a recovery plan, and finds its VMs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use bellwether_core::State;
+use bellwether_core::catalog::check_name;
+use bellwether_core::dr::{Plan, Replication, ReplicationId};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::network::Cidr;
+use bellwether_types::text::excerpt;
+use prost::Message;
+use tonic::Status;
+
+use super::gate::Gate;
+use crate::api::refusal;
+use crate::backup::schedule;
+
+const TIERS_MAX: usize = 20;
+const VMS_MAX: usize = 500;
+const NETWORKS_MAX: usize = 256;
+
+/// A plan with the VMs that its names mean now.
+#[derive(Default, Debug)]
+pub struct Resolved {
+    pub tiers: Vec<Tier>,
+    /// In the order of the plan.
+    pub members: Vec<Member>,
+    pub replications: BTreeMap<ReplicationId, Replication>,
+}
+
+#[derive(Debug)]
+pub struct Tier {
+    /// Empty in the test of a single replication.
+    pub name: String,
+    pub gate: Gate,
+}
+
+#[derive(Debug)]
+pub struct Member {
+    pub id: VmId,
+    pub name: String,
+    pub replication: ReplicationId,
+    /// An index into the tiers.
+    pub tier: usize,
+}
+
+impl Resolved {
+    /// All VMs of one replication, as one tier.
+    pub fn single(replication: Replication, gate: Gate) -> Self {
+        let members = replication.vms.iter().map(|(id, vm)| Member {
+            id: *id,
+            name: vm.name.clone(),
+            replication: replication.id.clone(),
+            tier: 0,
+        });
+        let (members, tiers) = (members.collect(), vec![Tier { name: String::new(), gate }]);
+        Self { tiers, members, replications: [(replication.id.clone(), replication)].into() }
+    }
+}
+
+pub fn find<'a>(state: &'a State, name: &str) -> Result<&'a Plan, Status> {
+    state.dr.plans.get(name).ok_or_else(|| {
+        let name = excerpt(name);
+        Status::not_found(format!("there is no recovery plan `{name}`; see `bell dr plan list`"))
+    })
+}
+
+pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
+    v1::RecoveryPlan::decode(stored.definition.as_slice()).map_err(|error| {
+        Status::failed_precondition(format!("cannot read a recovery plan: {error}; set it again"))
+    })
+}
+
+pub fn next_drill_ms(stored: &Plan) -> Option<u64> {
+    let plan = decode(stored).ok()?;
+    schedule::next(&plan.drill_schedule, &plan.time_zone, stored.drilled_at)
+}
+
+/// The plan as it is stored. A tier without a name is named after its position.
+pub fn normalized(mut plan: v1::RecoveryPlan) -> v1::RecoveryPlan {
+    for (index, tier) in plan.tiers.iter_mut().enumerate().filter(|(_, it)| it.name.is_empty()) {
+        tier.name = (index + 1).to_string();
+    }
+    v1::RecoveryPlan { next_drill_ms: 0, ..plan }
+}
+
+pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Status> {
+    let zone = schedule::time_zone(&plan.time_zone)?;
+    match plan.drill_schedule.as_str() {
+        "" => Ok(()),
+        drills => schedule::check(drills, &zone, now_ms),
+    }
+}
+
+/// Checks all of a plan but its schedule. Each run repeats this, because replications and networks change.
+pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Status> {
+    check_name("recovery plan", &plan.name).map_err(refusal)?;
+    check_size(plan)?;
+    let mut resolved = Resolved::default();
+    for (index, tier) in plan.tiers.iter().enumerate() {
+        check_name("tier", &tier.name).map_err(refusal)?;
+        if resolved.tiers.iter().any(|it| it.name == tier.name) {
+            return invalid(format!("two tiers are named {}; rename one", tier.name));
+        }
+        if tier.vms.is_empty() {
+            return invalid(format!("tier {} has no VMs; add some, or remove it", tier.name));
+        }
+        let gate = Gate::parse(&tier.gate, tier.gate_timeout_s)?;
+        resolved.tiers.push(Tier { name: tier.name.clone(), gate });
+        for given in &tier.vms {
+            let (replication, id, name) = find_vm(state, given)?;
+            if resolved.members.iter().any(|it| it.id == id) {
+                return invalid(format!("VM {name} is in the plan twice; list it in one tier"));
+            }
+            let key = replication.id.clone();
+            resolved.replications.entry(key.clone()).or_insert_with(|| replication.clone());
+            resolved.members.push(Member { id, name, replication: key, tier: index });
+        }
+    }
+    check_groups(&resolved)?;
+    for (theirs, ours) in &plan.networks {
+        check_name("network", theirs).map_err(refusal)?;
+        check_name("network", ours).map_err(refusal)?;
+        state.network(ours).map_err(refusal)?;
+    }
+    check_addresses(state, plan, &resolved.members)?;
+    Ok(resolved)
+}
+
+fn invalid<T>(text: String) -> Result<T, Status> {
+    Err(Status::invalid_argument(text))
+}
+
+fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Status> {
+    if plan.tiers.is_empty() {
+        return invalid("the plan has no tiers; give at least one, with its VMs".into());
+    }
+    let vms: usize = plan.tiers.iter().map(|tier| tier.vms.len()).sum();
+    let counts = [
+        ("tiers", plan.tiers.len(), TIERS_MAX),
+        ("VMs", vms, VMS_MAX),
+        ("network mappings", plan.networks.len(), NETWORKS_MAX),
+    ];
+    match counts.into_iter().find(|(_, count, limit)| count > limit) {
+        Some((what, count, limit)) => {
+            invalid(format!("the plan has {count} {what}, but the limit is {limit}; split it"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// A replicated VM by its ID, its name, or `SITE/NAME`.
+fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId, String), Status> {
+    let (site, name) = given.split_once('/').map_or((None, given), |(site, vm)| (Some(site), vm));
+    let (as_id, mut found) = (name.parse::<VmId>().ok(), Vec::new());
+    for replication in state.dr.replications.values() {
+        for (id, vm) in &replication.vms {
+            if (vm.name == name || as_id == Some(*id))
+                && site.is_none_or(|site| state.site_name(replication.peer) == site)
+            {
+                found.push((replication, *id, vm.name.clone()));
+            }
+        }
+    }
+    let given = excerpt(given);
+    if found.len() > 1 {
+        return invalid(format!("several replicated VMs are named `{given}`; write SITE/NAME"));
+    }
+    found.pop().ok_or_else(|| {
+        Status::not_found(format!(
+            "there is no replicated VM `{given}`; list the VMs, not their groups, as `bell replication status` \
+             shows them"
+        ))
+    })
+}
+
+/// A group changes its site as a whole, so a VM that the plan omits would be moved and then never started.
+fn check_groups(resolved: &Resolved) -> Result<(), Status> {
+    let listed = BTreeSet::from_iter(resolved.members.iter().map(|it| it.id));
+    for group in resolved.replications.values() {
+        if let Some((_, vm)) = group.vms.iter().find(|(id, _)| !listed.contains(*id)) {
+            return invalid(format!(
+                "the plan has only a part of consistency group {}; add VM {} to one of its tiers",
+                group.name, vm.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_addresses(
+    state: &State,
+    plan: &v1::RecoveryPlan,
+    members: &[Member],
+) -> Result<(), Status> {
+    let mut users = BTreeMap::new();
+    for (vm, text) in &plan.addresses {
+        if members.iter().filter(|it| it.name == *vm).count() != 1 {
+            return invalid(format!(
+                "`{}` has an address, but is not the name of exactly one VM of the plan; give the name without \
+                 its site",
+                excerpt(vm)
+            ));
+        }
+        let address = text.parse::<Cidr>().map(Cidr::address);
+        let address = address.map_err(|why| Status::invalid_argument(format!("VM {vm}: {why}")))?;
+        if let IpAddr::V4(address) = address
+            && let Some(network) = reserving(state, address)
+        {
+            return invalid(format!(
+                "VM {vm}: {address} is not in the range for VMs of network {network}; see `bell network show \
+                 {network}`"
+            ));
+        }
+        if let Some(other) = users.insert(address, vm) {
+            return invalid(format!("VMs {other} and {vm} both have {address}; change one"));
+        }
+    }
+    Ok(())
+}
+
+/// The network that keeps this address from VMs. One in no subnet may be meant for a `bridge` network.
+fn reserving(state: &State, address: Ipv4Addr) -> Option<&String> {
+    state.catalog.networks.iter().find_map(|(name, network)| {
+        let overlay = network.overlay.as_ref()?;
+        let (base, top) = overlay.subnet.ipv4_bounds()?;
+        let is_for_vms = (overlay.first..=overlay.last).contains(&address);
+        ((base..=top).contains(&address) && !is_for_vms).then_some(name)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{add_network, add_replica, id};
+    use super::*;
+
+    fn state() -> State {
+        let mut state = State::default();
+        add_replica(&mut state, "shop", &[(1, "db"), (2, "app")]);
+        add_replica(&mut state, "web", &[(3, "web")]);
+        add_network(&mut state, "lan", "10.1.0.0/24");
+        state
+    }
+
+    fn plan(tiers: &[&str]) -> v1::RecoveryPlan {
+        let tier = |vms: &&str| v1::RecoveryTier {
+            vms: vms.split_whitespace().map(String::from).collect(),
+            ..Default::default()
+        };
+        let tiers = tiers.iter().map(tier).collect();
+        normalized(v1::RecoveryPlan { name: "all".into(), tiers, ..Default::default() })
+    }
+
+    fn assert_refused(state: &State, plan: &v1::RecoveryPlan, expected: &str) {
+        let status = resolve(state, plan).unwrap_err();
+        assert!(status.message().contains(expected), "{status}");
+    }
+
+    #[test]
+    fn a_group_may_span_tiers_and_is_recovered_once() {
+        let resolved = resolve(&state(), &plan(&["db", "app web"])).unwrap();
+        let members = Vec::from_iter(resolved.members.iter().map(|it| (it.id, it.tier)));
+        assert_eq!(members, [(id(1), 0), (id(2), 1), (id(3), 1)]);
+        assert_eq!((resolved.replications.len(), resolved.tiers[1].name.as_str()), (2, "2"));
+    }
+
+    #[test]
+    fn mistakes_in_the_tiers_are_named() {
+        let mut state = state();
+        assert_refused(&state, &plan(&[]), "no tiers");
+        assert_refused(&state, &plan(&["web", ""]), "tier 2 has no VMs");
+        assert_refused(&state, &plan(&["wbe"]), "no replicated VM `wbe`");
+        assert_refused(&state, &plan(&["elsewhere/web"]), "no replicated VM");
+        assert_refused(&state, &plan(&["web", &id(3).to_string()]), "web is in the plan twice");
+        assert_refused(&state, &plan(&["db"]), "add VM app");
+        assert_refused(&state, &plan(&["web"; 21]), "21 tiers");
+        assert_refused(&state, &plan(&[&"web ".repeat(501)]), "501 VMs");
+        add_replica(&mut state, "other", &[(4, "web")]);
+        assert_refused(&state, &plan(&["web"]), "SITE/NAME");
+    }
+
+    #[test]
+    fn addresses_and_networks_must_be_usable_at_this_site() {
+        let (state, mut plan) = (state(), plan(&["db app"]));
+        plan.networks.insert("prod".into(), "lan".into());
+        plan.addresses.insert("db".into(), "10.1.0.5".into());
+        assert!(resolve(&state, &plan).is_ok());
+        for (vm, address, expected) in [
+            ("web", "10.1.0.6", "exactly one VM"),
+            ("app", "10.1.0", "not an IP address"),
+            ("app", "10.1.0.1", "not in the range"),
+            ("app", "10.1.0.5/24", "both have"),
+        ] {
+            let mut plan = plan.clone();
+            plan.addresses.insert(vm.into(), address.into());
+            assert_refused(&state, &plan, expected);
+        }
+        plan.networks.insert("prod".into(), "wan".into());
+        assert_refused(&state, &plan, "no network `wan`");
+    }
+
+    #[test]
+    fn the_next_drill_follows_the_last() {
+        let stored = |drills: &str| {
+            let plan = v1::RecoveryPlan { drill_schedule: drills.into(), ..Default::default() };
+            Plan { definition: plan.encode_to_vec(), drilled_at: 3_600_500 }
+        };
+        assert_eq!(next_drill_ms(&stored("@hourly")), Some(7_200_000));
+        assert_eq!(next_drill_ms(&stored("")), None);
+    }
+}

@@ -1,0 +1,56 @@
+//! States for the unit tests.
+
+use bellwether_core::dr::{ReplicaVm, Replication, Role, Settings};
+use bellwether_core::network::{Network, Overlay};
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{ClusterId, VmId, VmRules};
+use uuid::Uuid;
+
+pub fn id(number: u128) -> VmId {
+    VmId::from_uuid(Uuid::from_u128((number << 64) | number))
+}
+
+pub fn vm(number: u128, name: &str) -> Vm {
+    let (name, kernel) = (name.into(), "/k".into());
+    let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+    Vm::new(id(number), spec.try_into().unwrap(), VmRules::default(), 0)
+}
+
+/// Adds a replica whose ID is its name.
+pub fn add_replica(state: &mut State, name: &str, vms: &[(u128, &str)]) {
+    let member = |(number, name): &(u128, &str)| {
+        (id(*number), ReplicaVm { name: (*name).into(), ..Default::default() })
+    };
+    let replication = Replication {
+        id: name.into(),
+        name: name.into(),
+        peer: ClusterId::from_uuid(Uuid::from_u128(1)),
+        is_home: false,
+        generation: 1,
+        role: Role::Replica,
+        vms: vms.iter().map(member).collect(),
+        settings: Settings::default(),
+        automatic: None,
+        is_paused: false,
+        is_announced: true,
+        seed_repository: String::new(),
+        is_unconfirmed: false,
+        is_rpo_missed: false,
+        attempt: 0,
+        to_resume: Default::default(),
+        prepared: None,
+        refused: None,
+        arrival_plan: Vec::new(),
+        by_attempt: 0,
+        base_tokens: Default::default(),
+    };
+    state.dr.replications.insert(name.into(), replication);
+}
+
+/// Adds an isolated network whose bridge has its name.
+pub fn add_network(state: &mut State, name: &str, subnet: &str) {
+    let overlay = Some(Overlay::new(false, subnet.parse().unwrap(), None, 1_450).unwrap());
+    let network = Network { bridge: name.into(), vlan: 0, overlay, firewall: Vec::new() };
+    state.catalog.networks.insert(name.into(), network);
+}

@@ -1,0 +1,178 @@
+//! Test failovers, recovery plans and drills.
+//!
+//! A request records its test or report before it changes anything else, and has a [`Claim`] while it works. A record
+//! that is unfinished and unclaimed was left by a client that went away, or by an earlier leader. [`keep`] ends those.
+
+mod cleanup;
+mod copies;
+pub mod definition;
+#[cfg(test)]
+mod fixtures;
+mod gate;
+mod isolation;
+mod moves;
+mod reports;
+mod run;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_proto::v1;
+pub use cleanup::end_test;
+pub use reports::view as report_view;
+pub use run::{Mode, run, test_one};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::Progress;
+use crate::controller::Controller;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// After a test could not be removed, or a drill could not begin.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Subject {
+    Plan(String),
+    Test(String),
+}
+
+/// With each claim, the reason for which its holder is asked to stop.
+type Claims = BTreeMap<Subject, watch::Sender<Option<String>>>;
+
+/// The plans and tests that this leader is working on.
+#[derive(Default)]
+pub struct Runs {
+    claims: Mutex<Claims>,
+    /// Held while a run begins, and while the remains of runs are cleared.
+    beginning: tokio::sync::Mutex<()>,
+    /// Held from the choice of a copy's name and addresses to its commit.
+    naming: tokio::sync::Mutex<()>,
+}
+
+/// The sole right to work on a plan or a test, until it is dropped.
+struct Claim<'a> {
+    runs: &'a Runs,
+    subject: Subject,
+    stop: watch::Receiver<Option<String>>,
+}
+
+impl Runs {
+    /// To find abandoned records, read the state while holding this: work may begin or end between two reads.
+    fn claims(&self) -> MutexGuard<'_, Claims> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn claim(&self, subject: &Subject) -> Option<Claim<'_>> {
+        let mut claims = self.claims();
+        if claims.contains_key(subject) {
+            return None;
+        }
+        let (sender, stop) = watch::channel(None);
+        claims.insert(subject.clone(), sender);
+        Some(Claim { runs: self, subject: subject.clone(), stop })
+    }
+
+    /// Asks the holder of a claim to stop, and takes the claim once it has.
+    async fn take_over(&self, subject: &Subject, why: &str) -> Claim<'_> {
+        loop {
+            if let Some(claim) = self.claim(subject) {
+                return claim;
+            }
+            let holder = self.claims().get(subject).cloned();
+            if let Some(holder) = holder {
+                holder.send_replace(Some(why.to_owned()));
+                holder.closed().await;
+            }
+        }
+    }
+}
+
+impl Claim<'_> {
+    /// Waits until the holder is asked to stop, and returns the reason.
+    async fn stopped(&mut self) -> String {
+        let why = self.stop.wait_for(Option::is_some).await;
+        why.ok().and_then(|why| (*why).clone()).unwrap_or_default()
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.runs.claims().remove(&self.subject);
+    }
+}
+
+/// Removes the tests that are over, closes interrupted runs, and begins drills. Runs while this controller leads.
+pub async fn keep(controller: Arc<Controller>) {
+    let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Subject, AbortHandle>::new());
+    loop {
+        while tasks.try_join_next().is_some() {}
+        under_way.retain(|_, task| !task.is_finished());
+        for (subject, why) in due(&controller) {
+            under_way
+                .entry(subject.clone())
+                .or_insert_with(|| tasks.spawn(attend(Arc::clone(&controller), subject, why)));
+        }
+        let is_tidy = reports::tidy(&controller).await;
+        sleep(if is_tidy { INTERVAL } else { RETRY_DELAY }).await;
+    }
+}
+
+/// The tests to remove and the plans to drill, each with the reason.
+fn due(controller: &Controller) -> Vec<(Subject, &'static str)> {
+    let claims = controller.dr.plans.claims();
+    let (state, now) = (controller.state(), controller.clock.now_ms());
+    let mut due = Vec::new();
+    for (name, test) in &state.dr.tests {
+        let subject = Subject::Test(name.clone());
+        let why = cleanup::why_over(&state, test, claims.contains_key(&subject), now);
+        due.extend(why.map(|why| (subject, why)));
+    }
+    for (name, plan) in &state.dr.plans {
+        let subject = Subject::Plan(name.clone());
+        let is_time = definition::next_drill_ms(plan).is_some_and(|at| at <= now);
+        if is_time && !claims.contains_key(&subject) {
+            due.push((subject, "a drill"));
+        }
+    }
+    due
+}
+
+async fn attend(controller: Arc<Controller>, subject: Subject, why: &'static str) {
+    let result = match &subject {
+        Subject::Test(name) => end_test(&controller, name, why).await,
+        Subject::Plan(name) => {
+            let request = v1::RunRecoveryPlanRequest { name: name.clone(), ..Default::default() };
+            run(&controller, Mode::Drill, &request, why, &Progress::default()).await.map(drop)
+        }
+    };
+    if let Err(status) = result {
+        tracing::warn!(?subject, error = status.message(), "cannot remove a test or begin a drill");
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_claim_passes_on_only_after_its_holder_has_stopped() {
+        let (runs, subject) = (Runs::default(), Subject::Test("t".into()));
+        let mut first = runs.claim(&subject).unwrap();
+        assert!(runs.claim(&subject).is_none());
+        assert!(runs.claim(&Subject::Plan("t".into())).is_some());
+        let holder = async move {
+            let why = first.stopped().await;
+            drop(first);
+            why
+        };
+        let (why, second) = tokio::join!(holder, runs.take_over(&subject, "it has expired"));
+        assert_eq!(why, "it has expired");
+        assert!(runs.claim(&subject).is_none());
+        drop(second);
+        assert!(runs.claim(&subject).is_some());
+    }
+}

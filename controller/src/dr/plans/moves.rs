@@ -1,0 +1,248 @@
+//! Runs a plan as a failover or a switchover. Both skip what this site already owns, so a run can be repeated.
+
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use futures::future::join_all;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::run::{MOVERS_MAX, Mode, Run, about};
+use super::{Subject, cleanup, reports};
+use crate::api::refusal;
+use crate::dr::{self, Progress, incoming, link};
+
+/// How long a run waits for an arrival that an earlier one began.
+const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
+
+type Moved = Result<v1::RecoveryReport, Status>;
+
+impl Run<'_> {
+    pub(super) async fn fail_over(&mut self, dry_run: bool) -> Result<(), Status> {
+        let away = self.check().await?;
+        if dry_run {
+            self.warn_of_losses(&away);
+            return Ok(());
+        }
+        self.prepare(&away).await?;
+        dr::report(self.progress, "failing over", 0, 0);
+        let slots = Semaphore::new(MOVERS_MAX);
+        let moves = Vec::from_iter(away.iter().map(|it| self.fail_one(it, &slots)));
+        let results = join_all(moves).await;
+        self.note_moves(&away, results)?;
+        for tier in 0..self.resolved.tiers.len() {
+            self.await_arrivals(tier).await?;
+            self.bring_up(tier).await?;
+        }
+        Ok(())
+    }
+
+    /// The dry run of a single failover would ignore the plan's networks, so the losses come from [`Self::check`].
+    fn warn_of_losses(&mut self, away: &[Replication]) {
+        let mut notes = Vec::new();
+        for replication in away {
+            let site = self.controller.state().site_name(replication.peer);
+            if link::contact(self.controller, replication.peer).reachable {
+                notes.push(format!("site {site} answers now, so a switchover would lose nothing"));
+            }
+            if replication.automatic.is_none() {
+                notes.push(format!("site {site} may keep running the VMs until the link returns"));
+            }
+        }
+        if self.is_point_chosen() {
+            notes.push("recovery points that are newer than the chosen ones are discarded".into());
+        }
+        self.add_notes(notes);
+    }
+
+    fn is_point_chosen(&self) -> bool {
+        self.choice.at_ms != 0 || self.choice.frozen
+    }
+
+    fn add_notes(&mut self, notes: Vec<String>) {
+        for note in notes {
+            if !self.report.notes.contains(&note) {
+                self.report.notes.push(note);
+            }
+        }
+    }
+
+    async fn fail_one(&self, replication: &Replication, slots: &Semaphore) -> Moved {
+        let (_slot, point) = (slots.acquire().await, Some(self.choice_for(replication)));
+        let request = v1::FailoverRequest { point, dry_run: false, no_start: true };
+        let current = dr::find(self.controller, &replication.id)?;
+        incoming::failover(self.controller, &current, &request, self.by, &Progress::default()).await
+    }
+
+    /// A consistency group switches over with the first tier that has one of its VMs.
+    pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Status> {
+        let mut away = self.check().await?;
+        if dry_run {
+            return Ok(());
+        }
+        self.prepare(&away).await?;
+        for tier in 0..self.resolved.tiers.len() {
+            let (now, later): (Vec<_>, Vec<_>) =
+                away.into_iter().partition(|it| self.is_in(tier, it));
+            away = later;
+            let moves = Vec::from_iter(now.iter().map(|it| self.switch_one(it, cold)));
+            let results = join_all(moves).await;
+            self.note_moves(&now, results)?;
+            self.await_arrivals(tier).await?;
+            self.bring_up(tier).await?;
+        }
+        Ok(())
+    }
+
+    async fn switch_one(&self, replication: &Replication, cold: bool) -> Moved {
+        let current = dr::find(self.controller, &replication.id)?;
+        incoming::switchover_here(self.controller, &current, cold, self.progress).await
+    }
+
+    fn is_in(&self, tier: usize, replication: &Replication) -> bool {
+        self.resolved.members.iter().any(|it| it.tier == tier && it.replication == replication.id)
+    }
+
+    /// Finds what can be known to fail before anything moves. Returns the replications that have to move.
+    async fn check(&mut self) -> Result<Vec<Replication>, Status> {
+        let mut away = Vec::new();
+        for replication in self.resolved.replications.values() {
+            if replication.owns() {
+                self.report.notes.push(format!("this site already owns {}", replication.name));
+            } else {
+                self.check_movable(replication)?;
+                away.push(replication.clone());
+            }
+        }
+        // A site that has surrendered still has its own disks, and needs no point.
+        let replicas = Vec::from_iter(away.iter().filter(|it| it.role == Role::Replica).cloned());
+        let points = self.points(&replicas).await?;
+        let state = self.controller.state();
+        for (point, vms) in points {
+            for recovered in vms {
+                if !state.vms.contains_key(&recovered.vm.id) {
+                    state.check_new_vm(&recovered.vm).map_err(refusal)?;
+                }
+                if self.mode == Mode::Failover {
+                    self.note_point(recovered.vm.id, &point);
+                }
+                self.add_notes(recovered.notes);
+            }
+        }
+        Ok(away)
+    }
+
+    fn check_movable(&self, replication: &Replication) -> Result<(), Status> {
+        let runs = &self.controller.dr.plans;
+        let is_running = |plan: &String| runs.claims().contains_key(&Subject::Plan(plan.clone()));
+        let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
+        let contact = link::contact(self.controller, replication.peer);
+        // A new leader has not asked yet, and knows of no problem.
+        let is_cut_off = !contact.reachable && !contact.problem.is_empty();
+        let problem = match (&replication.role, other.filter(is_running)) {
+            (_, Some(other)) => format!("recovery plan {other} is moving it; wait for its end"),
+            (Role::Replica, _) if self.mode == Mode::Switchover && is_cut_off => format!(
+                "site {} does not answer; restore the link, or run the plan as a failover",
+                self.controller.state().site_name(replication.peer)
+            ),
+            (Role::Replica, _) => return Ok(()),
+            (Role::Surrendered { .. }, _) if self.is_point_chosen() => {
+                "it is switching over, and has no recovery points here; choose no point".into()
+            }
+            (Role::Surrendered { .. }, _) if self.mode == Mode::Failover => return Ok(()),
+            _ => "it is leaving this site or being removed; see `bell replication status`".into(),
+        };
+        Err(about(&replication.name, &Status::failed_precondition(problem)))
+    }
+
+    /// Ends the tests that have the MAC addresses of these VMs, and records the plan's networks and addresses.
+    async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
+        let tests = blocking_tests(&self.controller.state(), away);
+        for test in tests {
+            dr::report(self.progress, format!("removing {test}"), 0, 0);
+            // A recovery matters more than a copy that cannot be removed now.
+            let ended = cleanup::end_test(self.controller, &test, cleanup::ORIGINAL_ARRIVES).await;
+            self.report.notes.push(match ended {
+                Ok(()) => format!("{test} was removed, because it had the VMs' MAC addresses"),
+                Err(status) => {
+                    format!("{test} still has the VMs' MAC addresses: {}", status.message())
+                }
+            });
+        }
+        let mut commits = Vec::new();
+        for replication in away.iter().filter(|it| it.role == Role::Replica) {
+            let plan = self.plan.as_ref().map(|plan| part_for(plan, replication).encode_to_vec());
+            let (id, plan) = (replication.id.clone(), plan.unwrap_or_default());
+            commits.push(dr::change(self.controller, DrChange::SetArrivalPlan { id, plan }));
+        }
+        join_all(commits).await.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    /// Enters the results into the report, and returns the first failure.
+    fn note_moves(&mut self, moved: &[Replication], results: Vec<Moved>) -> Result<(), Status> {
+        let mut outcome = Ok(());
+        for (replication, result) in moved.iter().zip(results) {
+            let entries = self.resolved.members.iter().zip(&mut self.report.vms);
+            let entries = entries.filter(|(it, _)| it.replication == replication.id).map(|it| it.1);
+            match result {
+                Ok(report) => {
+                    for entry in entries {
+                        if let Some(vm) = report.vms.iter().find(|it| it.vm == entry.vm) {
+                            (entry.rpo_ms, entry.downtime_ms) = (vm.rpo_ms, vm.downtime_ms);
+                            entry.point.clone_from(&vm.point);
+                        }
+                    }
+                    self.add_notes(report.notes);
+                }
+                Err(status) => {
+                    entries.for_each(|entry| entry.error = status.message().to_owned());
+                    outcome = outcome.and(Err(about(&replication.name, &status)));
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Waits until the VMs of a tier exist at this site.
+    async fn await_arrivals(&self, tier: usize) -> Result<(), Status> {
+        for member in &self.resolved.members {
+            if member.tier != tier {
+                continue;
+            }
+            let arrived = dr::until(self.controller, |state| {
+                let role = state.dr.replications.get(&member.replication).map(|it| &it.role);
+                (!matches!(role, Some(Role::Arriving { .. }))).then_some(())
+            });
+            timeout(ARRIVAL_WAIT_MAX, arrived).await.map_err(|_| {
+                let why = self.controller.dr.problems.of(&member.replication);
+                Status::failed_precondition(format!(
+                    "VM {} has not arrived yet: {}; run the plan again once it has",
+                    member.name,
+                    why.as_deref().unwrap_or("its disks are being prepared")
+                ))
+            })??;
+        }
+        Ok(())
+    }
+}
+
+fn blocking_tests(state: &State, away: &[Replication]) -> Vec<String> {
+    let moves = |vm: VmId| away.iter().any(|it| it.vms.contains_key(&vm));
+    let tests = state.dr.tests.iter();
+    let blocking =
+        tests.filter(|(_, it)| cleanup::originals_blocked(state, it).into_iter().any(moves));
+    blocking.map(|(name, _)| name.clone()).collect()
+}
+
+/// What an arrival needs of a plan. Each replication stores it, so it omits the other VMs.
+fn part_for(plan: &v1::RecoveryPlan, replication: &Replication) -> v1::RecoveryPlan {
+    let mut addresses = plan.addresses.clone();
+    addresses.retain(|name, _| replication.vms.values().any(|vm| vm.name == *name));
+    let (name, networks) = (plan.name.clone(), plan.networks.clone());
+    v1::RecoveryPlan { name, networks, addresses, ..Default::default() }
+}

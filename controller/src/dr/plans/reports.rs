@@ -1,0 +1,151 @@
+//! Records the reports of plans, and clears what an interrupted or failed run has left.
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Replication, Report};
+use bellwether_proto::v1;
+use bellwether_types::text::shorten;
+use prost::Message;
+use tonic::Status;
+
+use super::{Claim, Claims, Mode, Subject};
+use crate::controller::Controller;
+use crate::dr;
+
+/// These keep a report small enough for the replicated state.
+const TEXT_CHARS_MAX: usize = 400;
+const NOTES_MAX: usize = 50;
+
+pub fn view(stored: &Report) -> v1::RecoveryReport {
+    let report = v1::RecoveryReport::decode(stored.report.as_slice()).unwrap_or_default();
+    v1::RecoveryReport { number: stored.number, plan: stored.plan.clone(), ..report }
+}
+
+/// Claims the plan, and records the report under the next number.
+pub(super) async fn open<'a>(
+    controller: &'a Controller,
+    report: &mut v1::RecoveryReport,
+) -> Result<Claim<'a>, Status> {
+    let _beginning = controller.dr.plans.beginning.lock().await;
+    // Once the plan is claimed, the remains of its last run would count as those of this one.
+    clear_remains(controller).await;
+    let claim =
+        controller.dr.plans.claim(&Subject::Plan(report.plan.clone())).ok_or_else(|| {
+            let text =
+                format!("recovery plan {} is already running; wait for its end", report.plan);
+            Status::failed_precondition(text)
+        })?;
+    report.number = controller.state().dr.reports.iter().map(|it| it.number).max().unwrap_or(0) + 1;
+    dr::change(controller, record(report)).await?;
+    Ok(claim)
+}
+
+/// The command that stores a report.
+pub fn record(report: &v1::RecoveryReport) -> DrChange {
+    let mut report = report.clone();
+    if report.notes.len() > NOTES_MAX {
+        let omitted = report.notes.split_off(NOTES_MAX).len();
+        report.notes.push(format!("{omitted} more notes were not kept"));
+    }
+    let errors = report.vms.iter_mut().map(|vm| &mut vm.error).chain([&mut report.error]);
+    for text in errors.chain(&mut report.notes).filter(|it| it.len() > TEXT_CHARS_MAX) {
+        *text = shorten(text, TEXT_CHARS_MAX);
+    }
+    DrChange::Report {
+        number: report.number,
+        plan: report.plan.clone(),
+        is_drill: report.mode == Mode::Drill.as_str(),
+        has_ended: report.ended_ms != 0,
+        error: report.error.clone(),
+        report: report.encode_to_vec(),
+    }
+}
+
+/// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
+pub async fn tidy(controller: &Controller) -> bool {
+    let _beginning = controller.dr.plans.beginning.lock().await;
+    clear_remains(controller).await
+}
+
+async fn clear_remains(controller: &Controller) -> bool {
+    let changes = {
+        let claims = controller.dr.plans.claims();
+        remains(&controller.state(), &claims, controller.clock.now_ms())
+    };
+    let mut is_tidy = true;
+    for change in changes {
+        if let Err(status) = dr::change(controller, change).await {
+            tracing::warn!(error = status.message(), "cannot clean up after a recovery plan");
+            is_tidy = false;
+        }
+    }
+    is_tidy
+}
+
+/// The name of the plan whose networks and addresses apply to the next arrival.
+pub fn arrival_plan(replication: &Replication) -> Option<String> {
+    let encoded = Some(replication.arrival_plan.as_slice()).filter(|it| !it.is_empty())?;
+    Some(v1::RecoveryPlan::decode(encoded).unwrap_or_default().name)
+}
+
+fn remains(state: &State, claims: &Claims, now_ms: u64) -> Vec<DrChange> {
+    let is_idle = |plan: &str| !claims.contains_key(&Subject::Plan(plan.into()));
+    let open = state.dr.reports.iter().filter(|it| !it.has_ended && is_idle(&it.plan));
+    let mut changes = Vec::from_iter(open.map(|stored| {
+        let error = "the run was interrupted, because its client went away or the leader changed; run the plan again";
+        record(&v1::RecoveryReport { ended_ms: now_ms, error: error.into(), ..view(stored) })
+    }));
+    for replication in state.dr.replications.values() {
+        // An arrival that is under way continues without the run, and still needs the plan.
+        let is_unused = !replication.owns() && replication.prepared.is_none();
+        if is_unused && arrival_plan(replication).is_some_and(|plan| is_idle(&plan)) {
+            changes.push(DrChange::SetArrivalPlan { id: replication.id.clone(), plan: Vec::new() });
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::dr::Role;
+
+    use super::super::Runs;
+    use super::super::fixtures::add_replica;
+    use super::*;
+
+    #[test]
+    fn only_what_no_run_or_arrival_needs_is_cleared() {
+        let (mut state, runs) = (State::default(), Runs::default());
+        for (number, has_ended) in [(1, true), (2, false)] {
+            let report = Report { number, plan: "all".into(), has_ended, report: Vec::new() };
+            state.dr.reports.push_back(report);
+        }
+        let (installed, plan) =
+            (Default::default(), v1::RecoveryPlan { name: "all".into(), ..Default::default() });
+        let arriving = Role::Arriving { number: 0, point: None, start: false, installed };
+        for (number, name, role) in [(1, "db", arriving), (2, "web", Role::Replica)] {
+            add_replica(&mut state, name, &[(number, name)]);
+            let replication = state.dr.replications.get_mut(name).unwrap();
+            (replication.role, replication.arrival_plan) = (role, plan.encode_to_vec());
+        }
+        let claim = runs.claim(&Subject::Plan("all".into()));
+        assert!(remains(&state, &runs.claims(), 9).is_empty());
+        drop(claim);
+        let changes = remains(&state, &runs.claims(), 9);
+        let DrChange::Report { number: 2, has_ended: true, error, .. } = &changes[0] else {
+            panic!("{changes:?}");
+        };
+        assert!(error.contains("interrupted"), "{error}");
+        assert_eq!(changes[1..], [DrChange::SetArrivalPlan { id: "web".into(), plan: Vec::new() }]);
+    }
+
+    #[test]
+    fn a_stored_report_is_bounded() {
+        let long = "x".repeat(10_000);
+        let (error, notes) = (long.clone(), vec![long; 1_000]);
+        let change = record(&v1::RecoveryReport { error, notes, ..Default::default() });
+        let DrChange::Report { report, has_ended: false, .. } = change else {
+            panic!("it is open")
+        };
+        assert!(report.len() < 32 << 10, "{}", report.len());
+    }
+}

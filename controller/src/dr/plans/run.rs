@@ -1,0 +1,327 @@
+//! One run of a plan or a test: what its modes share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::dr::Replication;
+use bellwether_core::{Desired, Vm};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::text::excerpt;
+use futures::future::{join_all, try_join_all};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::definition::{self, Resolved};
+use super::gate::{self, Gate};
+use super::reports;
+use crate::api::admin::provision::placeholder;
+use crate::controller::Controller;
+use crate::dr::{self, Progress, incoming};
+
+const KEEP_S_MAX: u64 = 30 * 86_400;
+/// How many replications may each occupy a data mover at once.
+pub const MOVERS_MAX: usize = 32;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mode {
+    Switchover,
+    Failover,
+    Test,
+    Drill,
+}
+
+impl Mode {
+    /// The mode of a request. Options that it would ignore are refused.
+    pub fn of(request: &v1::RunRecoveryPlanRequest) -> Result<Self, Status> {
+        let modes = [Self::Switchover, Self::Failover, Self::Test];
+        let mode = modes.into_iter().find(|it| it.as_str() == request.mode).ok_or_else(|| {
+            let given = excerpt(&request.mode);
+            Status::invalid_argument(format!("`{given}` is not switchover, failover or test"))
+        })?;
+        check_keep(request.keep_s)?;
+        let problem = if request.cold && mode != Self::Switchover {
+            "only a switchover can be cold"
+        } else if request.keep_s != 0 && mode != Self::Test {
+            "only a test has copies to keep"
+        } else if (request.at_ms != 0 || request.frozen) && mode == Self::Switchover {
+            "a switchover uses no recovery point; fail over to return to an earlier one"
+        } else {
+            return Ok(mode);
+        };
+        Err(Status::invalid_argument(problem))
+    }
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Switchover => "switchover",
+            Self::Failover => "failover",
+            Self::Test => "test",
+            Self::Drill => "drill",
+        }
+    }
+}
+
+fn check_keep(keep_s: u64) -> Result<(), Status> {
+    match keep_s <= KEEP_S_MAX {
+        true => Ok(()),
+        false => Err(Status::invalid_argument("a test can be kept for at most 30 days")),
+    }
+}
+
+/// Puts a subject before an error.
+pub fn about(subject: &str, status: &Status) -> Status {
+    Status::new(status.code(), format!("{subject}: {}", status.message()))
+}
+
+pub struct Run<'a> {
+    pub controller: &'a Arc<Controller>,
+    pub progress: &'a Progress,
+    pub by: &'a str,
+    pub mode: Mode,
+    pub plan: Option<v1::RecoveryPlan>,
+    pub choice: v1::PointChoice,
+    pub resolved: Resolved,
+    /// In a test, by the ID of the original.
+    pub copies: BTreeMap<VmId, VmId>,
+    /// Its VMs are in the order of the members.
+    pub report: v1::RecoveryReport,
+}
+
+/// A VM of a point, and what a failover would make of it.
+pub struct Recovered {
+    pub stored: v1::ReplicaVm,
+    pub vm: Vm,
+    pub notes: Vec<String>,
+}
+
+/// Tests one VM or group. It leaves no report in the cluster.
+pub async fn test_one(
+    controller: &Arc<Controller>,
+    request: v1::RecoveryTestRequest,
+    by: &str,
+    progress: &Progress,
+) -> Result<v1::RecoveryReport, Status> {
+    check_keep(request.keep_s)?;
+    let gate = Gate::parse(&request.gate, request.gate_timeout_s)?;
+    let mut run = Run::new(controller, Mode::Test, request.point.unwrap_or_default(), by, progress);
+    run.set_members(Resolved::single(dr::find(controller, &run.choice.name)?, gate));
+    run.test(request.keep_s, false).await?;
+    Ok(run.finish(Ok(())))
+}
+
+/// Runs a plan. Once its report is recorded, a failure is returned in that report.
+pub async fn run(
+    controller: &Arc<Controller>,
+    mode: Mode,
+    request: &v1::RunRecoveryPlanRequest,
+    by: &str,
+    progress: &Progress,
+) -> Result<v1::RecoveryReport, Status> {
+    let plan = definition::decode(definition::find(&controller.state(), &request.name)?)?;
+    let resolved = definition::resolve(&controller.state(), &plan);
+    let choice =
+        v1::PointChoice { at_ms: request.at_ms, frozen: request.frozen, ..Default::default() };
+    let mut run = Run::new(controller, mode, choice, by, progress);
+    (run.report.plan, run.plan) = (request.name.clone(), Some(plan));
+    let resolved = resolved.map(|resolved| run.set_members(resolved));
+    if request.dry_run {
+        resolved?;
+        run.execute(request).await?;
+        return Ok(run.finish(Ok(())));
+    }
+    let claim = reports::open(controller, &mut run.report).await?;
+    let result = match resolved {
+        Ok(()) => run.execute(request).await,
+        Err(status) => Err(status),
+    };
+    let mut report = run.finish(result);
+    if let Err(status) = dr::change(controller, reports::record(&report)).await {
+        report.notes.push(format!("this report was not recorded: {}", status.message()));
+    }
+    drop(claim);
+    reports::tidy(controller).await;
+    Ok(report)
+}
+
+impl<'a> Run<'a> {
+    fn new(
+        controller: &'a Arc<Controller>,
+        mode: Mode,
+        choice: v1::PointChoice,
+        by: &'a str,
+        progress: &'a Progress,
+    ) -> Self {
+        let begun_ms = controller.clock.now_ms();
+        let report =
+            v1::RecoveryReport { mode: mode.as_str().into(), begun_ms, ..Default::default() };
+        let (resolved, copies) = (Resolved::default(), BTreeMap::new());
+        Self { controller, progress, by, mode, plan: None, choice, resolved, copies, report }
+    }
+
+    fn set_members(&mut self, resolved: Resolved) {
+        let entries = resolved.members.iter().map(|member| v1::RecoveredVm {
+            vm: member.name.clone(),
+            tier: resolved.tiers[member.tier].name.clone(),
+            ..Default::default()
+        });
+        self.report.vms = entries.collect();
+        self.resolved = resolved;
+    }
+
+    async fn execute(&mut self, request: &v1::RunRecoveryPlanRequest) -> Result<(), Status> {
+        match self.mode {
+            Mode::Switchover => self.switch_over(request.cold, request.dry_run).await,
+            Mode::Failover => self.fail_over(request.dry_run).await,
+            Mode::Test | Mode::Drill => self.test(request.keep_s, request.dry_run).await,
+        }
+    }
+
+    fn finish(self, result: Result<(), Status>) -> v1::RecoveryReport {
+        let mut report =
+            v1::RecoveryReport { ended_ms: self.controller.clock.now_ms(), ..self.report };
+        if let Err(status) = result {
+            report.error = status.message().to_owned();
+            for vm in report.vms.iter_mut().filter(|it| it.rto_ms == 0 && it.error.is_empty()) {
+                vm.error = "the run stopped before this VM was ready".into();
+            }
+        }
+        report
+    }
+
+    pub fn choice_for(&self, replication: &Replication) -> v1::PointChoice {
+        v1::PointChoice { name: replication.id.clone(), ..self.choice.clone() }
+    }
+
+    /// The chosen point of each replication, and its VMs with placeholders for their paths.
+    pub async fn points(
+        &self,
+        replications: &[Replication],
+    ) -> Result<Vec<(v1::RecoveryPoint, Vec<Recovered>)>, Status> {
+        dr::report(self.progress, "choosing the recovery points", 0, 0);
+        let slots = Semaphore::new(MOVERS_MAX);
+        let points = Vec::from_iter(replications.iter().map(|it| self.point(it, &slots)));
+        try_join_all(points).await
+    }
+
+    async fn point(
+        &self,
+        replication: &Replication,
+        slots: &Semaphore,
+    ) -> Result<(v1::RecoveryPoint, Vec<Recovered>), Status> {
+        let (_slot, choice) = (slots.acquire().await, self.choice_for(replication));
+        let point = incoming::point(self.controller, replication, &choice).await;
+        let point = point.map_err(|status| about(&replication.name, &status))?;
+        let mut vms = Vec::new();
+        for stored in point.vms {
+            let files = stored.files.iter().enumerate();
+            let paths =
+                files.map(|(at, it)| (it.name.clone(), placeholder(at).display().to_string()));
+            let paths: BTreeMap<String, String> = paths.collect();
+            let vm = self.recovered(replication, stored, &paths);
+            vms.push(vm.map_err(|status| about(&replication.name, &status))?);
+        }
+        Ok((point.summary.unwrap_or_default(), vms))
+    }
+
+    pub fn recovered(
+        &self,
+        replication: &Replication,
+        stored: v1::ReplicaVm,
+        paths: &BTreeMap<String, String>,
+    ) -> Result<Recovered, Status> {
+        let id = stored.vm_id.parse::<VmId>().ok().filter(|id| replication.vms.contains_key(id));
+        let id = id.ok_or_else(|| {
+            Status::failed_precondition("the point has a VM of another replication; choose another")
+        })?;
+        let state = self.controller.state();
+        let local = incoming::local_vm(&state, replication, &stored, paths, self.plan.as_ref())?;
+        let (arbiter, profile) = (local.arbiter, local.profile);
+        let vm = Vm { arbiter, profile, ..Vm::new(id, local.spec, local.rules, 0) };
+        Ok(Recovered { stored, vm, notes: local.notes })
+    }
+
+    pub fn note_point(&mut self, vm: VmId, point: &v1::RecoveryPoint) {
+        if let Some(index) = self.resolved.members.iter().position(|it| it.id == vm) {
+            let rpo_ms = self.report.begun_ms.saturating_sub(point.until_ms.max(point.at_ms));
+            let entry = &mut self.report.vms[index];
+            (entry.point, entry.rpo_ms) = (Some(point.clone()), rpo_ms);
+        }
+    }
+
+    /// Starts the VMs of a tier together, and waits until each has passed the gate or failed.
+    pub async fn bring_up(&mut self, tier: usize) -> Result<(), Status> {
+        let place = match self.resolved.tiers[tier].name.as_str() {
+            "" => String::new(),
+            name => format!(" of tier {name}"),
+        };
+        dr::report(self.progress, format!("starting the VMs{place}"), 0, 0);
+        let (mut started, mut starts) = (Vec::new(), Vec::new());
+        for (index, member) in self.resolved.members.iter().enumerate() {
+            if member.tier == tier {
+                let id = self.copies.get(&member.id).copied();
+                let id = match self.mode {
+                    Mode::Switchover | Mode::Failover => member.id,
+                    Mode::Test | Mode::Drill => id.ok_or_else(|| not_in_point(&member.name))?,
+                };
+                started.push((index, id));
+                starts.push(self.start(id, &self.resolved.tiers[tier].gate));
+            }
+        }
+        let (results, mut outcome) = (join_all(starts).await, Ok(()));
+        for ((index, id), result) in started.into_iter().zip(results) {
+            let entry = &mut self.report.vms[index];
+            entry.started_as = self.controller.state().vm_name(id);
+            match result {
+                Ok(rto_ms) => entry.rto_ms = rto_ms,
+                Err(status) => {
+                    entry.error = status.message().to_owned();
+                    let subject = format!("VM {}{place}", entry.started_as);
+                    outcome = outcome.and(Err(about(&subject, &status)));
+                }
+            }
+        }
+        outcome
+    }
+
+    /// Returns the VM's recovery time. A switchover has started the VMs that ran, and leaves the others off.
+    async fn start(&self, id: VmId, gate: &Gate) -> Result<u64, Status> {
+        let controller = self.controller;
+        if self.mode != Mode::Switchover {
+            let task = gate::start(controller, id, self.by).await?;
+            gate.pass(controller, id, task).await?;
+        } else if is_wanted(controller, id) {
+            gate.pass(controller, id, None).await?;
+        }
+        Ok(controller.clock.now_ms().saturating_sub(self.report.begun_ms).max(1))
+    }
+}
+
+fn is_wanted(controller: &Controller, id: VmId) -> bool {
+    controller.state().vms.get(&id).is_none_or(|vm| vm.desired == Desired::Running)
+}
+
+fn not_in_point(vm: &str) -> Status {
+    Status::failed_precondition(format!("the recovery point lacks VM {vm}; choose another point"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_of_another_mode_are_refused() {
+        let mode = |mode: &str, cold, at_ms, keep_s| {
+            let (mode, rest) = (mode.into(), Default::default());
+            Mode::of(&v1::RunRecoveryPlanRequest { mode, cold, at_ms, keep_s, ..rest }).ok()
+        };
+        assert_eq!(mode("switchover", true, 0, 0), Some(Mode::Switchover));
+        assert_eq!(mode("failover", false, 5, 0), Some(Mode::Failover));
+        assert_eq!(mode("test", false, 5, 60), Some(Mode::Test));
+        assert_eq!(mode("drill", false, 0, 0), None);
+        assert_eq!(mode("switchover", false, 5, 0), None);
+        assert_eq!(mode("failover", true, 0, 0), None);
+        assert_eq!(mode("failover", false, 0, 60), None);
+        assert_eq!(mode("test", false, 0, u64::MAX), None);
+    }
+}
