@@ -12,13 +12,15 @@ use hyper_util::rt::TokioIo;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use crate::ca::not_after;
+use crate::cutoff::Cutoff;
 use crate::identity::{PeerError, ServerIdentity};
 use crate::tls::Reloadable;
 
@@ -28,6 +30,10 @@ use crate::tls::Reloadable;
 /// 2 MiB) of the connection's. With the default sizes one to three such streams stall every other call on the
 /// connection; with this size it takes hundreds. It is a limit, not an allocation.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
+
+/// The window of one stream between sites. A link of 1 Gbit/s with a round trip of 50 ms holds 6 MiB, and HTTP/2
+/// reopens a window only when half of it is used.
+pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
 
 /// How soon a channel notices that its peer is gone.
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +81,32 @@ pub fn connect_channel_with(
 ) -> Channel {
     let tls = tls.into();
     let patience = times.connect_timeout;
-    let connector = service_fn(move |_uri| connect_within(patience, addr, tls.current(), server));
+    let connector = service_fn(move |_uri| {
+        connect_within(patience, connect(addr, tls.current(), server, Cutoff::default()))
+    });
+    endpoint(times).connect_with_connector_lazy(connector)
+}
+
+/// A channel to a controller of another site, at `HOST:PORT`. All its calls fail once the sender of `open` is dropped.
+pub fn connect_site(
+    address: String,
+    tls: Arc<ClientConfig>,
+    times: ChannelTimes,
+    open: watch::Receiver<()>,
+) -> Channel {
+    let connector = service_fn(move |_uri| {
+        let mut open = open.clone();
+        let cutoff = Cutoff::after(async move { while open.changed().await.is_ok() {} });
+        let server = ServerIdentity::AnyController;
+        let connecting = connect(address.clone(), Arc::clone(&tls), server, cutoff);
+        connect_within(times.connect_timeout, connecting)
+    });
+    endpoint(times)
+        .initial_stream_window_size(SITE_STREAM_WINDOW_BYTES)
+        .connect_with_connector_lazy(connector)
+}
+
+fn endpoint(times: ChannelTimes) -> Endpoint {
     // tonic would do TLS itself for `https`; here the connector has done it already, and the URI
     // serves as the HTTP/2 authority only.
     Endpoint::from_static("http://bellwether.internal")
@@ -83,18 +114,15 @@ pub fn connect_channel_with(
         .keep_alive_timeout(times.keep_alive_timeout)
         .keep_alive_while_idle(true)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .connect_with_connector_lazy(connector)
 }
 
 /// tonic's own `connect_timeout` would not do: its error is no [`tonic::ConnectError`], so that a
 /// caller could not tell that nothing was sent.
 async fn connect_within(
     patience: Duration,
-    addr: SocketAddr,
-    tls: Arc<ClientConfig>,
-    server: ServerIdentity,
+    connecting: impl Future<Output = io::Result<TokioIo<Explained>>>,
 ) -> io::Result<TokioIo<Explained>> {
-    tokio::time::timeout(patience, connect(addr, tls, server)).await.unwrap_or_else(|_| {
+    tokio::time::timeout(patience, connecting).await.unwrap_or_else(|_| {
         let reason = format!(
             "no connection within {} s: the host is down or unresponsive, or a firewall drops the packets",
             patience.as_secs_f64()
@@ -104,16 +132,17 @@ async fn connect_within(
 }
 
 async fn connect(
-    addr: SocketAddr,
+    addr: impl ToSocketAddrs,
     tls: Arc<ClientConfig>,
     server: ServerIdentity,
+    cutoff: Cutoff,
 ) -> io::Result<TokioIo<Explained>> {
     let stream = handshake(addr, tls, server).await.map_err(explained)?;
-    Ok(TokioIo::new(Explained { stream }))
+    Ok(TokioIo::new(Explained { stream, cutoff }))
 }
 
 async fn handshake(
-    addr: SocketAddr,
+    addr: impl ToSocketAddrs,
     tls: Arc<ClientConfig>,
     server: ServerIdentity,
 ) -> io::Result<TlsStream<TcpStream>> {
@@ -176,6 +205,7 @@ const MARK: &str = "TLS: ";
 /// error of the first read. HTTP/2 then keeps only the text of an error, so the text must say it.
 struct Explained {
     stream: TlsStream<TcpStream>,
+    cutoff: Cutoff,
 }
 
 impl AsyncRead for Explained {
@@ -184,6 +214,7 @@ impl AsyncRead for Explained {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf).map_err(explained)
     }
 }
@@ -194,10 +225,12 @@ impl AsyncWrite for Explained {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, buf).map_err(explained)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx).map_err(explained)
     }
 
@@ -210,6 +243,7 @@ impl AsyncWrite for Explained {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs).map_err(explained)
     }
 

@@ -19,25 +19,28 @@
 mod ca;
 mod channel;
 mod csr;
+mod cutoff;
 mod disk;
 mod files;
 mod identity;
 mod require_role;
 mod serve;
+mod site_token;
 mod tls;
 mod token;
 mod verify;
 
 pub use ca::{Ca, CaError, CaPin, IssuedCertificate, PinParseError, Validity, days_to_renewal};
 pub use channel::{
-    CONNECTION_WINDOW_BYTES, ChannelTimes, certificate_end, connect_channel, connect_channel_with,
-    refusal_by_peer,
+    CONNECTION_WINDOW_BYTES, ChannelTimes, SITE_STREAM_WINDOW_BYTES, certificate_end,
+    connect_channel, connect_channel_with, connect_site, refusal_by_peer,
 };
 pub use csr::{CsrError, KeyAndCsr, VerifiedCsr};
 pub use files::{FilesError, IdentityFiles};
 pub use identity::{Identity, IdentityError, PeerError, Role, ServerIdentity, peer_identity};
 pub use require_role::{RequireRole, RequireRoleService, caller};
 pub use serve::{ConnectInfo, ServeLimits, StayLimits, TlsConnection, TlsIncoming, serve_tls};
+pub use site_token::{SiteToken, SiteTokenError, check_site_addresses};
 pub use tls::{
     AGENT_PORT_ROLES, API_PORT_ROLES, RAFT_PORT_ROLES, Reloadable, ServerTls, TlsError,
     client_config, install_crypto_provider, join_client_config, join_server_config, provider,

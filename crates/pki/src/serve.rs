@@ -21,17 +21,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::{self, Abortable};
-use futures::{Stream, stream};
+use futures::future::{self, Abortable, BoxFuture};
+use futures::{FutureExt, Stream, stream};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinSet};
-use tokio::time::Sleep;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
+use crate::cutoff::Cutoff;
 use crate::identity::{Identity, PeerError, peer_identity, spki_of};
 use crate::tls::{Reloadable, ServerTls};
 
@@ -81,6 +81,8 @@ pub fn serve_tls(
     })
 }
 
+type Exemption = Box<dyn Fn(&ConnectInfo) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
+
 /// A listener whose connections have passed their handshakes. Dropping it drops those under way.
 pub struct TlsIncoming {
     listener: TcpListener,
@@ -91,6 +93,7 @@ pub struct TlsIncoming {
     oldest: VecDeque<(Id, AbortHandle)>,
     /// What ends the latest connections, the oldest first, where their number is limited.
     staying: VecDeque<future::AbortHandle>,
+    exemption: Option<Exemption>,
 }
 
 impl TlsIncoming {
@@ -100,7 +103,15 @@ impl TlsIncoming {
         limits: ServeLimits,
     ) -> Self {
         let (handshakes, oldest, staying) = (JoinSet::new(), VecDeque::new(), VecDeque::new());
-        Self { listener, tls: tls.into(), limits, handshakes, oldest, staying }
+        Self { listener, tls: tls.into(), limits, handshakes, oldest, staying, exemption: None }
+    }
+
+    /// Exempts known peers from the [`StayLimits`]. For such a peer, `until` returns a future that ends the connection.
+    pub fn exempting(
+        self,
+        until: impl Fn(&ConnectInfo) -> Option<BoxFuture<'static, ()>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { exemption: Some(Box::new(until)), ..self }
     }
 
     /// The next connection. It may be cancelled without losing one.
@@ -133,6 +144,9 @@ impl TlsIncoming {
     }
 
     fn limit_stay(&mut self, connection: TlsConnection) -> TlsConnection {
+        if let Some(end) = self.exemption.as_ref().and_then(|until| until(&connection.info)) {
+            return TlsConnection { cutoff: Cutoff::after(end), is_exempt: true, ..connection };
+        }
         let Some(limits) = self.limits.stay else { return connection };
         if self.staying.len() >= limits.connections_max
             && let Some(oldest) = self.staying.pop_front()
@@ -142,7 +156,7 @@ impl TlsIncoming {
         let (handle, registration) = future::AbortHandle::new_pair();
         self.staying.push_back(handle);
         let stay = Abortable::new(tokio::time::sleep(limits.time), registration);
-        TlsConnection { stay: Some(Box::pin(stay)), ..connection }
+        TlsConnection { cutoff: Cutoff::after(stay.map(drop)), ..connection }
     }
 
     fn start(&mut self, stream: TcpStream, remote: SocketAddr) {
@@ -232,8 +246,8 @@ impl ConnectInfo {
 pub struct TlsConnection {
     stream: TlsStream<TcpStream>,
     info: ConnectInfo,
-    /// Ready when the connection has to end, if it ever has to.
-    stay: Option<Pin<Box<Abortable<Sleep>>>>,
+    cutoff: Cutoff,
+    is_exempt: bool,
 }
 
 impl TlsConnection {
@@ -245,7 +259,8 @@ impl TlsConnection {
             Some(cluster) => Some(peer_identity(&peer_certs, cluster).ok()?),
             None => None,
         };
-        Some(Self { stream, info: ConnectInfo { remote_addr, identity, peer_certs }, stay: None })
+        let info = ConnectInfo { remote_addr, identity, peer_certs };
+        Some(Self { stream, info, cutoff: Cutoff::default(), is_exempt: false })
     }
 
     /// What is known of the peer.
@@ -253,13 +268,9 @@ impl TlsConnection {
         &self.info
     }
 
-    /// Fails once the connection has to end. Reads and writes ask, since a peer may hold up either.
-    fn check_stay(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let is_over = |stay: &mut Pin<Box<Abortable<Sleep>>>| stay.as_mut().poll(cx).is_ready();
-        match self.stay.as_mut().is_some_and(is_over) {
-            true => Err(io::ErrorKind::TimedOut.into()),
-            false => Ok(()),
-        }
+    /// Whether [`TlsIncoming::exempting`] has lifted the limits for strangers.
+    pub fn is_exempt(&self) -> bool {
+        self.is_exempt
     }
 }
 
@@ -277,7 +288,7 @@ impl AsyncRead for TlsConnection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check_stay(cx)?;
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
@@ -288,12 +299,12 @@ impl AsyncWrite for TlsConnection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_stay(cx)?;
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_stay(cx)?;
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
@@ -306,7 +317,7 @@ impl AsyncWrite for TlsConnection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_stay(cx)?;
+        self.cutoff.check(cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 

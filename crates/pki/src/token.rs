@@ -224,7 +224,7 @@ fn misread(prefix: &str) -> TokenError {
     if prefix == PREFIX { TokenError::Checksum } else { TokenError::Form }
 }
 
-fn checksum(covered: &str) -> String {
+pub(crate) fn checksum(covered: &str) -> String {
     let mut text = URL_SAFE_NO_PAD.encode(sha256(covered.as_bytes()));
     text.truncate(CHECKSUM_LEN);
     text

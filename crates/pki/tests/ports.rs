@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bellwether_pki::{
     AGENT_PORT_ROLES, API_PORT_ROLES, Ca, IdentityFiles, KeyAndCsr, RAFT_PORT_ROLES, Reloadable,
-    Role, ServeLimits, ServerIdentity, StayLimits, TlsError, certificate_end, client_config,
-    join_client_config, join_server_config, server_config,
+    Role, ServeLimits, ServerIdentity, StayLimits, TlsError, TlsIncoming, certificate_end,
+    client_config, join_client_config, join_server_config, server_config,
 };
 use common::*;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
@@ -223,6 +223,29 @@ async fn strangers_stay_for_a_limited_time() {
     let stay = StayLimits { time: Duration::from_millis(50), connections_max: 4 };
     let addr = join_port(&ca, stay).await;
     until_it_ends(visit(addr, &ca).await).await;
+}
+
+#[tokio::test]
+async fn a_known_peer_outstays_strangers_until_its_exemption_ends() {
+    use futures::FutureExt;
+
+    let ca = new_ca();
+    let tls = join_server_config(&member_at(&ca, Role::Controller, 1)).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let stay = Some(StayLimits { time: Duration::from_millis(50), connections_max: 1 });
+    let (exemption, ended) = futures::channel::oneshot::channel::<()>();
+    let first_only = std::sync::Mutex::new(Some(ended.map(drop).boxed()));
+    let mut incoming = TlsIncoming::new(listener, tls, ServeLimits { stay, ..Default::default() })
+        .exempting(move |_| first_only.lock().unwrap().take());
+    let (_peer, mut known) = tokio::join!(visit(addr, &ca), incoming.accept());
+    let (_other, mut stranger) = tokio::join!(visit(addr, &ca), incoming.accept());
+    assert!(known.is_exempt() && !stranger.is_exempt());
+
+    assert!(stranger.read_u8().await.is_err());
+    assert!(known.read_u8().now_or_never().is_none());
+    drop(exemption);
+    assert!(known.read_u8().await.is_err());
 }
 
 #[tokio::test]

@@ -1,0 +1,36 @@
+//! Ends a connection from outside the code that reads and writes it.
+
+use std::fmt;
+use std::io;
+use std::task::Context;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Fuse, FusedFuture};
+
+/// The default never ends its connection.
+#[derive(Default)]
+pub(crate) struct Cutoff(Option<Fuse<BoxFuture<'static, ()>>>);
+
+impl Cutoff {
+    pub(crate) fn after(end: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(Some(end.boxed().fuse()))
+    }
+
+    /// Fails once the connection has to end. Reads and writes ask, since a peer may hold up either.
+    pub(crate) fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self
+            .0
+            .as_mut()
+            .is_some_and(|end| end.is_terminated() || end.poll_unpin(cx).is_ready())
+        {
+            true => Err(io::ErrorKind::TimedOut.into()),
+            false => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for Cutoff {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Cutoff")
+    }
+}
