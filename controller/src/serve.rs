@@ -10,19 +10,25 @@ use bellwether_core::Member;
 use bellwether_core::command::Change;
 use bellwether_member::{MemberConfig, MemberRole, open_member};
 use bellwether_pki::{
-    API_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RAFT_PORT_ROLES, ServeLimits,
-    ServerTls, StayLimits, caller, join_server_config, serve_tls, server_config,
+    API_PORT_ROLES, CONNECTION_WINDOW_BYTES, ChannelTimes, IdentityFiles, RAFT_PORT_ROLES,
+    SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming, caller,
+    join_server_config, serve_tls, server_config,
 };
 use bellwether_raft::{ControllerNode, RaftConfig, RaftHandle};
 use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Status};
+use tower::util::MapRequestLayer;
 
 use crate::config::ControllerConfig;
 use crate::controller::{Controller, Settings};
+use crate::dr::link;
 use crate::forward::ForwardLayer;
 use crate::links::Links;
 use crate::{api, lead};
@@ -34,6 +40,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const JOIN_STAY: StayLimits = StayLimits { time: Duration::from_secs(30), connections_max: 256 };
 /// A newcomer asks once. Each further request could fill the memory with as much.
 const JOIN_REQUESTS_MAX: u32 = 1;
+/// A site has one stream for each replication.
+const SITE_REQUESTS_MAX: u32 = 4_096;
 
 /// This controller does not belong to the cluster any more: to start it again is of no use.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +72,7 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     ports.serve(&controller, &mut tasks)?;
     bootstrap(&controller).await?;
+    tasks.spawn(link::watch_quorum(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
     let member = &controller.member;
     tracing::info!(node_id = member.id.0, name = member.name, api = %member.api_addr(), "serving");
@@ -204,8 +213,10 @@ impl Listeners {
         let files = &controller.files;
         let raft = controller.raft.service().into_server();
         let raft = InterceptedService::new(raft, refuse_removed(Arc::clone(controller)));
-        let raft = server().add_service(raft);
-        serve_port(tasks, self.raft, server_config(files, RAFT_PORT_ROLES)?, limits(), raft);
+        let heartbeats = MapRequestLayer::new(note_heartbeats(Arc::clone(controller)));
+        let raft = server().layer(heartbeats).add_service(raft);
+        let incoming = serve_tls(self.raft, server_config(files, RAFT_PORT_ROLES)?, limits());
+        tasks.spawn(async move { Ok(raft.serve_with_incoming(incoming).await?) });
         let api = server()
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .layer(ForwardLayer::new(Arc::clone(controller)))
@@ -213,13 +224,46 @@ impl Listeners {
             .add_service(api::nodes_server(controller));
         let incoming = serve_tls(self.api, server_config(files, API_PORT_ROLES)?, limits());
         tasks.spawn(async move { Ok(api.serve_with_incoming(incoming).await?) });
-        let join = server()
-            .max_concurrent_streams(JOIN_REQUESTS_MAX)
-            .add_service(api::join_server(controller));
-        let limits = ServeLimits { stay: Some(JOIN_STAY), ..limits() };
-        serve_port(tasks, self.join, join_server_config(files)?, limits, join);
-        Ok(())
+        serve_join_port(controller, tasks, self.join)
     }
+}
+
+/// HTTP/2 fixes its limits when a connection begins, so strangers and paired sites each have their own server.
+fn serve_join_port(
+    controller: &Arc<Controller>,
+    tasks: &mut JoinSet<anyhow::Result<()>>,
+    listener: TcpListener,
+) -> anyhow::Result<()> {
+    let for_strangers = server()
+        .max_concurrent_streams(JOIN_REQUESTS_MAX)
+        .add_service(api::join_server(controller))
+        .add_service(api::site_link_server(controller, false));
+    // On a slow link, pings wait behind the data. `link::admit` ends the connections of a silent site sooner.
+    let for_sites = server()
+        .http2_keepalive_timeout(Some(ChannelTimes::bulk().keep_alive_timeout))
+        .max_concurrent_streams(SITE_REQUESTS_MAX)
+        .initial_stream_window_size(SITE_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .add_service(api::site_link_server(controller, true));
+    let [strangers, sites] = [for_strangers, for_sites].map(|router| {
+        let (sender, connections) = mpsc::channel::<std::io::Result<TlsConnection>>(1);
+        let connections = ReceiverStream::new(connections);
+        tasks.spawn(async move { Ok(router.serve_with_incoming(connections).await?) });
+        sender
+    });
+    let limits = ServeLimits { stay: Some(JOIN_STAY), ..limits() };
+    let (tls, controller) = (join_server_config(&controller.files)?, Arc::clone(controller));
+    let mut incoming = TlsIncoming::new(listener, tls, limits)
+        .exempting(move |peer| link::admit(&controller, peer));
+    tasks.spawn(async move {
+        loop {
+            let connection = incoming.accept().await;
+            let server = if connection.is_exempt() { &sites } else { &strangers };
+            let is_served = server.send(Ok(connection)).await.is_ok();
+            anyhow::ensure!(is_served, "the server of the join port has stopped");
+        }
+    });
+    Ok(())
 }
 
 /// Turns controllers away that were removed while they were down: they still think that they vote.
@@ -245,15 +289,15 @@ fn limits() -> ServeLimits {
     ServeLimits::default()
 }
 
-fn serve_port(
-    tasks: &mut JoinSet<anyhow::Result<()>>,
-    listener: TcpListener,
-    tls: ServerTls,
-    limits: ServeLimits,
-    router: tonic::transport::server::Router,
-) {
-    let incoming = serve_tls(listener, tls, limits);
-    tasks.spawn(async move { Ok(router.serve_with_incoming(incoming).await?) });
+fn note_heartbeats(
+    controller: Arc<Controller>,
+) -> impl Fn(http::Request<Body>) -> http::Request<Body> + Clone {
+    move |request| {
+        if request.uri().path().ends_with("/AppendEntries") {
+            link::note_heartbeat(&controller);
+        }
+        request
+    }
 }
 
 async fn bind(addr: SocketAddr, what: &str) -> anyhow::Result<TcpListener> {

@@ -5,6 +5,7 @@ mod console;
 mod join;
 mod nodes;
 pub mod serve;
+mod site_link;
 pub mod view;
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use bellwether_proto::v1::nodes_server::NodesServer;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
 use bellwether_proto::v1::recovery_server::RecoveryServer;
 use bellwether_proto::v1::replications_server::ReplicationsServer;
+use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
 use bellwether_raft::{ConfirmedLeadership, ProposeError};
@@ -60,6 +62,16 @@ pub fn nodes_server(controller: &Arc<Controller>) -> Guarded<NodesServer<nodes::
 pub fn join_server(controller: &Arc<Controller>) -> JoinServer<join::JoinApi> {
     let service = join::JoinApi::new(Arc::clone(controller));
     JoinServer::new(service).max_decoding_message_size(JOIN_LEN_MAX)
+}
+
+/// The service for a connection whose key was that of a paired site when it was made, or else for strangers.
+pub fn site_link_server(
+    controller: &Arc<Controller>,
+    is_paired: bool,
+) -> SiteLinkServer<site_link::SiteLinkApi> {
+    let service = site_link::SiteLinkApi::new(Arc::clone(controller), is_paired);
+    let len_max = if is_paired { crate::dr::link::MESSAGE_LEN_MAX } else { JOIN_LEN_MAX };
+    SiteLinkServer::new(service).max_decoding_message_size(len_max)
 }
 
 /// Asks a quorum whether this controller still leads. One that was cut off knows nothing of what the others have

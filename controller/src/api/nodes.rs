@@ -53,7 +53,8 @@ impl NodesApi {
                 Next::Known { boot_id } => {
                     return Ok(Answer { known: Some(boot_id), ..Answer::default() });
                 }
-                Next::Done { term, grants } => {
+                Next::Done { term, mut grants } => {
+                    crate::dr::link::withhold_grants(&self.controller, term, &mut grants);
                     return Ok(Answer { term, grants, ..Answer::default() });
                 }
             }

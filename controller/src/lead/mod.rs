@@ -117,7 +117,8 @@ impl Leader {
         while self.leadership.still_leads() {
             states.mark_unchanged();
             reports.mark_unchanged();
-            if self.rounds.run().await {
+            // A site that was down may have been replaced, so it must not plan before it has recorded that.
+            if crate::dr::link::doubt_if_down(&self.controller).await && self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
                 self.balloons.adjust(&self.controller);

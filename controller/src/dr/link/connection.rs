@@ -1,0 +1,320 @@
+//! Connections between the leaders of two sites.
+//!
+//! A leader has two to each site: one for short calls and one for bulk data. Pings on the second would wait behind the
+//! data, so the `Sync` calls on the first decide for both whether the link is cut, at either end.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_pki::{CaPin, ChannelTimes, ConnectInfo, connect_site, join_client_config};
+use bellwether_proto::v1;
+use bellwether_proto::v1::site_link_client::SiteLinkClient;
+use bellwether_types::ClusterId;
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use rustls::ClientConfig;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use super::{excerpt, lock, pairing, site_with_key};
+use crate::controller::Controller;
+use crate::dr::until;
+
+/// A frame of 16 MiB, and its envelope.
+pub const MESSAGE_LEN_MAX: usize = (16 << 20) + 1_024;
+/// How long a short call may take. With a `Sync` each second, a cut is noticed within [`SILENCE_MAX`].
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+pub type Client = SiteLinkClient<Channel>;
+
+/// Whether a site answers.
+#[derive(Clone, Default)]
+pub struct Contact {
+    pub reachable: bool,
+    /// Why not; empty if it does, or has not been asked yet.
+    pub problem: String,
+    /// When it last answered, or 0.
+    pub heard_ms: u64,
+    pub round_trip_us: u64,
+}
+
+/// The channels to one controller. Dropping this fails the calls on them.
+pub(super) struct Connection {
+    address: String,
+    pub(super) calls: Client,
+    bulk: Client,
+    _open: watch::Sender<()>,
+}
+
+impl Connection {
+    pub(super) fn new(address: &str, tls: &Arc<ClientConfig>) -> Self {
+        let (open, is_open) = watch::channel(());
+        let client = |times| {
+            let channel = connect_site(address.to_owned(), Arc::clone(tls), times, is_open.clone());
+            Client::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX)
+        };
+        let (calls, bulk) = (client(ChannelTimes::default()), client(ChannelTimes::bulk()));
+        Self { address: address.to_owned(), calls, bulk, _open: open }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Peer {
+    known: Mutex<Known>,
+    /// Held during a search for the leader. It says when and why the last one failed.
+    search: tokio::sync::Mutex<Option<(Instant, Status)>>,
+}
+
+#[derive(Default)]
+struct Known {
+    leader: Option<Arc<Connection>>,
+    /// A call has failed, so `leader` is tested before its next use.
+    is_suspect: bool,
+    contact: Contact,
+    /// When the site last called this controller.
+    called_at: Option<Instant>,
+}
+
+impl Peer {
+    pub(super) fn forget_contact(&self) {
+        let mut known = lock(&self.known);
+        (known.contact, known.is_suspect) = (Contact::default(), true);
+    }
+
+    fn trusted_leader(&self) -> Option<Arc<Connection>> {
+        let known = lock(&self.known);
+        known.leader.clone().filter(|_| !known.is_suspect)
+    }
+}
+
+fn peer(controller: &Controller, site: ClusterId) -> Arc<Peer> {
+    Arc::clone(lock(&controller.dr.links.peers).entry(site).or_default())
+}
+
+/// A client of the site's leader, for short calls.
+pub async fn client(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Status> {
+    Ok(leader(controller, site).await?.calls.clone())
+}
+
+/// A client of the site's leader, for `Replicate`.
+pub async fn bulk(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Status> {
+    Ok(leader(controller, site).await?.bulk.clone())
+}
+
+async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connection>, Status> {
+    let (peer, asked_at) = (peer(controller, site), Instant::now());
+    if let Some(leader) = peer.trusted_leader() {
+        return Ok(leader);
+    }
+    let mut last_failure = peer.search.lock().await;
+    if let Some(leader) = peer.trusted_leader() {
+        return Ok(leader);
+    }
+    if let Some((_, status)) = last_failure.as_ref().filter(|(at, _)| *at > asked_at) {
+        return Err(status.clone());
+    }
+    let last = lock(&peer.known).leader.clone();
+    let found = search(controller, site, last).await;
+    let found = found.map_err(|status| named(&controller.state().site_name(site), &status));
+    *last_failure = found.as_ref().err().map(|status| (Instant::now(), status.clone()));
+    let mut known = lock(&peer.known);
+    (known.leader, known.is_suspect) = (found.as_ref().ok().cloned(), false);
+    found
+}
+
+/// Keeps `last` if its controller still leads, so that one failed call does not end the streams of all others.
+async fn search(
+    controller: &Controller,
+    site: ClusterId,
+    last: Option<Arc<Connection>>,
+) -> Result<Arc<Connection>, Status> {
+    let site = controller.state().dr.sites.get(&site).cloned();
+    let site =
+        site.ok_or_else(|| Status::failed_precondition("it is not paired with this site"))?;
+    let tls = tls(controller, site.ca_pin.parse().map_err(internal)?)?;
+    let mut probes = Vec::new();
+    for address in &site.addresses {
+        let last = last.clone().filter(|last| last.address == *address);
+        let connection = last.unwrap_or_else(|| Arc::new(Connection::new(address, &tls)));
+        let probe = async move {
+            let mut client = connection.calls.clone();
+            client.witness(v1::WitnessRequest::default()).await.map(|_| connection)
+        };
+        probes.push((address.clone(), probe));
+    }
+    first_answer(probes).await
+}
+
+pub(super) fn tls(controller: &Controller, pin: CaPin) -> Result<Arc<ClientConfig>, Status> {
+    join_client_config(pin, &pairing::key(controller)?).map_err(internal)
+}
+
+pub(super) fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// Makes a call at each address at once, and returns the first success. A refusal says more than a failed connection.
+pub(super) async fn first_answer<T>(
+    calls: Vec<(String, impl Future<Output = Result<T, Status>>)>,
+) -> Result<T, Status> {
+    let mut pending = FuturesUnordered::new();
+    for (address, call) in calls {
+        pending.push(async move { (address, timeout(CALL_TIMEOUT, call).await) });
+    }
+    let (mut refusal, mut problems) = (None, Vec::new());
+    while let Some((address, result)) = pending.next().await {
+        match result.unwrap_or_else(|_| Err(no_answer())) {
+            Ok(answer) => return Ok(answer),
+            Err(status) if is_broken(&status) => {
+                problems.push(format!("{address}: {}", cause(&status)));
+            }
+            Err(status) => refusal = Some(status),
+        }
+    }
+    problems.sort();
+    Err(refusal.unwrap_or_else(|| {
+        let problems = problems.join("; ");
+        Status::aborted(format!("no leader answers ({problems}); check the site and the link"))
+    }))
+}
+
+fn no_answer() -> Status {
+    Status::deadline_exceeded(format!("no answer within {} s", CALL_TIMEOUT.as_secs()))
+}
+
+/// Whether the connection has failed, or leads to a controller that is not the leader.
+fn is_broken(status: &Status) -> bool {
+    use Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
+    matches!(status.code(), Unavailable | Unknown | Cancelled | DeadlineExceeded)
+        || std::error::Error::source(status).is_some()
+}
+
+/// tonic says only "transport error"; the reason is the last of its sources.
+fn cause(status: &Status) -> String {
+    let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+    excerpt(&causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string))
+}
+
+/// Names the site, and avoids the codes that a client would take to be about this cluster.
+pub(super) fn named(site: &str, status: &Status) -> Status {
+    let code = match status.code() {
+        _ if is_broken(status) => Code::Aborted,
+        Code::Unauthenticated | Code::PermissionDenied => Code::FailedPrecondition,
+        code => code,
+    };
+    let cause = match code {
+        Code::Unimplemented => "its controllers are too old; upgrade them".to_owned(),
+        _ => cause(status),
+    };
+    Status::new(code, format!("site {site}: {cause}"))
+}
+
+/// Takes note of a failed call, and returns the error to pass on. That is ABORTED if the outcome is unknown.
+pub fn failed(controller: &Arc<Controller>, site: ClusterId, status: &Status) -> Status {
+    if is_broken(status) || status.code() == Code::Unauthenticated {
+        lock(&peer(controller, site).known).is_suspect = true;
+    }
+    named(&controller.state().site_name(site), status)
+}
+
+/// Awaits a short call. Without an answer in time, the link counts as cut and all calls to the site fail.
+pub(super) async fn answer<T>(
+    controller: &Arc<Controller>,
+    site: ClusterId,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Status> {
+    let peer = peer(controller, site);
+    let used = lock(&peer.known).leader.as_ref().map(Arc::downgrade);
+    let result = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
+        let is_used = |leader: &mut Arc<Connection>| {
+            used.as_ref().is_some_and(|used| used.ptr_eq(&Arc::downgrade(leader)))
+        };
+        lock(&peer.known).leader.take_if(is_used);
+        Err(no_answer())
+    });
+    result.map(Response::into_inner).map_err(|status| failed(controller, site, &status))
+}
+
+pub fn contact(controller: &Arc<Controller>, site: ClusterId) -> Contact {
+    lock(&peer(controller, site).known).contact.clone()
+}
+
+/// Records the round trip of an exchange, in microseconds, or why it has failed.
+pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Result<u64, &Status>) {
+    let (peer, heard_ms) = (peer(controller, site), controller.clock.now_ms());
+    let mut known = lock(&peer.known);
+    let contact = &mut known.contact;
+    match result {
+        Ok(round_trip_us) => {
+            if !contact.reachable {
+                tracing::info!(%site, "the site is reachable");
+            }
+            *contact = Contact { reachable: true, problem: String::new(), heard_ms, round_trip_us };
+        }
+        Err(status) => {
+            if contact.problem.is_empty() {
+                tracing::warn!(%site, problem = status.message(), "the site is unreachable");
+            }
+            (contact.reachable, contact.problem) = (false, status.message().to_owned());
+        }
+    }
+}
+
+/// The site has called, so its connections stay open.
+pub fn note_call(controller: &Controller, site: ClusterId) {
+    lock(&peer(controller, site).known).called_at = Some(Instant::now());
+}
+
+/// For a connection from a paired site, returns a future that ends when the site is removed or falls silent.
+pub fn admit(controller: &Arc<Controller>, info: &ConnectInfo) -> Option<BoxFuture<'static, ()>> {
+    let site = site_with_key(&controller.state(), &info.peer_spki().ok()?)?.id;
+    let (controller, mut heard_at) = (Arc::clone(controller), Instant::now());
+    Some(Box::pin(async move {
+        let silent = async {
+            while heard_at.elapsed() < SILENCE_MAX {
+                sleep_until(heard_at + SILENCE_MAX).await;
+                let called_at = lock(&peer(&controller, site).known).called_at;
+                heard_at = called_at.map_or(heard_at, |at| at.max(heard_at));
+            }
+        };
+        let removed =
+            until(&controller, |state| (!state.dr.sites.contains_key(&site)).then_some(()));
+        tokio::select! {
+            () = silent => {}
+            _ = removed => {}
+        }
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn an_error_names_the_site_and_is_never_unavailable() {
+        let status = named("west", &Status::unavailable("not\nthe leader"));
+        assert_eq!((status.code(), status.message()), (Code::Aborted, "site west: not the leader"));
+        assert_eq!(named("west", &Status::not_found("gone")).code(), Code::NotFound);
+    }
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_leader() {
+        let calls = [pending().boxed(), ready(Ok::<u8, Status>(7)).boxed()];
+        let calls = calls.into_iter().map(|call| (String::new(), call)).collect();
+        assert_eq!(first_answer(calls).now_or_never().unwrap().unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_preferred_to_the_answer_of_a_follower() {
+        let answers = [Status::permission_denied("expired"), Status::unavailable("not the leader")];
+        let calls = answers.map(|status| (String::new(), ready(Err::<(), _>(status))));
+        assert_eq!(first_answer(calls.into()).await.unwrap_err().message(), "expired");
+    }
+}

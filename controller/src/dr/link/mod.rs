@@ -1,0 +1,133 @@
+//! The link to other sites.
+//!
+//! | module | job |
+//! |---|---|
+//! | `pairing` | invitations, and both ends of `Pair` |
+//! | `connection` | finds the leader of a site, and ends connections to a silent one |
+//! | `sync` | exchanges views with each site, every second |
+//! | `doubt` | notices that this site was down |
+//! | `lease` | the owner's part in automatic failover |
+//! | `standby` | the replica's part |
+//! | `witness` | the witness's part |
+
+mod connection;
+mod doubt;
+mod lease;
+pub mod pairing;
+mod standby;
+mod sync;
+mod witness;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::dr::witness::{Grants, SiteLease, Standby};
+use bellwether_core::dr::{ReplicationId, Site};
+use bellwether_member::not_started;
+use bellwether_types::ClusterId;
+pub use connection::{Client, MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
+pub use doubt::{doubt_if_down, note_heartbeat, watch_quorum};
+pub use lease::{accept_witness, set_witness, withhold_grants};
+pub use sync::{answer_sync, peer_view, probe, view};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Interval, MissedTickBehavior};
+use tonic::Status;
+pub use witness::answer_claims;
+
+use crate::controller::Controller;
+
+/// No replication gets this far, and the next generation after it cannot overflow.
+const GENERATION_MAX: u64 = 1 << 62;
+
+/// What this controller knows of other sites, apart from the replicated state.
+#[derive(Default)]
+pub struct Links {
+    peers: Mutex<BTreeMap<ClusterId, Arc<connection::Peer>>>,
+    timers: Mutex<Timers>,
+    presence: Mutex<doubt::Presence>,
+    /// Written while the failover mode changes, and read while an automatic failover is being committed.
+    mode: tokio::sync::RwLock<()>,
+    /// Held by `set_witness`, whose two commits must not interleave with those of another.
+    mode_turn: tokio::sync::Mutex<()>,
+}
+
+/// The times of automatic failover. They hold for one leadership only.
+#[derive(Default)]
+struct Timers {
+    term: u64,
+    since: u64,
+    leases: BTreeMap<ReplicationId, SiteLease>,
+    /// With the generation that each is about.
+    standbys: BTreeMap<ReplicationId, (u64, Standby)>,
+    grants: BTreeMap<ReplicationId, Grants>,
+}
+
+/// The timers of the leadership of `term`, which a quorum must have confirmed.
+fn timers(controller: &Controller, term: u64) -> Result<MutexGuard<'_, Timers>, Status> {
+    let mut timers = lock(&controller.dr.links.timers);
+    if term > timers.term {
+        *timers = Timers { term, since: controller.clock.now_ms(), ..Timers::default() };
+    }
+    if term == timers.term { Ok(timers) } else { Err(not_started("the leader has just changed")) }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The paired site that calls with this key.
+pub fn site_with_key<'a>(state: &'a State, public_key: &[u8]) -> Option<&'a Site> {
+    state.dr.sites.values().find(|site| site.public_key == public_key)
+}
+
+/// Text from another site, made fit for a message.
+fn excerpt(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(1_024).collect()
+}
+
+fn every_second() -> Interval {
+    let mut interval = tokio::time::interval(Duration::from_secs(1));
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
+}
+
+/// Runs while this controller leads.
+pub async fn keep(controller: Arc<Controller>) {
+    let mut tick = every_second();
+    let term = loop {
+        tick.tick().await;
+        if let Ok(confirmed) = controller.raft.confirm_leadership().await {
+            break confirmed.term;
+        }
+    };
+    lock(&controller.dr.links.peers).values().for_each(|peer| peer.forget_contact());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(standby::keep(Arc::clone(&controller), term));
+    let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
+    let mut states = controller.raft.watch_state();
+    loop {
+        while tasks.try_join_next().is_some() {}
+        {
+            let state = controller.state();
+            lock(&controller.dr.links.peers).retain(|id, _| state.dr.sites.contains_key(id));
+            followed.retain(|id, handles| {
+                let is_paired = state.dr.sites.contains_key(id);
+                if !is_paired {
+                    handles.iter().for_each(AbortHandle::abort);
+                }
+                is_paired
+            });
+            for &site in state.dr.sites.keys() {
+                followed.entry(site).or_insert_with(|| {
+                    let syncing = tasks.spawn(sync::keep(Arc::clone(&controller), term, site));
+                    [syncing, tasks.spawn(lease::keep(Arc::clone(&controller), term, site))]
+                });
+            }
+        }
+        if states.changed().await.is_err() {
+            return;
+        }
+    }
+}

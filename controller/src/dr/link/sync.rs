@@ -1,0 +1,185 @@
+//! Exchanges views of the shared replications with each site, and commits what is new in them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Role, SiteEdit};
+use bellwether_core::{Node, State};
+use bellwether_pki::check_site_addresses;
+use bellwether_proto::v1;
+use bellwether_types::ClusterId;
+use futures::future::join_all;
+use tonic::Status;
+
+use super::connection::{answer, client, note_contact};
+use super::{GENERATION_MAX, every_second, excerpt, lease, pairing, standby};
+use crate::controller::Controller;
+use crate::dr::change;
+
+/// More than the files of the largest group.
+const TOKENS_MAX: usize = 2_048;
+const TOKEN_LEN_MAX: usize = 256;
+
+pub fn view(replication: &Replication) -> v1::ReplicationView {
+    let view = replication.view();
+    v1::ReplicationView {
+        id: replication.id.clone(),
+        generation: view.generation,
+        by_attempt: view.by_attempt,
+        base_tokens: view.base_tokens,
+        refused_attempt: view.refused_attempt,
+        refusal: view.refusal,
+        promise_ms: 0,
+        paused: replication.is_paused,
+    }
+}
+
+/// Limits what another site has said. A token that is dropped only costs a comparison.
+pub fn peer_view(view: v1::ReplicationView) -> PeerView {
+    let tokens = view.base_tokens.into_iter();
+    let tokens = tokens.filter(|(file, token)| file.len() + token.len() <= TOKEN_LEN_MAX);
+    PeerView {
+        generation: if view.generation <= GENERATION_MAX { view.generation } else { 0 },
+        by_attempt: view.by_attempt,
+        base_tokens: tokens.take(TOKENS_MAX).collect(),
+        refused_attempt: view.refused_attempt,
+        refusal: excerpt(&view.refusal),
+    }
+}
+
+fn shared(state: &State, site: ClusterId) -> impl Iterator<Item = &Replication> {
+    state.dr.replications.values().filter(move |replication| replication.peer == site)
+}
+
+fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
+    let replications = shared(state, site).map(view).collect();
+    v1::SiteView { replications, addresses: pairing::own_addresses(state) }
+}
+
+pub(super) async fn keep(controller: Arc<Controller>, term: u64, site: ClusterId) {
+    // Once for each outage, so that an operator's confirmation stands.
+    let mut has_doubted = false;
+    let mut tick = every_second();
+    loop {
+        tick.tick().await;
+        let result = exchange(&controller, term, site).await;
+        note_contact(&controller, site, result.as_ref().copied());
+        if result.is_ok() || controller.state().nodes.values().any(Node::is_online) {
+            has_doubted = false;
+        } else if !has_doubted {
+            let is_sure = shared(&controller.state(), site).any(super::doubt::is_sure);
+            has_doubted = !is_sure || change(&controller, DrChange::Doubt).await.is_ok();
+        }
+    }
+}
+
+/// Brings the contact with a new site up to date at once.
+pub async fn probe(controller: &Arc<Controller>, site: ClusterId) {
+    if let Ok(confirmed) = controller.raft.confirm_leadership().await {
+        let result = exchange(controller, confirmed.term, site).await;
+        note_contact(controller, site, result.as_ref().copied());
+    }
+}
+
+/// Returns the round trip in microseconds.
+async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Status> {
+    let mut client = client(controller, site).await?;
+    let (request, doubted) = {
+        let state = controller.state();
+        let doubted = shared(&state, site).filter(|replication| replication.is_unconfirmed);
+        let doubted: BTreeSet<_> = doubted.map(|replication| replication.id.clone()).collect();
+        (site_view(&state, site), doubted)
+    };
+    let (asked_at, asked_us) = (controller.clock.now_ms(), controller.clock.now_us());
+    let reply = answer(controller, site, client.sync(request)).await?;
+    let round_trip_us = controller.clock.now_us() - asked_us;
+    for view in &reply.replications {
+        let state = controller.state();
+        if let Some(own) = state.dr.replications.get(&view.id)
+            && (own.peer, own.generation) == (site, view.generation)
+        {
+            lease::extend(controller, term, (&own.id, own.generation), asked_at, view.promise_ms);
+        }
+    }
+    let changes = news(&controller.state(), site, &reply, Some(&doubted));
+    commit_all(controller, changes).await;
+    Ok(round_trip_us)
+}
+
+/// Answers `Sync`, after a quorum has confirmed the leadership of `term`.
+pub async fn answer_sync(
+    controller: &Controller,
+    term: u64,
+    site: ClusterId,
+    request: &v1::SiteView,
+) -> Result<v1::SiteView, Status> {
+    let changes = news(&controller.state(), site, request, None);
+    commit_all(controller, changes).await;
+    let state = controller.state();
+    let mut reply = site_view(&state, site);
+    for (view, replication) in reply.replications.iter_mut().zip(shared(&state, site)) {
+        view.promise_ms = standby::promise(controller, term, replication)?;
+    }
+    Ok(reply)
+}
+
+/// The next exchange repeats what fails.
+async fn commit_all(controller: &Controller, changes: Vec<DrChange>) {
+    let commits: Vec<_> = changes.into_iter().map(|news| change(controller, news)).collect();
+    for status in join_all(commits).await.into_iter().filter_map(Result::err) {
+        tracing::debug!(problem = status.message(), "cannot commit what a site has reported");
+    }
+}
+
+/// The commands that a site's view calls for. For a reply, `doubted` has what was unconfirmed before the request.
+fn news(
+    state: &State,
+    site: ClusterId,
+    said: &v1::SiteView,
+    doubted: Option<&BTreeSet<ReplicationId>>,
+) -> Vec<DrChange> {
+    let mut changes = Vec::new();
+    if let Some(known) = state.dr.sites.get(&site)
+        && !known.has_fixed_addresses
+        && known.addresses != said.addresses
+        && check_site_addresses(&said.addresses).is_ok()
+    {
+        let addresses = Some((said.addresses.clone(), false));
+        changes.push(DrChange::EditSite { site, edit: SiteEdit { addresses, ..<_>::default() } });
+    }
+    let views: BTreeMap<_, _> = said.replications.iter().map(|view| (&view.id, view)).collect();
+    for own in shared(state, site) {
+        let (id, said) = (own.id.clone(), views.get(&own.id).copied());
+        let view = match said {
+            Some(view) => peer_view(view.clone()),
+            // It may have failed over and then ended the replication, so only an operator can confirm.
+            None if own.is_announced => continue,
+            None => PeerView::default(),
+        };
+        let is_fresh = doubted.is_some_and(|doubted| doubted.contains(&id));
+        if is_news(own, &view, is_fresh) {
+            changes.push(DrChange::Learn { id, view, is_fresh });
+        } else if let Some(said) = said.filter(|_| doubted.is_some())
+            && own.role == Role::Replica
+            && said.generation == own.generation
+            && said.paused != own.is_paused
+        {
+            let (generation, name, settings) = (own.generation, own.name.clone(), own.settings);
+            let is_paused = said.paused;
+            changes.push(DrChange::Configure { id, generation, name, settings, is_paused });
+        }
+    }
+    changes
+}
+
+fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
+    let is_peers = (view.generation % 2 == 1) != own.is_home;
+    let is_refused = matches!(own.role, Role::Surrendered { .. })
+        && view.generation == own.generation
+        && view.refused_attempt >= own.attempt;
+    match own.role {
+        Role::Removing { .. } => false,
+        _ if view.generation > own.generation => is_peers,
+        _ => is_refused || (is_fresh && own.is_unconfirmed),
+    }
+}
