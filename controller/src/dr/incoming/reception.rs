@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::dr::ReplicationId;
+use bellwether_proto::v1;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tonic::{Code, Status};
 
+use super::points::point;
 use crate::controller::Controller;
+use crate::dr::find;
 
 /// The link's rate is the average over this time.
 const WINDOW_S: u64 = 10;
@@ -36,6 +39,8 @@ struct Entry {
 pub enum Newest {
     #[default]
     Unknown,
+    /// The journal is being read.
+    Asked,
     Absent,
     At(u64),
 }
@@ -44,15 +49,30 @@ pub enum Newest {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Reception {
     pub connected: bool,
-    /// False only if the replica is known to have none.
+    /// True only if the replica is known to have one.
     pub has_point: bool,
     pub age_ms: Option<u64>,
     pub link_bytes: u64,
     pub link_bytes_per_s: u64,
 }
 
-pub fn status(controller: &Controller, id: &str) -> Reception {
-    controller.dr.incoming.reception(id, controller.clock.now_ms())
+pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
+    let incoming = &controller.dr.incoming;
+    if incoming.replace_newest(id, Newest::Unknown, Newest::Asked) {
+        tokio::spawn(read_newest(Arc::clone(controller), id.to_owned()));
+    }
+    incoming.reception(id, controller.clock.now_ms())
+}
+
+/// A new leader gets no stream while the other site is down, so it has to ask the journal.
+async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
+    let Ok(replication) = find(&controller, &id) else { return controller.dr.incoming.remove(&id) };
+    let newest = match point(&controller, &replication, &v1::PointChoice::default()).await {
+        Ok(point) => Newest::At(point.summary.map_or(0, |it| it.until_ms)),
+        Err(status) if status.code() == Code::NotFound => Newest::Absent,
+        Err(_) => Newest::Unknown,
+    };
+    controller.dr.incoming.replace_newest(&id, Newest::Asked, newest);
 }
 
 impl Incoming {
@@ -99,6 +119,17 @@ impl Incoming {
         self.with(id, |entry| entry.newest = newest);
     }
 
+    /// Returns whether it was `old`.
+    fn replace_newest(&self, id: &str, old: Newest, new: Newest) -> bool {
+        self.with(id, |entry| {
+            let is_old = entry.newest == old;
+            if is_old {
+                entry.newest = new;
+            }
+            is_old
+        })
+    }
+
     pub(super) fn count(&self, id: &str, bytes: usize, now_ms: u64) {
         let (second, bytes) = (now_ms / 1_000, bytes as u64);
         self.with(id, |entry| {
@@ -116,10 +147,10 @@ impl Incoming {
             let recent = entry.recent.iter().filter(|(then, _)| then + WINDOW_S > now_ms / 1_000);
             Reception {
                 connected: entry.stream.as_ref().is_some_and(|stream| !stream.is_closed()),
-                has_point: entry.newest != Newest::Absent,
+                has_point: matches!(entry.newest, Newest::At(_)),
                 age_ms: match entry.newest {
                     Newest::At(at_ms) => Some(now_ms.saturating_sub(at_ms)),
-                    Newest::Unknown | Newest::Absent => None,
+                    Newest::Unknown | Newest::Asked | Newest::Absent => None,
                 },
                 link_bytes: entry.link_bytes,
                 link_bytes_per_s: recent.map(|(_, bytes)| bytes).sum::<u64>() / WINDOW_S,
