@@ -16,7 +16,7 @@ use crate::source;
 /// - The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
 ///   bellwether-types, and the two crates of steps) depend only on what their allow-list names, and their source names no file system, network, clock
 ///   or chance.
-/// - Controllers and agents meet only in proto; the VMM knows nothing of clusters.
+/// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Every crate forbids unsafe code but those that must have it.
 /// - There is one version each of the crates whose types cross crate boundaries.
@@ -58,8 +58,21 @@ const IMPURE: [&str; 17] = [
     "Uuid::now_v7",
 ];
 
+/// What decides for a cluster, or holds its keys.
+const CLUSTER_CRATES: &[&str] = &[
+    "bellwether-agent",
+    "bellwether-agent-core",
+    "bellwether-controller",
+    "bellwether-core",
+    "bellwether-member",
+    "bellwether-pki",
+    "bellwether-raft",
+];
+
 /// Who must not know whom.
-const STRANGERS: [(&str, &[&str]); 4] = [
+const STRANGERS: [(&str, &[&str]); 6] = [
+    ("bellwether-replica", CLUSTER_CRATES),
+    ("bellwether-mover", CLUSTER_CRATES),
     (
         "bellwether-vmm",
         &[

@@ -122,15 +122,52 @@ pub struct BenchBackup {
     profile: String,
 }
 
+/// Cut the link, and kill either site's leader, at each step of replication, a switchover and a failover.
+///
+/// After each fault it checks that the VM runs at exactly one site, with its memory and journal, that it never ran at
+/// both, and that the other site's replica catches up.
+#[derive(clap::Args, Default)]
+pub struct TortureDr {
+    /// Only the steps whose names contain this text, such as `arrival`
+    #[arg(long, value_name = "TEXT")]
+    step: Option<String>,
+}
+
+/// Measure replication, switchover and failover
+///
+/// Two clusters on this machine are paired over a link with 50 ms round trip and 100 Mbit/s. Measures the achieved
+/// RPO, the bytes on the link, the data sent again after a host crash, the guest's write rate with the link cut, the
+/// downtime of a switchover, and the failover of a plan with 20 VMs.
+#[derive(clap::Args)]
+pub struct BenchDr {
+    /// Print the result as one JSON object on standard output
+    #[arg(long)]
+    json: bool,
+    /// Measure only these rows: rpo, link, crash, cut, switchover, plan
+    #[arg(long, value_name = "ROW,..")]
+    only: Option<String>,
+    /// The size of the replicated disk's data [default: 512]
+    #[arg(long, value_name = "MIB")]
+    size: Option<String>,
+    /// How long the RPO and the bytes on the link are measured [default: 60]
+    #[arg(long, value_name = "N")]
+    seconds: Option<String>,
+    /// The build to measure; `dev` is only for smoke tests
+    #[arg(long, default_value = "release", value_parser = ["release", "lab", "dev"])]
+    profile: String,
+}
+
 #[derive(clap::Subcommand)]
 pub enum Torture {
     Backup(TortureBackup),
+    Dr(TortureDr),
     Migrate(TortureMigrate),
 }
 
 #[derive(clap::Subcommand)]
 pub enum Bench {
     Backup(BenchBackup),
+    Dr(BenchDr),
     Migrate(BenchMigrate),
     Scale(scale::Args),
 }
@@ -144,6 +181,16 @@ pub fn torture(args: &TortureMigrate) -> Result<()> {
 /// It waits for most of its time, so the build that the tests have made will do.
 pub fn torture_backup(args: &TortureBackup) -> Result<()> {
     launch("bellwether-torture-backup", Profile::Dev, &forwarded(&[], &[("step", &args.step)]))
+}
+
+pub fn torture_dr(args: &TortureDr) -> Result<()> {
+    launch("bellwether-torture-dr", Profile::Dev, &forwarded(&[], &[("step", &args.step)]))
+}
+
+fn bench_dr(args: &BenchDr) -> Result<()> {
+    let profile = Profile::parse(&args.profile).unwrap_or(Profile::Release);
+    let options = [("only", &args.only), ("size", &args.size), ("seconds", &args.seconds)];
+    launch("bellwether-bench-dr", profile, &forwarded(&[("json", args.json)], &options))
 }
 
 fn bench_backup(args: &BenchBackup) -> Result<()> {
@@ -178,6 +225,7 @@ pub fn demo(args: &Demo) -> Result<()> {
 pub fn bench(which: &Bench) -> Result<()> {
     let args = match which {
         Bench::Backup(args) => return bench_backup(args),
+        Bench::Dr(args) => return bench_dr(args),
         Bench::Scale(args) => return scale::bench(args),
         Bench::Migrate(args) => args,
     };

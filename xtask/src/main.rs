@@ -42,7 +42,7 @@ enum Cli {
     #[command(subcommand)]
     Bench(cluster::Bench),
     Plot(plot::Args),
-    /// Inject faults into migrations or backups
+    /// Inject faults into migrations, backups or disaster recovery
     #[command(subcommand)]
     Torture(cluster::Torture),
     /// Run the deterministic fault simulation of the decision code
@@ -92,6 +92,7 @@ fn run() -> Result<()> {
         Cli::Plot(args) => plot::run(args),
         Cli::Torture(cluster::Torture::Migrate(args)) => cluster::torture(args),
         Cli::Torture(cluster::Torture::Backup(args)) => cluster::torture_backup(args),
+        Cli::Torture(cluster::Torture::Dr(args)) => cluster::torture_dr(args),
         Cli::Sim(args) => sim::sim(&args.words()),
         Cli::MutateSim(args) => mutate::mutate(args),
         Cli::Lab(args) => lab::run_command(&args.words()),

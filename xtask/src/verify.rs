@@ -173,6 +173,7 @@ fn run_slow_suites(has_kvm: bool) -> Result<()> {
     linux::run_command(&linux::Args::default())?;
     if has_kvm {
         cluster::torture_backup(&cluster::TortureBackup::default())?;
+        cluster::torture_dr(&cluster::TortureDr::default())?;
         return cluster::torture(&cluster::TortureMigrate::default());
     }
     eprintln!("SKIPPED the torture: it needs /dev/kvm");

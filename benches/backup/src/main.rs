@@ -5,7 +5,6 @@
 
 mod disk;
 mod peer;
-mod report;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,18 +12,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::Options;
 use bellwether_cluster_tests::backup::{SOON, Site, Subject, movers_of};
 use bellwether_cluster_tests::lines::Line;
-use bellwether_cluster_tests::measure::{load_average, percentile};
-use bellwether_cluster_tests::migration::ask_guest;
+use bellwether_cluster_tests::measure::{load_average, median, percentile};
+use bellwether_cluster_tests::report::{Goal, Report};
 use clap::Parser;
 use serde_json::json;
 use tokio::time::sleep;
 
 use crate::peer::{Peer, Program};
-use crate::report::{Goal, Report};
 
 /// Measure backups and restores, beside restic and borg.
 ///
@@ -48,7 +46,6 @@ const UNTRACKED: &str = "untracked";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Long enough for the VMM to save its bitmaps, and to clear the marks of regions that are no longer written.
 const QUIET_TIME: Duration = Duration::from_secs(20);
-const RATE_TIME: Duration = Duration::from_secs(1);
 const RATE_ROUNDS: usize = 15;
 const POINTS: usize = 10;
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
@@ -212,8 +209,8 @@ impl Run {
         untracked.boots(0).await?;
         let mut rates: [Vec<f64>; 3] = Default::default();
         for _ in 0..RATE_ROUNDS {
-            rates[0].push(write_rate(&self.site, &untracked).await?);
-            rates[1].push(write_rate(&self.site, &self.vm).await?);
+            rates[0].push(untracked.write_rate(&self.site).await?);
+            rates[1].push(self.vm.write_rate(&self.site).await?);
             rates[2].push(self.stalled_write_rate().await?);
         }
         let [without, tracked, stalled] = rates;
@@ -237,7 +234,7 @@ impl Run {
         let mark = self.vm.watch.mark();
         let running = self.site.spawn(&format!("backup create {VM} --bandwidth 1K"));
         self.vm.thaws(mark).await?;
-        let rate = write_rate(&self.site, &self.vm).await?;
+        let rate = self.vm.write_rate(&self.site).await?;
         if self.site.bell(&format!("backup cancel {VM}")).await.is_err() {
             eprintln!("the stalled backup was abandoned: {}", running.answer().await?.err.trim());
         }
@@ -264,30 +261,8 @@ impl Run {
     }
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    percentile(&values, 0.5)
-}
-
 async fn set(site: &Site, vm: &Subject, rate: &str) -> Result<()> {
     vm.tell(site, &format!("rate {rate}"), "rate").await
-}
-
-/// Writes per second, by the guest's clock, when it writes as fast as it can.
-async fn write_rate(site: &Site, vm: &Subject) -> Result<f64> {
-    let count = async || {
-        let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
-        match ask_guest(&site.cluster, &vm.watch, "stats", SOON, is_stats).await? {
-            Line::Stats { ns, load_writes, .. } => Ok((ns as f64 / 1e9, load_writes as f64)),
-            other => bail!("the guest answered {other:?}"),
-        }
-    };
-    set(site, vm, "load_iops=1000000").await?;
-    let (from_s, before) = count().await?;
-    sleep(RATE_TIME).await;
-    let (to_s, after) = count().await?;
-    set(site, vm, "load_iops=0").await?;
-    Ok((after - before) / (to_s - from_s))
 }
 
 async fn sample_movers(root: PathBuf, largest_kib: Arc<AtomicU64>) {

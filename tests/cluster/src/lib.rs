@@ -6,13 +6,16 @@
 
 pub mod backup;
 pub mod cases;
+pub mod dr;
 pub mod measure;
 pub mod migration;
+pub mod report;
 pub mod stalls;
 pub mod torture;
 
 pub use bellwether_demo::{
     Cluster, Guest, Options, StorageKind, Watch, admin, bell, binaries, clock, cluster, failpoints,
-    guest, journal, lines, net, node, options, process, storage, vmm, wait, wait_for, watch,
+    guest, journal, lines, net, node, options, process, sites, storage, vmm, wait, wait_for, wan,
+    watch,
 };
 pub use cases::Cases;

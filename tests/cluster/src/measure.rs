@@ -22,6 +22,11 @@ pub fn percentile(sorted: &[f64], part: f64) -> f64 {
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
 }
 
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    percentile(&values, 0.5)
+}
+
 /// How many processes want to run, on average over the last minute: other work on the machine makes
 /// every time longer.
 pub fn load_average() -> Result<f64> {

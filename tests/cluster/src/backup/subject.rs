@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::{Backup, SOON, Site};
 use crate::journal::Journal;
@@ -14,6 +15,7 @@ use crate::{Watch, wait_for};
 pub const JOURNAL_BYTES: usize = 4 << 20;
 pub const DISK_BYTES: usize = 32 << 20;
 
+const RATE_TIME: Duration = Duration::from_secs(1);
 const CMDLINE: &str = "agent=1 tick_ms=10 tick_quiet_ms=200 mem_mib=1 dirty_mib_s=0 \
                        verify_mib_s=1 journal_ms=100";
 
@@ -90,6 +92,25 @@ impl Subject {
     pub async fn tell(&self, site: &Site, command: &str, answer: &str) -> Result<()> {
         let is_answer = |line: &Line| *line == Line::parse(answer);
         ask_guest(&site.cluster, &self.watch, command, SOON, is_answer).await.map(drop)
+    }
+
+    /// The guest's clock in seconds, and how many writes its load has completed.
+    pub async fn load_writes(&self, site: &Site) -> Result<(f64, f64)> {
+        let is_stats = |line: &Line| matches!(line, Line::Stats { .. });
+        match ask_guest(&site.cluster, &self.watch, "stats", SOON, is_stats).await? {
+            Line::Stats { ns, load_writes, .. } => Ok((ns as f64 / 1e9, load_writes as f64)),
+            other => bail!("the guest answered {other:?}"),
+        }
+    }
+
+    /// Writes per second, by the guest's clock, when it writes as fast as it can.
+    pub async fn write_rate(&self, site: &Site) -> Result<f64> {
+        self.tell(site, "rate load_iops=1000000", "rate").await?;
+        let (from_s, before) = self.load_writes(site).await?;
+        tokio::time::sleep(RATE_TIME).await;
+        let (to_s, after) = self.load_writes(site).await?;
+        self.tell(site, "rate load_iops=0", "rate").await?;
+        Ok((after - before) / (to_s - from_s))
     }
 
     /// Checks a backup of a guest that has written nothing but its journal since `before` was read: it has the same

@@ -1,4 +1,4 @@
-//! The results: a line for each figure as it is measured, and one JSON object.
+//! The results of a benchmark: a line for each figure as it is measured, and one JSON object.
 
 use serde_json::{Map, Value, json};
 

@@ -1,0 +1,206 @@
+//! Switchover, failover and failback.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::{JOURNAL_BYTES, SOON, Subject};
+use bellwether_cluster_tests::dr::{DATA_BYTES, EAST, Pair, WEST, continues, start_site};
+use bellwether_cluster_tests::wan::{Cut, Shape};
+use bellwether_cluster_tests::{Cluster, Options, sites, wait_for};
+use bellwether_fencer::device::WatchdogFacts;
+use bellwether_fencer::facts::Facts;
+use bellwether_fencer::fencer::GRANT_FILE;
+use bellwether_lease::LeasePage;
+
+const VM: &str = "web";
+
+#[tokio::test]
+async fn a_switchover_loses_nothing_although_the_clocks_differ_by_hours() -> Result<()> {
+    let options = Options { wall_clocks: true, ..Options::patient(1) };
+    let pair = Pair::start([options.clone(), options], Shape::NEAR).await?;
+    let web = pair.protected(VM).await?;
+    pair.cluster(EAST).nodes()[0].set_clock(-3600)?;
+    pair.cluster(WEST).nodes()[0].set_clock(3600)?;
+
+    // The site that runs the command, the command, the destination, and the boots that the guest has had then.
+    for (at, line, to, boots) in [
+        (EAST, "dr switchover web --to west", WEST, 1),
+        (EAST, "dr failback web", EAST, 1),
+        (WEST, "dr switchover web --cold", WEST, 2),
+        (WEST, "dr switchover web --to east --cold", EAST, 3),
+    ] {
+        web.change(&pair.sites[1 - to], 5).await?;
+        let before = fs::read(pair.disk(1 - to, VM).await?)?;
+        pair.sites[at].bell(line).await?;
+        pair.runs_at(to, &web).await.context(line)?;
+        ensure!(web.watch.record().boots() == boots, "after `{line}` the boots are not {boots}");
+        let after = fs::read(pair.disk(to, VM).await?)?;
+        ensure!(continues(&after, &before), "broken promise: `{line}` has lost data");
+        let sent = pair.wan.bytes();
+        pair.is_replicated(to, VM).await.context(line)?;
+        pair.sent_only_changes(sent)?;
+        pair.sites[1 - to].refused("vm start web", pair.cluster(to).name()).await?;
+    }
+    pair.sites[EAST].refused("dr failback web", "").await?;
+    drop(web);
+    pair.finish()
+}
+
+#[tokio::test]
+async fn the_old_site_yields_to_a_failover_and_keeps_its_unreplicated_writes() -> Result<()> {
+    let pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    let replicated = web.read()?;
+    pair.is_replicated(EAST, VM).await?;
+    pair.wan.cut(Cut::Reset);
+    web.change(&pair.sites[EAST], 5).await?;
+    let (unreplicated, sent) = (web.read()?, pair.wan.bytes());
+
+    pair.sites[WEST].refused("dr failover web", "--yes").await?;
+    pair.sites[WEST].bell("dr failover web --dry-run").await?;
+    ensure!(sites::replication(pair.cluster(WEST), VM).await?.role == "replica");
+    fail_over(&pair, &web).await?;
+    let recovered = fs::read(pair.disk(WEST, VM).await?)?;
+    ensure!(continues(&recovered, &replicated), "broken promise: replicated data is lost");
+    ensure!(pair.cluster(EAST).running_instances(web.watch.vm_id()).await.len() == 1);
+
+    pair.wan.heal();
+    pair.runs_at(WEST, &web).await?;
+    web.change(&pair.sites[WEST], 5).await?;
+    pair.is_replicated(WEST, VM).await?;
+    pair.sent_only_changes(sent)?;
+
+    let points = sites::points(pair.cluster(EAST), VM).await?;
+    let kept = points.iter().find(|point| point.kind == "unreplicated").context("none is kept")?;
+    let (test, disks) = pair.test(EAST, &format!("web --point {}", kept.number)).await?;
+    ensure!(continues(&disks[0], &unreplicated), "broken promise: unreplicated data is lost");
+    pair.sites[EAST].bell(&format!("dr end-test {test}")).await?;
+
+    let newest = fs::read(pair.disk(WEST, VM).await?)?;
+    ensure!(newest[JOURNAL_BYTES..] != unreplicated[JOURNAL_BYTES..]);
+    fail_back(&pair, &web).await?;
+    ensure!(continues(&web.read()?, &newest), "broken promise: the failback has lost data");
+    drop(web);
+    pair.finish()
+}
+
+#[tokio::test]
+async fn a_site_that_restarts_starts_its_vms_only_if_it_still_owns_them() -> Result<()> {
+    let mut pair = Pair::small().await?;
+    let web = pair.protected(VM).await?;
+    for has_link in [true, false] {
+        pair.caught_up(WEST, VM).await?;
+        pair.sites[EAST].cluster.power_off();
+        fail_over(&pair, &web).await?;
+        let boots = web.watch.record().boots();
+        if !has_link {
+            pair.wan.cut(Cut::BlackHole);
+        }
+        pair.sites[EAST].cluster.power_on().await?;
+        if !has_link {
+            pair.state(EAST, VM, &["unconfirmed"]).await?;
+            web.watch.verifies_again(SOON).await?;
+            pair.wan.heal();
+        }
+        pair.is_replicated(WEST, VM).await?;
+        ensure!(web.watch.record().boots() == boots, "broken promise: east has started its copy");
+        fail_back(&pair, &web).await?;
+    }
+
+    // Without a failover and without the link, only an operator can tell.
+    pair.caught_up(WEST, VM).await?;
+    pair.wan.cut(Cut::Reset);
+    pair.sites[EAST].cluster.power_off();
+    let mark = web.watch.mark();
+    pair.sites[EAST].cluster.power_on().await?;
+    pair.state(EAST, VM, &["unconfirmed"]).await?;
+    ensure!(pair.cluster(EAST).running_instances(web.watch.vm_id()).await.is_empty());
+    pair.sites[EAST].bell("dr confirm web --yes").await?;
+    web.boots(mark).await?;
+    pair.runs_at(EAST, &web).await?;
+    drop(web);
+    pair.finish()
+}
+
+async fn fail_over(pair: &Pair, web: &Subject) -> Result<()> {
+    let mark = web.watch.mark();
+    web.watch.expect_forced_failover();
+    pair.sites[WEST].bell("dr failover web --yes").await?;
+    sites::recovered(&web.watch, mark, SOON).await.map(drop)
+}
+
+async fn fail_back(pair: &Pair, web: &Subject) -> Result<()> {
+    let boots = web.watch.record().boots();
+    pair.sites[EAST].bell("dr failback web").await?;
+    pair.runs_at(EAST, web).await?;
+    ensure!(web.watch.record().boots() == boots, "the guest has rebooted");
+    Ok(())
+}
+
+/// No watchdog resets the host here, so the end of the VM's lease alone must keep it from running at both sites.
+#[tokio::test]
+async fn with_a_witness_an_isolated_site_stops_before_the_other_takes_over() -> Result<()> {
+    let (pair, north) = tokio::try_join!(Pair::small(), start_site("north", Options::patient(1)))?;
+    let east_north = sites::pair([pair.cluster(EAST), &north.cluster], Shape::NEAR).await?;
+    let _west_north = sites::pair([pair.cluster(WEST), &north.cluster], Shape::NEAR).await?;
+    let (east, web) = (&pair.sites[EAST], pair.run(&pair.guest(VM, DATA_BYTES / 12)?).await?);
+    pair.enable(VM).await?;
+    let set = "replication set web --witness north";
+    east.refused(set, "lease").await?;
+
+    let _grants = [imitate_fencer(pair.cluster(EAST))?, imitate_fencer(pair.cluster(WEST))?];
+    let mark = web.watch.mark();
+    for line in ["vm stop web --yes", "vm set web --arbiter lease", "vm start web"] {
+        east.bell(line).await?;
+    }
+    web.boots(mark).await?;
+    wait_for("the witness to be accepted", SOON, async || east.bell(set).await.map(Some)).await?;
+    wait_for("west to know the witness", SOON, async || {
+        Ok((sites::replication(pair.cluster(WEST), VM).await?.witness == "north").then_some(()))
+    })
+    .await?;
+    pair.caught_up(WEST, VM).await?;
+
+    let mark = web.watch.mark();
+    pair.wan.cut(Cut::BlackHole);
+    east_north.cut(Cut::BlackHole);
+    sites::recovered(&web.watch, mark, 2 * SOON).await?;
+    pair.runs_at(WEST, &web).await?;
+    pair.wan.heal();
+    east_north.heal();
+    pair.is_replicated(WEST, VM).await?;
+    pair.runs_at(WEST, &web).await?;
+    drop(web);
+    north.cluster.finish()?;
+    pair.finish()
+}
+
+/// Writes the files of a fencer that has armed a hardware watchdog.
+fn imitate_fencer(cluster: &Cluster) -> Result<LeasePage> {
+    let directory = cluster.nodes()[0].runtime_dir().join("fencer");
+    fs::create_dir_all(&directory)?;
+    let grants = LeasePage::create(&directory.join(GRANT_FILE))?;
+    let watchdog = WatchdogFacts {
+        device: directory.join("watchdog"),
+        identity: "imitation".into(),
+        firmware_version: 0,
+        timeout_ms: 5_000,
+        nowayout: None,
+        hardware: true,
+        ends_with_fencer: false,
+        alarm_only: false,
+    };
+    let facts = Facts {
+        pid: std::process::id(),
+        start_ticks: 0,
+        watchdog: Some(watchdog),
+        pet_ms: 1_000,
+        stop_ms: 1_000,
+        realtime: true,
+        locked: true,
+        drill: None,
+        untried_watchdog: true,
+    };
+    facts.write(&directory)?;
+    Ok(grants)
+}
