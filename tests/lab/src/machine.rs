@@ -50,7 +50,8 @@ impl Spec {
     pub fn of(role: Role, name: &str, index: u8) -> Self {
         let (memory_mib, processors, disk_mib) = match role {
             Role::Storage => (448, 1, 1024),
-            Role::Node => (768, 1, 512),
+            // The scenario `dr` keeps a Debian guest and its memory on this disk.
+            Role::Node => (768, 1, 2048),
             // With two processors, each a thread of QEMU, its guests die of triple faults (docs/dev/lab.md).
             Role::Tests => (3072, 1, 512),
         };
