@@ -153,7 +153,7 @@ pub(super) async fn answer(
     change(controller, DrChange::Accept { id, generation, attempt, objection }).await?;
     let prepared = replication.prepared.as_ref().filter(|it| it.attempt == attempt);
     let now = find(controller, &replication.id)?;
-    let is_refused = now.generation == generation && now.prepared.is_none();
+    let is_refused = now.generation == generation && has_refused(&now, attempt);
     if let Some(prepared) = prepared.filter(|_| is_refused) {
         let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
         let file = |it: v1::StateFile| ReplicaFile {
@@ -165,6 +165,10 @@ pub(super) async fn answer(
         files::discard(controller, unused).await;
     }
     Ok(())
+}
+
+pub(super) fn has_refused(replication: &Replication, attempt: u64) -> bool {
+    replication.refused.as_ref().is_some_and(|(last, _)| *last >= attempt)
 }
 
 /// Waits until the VMs of this generation exist here, and those that are to run have started.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bellwether_core::State;
 use bellwether_core::catalog::{Volume, VolumeKind, VolumeState};
 use bellwether_core::dr::{DrChange, Install, Memory, ReplicaFile, Replication, Role};
+use bellwether_core::profile::Profile;
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::{Epoch, StateFileRef, VmId};
@@ -79,6 +80,12 @@ pub(super) fn build(
     for note in notes {
         tracing::info!(vm_id = %id, note = note.as_str(), "a VM arrives with changes");
     }
+    // A kept VM also has what no description carries, such as its checkpoints and its quarantine.
+    let Profile { tags, description, values, heartbeat_restart_s, attachments, firewalls, .. } =
+        profile;
+    let kept = state.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default();
+    let profile =
+        Profile { tags, description, values, heartbeat_restart_s, attachments, firewalls, ..kept };
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let volumes = volumes(&layout, sent, &spec.name)?;
     let memory = memory(sent)?;

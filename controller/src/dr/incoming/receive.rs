@@ -146,7 +146,9 @@ impl<'a> Inbound<'a> {
         let described = described::from_peer(&controller.state(), &vms, Some(expected))?;
         let replication = find(controller, &opened.id)?;
         // This point overwrites the final one of that attempt, whose memory must then never resume.
-        if let Some(prepared) = replication.prepared.as_ref().filter(|it| it.attempt != attempt) {
+        if let Some(prepared) = replication.prepared.as_ref().filter(|it| it.attempt != attempt)
+            && !arrival::has_refused(&replication, prepared.attempt)
+        {
             let why = "the owner has continued to replicate".to_owned();
             arrival::answer(controller, &replication, prepared.attempt, Some(why)).await?;
         }
