@@ -1,5 +1,6 @@
 //! Creates a file, empty or as a copy.
 
+use std::fs::File;
 use std::path::Path;
 
 use bellwether_claim::identity::LocalId;
@@ -37,6 +38,31 @@ pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report
         part.commit(|| reached(total_bytes))?;
         Ok(bytes)
     })
+}
+
+/// A copy that the caller changes before it gets its name. It is removed if it is dropped before that.
+pub struct Draft(Part);
+
+impl Draft {
+    /// The source is a file or a block device, and is not locked.
+    pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
+        let source = open_source(source, target)?;
+        let reached = |bytes| report(Progress { bytes, total_bytes: source.bytes });
+        writing_to(target.storage(), || {
+            let part = Part::create(target)?;
+            copy(&source, part.writer(), target.storage(), &reached)?;
+            Ok(Self(part))
+        })
+    }
+
+    pub fn file(&self) -> &File {
+        self.0.file()
+    }
+
+    /// Flushes the file and gives it its name.
+    pub fn commit(self) -> Result<()> {
+        self.0.commit(|| Ok(()))
+    }
 }
 
 fn open_source(path: &Path, target: &Target) -> Result<Source> {

@@ -19,10 +19,14 @@ use crate::target::{Target, parent, sync_parent};
 /// A VMM that is exiting, or a cancelled call, releases its lock within this time.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
-/// Locks an open file, and checks that `path` still names it.
 pub(crate) fn lock(file: &File, path: &Path, read_only: bool) -> Result<DiskLock> {
+    lock_until(file, path, read_only, Instant::now() + LOCK_WAIT)
+}
+
+/// Locks an open file, and checks that `path` still names it. It waits for another holder until `until`.
+pub fn lock_until(file: &File, path: &Path, read_only: bool, until: Instant) -> Result<DiskLock> {
     let in_use = || VolumeError::InUse { path: path.into() };
-    let lock = DiskLock::acquire_within(file, path, read_only, None, Instant::now() + LOCK_WAIT);
+    let lock = DiskLock::acquire_within(file, path, read_only, None, until);
     let lock = lock.map_err(|error| match error {
         DiskLockError::Held { .. } => in_use(),
         error => VolumeError::Lock(error),

@@ -51,7 +51,7 @@ fn shortage(needed_bytes: Option<u64>, free_bytes: Option<u64>) -> String {
 }
 
 /// Adds the operation and the path to an I/O error.
-pub(crate) trait Context<T> {
+pub trait Context<T> {
     fn context(self, operation: &'static str, path: &Path) -> Result<T>;
 }
 
@@ -62,7 +62,7 @@ impl<T, E: Into<io::Error>> Context<T> for std::result::Result<T, E> {
 }
 
 /// Turns "no such file" into `None`.
-pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+pub fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_not_found() => Ok(None),
         result => result.map(Some),

@@ -23,14 +23,14 @@ mod transfer;
 mod tree;
 mod writer;
 
-pub use copy::create;
-pub use disk::{grow, remove, replace, require_complete};
-pub use error::{Result, VolumeError};
+pub use copy::{Draft, create};
+pub use disk::{grow, lock_until, remove, replace, require_complete};
+pub use error::{Context, Result, VolumeError, if_found};
 pub use restore::Restored;
 pub use seed::{SeedFiles, create_seed};
-pub use source::Source;
+pub use source::{Source, next_extent};
 pub use space::{Space, require_space, space};
-pub use target::{Target, checked_path};
+pub use target::{Target, checked_path, sync_parent};
 pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload};
 pub use tree::copy_storage;
 

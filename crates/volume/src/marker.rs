@@ -36,7 +36,16 @@ pub fn ensure(storage: &Path, cluster: ClusterId) -> Result<String> {
 
 /// Checks that the directory is the storage with this marker.
 pub fn require(storage: &Path, cluster: ClusterId, marker: &str) -> Result<()> {
-    let problem = match read(storage, cluster)? {
+    compare(storage, read(storage, cluster)?, marker)
+}
+
+/// The same for a caller that does not know the cluster. A marker is random, so it identifies the storage by itself.
+pub fn require_any_cluster(storage: &Path, marker: &str) -> Result<()> {
+    compare(storage, read_file(storage)?.map(|(_, found)| found), marker)
+}
+
+fn compare(storage: &Path, found: Option<String>, marker: &str) -> Result<()> {
+    let problem = match found {
         Some(found) if found == marker => return Ok(()),
         Some(_) => "belongs to another storage",
         None => "does not exist",
@@ -58,11 +67,17 @@ pub fn other_cluster(storage: &Path, owner: ClusterId, file: &str) -> VolumeErro
 }
 
 fn read(storage: &Path, cluster: ClusterId) -> Result<Option<String>> {
+    match read_file(storage)? {
+        Some((owner, _)) if owner != cluster => Err(other_cluster(storage, owner, MARKER_FILE)),
+        found => Ok(found.map(|(_, marker)| marker)),
+    }
+}
+
+fn read_file(storage: &Path) -> Result<Option<(ClusterId, String)>> {
     let path = storage.join(MARKER_FILE);
     let Some(source) = if_found(Source::open(&path))? else { return Ok(None) };
     match parse(&source.read(0..source.bytes.min(FILE_BYTES_MAX))?) {
-        Some((owner, marker)) if owner == cluster => Ok(Some(marker)),
-        Some((owner, _)) => Err(other_cluster(storage, owner, MARKER_FILE)),
+        Some(found) => Ok(Some(found)),
         None => Err(VolumeError::Refused(format!(
             "`{}` is damaged; restore it from a backup, or delete it and add the storage again",
             path.display()

@@ -41,17 +41,7 @@ impl Source {
 
     /// The first range of data at or after `offset`.
     pub(crate) fn next_extent(&self, offset: u64) -> Result<Option<Range<u64>>> {
-        let extent = seek(&self.file, SeekFrom::Data(offset))
-            .and_then(|start| Ok(start..seek(&self.file, SeekFrom::Hole(start))?));
-        let extent = match extent {
-            Err(Errno::NXIO) => return Ok(None),
-            // Block devices do not know their holes.
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => offset..self.bytes,
-            extent => extent.context("find the data in", &self.path)?,
-        };
-        // A running VM can discard the data between the two seeks, which leaves the range empty.
-        let end = extent.end.max(extent.start + 1).min(self.bytes);
-        Ok((extent.start < end).then_some(extent.start..end))
+        next_extent(&self.file, &self.path, offset..self.bytes)
     }
 
     /// Calls `visit` with each range of data in ascending order, in pieces of at most `bytes_max`.
@@ -100,4 +90,19 @@ impl Source {
     fn allocated_bytes(&self) -> u64 {
         self.metadata.blocks().saturating_mul(STAT_BLOCK_BYTES)
     }
+}
+
+/// The first range of data in `within`. The path is for messages only.
+pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Option<Range<u64>>> {
+    let extent = seek(file, SeekFrom::Data(within.start))
+        .and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
+    let extent = match extent {
+        Err(Errno::NXIO) => return Ok(None),
+        // Block devices do not know their holes.
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
+        extent => extent.context("find the data in", path)?,
+    };
+    // A running VM can discard the data between the two seeks, which leaves the range empty.
+    let end = extent.end.max(extent.start + 1).min(within.end);
+    Ok((extent.start < end).then_some(extent.start..end))
 }

@@ -50,7 +50,7 @@ impl Target {
     }
 
     /// Creates the directories between the storage and the file, but never the storage itself.
-    pub(crate) fn create_directories(&self) -> Result<()> {
+    pub fn create_directories(&self) -> Result<()> {
         let between = parent(&self.path).ancestors().take_while(|it| *it != self.storage());
         for directory in between.collect::<Vec<_>>().into_iter().rev() {
             match DirBuilder::new().mode(DIRECTORY_MODE).create(directory) {
@@ -74,7 +74,7 @@ pub(crate) fn parent(path: &Path) -> &Path {
 }
 
 /// Makes the creation, renaming or removal of `path` durable.
-pub(crate) fn sync_parent(path: &Path) -> Result<()> {
+pub fn sync_parent(path: &Path) -> Result<()> {
     let directory = parent(path);
     File::open(directory).and_then(|it| it.sync_all()).context("flush", directory)
 }
