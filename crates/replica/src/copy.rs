@@ -1,0 +1,131 @@
+//! Copies a point beside a receiver.
+//!
+//! The receiver changes the files while they are copied. But it saves the undo data of a page before it changes that,
+//! so undoing all points that exist once the copy is complete gives exactly the wanted one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bellwether_proto::v1;
+use bellwether_volume::{Context, Draft, Progress, Report};
+
+use crate::begin::content_hash;
+use crate::disk::{Disk, target};
+use crate::error::{Error, Result};
+use crate::journal::{Outputs, rewind};
+use crate::points::{Points, restored};
+use crate::record::{Point, Record, files_of, is_original, key_of, path_of};
+use crate::store::{Directory, LOCK_WAIT, READERS, STAGING};
+
+/// How often, and how long each time, a copy waits for a receiver to apply its point. That saves a second attempt.
+const APPLY_CHECKS_MAX: usize = 100;
+const APPLY_WAIT: Duration = Duration::from_millis(20);
+
+type Targets = BTreeMap<String, v1::FileRef>;
+
+/// Returns the point, in which the copied files have their new paths.
+pub fn copy_point(job: &v1::CopyPointJob, report: Report) -> Result<v1::ReplicaPoint> {
+    let choice = v1::PointChoice { number: job.number, ..<_>::default() };
+    let points = Points::read(job.replica.as_ref())?;
+    let (point, directory) = (points.find(&choice)?, &points.directory);
+    let _pin = Disk::lock_as(&directory.target(READERS)?, true, Instant::now() + LOCK_WAIT)?;
+    if job.targets.keys().any(|key| files_of(&point.vms).all(|(vm, file)| key_of(vm, file) != *key))
+    {
+        return Err(Error::Invalid("the recovery point lacks a file that is to be copied".into()));
+    }
+    let drafts = match point.copies.is_empty() {
+        true => copy_from_journal(directory, &point, &job.targets, report)?,
+        false => copy_files(&point, &job.targets, report)?.0,
+    };
+    drafts.into_iter().try_for_each(Draft::commit)?;
+    let mut copied = restored(directory, &point);
+    for vm in &mut copied.vms {
+        for file in &mut vm.files {
+            if let Some(target) = job.targets.get(&format!("{}/{}", vm.vm_id, file.name)) {
+                file.file = Some(target.clone());
+            }
+        }
+    }
+    Ok(copied)
+}
+
+fn copy_from_journal(
+    directory: &Directory,
+    point: &Point,
+    targets: &Targets,
+    report: Report,
+) -> Result<Vec<Draft>> {
+    let number = point.number;
+    for _ in 0..APPLY_CHECKS_MAX {
+        let is_unused = || {
+            let log = directory.target(STAGING);
+            log.and_then(|it| Disk::lock_as(&it, true, Instant::now() + APPLY_WAIT)).is_ok()
+        };
+        if !directory.read()?.is_pending(number) || is_unused() {
+            break;
+        }
+    }
+    // A point stops being pending only once, so there are at most two attempts.
+    loop {
+        let before = require_intact(directory, number)?;
+        let (drafts, outputs) = copy_files(point, targets, report)?;
+        let was_pending = before.is_pending(number);
+        let record = if was_pending { before } else { directory.read()? };
+        let rewound = rewind(directory, &record, number, &outputs);
+        // The staging log is reused as soon as its point is applied.
+        if require_intact(directory, number)?.is_pending(number) == was_pending {
+            return rewound.map(|()| drafts);
+        }
+    }
+}
+
+fn require_intact(directory: &Directory, number: u64) -> Result<Record> {
+    let record = directory.read_checked()?;
+    let problem = if record.is_owner || record.newest.is_none() || number < record.oldest {
+        "left the journal while it was copied; choose a newer one, or enlarge the journal"
+    } else if record.is_in_doubt {
+        "has a file that something else has changed; wait for the next point"
+    } else {
+        return Ok(record);
+    };
+    Err(Error::Refused(format!("recovery point {number} {problem}")))
+}
+
+/// Copies the files as they are now. The outputs are those that may not have the point's contents yet.
+fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<Draft>, Outputs)> {
+    let wanted: Vec<_> = files_of(&point.vms)
+        .filter_map(|(vm, file)| Some((file, targets.get_key_value(&key_of(vm, file))?)))
+        .collect();
+    let total_bytes: u64 = wanted.iter().map(|(file, _)| file.bytes).sum();
+    let (mut drafts, mut outputs, mut done_bytes) = (Vec::new(), Outputs::new(), 0_u64);
+    for (file, (key, to)) in wanted {
+        let (from, to) = (target(point.copies.get(key).or(file.file.as_ref()))?, target(Some(to))?);
+        let reached = |now: Progress| {
+            report(Progress { bytes: done_bytes + now.bytes.min(file.bytes), total_bytes })
+        };
+        let draft = Draft::copy_of(&to, from.path(), &reached)?;
+        let copy = Disk::new(draft.file().try_clone().context("open", to.path())?, to.path())?;
+        if is_original(file) {
+            require_original(file, &copy)?;
+        } else {
+            copy.resize(file.bytes)?;
+            outputs.insert(path_of(file).into(), (Arc::new(copy), file.bytes));
+        }
+        drafts.push(draft);
+        done_bytes += file.bytes;
+    }
+    Ok((drafts, outputs))
+}
+
+/// No journal covers an original.
+fn require_original(file: &v1::ReplicaFile, copy: &Disk) -> Result<()> {
+    let is_same = copy.bytes()? == file.bytes
+        && (file.content_hash.is_empty() || content_hash(copy, file.bytes)? == file.content_hash);
+    is_same.then_some(()).ok_or_else(|| {
+        Error::Refused(format!(
+            "`{}` has changed since the recovery point; wait for the next point, which has its own copy",
+            file.original
+        ))
+    })
+}

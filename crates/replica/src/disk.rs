@@ -1,0 +1,195 @@
+//! An open file or block device, which reads as zeros beyond its end.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use bellwether_claim::{DiskLock, open_undelegated};
+use bellwether_proto::v1;
+use bellwether_volume::{
+    Context, Source, Target, if_found, lock_until, marker, next_extent, sync_parent,
+};
+use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
+
+use crate::error::{Error, Result};
+use crate::wire::{Changes, DATA_BYTES_MAX};
+
+/// The most that is read or written at once.
+pub const PIECE_BYTES: u64 = DATA_BYTES_MAX as u64;
+/// The most data that waits in the page cache. It keeps the flush of a commit short.
+const UNFLUSHED_BYTES_MAX: u64 = 64 << 20;
+
+pub struct Disk {
+    pub file: File,
+    pub path: PathBuf,
+    pub is_device: bool,
+    unflushed_bytes: AtomicU64,
+    _lock: Option<DiskLock>,
+}
+
+/// Checks a path, and that its storage is mounted. The agent has checked the default storage, which has no marker.
+pub fn target(file: Option<&v1::FileRef>) -> Result<Target> {
+    let file = file.ok_or_else(|| Error::Invalid("a file of the replica has no path".into()))?;
+    let storage = file.storage.as_ref();
+    let target = Target::new(storage.map(|it| Path::new(&it.path)), Path::new(&file.path))?;
+    if let Some(storage) = storage.filter(|it| !it.marker.is_empty()) {
+        marker::require_any_cluster(target.storage(), &storage.marker)?;
+    }
+    Ok(target)
+}
+
+/// Splits a range into pieces of at most [`PIECE_BYTES`].
+pub fn pieces(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = range.end;
+    range.step_by(PIECE_BYTES as usize).map(move |start| start..end.min(start + PIECE_BYTES))
+}
+
+/// A missing file is no error.
+pub fn unlink(path: &Path) -> Result<()> {
+    if_found(fs::remove_file(path).context("remove", path))?;
+    Ok(())
+}
+
+impl Disk {
+    pub fn new(file: File, path: &Path) -> Result<Self> {
+        let is_device = !file.metadata().context("look up", path)?.is_file();
+        Ok(Self {
+            file,
+            path: path.into(),
+            is_device,
+            unflushed_bytes: AtomicU64::new(0),
+            _lock: None,
+        })
+    }
+
+    /// Opens it for reading, without a lock. `None` if it does not exist.
+    pub fn peek(path: &Path) -> Result<Option<Self>> {
+        if_found(Source::open(path))?.map(|source| Self::new(source.file, path)).transpose()
+    }
+
+    /// Opens or creates it, with the write lock that a VMM takes.
+    pub fn lock(target: &Target, until: Instant) -> Result<Self> {
+        Self::lock_as(target, false, until)
+    }
+
+    pub fn lock_as(target: &Target, is_shared: bool, until: Instant) -> Result<Self> {
+        let path = target.path();
+        let is_new = Self::peek(path)?.is_none();
+        if is_new {
+            target.create_directories()?;
+        }
+        let mut options = File::options();
+        options.read(true).write(true).create(is_new).mode(0o600);
+        let file = open_undelegated(path, &options, 0).context("open", path)?;
+        if is_new {
+            sync_parent(path)?;
+        }
+        let lock = lock_until(&file, path, is_shared, until)?;
+        Ok(Self { _lock: Some(lock), ..Self::new(file, path)? })
+    }
+
+    pub fn bytes(&self) -> Result<u64> {
+        Ok(seek(&self.file, SeekFrom::End(0)).context("read the size of", &self.path)?)
+    }
+
+    /// Checks that [`Self::resize`] can succeed.
+    pub fn require_capacity(&self, bytes: u64) -> Result<()> {
+        if self.is_device && self.bytes()? < bytes {
+            return Err(Error::Refused(format!(
+                "the device `{}` is smaller than the disk at the other site; enlarge it to {bytes} bytes",
+                self.path.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// A device keeps its size, and a file of the right size its modification time.
+    pub fn resize(&self, bytes: u64) -> Result<()> {
+        if self.is_device || self.bytes()? == bytes {
+            return self.require_capacity(bytes);
+        }
+        Ok(self.file.set_len(bytes).context("set the size of", &self.path)?)
+    }
+
+    pub fn next_data(&self, within: Range<u64>) -> Result<Option<Range<u64>>> {
+        Ok(next_extent(&self.file, &self.path, within)?)
+    }
+
+    /// The ranges of data in `within`, in order.
+    pub fn data(&self, mut within: Range<u64>) -> impl Iterator<Item = Result<Range<u64>>> {
+        std::iter::from_fn(move || {
+            let found = self.next_data(within.clone()).transpose()?;
+            within.start = found.as_ref().map_or(within.end, |range| range.end);
+            Some(found)
+        })
+    }
+
+    pub fn read(&self, range: &Range<u64>) -> Result<Vec<u8>> {
+        let (mut data, mut done) = (vec![0; (range.end - range.start) as usize], 0);
+        while done < data.len() {
+            match self.file.read_at(&mut data[done..], range.start + done as u64) {
+                Ok(0) => break,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                read => done += read.context("read", &self.path)?,
+            }
+        }
+        Ok(data)
+    }
+
+    pub fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+        self.file.write_all_at(data, offset).context("write", &self.path)?;
+        let before = self.unflushed_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        if before >= UNFLUSHED_BYTES_MAX {
+            self.sync()?;
+            self.drop_cache();
+        }
+        Ok(())
+    }
+
+    /// Makes a hole where that is possible.
+    pub fn zero(&self, range: Range<u64>) -> Result<()> {
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        if range.is_empty()
+            || fallocate(&self.file, punch, range.start, range.end - range.start).is_ok()
+        {
+            return Ok(());
+        }
+        for data in self.data(range) {
+            for piece in pieces(data?) {
+                self.write(piece.start, &vec![0; (piece.end - piece.start) as usize])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the part of the changes that lies below `end`.
+    pub fn change(&self, changes: &Changes, end: u64) -> Result<()> {
+        for (offset, data) in changes.extents().filter(|(offset, _)| *offset < end) {
+            self.write(offset, &data[..(end - offset).min(data.len() as u64) as usize])?;
+        }
+        changes.zeros.iter().try_for_each(|range| self.zero(range.start..range.end.min(end)))
+    }
+
+    /// Includes the modification time, which the record relies on.
+    pub fn sync(&self) -> Result<()> {
+        self.flushed(self.file.sync_all())
+    }
+
+    pub fn sync_data(&self) -> Result<()> {
+        self.flushed(self.file.sync_data())
+    }
+
+    fn flushed(&self, result: std::io::Result<()>) -> Result<()> {
+        self.unflushed_bytes.store(0, Ordering::Relaxed);
+        // After a failed flush the cache shows data that the storage lacks, and the next job would believe it.
+        Ok(result.inspect_err(|_| self.drop_cache()).context("flush", &self.path)?)
+    }
+
+    fn drop_cache(&self) {
+        let _only_advice = fadvise(&self.file, 0, None, Advice::DontNeed);
+    }
+}

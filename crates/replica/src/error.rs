@@ -1,0 +1,50 @@
+//! Why an operation on a replica failed.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use bellwether_volume::VolumeError;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A job or a frame is wrong, whatever the replica holds.
+    #[error("{0}")]
+    Invalid(String),
+    /// What the replica holds does not allow the request.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error(
+        "`{}` is damaged; use another recovery point, or disable the replication and enable it again",
+        .0.display()
+    )]
+    Damaged(PathBuf),
+    #[error(transparent)]
+    Volume(VolumeError),
+}
+
+impl From<VolumeError> for Error {
+    fn from(error: VolumeError) -> Self {
+        Self::Volume(match error {
+            VolumeError::Io { source, mut path, .. }
+                if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            {
+                path.pop();
+                VolumeError::Full { storage: path, needed_bytes: None, free_bytes: None }
+            }
+            error => error,
+        })
+    }
+}
+
+pub fn invalid(problem: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("the replica refuses what the other site has sent: {problem}"))
+}
+
+/// A failpoint, at which a test can hold or kill the process, or fail the job.
+pub fn pass(point: &str) -> Result<()> {
+    bellwether_failpoint::hit_error(point).map_err(Error::Refused)
+}

@@ -1,0 +1,84 @@
+//! Hashes the candidate blocks of a point, as the replica has them with what is staged.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bellwether_proto::v1;
+
+use crate::begin::Expected;
+use crate::disk::Disk;
+use crate::error::Result;
+use crate::staging::Staging;
+use crate::wire::{HASHED_BLOCKS_MAX, hash_block, is_zero};
+
+/// For one message. These are below the protocol's limits, so that the sender starts soon and a stop is noticed.
+const BLOCKS_READ_MAX: usize = HASHED_BLOCKS_MAX / 4;
+const ZERO_BLOCKS_MAX: u64 = 1 << 20;
+
+/// Runs on its own thread, while the receiver takes the pages of the blocks that it has reported. It keeps the files
+/// locked.
+pub struct Hasher {
+    pub(crate) files: Arc<[Expected]>,
+    pub(crate) staging: Arc<Staging>,
+}
+
+impl Hasher {
+    /// Gives `send` the messages of all files in order, for as long as it returns true.
+    pub fn run(self, mut send: impl FnMut(v1::PageHashes) -> bool) -> Result<()> {
+        for file in self.files.iter() {
+            let is_wanted = match &file.disk {
+                Some(disk) => self.hash(file, disk, &mut send)?,
+                None => send(v1::PageHashes { has_file: true, ..empty(file) }),
+            };
+            if !is_wanted {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn hash(
+        &self,
+        file: &Expected,
+        disk: &Disk,
+        send: &mut impl FnMut(v1::PageHashes) -> bool,
+    ) -> Result<bool> {
+        let (mut message, mut blocks_read, mut data) = (empty(file), 0, 0..0);
+        for block in file.candidates.blocks_from(0) {
+            let block = block.start..block.end.min(file.bytes);
+            if data.end <= block.start {
+                data = self.next_data(file, disk, block.start)?;
+            }
+            let mut contents = Vec::new();
+            if data.start < block.end {
+                contents = disk.read(&block)?;
+                self.staging.overlay(&file.path, block.start, &mut contents)?;
+                blocks_read += 1;
+            }
+            let is_empty = is_zero(&contents);
+            let is_full = blocks_read > BLOCKS_READ_MAX || message.zero_blocks >= ZERO_BLOCKS_MAX;
+            if is_full || (is_empty && !message.hashes.is_empty()) {
+                blocks_read = 0;
+                if !send(std::mem::replace(&mut message, empty(file))) {
+                    return Ok(false);
+                }
+            }
+            match is_empty {
+                true => message.zero_blocks += 1,
+                false => hash_block(&contents, &mut message.hashes),
+            }
+        }
+        Ok(message == empty(file) || send(message))
+    }
+
+    /// A range that may hold data, with only zeros between `offset` and its start.
+    fn next_data(&self, file: &Expected, disk: &Disk, offset: u64) -> Result<Range<u64>> {
+        let stored = disk.next_data(offset..file.bytes)?.unwrap_or(file.bytes..file.bytes);
+        let staged = self.staging.runs(&file.path, offset..stored.start).next();
+        Ok(staged.map_or(stored, |(range, _)| range))
+    }
+}
+
+fn empty(file: &Expected) -> v1::PageHashes {
+    v1::PageHashes { vm_id: file.vm_id.clone(), name: file.name.clone(), ..<_>::default() }
+}

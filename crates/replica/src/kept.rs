@@ -1,0 +1,72 @@
+//! Points of the kind `unreplicated`. They are outside the record, so that one can be deleted beside a receiver.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bellwether_proto::v1;
+use bellwether_volume::{Context, Report, if_found, sync_parent};
+
+use crate::disk::{target, unlink};
+use crate::error::Result;
+use crate::frame::{self, Writer};
+use crate::record::{Point, files_of, key_of, path_of};
+use crate::store::{Directory, numbered};
+
+pub const KEPT: &str = "kept";
+
+fn point_path(directory: &Directory, number: u64) -> PathBuf {
+    directory.path.join(KEPT).join(format!("{number}.point"))
+}
+
+/// Copies the disks of a point, each on its own storage, where a reflink may be possible.
+pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result<()> {
+    let default =
+        v1::StorageRef { path: directory.storage.display().to_string(), marker: String::new() };
+    for (vm, file) in files_of(&point.vms).filter(|(_, file)| file.slot.is_some()) {
+        let storage = file.file.as_ref().and_then(|it| it.storage.clone());
+        let storage = storage.unwrap_or_else(|| default.clone());
+        let name = format!("{}.{}.{}", point.number, vm.vm_id, file.name);
+        let path =
+            Directory::new(Path::new(&storage.path), &directory.id)?.path.join(KEPT).join(name);
+        let copy = v1::FileRef { storage: Some(storage), path: path.display().to_string() };
+        bellwether_volume::create(
+            &target(Some(&copy))?,
+            Some(Path::new(path_of(file))),
+            0,
+            report,
+        )?;
+        point.copies.insert(key_of(vm, file), copy);
+    }
+    directory.target(&format!("{KEPT}/0"))?.create_directories()?;
+    let mut writer = Writer::create(&point_path(directory, point.number))?;
+    writer.append(&point, &[])?;
+    writer.commit()
+}
+
+pub fn find(directory: &Directory, number: u64) -> Result<Option<Point>> {
+    frame::first(&point_path(directory, number))
+}
+
+/// In ascending order, and including those whose deletion was interrupted.
+pub fn numbers(directory: &Directory) -> Result<Vec<u64>> {
+    let found = numbered(&directory.path.join(KEPT))?;
+    let points = found.into_iter().filter(|(_, rest, _)| rest == "point" || rest == "deleted");
+    Ok(points.map(|(number, ..)| number).collect())
+}
+
+/// Returns whether the point existed.
+pub fn delete(directory: &Directory, number: u64) -> Result<bool> {
+    let listed = point_path(directory, number);
+    // The point is no longer listed when its first copy disappears.
+    let path = listed.with_extension("deleted");
+    if if_found(fs::rename(&listed, &path).context("rename", &listed))?.is_some() {
+        sync_parent(&path)?;
+    }
+    let Some(point) = frame::first::<Point>(&path)? else { return Ok(false) };
+    for copy in point.copies.values() {
+        let copy = target(Some(copy))?;
+        bellwether_volume::remove(&copy)?;
+        let _not_empty = copy.path().parent().map(fs::remove_dir);
+    }
+    unlink(&path).map(|()| true)
+}

@@ -1,0 +1,126 @@
+//! Lists and selects recovery points, without a lock.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use bellwether_proto::v1;
+
+use crate::error::{Error, Result};
+use crate::journal::point_path;
+use crate::record::{CONSISTENCIES, Point, Record, rank};
+use crate::store::Directory;
+use crate::{frame, kept};
+
+/// The unit of `st_blocks`.
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// The points of a replica at one moment.
+pub struct Points {
+    pub(crate) directory: Directory,
+    /// It has no points if the journal is not that of the replication's generation.
+    pub(crate) record: Record,
+}
+
+impl Points {
+    pub fn read(replica: Option<&v1::ReplicaRef>) -> Result<Self> {
+        let (directory, generation) = Directory::of(replica)?;
+        let mut record = directory.read()?;
+        // The generations of one site are all odd or all even.
+        let is_replica =
+            |record: &Record| !record.is_owner && record.generation % 2 == generation % 2;
+        if is_replica(&record) {
+            record = directory.read_checked()?;
+        }
+        if !is_replica(&record) || record.is_stale(generation) {
+            record.drop_points();
+        }
+        Ok(Self { directory, record })
+    }
+
+    /// The oldest first.
+    pub fn list(&self) -> Result<Vec<v1::RecoveryPoint>> {
+        let summarise = |point: Point| summary(&self.directory, &point);
+        let mut listed: Vec<_> =
+            self.journal().map(|it| it.map(summarise)).collect::<Result<_>>()?;
+        for number in kept::numbers(&self.directory)? {
+            listed.extend(kept::find(&self.directory, number)?.map(summarise));
+        }
+        listed.sort_by_key(|it| it.number);
+        Ok(listed)
+    }
+
+    /// The point with its paths and its summary.
+    pub fn choose(&self, choice: &v1::PointChoice) -> Result<v1::ReplicaPoint> {
+        self.find(choice).map(|point| restored(&self.directory, &point))
+    }
+
+    pub(crate) fn find(&self, choice: &v1::PointChoice) -> Result<Point> {
+        let matches = |point: &Point| {
+            (choice.at_ms == 0 || point.at_ms <= choice.at_ms)
+                && (!choice.frozen || lowest_rank(point) > 0)
+        };
+        let found = match choice.number {
+            0 => self.journal().find(|point| point.as_ref().map_or(true, matches)).transpose()?,
+            number => match self.in_journal(number)? {
+                None => kept::find(&self.directory, number)?,
+                found => found,
+            },
+        };
+        found.filter(matches).ok_or_else(|| {
+            Error::NotFound(match self.record.newest {
+                None if choice.number == 0 => {
+                    "the replica has no recovery point; `bell replication status` shows its first copy".into()
+                }
+                _ => "the replica has no such recovery point; `bell replication points` lists them".into(),
+            })
+        })
+    }
+
+    /// The newest first. It ends at a point that a receiver has just trimmed, or that is damaged.
+    fn journal(&self) -> impl Iterator<Item = Result<Point>> {
+        let newest = self.record.newest.as_ref().map_or(0, |it| it.number);
+        (self.record.oldest..=newest).rev().map_while(|number| match self.in_journal(number) {
+            Err(Error::Damaged(_)) => None,
+            found => found.transpose(),
+        })
+    }
+
+    fn in_journal(&self, number: u64) -> Result<Option<Point>> {
+        let record = &self.record;
+        let Some(newest) = &record.newest else { return Ok(None) };
+        match [Some(newest), record.previous()].into_iter().flatten().find(|it| it.number == number)
+        {
+            None if (record.oldest..newest.number).contains(&number) => {
+                frame::first(&point_path(&self.directory, number))
+            }
+            found => Ok(found.cloned()),
+        }
+    }
+}
+
+pub fn restored(directory: &Directory, point: &Point) -> v1::ReplicaPoint {
+    let summary = Some(summary(directory, point));
+    v1::ReplicaPoint { number: point.number, vms: point.vms.clone(), attempt: 0, summary }
+}
+
+fn lowest_rank(point: &Point) -> usize {
+    point.vms.iter().map(|vm| rank(&vm.consistency)).min().unwrap_or(0)
+}
+
+fn summary(directory: &Directory, point: &Point) -> v1::RecoveryPoint {
+    let copies = point.copies.values().filter_map(|copy| fs::metadata(&copy.path).ok());
+    let (kind, bytes) = match point.copies.is_empty() {
+        true => {
+            ("journal", fs::metadata(point_path(directory, point.number)).map_or(0, |it| it.len()))
+        }
+        false => ("unreplicated", copies.map(|it| it.blocks() * STAT_BLOCK_BYTES).sum()),
+    };
+    v1::RecoveryPoint {
+        number: point.number,
+        at_ms: point.at_ms,
+        until_ms: point.until_ms,
+        consistency: CONSISTENCIES[lowest_rank(point)].into(),
+        kind: kind.into(),
+        bytes,
+    }
+}

@@ -1,0 +1,103 @@
+//! Turns a replica into the disks of this site's VMs, for a failover.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bellwether_proto::v1;
+
+use crate::disk::{Disk, pieces, target, unlink};
+use crate::error::{Error, Result, pass};
+use crate::journal::{Outputs, rewind, sweep};
+use crate::points::{Points, restored};
+use crate::record::{Point, base_token, files_of, is_original, key_of, path_of};
+use crate::store::{Directory, LOCK_WAIT, STAGING, Store};
+use crate::wire::is_zero;
+
+/// How long a failover deletes journal files. [`crate::drop_stale_journal`] deletes the rest.
+const SWEEP_MAX: Duration = Duration::from_millis(100);
+
+/// Returns the point, and whether something else has changed one of its files.
+pub fn promote(job: &v1::PromoteJob) -> Result<(v1::ReplicaPoint, bool)> {
+    let (directory, generation) = Directory::of(job.replica.as_ref())?;
+    let mut store = Store::lock(directory, LOCK_WAIT)?;
+    let record = &store.record;
+    let point = match &record.promoted {
+        Some(point) if record.generation == generation => point.clone(),
+        _ if record.is_owner || record.generation >= generation => {
+            return Err(Error::Refused(format!(
+                "this site has recorded generation {} of the replication, and cannot begin generation {generation} \
+                 from its replica; `bell replication status` shows which site owns it",
+                record.generation
+            )));
+        }
+        _ => store.decide(generation, job.number)?,
+    };
+    store.finish_promotion()?;
+    let mut answer = restored(&store.directory, &point);
+    // The size depends on what has been deleted, and a repetition gives the same answer.
+    answer.summary.iter_mut().for_each(|it| it.bytes = 0);
+    Ok((answer, store.record.is_in_doubt))
+}
+
+impl Store {
+    /// Chooses the point, and records that the files are to become it. No receiver writes them afterwards.
+    fn decide(&mut self, generation: u64, number: u64) -> Result<Point> {
+        self.lock_disks()?;
+        if self.record.is_stale(generation) {
+            self.record.drop_points();
+        }
+        let points = Points { directory: self.directory.clone(), record: self.record.clone() };
+        let point = points.find(&v1::PointChoice { number, ..<_>::default() })?;
+        if point.copies.is_empty() {
+            // Damage that is found halfway would cost the newer points too.
+            rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
+        }
+        let record = &mut self.record;
+        (record.generation, record.promoted) = (generation, Some(point.clone()));
+        (record.is_owner, record.is_reverting) = (true, true);
+        self.save()?;
+        Ok(point)
+    }
+
+    /// Completes a promotion that was decided, if there is one.
+    pub(crate) fn finish_promotion(&mut self) -> Result<()> {
+        let Some(point) = self.record.promoted.clone().filter(|_| self.record.is_reverting) else {
+            return Ok(());
+        };
+        let mut outputs = Outputs::new();
+        for (vm, file) in files_of(&point.vms).filter(|(_, file)| !is_original(file)) {
+            let disk = self.disk(file.file.as_ref())?;
+            disk.resize(file.bytes)?;
+            if let Some(copy) = point.copies.get(&key_of(vm, file)) {
+                overwrite(&disk, target(Some(copy))?.path(), file.bytes)?;
+            }
+            outputs.insert(path_of(file).into(), (disk, file.bytes));
+        }
+        if point.copies.is_empty() {
+            rewind(&self.directory, &self.record, point.number, &outputs)?;
+        }
+        outputs.values().try_for_each(|(disk, _)| disk.sync())?;
+        pass("dr.promote.reverted")?;
+        self.begin_tracking(&point.vms, &base_token(self.record.generation))?;
+        let is_in_doubt = self.record.is_in_doubt && point.copies.is_empty();
+        self.hand_over(&point.vms)?;
+        (self.record.is_reverting, self.record.is_in_doubt) = (false, is_in_doubt);
+        self.save()?;
+        unlink(&self.directory.path.join(STAGING))?;
+        sweep(&self.directory, 0..0, Some(Instant::now() + SWEEP_MAX))
+    }
+}
+
+fn overwrite(disk: &Disk, copy: &Path, bytes: u64) -> Result<()> {
+    let copy = Disk::peek(copy)?.ok_or_else(|| Error::Damaged(copy.into()))?;
+    disk.zero(0..bytes)?;
+    for range in copy.data(0..bytes) {
+        for piece in pieces(range?) {
+            let data = copy.read(&piece)?;
+            if !is_zero(&data) {
+                disk.write(piece.start, &data)?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,258 @@
+//! What a replica records about itself. The messages here are stored, so their fields never change meaning.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bellwether_claim::identity::DiskVersion;
+use bellwether_proto::v1;
+use bellwether_volume::{Context, if_found};
+use prost::Message;
+
+use crate::disk::target;
+use crate::error::{Error, Result};
+
+/// From the worst to the best.
+pub const CONSISTENCIES: [&str; 4] = ["crash", "file-system", "application", "stopped"];
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Record {
+    /// Rises with each write; 0 if there was none.
+    #[prost(uint64, tag = "1")]
+    pub serial: u64,
+    #[prost(uint64, tag = "2")]
+    pub generation: u64,
+    /// This site owns `generation`, so the files belong to its VMs.
+    #[prost(bool, tag = "3")]
+    pub is_owner: bool,
+    /// `newest` ended a switchover, so this site may have become the owner since.
+    #[prost(bool, tag = "4")]
+    pub is_final: bool,
+    /// Something else has changed a file of `newest`.
+    #[prost(bool, tag = "5")]
+    pub is_in_doubt: bool,
+    /// The highest number that a point of any kind has had.
+    #[prost(uint64, tag = "6")]
+    pub last_number: u64,
+    /// The journal has all points from this one to `newest`.
+    #[prost(uint64, tag = "7")]
+    pub oldest: u64,
+    #[prost(message, optional, tag = "8")]
+    pub newest: Option<Point>,
+    /// Set while `newest` is committed but not applied.
+    #[prost(message, optional, tag = "9")]
+    pub pending: Option<Pending>,
+    /// By path.
+    #[prost(btree_map = "string, message", tag = "10")]
+    pub files: BTreeMap<String, FileState>,
+    /// The paths that VMs have used at this site, and whether read-only. They are never deleted unless a job lists them.
+    #[prost(btree_map = "string, bool", tag = "11")]
+    pub own: BTreeMap<String, bool>,
+    /// The point from which a failover began `generation`.
+    #[prost(message, optional, tag = "12")]
+    pub promoted: Option<Point>,
+    /// The files are not yet those of `promoted`.
+    #[prost(bool, tag = "13")]
+    pub is_reverting: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Pending {
+    /// The point before, whose journal file may not exist yet.
+    #[prost(message, optional, tag = "1")]
+    pub previous: Option<Point>,
+    /// The length of the staging log.
+    #[prost(uint64, tag = "2")]
+    pub staged_bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Point {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub until_ms: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub vms: Vec<v1::ReplicaVm>,
+    /// Of an `unreplicated` point: by `VM_ID/FILE`, the copies of its disks.
+    #[prost(btree_map = "string, message", tag = "5")]
+    pub copies: BTreeMap<String, v1::FileRef>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct FileState {
+    #[prost(message, optional, tag = "1")]
+    pub file: Option<v1::FileRef>,
+    /// `VM_ID/FILE`.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// As in `FileBase`.
+    #[prost(string, tag = "3")]
+    pub token: String,
+    #[prost(bytes = "vec", tag = "4")]
+    pub also: Vec<u8>,
+    /// Of a read-only file; empty if it is unknown.
+    #[prost(bytes = "vec", tag = "5")]
+    pub content_hash: Vec<u8>,
+    /// Unset if the file does not exist.
+    #[prost(message, optional, tag = "6")]
+    pub version: Option<Version>,
+    /// The last point that contains the file, or 0.
+    #[prost(uint64, tag = "7")]
+    pub last_point: u64,
+    /// It is being written in place, so only the inode of `version` holds.
+    #[prost(bool, tag = "8")]
+    pub is_open: bool,
+    /// It is an `original`, which is neither written nor locked.
+    #[prost(bool, tag = "9")]
+    pub is_original: bool,
+    /// The owner knows what the file holds, so it need not compare all of it.
+    #[prost(bool, tag = "10")]
+    pub has_base: bool,
+}
+
+/// A `DiskVersion`. All fields are 0 for a block device.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Version {
+    #[prost(uint64, tag = "1")]
+    pub inode: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(int64, tag = "3")]
+    pub modified_s: i64,
+    #[prost(uint32, tag = "4")]
+    pub modified_ns: u32,
+}
+
+impl Version {
+    /// `None` if there is no such file.
+    pub fn at(path: &str) -> Result<Option<Self>> {
+        let path = Path::new(path);
+        let found = if_found(DiskVersion::at(path).context("look up", path))?;
+        let convert = |it: DiskVersion| Self {
+            inode: it.inode,
+            bytes: it.bytes,
+            modified_s: it.modified_s,
+            modified_ns: it.modified_ns,
+        };
+        Ok(found.map(|version| version.map(convert).unwrap_or_default()))
+    }
+}
+
+pub fn key_of(vm: &v1::ReplicaVm, file: &v1::ReplicaFile) -> String {
+    format!("{}/{}", vm.vm_id, file.name)
+}
+
+pub fn path_of(file: &v1::ReplicaFile) -> &str {
+    file.file.as_ref().map_or("", |it| it.path.as_str())
+}
+
+pub fn is_original(file: &v1::ReplicaFile) -> bool {
+    path_of(file) == file.original
+}
+
+pub fn files_of(vms: &[v1::ReplicaVm]) -> impl Iterator<Item = (&v1::ReplicaVm, &v1::ReplicaFile)> {
+    vms.iter().flat_map(|vm| vm.files.iter().map(move |file| (vm, file)))
+}
+
+/// The token of each disk at the beginning of a generation.
+pub fn base_token(generation: u64) -> String {
+    format!("base-{generation}")
+}
+
+/// The index in [`CONSISTENCIES`].
+pub fn rank(consistency: &str) -> usize {
+    CONSISTENCIES.iter().position(|it| *it == consistency).unwrap_or(0)
+}
+
+impl FileState {
+    /// Its contents are no longer known.
+    pub fn doubt(&mut self) {
+        self.has_base = false;
+        self.token.clear();
+        self.also.clear();
+        self.content_hash.clear();
+    }
+}
+
+impl Record {
+    /// Whether a point of the journal contains the file.
+    pub fn protects(&self, state: &FileState) -> bool {
+        self.newest.is_some() && state.last_point >= self.oldest.max(1)
+    }
+
+    pub fn is_newest(&self, number: u64) -> bool {
+        self.newest.as_ref().is_some_and(|it| it.number == number)
+    }
+
+    /// Whether the point is committed but not applied.
+    pub fn is_pending(&self, number: u64) -> bool {
+        self.pending.is_some() && self.is_newest(number)
+    }
+
+    /// The point before a pending one, unless it was trimmed.
+    pub fn previous(&self) -> Option<&Point> {
+        self.pending.as_ref()?.previous.as_ref().filter(|it| it.number >= self.oldest)
+    }
+
+    /// Whether this site has run the VMs since `newest`, and has given them up again by `generation`.
+    pub fn is_stale(&self, generation: u64) -> bool {
+        self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
+    }
+
+    pub fn drop_points(&mut self) {
+        if self.pending.take().is_some() {
+            // The files may hold parts of two points.
+            for state in self.files.values_mut() {
+                state.doubt();
+                state.is_open = true;
+            }
+        }
+        (self.newest, self.oldest, self.is_in_doubt) = (None, self.last_number + 1, false);
+    }
+
+    /// Gives up whatever relied on a file that something else has changed, and returns whether there was one.
+    pub fn note_foreign_changes(&mut self) -> Result<bool> {
+        let mut found = false;
+        let paths: Vec<String> = self.files.keys().cloned().collect();
+        for path in paths {
+            let Some(state) = self.files.get(&path).filter(|it| !it.is_original) else { continue };
+            let (then, now) = (state.version, Version::at(&path)?);
+            let is_exact = !state.is_open && self.pending.is_none();
+            if then == now || (!is_exact && then.map(|it| it.inode) == now.map(|it| it.inode)) {
+                continue;
+            }
+            // On a node that has not mounted the storage, the file only seems to be lost.
+            target(state.file.as_ref())?;
+            let is_by_path = state.file.as_ref().is_some_and(|it| it.storage.is_none());
+            if now.is_none() && is_by_path && self.protects(state) {
+                return Err(Error::Refused(format!(
+                    "the replica's disk `{path}` is missing on this node; mount its storage or, if the disk is \
+                     lost, create an empty file in its place"
+                )));
+            }
+            let is_cut = then.zip(now).is_some_and(|(then, now)| now.bytes < then.bytes);
+            self.distrust(&path, now, now.is_none() || (is_exact && is_cut));
+            found = true;
+        }
+        Ok(found)
+    }
+
+    /// The newest point stays unless the file `is_lost`: after a disaster, a disk that was touched is better than none.
+    fn distrust(&mut self, path: &str, now: Option<Version>, is_lost: bool) {
+        let Some(state) = self.files.get_mut(path) else { return };
+        state.doubt();
+        state.version = now;
+        let last_point = state.last_point;
+        match self.newest.as_mut().filter(|it| it.number == last_point) {
+            None => self.oldest = self.oldest.max(last_point + 1),
+            Some(_) if is_lost => self.drop_points(),
+            Some(newest) => {
+                let files = newest.vms.iter_mut().flat_map(|vm| &mut vm.files);
+                files.filter(|it| path_of(it) == path).for_each(|it| it.token.clear());
+                (self.oldest, self.is_in_doubt) = (last_point, true);
+            }
+        }
+    }
+}

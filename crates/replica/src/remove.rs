@@ -1,0 +1,103 @@
+//! Deletes a replica, a kept point, or a journal that is out of date.
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bellwether_proto::v1;
+use bellwether_volume::{Context, if_found};
+
+use crate::disk::{Disk, target, unlink};
+use crate::error::{Error, Result};
+use crate::journal::{JOURNAL, sweep};
+use crate::kept::{self, KEPT};
+use crate::record::{files_of, path_of};
+use crate::store::{Directory, LOCK_WAIT, READERS, RECORDS, STAGING, Store};
+
+/// Deletes the journal that was left when this site became the owner of `generation`. It does not wait for a lock, and
+/// creates nothing. `storage` is the default storage.
+pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<()> {
+    let directory = Directory::new(storage, id)?;
+    if directory.read()?.serial == 0 {
+        return Ok(());
+    }
+    let mut store = Store::lock(directory, Duration::ZERO)?;
+    if store.record.generation > generation || store.record.is_reverting {
+        return Ok(());
+    }
+    if store.record.generation < generation {
+        let vms = store.record.newest.as_ref().map(|it| it.vms.clone()).unwrap_or_default();
+        // Without a newest point, it is not known which files the VMs have.
+        if vms.is_empty() {
+            store.record.files.clear();
+        }
+        store.hand_over(&vms)?;
+        (store.record.generation, store.record.is_owner) = (generation, true);
+        store.record.promoted = None;
+        store.save()?;
+    }
+    if store.record.is_owner {
+        unlink(&store.directory.path.join(STAGING))?;
+        sweep(&store.directory, 0..0, None)?;
+    }
+    Ok(())
+}
+
+pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
+    let (directory, _) = Directory::of(job.replica.as_ref())?;
+    if job.number != 0 {
+        return kept::delete(&directory, job.number)?.then_some(()).ok_or_else(|| {
+            Error::NotFound(format!(
+                "there is no point {} of the kind `unreplicated`; other points leave the journal by themselves",
+                job.number
+            ))
+        });
+    }
+    let lock = match Store::lock(directory.clone(), LOCK_WAIT) {
+        Ok(store) => (Some(remove_unlisted(store)?), None),
+        // A damaged replica must be removable too.
+        Err(Error::Damaged(_)) => {
+            (None, Some(Disk::lock(&directory.target(RECORDS[0])?, Instant::now() + LOCK_WAIT)?))
+        }
+        Err(error) => return Err(error),
+    };
+    for number in kept::numbers(&directory)? {
+        match kept::delete(&directory, number) {
+            Ok(_) | Err(Error::Damaged(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let targets: Vec<_> = job.files.iter().map(|it| target(Some(it))).collect::<Result<_>>()?;
+    targets.iter().try_for_each(bellwether_volume::remove)?;
+    // The directory may also hold disks that VMs keep, so only known names are deleted.
+    for path in [JOURNAL, KEPT].map(|name| directory.path.join(name)) {
+        if_found(fs::remove_dir_all(&path).context("remove", &path))?;
+    }
+    for name in [STAGING, READERS, RECORDS[1], RECORDS[0]] {
+        unlink(&directory.path.join(name))?;
+    }
+    drop(lock);
+    let held = targets.iter().map(|it| it.path()).filter(|it| directory.holds(it));
+    for path in held.filter_map(Path::parent).chain([directory.path.as_path()]) {
+        let _not_empty = fs::remove_dir(path);
+    }
+    Ok(())
+}
+
+/// Stops listing the points, and deletes the files that the leader may not know: those of older points.
+fn remove_unlisted(mut store: Store) -> Result<Store> {
+    let record = &mut store.record;
+    let may_run = record.is_final || record.is_owner;
+    let used = [&record.newest, &record.promoted].into_iter().flatten().filter(|_| may_run);
+    let used: Vec<String> =
+        used.flat_map(|it| files_of(&it.vms)).map(|(_, file)| path_of(file).into()).collect();
+    if may_run && used.is_empty() {
+        record.files.clear();
+    }
+    record.files.retain(|path, _| !used.contains(path));
+    record.drop_points();
+    // On a full storage the save may fail, and deleting is what helps.
+    let _deleted_anyway = store.save();
+    store.forget_files(|_, _| false)?;
+    Ok(store)
+}

@@ -1,0 +1,211 @@
+//! A replica's directory: how its record is read, and the locks under which it is written.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bellwether_claim::identity::refresh_name;
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::text::excerpt;
+use bellwether_volume::{Context, Target, checked_path, if_found};
+
+use crate::disk::{Disk, target, unlink};
+use crate::error::{Error, Result};
+use crate::frame::{self, Reader};
+use crate::record::{Record, files_of, path_of};
+
+/// A receiver whose stream has ended, or a VMM that is exiting, releases its locks within this time.
+pub const LOCK_WAIT: Duration = Duration::from_secs(10);
+pub const RECORDS: [&str; 2] = ["record.0", "record.1"];
+pub const STAGING: &str = "staging";
+pub const READERS: &str = "readers";
+const READ_ATTEMPTS_MAX: usize = 100;
+
+#[derive(Clone)]
+pub struct Directory {
+    /// The default storage.
+    pub storage: PathBuf,
+    pub id: String,
+    pub path: PathBuf,
+}
+
+pub fn parse_vm(id: &str) -> Result<VmId> {
+    let vm = id.parse().ok().filter(|vm: &VmId| vm.to_string() == id);
+    vm.ok_or_else(|| Error::Invalid(format!("`{}` is not a VM's ID", excerpt(id))))
+}
+
+/// The files in a directory whose names begin with a number, each with the rest of its name.
+pub fn numbered(directory: &Path) -> Result<Vec<(u64, String, PathBuf)>> {
+    refresh_name(&directory.join("0"));
+    let mut found = Vec::new();
+    let entries = if_found(fs::read_dir(directory).context("list", directory))?;
+    for entry in entries.into_iter().flatten() {
+        let entry = entry.context("list", directory)?;
+        let name = entry.file_name();
+        let parts = name.to_str().and_then(|name| name.split_once('.'));
+        if let Some((Ok(number), rest)) = parts.map(|(number, rest)| (number.parse::<u64>(), rest))
+        {
+            found.push((number, rest.to_owned(), entry.path()));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+impl Directory {
+    pub fn new(storage: &Path, id: &str) -> Result<Self> {
+        if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
+            return Err(Error::Invalid(format!("`{}` is not a replication's ID", excerpt(id))));
+        }
+        Ok(Self { storage: storage.into(), id: id.into(), path: storage.join("replicas").join(id) })
+    }
+
+    /// Also returns the generation.
+    pub fn of(replica: Option<&v1::ReplicaRef>) -> Result<(Self, u64)> {
+        let named = replica.and_then(|it| Some((it, it.storage.as_ref()?)));
+        let (replica, storage) =
+            named.ok_or_else(|| Error::Invalid("the job names no replica".into()))?;
+        Ok((Self::new(&checked_path(&storage.path)?, &replica.id)?, replica.generation))
+    }
+
+    pub fn target(&self, name: &str) -> Result<Target> {
+        Ok(Target::new(Some(&self.storage), &self.path.join(name))?)
+    }
+
+    /// Whether a path is in this replication's directory on any storage.
+    pub fn holds(&self, path: &Path) -> bool {
+        path.parent().is_some_and(|it| it.ends_with(Path::new("replicas").join(&self.id)))
+    }
+
+    /// Reads the record, perhaps beside a writer. A replica that has none gets the default.
+    pub fn read(&self) -> Result<Record> {
+        let slot = |name: &str| match Disk::peek(&self.path.join(name))? {
+            Some(disk) if disk.bytes()? > 0 => {
+                Ok::<_, Error>(Some(Reader::new(&disk)?.read::<Record>()?.map(|it| it.0)))
+            }
+            _ => Ok(None),
+        };
+        let mut before = None;
+        // The slots are not read at one instant, so only two equal readings show what was current.
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let slots = [slot(RECORDS[0])?, slot(RECORDS[1])?];
+            if before.as_ref() == Some(&slots) {
+                // The first write goes to the second slot, and may have been torn.
+                let is_new = slots[0].is_none();
+                let newest = slots.into_iter().flatten().flatten().max_by_key(|it| it.serial);
+                let record = newest.or_else(|| is_new.then(Record::default));
+                return record.ok_or_else(|| Error::Damaged(self.path.join(RECORDS[0])));
+            }
+            before = Some(slots);
+        }
+        Err(Error::Refused("the replica changes too fast to be read; try again".into()))
+    }
+
+    /// The same, without the points that a change by something else has spoilt.
+    pub fn read_checked(&self) -> Result<Record> {
+        let mut record = self.read()?;
+        if !record.is_owner && record.note_foreign_changes()? {
+            // A receiver writes the record before it changes a file, and watches the files itself.
+            let now = self.read()?;
+            if now.serial != record.serial {
+                return Ok(now);
+            }
+        }
+        Ok(record)
+    }
+}
+
+/// The right to change a replica.
+pub struct Store {
+    pub directory: Directory,
+    pub record: Record,
+    /// The locked files, by path.
+    pub disks: BTreeMap<String, Arc<Disk>>,
+    /// Last, so that the next job finds the disks unlocked.
+    slots: [Disk; 2],
+}
+
+impl Store {
+    pub fn lock(directory: Directory, wait: Duration) -> Result<Self> {
+        let until = Instant::now() + wait;
+        let lock = |name| Disk::lock(&directory.target(name)?, until);
+        let slots = [lock(RECORDS[0])?, lock(RECORDS[1])?];
+        // The last job may have died before its flush.
+        slots.iter().try_for_each(Disk::sync_data)?;
+        Ok(Self { record: directory.read()?, directory, disks: BTreeMap::new(), slots })
+    }
+
+    pub fn save(&mut self) -> Result<()> {
+        let serial = self.record.serial + 1;
+        let frame = frame::encode(&Record { serial, ..self.record.clone() }, &[]);
+        let slot = &self.slots[(serial % 2) as usize];
+        slot.write(0, &frame)?;
+        slot.sync_data()?;
+        self.record.serial = serial;
+        Ok(())
+    }
+
+    /// Locks a file of the replica, which it creates if necessary.
+    pub fn disk(&mut self, file: Option<&v1::FileRef>) -> Result<Arc<Disk>> {
+        let path = file.map_or("", |it| it.path.as_str());
+        if let Some(disk) = self.disks.get(path) {
+            return Ok(Arc::clone(disk));
+        }
+        let disk = Arc::new(Disk::lock(&target(file)?, Instant::now() + LOCK_WAIT)?);
+        self.disks.insert(path.into(), Arc::clone(&disk));
+        Ok(disk)
+    }
+
+    /// Locks the recorded files, and returns whether something else has changed one.
+    pub fn lock_disks(&mut self) -> Result<bool> {
+        let states = self.record.files.iter().filter(|(_, state)| !state.is_original);
+        let files: Vec<_> = states.map(|(path, it)| (path.clone(), it.file.clone())).collect();
+        for (path, file) in files {
+            if Disk::peek(Path::new(&path))?.is_some() {
+                self.disk(file.as_ref())?;
+            }
+        }
+        self.record.note_foreign_changes()
+    }
+
+    /// Begins to track the disks for a generation that this site is to own. They must be flushed.
+    pub fn begin_tracking(&mut self, vms: &[v1::ReplicaVm], token: &str) -> Result<()> {
+        for (vm, file) in files_of(vms) {
+            let Some(slot) = file.slot else { continue };
+            let (disk, of) =
+                (self.disk(file.file.as_ref())?, (parse_vm(&vm.vm_id)?, slot as usize));
+            let (Directory { storage, id, .. }, path) = (&self.directory, Path::new(path_of(file)));
+            bellwether_tracking::begin_at_rest(storage, of, (path, &disk.file), id, token)
+                .context("begin to track", path)?;
+        }
+        Ok(())
+    }
+
+    /// Forgets the files that are not `wanted`, and deletes those of them that only ever were the replica's.
+    pub fn forget_files(&mut self, wanted: impl Fn(&Record, &str) -> bool) -> Result<()> {
+        let unwanted = self.record.files.iter().filter(|(path, _)| !wanted(&self.record, path));
+        let unwanted: Vec<_> = unwanted.map(|(path, it)| (path.clone(), it.is_original)).collect();
+        for (path, is_original) in unwanted {
+            let _locked = self.disks.remove(&path);
+            let is_own = is_original || self.record.own.contains_key(&path);
+            if !is_own && self.directory.holds(Path::new(&path)) {
+                unlink(Path::new(&path))?;
+            }
+            self.record.files.remove(&path);
+        }
+        Ok(())
+    }
+
+    /// Drops the journal and all files but those of `vms`, which belong to this site's VMs from now on. The caller saves.
+    pub fn hand_over(&mut self, vms: &[v1::ReplicaVm]) -> Result<()> {
+        let paths = files_of(vms).map(|(_, file)| (path_of(file).to_owned(), file.slot.is_none()));
+        self.record.own.extend(paths);
+        self.forget_files(|_, _| false)?;
+        self.record.drop_points();
+        self.record.is_final = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Receives points and state files, until the input ends or a switchover's final point is complete.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, Scope, ScopedJoinHandle};
+
+use bellwether_proto::v1::replica_frame::Kind as Frame;
+use bellwether_proto::v1::{self, mover_input};
+use bellwether_replica::wire::DATA_BYTES_MAX;
+use bellwether_replica::{Hasher, Receiver};
+use tokio::sync::Notify;
+use tonic::Status;
+
+use crate::failure::{Result, cancelled};
+use crate::link::{Inputs, Link};
+use crate::memory::Incoming;
+
+/// Between the job's thread and the one that hashes.
+#[derive(Default)]
+struct Signals {
+    stop: AtomicBool,
+    failed: Notify,
+}
+
+struct Stream<'a> {
+    inputs: Inputs,
+    link: &'a Link,
+    signals: &'a Signals,
+    /// Before the receiver, because it cleans up under the replica's lock.
+    memory: Incoming,
+    receiver: Receiver,
+}
+
+pub fn run(job: &v1::ReceiveJob, inputs: Inputs, link: &Link) -> Result<()> {
+    link.meter.begin("opening the replica".into(), 0);
+    let receiver = Receiver::open(job)?;
+    let now_ms = job.now_ms.saturating_add(link.started.elapsed().as_millis() as u64);
+    link.send_frame(Frame::Base(receiver.base(now_ms)))?;
+    link.meter.begin("receiving".into(), 0);
+
+    let v1::ReplicaRef { id, storage, .. } = job.replica.clone().unwrap_or_default();
+    let memory = Incoming::new(Path::new(&storage.unwrap_or_default().path), &id, &job.state_key);
+    let signals = Signals::default();
+    let mut stream = Stream { inputs, link, signals: &signals, memory, receiver };
+    let last = thread::scope(|scope| {
+        let last = stream.until_final(scope);
+        signals.stop.store(true, Ordering::Relaxed);
+        last
+    })?;
+    // The answer lets a VMM start, which needs the locks.
+    drop(stream);
+    link.send_frame(Frame::Committed(last))
+}
+
+impl<'a> Stream<'a> {
+    fn until_final<'s>(&mut self, scope: &'s Scope<'s, '_>) -> Result<v1::ReplicaPoint>
+    where
+        'a: 's,
+    {
+        let mut hashing = None;
+        loop {
+            let Some(frame) = self.next()? else {
+                self.stop(hashing.take())?;
+                continue;
+            };
+            match frame {
+                Frame::Begin(point) => {
+                    self.stop(hashing.take())?;
+                    let hasher = self.receiver.begin(point)?;
+                    hashing = Some(self.hash(scope, hasher)?);
+                }
+                Frame::Pages(pages) => self.receiver.pages(&pages)?,
+                Frame::End(end) => {
+                    self.stop(hashing.take())?;
+                    let point = self.receiver.commit(&end)?;
+                    if point.attempt != 0 {
+                        return self.finish(point);
+                    }
+                    let answer = v1::ReplicaPoint { number: point.number, ..<_>::default() };
+                    self.link.send_frame(Frame::Committed(answer))?;
+                    self.receiver.apply()?;
+                }
+                Frame::Memory(range) if range.data.len() <= DATA_BYTES_MAX => {
+                    self.memory.write(&range)?
+                }
+                Frame::Mark(mark) => {
+                    self.memory.sync(&mark.vm_id)?;
+                    self.link.send_frame(Frame::Mark(mark))?;
+                }
+                Frame::Sealed(sealed) => self.memory.seal(sealed)?,
+                _ => {
+                    return Err(Status::invalid_argument(
+                        "the replica has received an unexpected frame",
+                    )
+                    .into());
+                }
+            }
+        }
+    }
+
+    /// The next frame of a kind that this release knows; `None` if hashing has failed.
+    fn next(&mut self) -> Result<Option<Frame>> {
+        let (inputs, failed) = (&mut self.inputs, &self.signals.failed);
+        self.link.wait(async {
+            loop {
+                let input = tokio::select! {
+                    () = failed.notified() => return Ok(None),
+                    input = inputs.recv() => input.ok_or_else(cancelled)?,
+                };
+                if let Some(mover_input::Kind::Frame(v1::ReplicaFrame { kind: Some(frame) })) =
+                    input.kind
+                {
+                    return Ok(Some(frame));
+                }
+            }
+        })
+    }
+
+    fn hash<'s>(
+        &self,
+        scope: &'s Scope<'s, '_>,
+        hasher: Hasher,
+    ) -> Result<ScopedJoinHandle<'s, Result<()>>>
+    where
+        'a: 's,
+    {
+        let (link, signals) = (self.link, self.signals);
+        signals.stop.store(false, Ordering::Relaxed);
+        let work = move || -> Result<()> {
+            // Sending fails only if the job is cancelled, which its own thread notices.
+            let hashed = hasher.run(|hashes| {
+                !signals.stop.load(Ordering::Relaxed)
+                    && link.send_frame(Frame::Hashes(hashes)).is_ok()
+            });
+            Ok(hashed.inspect_err(|_| signals.failed.notify_one())?)
+        };
+        let started = thread::Builder::new().spawn_scoped(scope, work);
+        Ok(started
+            .map_err(|error| Status::resource_exhausted(format!("start a thread: {error}")))?)
+    }
+
+    fn stop(&self, hashing: Option<ScopedJoinHandle<'_, Result<()>>>) -> Result<()> {
+        let Some(hashing) = hashing else { return Ok(()) };
+        self.signals.stop.store(true, Ordering::Relaxed);
+        hashing.join().map_err(|_| Status::internal("a thread of the data mover failed"))?
+    }
+
+    /// Makes the files of a committed final point ready for the VMs.
+    fn finish(&mut self, mut point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint> {
+        self.receiver.apply()?;
+        self.receiver.begin_tracking(&point)?;
+        for vm in &mut point.vms {
+            let files = vm.files.iter().filter_map(|it| it.file.as_ref());
+            let paths: Vec<_> = files.map(|it| PathBuf::from(&it.path)).collect();
+            vm.memory = self.memory.finish(&vm.vm_id, &paths)?;
+        }
+        Ok(point)
+    }
+}
