@@ -129,7 +129,9 @@ async fn a_group_is_seeded_from_backups_and_its_points_boot() -> Result<()> {
     let old = [web.read()?, db.read()?];
     resumes(&pair, sent).await.context("after seeding")?;
     ensure!(sites::replication(pair.cluster(WEST), "db").await?.name == "shop");
-    let older = sites::points(pair.cluster(WEST), "shop").await?.pop().context("no point")?;
+    let points = sites::points(pair.cluster(WEST), "shop").await?;
+    ensure!(points.iter().any(|point| point.consistency == "file-system"), "{points:?}");
+    let older = points.last().context("there is no point")?;
 
     tokio::try_join!(web.change(east, 10), db.change(east, 50))?;
     let new = [web.read()?, db.read()?];
