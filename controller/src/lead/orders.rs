@@ -36,6 +36,7 @@ pub use super::answers::is_unknown;
 use super::answers::{failure, refused, uncertain};
 use super::{Leadership, networks};
 use crate::controller::Controller;
+use crate::dr::outgoing::is_for_switchover;
 
 /// How long an order may take before its outcome counts as unknown.
 const SHORT: Duration = Duration::from_secs(15);
@@ -233,7 +234,11 @@ impl Agents for Orders {
         load_at: Option<Attempt>,
         progress: &Progress,
     ) -> Result<(Measures, Option<Tail>)> {
-        PreCopy::new(self, load_at, progress).follow(source).await
+        let pre_copy = PreCopy::new(self, load_at, progress);
+        match is_for_switchover(&self.task) {
+            true => pre_copy.follow_mirrored(source).await,
+            false => pre_copy.follow(source).await,
+        }
     }
 
     async fn end_pre_copy(&self, source: &Runner) -> Result<()> {

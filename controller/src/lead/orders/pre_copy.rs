@@ -1,6 +1,8 @@
 //! The pre-copy step: follows the source as it writes the memory of the running guest, tells the destination which
 //! pieces are complete and the source which have been read, and decides when the guest may be paused (ADR 0013).
 
+mod mirrored;
+
 use std::collections::VecDeque;
 use std::future::{Future, pending};
 use std::pin::Pin;
@@ -20,6 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Streaming};
 
 use super::{Orders, Result, SHORT, within};
+use crate::dr::outgoing::Mirror;
 use crate::lead::answers::{if_implemented, refused, unless_unknown_rpc};
 
 /// Pieces of one order: at most 128 MiB of memory, so that the destination answers again and again.
@@ -81,8 +84,8 @@ impl<'a> PreCopy<'a> {
         {
             return Ok(plain);
         }
-        let Some(mut stream) = self.orders.start_pre_copy(source, self.load_at.is_some()).await?
-        else {
+        let request = self.orders.pre_copy_request(source, self.load_at.is_some())?;
+        let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
             return Ok(plain);
         };
         let acknowledging = acknowledge(self.orders, source, self.read.subscribe());
@@ -91,7 +94,7 @@ impl<'a> PreCopy<'a> {
             ready = self.until_ready(&mut stream) => ready?,
             failure = acknowledging, if load_at.is_some() => return Err(failure),
         }
-        let tail = load_at.map(|attempt| Tail { attempt, stream });
+        let tail = load_at.map(|attempt| Tail { reader: Reader::Node(attempt), stream });
         Ok((self.measures(), tail))
     }
 
@@ -242,8 +245,14 @@ async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver
 /// What a source tells after it was ready: the rounds that it makes when the seal is ordered, too. Read
 /// while it stops its guest and seals, they need not be read while the guest stands still for them.
 pub struct Tail {
-    attempt: Attempt,
+    reader: Reader,
     stream: Streaming<v1::PreCopyProgress>,
+}
+
+/// Who gets the pieces: the destination of a migration, or the other site in a switchover.
+enum Reader {
+    Node(Attempt),
+    Site(Mirror),
 }
 
 impl Tail {
@@ -258,8 +267,13 @@ impl Tail {
             if pieces.is_empty() {
                 continue;
             }
-            if orders.load_ahead(self.attempt, request(message, pieces)).await.is_err() {
-                return;
+            match &self.reader {
+                Reader::Site(mirror) => mirror.tell(&message, pieces),
+                Reader::Node(attempt) => {
+                    if orders.load_ahead(*attempt, request(message, pieces)).await.is_err() {
+                        return;
+                    }
+                }
             }
         }
     }
@@ -293,14 +307,14 @@ impl Orders {
         Ok(reply.into_inner())
     }
 
-    /// Starts or joins the pre-copy of this task; none if the runner's VMM does not know how.
-    async fn start_pre_copy(
+    /// The pre-copy that the VM's rules ask for.
+    fn pre_copy_request(
         &self,
         source: &Runner,
         tell_pieces: bool,
-    ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
+    ) -> Result<v1::StartPreCopyRequest> {
         let rules = &self.vm()?.rules;
-        let request = v1::StartPreCopyRequest {
+        Ok(v1::StartPreCopyRequest {
             order: self.order(source.node, source.epoch)?,
             storage: self.storage(),
             downtime_ms: rules.downtime_ms,
@@ -310,7 +324,15 @@ impl Orders {
             tell_pieces,
             compress: self.task.kind == TaskKind::SavePacked,
             checkpoint: self.task.kind == TaskKind::Checkpoint,
-        };
+        })
+    }
+
+    /// Starts or joins the pre-copy of this task; none if the runner's VMM does not know how.
+    async fn start_pre_copy(
+        &self,
+        source: &Runner,
+        request: v1::StartPreCopyRequest,
+    ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
         // Without a deadline: it would be one of the whole stream.
         let mut agent = self.agent(source.node)?;
         let reply = agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc);

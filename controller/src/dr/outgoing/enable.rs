@@ -1,0 +1,226 @@
+//! Creates a replication, and announces it to the other site.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::backup::GROUP_MAX;
+use bellwether_core::catalog::DEFAULT_STORAGE;
+use bellwether_core::dr::{DrChange, ReplicaVm, Replication, Settings};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::capability::REPLICATION;
+use futures::future::try_join_all;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::figures::{Demand, per_s};
+use super::sender::{Sender, Subject, subjects};
+use super::status::problem;
+use super::{CALL_TIMEOUT, describe, remove, settings, wire_settings};
+use crate::api::refusal;
+use crate::controller::Controller;
+use crate::dr::{change, find, jobs, link, until};
+use crate::files::storage_ref;
+use crate::lead::orders::within;
+
+/// For how long the guests' write rate is measured.
+const MEASURING_TIME: Duration = Duration::from_secs(1);
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Creates a replication, unless the other site refuses it. If that does not answer, it is told later.
+pub async fn enable(
+    controller: &Arc<Controller>,
+    request: v1::EnableReplicationRequest,
+) -> Result<v1::Replication, Status> {
+    let settings = settings(Settings::default(), request.settings.as_ref())?;
+    let peer = controller.state().find_site(&request.site).map_err(refusal)?.id;
+    let (name, subjects) = members(&controller.state(), &request)?;
+    let storage = controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
+    let id = Uuid::now_v7().to_string();
+    let replica =
+        v1::ReplicaRef { id: id.clone(), storage: Some(storage_ref(&storage)), generation: 1 };
+    let (described, written_bytes_per_s) = measure(controller, &replica, &subjects).await?;
+
+    let member = |subject: &Subject| {
+        (subject.vm.id, ReplicaVm { name: subject.vm.spec.name.clone(), ..<_>::default() })
+    };
+    let (vms, seed_repository) = (subjects.iter().map(member).collect(), request.seed_repository);
+    let create = DrChange::Create {
+        id: id.clone(),
+        name,
+        peer,
+        is_home: true,
+        vms,
+        settings,
+        seed_repository,
+    };
+    change(controller, create).await?;
+    let replication = find(controller, &id)?;
+    {
+        let flow = controller.dr.outgoing.flow(&replication);
+        let mut figures = flow.figures();
+        figures.has_point.get_or_insert(false);
+        figures.demand = Demand { written_bytes_per_s, link_bytes_per_s: written_bytes_per_s };
+    }
+    let mut notes = Vec::from_iter(outdated_nodes(&controller.state()));
+    match create_replica(controller, &replication, described).await {
+        Ok(Ok(())) => {}
+        Ok(Err(refused)) => {
+            remove(controller, &replication).await?;
+            let _ends_by_itself = await_removal(controller, &replication).await;
+            return Err(refused);
+        }
+        Err(status) => notes.push(format!(
+            "the other site has not accepted the replication yet, and is asked again: {}",
+            status.message()
+        )),
+    }
+    let mut reply = describe(controller, &find(controller, &id)?);
+    reply.notes.extend(notes);
+    Ok(reply)
+}
+
+/// The name and the VMs of a new replication.
+fn members(
+    state: &State,
+    request: &v1::EnableReplicationRequest,
+) -> Result<(String, Vec<Subject>), Status> {
+    if !(1..=GROUP_MAX).contains(&request.vms.len()) {
+        return Err(Status::invalid_argument(format!("give 1 to {GROUP_MAX} VMs")));
+    }
+    let mut ids = BTreeSet::<VmId>::new();
+    for name in &request.vms {
+        let unknown = || Status::not_found(format!("there is no VM `{name}`; see `bell vm list`"));
+        let vm = state.find_vm(name).ok_or_else(unknown)?;
+        if let Some(other) = state.replication_of(vm.id) {
+            return Err(Status::already_exists(format!(
+                "VM {name} is already replicated; see `bell replication status {}`",
+                other.name
+            )));
+        }
+        ids.insert(vm.id);
+    }
+    let subjects = subjects(state, &ids).map_err(Status::failed_precondition)?;
+    let name = match (request.group.as_str(), subjects.as_slice()) {
+        ("", [only]) => only.vm.spec.name.clone(),
+        ("", _) => {
+            let text = "several VMs form a consistency group; give it a name with --group";
+            return Err(Status::invalid_argument(text));
+        }
+        (group, _) => group.to_owned(),
+    };
+    Ok((name, subjects))
+}
+
+fn outdated_nodes(state: &State) -> Option<String> {
+    let registered = state.nodes.values().filter(|node| node.boot_id.is_some());
+    let outdated = registered.filter(|node| !node.capabilities.contains(REPLICATION));
+    let names = Vec::from_iter(outdated.map(|node| node.name.as_str())).join(", ");
+    (!names.is_empty())
+        .then(|| format!("replication stops while a VM runs on {names}; upgrade the agents there"))
+}
+
+/// The VMs with the sizes of their files, and how many bytes their guests write in a second.
+async fn measure(
+    controller: &Controller,
+    replica: &v1::ReplicaRef,
+    subjects: &[Subject],
+) -> Result<(Vec<v1::ReplicaVm>, u64), Status> {
+    let mut senders = start(controller, replica, subjects).await?;
+    let (vms, before) = survey(&mut senders, subjects).await?;
+    if !subjects.iter().any(Subject::is_running) {
+        return Ok((vms, 0));
+    }
+    let begun_ms = controller.clock.now_ms();
+    sleep(MEASURING_TIME).await;
+    let (vms, after) = survey(&mut senders, subjects).await?;
+    Ok((vms, per_s(after.saturating_sub(before), controller.clock.now_ms() - begun_ms)))
+}
+
+async fn start(
+    controller: &Controller,
+    replica: &v1::ReplicaRef,
+    subjects: &[Subject],
+) -> Result<Vec<Sender>, Status> {
+    let starts = try_join_all(subjects.iter().map(|it| Sender::start(controller, replica, it)));
+    starts.await
+}
+
+/// The VMs with their files, and how many bytes their guests have written so far.
+async fn survey(
+    senders: &mut [Sender],
+    subjects: &[Subject],
+) -> Result<(Vec<v1::ReplicaVm>, u64), Status> {
+    let mut answers = Vec::new();
+    for (sender, subject) in senders.iter_mut().zip(subjects) {
+        sender.cut(subject, v1::CutRequest { survey: true, ..<_>::default() }).await;
+        answers.push(sender.files(subject));
+    }
+    let (mut vms, written): (Vec<v1::ReplicaVm>, Vec<u64>) =
+        try_join_all(answers).await?.into_iter().unzip();
+    vms.iter_mut().flat_map(|vm| &mut vm.files).for_each(|file| file.candidates.clear());
+    Ok((vms, written.into_iter().sum()))
+}
+
+/// Tells the other site of a replication that it does not know yet.
+pub async fn announce(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<(), Status> {
+    // No movers are started for a site that does not answer.
+    link::client(controller, replication.peer).await?;
+    let replica = jobs::replica_ref(&controller.state(), replication)?;
+    let subjects = subjects(&controller.state(), replication.vms.keys());
+    let subjects = subjects.map_err(Status::aborted)?;
+    let mut senders = start(controller, &replica, &subjects).await?;
+    let (vms, _) = survey(&mut senders, &subjects).await?;
+    create_replica(controller, replication, vms).await?
+}
+
+/// The inner error is a refusal by the other site. After the outer one it is unknown whether that has the replica.
+async fn create_replica(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    vms: Vec<v1::ReplicaVm>,
+) -> Result<Result<(), Status>, Status> {
+    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
+    let request = v1::CreateReplicaRequest {
+        id: replication.id.clone(),
+        name: replication.name.clone(),
+        settings: Some(wire_settings(&replication.settings)),
+        vms,
+        seed_repository: replication.seed_repository.clone(),
+    };
+    let mut client = link::client(controller, replication.peer).await?;
+    if let Err(status) = client.create_replica(within(CALL_TIMEOUT, request)).await {
+        let failure = link::failed(controller, replication.peer, &status);
+        return match status.code() {
+            AlreadyExists | FailedPrecondition | InvalidArgument | NotFound => Ok(Err(failure)),
+            Code::PermissionDenied | Code::ResourceExhausted => Ok(Err(failure)),
+            _ => Err(failure),
+        };
+    }
+    change(controller, DrChange::Announced { id: replication.id.clone() }).await?;
+    Ok(Ok(()))
+}
+
+/// Waits for a while until a replication that is being disabled or removed is gone.
+pub async fn await_removal(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<(), Status> {
+    let is_gone =
+        |state: &State| (!state.dr.replications.contains_key(&replication.id)).then_some(());
+    let gone = timeout(REMOVAL_WAIT_MAX, until(controller, is_gone)).await;
+    gone.unwrap_or_else(|_| {
+        let why = problem(controller, replication).unwrap_or_else(|| "its files are large".into());
+        Err(Status::deadline_exceeded(format!(
+            "the replication of {} is still being disabled: {why}. That continues by itself; with --force it does \
+             not wait for the other site",
+            replication.name
+        )))
+    })
+}

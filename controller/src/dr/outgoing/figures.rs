@@ -1,0 +1,194 @@
+//! What the leader measures while it sends, and the bandwidth limits. The callers pass in the controller's clock.
+
+use std::collections::VecDeque;
+
+use bellwether_core::dr::Settings;
+use bellwether_proto::v1;
+
+/// The time over which rates are averaged.
+const WINDOW_S: u64 = 10;
+/// How much of the time in which it sent nothing a limited sender may catch up on.
+const BURST_US: u64 = 100_000;
+/// A shorter wait for the link comes from scheduling.
+const WAIT_US_MIN: u64 = 2_000;
+/// One measurement of a link's rate needs both.
+const SAMPLE_US_MIN: u64 = 1_000_000;
+const SAMPLE_BYTES_MIN: u64 = 4 << 20;
+const CUTS_PER_RPO: u64 = 5;
+const CUT_INTERVAL_MS_MIN: u64 = 250;
+
+/// Of one replication.
+#[derive(Default)]
+pub struct Figures {
+    /// Whether the replica has a point; `None` until it has said so.
+    pub has_point: Option<bool>,
+    /// When the replica's newest point was requested.
+    pub point_ms: Option<u64>,
+    /// The last point that this leader has sent, without its candidates, and when that was requested.
+    pub last_sent: Option<(u64, Vec<v1::ReplicaVm>)>,
+    /// The candidates of the point under way, and how many of them are dealt with.
+    pub backlog_bytes: u64,
+    pub done_bytes: u64,
+    pub link: Meter,
+    pub changed: Meter,
+    pub demand: Demand,
+    pub pace: Pace,
+    /// What the next point is waiting for.
+    pub obstacle: Option<String>,
+    pub frozen_ms: Option<u64>,
+    pub comparisons_asked: u64,
+    pub comparisons_done: u64,
+}
+
+/// What the guests write, and what that takes on the link after compression.
+#[derive(Clone, Copy, Default)]
+pub struct Demand {
+    pub written_bytes_per_s: u64,
+    pub link_bytes_per_s: u64,
+}
+
+impl Figures {
+    pub fn age_ms(&self, now_ms: u64) -> Option<u64> {
+        self.point_ms.map(|point_ms| now_ms.saturating_sub(point_ms))
+    }
+
+    /// When the guests are to be frozen next; `None` for never.
+    pub fn freeze_due_ms(&self, settings: &Settings) -> Option<u64> {
+        let interval_ms = settings.freeze_interval_s.saturating_mul(1_000);
+        let due_ms = self.frozen_ms.map_or(0, |frozen_ms| frozen_ms.saturating_add(interval_ms));
+        (interval_ms > 0).then_some(due_ms)
+    }
+
+    /// When the point after one that was requested at `asked_ms` is due.
+    pub fn cut_due_ms(&self, settings: &Settings, asked_ms: u64) -> u64 {
+        let regular_ms = asked_ms + settings.rpo_ms / CUTS_PER_RPO;
+        let due_ms = regular_ms.min(self.freeze_due_ms(settings).unwrap_or(u64::MAX));
+        due_ms.max(asked_ms + CUT_INTERVAL_MS_MIN)
+    }
+}
+
+pub fn per_s(bytes: u64, elapsed_ms: u64) -> u64 {
+    bytes.saturating_mul(1_000) / elapsed_ms.max(1)
+}
+
+/// Counts bytes.
+#[derive(Default)]
+pub struct Meter {
+    pub total: u64,
+    /// By the second.
+    recent: VecDeque<(u64, u64)>,
+}
+
+impl Meter {
+    pub fn add(&mut self, now_ms: u64, bytes: u64) {
+        self.total += bytes;
+        let now_s = now_ms / 1_000;
+        self.recent.retain(|(second, _)| second + WINDOW_S > now_s);
+        match self.recent.back_mut().filter(|(second, _)| *second == now_s) {
+            Some((_, sum)) => *sum += bytes,
+            None => self.recent.push_back((now_s, bytes)),
+        }
+    }
+
+    pub fn per_s(&self, now_ms: u64) -> u64 {
+        let recent = self.recent.iter().filter(|(second, _)| second + WINDOW_S > now_ms / 1_000);
+        per_s(recent.map(|(_, bytes)| bytes).sum(), (WINDOW_S - 1) * 1_000 + now_ms % 1_000)
+    }
+}
+
+/// A bandwidth limit. A frame waits until the earlier ones are paid for.
+#[derive(Default)]
+pub struct Pace {
+    bytes_per_s: u64,
+    free_us: u64,
+}
+
+impl Pace {
+    /// How long a frame has to wait, in microseconds. A rate of 0 is no limit.
+    pub fn reserve(&mut self, now_us: u64, bytes: u64, bytes_per_s: u64) -> u64 {
+        if self.bytes_per_s != bytes_per_s {
+            *self = Self { bytes_per_s, free_us: now_us };
+        }
+        let Some(cost_us) = (bytes * 1_000_000).checked_div(bytes_per_s) else { return 0 };
+        let start_us = self.free_us.max(now_us.saturating_sub(BURST_US));
+        self.free_us = start_us + cost_us;
+        start_us.saturating_sub(now_us)
+    }
+}
+
+/// The link to one site, which all its streams share.
+#[derive(Default)]
+pub struct Line {
+    pub pace: Pace,
+    /// What it carried when frames last had to wait for it; 0 if they never have.
+    pub measured_bytes_per_s: u64,
+    sent: Meter,
+    sample_bytes: u64,
+    sample_us: u64,
+    waited_until_us: u64,
+}
+
+impl Line {
+    /// Notes a frame that was ready at `from_us`, and that the link took at `to_us`.
+    pub fn note(&mut self, from_us: u64, to_us: u64, bytes: u64) {
+        self.sent.add(to_us / 1_000, bytes);
+        if to_us.saturating_sub(from_us) >= WAIT_US_MIN {
+            // The time in which several streams wait counts once.
+            self.sample_us += to_us.saturating_sub(from_us.max(self.waited_until_us));
+            (self.sample_bytes, self.waited_until_us) = (self.sample_bytes + bytes, to_us);
+        }
+        if self.sample_us >= SAMPLE_US_MIN && self.sample_bytes >= SAMPLE_BYTES_MIN {
+            self.measured_bytes_per_s = per_s(self.sample_bytes, self.sample_us / 1_000);
+            (self.sample_bytes, self.sample_us) = (0, 0);
+        } else if self.measured_bytes_per_s > 0 {
+            // The link may have become faster, so that nothing waits any more.
+            let sent_bytes_per_s = self.sent.per_s(to_us / 1_000);
+            self.measured_bytes_per_s = self.measured_bytes_per_s.max(sent_bytes_per_s);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_limit_spaces_the_frames_and_a_new_one_forgets_the_debt() {
+        let mut pace = Pace::default();
+        let waits = [0; 3].map(|now_us| pace.reserve(now_us, MIB, 2 * MIB));
+        assert_eq!(waits, [0, 500_000, 1_000_000]);
+        assert_eq!(pace.reserve(0, MIB, 0), 0);
+        pace.reserve(0, MIB, MIB);
+        let waits = [60_000_000; 2].map(|now_us| pace.reserve(now_us, MIB, MIB));
+        assert_eq!(waits, [0, 1_000_000 - BURST_US], "an idle minute is no credit");
+    }
+
+    #[test]
+    fn a_rate_is_that_of_the_last_ten_seconds() {
+        let mut meter = Meter::default();
+        (0..300).for_each(|tenth| meter.add(tenth * 100, 100));
+        assert_eq!((meter.total, meter.per_s(30_000), meter.per_s(40_000)), (30_000, 1_000, 0));
+    }
+
+    #[test]
+    fn a_link_is_measured_only_while_frames_wait_for_it() {
+        let mut line = Line::default();
+        (0..8).for_each(|second| line.note(second * 1_000_000, second * 1_000_000 + 10, MIB));
+        assert_eq!(line.measured_bytes_per_s, 0);
+        // Two streams take turns, so each frame waits for two.
+        let at_us = |turn: u64| 60_000_000 + turn * 250_000;
+        (1..=8u64).for_each(|turn| line.note(at_us(turn.saturating_sub(2)), at_us(turn), MIB));
+        assert_eq!(line.measured_bytes_per_s, 4 * MIB);
+    }
+
+    #[test]
+    fn a_point_is_due_after_a_fifth_of_the_rpo_or_for_a_freeze() {
+        let figures = Figures { frozen_ms: Some(1_000), ..Figures::default() };
+        let due = |rpo_ms, freeze_interval_s| {
+            figures.cut_due_ms(&Settings { rpo_ms, freeze_interval_s, ..<_>::default() }, 10_000)
+        };
+        assert_eq!((due(5_000, 0), due(600_000, 60), due(5_000, 1)), (11_000, 61_000, 10_250));
+    }
+}

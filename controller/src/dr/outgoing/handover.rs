@@ -1,0 +1,186 @@
+//! The work of a switchover on each VM: it saves or shuts down the VM, and sends its state file.
+//!
+//! This belongs to the stream, because a receiver keeps a state file only for as long as its stream lasts, and because
+//! a switchover that has stopped the VMs continues without its client.
+
+use bellwether_core::command::Change;
+use bellwether_core::task::TaskRequest;
+use bellwether_core::{Outcome, Place, State, TaskKind, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+use bellwether_types::{PreCopy, StateFileRef, TaskId, VmId};
+use futures::TryStreamExt;
+use futures::future::try_join3;
+use futures::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::sender::{Subject, confused, next_frame, subjects};
+use super::status::capacity;
+use super::stream::{Stream, input};
+use super::switch::{Stage, Switch};
+use super::switching;
+use crate::api::commit;
+use crate::backup::mover::{Job, Mover};
+use crate::dr::{jobs, until};
+
+/// A pre-copy writes at least this fast, in case the link was measured during a stall.
+const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;
+
+/// Waits for a switchover, and returns once all its VMs are stopped and their memory is sent.
+pub async fn run(stream: &Stream) -> Result<(), Status> {
+    let (controller, replication) = (&stream.controller, &stream.replication);
+    let attempt = until(controller, |state| switching(state, &replication.id)).await?;
+    let Some(switch) = stream.flow.switch(attempt) else { return Ok(()) };
+    switch.reached(Stage::Copying).await;
+    let subjects = subjects(&controller.state(), replication.vms.keys());
+    let subjects = subjects.map_err(Status::aborted)?;
+    let capacity = capacity(controller, replication).map_or(0, |it| it.bytes_per_s);
+    let disks_bytes_per_s = stream.flow.figures().demand.link_bytes_per_s;
+    let running = subjects.iter().filter(|subject| subject.is_running());
+    let all_mib: u64 = running.map(|subject| subject.vm.spec.memory_mib).sum();
+    // The VMs wait for each other, and `try_join_all` reports the failures of a large group only in order.
+    let members = FuturesUnordered::new();
+    for subject in &subjects {
+        let share = (subject.vm.spec.memory_mib, all_mib);
+        let rate = pre_copy_rate(capacity, disks_bytes_per_s, share);
+        members.push(hand_over(stream, &switch, subject, rate));
+    }
+    members.try_collect().await
+}
+
+/// A VMM plans its rounds by the speed of its storage, and would leave the link far behind. So it gets what the disks
+/// leave of the link, in proportion to its memory, which also lets the VMs of a group become ready together.
+fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64, u64)) -> u64 {
+    let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
+    match capacity {
+        0 => 0,
+        _ => (free / all_mib.max(1)).saturating_mul(own_mib).max(PRE_COPY_BYTES_PER_S_MIN),
+    }
+}
+
+async fn hand_over(
+    stream: &Stream,
+    switch: &Switch,
+    subject: &Subject,
+    pre_copy_bytes_per_s: u64,
+) -> Result<(), Status> {
+    let vm = &subject.vm;
+    if switch.cold && subject.is_running() {
+        stop_with_the_others(stream, switch, vm, TaskKind::Shutdown).await?;
+    } else if !switch.cold && vm.place != Place::Stopped {
+        let state_key = jobs::state_key(&stream.controller)?;
+        let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key });
+        let mut mover = subject.start(&stream.controller, job).await?;
+        switch.update(vm.id, |member| member.memory_bytes = vm.spec.memory_mib << 20);
+        let sealing = seal(stream, switch, vm, pre_copy_bytes_per_s);
+        let feeding = feed(switch, vm.id, mover.sender());
+        try_join3(sealing, feeding, relay(stream, switch, vm, &mut mover)).await?;
+    }
+    switch.update(vm.id, |it| (it.is_ready, it.is_stopped, it.is_sent) = (true, true, true));
+    Ok(())
+}
+
+/// Brings the VM's memory into a sealed file, unless it is saved already.
+async fn seal(stream: &Stream, switch: &Switch, vm: &Vm, bytes_per_s: u64) -> Result<(), Status> {
+    let file = match &vm.place {
+        Place::Sealed { file, .. } => Some(file.clone()),
+        // Its save pauses it at once, so all of its memory is sent during the downtime.
+        _ if vm.rules.pre_copy == PreCopy::Never => {
+            stop_with_the_others(stream, switch, vm, TaskKind::Save).await?
+        }
+        _ => {
+            switch.update(vm.id, |member| member.pre_copy_bytes_per_s = Some(bytes_per_s));
+            stop(stream, switch, vm, TaskKind::Save).await?
+        }
+    };
+    let stopped = || Status::aborted(format!("VM {} has stopped by itself", vm.spec.name));
+    let file = file.ok_or_else(stopped)?;
+    switch.update(vm.id, |member| (member.file, member.is_stopped) = (Some(file), true));
+    Ok(())
+}
+
+async fn stop_with_the_others(
+    stream: &Stream,
+    switch: &Switch,
+    vm: &Vm,
+    kind: TaskKind,
+) -> Result<Option<StateFileRef>, Status> {
+    switch.update(vm.id, |member| member.is_ready = true);
+    switch.reached(Stage::Stopping).await;
+    stop(stream, switch, vm, kind).await
+}
+
+/// Begins a task, and waits until the guest has stopped, but not until its VMM is released. Returns its memory.
+async fn stop(
+    stream: &Stream,
+    switch: &Switch,
+    vm: &Vm,
+    kind: TaskKind,
+) -> Result<Option<StateFileRef>, Status> {
+    let request = TaskRequest { vm: vm.id, kind, node: None, by: switch.by.clone() };
+    let failed = |why: String| {
+        Status::aborted(format!("the {} of VM {} failed: {why}", kind.as_str(), vm.spec.name))
+    };
+    let Outcome::Task(task) = commit(&stream.controller, Change::BeginTask(request)).await? else {
+        return Err(failed("the VM is not running any more".into()));
+    };
+    until(&stream.controller, |state| stopped(state, task)).await?.map_err(failed)
+}
+
+fn stopped(state: &State, task: TaskId) -> Option<Result<Option<StateFileRef>, String>> {
+    let task = state.tasks.get(&task)?;
+    match (&task.outcome, &state.vms.get(&task.vm)?.place) {
+        (Some(Err(why)), _) => Some(Err(why.clone())),
+        (_, Place::Sealed { file, .. }) => Some(Ok(Some(file.clone()))),
+        (_, Place::Stopped) => Some(Ok(None)),
+        (Some(Ok(())), _) => Some(Err("the VM is running again".into())),
+        (None, _) => None,
+    }
+}
+
+/// Tells the mover what to send: all pieces, and then the rest of the sealed file.
+async fn feed(
+    switch: &Switch,
+    vm: VmId,
+    mover: mpsc::Sender<v1::MoverInput>,
+) -> Result<(), Status> {
+    let frame = |kind| v1::MoverInput { kind: Some(input(kind)) };
+    while let Some(pieces) = switch.next_pieces(vm).await {
+        let _explained_by_the_output = mover.send(frame(Kind::Pieces(pieces))).await;
+    }
+    let file = switch.until(|shared| shared.members.get(&vm)?.file.clone()).await;
+    let _explained_by_the_output = mover.send(frame(Kind::MirrorRest((&file).into()))).await;
+    Ok(())
+}
+
+/// Passes on what the mover sends, until that is the whole file.
+async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> Result<(), Status> {
+    loop {
+        match next_frame(mover, &vm.spec.name).await? {
+            Kind::Memory(range) => {
+                switch.update(vm.id, |member| member.sent_bytes += range.data.len() as u64);
+                stream.send(Kind::Memory(range)).await?;
+            }
+            // Nobody waits for a mark once the VMs are being stopped, and its flush would add to the downtime.
+            Kind::Mark(_) if !switch.is_copying() => {}
+            mark @ Kind::Mark(_) => stream.send(mark).await?,
+            sealed @ Kind::Sealed(_) => return stream.send(sealed).await,
+            _ => return Err(confused(&vm.spec.name)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_vms_share_what_the_disks_leave_of_the_link() {
+        const MIB: u64 = 1 << 20;
+        assert_eq!(pre_copy_rate(0, MIB, (64, 64)), 0, "an unknown link is no limit");
+        assert_eq!(pre_copy_rate(40 * MIB, 8 * MIB, (256, 1024)), 8 * MIB);
+        assert_eq!(pre_copy_rate(40 * MIB, 90 * MIB, (64, 64)), 20 * MIB);
+        assert_eq!(pre_copy_rate(1, 0, (64, 64)), PRE_COPY_BYTES_PER_S_MIN);
+    }
+}

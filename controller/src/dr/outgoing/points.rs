@@ -1,0 +1,265 @@
+//! The points of one stream, one after the other.
+//!
+//! ```text
+//!   wait --> cut --> begin --> pages --> end --> committed --+--> a switchover is ready: stop the VMs, final point
+//!    ^        | a VM's devices have changed                  |
+//!    \--------+----------------------------------------------/
+//! ```
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::dr::DrChange;
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_proto::v1::BackupStage;
+use bellwether_proto::v1::replica_frame::Kind;
+use bellwether_replica::wire::unpack_blocks;
+use bellwether_types::VmId;
+use futures::future::try_join_all;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::figures::{Demand, per_s};
+use super::lock;
+use super::sender::{Sender, Subject, describe_memory, subjects};
+use super::stream::Stream;
+use super::switch::Switch;
+use crate::dr::{jobs, until};
+
+/// During a switchover points follow each other at once, unless they take even less time than this.
+const SWITCHING_INTERVAL_MS: u64 = 50;
+/// How long nothing may move while running guests pay for an open point, and while stopped ones wait for the final.
+const STALL_S_MAX: u64 = 120;
+const FINAL_STALL_S_MAX: u64 = 30;
+
+struct Points<'a> {
+    stream: &'a Stream,
+    /// One for each VM, in the order of their IDs; none before the first point.
+    senders: Vec<Sender>,
+    base: Vec<v1::FileBase>,
+    /// When the last point was requested, and the last that was committed.
+    asked_ms: u64,
+    committed_ms: Option<u64>,
+}
+
+/// Takes points until a switchover has sent its final one, and returns the surrender to commit.
+pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, Status> {
+    let mut points = Points { stream, senders: Vec::new(), base, asked_ms: 0, committed_ms: None };
+    loop {
+        let subjects = points.await_turn().await?;
+        let is_committed = points.take(&subjects, None).await?;
+        let now_ms = stream.now_ms();
+        if let Some(switch) = points.copying()
+            && is_committed
+            && switch.may_stop(now_ms, now_ms - points.asked_ms)
+        {
+            return points.finish(&switch).await;
+        }
+    }
+}
+
+impl Points<'_> {
+    fn copying(&self) -> Option<Arc<Switch>> {
+        lock(&self.stream.flow.switch).clone().filter(|switch| switch.is_copying())
+    }
+
+    /// Waits until a point is due and possible.
+    async fn await_turn(&mut self) -> Result<Vec<Subject>, Status> {
+        let stream = self.stream;
+        let (flow, replication) = (&stream.flow, &stream.replication);
+        let due_ms = match self.copying() {
+            Some(_) => self.asked_ms + SWITCHING_INTERVAL_MS,
+            None => flow.figures().cut_due_ms(&replication.settings, self.asked_ms),
+        };
+        let turn = async {
+            let pause = Duration::from_millis(due_ms.saturating_sub(stream.now_ms()));
+            let _due_or_asked_for = timeout(pause, flow.wake.notified()).await;
+            let possible = until(&stream.controller, |state| {
+                let found = subjects(state, replication.vms.keys());
+                flow.figures().obstacle = found.as_ref().err().cloned();
+                found.ok()
+            });
+            possible.await
+        };
+        let idle = try_join_all(self.senders.iter_mut().map(Sender::idle));
+        tokio::select! {
+            subjects = turn => subjects,
+            Err(status) = idle => Err(status),
+        }
+    }
+
+    /// Has the VMs stopped, and sends their final point.
+    async fn finish(&mut self, switch: &Switch) -> Result<DrChange, Status> {
+        let stream = self.stream;
+        failpoint::hold("dr.switchover.copied").await;
+        if !switch.stop(stream.now_ms()) {
+            // It has just failed, which ends the stream.
+            return pending().await;
+        }
+        switch.all_stopped().await;
+        failpoint::hold("dr.switchover.sealed").await;
+        let subjects = subjects(&stream.controller.state(), stream.replication.vms.keys());
+        let subjects = subjects.map_err(Status::aborted)?;
+        let changed = || Status::aborted("a VM was started or changed during the switchover");
+        if !subjects.iter().all(|subject| switch.has_stopped(&subject.vm)) {
+            return Err(changed());
+        }
+        if !stream.unless_stalled(FINAL_STALL_S_MAX, self.take(&subjects, Some(switch))).await? {
+            return Err(changed());
+        }
+        let epochs: BTreeMap<VmId, _> = subjects.iter().map(|it| (it.vm.id, it.vm.epoch)).collect();
+        let (id, attempt) = (stream.replication.id.clone(), switch.attempt);
+        Ok(DrChange::Surrender { id, attempt, epochs })
+    }
+
+    /// Sends one point, which is the final one of `ending`. False if a VM changed, and nothing was sent.
+    async fn take(
+        &mut self,
+        subjects: &[Subject],
+        ending: Option<&Switch>,
+    ) -> Result<bool, Status> {
+        let stream = self.stream;
+        self.ensure_senders(subjects).await?;
+        let (comparisons, link_bytes) = {
+            let figures = stream.flow.figures();
+            (figures.comparisons_asked, figures.link.total)
+        };
+        let mut vms = self.cut(subjects, ending.is_some()).await?;
+        if !subjects.iter().all(|subject| subject.is_current(&stream.controller.state())) {
+            // The jobs wait for hashes, and only their end releases the point.
+            self.senders.clear();
+            lock(&stream.routes).clear();
+            return Ok(false);
+        }
+        for (vm, subject) in vms.iter_mut().zip(subjects).filter(|_| ending.is_some()) {
+            describe_memory(&subject.vm, vm);
+        }
+        let attempt = ending.map_or(0, |switch| switch.attempt);
+        let begin = v1::ReplicaPoint { vms: vms.clone(), attempt, ..<_>::default() };
+        self.note_backlog(&mut vms);
+        let sending = async {
+            stream.send(Kind::Begin(begin)).await?;
+            let transfers = try_join_all(self.senders.iter_mut().map(|it| it.transfer(stream)));
+            transfers.await
+        };
+        let changed_bytes = stream.unless_stalled(STALL_S_MAX, sending).await?.into_iter().sum();
+        if let Some(switch) = ending {
+            switch.all_sent().await;
+        }
+        subjects.iter().try_for_each(|subject| subject.check_rested(&stream.controller.state()))?;
+        stream.commit(stream.now_ms() - self.asked_ms, ending.is_some()).await?;
+        self.note_demand(changed_bytes, link_bytes);
+        self.note_commit(vms, comparisons);
+        Ok(true)
+    }
+
+    /// Starts a job for each VM that has none, or that runs in another VMM than at the last point.
+    async fn ensure_senders(&mut self, subjects: &[Subject]) -> Result<(), Status> {
+        let stream = self.stream;
+        let replica = jobs::replica_ref(&stream.controller.state(), &stream.replication)?;
+        let (replica, mut old) = (&replica, std::mem::take(&mut self.senders).into_iter());
+        let mut starts = Vec::new();
+        for subject in subjects {
+            let kept = old.next().filter(|sender| sender.serves(subject));
+            starts.push(async move {
+                match kept {
+                    Some(sender) => Ok(sender),
+                    None => Sender::start(&stream.controller, replica, subject).await,
+                }
+            });
+        }
+        self.senders = try_join_all(starts).await?;
+        let ids = subjects.iter().map(|subject| subject.vm.id.to_string());
+        *lock(&stream.routes) = ids.zip(self.senders.iter().map(Sender::route)).collect();
+        Ok(())
+    }
+
+    /// Cuts all VMs at one instant. Those that do not run are the same at any instant, so nobody waits for them.
+    async fn cut(
+        &mut self,
+        subjects: &[Subject],
+        is_final: bool,
+    ) -> Result<Vec<v1::ReplicaVm>, Status> {
+        self.asked_ms = self.stream.now_ms();
+        let shared = if is_final { v1::CutRequest::default() } else { self.extras() };
+        let is_group = subjects.iter().filter(|subject| subject.is_running()).count() > 1;
+        let mut group = Vec::new();
+        for (sender, subject) in self.senders.iter_mut().zip(subjects) {
+            let (vm_id, in_group) = (subject.vm.id.to_string(), is_group && subject.is_running());
+            let base = self.base.iter().filter(|file| file.vm_id == vm_id).cloned().collect();
+            sender.cut(subject, v1::CutRequest { base, in_group, ..shared.clone() }).await;
+            group.extend(in_group.then_some(sender));
+        }
+        for stage in [BackupStage::Frozen, BackupStage::Cut] {
+            let arrivals = try_join_all(group.iter_mut().map(|sender| sender.reach(stage)));
+            arrivals.await?;
+            for sender in &mut group {
+                sender.proceed(stage).await;
+            }
+        }
+        let parts = self.senders.iter_mut().zip(subjects);
+        let parts = try_join_all(parts.map(|(sender, subject)| sender.files(subject)));
+        Ok(parts.await?.into_iter().map(|(vm, _)| vm).collect())
+    }
+
+    /// Asks for a freeze and for a comparison, if they are due.
+    fn extras(&self) -> v1::CutRequest {
+        let mut figures = self.stream.flow.figures();
+        let due_ms = figures.freeze_due_ms(&self.stream.replication.settings);
+        let freeze = due_ms.is_some_and(|due_ms| due_ms <= self.asked_ms);
+        // It counts even if the point fails, or a failing stream would freeze the guests again and again.
+        if freeze {
+            figures.frozen_ms = Some(self.asked_ms);
+        }
+        let compare = figures.comparisons_done < figures.comparisons_asked;
+        v1::CutRequest { freeze, compare, ..<_>::default() }
+    }
+
+    /// Takes the candidates out of the files, and counts them.
+    fn note_backlog(&self, vms: &mut [v1::ReplicaVm]) {
+        let mut backlog_bytes = 0;
+        for file in vms.iter_mut().flat_map(|vm| &mut vm.files) {
+            let candidates = unpack_blocks(&std::mem::take(&mut file.candidates), file.bytes);
+            // Each point offers the read-only files, but a replica needs them once.
+            if file.slot.is_some() || self.base.is_empty() {
+                backlog_bytes += candidates.map_or(0, |blocks| blocks.bytes()).min(file.bytes);
+            }
+        }
+        let mut figures = self.stream.flow.figures();
+        (figures.backlog_bytes, figures.done_bytes) = (backlog_bytes, 0);
+    }
+
+    /// A point has what the guests wrote since the one before. A switchover adds memory to the link's bytes.
+    fn note_demand(&self, changed_bytes: u64, link_bytes_before: u64) {
+        let Some(previous_ms) = self.committed_ms.filter(|_| self.copying().is_none()) else {
+            return;
+        };
+        let (mut figures, elapsed_ms) = (self.stream.flow.figures(), self.asked_ms - previous_ms);
+        figures.demand = Demand {
+            written_bytes_per_s: per_s(changed_bytes, elapsed_ms),
+            link_bytes_per_s: per_s(figures.link.total - link_bytes_before, elapsed_ms),
+        };
+    }
+
+    fn note_commit(&mut self, vms: Vec<v1::ReplicaVm>, comparisons: u64) {
+        self.base.clear();
+        for vm in &vms {
+            self.base.extend(vm.files.iter().map(|file| v1::FileBase {
+                vm_id: vm.vm_id.clone(),
+                name: file.name.clone(),
+                token: file.token.clone(),
+                also: Vec::new(),
+            }));
+        }
+        self.senders.iter_mut().for_each(|sender| sender.follows = true);
+        self.committed_ms = Some(self.asked_ms);
+        self.stream.controller.dr.problems.clear(&self.stream.replication.id);
+        let mut figures = self.stream.flow.figures();
+        (figures.has_point, figures.point_ms) = (Some(true), self.committed_ms);
+        (figures.backlog_bytes, figures.done_bytes) = (0, 0);
+        (figures.last_sent, figures.comparisons_done) = (Some((self.asked_ms, vms)), comparisons);
+    }
+}

@@ -1,0 +1,293 @@
+//! The `SendJob` of one VM, and what a point records of that VM.
+
+use bellwether_core::dr::Role;
+use bellwether_core::{Desired, Node, Place, Runner, State, Step, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::BackupStage;
+use bellwether_proto::v1::replica_frame::Kind;
+use bellwether_types::VmId;
+use prost::Message;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::stream::{Stream, input};
+use crate::backup::create::check_whole;
+use crate::backup::mover::{self, Input, Job, Mover, Output};
+use crate::backup::record;
+use crate::controller::Controller;
+use crate::dr::jobs;
+
+/// A stream that has made progress for this long has overcome what ended the one before.
+const RECOVERED_AFTER_MS: u64 = 5_000;
+
+/// A VM as it was when a point was requested.
+pub struct Subject {
+    pub vm: Vm,
+    /// The node of its runner.
+    host: Option<Node>,
+    sources: Vec<v1::FileSource>,
+    /// Without what only its mover knows.
+    described: v1::ReplicaVm,
+}
+
+/// The VMs, or why no point can be taken of them now.
+pub fn subjects<'a>(
+    state: &State,
+    ids: impl IntoIterator<Item = &'a VmId>,
+) -> Result<Vec<Subject>, String> {
+    ids.into_iter().map(|id| Subject::of(state, *id)).collect()
+}
+
+fn obstacle(state: &State, vm: &Vm) -> Option<String> {
+    let name = &vm.spec.name;
+    if let Err(status) = check_whole(vm) {
+        return Some(status.message().replace("cannot back up", "cannot replicate"));
+    }
+    if vm.coming_back().is_some() {
+        return Some(format!("VM {name} is being reverted to a checkpoint"));
+    }
+    let is_lost = match &vm.place {
+        Place::Runner(runner) => !state.nodes.get(&runner.node).is_some_and(Node::is_online),
+        Place::Revoked(_) => true,
+        Place::Stopped | Place::Sealed { .. } => false,
+    };
+    if is_lost {
+        return Some(format!("the node of VM {name} is unreachable"));
+    }
+    let task = state.tasks.get(&vm.task?)?;
+    let is_busy = !allows_point(vm.place.runner().is_some(), &task.step);
+    is_busy.then(|| format!("VM {name} is busy with task {} ({})", task.id, task.kind.as_str()))
+}
+
+/// Whether a VM keeps its VMM and its devices in this step. A pre-copy can last far longer than the RPO.
+fn allows_point(is_running: bool, step: &Step) -> bool {
+    use Step::{Abandon, AskGuest, AwaitGuest, Checkpoint, Choose, PreCopy, Prepare, Purge};
+    match step {
+        Choose | Purge(_) => true,
+        Prepare(_) | PreCopy(_) | Abandon { .. } | AskGuest | AwaitGuest { .. } | Checkpoint => {
+            is_running
+        }
+        // The VMM that has sealed a VM writes nothing any more.
+        Step::Release(_) => !is_running,
+        _ => false,
+    }
+}
+
+/// Adds what the other site needs to know to resume a VM's memory.
+pub fn describe_memory(vm: &Vm, described: &mut v1::ReplicaVm) {
+    if vm.place != Place::Stopped {
+        described.processor = vm.shown.as_ref().map(v1::Processor::from);
+        described.needs = vm.needs.iter().cloned().collect();
+    }
+}
+
+impl Subject {
+    pub fn of(state: &State, id: VmId) -> Result<Self, String> {
+        let vm = state.vms.get(&id).ok_or_else(|| format!("VM {id} was deleted"))?;
+        obstacle(state, vm).map_or(Ok(()), Err)?;
+        let runs = match state.replication_of(id).map(|replication| &replication.role) {
+            Some(Role::Switching { ran }) => ran.contains(&id),
+            _ => vm.desired == Desired::Running,
+        };
+        let described = v1::ReplicaVm {
+            vm_id: id.to_string(),
+            name: vm.spec.name.clone(),
+            description: record::of(state, vm).encode_to_vec(),
+            epoch: vm.epoch.0,
+            runs,
+            ..<_>::default()
+        };
+        let source = |v1::BackupSource { name, file, slot }| v1::FileSource { name, file, slot };
+        let sources = record::sources(state, vm).into_iter().map(source).collect();
+        let host = vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)).cloned();
+        Ok(Self { vm: vm.clone(), host, sources, described })
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.host.is_some()
+    }
+
+    /// Whether the description still fits the files that were cut since.
+    pub fn is_current(&self, state: &State) -> bool {
+        state.vms.get(&self.vm.id).is_some_and(|now| {
+            let (old, new) = (&self.vm.spec, &now.spec);
+            obstacle(state, now).is_none()
+                && now.place.runner() == self.vm.place.runner()
+                && (&new.disks, &new.nics) == (&old.disks, &old.nics)
+                && (&new.kernel, &new.initrd) == (&old.kernel, &old.initrd)
+        })
+    }
+
+    /// Checks that nothing has written files that were read directly. A VMM guarantees its point itself.
+    pub fn check_rested(&self, state: &State) -> Result<(), Status> {
+        let has_rested = |now: &Vm| now.epoch == self.vm.epoch && self.is_current(state);
+        if self.is_running() || state.vms.get(&self.vm.id).is_some_and(has_rested) {
+            return Ok(());
+        }
+        let name = &self.vm.spec.name;
+        Err(Status::aborted(format!("VM {name} was started or changed while its disks were read")))
+    }
+
+    /// Starts a job where the VM runs, or else on a node that sees its files.
+    pub async fn start(&self, controller: &Controller, job: Job) -> Result<Mover, Status> {
+        let node = match &self.host {
+            Some(node) => node.clone(),
+            None => mover::node_for(controller, &self.vm.spec).await?,
+        };
+        jobs::on(controller, &node, job).await
+    }
+}
+
+pub struct Sender {
+    name: String,
+    mover: Mover,
+    /// The VMM that it takes points from.
+    runner: Option<Runner>,
+    /// Whether its last point was committed.
+    pub follows: bool,
+}
+
+impl Sender {
+    pub async fn start(
+        controller: &Controller,
+        replica: &v1::ReplicaRef,
+        subject: &Subject,
+    ) -> Result<Self, Status> {
+        let (vm, replica, runs_here) = (&subject.vm, Some(replica.clone()), subject.is_running());
+        let job = Job::Send(v1::SendJob { replica, vm_id: vm.id.to_string(), runs_here });
+        let mover = subject.start(controller, job).await?;
+        let runner = vm.place.runner().cloned();
+        Ok(Self { name: vm.spec.name.clone(), mover, runner, follows: false })
+    }
+
+    /// Any job can read the files of a VM that does not run.
+    pub fn serves(&self, subject: &Subject) -> bool {
+        subject.vm.place.runner().is_none_or(|runner| self.runner.as_ref() == Some(runner))
+    }
+
+    pub fn route(&self) -> mpsc::Sender<v1::MoverInput> {
+        self.mover.sender()
+    }
+
+    pub async fn cut(&mut self, subject: &Subject, request: v1::CutRequest) {
+        let request = v1::CutRequest {
+            sources: subject.sources.clone(),
+            follows: std::mem::take(&mut self.follows),
+            at_rest: !subject.is_running(),
+            ..request
+        };
+        self.mover.send(input(Kind::Cut(request))).await;
+    }
+
+    pub async fn reach(&mut self, stage: BackupStage) -> Result<(), Status> {
+        match next_output(&mut self.mover).await? {
+            Output::Waiting(reached) if reached == i32::from(stage) => Ok(()),
+            _ => Err(confused(&self.name)),
+        }
+    }
+
+    pub async fn proceed(&mut self, stage: BackupStage) {
+        self.mover.send(Input::Proceed(stage.into())).await;
+    }
+
+    /// The VM's part of the point that was cut. For a survey, also what the guest has written since its VMM started.
+    pub async fn files(&mut self, subject: &Subject) -> Result<(v1::ReplicaVm, u64), Status> {
+        let mut written_bytes = 0;
+        loop {
+            match next_frame(&mut self.mover, &self.name).await? {
+                Kind::Sent(sent) => written_bytes = sent.changed_bytes,
+                Kind::Files(v1::ReplicaVm { files, consistency, .. }) => {
+                    let vm = v1::ReplicaVm { files, consistency, ..subject.described.clone() };
+                    return Ok((vm, written_bytes));
+                }
+                _ => return Err(confused(&self.name)),
+            }
+        }
+    }
+
+    /// Passes on all pages of the point, and returns how many bytes they have.
+    pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Status> {
+        let mut last = v1::FilesSent::default();
+        while !last.complete {
+            match next_frame(&mut self.mover, &self.name).await? {
+                pages @ Kind::Pages(_) => stream.send(pages).await?,
+                Kind::Sent(sent) => {
+                    note_progress(stream, &last, &sent);
+                    last = sent;
+                }
+                _ => return Err(confused(&self.name)),
+            }
+        }
+        Ok(last.changed_bytes)
+    }
+
+    /// Reads the job's signs of life between two points, until it fails.
+    pub async fn idle(&mut self) -> Result<(), Status> {
+        next_output(&mut self.mover).await?;
+        Err(confused(&self.name))
+    }
+}
+
+fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
+    let now_ms = stream.now_ms();
+    if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
+        stream.controller.dr.problems.clear(&stream.replication.id);
+    }
+    let mut figures = stream.flow.figures();
+    figures.done_bytes += sent.done_bytes.saturating_sub(last.done_bytes);
+    figures.changed.add(now_ms, sent.changed_bytes.saturating_sub(last.changed_bytes));
+}
+
+/// The next output that is more than a sign of life. It is safe to cancel.
+async fn next_output(mover: &mut Mover) -> Result<Output, Status> {
+    loop {
+        match mover.next().await? {
+            Output::Progress(report) if !report.done => {}
+            output => return Ok(output),
+        }
+    }
+}
+
+pub async fn next_frame(mover: &mut Mover, vm_name: &str) -> Result<Kind, Status> {
+    match next_output(mover).await? {
+        Output::Frame(v1::ReplicaFrame { kind: Some(kind) }) => Ok(kind),
+        _ => Err(confused(vm_name)),
+    }
+}
+
+pub fn confused(vm_name: &str) -> Status {
+    Status::aborted(format!("the data mover of VM {vm_name} sent an unexpected message"))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::{Epoch, VmRules};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn points_continue_during_a_pre_copy_but_not_while_devices_change() {
+        assert!(allows_point(true, &Step::PreCopy(None)) && allows_point(false, &Step::Choose));
+        assert!(!allows_point(true, &Step::Seal(None)));
+        assert!(!allows_point(true, &Step::Plug { ask: true }));
+    }
+
+    #[test]
+    fn a_point_at_rest_is_void_after_a_new_epoch_or_with_other_files() {
+        let (name, kernel) = ("web".into(), "/k".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let id = VmId::from_uuid(Uuid::from_u128(7));
+        let mut state = State::default();
+        state.vms.insert(id, Vm::new(id, spec.try_into().unwrap(), VmRules::default(), 0));
+        let subject = Subject::of(&state, id).unwrap();
+        let after = |change: fn(&mut Vm)| {
+            let mut state = state.clone();
+            change(state.vms.get_mut(&id).unwrap());
+            (subject.is_current(&state), subject.check_rested(&state).is_ok())
+        };
+        assert_eq!(after(|vm| vm.profile.description = "shop".into()), (true, true));
+        assert_eq!(after(|vm| vm.epoch = Epoch(1)), (true, false));
+        assert_eq!(after(|vm| vm.spec.kernel = Some("/other".into())), (false, false));
+    }
+}

@@ -1,0 +1,266 @@
+//! What an operator is told of a replication: its description, and the events about its RPO.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::dr::{DrChange, Replication, ReplicationId, Role};
+use bellwether_proto::v1;
+use bellwether_types::size;
+use tokio::time::sleep;
+
+use super::figures::Demand;
+use super::{lock, wire_settings};
+use crate::controller::Controller;
+use crate::dr::{change, incoming, link};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A missed RPO is met again once it has been kept for one RPO, or for this long.
+const KEPT_MS_MAX: u64 = 10_000;
+
+/// The most that a replication can send.
+pub struct Capacity {
+    pub bytes_per_s: u64,
+    cause: &'static str,
+}
+
+/// The lowest of the limits and the link's last measured rate; `None` if there is none of these.
+pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Capacity> {
+    let peer = replication.peer;
+    let site_limit = controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
+    let measured = lock(&controller.dr.outgoing.line(peer)).measured_bytes_per_s;
+    let bounds = [
+        (replication.settings.bytes_per_s, "the replication's bandwidth limit"),
+        (site_limit, "the site's bandwidth limit"),
+        (measured, "as last measured"),
+    ];
+    let lowest = bounds.into_iter().filter(|(bytes_per_s, _)| *bytes_per_s > 0).min();
+    lowest.map(|(bytes_per_s, cause)| Capacity { bytes_per_s, cause })
+}
+
+/// Points cannot carry more than the link, so a demand that nearly fills it counts as too much.
+fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
+    (demand.link_bytes_per_s > capacity.bytes_per_s / 10 * 9).then(|| {
+        format!(
+            "the write rate of {}/s does not fit the link, which carries {}/s ({}); the RPO will be missed \
+             unless the guests write less or get more bandwidth",
+            size::describe(demand.written_bytes_per_s),
+            size::describe(capacity.bytes_per_s),
+            capacity.cause
+        )
+    })
+}
+
+/// What an operator must know while a surrender is unanswered.
+pub fn stranded(name: &str, site: &str) -> String {
+    format!(
+        "{name} was offered to site {site}, which has not answered. Unless that site has taken it, it runs at \
+         neither site until the link returns, or until `bell dr failover {name}` is run at one of them"
+    )
+}
+
+/// Why a replication makes no progress.
+pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
+    let obstacle = || {
+        let is_sending = replication.role == Role::Owner && !replication.is_paused;
+        let flow = is_sending.then(|| controller.dr.outgoing.flow(replication))?;
+        flow.figures().obstacle.clone()
+    };
+    let silence = || {
+        let contact = link::contact(controller, replication.peer);
+        let site = controller.state().site_name(replication.peer);
+        (!contact.reachable).then(|| format!("site {site} is unreachable"))
+    };
+    controller.dr.problems.of(&replication.id).or_else(silence).or_else(obstacle)
+}
+
+/// A replication in either role.
+pub fn describe(controller: &Arc<Controller>, replication: &Replication) -> v1::Replication {
+    let state = controller.state();
+    let is_owner = match replication.role {
+        Role::Owner | Role::Switching { .. } | Role::Surrendered { .. } | Role::Disabling => true,
+        Role::Leaving { .. } | Role::Replica | Role::Arriving { .. } => false,
+        Role::Removing { keeps_vms } => keeps_vms,
+    };
+    let names = replication.vms.iter().map(|(id, vm)| {
+        let local = state.vms.get(id).filter(|_| is_owner);
+        local.map_or(&vm.name, |local| &local.spec.name).clone()
+    });
+    let witness = replication.automatic.map(|automatic| state.site_name(automatic.witness));
+    let common = v1::Replication {
+        id: replication.id.clone(),
+        name: replication.name.clone(),
+        vms: names.collect(),
+        site: state.site_name(replication.peer),
+        generation: replication.generation,
+        settings: Some(wire_settings(&replication.settings)),
+        problem: problem(controller, replication).unwrap_or_default(),
+        witness: witness.unwrap_or_default(),
+        is_home: replication.is_home,
+        ..<_>::default()
+    };
+    match is_owner {
+        true => as_owner(controller, replication, common),
+        false => as_replica(controller, replication, common),
+    }
+}
+
+fn as_owner(
+    controller: &Controller,
+    replication: &Replication,
+    common: v1::Replication,
+) -> v1::Replication {
+    let (capacity, now_ms) = (capacity(controller, replication), controller.clock.now_ms());
+    let flow = controller.dr.outgoing.flow(replication);
+    let figures = flow.figures();
+    let state = match replication.role {
+        Role::Switching { .. } => "switching",
+        Role::Surrendered { .. } => "surrendered",
+        Role::Disabling | Role::Removing { .. } => "disabling",
+        _ if replication.is_unconfirmed => "unconfirmed",
+        _ if replication.is_paused => "paused",
+        _ if !replication.is_announced || figures.has_point == Some(false) => "first-copy",
+        _ if replication.is_rpo_missed => "behind",
+        _ => "replicating",
+    };
+    let note = match replication.role {
+        Role::Surrendered { .. } => Some(stranded(&common.name, &common.site)),
+        _ => capacity.and_then(|capacity| overload(figures.demand, &capacity)),
+    };
+    v1::Replication {
+        role: "owner".into(),
+        state: state.into(),
+        achieved_rpo_ms: figures.age_ms(now_ms),
+        backlog_bytes: figures.backlog_bytes,
+        point_done_bytes: figures.done_bytes.min(figures.backlog_bytes),
+        link_bytes_per_s: figures.link.per_s(now_ms),
+        changed_bytes_per_s: figures.changed.per_s(now_ms),
+        link_bytes: figures.link.total,
+        changed_bytes: figures.changed.total,
+        notes: Vec::from_iter(note),
+        ..common
+    }
+}
+
+fn as_replica(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    common: v1::Replication,
+) -> v1::Replication {
+    let reception = incoming::status(controller, &replication.id);
+    let state = match replication.role {
+        Role::Arriving { .. } => "arriving",
+        Role::Leaving { .. } => "leaving",
+        Role::Removing { .. } => "removing",
+        _ if !replication.seed_repository.is_empty() => "first-copy",
+        _ if !reception.connected => "disconnected",
+        _ if !reception.has_point => "first-copy",
+        _ => "receiving",
+    };
+    v1::Replication {
+        role: "replica".into(),
+        state: state.into(),
+        achieved_rpo_ms: reception.age_ms,
+        link_bytes_per_s: reception.link_bytes_per_s,
+        link_bytes: reception.link_bytes,
+        ..common
+    }
+}
+
+/// Follows the age of one replica's newest point, while that is expected to be within the RPO.
+struct Watch {
+    since_ms: u64,
+    kept_since_ms: Option<u64>,
+}
+
+impl Watch {
+    /// Whether the RPO is missed; `None` leaves the last verdict. After a pause, a first copy or an election, the
+    /// replication has one RPO to catch up.
+    fn verdict(&mut self, now_ms: u64, age_ms: Option<u64>, rpo_ms: u64) -> Option<bool> {
+        if age_ms.is_none_or(|age_ms| age_ms > rpo_ms) {
+            self.kept_since_ms = None;
+            return (now_ms - self.since_ms > rpo_ms).then_some(true);
+        }
+        let kept_ms = now_ms - *self.kept_since_ms.get_or_insert(now_ms);
+        (kept_ms >= rpo_ms.min(KEPT_MS_MAX)).then_some(false)
+    }
+}
+
+/// Records when an RPO is missed, and when it is met again. Runs while this controller leads.
+pub async fn watch_rpo(controller: Arc<Controller>) {
+    let mut watches = BTreeMap::new();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        for news in rpo_news(&controller, &mut watches) {
+            if let Err(status) = change(&controller, news).await {
+                tracing::warn!(error = status.message(), "cannot record the state of an RPO");
+            }
+        }
+    }
+}
+
+fn rpo_news(
+    controller: &Arc<Controller>,
+    watches: &mut BTreeMap<ReplicationId, Watch>,
+) -> Vec<DrChange> {
+    let (state, now_ms) = (controller.state(), controller.clock.now_ms());
+    controller.dr.outgoing.forget_removed(&state);
+    let (mut earlier, mut news) = (std::mem::take(watches), Vec::new());
+    for (id, replication) in &state.dr.replications {
+        if replication.role != Role::Owner || replication.is_paused || !replication.is_announced {
+            continue;
+        }
+        let flow = controller.dr.outgoing.flow(replication);
+        if flow.figures().has_point == Some(false) {
+            continue;
+        }
+        let mut watch =
+            earlier.remove(id).unwrap_or(Watch { since_ms: now_ms, kept_since_ms: None });
+        let age_ms = flow.figures().age_ms(now_ms);
+        let verdict = watch.verdict(now_ms, age_ms, replication.settings.rpo_ms);
+        watches.insert(id.clone(), watch);
+        if let Some(is_missed) = verdict.filter(|it| *it != replication.is_rpo_missed) {
+            let why = if is_missed { why_behind(controller, replication) } else { String::new() };
+            news.push(DrChange::NoteRpo { id: id.clone(), is_missed, why });
+        }
+    }
+    news
+}
+
+fn why_behind(controller: &Arc<Controller>, replication: &Replication) -> String {
+    let v1::Replication { problem, notes, backlog_bytes, .. } = describe(controller, replication);
+    let cause = [problem].into_iter().chain(notes).find(|text| !text.is_empty());
+    cause.unwrap_or_else(|| format!("{} are still being sent", size::describe(backlog_bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_rpo_is_missed_at_once_but_met_again_only_after_a_while() {
+        let mut watch = Watch { since_ms: 0, kept_since_ms: None };
+        for (now_s, age_s, expected) in [
+            (1, None, None),
+            (5, Some(60), None),
+            (6, Some(6), Some(true)),
+            (7, Some(1), None),
+            (11, Some(6), Some(true)),
+            (12, Some(1), None),
+            (17, Some(1), Some(false)),
+            (18, None, Some(true)),
+        ] {
+            let age_ms = age_s.map(|age_s: u64| age_s * 1_000);
+            assert_eq!(watch.verdict(now_s * 1_000, age_ms, 5_000), expected, "at {now_s} s");
+        }
+    }
+
+    #[test]
+    fn writes_that_fit_the_link_once_compressed_get_no_warning() {
+        let capacity = Capacity { bytes_per_s: 2 << 20, cause: "as last measured" };
+        let demand = |link_bytes_per_s| Demand { written_bytes_per_s: 8 << 20, link_bytes_per_s };
+        assert_eq!(overload(demand(1 << 20), &capacity), None);
+        let note = overload(demand(2 << 20), &capacity).unwrap();
+        assert!(note.contains("8 MiB/s") && note.contains("2 MiB/s"), "{note}");
+    }
+}

@@ -1,0 +1,248 @@
+//! One `Replicate` stream. Reading, the points and a switchover run side by side, and a failure of one ends all.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_core::dr::{DrChange, Replication};
+use bellwether_proto::v1;
+use bellwether_proto::v1::replica_frame::Kind;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::figures::Line;
+use super::{Flow, handover, lock, points, wire_settings};
+use crate::backup::mover::Input;
+use crate::controller::Controller;
+use crate::dr::link;
+
+/// What waits here delays the final point of a switchover, so it is little.
+const QUEUED_FRAMES_MAX: usize = 2;
+/// A `base` has a block set for each file.
+const FRAME_BYTES_MAX: usize = 16 << 20;
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A site that does not answer other calls is given up once the stream has not moved for this long.
+const SILENCE_MS_MAX: u64 = 3_000;
+/// How long the reason for a closed stream may take to arrive.
+const REASON_WAIT: Duration = Duration::from_secs(1);
+
+pub struct Stream {
+    pub controller: Arc<Controller>,
+    /// As it was when the stream was opened.
+    pub replication: Replication,
+    pub flow: Arc<Flow>,
+    pub opened_ms: u64,
+    /// The inputs of the senders, by VM ID.
+    pub routes: Mutex<BTreeMap<String, mpsc::Sender<v1::MoverInput>>>,
+    line: Arc<Mutex<Line>>,
+    frames: mpsc::Sender<v1::ReplicaFrame>,
+    /// Who waits for `committed`, and whether that is for the final point.
+    awaited: Mutex<Option<(oneshot::Sender<()>, bool)>>,
+    /// When a frame last passed, or until when one waits for a bandwidth limit.
+    moved_ms: AtomicU64,
+}
+
+/// Sends points until a switchover has sent its final one, and returns the surrender to commit.
+pub async fn run(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    flow: &Arc<Flow>,
+) -> Result<DrChange, Status> {
+    let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
+    let opened_ms = controller.clock.now_ms();
+    let stream = Stream {
+        controller: Arc::clone(controller),
+        replication: replication.clone(),
+        flow: Arc::clone(flow),
+        opened_ms,
+        routes: Mutex::default(),
+        line: controller.dr.outgoing.line(replication.peer),
+        frames,
+        awaited: Mutex::default(),
+        moved_ms: AtomicU64::new(opened_ms),
+    };
+    let work = async {
+        let (replies, base) = stream.open(queue).await?;
+        tokio::select! {
+            biased;
+            Err(status) = stream.read(replies) => Err(status),
+            Err(status) = handover::run(&stream) => Err(status),
+            surrender = points::run(&stream, base) => surrender,
+        }
+    };
+    tokio::select! {
+        result = Box::pin(work) => result,
+        status = stream.link_lost() => Err(status),
+    }
+}
+
+/// A frame for a mover.
+pub fn input(kind: Kind) -> Input {
+    Input::Frame(v1::ReplicaFrame { kind: Some(kind) })
+}
+
+impl Stream {
+    pub fn now_ms(&self) -> u64 {
+        self.controller.clock.now_ms()
+    }
+
+    /// It has no timeout, because the receiver may have to finish applying a large point first.
+    async fn open(
+        &self,
+        queue: mpsc::Receiver<v1::ReplicaFrame>,
+    ) -> Result<(Streaming<v1::ReplicaFrame>, Vec<v1::FileBase>), Status> {
+        let replication = &self.replication;
+        let open = v1::StreamOpen {
+            id: replication.id.clone(),
+            generation: replication.generation,
+            term: self.controller.raft.status().term,
+            name: replication.name.clone(),
+            settings: Some(wire_settings(&replication.settings)),
+        };
+        self.send(Kind::Open(open)).await?;
+        let client = link::bulk(&self.controller, replication.peer).await?;
+        let mut client = client.max_decoding_message_size(FRAME_BYTES_MAX);
+        let replies = client.replicate(ReceiverStream::new(queue)).await;
+        let mut replies = replies.map_err(|status| self.failed(&status))?.into_inner();
+        let Some(Kind::Base(base)) = self.receive(&mut replies).await? else {
+            return Err(self.confused());
+        };
+        let mut figures = self.flow.figures();
+        figures.has_point = Some(base.has_point);
+        figures.point_ms = base.has_point.then(|| self.now_ms().saturating_sub(base.age_ms));
+        Ok((replies, base.files))
+    }
+
+    async fn receive(
+        &self,
+        replies: &mut Streaming<v1::ReplicaFrame>,
+    ) -> Result<Option<Kind>, Status> {
+        let frame = replies.message().await.map_err(|status| self.failed(&status))?;
+        let frame = frame.ok_or_else(|| self.broken("closed the replication stream"))?;
+        self.count(frame.encoded_len() as u64);
+        Ok(frame.kind)
+    }
+
+    /// Passes on what the receiver sends, up to its `committed` for a final point, after which it closes the stream.
+    async fn read(&self, mut replies: Streaming<v1::ReplicaFrame>) -> Result<(), Status> {
+        loop {
+            match self.receive(&mut replies).await? {
+                Some(Kind::Hashes(hashes)) => {
+                    let route = lock(&self.routes).get(&hashes.vm_id).cloned();
+                    let route = route.ok_or_else(|| self.confused())?;
+                    let kind = Some(input(Kind::Hashes(hashes)));
+                    let _explained_by_the_output = route.send(v1::MoverInput { kind }).await;
+                }
+                Some(Kind::Mark(mark)) => {
+                    let switch = lock(&self.flow.switch).clone().ok_or_else(|| self.confused())?;
+                    switch.mark(mark.vm_id.parse().map_err(|_| self.confused())?, mark.count);
+                }
+                Some(Kind::Committed(_)) => {
+                    let awaited = lock(&self.awaited).take();
+                    let (waiter, is_final) = awaited.ok_or_else(|| self.confused())?;
+                    let _ends_with_the_stream = waiter.send(());
+                    if is_final {
+                        return Ok(());
+                    }
+                }
+                // A later release may send other kinds.
+                None => {}
+                Some(_) => return Err(self.confused()),
+            }
+        }
+    }
+
+    /// Sends a frame within the limits of the replication and of the site.
+    pub async fn send(&self, kind: Kind) -> Result<(), Status> {
+        let frame = v1::ReplicaFrame { kind: Some(kind) };
+        let (bytes, clock) = (frame.encoded_len() as u64, &self.controller.clock);
+        let limit = self.replication.settings.bytes_per_s;
+        let wait_us = self.flow.figures().pace.reserve(clock.now_us(), bytes, limit);
+        self.pause(wait_us).await;
+        let peer = self.replication.peer;
+        let limit = self.controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
+        let wait_us = lock(&self.line).pace.reserve(clock.now_us(), bytes, limit);
+        self.pause(wait_us).await;
+        let ready_us = clock.now_us();
+        if self.frames.send(frame).await.is_err() {
+            sleep(REASON_WAIT).await;
+            return Err(self.broken("closed the replication stream"));
+        }
+        lock(&self.line).note(ready_us, clock.now_us(), bytes);
+        self.count(bytes);
+        Ok(())
+    }
+
+    /// Ends a point, and waits until the replica has committed it.
+    pub async fn commit(&self, age_ms: u64, is_final: bool) -> Result<(), Status> {
+        let (waiter, committed) = oneshot::channel();
+        *lock(&self.awaited) = Some((waiter, is_final));
+        self.send(Kind::End(v1::PointEnd { age_ms, at_ms: 0 })).await?;
+        committed.await.map_err(|_| self.confused())
+    }
+
+    async fn pause(&self, wait_us: u64) {
+        if wait_us > 0 {
+            self.moved_ms.fetch_max(self.now_ms() + wait_us / 1_000, Ordering::Relaxed);
+            sleep(Duration::from_micros(wait_us)).await;
+        }
+    }
+
+    fn count(&self, bytes: u64) {
+        let now_ms = self.now_ms();
+        self.moved_ms.fetch_max(now_ms, Ordering::Relaxed);
+        self.flow.figures().link.add(now_ms, bytes);
+    }
+
+    fn silence_ms(&self) -> u64 {
+        self.now_ms().saturating_sub(self.moved_ms.load(Ordering::Relaxed))
+    }
+
+    /// Fails `work` once no frame has passed for `limit_s` during it.
+    pub async fn unless_stalled<T>(
+        &self,
+        limit_s: u64,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let stalled = async {
+            sleep(Duration::from_secs(limit_s)).await;
+            while self.silence_ms() < limit_s * 1_000 {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            () = stalled => Err(Status::aborted(format!(
+                "a point has made no progress for {limit_s} s; check the storage at both sites"
+            ))),
+        }
+    }
+
+    /// The stream's own connection takes a minute to notice a cut link, and an open point burdens the guests.
+    async fn link_lost(&self) -> Status {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let contact = link::contact(&self.controller, self.replication.peer);
+            if !contact.reachable && self.silence_ms() >= SILENCE_MS_MAX {
+                return self.failed(&Status::unavailable("it does not answer"));
+            }
+        }
+    }
+
+    fn failed(&self, status: &Status) -> Status {
+        link::failed(&self.controller, self.replication.peer, status)
+    }
+
+    fn broken(&self, how: &str) -> Status {
+        let site = self.controller.state().site_name(self.replication.peer);
+        Status::aborted(format!("site {site} {how}"))
+    }
+
+    fn confused(&self) -> Status {
+        self.broken("sent an unexpected frame; check that both sites run the same release")
+    }
+}
