@@ -22,8 +22,6 @@ use crate::dr::link;
 
 /// What waits here delays the final point of a switchover, so it is little.
 const QUEUED_FRAMES_MAX: usize = 2;
-/// A `base` has a block set for each file.
-const FRAME_BYTES_MAX: usize = 16 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A site that does not answer other calls is given up once the stream has not moved for this long.
 const SILENCE_MS_MAX: u64 = 3_000;
@@ -104,8 +102,7 @@ impl Stream {
             settings: Some(wire_settings(&replication.settings)),
         };
         self.send(Kind::Open(open)).await?;
-        let client = link::bulk(&self.controller, replication.peer).await?;
-        let mut client = client.max_decoding_message_size(FRAME_BYTES_MAX);
+        let mut client = link::bulk(&self.controller, replication.peer).await?;
         let replies = client.replicate(ReceiverStream::new(queue)).await;
         let mut replies = replies.map_err(|status| self.failed(&status))?.into_inner();
         let Some(Kind::Base(base)) = self.receive(&mut replies).await? else {
