@@ -12,6 +12,7 @@ use bellwether_types::{
 use crate::access::AccessNews;
 use crate::backup::BackupChange;
 use crate::catalog::{CatalogChange, CopiedAt, Finished};
+use crate::dr::DrChange;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::profile::{Profile, ProfileChange};
@@ -203,6 +204,8 @@ pub enum Change {
     },
     /// Changes a backup repository or policy, or records a backup or a restore.
     Backup(BackupChange),
+    /// Changes a paired site, a replication or a recovery plan.
+    Dr(DrChange),
 }
 
 impl Change {
@@ -224,6 +227,7 @@ impl Change {
             | Self::GuestHeld { vm, .. }
             | Self::NoteDirtying { vm, .. } => Some(*vm),
             Self::Backup(change) => change.vm(),
+            Self::Dr(change) => change.vm(),
             Self::InitCluster { .. }
             | Self::CreateToken { .. }
             | Self::RedeemToken { .. }

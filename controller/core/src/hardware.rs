@@ -488,7 +488,8 @@ impl State {
     /// Makes the changes that have waited for a VM's stop. Returns them.
     pub(crate) fn make_changes(&mut self, id: VmId) -> Option<Vec<HardwareChange>> {
         let vm = self.vms.get(&id).filter(|vm| !vm.changes.is_empty())?;
-        if vm.desired != Desired::Stopped || !self.is_off(vm) {
+        // The disks of a VM that the other site owns are a replica, and must stay as they are.
+        if vm.desired != Desired::Stopped || !self.is_off(vm) || !self.is_owned(id) {
             return None;
         }
         let mut changed = changed(vm, &vm.changes);

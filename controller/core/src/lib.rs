@@ -24,6 +24,7 @@ pub mod checkpoint;
 pub mod command;
 pub mod config;
 pub mod contact;
+pub mod dr;
 pub mod explain;
 pub mod fence;
 pub mod forecast;

@@ -192,8 +192,11 @@ impl<'a> Planner<'a> {
     /// Selects the node for one VM, without reserving capacity there.
     pub fn choose(&self, wish: &Wish<'_>) -> Result<Choice, NoNode> {
         let name = &wish.vm.spec.name;
-        if let Some(reason) = waits_for(self.state, wish.vm) {
-            return Err(NoNode { vm: name.clone(), waits_for: Some(reason), reasons: Vec::new() });
+        let kind = wish.task.and_then(|id| self.state.tasks.get(&id)).map(|task| task.kind);
+        let barred = self.state.barred_in(wish.vm, kind);
+        let waits_for = waits_for(self.state, wish.vm);
+        if barred.is_some() || waits_for.is_some() {
+            return Err(NoNode { vm: name.clone(), barred, waits_for, reasons: Vec::new() });
         }
         let demand = self.demand(wish.vm);
         let mut ballot = Ballot::default();
@@ -205,7 +208,12 @@ impl<'a> Planner<'a> {
         }
         match ballot.best {
             Some((rank, index)) => Ok(self.explain(wish.vm, rank, index, ballot)),
-            None => Err(NoNode { vm: name.clone(), waits_for: None, reasons: ballot.refused }),
+            None => Err(NoNode {
+                vm: name.clone(),
+                barred: None,
+                waits_for: None,
+                reasons: ballot.refused,
+            }),
         }
     }
 

@@ -66,6 +66,8 @@
 //! when they begin: a failover (Runner to Revoked), a discard (Sealed to Stopped) and the restore of a
 //! checkpoint (Stopped to Sealed, and back if it ends before a disk was written).
 //!
+//! No transition leads to a runner while another site may run the VM ([`State::barred`]). The task waits in Choose.
+//!
 //! A leader crash between two steps is harmless: each step's command is idempotent, and the next leader sends it
 //! again. A late result carries an outdated `step_no` and is ignored.
 
@@ -315,7 +317,7 @@ fn prove(
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
-        Liveness::Online => Some(ask_living(observed, task, vm, old)),
+        Liveness::Online => Some(ask_living(state, observed, task, vm, old)),
         Liveness::Unknown { .. } | Liveness::Joining => by_time(),
     }
 }
@@ -371,7 +373,7 @@ fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
 }
 
 /// What to ask of a node that is back in the same boot.
-fn ask_living(observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
+fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
     // A refusal has been noted as a try of this node: then there is nothing left to save.
     let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
     match reported(observed, vm, old) {
@@ -383,8 +385,8 @@ fn ask_living(observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action
         _ => {}
     }
     match observed.vm(vm.id, old.node, old.boot_id, old.epoch) {
-        Seen::Alive => Action::Advance(StepEvent::Reinstated),
-        Seen::Waiting | Seen::Ended | Seen::Absent => {
+        Seen::Alive if state.is_owned(vm.id) => Action::Advance(StepEvent::Reinstated),
+        Seen::Alive | Seen::Waiting | Seen::Ended | Seen::Absent => {
             Action::Release(Attempt { node: old.node, epoch: old.epoch })
         }
         // It has registered and has not reported this VM yet: its next report will tell.
@@ -566,13 +568,20 @@ pub(crate) fn can_claim_back(
     task: &Task,
     vm: &Vm,
 ) -> Option<(Runner, StateFileRef)> {
+    let (sealer, file) = live_sealer(state, vm)?;
+    let was_running = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
+    let may_run = state.barred_in(vm, Some(task.kind)).is_none();
+    (was_running && may_run).then(|| (sealer.clone(), file.clone()))
+}
+
+/// The sealer of a VM and its file, if the sealer's node is online in the same boot.
+pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, &'a StateFileRef)> {
     let Place::Sealed { file, sealer: Some(sealer) } = &vm.place else {
         return None;
     };
     let node = state.nodes.get(&sealer.node)?;
     let alive = node.is_online() && node.boot_id == Some(sealer.boot_id);
-    let was_running = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
-    (was_running && alive).then(|| (sealer.clone(), file.clone()))
+    alive.then_some((sealer, file))
 }
 
 /// What an abandoned attempt means for the task. What the cluster began by itself it tries for

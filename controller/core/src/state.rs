@@ -20,6 +20,7 @@ use crate::access::StorageAccess;
 use crate::backup::Backups;
 use crate::catalog::Catalog;
 use crate::checkpoint::Checkpoint;
+use crate::dr::Dr;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::profile::Profile;
@@ -51,6 +52,7 @@ pub struct State {
     pub removed: BTreeSet<(MemberRole, u64)>,
     pub catalog: Catalog,
     pub backups: Backups,
+    pub dr: Dr,
     /// Found from the rest when it is loaded, and kept right by every command.
     pub index: Index,
 }
@@ -73,6 +75,7 @@ impl Default for State {
             removed: BTreeSet::new(),
             catalog: Catalog::default(),
             backups: Backups::default(),
+            dr: Dr::default(),
             index: Index::default(),
         }
     }

@@ -3,7 +3,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
-//! | 2 | they are in Protocol Buffers; the capabilities of nodes; storages, volumes, networks, VM profiles and backups |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes; storages, volumes, networks, VM profiles, backups and disaster recovery |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -22,6 +22,8 @@ pub const FIRST: u32 = 1;
 pub const PROTOBUF: u32 = 2;
 /// From this version on, the cluster has storages, volumes, networks, VM profiles and backups.
 pub const CATALOG: u32 = 2;
+/// From this version on, the cluster can pair with other sites and replicate VMs.
+pub const DR: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -36,6 +38,7 @@ impl Change {
             Self::Catalog(_) | Self::Profile { .. } | Self::Provision { .. } | Self::Backup(_) => {
                 CATALOG
             }
+            Self::Dr(_) => DR,
             _ => FIRST,
         }
     }

@@ -6,12 +6,13 @@
 //!                                             +------ mod postcard --> bytes     cluster version 1; frozen
 //! ```
 //!
-//! A new field needs a line in a `.proto` file and its name in `tables.rs`; the compiler insists on both. The
+//! A new field needs a line in a `.proto` file and its name in `tables.rs` or `dr.rs`; the compiler insists on both. The
 //! `postcard` module never changes.
 #![forbid(unsafe_code)]
 
 #[macro_use]
 mod convert;
+mod dr;
 mod postcard;
 mod state;
 mod tables;
@@ -29,6 +30,12 @@ pub mod pb {
 impl std::fmt::Debug for pb::Secrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Secrets { .. }")
+    }
+}
+
+impl std::fmt::Debug for pb::SiteKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SiteKey { .. }")
     }
 }
 

@@ -25,6 +25,7 @@ impl Convert<pb::State> for State {
             removed: self.removed.to_wire(),
             catalog: unless_empty(self.catalog.to_wire()),
             backups: unless_empty(self.backups.to_wire()),
+            dr: unless_empty(self.dr.to_wire()),
         }
     }
 
@@ -46,6 +47,7 @@ impl Convert<pb::State> for State {
             removed: Convert::from_wire(wire.removed)?,
             catalog: Convert::from_wire(wire.catalog)?,
             backups: Convert::from_wire(wire.backups)?,
+            dr: Convert::from_wire(wire.dr)?,
             index: Index::default(),
         };
         state.index = Index::of(&state);

@@ -279,6 +279,7 @@ oneof!(Change => Change in change {
     Profile { vm, change },
     Provision { id, spec, rules, arbiter, profile, volumes, copied },
     Backup(change),
+    Dr(change),
 });
 message!(Registration => Registration {
     node, name, boot_id, address, agent_port, memory_mib, vcpus, version, replaces,

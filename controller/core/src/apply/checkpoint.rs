@@ -63,6 +63,7 @@ impl State {
 
     /// From this commit on the VM is a saved one, whose disks have to be brought back first.
     fn restore_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
+        self.check_owned(request.vm, "revert")?;
         let taken = self.taken(request.vm, name)?.clone();
         let Some(before) = self.vms.get(&request.vm).cloned() else {
             return Ok(Outcome::Unchanged);
@@ -182,7 +183,9 @@ impl State {
         let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
         let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
         let kept: Vec<_> = kept.collect();
-        match (request.kind, vm.coming_back()) {
+        // The other site overwrites the disks of a VM that it has taken over, so their revert need not finish.
+        let reverting = vm.coming_back().filter(|_| is_untouched || self.is_owned(vm.id));
+        match (request.kind, reverting) {
             (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(
                 "cannot delete VM {name}: it has checkpoints ({}); delete them first with `bell vm checkpoint \
                  delete {name} {}`",
@@ -238,7 +241,7 @@ impl Transition<'_> {
 }
 
 impl Vm {
-    fn end_return(&mut self) {
+    pub(super) fn end_return(&mut self) {
         self.checkpoints.iter_mut().for_each(|checkpoint| checkpoint.is_coming_back = false);
     }
 

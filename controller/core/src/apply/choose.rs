@@ -110,7 +110,8 @@ impl Transition<'_> {
     }
 
     fn reinstated(&mut self) -> Next {
-        let Place::Revoked(runner) = &self.vm.place else {
+        let (Place::Revoked(runner), true) = (&self.vm.place, self.state.is_owned(self.vm.id))
+        else {
             return Next::Ignore;
         };
         self.vm.place = Place::Runner(runner.clone());

@@ -3,6 +3,7 @@
 mod backups;
 mod checkpoint;
 mod choose;
+mod dr;
 mod members;
 mod networks;
 mod plug;
@@ -134,6 +135,7 @@ impl State {
             }
             Change::Catalog(change) => self.change_catalog(at, change),
             Change::Backup(change) => self.change_backups(at, change),
+            Change::Dr(change) => self.change_dr(at, change),
             Change::Profile { vm, change } => self.change_profile(at, vm, change),
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {
                 let vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, at) };
@@ -173,6 +175,7 @@ impl State {
         }
         self.check_catalog()?;
         self.check_backups().map_err(|broken| broken.text)?;
+        self.check_dr()?;
         match self.index == Index::of(self) {
             true => Ok(()),
             false => Err("the index does not match the state".into()),

@@ -42,6 +42,7 @@ impl State {
 
     /// Checks that a copy of a stopped VM's disks is consistent: the VM has had no chance to write since.
     pub fn check_unchanged(&self, CopiedAt { vm, epoch }: CopiedAt) -> Result<(), Rejection> {
+        self.check_owned(vm, "copy the disks of")?;
         match self.vms.get(&vm).is_some_and(|vm| vm.epoch == epoch) {
             true => Ok(()),
             false => Err(Rejection::conflict(format!(
@@ -51,8 +52,9 @@ impl State {
         }
     }
 
-    /// Checks that a VM is stopped, and that the cluster is not about to start it.
+    /// Checks that a VM is stopped, that the cluster is not about to start it, and that its disks are no replica.
     pub fn check_stopped(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.check_owned(vm.id, "change or copy the disks of")?;
         let name = &vm.spec.name;
         match self.is_off(vm) && vm.task.is_none() && vm.desired == Desired::Stopped {
             true => Ok(()),

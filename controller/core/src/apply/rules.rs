@@ -25,6 +25,7 @@ impl State {
         let Some(vm) = self.vms.get(&id) else {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
+        self.check_replicated_hardware(id, &hardware)?;
         let (immediate, hardware): (Vec<_>, Vec<_>) =
             hardware.into_iter().partition(HardwareChange::is_immediate);
         let mut next = hardware::changed(&ruled(vm, patch), &immediate);

@@ -90,6 +90,9 @@ impl Transition<'_> {
 
     /// Commits that the attempt, and nobody else, may run the VM.
     pub(super) fn assign(&mut self, attempt: Attempt) -> Next {
+        if let Some(why) = self.state.barred_in(&self.vm, Some(self.task.kind)) {
+            return self.await_ownership(attempt, &why);
+        }
         let Some(boot_id) = self.state.nodes.get(&attempt.node).and_then(|node| node.boot_id)
         else {
             let error = format!("{} is not registered", self.state.node_name(attempt.node));
@@ -105,6 +108,16 @@ impl Transition<'_> {
         };
         self.vm.last_proof = self.task.proof.clone().or(self.vm.last_proof.take());
         Next::Step(Step::Activate { attempt, from, file })
+    }
+
+    /// This site has lost its right to run the VM since the attempt began. The task waits for a node again.
+    fn await_ownership(&mut self, attempt: Attempt, why: &str) -> Next {
+        if let (Place::Revoked(_), Some(proof)) = (&self.vm.place, &self.task.proof) {
+            self.vm.last_proof = Some(proof.clone());
+            self.vm.place = Place::Stopped;
+        }
+        let error = crate::dr::cannot_run(&self.vm.spec.name, why);
+        Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
     }
 
     fn taken_over(&mut self, attempt: Attempt, event: StepEvent) -> Next {

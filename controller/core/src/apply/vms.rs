@@ -21,7 +21,7 @@ impl State {
         let id = *id;
         spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         self.check_name_free(&spec.name)?;
-        if self.vms.contains_key(&id) {
+        if self.vms.contains_key(&id) || self.replication_of(id).is_some() {
             let text = format!("a VM with the id {id} already exists");
             return Err(Rejection::new(RejectionKind::AlreadyExists, text));
         }
@@ -120,6 +120,7 @@ impl State {
 
     /// It counts at once, also for a card whose other options wait for the VM's stop.
     pub(super) fn set_link(&mut self, at: u64, id: VmId, mac: Mac, link: LinkState) -> Applied {
+        self.check_owned(id, "change")?;
         let Some(vm) = self.vms.get_mut(&id) else {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
@@ -181,6 +182,7 @@ impl State {
             return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
         }
         // What is refused calls nothing off.
+        self.check_replicated_task(&request)?;
         if matches!(request.kind, TaskKind::Delete | TaskKind::Discard) {
             self.check_begin(&request)?;
         }
@@ -315,6 +317,7 @@ impl State {
             // From this commit on nobody may load its file; what is left to do is to remove that.
             TaskKind::Discard => {
                 (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
+                vm.end_return();
             }
             // The claim cannot be removed while somebody holds it.
             TaskKind::Delete => vm.place.forget_sealer(),

@@ -99,6 +99,12 @@ impl State {
                 volume.name
             )));
         }
+        if let Some(replication) = self.replica_with(|file| file.storage == name) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove storage {name}: it holds the replica of {}; disable that replication first",
+                replication.name
+            )));
+        }
         self.catalog.storages.remove(name);
         self.catalog.low_on_space.remove(name);
         self.done(at, format!("storage {name} was removed"))
@@ -129,6 +135,9 @@ impl State {
         };
         if self.nodes.len() > 1 {
             return refuse("the cluster has more than one node".into());
+        }
+        if let Some(name) = self.dr.replications.values().next().map(|it| &it.name) {
+            return refuse(format!("{name} is replicated; run `bell replication disable {name}`"));
         }
         if self.catalog.volumes.values().any(|volume| volume.state == VolumeState::Creating) {
             return refuse("a disk or image is being created; wait for that".into());
@@ -236,6 +245,12 @@ impl State {
             return Err(Rejection::conflict(format!(
                 "cannot delete {kind} {name}: VM {0} or one of its checkpoints uses it; see `bell vm show {0}`",
                 vm.spec.name
+            )));
+        }
+        if let Some(replication) = self.replica_with(|file| file.path == path) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: it is part of the replica of {}; disable that replication first",
+                replication.name
             )));
         }
         self.catalog.volumes.entry(path.into()).and_modify(|it| it.state = VolumeState::Deleting);

@@ -14,12 +14,25 @@ use crate::profile::Profile;
 #[derive(Clone, PartialEq, Debug)]
 pub enum DrChange {
     /// Ignored if the cluster has a key.
-    SetKey { key: SiteKey },
-    Invite { hash: [u8; 32], invitation: Invitation },
+    SetKey {
+        key: SiteKey,
+    },
+    Invite {
+        hash: [u8; 32],
+        invitation: Invitation,
+    },
     /// Adds a site, or renews a pairing. An invitation that is named must be valid, and gives the name and the quota.
-    Pair { site: Site, invitation: Option<[u8; 32]> },
-    EditSite { site: ClusterId, edit: SiteEdit },
-    RemoveSite { site: ClusterId },
+    Pair {
+        site: Site,
+        invitation: Option<[u8; 32]>,
+    },
+    EditSite {
+        site: ClusterId,
+        edit: SiteEdit,
+    },
+    RemoveSite {
+        site: ClusterId,
+    },
 
     /// Creates a replication of generation 1: as its owner if `is_home`, or else as its replica, within the quota.
     Create {
@@ -31,61 +44,177 @@ pub enum DrChange {
         settings: Settings,
         seed_repository: String,
     },
-    Announced { id: ReplicationId },
-    Seeded { id: ReplicationId },
+    Announced {
+        id: ReplicationId,
+    },
+    Seeded {
+        id: ReplicationId,
+    },
     /// From an operator at the owner, or from the owner at a replica.
-    Configure { id: ReplicationId, generation: u64, name: String, settings: Settings, is_paused: bool },
-    SetAutomatic { id: ReplicationId, generation: u64, automatic: Option<Automatic> },
+    Configure {
+        id: ReplicationId,
+        generation: u64,
+        name: String,
+        settings: Settings,
+        is_paused: bool,
+    },
+    SetAutomatic {
+        id: ReplicationId,
+        generation: u64,
+        automatic: Option<Automatic>,
+    },
     /// Sets the files of a replica, within the quota.
-    SetFiles { id: ReplicationId, generation: u64, vms: BTreeMap<VmId, ReplicaVm> },
+    SetFiles {
+        id: ReplicationId,
+        generation: u64,
+        vms: BTreeMap<VmId, ReplicaVm>,
+    },
     /// An event says that the RPO is missed, with `why`, or met again.
-    NoteRpo { id: ReplicationId, is_missed: bool, why: String },
+    NoteRpo {
+        id: ReplicationId,
+        is_missed: bool,
+        why: String,
+    },
     /// `Owner` becomes `Disabling`.
-    Disable { id: ReplicationId },
+    Disable {
+        id: ReplicationId,
+    },
     /// A role that may run the VMs becomes `Removing` and keeps them; `Replica` and `Leaving` become `Removing`.
-    Remove { id: ReplicationId, generation: u64 },
-    Removed { id: ReplicationId },
+    Remove {
+        id: ReplicationId,
+        generation: u64,
+    },
+    Removed {
+        id: ReplicationId,
+    },
 
     /// The site was down: every replication that it owns is unconfirmed.
     Doubt,
     /// An operator confirms the ownership.
-    Confirm { id: ReplicationId, by: String },
+    Confirm {
+        id: ReplicationId,
+        by: String,
+    },
     /// What the other site has said. A view that `is_fresh`, because this leader asked for it after the last `Doubt`,
     /// also confirms the ownership.
-    Learn { id: ReplicationId, view: PeerView, is_fresh: bool },
+    Learn {
+        id: ReplicationId,
+        view: PeerView,
+        is_fresh: bool,
+    },
 
     /// `attempt` is one above the last.
-    BeginSwitchover { id: ReplicationId, attempt: u64, by: String },
-    AbortSwitchover { id: ReplicationId, attempt: u64, why: String },
+    BeginSwitchover {
+        id: ReplicationId,
+        attempt: u64,
+        by: String,
+    },
+    AbortSwitchover {
+        id: ReplicationId,
+        attempt: u64,
+        why: String,
+    },
     /// Refused unless each VM is stopped or sealed, and has the epoch at which the final point was read.
-    Surrender { id: ReplicationId, attempt: u64, epochs: BTreeMap<VmId, Epoch> },
+    Surrender {
+        id: ReplicationId,
+        attempt: u64,
+        epochs: BTreeMap<VmId, Epoch>,
+    },
     /// A replica has the final point.
-    Prepare { id: ReplicationId, generation: u64, prepared: Prepared },
+    Prepare {
+        id: ReplicationId,
+        generation: u64,
+        prepared: Prepared,
+    },
     /// Answers a surrender for good: the replica takes the next generation if it has prepared this attempt and there
     /// is no `objection`, and otherwise records its refusal.
-    Accept { id: ReplicationId, generation: u64, attempt: u64, objection: Option<String> },
+    Accept {
+        id: ReplicationId,
+        generation: u64,
+        attempt: u64,
+        objection: Option<String>,
+    },
     /// Takes the next generation without consent, as a `Replica` or when `Surrendered`. The latter keeps its disks.
-    Failover { id: ReplicationId, generation: u64, number: u64, start: bool, by: String },
-    SetArrivalPlan { id: ReplicationId, plan: Encoded },
+    Failover {
+        id: ReplicationId,
+        generation: u64,
+        number: u64,
+        start: bool,
+        by: String,
+    },
+    SetArrivalPlan {
+        id: ReplicationId,
+        plan: Encoded,
+    },
     /// The files are those of `point`.
-    Promoted { id: ReplicationId, generation: u64, point: Encoded, base_tokens: BTreeMap<String, String> },
-    Install { id: ReplicationId, generation: u64, vm: Box<Install> },
+    Promoted {
+        id: ReplicationId,
+        generation: u64,
+        point: Encoded,
+        base_tokens: BTreeMap<String, String>,
+    },
+    Install {
+        id: ReplicationId,
+        generation: u64,
+        vm: Box<Install>,
+    },
     /// All VMs are installed: `Arriving` becomes `Owner`.
-    Arrived { id: ReplicationId, generation: u64 },
+    Arrived {
+        id: ReplicationId,
+        generation: u64,
+    },
     /// Makes a stopped or saved VM of `to_resume` want to run again.
-    Resume { id: ReplicationId, vm: VmId },
+    Resume {
+        id: ReplicationId,
+        vm: VmId,
+    },
     /// `Leaving` becomes `Replica`, with these files.
-    Left { id: ReplicationId, generation: u64, vms: BTreeMap<VmId, ReplicaVm> },
+    Left {
+        id: ReplicationId,
+        generation: u64,
+        vms: BTreeMap<VmId, ReplicaVm>,
+    },
 
     /// As a witness. Refused for a lower generation, and for other sites than those of the last vote.
-    Vote { id: ReplicationId, vote: Vote },
+    Vote {
+        id: ReplicationId,
+        vote: Vote,
+    },
 
-    SetPlan { name: String, definition: Encoded },
-    DeletePlan { name: String },
+    SetPlan {
+        name: String,
+        definition: Encoded,
+    },
+    DeletePlan {
+        name: String,
+    },
     /// Adds a report, or replaces the one of that number. An event says that it has ended, or has failed with `error`.
-    Report { number: u64, plan: String, is_drill: bool, has_ended: bool, error: String, report: Encoded },
-    SetTest { name: String, test: Test },
-    EndTest { name: String },
+    Report {
+        number: u64,
+        plan: String,
+        is_drill: bool,
+        has_ended: bool,
+        error: String,
+        report: Encoded,
+    },
+    SetTest {
+        name: String,
+        test: Test,
+    },
+    EndTest {
+        name: String,
+    },
+}
+
+impl DrChange {
+    /// The VM whose record this can change.
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Install { vm, .. } => Some(vm.id),
+            Self::Resume { vm, .. } => Some(*vm),
+            _ => None,
+        }
+    }
 }
 
 /// Changes what is set.

@@ -1,11 +1,14 @@
 //! What the leader has to do next for a replication. It follows from the replicated state alone, so that a new leader
 //! continues where the last one stopped.
 
-use bellwether_types::VmId;
+use bellwether_types::{VmId, VmPatch};
 
-use super::Replication;
-use crate::State;
+use super::{DrChange, Replication, Role};
 use crate::command::Change;
+use crate::profile::ProfileChange;
+use crate::reconcile::BY_CLUSTER;
+use crate::state::{Desired, Place, State, Vm};
+use crate::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
 
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a duty is short-lived")]
@@ -37,5 +40,121 @@ pub enum Duty {
 }
 
 pub fn duty(state: &State, replication: &Replication) -> Duty {
-    todo!()
+    if let Some(change) = resume(state, replication) {
+        return Duty::Commit(change);
+    }
+    let kept = || replication.vms.keys().filter_map(|id| state.vms.get(id));
+    match &replication.role {
+        Role::Owner if !replication.is_announced => Duty::Announce,
+        Role::Owner if replication.is_paused => Duty::Wait,
+        Role::Owner => Duty::Send,
+        Role::Switching { .. } => Duty::Switch,
+        Role::Surrendered { .. } => Duty::Offer,
+        Role::Leaving { .. } if kept().all(Vm::is_at_rest) => Duty::Demote,
+        Role::Leaving { .. } => commit_first(kept().map(|vm| bring_to_rest(state, vm))),
+        Role::Replica if replication.seed_repository.is_empty() => Duty::Wait,
+        Role::Replica => Duty::Seed,
+        Role::Arriving { point: None, .. } => Duty::Promote,
+        Role::Arriving { installed, .. } => {
+            let (id, generation) = (replication.id.clone(), replication.generation);
+            match replication.vms.keys().find(|vm| !installed.contains(*vm)) {
+                Some(vm) => Duty::Install(*vm),
+                None => Duty::Commit(Change::Dr(DrChange::Arrived { id, generation })),
+            }
+        }
+        Role::Disabling => Duty::Drop,
+        Role::Removing { keeps_vms: true } => {
+            // Nothing would resume a VM that an aborted switchover is still saving or stopping.
+            let is_owed =
+                |vm: &Vm| replication.to_resume.contains(&vm.id) && is_stopping(state, vm);
+            if kept().any(is_owed) { Duty::Wait } else { Duty::RemoveFiles }
+        }
+        Role::Removing { .. } if kept().next().is_none() => Duty::RemoveFiles,
+        Role::Removing { .. } => commit_first(kept().map(|vm| delete(state, vm))),
+    }
+}
+
+impl Vm {
+    /// Whether it is stopped, has no saved memory, and nothing is under way or planned for it.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.place == Place::Stopped && self.task.is_none() && self.desired == Desired::Stopped
+    }
+}
+
+fn commit_first(changes: impl Iterator<Item = Option<Change>>) -> Duty {
+    changes.flatten().next().map_or(Duty::Wait, Duty::Commit)
+}
+
+fn task_of<'a>(state: &'a State, vm: &Vm) -> Option<&'a Task> {
+    state.tasks.get(&vm.task?)
+}
+
+fn is_stopping(state: &State, vm: &Vm) -> bool {
+    task_of(state, vm).is_some_and(|task| {
+        task.kind.is_save() || matches!(task.kind, TaskKind::Shutdown | TaskKind::Stop)
+    })
+}
+
+fn resume(state: &State, replication: &Replication) -> Option<Change> {
+    let has_no_task = |id: &VmId| state.vms.get(id).is_none_or(|vm| vm.task.is_none());
+    let vm = replication.to_resume.iter().copied().find(has_no_task)?;
+    Some(Change::Dr(DrChange::Resume { id: replication.id.clone(), vm }))
+}
+
+fn request(vm: &Vm, kind: TaskKind) -> TaskRequest {
+    TaskRequest { vm: vm.id, kind, node: None, by: BY_CLUSTER.into() }
+}
+
+/// The next command that stops a VM or discards its memory; none while a task has to go on first.
+fn bring_to_rest(state: &State, vm: &Vm) -> Option<Change> {
+    const BECAUSE: &str = "the other site owns the VM";
+    let begin = |kind| Some(Change::Begin { request: request(vm, kind), because: BECAUSE.into() });
+    let Some(task) = task_of(state, vm) else {
+        return match vm.place {
+            Place::Runner(_) => begin(TaskKind::Stop),
+            Place::Sealed { .. } => begin(TaskKind::Discard),
+            Place::Stopped if vm.desired == Desired::Running => begin(TaskKind::Stop),
+            // The reconciler begins the failover that gets the fence proof for a revoked runner.
+            Place::Stopped | Place::Revoked(_) => None,
+        };
+    };
+    let advance = |event| Some(Change::Advance { task: task.id, step_no: task.step_no, event });
+    match (&vm.place, &task.step) {
+        (Place::Revoked(_), _) if vm.desired == Desired::Stopped || task.gives_way() => None,
+        (Place::Revoked(_), _) => begin(TaskKind::Stop),
+        _ if task.is_waiting() => begin(TaskKind::Stop),
+        (Place::Runner(_), _) if task.gives_way_to(TaskKind::Stop) => begin(TaskKind::Stop),
+        // These steps can take minutes, during which the guest would run at both sites.
+        (Place::Runner(_), Step::PreCopy(_)) => {
+            advance(StepEvent::Failed { error: BECAUSE.into(), retry: Retry::Never })
+        }
+        (Place::Runner(_), Step::AskGuest | Step::AwaitGuest { .. }) => {
+            advance(StepEvent::GuestEnded)
+        }
+        _ => None,
+    }
+}
+
+/// The next command that deletes a VM whose disks were a replica, or first removes what would prevent that.
+fn delete(state: &State, vm: &Vm) -> Option<Change> {
+    if !vm.is_at_rest() {
+        return bring_to_rest(state, vm);
+    }
+    if let Some(other) = state.index.dependents(vm.id).find_map(|id| state.vms.get(&id)) {
+        let mut start_after = other.rules.start_after.clone();
+        start_after.retain(|id| *id != vm.id && state.vms.contains_key(id));
+        let patch = VmPatch { start_after: Some(start_after), ..VmPatch::default() };
+        return Some(Change::SetVm { vm: other.id, patch });
+    }
+    if let Some(checkpoint) = vm.checkpoints.first() {
+        let request = request(vm, TaskKind::DeleteCheckpoint);
+        return Some(Change::BeginCheckpoint { request, name: checkpoint.name.clone() });
+    }
+    // Checkpoints do not prevent the deletion of a VM whose revert is unfinished.
+    if let (Some(checkpoint), None) = (vm.profile.checkpoints.first(), &vm.profile.reverting) {
+        let change = ProfileChange::DeleteCheckpoint { name: checkpoint.name.clone() };
+        return Some(Change::Profile { vm: vm.id, change });
+    }
+    let because = "it was a replica, and its replication was disabled".into();
+    Some(Change::Begin { request: request(vm, TaskKind::Delete), because })
 }

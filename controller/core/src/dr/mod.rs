@@ -16,6 +16,7 @@
 
 mod change;
 mod duty;
+mod query;
 mod replication;
 pub mod witness;
 
@@ -25,6 +26,7 @@ use std::fmt;
 use bellwether_types::{ClusterId, VmId};
 pub use change::{DrChange, Install, Memory, SiteEdit};
 pub use duty::{Duty, duty};
+pub(crate) use query::cannot_run;
 pub use replication::{
     Automatic, PeerView, Prepared, ReplicaFile, ReplicaVm, Replication, ReplicationId, Role,
     Settings,
@@ -32,6 +34,8 @@ pub use replication::{
 
 /// How many reports of plans are kept.
 pub const REPORTS_MAX: usize = 100;
+/// The most VMs of one replication.
+pub const VMS_MAX: usize = 32;
 
 /// A message in Protocol Buffers.
 pub type Encoded = Vec<u8>;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{ClusterId, VmId};
 
 use super::Encoded;
+use crate::catalog::VOLUME_BYTES_MAX;
 
 /// A UUID, the same at both sites.
 pub type ReplicationId = String;
@@ -46,24 +47,100 @@ pub struct Replication {
     pub base_tokens: BTreeMap<String, String>,
 }
 
+impl Replication {
+    /// What the other site is told.
+    pub fn view(&self) -> PeerView {
+        let (refused_attempt, refusal) = self.refused.clone().unwrap_or_default();
+        let (generation, by_attempt) = (self.generation, self.by_attempt);
+        let base_tokens = self.base_tokens.clone();
+        PeerView { generation, by_attempt, base_tokens, refused_attempt, refusal }
+    }
+
+    /// Whether this site is the owner, as far as it knows.
+    pub fn owns(&self) -> bool {
+        matches!(
+            self.role,
+            Role::Owner | Role::Switching { .. } | Role::Arriving { .. } | Role::Disabling
+        )
+    }
+
+    /// The generation that this site would take by a switchover or a failover.
+    pub fn next_generation(&self) -> u64 {
+        self.own_generation_after(self.generation)
+    }
+
+    pub(crate) fn own_generation_after(&self, generation: u64) -> u64 {
+        generation.saturating_add(if self.is_own_generation(generation) { 2 } else { 1 })
+    }
+
+    pub(crate) fn is_own_generation(&self, generation: u64) -> bool {
+        generation.is_multiple_of(2) != self.is_home
+    }
+
+    /// How much the journal of disks of this size may take.
+    pub fn journal_bytes(&self, disk_bytes: u64) -> u64 {
+        match self.settings.journal_bytes {
+            0 => (disk_bytes / 5).max(1 << 30),
+            bytes => bytes,
+        }
+    }
+
+    /// What counts against the other site's quota.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        if self.is_own_generation(self.generation) {
+            return 0;
+        }
+        let disk_bytes = self.files().map(|file| file.bytes).fold(0, u64::saturating_add);
+        disk_bytes.saturating_add(self.journal_bytes(disk_bytes))
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &ReplicaFile> {
+        self.vms.values().flat_map(|vm| vm.files.values())
+    }
+
+    /// Whether the role lets this site run and change one of the VMs. A start also needs a confirmed ownership.
+    pub(crate) fn may_run(&self, vm: VmId) -> bool {
+        match &self.role {
+            Role::Owner | Role::Switching { .. } | Role::Disabling => true,
+            Role::Arriving { installed, .. } => installed.contains(&vm),
+            Role::Removing { keeps_vms } => *keeps_vms,
+            Role::Surrendered { .. } | Role::Leaving { .. } | Role::Replica => false,
+        }
+    }
+}
+
 /// What a site does with a replication.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Role {
     Owner,
     /// An owner that copies for a switchover. `ran` are the VMs that were to run before it.
-    Switching { ran: BTreeSet<VmId> },
+    Switching {
+        ran: BTreeSet<VmId>,
+    },
     /// It has offered the VMs, and may not run them until the other site has refused.
-    Surrendered { ran: BTreeSet<VmId> },
+    Surrendered {
+        ran: BTreeSet<VmId>,
+    },
     /// The other site owns a newer generation. The VMs are being stopped, and their disks made a replica.
-    Leaving { unreplicated: bool, base_tokens: BTreeMap<String, String> },
+    Leaving {
+        unreplicated: bool,
+        base_tokens: BTreeMap<String, String>,
+    },
     Replica,
     /// It owns the generation, and is creating the VMs. A failover first reverts the replica to the point `number`, or
     /// to the newest for 0, and then sets `point`, a `ReplicaPoint`.
-    Arriving { number: u64, point: Option<Encoded>, start: bool, installed: BTreeSet<VmId> },
+    Arriving {
+        number: u64,
+        point: Option<Encoded>,
+        start: bool,
+        installed: BTreeSet<VmId>,
+    },
     /// An owner that waits for the other site to drop the replica.
     Disabling,
     /// The files of the replication are being deleted. Unless `keeps_vms`, so are the VMs.
-    Removing { keeps_vms: bool },
+    Removing {
+        keeps_vms: bool,
+    },
 }
 
 /// One VM of a replication.
@@ -104,6 +181,25 @@ impl Default for Settings {
             journal_bytes: 0,
             freeze_interval_s: 0,
         }
+    }
+}
+
+impl Settings {
+    /// Why these settings are invalid.
+    pub fn problem(&self) -> Option<String> {
+        const DAY_S: u64 = 86_400;
+        let problem = if !(2_000..=DAY_S * 1_000).contains(&self.rpo_ms) {
+            "the RPO must be from 2 s to a day"
+        } else if self.journal_s > 365 * DAY_S {
+            "the journal can reach back at most 365 days"
+        } else if self.journal_bytes > VOLUME_BYTES_MAX {
+            "the journal can take at most 64 TiB"
+        } else if self.freeze_interval_s > 365 * DAY_S {
+            "the interval of application-consistent points can be at most 365 days"
+        } else {
+            return None;
+        };
+        Some(problem.to_owned())
     }
 }
 

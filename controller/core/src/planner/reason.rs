@@ -64,6 +64,8 @@ impl fmt::Display for Reason {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoNode {
     pub vm: String,
+    /// Why this site may not run it; see [`crate::State::barred`].
+    pub barred: Option<String>,
     /// It is not the nodes: this VM has to run first.
     pub waits_for: Option<String>,
     pub reasons: Vec<(String, Reason)>,
@@ -74,6 +76,9 @@ const REFUSED_MAX: usize = 16;
 
 impl fmt::Display for NoNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(why) = &self.barred {
+            return f.write_str(&crate::dr::cannot_run(&self.vm, why));
+        }
         if let Some(other) = &self.waits_for {
             return write!(f, "VM {} waits for VM {other}", self.vm);
         }
@@ -84,6 +89,9 @@ impl fmt::Display for NoNode {
 impl NoNode {
     /// The reasons alone.
     pub fn why(&self) -> String {
+        if let Some(why) = &self.barred {
+            return why.clone();
+        }
         if let Some(other) = &self.waits_for {
             return format!("it waits for VM {other}");
         }

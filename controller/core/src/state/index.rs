@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
 
 use super::{Place, State, Vm};
+use crate::dr::{Replication, ReplicationId};
 use crate::task::Task;
 
 /// What the VMs of one node take from it.
@@ -58,6 +59,8 @@ pub struct Index {
     unsettled: BTreeSet<VmId>,
     /// VMs that are to go back to a node that they like better.
     away: BTreeSet<VmId>,
+    /// The replication of each VM, even of one that has no `Vm` at this site.
+    replicated: BTreeMap<VmId, ReplicationId>,
 }
 
 /// The nodes on which a VM takes room: where it runs or may still run, and where it is going.
@@ -81,7 +84,25 @@ impl Index {
         for task in state.tasks.values() {
             index.note_task(task);
         }
+        for replication in state.dr.replications.values() {
+            index.add_replication(replication);
+        }
         index
+    }
+
+    /// The VMs of a replication never change.
+    pub(crate) fn add_replication(&mut self, replication: &Replication) {
+        self.replicated.extend(replication.vms.keys().map(|vm| (*vm, replication.id.clone())));
+    }
+
+    pub(crate) fn remove_replication(&mut self, replication: &Replication) {
+        for vm in replication.vms.keys() {
+            self.replicated.remove(vm);
+        }
+    }
+
+    pub(crate) fn replication_of(&self, vm: VmId) -> Option<&ReplicationId> {
+        self.replicated.get(&vm)
     }
 
     /// Adds what follows from a VM and its task.

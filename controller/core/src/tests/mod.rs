@@ -6,6 +6,7 @@ mod catalog;
 mod checkpoint;
 mod dirtying;
 mod discard;
+mod dr;
 mod fence;
 mod forecast;
 mod hardware;

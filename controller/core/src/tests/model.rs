@@ -673,6 +673,14 @@ impl Model {
         self.kill_vmm(node, vm, epoch);
     }
 
+    /// The state file of this epoch arrives from another site, with the disks that belong to it.
+    pub fn receive(&mut self, from: &Self, vm: VmId, epoch: Epoch) {
+        let key = (vm, epoch);
+        self.files.insert(key, from.files[&key]);
+        self.made.insert(key, from.made[&key].clone());
+        self.ran.insert(vm, epoch);
+    }
+
     /// A seal order that was held up arrives after all, whatever has become of its task.
     pub fn deliver_late_seal(&mut self) {
         let Some((vm, node, epoch)) = self.late_seals.pop() else { return };

@@ -1,0 +1,133 @@
+//! Looks up sites and replications, and says whether this site may run a VM.
+
+use bellwether_types::text::excerpt;
+use bellwether_types::{ClusterId, VmId};
+
+use super::{ReplicaFile, Replication, Role, Site};
+use crate::command::Rejection;
+use crate::saga::live_sealer;
+use crate::state::{State, Vm};
+use crate::task::TaskKind;
+
+/// The sentence for a reason that [`State::barred`] has given.
+pub(crate) fn cannot_run(vm: &str, why: &str) -> String {
+    format!("VM {vm} cannot run at this site: {why}")
+}
+
+impl State {
+    /// A site by its name or cluster ID.
+    pub fn find_site(&self, name: &str) -> Result<&Site, Rejection> {
+        let by_name = self.dr.sites.values().find(|site| site.name == name);
+        let by_id = || self.dr.sites.get(&name.parse::<ClusterId>().ok()?);
+        by_name.or_else(by_id).ok_or_else(|| {
+            let name = excerpt(name);
+            Rejection::not_found(format!("there is no site `{name}`; see `bell site list`"))
+        })
+    }
+
+    /// The site's name for messages, or its ID if it is not paired.
+    pub fn site_name(&self, id: ClusterId) -> String {
+        self.dr.sites.get(&id).map_or_else(|| id.to_string(), |site| site.name.clone())
+    }
+
+    /// What the disks and journals of a site's replicas may take here.
+    pub fn site_used_bytes(&self, site: ClusterId) -> u64 {
+        let replications = self.dr.replications.values().filter(|it| it.peer == site);
+        replications.map(Replication::used_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// A replication by its ID, by its name, or by the name or ID of one of its VMs. `SITE/` in front of a name selects
+    /// among those with one site.
+    pub fn find_replication(&self, name: &str) -> Result<&Replication, Rejection> {
+        if let Some(replication) = self.dr.replications.get(name) {
+            return Ok(replication);
+        }
+        let (site, plain) = match name.split_once('/') {
+            Some((site, plain)) => (Some(self.find_site(site)?.id), plain),
+            None => (None, name),
+        };
+        let vm = self.find_vm(plain).map(|vm| vm.id).or_else(|| plain.parse().ok());
+        let has_vm =
+            |it: &Replication| it.vms.iter().any(|(id, its)| its.name == plain || vm == Some(*id));
+        let all = self.dr.replications.values().filter(|it| site.is_none_or(|id| id == it.peer));
+        let mut found: Vec<_> = all.clone().filter(|it| it.name == plain).collect();
+        if found.is_empty() {
+            found.extend(all.filter(|it| has_vm(it)));
+        }
+        match found[..] {
+            [replication] => Ok(replication),
+            [] => Err(no_replication(name)),
+            _ => {
+                let choice = |it: &&Replication| {
+                    format!("{}/{} (ID {})", self.site_name(it.peer), it.name, it.id)
+                };
+                let choices: Vec<_> = found.iter().map(choice).collect();
+                Err(Rejection::invalid(format!(
+                    "`{plain}` matches several replications; give one of {}",
+                    choices.join(", ")
+                )))
+            }
+        }
+    }
+
+    pub(crate) fn replication(&self, id: &str) -> Result<&Replication, Rejection> {
+        self.dr.replications.get(id).ok_or_else(|| no_replication(id))
+    }
+
+    pub fn replication_of(&self, vm: VmId) -> Option<&Replication> {
+        self.dr.replications.get(self.index.replication_of(vm)?)
+    }
+
+    /// A replication that has such a file at this site.
+    pub(crate) fn replica_with(&self, test: impl Fn(&ReplicaFile) -> bool) -> Option<&Replication> {
+        self.dr.replications.values().find(|it| it.files().any(&test))
+    }
+
+    /// Whether this site may run and change a VM, apart from confirming its ownership. It owns every VM that is not
+    /// replicated.
+    pub fn is_owned(&self, vm: VmId) -> bool {
+        self.replication_of(vm).is_none_or(|replication| replication.may_run(vm))
+    }
+
+    /// Why a VM may not start at this site, and the remedy.
+    pub fn barred(&self, vm: VmId) -> Option<String> {
+        let replication = self.replication_of(vm)?;
+        let may_run = replication.may_run(vm);
+        if may_run && !replication.is_unconfirmed {
+            return None;
+        }
+        let (name, site) = (&replication.name, self.site_name(replication.peer));
+        Some(match replication.role {
+            _ if may_run => format!(
+                "this site was down, and site {site} may have taken over {name} meanwhile; wait until it answers, \
+                 or run `bell dr confirm {name}` if you know that it has not"
+            ),
+            Role::Surrendered { .. } => format!(
+                "a switchover has offered {name} to site {site}, which may be running it; wait until it answers, \
+                 or run `bell dr failover {name}` if it is lost"
+            ),
+            Role::Arriving { .. } => format!(
+                "{name} is still arriving from site {site}; see `bell replication status {name}`"
+            ),
+            Role::Removing { .. } => format!("the replica of {name} is being deleted"),
+            _ => format!(
+                "site {site} owns {name}; bring it here with `bell dr switchover {name}`, or with `bell dr \
+                 failover {name}` if that site is lost"
+            ),
+        })
+    }
+
+    /// Why a task of this kind may not give a VM a runner. A guest that runs may migrate while the ownership is
+    /// unconfirmed, because that starts nothing.
+    pub(crate) fn barred_in(&self, vm: &Vm, kind: Option<TaskKind>) -> Option<String> {
+        let why = self.barred(vm.id)?;
+        let is_migrating = kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
+        let keeps_running = (vm.place.runner().is_some() || is_migrating) && self.is_owned(vm.id);
+        (!keeps_running).then_some(why)
+    }
+}
+
+fn no_replication(name: &str) -> Rejection {
+    let name = excerpt(name);
+    Rejection::not_found(format!("there is no replication `{name}`; see `bell replication status`"))
+}
