@@ -13,7 +13,6 @@
 //! ([`StayLimits`]).
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;

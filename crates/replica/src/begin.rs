@@ -165,7 +165,7 @@ impl Store {
             && !file.content_hash.is_empty()
             && state.content_hash == file.content_hash
             && state.version.is_some_and(|it| it.bytes == file.bytes);
-        if !is_protected && !(state.is_open && state.version.is_some()) {
+        if !(is_protected || state.is_open && state.version.is_some()) {
             let (version, content_hash) = (Version::at(path)?, Vec::new());
             state = FileState { is_open: true, version, content_hash, ..state };
         }

@@ -43,6 +43,7 @@ pub fn to_options(request: PreCopyRequest) -> Result<Options, Status> {
         rate_bytes_per_s: (request.rate_bytes_per_s > 0).then_some(request.rate_bytes_per_s),
         packed: request.compress,
         with_disks: request.with_disks,
+        is_distant: request.distant,
     })
 }
 

@@ -1,5 +1,7 @@
 //! A pre-copy job and its thread.
 
+mod distant;
+
 use std::fmt;
 use std::mem::replace;
 use std::path::PathBuf;
@@ -47,6 +49,8 @@ pub struct Options {
     pub packed: bool,
     /// Whether the directory also needs free space for a copy of the disks.
     pub with_disks: bool,
+    /// Whether the destination is at another site, and much slower than the storage.
+    pub is_distant: bool,
 }
 
 /// Why a pre-copy ended without a file.
@@ -289,6 +293,9 @@ impl Run {
         let rate = self.options.rate_bytes_per_s.map(RateLimit::new);
         let signals = Arc::clone(&self.signals);
         let mut verdict = self.round_zero(rate.as_ref())?;
+        if self.options.is_distant {
+            self.follow_distant(rate.as_ref())?;
+        }
         while verdict == Verdict::GoOn && !self.signals.is_to_end()? {
             verdict = self.next_round(rate.as_ref(), &signals.finish)?;
         }
@@ -394,7 +401,8 @@ impl Run {
         let sync = syncing.elapsed();
         // So the slower of the two hosts decides whether the rounds converge.
         let flow = FlowControl::new(&self.watched, &self.signals);
-        flow.await_destination(self.convergence.window(), WAIT_MAX)?;
+        let window = if self.options.is_distant { 0 } else { self.convergence.window() };
+        flow.await_destination(window, WAIT_MAX)?;
         let residue = self.collect()?;
         let RoundStats { bytes, busy, .. } = *stats;
         Ok(Round { bytes, took: begun.elapsed(), busy, residue, sync })

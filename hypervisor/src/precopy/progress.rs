@@ -72,6 +72,7 @@ struct Pieces {
     /// The memory in those, and in the others.
     read_bytes: u64,
     unread_bytes: u64,
+    acknowledged_at: Option<std::time::Instant>,
 }
 
 impl Pieces {
@@ -121,8 +122,13 @@ impl Watched {
         let bytes: u64 = pieces.all[before..count].iter().map(Piece::bytes).sum();
         pieces.unread_bytes -= bytes;
         pieces.read_bytes += bytes;
-        pieces.read = Some(count);
+        (pieces.read, pieces.acknowledged_at) = (Some(count), Some(std::time::Instant::now()));
         self.acknowledged.notify_all();
+    }
+
+    /// The time since the last acknowledgement, even one that repeated its count.
+    pub fn silence(&self) -> Option<Duration> {
+        self.pieces().acknowledged_at.map(|at| at.elapsed())
     }
 
     /// The bytes that the destination has read.

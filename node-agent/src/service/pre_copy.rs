@@ -46,6 +46,7 @@ impl AgentService {
             compress: request.compress,
             slow_down: request.slow_down,
             with_disks: checkpoint,
+            distant: request.distant,
             ..v1::PreCopyRequest::default()
         };
         let mut client = vmm.client();

@@ -11,7 +11,6 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::VmId;
 use bellwether_types::size::describe;
-use prost::Message;
 use tonic::{Code, Status};
 
 use super::described::{self, Described, EPOCH_MAX};

@@ -16,7 +16,8 @@ use uuid::Uuid;
 use super::described::{Described, from_peer};
 use super::files::{Layout, Origins, origins};
 use super::receive::Memory;
-use super::{LocalVm, arrival, install, local_vm, points, replica, stream};
+use super::local::LocalVm;
+use super::{arrival, install, local_vm, points, replica, stream};
 use crate::backup::record;
 
 const ID: &str = "00000000-0000-0000-0000-000000000009";

@@ -27,7 +27,7 @@ use bellwether_core::dr::witness::{Grants, SiteLease, Standby};
 use bellwether_core::dr::{ReplicationId, Site};
 use bellwether_member::not_started;
 use bellwether_types::ClusterId;
-pub use connection::{Client, MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
+pub use connection::{MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
 pub use doubt::{doubt_if_down, note_heartbeat, watch_quorum};
 pub use lease::{accept_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, peer_view, probe, view};

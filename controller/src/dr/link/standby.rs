@@ -17,7 +17,7 @@ use tonic::Status;
 use super::lease::{self, ask, claim, witnessed};
 use super::{every_second, timers};
 use crate::controller::Controller;
-use crate::dr::{Progress, change, find, incoming, until};
+use crate::dr::{Progress, find, incoming, until};
 
 /// Uses the record of the replication's generation, which begins when this leader first sees that generation.
 fn with<T>(

@@ -24,7 +24,7 @@ use crate::api::commit;
 use crate::backup::mover::{Job, Mover};
 use crate::dr::{jobs, until};
 
-/// A pre-copy writes at least this fast, in case the link was measured during a stall.
+/// A pre-copy is taken to be at least this fast, in case the link was measured during a stall.
 const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 /// Waits for a switchover, and returns once all its VMs are stopped and their memory is sent.
@@ -49,8 +49,7 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     members.try_collect().await
 }
 
-/// A VMM plans its rounds by the speed of its storage, and would leave the link far behind. So it gets what the disks
-/// leave of the link, in proportion to its memory, which also lets the VMs of a group become ready together.
+/// A VM's share of what the disks leave of the link, in proportion to its memory. It predicts the downtime.
 fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64, u64)) -> u64 {
     let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
     match capacity {

@@ -25,7 +25,7 @@ const TASK_SUFFIX: &str = " for a switchover";
 /// A point that took longer has let many new changes collect, which would be sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
 /// How long VMs that are ready wait for such a point.
-const READY_MS_MAX: u64 = 10_000;
+const READY_MS_MAX: u64 = 30_000;
 /// The receiver flushes and acknowledges once for about this much.
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -58,7 +58,7 @@ pub enum Stage {
 /// One VM.
 #[derive(Default)]
 pub struct Member {
-    /// The write rate for its pre-copy, from when that is wanted until an executor has started it; 0 for no limit.
+    /// Its share of the link, from when its pre-copy is wanted until an executor has started it; 0 if it is unknown.
     pub pre_copy_bytes_per_s: Option<u64>,
     /// The unsealed state file, and its pieces that the mover has not been given yet.
     path: String,
@@ -151,8 +151,7 @@ impl Switch {
         self.shared.send_if_modified(|shared| {
             if shared.members.values().all(|member| member.is_ready) {
                 let waited_ms = now_ms - *shared.ready_ms.get_or_insert(now_ms);
-                may_stop = shared.members.values().all(|member| member.marked == member.told)
-                    && (point_ms <= POINT_MS_MAX || waited_ms >= READY_MS_MAX);
+                may_stop = point_ms <= POINT_MS_MAX || waited_ms >= READY_MS_MAX;
             }
             false
         });
@@ -227,7 +226,7 @@ fn pages(piece: &v1::MemoryPiece) -> u64 {
 pub struct Mirror {
     switch: Arc<Switch>,
     vm: VmId,
-    /// How fast the pre-copy may write; 0 for no limit.
+    /// The VM's share of the link; 0 if it is unknown.
     pub bytes_per_s: u64,
 }
 
@@ -300,18 +299,16 @@ mod tests {
     }
 
     #[test]
-    fn a_group_stops_when_all_are_ready_and_caught_up_after_a_short_point() {
+    fn a_group_stops_when_all_are_ready_after_a_short_point() {
         let (switch, [first, second]) = copying();
         tell(&first, "ready", 0);
         tell(&second, "copying", 0);
         assert!(!switch.may_stop(0, 1));
         tell(&second, "ready", 3);
-        switch.mark(second.vm, 2);
-        assert!(!switch.may_stop(0, 1));
         switch.mark(second.vm, u64::MAX);
         assert_eq!(second.marked_beyond(2).now_or_never(), Some(3));
         assert!(switch.may_stop(1, 1) && !switch.may_stop(1, 900));
-        assert!(switch.may_stop(READY_MS_MAX, 900));
+        assert!(switch.may_stop(READY_MS_MAX + 1, 900));
         assert_eq!(first.released().now_or_never(), None);
     }
 

@@ -324,6 +324,7 @@ impl Orders {
             tell_pieces,
             compress: self.task.kind == TaskKind::SavePacked,
             checkpoint: self.task.kind == TaskKind::Checkpoint,
+            distant: false,
         })
     }
 

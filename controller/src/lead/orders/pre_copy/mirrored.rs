@@ -16,9 +16,6 @@ use super::{Orders, PreCopy, Reader, Result, Tail};
 use crate::dr::outgoing::Mirror;
 use crate::lead::answers::refused;
 
-/// A VMM predicts its downtime from the speed of its storage, at which megabytes take no time, but they take long on
-/// the link. With a target that it cannot meet, it continues until the dirty memory stops shrinking.
-const DOWNTIME_MS: u32 = 1;
 /// What the rule `give-up` accepts at least, because the targets of migrations do not allow for a distant site.
 const DOWNTIME_MS_ACCEPTED: u32 = 500;
 /// The VMM hears from the leader at least this often while it waits for the others of its group.
@@ -37,11 +34,9 @@ impl PreCopy<'_> {
 
     async fn mirror(mut self, source: &Runner, mirror: Mirror) -> Result<(Measures, Option<Tail>)> {
         let orders = self.orders;
-        let limits = [orders.rate(), mirror.bytes_per_s];
         let request = v1::StartPreCopyRequest {
-            downtime_ms: DOWNTIME_MS,
+            distant: true,
             finish_anyway: true,
-            rate_bytes_per_s: limits.into_iter().filter(|rate| *rate > 0).min().unwrap_or(0),
             ..orders.pre_copy_request(source, true)?
         };
         let too_old = || refused("the VMM is too old for a warm switchover; use --cold".into());

@@ -1,0 +1,41 @@
+//! The rounds of a switchover. Each ends only when the other site has all of it, so what is left at any moment is what
+//! the guest dirties during one round trip and its transfer.
+
+use bellwether_memory::RateLimit;
+
+use super::{JobError, READY_INTERVAL, Run, WAIT_MAX};
+use crate::precopy::progress::Phase;
+
+/// This much crosses a slow link in less time than a round trip.
+const SMALL_BYTES: u64 = 128 << 10;
+/// A round that leaves more than this many tenths of the least so far has made no progress.
+const PROGRESS_TENTHS: u64 = 9;
+const STALLED_MAX: u32 = 2;
+
+impl Run {
+    /// Makes rounds until the save is requested, and is ready once they no longer shrink.
+    pub(super) fn follow_distant(&mut self, rate: Option<&RateLimit>) -> Result<(), JobError> {
+        let signals = std::sync::Arc::clone(&self.signals);
+        let (mut least, mut stalled, mut is_ready) = (u64::MAX, 0, false);
+        while !signals.is_to_end()? {
+            let residue = self.collect()?;
+            stalled = if residue / PROGRESS_TENTHS > least / 10 { stalled + 1 } else { 0 };
+            least = least.min(residue);
+            let is_worth_a_round = residue > SMALL_BYTES && self.convergence.has_room(residue);
+            if !is_ready && (!is_worth_a_round || stalled >= STALLED_MAX) {
+                is_ready = true;
+                let converged = self.convergence.is_small(residue);
+                self.watched.update(|progress| progress.phase = Phase::Ready { converged });
+            }
+            if self.watched.silence().unwrap_or_else(|| self.begun.elapsed()) >= WAIT_MAX {
+                return Err(JobError::NoSave);
+            }
+            if is_worth_a_round {
+                self.next_round(rate, &signals.finish)?;
+            } else {
+                signals.finish.wait(READY_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+}
