@@ -15,6 +15,7 @@ mod ids;
 mod marks;
 mod model;
 mod set;
+pub mod sites;
 mod state;
 mod tidy;
 

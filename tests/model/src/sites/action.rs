@@ -1,0 +1,100 @@
+//! The state of two sites, and what can happen at one of them.
+
+use super::config::Fault;
+use super::site::{Number, View};
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub struct World {
+    pub sites: [Side; 2],
+    /// With the site that it is for.
+    pub held: [Option<(u8, Message)>; 2],
+    pub switchovers: u8,
+    pub faults: u8,
+    /// An operator has let both sites run the VM, and they have not agreed since.
+    pub is_forced: bool,
+    pub was_stopped: bool,
+    pub broken: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Side {
+    pub number: Number,
+    pub stage: Stage,
+    /// Whether these have all that the newest generation's guest has written.
+    pub is_disk_current: bool,
+    pub is_prepared_current: bool,
+    /// Whether the sealed memory matches the disk.
+    pub is_memory_current: bool,
+}
+
+/// How far the leader has come with a switchover. It has this only in its memory.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
+pub enum Stage {
+    #[default]
+    None,
+    Begun,
+    Stopping,
+    Read {
+        point: Point,
+        is_same_epoch: bool,
+        is_acknowledged: bool,
+    },
+}
+
+/// The final point of a switchover.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Point {
+    pub generation: u8,
+    pub attempt: u8,
+    pub has_memory: bool,
+    pub is_current: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Message {
+    Sync(View),
+    Point(Point),
+    Offer { generation: u8, attempt: u8 },
+    Drop { generation: u8 },
+    View { view: View, is_fresh: bool },
+    Acknowledged { attempt: u8 },
+    Dropped { generation: u8 },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Call {
+    Sync,
+    Point,
+    Offer,
+    /// An offer for which the other site has no room.
+    RefusedOffer,
+    Drop,
+}
+
+/// What becomes of a call. A request that is lost, as on a link that is cut, is the same as no call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fate {
+    Answered,
+    ReplyLost,
+    RequestHeld,
+    ReplyHeld,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Action {
+    Duty,
+    Plan,
+    Step,
+    /// An operator starts or restores the VM.
+    Start,
+    Begin,
+    Save,
+    Shutdown,
+    ReadPoint,
+    Surrender,
+    Abort,
+    Election,
+    Call(Call, Fate),
+    Deliver(usize),
+    Fault(Fault),
+}
