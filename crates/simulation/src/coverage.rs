@@ -193,6 +193,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
         ],
     ),
     ("admin", &["done", "refused", "unknown", "read"]),
+    (crate::sites::GROUP, crate::sites::CASES),
 ];
 
 impl Coverage {

@@ -54,6 +54,7 @@ pub mod run;
 pub mod scenario;
 pub mod script;
 pub mod search;
+pub mod sites;
 mod storage;
 mod sync;
 pub mod timeline;

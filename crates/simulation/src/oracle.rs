@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_claim::record;
 use bellwether_core::command::Change;
+use bellwether_core::dr::DrChange;
 use bellwether_core::fence::Promise;
 use bellwether_core::{Attempt, Desired, Outcome, Place, State, Step, StepEvent, Task, Vm};
 use bellwether_types::{BootId, Epoch, FenceProof, NodeId, VmId};
@@ -204,7 +205,11 @@ impl Oracle {
                 }
                 continue;
             };
-            if before.place == after.place {
+            let command = it.entry.command.as_ref().map(|command| &command.change);
+            // A VM that returns from another site brings its memory.
+            let arrives = before.place == Place::Stopped
+                && matches!(command, Some(Change::Dr(DrChange::Install { .. })));
+            if before.place == after.place || arrives {
                 continue;
             }
             let task = before.task.and_then(|id| self.reference.tasks.get(&id));

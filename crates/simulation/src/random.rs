@@ -328,7 +328,7 @@ fn duration(rng: &mut Rng) -> u64 {
     }
 }
 
-fn fault(rng: &mut Rng, cluster: &Cluster) -> Fault {
+pub(crate) fn fault(rng: &mut Rng, cluster: &Cluster) -> Fault {
     let node = rng.within(1, cluster.nodes);
     let id = rng.within(1, cluster.controllers);
     let vm = rng.pick(&cluster.vms).map(|vm| vm.name.clone()).unwrap_or_default();

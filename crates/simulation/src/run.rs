@@ -95,7 +95,7 @@ pub fn run(scenario: &Scenario) -> Run {
     result
 }
 
-fn begin(world: &Shared, scenario: &Scenario) {
+pub(crate) fn begin(world: &Shared, scenario: &Scenario) {
     let admin_host = Host {
         up: true,
         frozen: false,
@@ -164,7 +164,7 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
     Ok(())
 }
 
-fn ask_for_each_node(world: &Shared, request: impl Fn(u64) -> Request) {
+pub(crate) fn ask_for_each_node(world: &Shared, request: impl Fn(u64) -> Request) {
     (1..=world.cluster.nodes).for_each(|node| happen(world, Event::Request(request(node))));
 }
 
@@ -181,12 +181,12 @@ fn begun(world: &Shared) -> Vec<Begun> {
     begun.collect()
 }
 
-fn spawn_admin(world: &Shared, work: impl Future<Output = ()> + 'static) {
+pub(crate) fn spawn_admin(world: &Shared, work: impl Future<Output = ()> + 'static) {
     let process = world.kernel.start_process(admin::HOST, "admin");
     world.kernel.spawn(process, work);
 }
 
-fn happen(world: &Shared, event: Event) {
+pub(crate) fn happen(world: &Shared, event: Event) {
     match event {
         Event::Fault(fault) => faults::inject(world, &fault),
         Event::Request(request) => spawn_admin(world, admin::request(Rc::clone(world), request)),
@@ -286,7 +286,7 @@ fn step(world: &Shared) -> Result<(), String> {
 }
 
 /// Why the cluster is not where it is to be.
-fn unrest(world: &Shared) -> Option<String> {
+pub(crate) fn unrest(world: &Shared) -> Option<String> {
     let oracle = world.oracle.borrow();
     let state = oracle.reference();
     let works = |task: &&Task| !state.vms.get(&task.vm).is_some_and(|vm| waits(state, vm));

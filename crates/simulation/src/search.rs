@@ -7,6 +7,7 @@ use std::time::Instant;
 use crate::coverage::Coverage;
 use crate::run::{Run, Verdict, run};
 use crate::scenario::{Scenario, Timed};
+use crate::sites;
 
 /// How many runs a minimisation may take.
 const MINIMISE_RUNS_MAX: u32 = 400;
@@ -15,10 +16,19 @@ const DETERMINISM_SEEDS: u64 = 16;
 
 /// A run; what panics is broken.
 pub fn run_caught(scenario: &Scenario) -> Run {
-    catch_unwind(AssertUnwindSafe(|| run(scenario))).unwrap_or_else(|panic| {
+    caught("panic", || run(scenario))
+}
+
+/// The same for the two sites of a seed.
+pub fn run_sites_caught(seed: u64) -> Run {
+    caught("sites: panic", || sites::run(seed))
+}
+
+fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
-        let what = format!("panic: {}", text.unwrap_or_default());
+        let what = format!("{class}: {}", text.unwrap_or_default());
         Run {
             verdict: Verdict::Broken { at_ms: 0, what },
             log: Vec::new(),
@@ -150,6 +160,11 @@ pub fn run_set(set: &Set) -> Report {
             {
                 let what = "determinism: the same seed gave two different runs".to_owned();
                 result.verdict = Verdict::Broken { at_ms: 0, what };
+            }
+            if sites::takes_part(seed) && result.verdict == Verdict::Held {
+                let two = run_sites_caught(seed);
+                result.coverage.merge(&two.coverage);
+                result.verdict = two.verdict;
             }
             report.take(seed, &result);
             if set.stop && !report.failures.is_empty() {

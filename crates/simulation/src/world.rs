@@ -103,6 +103,8 @@ pub struct World {
     pub leader: std::cell::Cell<Option<u64>>,
     /// The highest cluster version that each host supports, if it was ever changed.
     pub installed: RefCell<BTreeMap<u64, u32>>,
+    /// The pair of sites that this world belongs to, and its index there.
+    pub pair: RefCell<Option<(Rc<crate::sites::Pair>, usize)>>,
     seed: u64,
 }
 
@@ -141,6 +143,7 @@ impl World {
             opened_at: std::cell::Cell::default(),
             founded: std::cell::Cell::default(),
             leader: std::cell::Cell::default(),
+            pair: RefCell::default(),
             seed,
             kernel,
         };

@@ -46,6 +46,7 @@ pub async fn run(this: This) {
                 });
                 switches::learn(&this);
                 let mut leader = Leader::new(&this, term);
+                crate::sites::begin(&this.world, &leader.leadership, this.process).await;
                 leader.lead().await;
                 leader.end();
                 this.world.hit("raft", "deposed");

@@ -15,6 +15,7 @@ use bellwether_core::observe::NodeReport;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Command, Observed, Outcome, Place, State};
 use bellwether_types::{BootId, NodeId, VmId};
+pub use lead::Leadership;
 
 use crate::faults;
 use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
@@ -244,11 +245,12 @@ impl Controller {
                 let lease_ms = self.world.timing.lease_ms;
                 let sent = self.world.leases_sent.borrow().get(&(boot_id, nonce)).copied();
                 let contact = Contact::renewal(node, boot_id, nonce, vms).with_promise(watchdog);
-                let (term, grants, register) = match self.take(contact).await? {
+                let (term, mut grants, register) = match self.take(contact).await? {
                     Next::Done { term, grants } => (term, grants, false),
                     Next::Unregistered { term } => (term, Vec::new(), true),
                     _ => return Err(not_started("a renewal has no such answer")),
                 };
+                crate::sites::withhold_grants(&self.world, term, &mut grants);
                 let capabilities = self.world.capabilities_of(node.0);
                 let news = self.state().capability_news(node, boot_id, capabilities);
                 if let Some(change) = news.filter(|_| !register) {

@@ -8,8 +8,8 @@ mod golden;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use bellwether_simulation::search::{Report, Set, minimise, run_caught, run_set};
-use bellwether_simulation::{Run, Scenario, Verdict};
+use bellwether_simulation::search::{Report, Set, minimise, run_caught, run_set, run_sites_caught};
+use bellwether_simulation::{Run, Scenario, Verdict, sites};
 use serde_json::json;
 
 /// A set of at least so many seeds has to meet everything that is expected.
@@ -27,7 +27,8 @@ Each seed generates a cluster of three or four nodes with VMs, and a minute or t
 lose power, freeze and are partitioned, processes are killed and stopped, and shared storage fails,
 while administrators send requests. The invariants of docs/dev/simulation.md are checked at every event.
 Then all faults end, and every VM must reach its desired state within four minutes of virtual time.
-The same seed gives the same run, bit for bit.
+Every 16th seed also runs two sites that switch and fail over. The same seed gives the same run, bit
+for bit.
 
 Options:
   --seeds N    Number of seeds to run (default 2000); with 1000 or more, a zero in the coverage
@@ -125,9 +126,11 @@ fn one(seed: u64, json: bool) -> Result<bool> {
         );
     }
     let held = first.verdict == Verdict::Held;
+    let two_sites = (held && sites::takes_part(seed)).then(|| run_sites_caught(seed));
     if json {
-        println!("{}", describe(seed, &first));
-        return Ok(held);
+        let result = two_sites.filter(|two| two.verdict != Verdict::Held).unwrap_or(first);
+        println!("{}", describe(seed, &result));
+        return Ok(result.verdict == Verdict::Held);
     }
     first.log.iter().for_each(|line| println!("{line}"));
     println!(
@@ -140,7 +143,20 @@ fn one(seed: u64, json: bool) -> Result<bool> {
         true => println!("all invariants held"),
         false => explain(seed),
     }
-    Ok(held)
+    Ok(two_sites.map_or(held, |result| print_sites(seed, &result)))
+}
+
+/// Prints the decision log of two sites, and returns whether all held.
+fn print_sites(seed: u64, result: &Run) -> bool {
+    println!("\nseed {seed}, two sites:");
+    result.log.iter().for_each(|line| println!("{line}"));
+    match &result.verdict {
+        Verdict::Held => println!("all invariants held"),
+        Verdict::Broken { what, .. } => {
+            println!("BROKEN {what}\n\nreplay: cargo xtask sim --seed {seed}");
+        }
+    }
+    result.verdict == Verdict::Held
 }
 
 fn describe(seed: u64, result: &Run) -> serde_json::Value {
@@ -189,6 +205,9 @@ fn many(options: &Options) -> Result<bool> {
         println!("seed {seed} fails: {what}");
     }
     match report.failures.first() {
+        Some((seed, what)) if what.starts_with(sites::GROUP) => {
+            print_sites(*seed, &run_sites_caught(*seed));
+        }
         Some((seed, _)) => explain(*seed),
         None if held => println!("all invariants held"),
         None => {}

@@ -1,0 +1,127 @@
+//! The clusters, faults and requests of a seed.
+
+use std::rc::Rc;
+
+use bellwether_core::dr::witness::Grants;
+use bellwether_core::dr::{DrChange, Role};
+
+use super::pair::{PEER_LINK, Pair};
+use crate::kernel::MS;
+use crate::rng::Rng;
+use crate::scenario::{Cluster, Fault, Request, Watchdog};
+use crate::storage::StorageKind;
+use crate::{faults, random, run, scenario};
+
+pub const FAULTS_MS: u64 = 90_000;
+pub const VM: &str = "web";
+
+/// What happens at one site.
+#[derive(Clone, Debug)]
+pub enum Event {
+    Local(scenario::Event),
+    Switchover {
+        is_cold: bool,
+    },
+    Failover,
+    Confirm,
+    Cut {
+        link: usize,
+        for_ms: u64,
+    },
+    /// All hosts lose power.
+    Outage {
+        for_ms: u64,
+    },
+    ElectionAtWitness,
+}
+
+/// The first site's cluster. The second has the same without the VM.
+pub fn cluster(rng: &mut Rng, has_witness: bool) -> Cluster {
+    let mut cluster = Cluster::of(3, &[VM]);
+    cluster.drift_ppm = i64::try_from(rng.below(40_000)).unwrap_or(0);
+    if has_witness {
+        cluster.equipment.watchdog = Some(Watchdog::Hardware { period_ms: 5_000 });
+        cluster.vms.iter_mut().for_each(|vm| vm.lease_arbiter = true);
+    } else if rng.below(2) == 0 {
+        cluster.storage = StorageKind::Network { lease_ms: rng.within(4_000, 12_000) };
+    }
+    cluster
+}
+
+/// Each event with its time and its site.
+pub fn random(rng: &mut Rng, cluster: &Cluster) -> Vec<(u64, usize, Event)> {
+    let mut events = Vec::new();
+    for _ in 0..rng.within(3, 8) {
+        let (at_ms, is_cold) = (rng.below(FAULTS_MS - 5_000), rng.below(4) == 0);
+        // Only the owner begins it.
+        events.extend([0, 1].map(|site| (at_ms, site, Event::Switchover { is_cold })));
+        let for_ms = rng.within(500, 12_000);
+        let fault = match rng.below(5) {
+            0 => Event::Cut { link: PEER_LINK, for_ms },
+            1 => Event::Local(scenario::Event::Fault(Fault::KillLeader { for_ms })),
+            2 => Event::Local(scenario::Event::Fault(random::fault(rng, cluster))),
+            _ => continue,
+        };
+        events.push((at_ms + rng.below(4_000), rng.index(2), fault));
+    }
+    for _ in 0..rng.within(1, 6) {
+        let (at_ms, site) = (rng.below(FAULTS_MS - 20_000), rng.index(2));
+        let for_ms = rng.within(2_000, 45_000);
+        let mut add = |after_ms: u64, site, event| events.push((at_ms + after_ms, site, event));
+        match rng.below(8) {
+            0 | 1 => add(0, site, Event::Outage { for_ms }),
+            2 | 3 => [site, PEER_LINK].into_iter().for_each(|link| {
+                add(0, site, Event::Cut { link, for_ms });
+            }),
+            4 => add(0, site, Event::Cut { link: rng.index(3), for_ms }),
+            5 => add(0, site, Event::ElectionAtWitness),
+            6 => add(0, site, Event::Local(scenario::Event::Fault(random::fault(rng, cluster)))),
+            _ => {
+                let start = Request::Start { vm: VM.into(), node: None };
+                add(0, site, Event::Local(scenario::Event::Request(start)));
+            }
+        }
+        match rng.below(8) {
+            0..=2 => add(rng.below(20_000), 1 - site, Event::Failover),
+            3 => add(rng.below(20_000), site, Event::Confirm),
+            _ => {}
+        }
+    }
+    events.sort_by_key(|(at_ms, ..)| *at_ms);
+    events
+}
+
+pub fn happen(pair: &Rc<Pair>, index: usize, event: Event) {
+    let site = &pair.sites[index];
+    let (world, now) = (&site.world, site.world.kernel.now());
+    if !matches!(event, Event::Local(_)) {
+        world.say("site", format!("{event:?}"));
+    }
+    match (event, site.lead()) {
+        (Event::Local(event), _) => run::happen(world, event),
+        (Event::Cut { link, for_ms }, _) => {
+            pair.cut_until[link].set(pair.cut_until[link].get().max(now + for_ms * MS));
+        }
+        (Event::Outage { for_ms }, _) => {
+            site.was_down.set(true);
+            for node in 1..=world.cluster.nodes {
+                faults::inject(world, &Fault::Power { node, for_ms });
+            }
+        }
+        (Event::ElectionAtWitness, _) => pair.witness.borrow_mut().grants = Grants::new(now / MS),
+        (Event::Switchover { is_cold }, Some(lead)) => {
+            lead.spawn(async move |lead| lead.switch_over(is_cold).await);
+        }
+        (Event::Failover, Some(lead)) => lead.spawn(async |lead| {
+            let own = lead.own()?;
+            matches!(own.role, Role::Replica | Role::Surrendered { .. }).then_some(())?;
+            lead.pair.forced.borrow_mut().insert(own.next_generation());
+            lead.fail_over(&own, "admin").await
+        }),
+        (Event::Confirm, Some(lead)) => lead.spawn(async |lead| {
+            lead.pair.has_confirmed.set(true);
+            lead.commit(DrChange::Confirm { id: super::ID.into(), by: "admin".into() }).await
+        }),
+        (_, None) => {}
+    }
+}

@@ -1,0 +1,253 @@
+//! Two whole clusters that replicate one VM, and a witness.
+//!
+//! Each site is an ordinary [`World`] with its own scheduler. The two advance in turn by [`STEP`], and no message
+//! between them is faster than that, so neither can see the other's future.
+
+mod automatic;
+mod duties;
+mod events;
+mod lead;
+mod oracle;
+mod pair;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use bellwether_core::command::Change;
+use bellwether_core::dr::witness::Grants;
+use bellwether_core::dr::{self, Automatic, DrChange, ReplicaVm};
+use bellwether_core::{State, version};
+use bellwether_types::{ClusterId, VmId, WatchdogTiming};
+pub(crate) use lead::{begin, withhold_grants};
+use oracle::Oracle;
+pub(crate) use pair::Pair;
+use pair::{Files, Site, Witness};
+
+use crate::admin::{self, Told};
+use crate::coverage::Coverage;
+use crate::kernel::{MS, Nanos, SECOND};
+use crate::rng::Rng;
+use crate::run::{self, Line, Run, Verdict};
+use crate::scenario::{Cluster, Opening, Request, Scenario};
+use crate::wire::ApiCall;
+use crate::world::World;
+
+/// Its group in the coverage table.
+pub const GROUP: &str = "sites";
+/// What the standard set of seeds has to reach.
+pub const CASES: &[&str] = &[
+    "switched over",
+    "arrived with memory",
+    "arrived cold",
+    "switchover aborted",
+    "surrender refused",
+    "forced failover",
+    "automatic failover",
+    "taken over in an outage",
+    "owner superseded",
+    "grant withheld",
+];
+
+const ID: &str = "00000000-0000-0000-0000-000000000001";
+const NAMES: [&str; 3] = ["east", "west", "witness"];
+const STEP: Nanos = 25 * MS;
+const WAIT_MAX: Nanos = 240 * SECOND;
+const REST: Nanos = 5 * SECOND;
+
+/// Whether a set of seeds also runs two sites with this one.
+pub fn takes_part(seed: u64) -> bool {
+    seed.is_multiple_of(16)
+}
+
+/// Runs the two sites of a seed. The coverage has only [`GROUP`], so that it hides no hole in that of one site.
+pub fn run(seed: u64) -> Run {
+    let mut rng = Rng::of(seed, "sites");
+    let has_witness = rng.below(2) == 0;
+    let cluster = events::cluster(&mut rng, has_witness);
+    let clusters = [cluster.clone(), Cluster { vms: Vec::new(), ..cluster }];
+    let sites = clusters.map(|cluster| {
+        let scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
+        let world = World::new(rng.next(), &scenario.cluster);
+        let hosts = 1..=world.cluster.nodes;
+        world.installed.borrow_mut().extend(hosts.map(|host| (host, version::LATEST)));
+        run::begin(&world, &scenario);
+        Site::new(world)
+    });
+    sites[0].files.set(Files { generation: 1, are_live: true, point: None });
+    let pair = Rc::new(Pair {
+        sites,
+        witness: RefCell::new(Witness { state: State::default(), grants: Grants::new(0) }),
+        cut_until: <_>::default(),
+        trouble_permille: Cell::new(0),
+        rng: RefCell::new(Rng::of(seed, "link")),
+        points: RefCell::default(),
+        forced: RefCell::default(),
+        has_confirmed: Cell::new(false),
+    });
+    for (index, site) in pair.sites.iter().enumerate() {
+        site.world.pair.replace(Some((Rc::clone(&pair), index)));
+    }
+    let result = replicate(&pair, has_witness).and_then(|vm| drive(&pair, vm, &mut rng));
+    let report = report(&pair, result);
+    for site in &pair.sites {
+        site.leads.take();
+        site.world.pair.take();
+        site.world.dispose();
+    }
+    report
+}
+
+fn now(pair: &Pair) -> Nanos {
+    pair.sites[0].world.kernel.now()
+}
+
+fn step(pair: &Pair) -> Result<(), String> {
+    let end = now(pair) + STEP;
+    for (Site { world, .. }, name) in pair.sites.iter().zip(NAMES) {
+        world.kernel.run_until(end);
+        world.take_writes();
+        if let Some(violation) = world.oracle.borrow().violation() {
+            return Err(format!("sites: at {name}, {violation}"));
+        }
+    }
+    Ok(())
+}
+
+fn wait(pair: &Pair, is_done: impl Fn() -> bool) -> Result<(), String> {
+    let end = now(pair) + WAIT_MAX;
+    while !is_done() {
+        step(pair)?;
+        if now(pair) > end {
+            return Err("sites: the setup did not finish".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Commits a change of the setup, before any fault.
+fn commit(pair: &Pair, index: usize, change: DrChange) -> Result<(), String> {
+    let (world, told) = (&pair.sites[index].world, Rc::new(RefCell::new(None)));
+    let (there, answer) = (Rc::clone(world), Rc::clone(&told));
+    run::spawn_admin(world, async move {
+        let told = admin::ask(&there, ApiCall::Change(Change::Dr(change))).await;
+        answer.replace(Some(told));
+    });
+    wait(pair, || told.borrow().is_some())?;
+    match told.take() {
+        Some(Told::Done(_)) => Ok(()),
+        other => Err(format!("sites: a change of the setup ended with {other:?}")),
+    }
+}
+
+fn paired(id: ClusterId, name: &str) -> dr::Site {
+    dr::Site {
+        id,
+        name: name.into(),
+        ca_pin: name.into(),
+        public_key: name.into(),
+        addresses: vec!["127.0.0.1:1".into()],
+        has_fixed_addresses: false,
+        quota_bytes: 0,
+        bytes_per_s: 0,
+        storages: <_>::default(),
+        networks: <_>::default(),
+    }
+}
+
+/// Pairs the sites, and enables the replication of the first one's VM.
+fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
+    wait(pair, || pair.sites.iter().all(|site| site.world.founded.get()))?;
+    let id_of = |site: &Site| site.world.committed(|state| Some(state.cluster.as_ref()?.id));
+    let [east, west] = pair.sites.each_ref().map(|site| id_of(site).unwrap_or(ClusterId::MIN));
+    let ids = [east, west, ClusterId::from_uuid(pair.rng.borrow_mut().uuid())];
+    let name = events::VM.to_owned();
+    let vm = pair.sites[0].world.find_vm(&name).ok_or("sites: the VM was not created")?;
+    for (index, peer) in [(1, 0), (0, 1)] {
+        let site = paired(ids[index], NAMES[index]);
+        pair.witness.borrow_mut().state.dr.sites.insert(site.id, site);
+        for other in [peer, 2] {
+            let site = paired(ids[other], NAMES[other]);
+            commit(pair, index, DrChange::Pair { site, invitation: None })?;
+        }
+        let create = DrChange::Create {
+            id: ID.into(),
+            name: name.clone(),
+            peer: ids[peer],
+            is_home: index == 0,
+            vms: [(vm, ReplicaVm { name: name.clone(), ..<_>::default() })].into(),
+            settings: <_>::default(),
+            seed_repository: String::new(),
+        };
+        commit(pair, index, create)?;
+    }
+    commit(pair, 0, DrChange::Announced { id: ID.into() })?;
+    let fence_ms = WatchdogTiming::default().wait_ms;
+    let automatic = has_witness.then_some(Automatic { witness: ids[2], fence_ms });
+    // The owner gets its first lease meanwhile.
+    let end = now(pair) + 2 * SECOND;
+    wait(pair, || now(pair) >= end)?;
+    for index in [0, 1] {
+        commit(pair, index, DrChange::SetAutomatic { id: ID.into(), generation: 1, automatic })?;
+    }
+    Ok(vm)
+}
+
+/// Injects the faults, ends them, and requires the sites to come to rest.
+fn drive(pair: &Rc<Pair>, vm: VmId, rng: &mut Rng) -> Result<(), String> {
+    let begun = now(pair);
+    pair.trouble_permille.set([0, 10, 50][rng.index(3)]);
+    for (at_ms, index, event) in events::random(rng, &pair.sites[0].world.cluster) {
+        let there = Rc::clone(pair);
+        let kernel = &pair.sites[index].world.kernel;
+        kernel.at(begun + at_ms * MS, move |_| events::happen(&there, index, event));
+    }
+    let mut oracle = Oracle::new(vm);
+    let mut advance = |time: Nanos| {
+        (0..time / STEP).try_for_each(|_| step(pair).and_then(|()| oracle.check(pair)))
+    };
+    advance(events::FAULTS_MS * MS)?;
+    pair.trouble_permille.set(0);
+    pair.cut_until.iter().for_each(|until| until.set(0));
+    pair.sites.iter().for_each(|site| crate::faults::heal(&site.world));
+    let end = now(pair) + WAIT_MAX;
+    let mut was_at_rest = false;
+    loop {
+        advance(REST)?;
+        match oracle::unrest(pair) {
+            None if was_at_rest => return Ok(()),
+            Some(why) if now(pair) >= end => return Err(format!("sites: liveness: {why}")),
+            unrest => was_at_rest = unrest.is_none(),
+        }
+        for site in pair.sites.iter().filter(|_| !was_at_rest) {
+            run::ask_for_each_node(&site.world, |node| Request::Unquarantine { node });
+        }
+    }
+}
+
+fn report(pair: &Pair, result: Result<(), String>) -> Run {
+    let virtual_ms = now(pair) / MS;
+    let mut run = Run {
+        verdict: match result {
+            Ok(()) => Verdict::Held,
+            Err(what) => Verdict::Broken { at_ms: virtual_ms, what },
+        },
+        log: Vec::new(),
+        trace_hash: 0,
+        coverage: Coverage::default(),
+        events: 0,
+        virtual_ms,
+        timeline: <_>::default(),
+    };
+    for (Site { world, .. }, name) in pair.sites.iter().zip(NAMES) {
+        let lines = world.log.take().into_iter();
+        run.log
+            .extend(lines.map(|line| Line { source: format!("{name} {}", line.source), ..line }));
+        run.trace_hash = run.trace_hash.rotate_left(1) ^ world.kernel.trace_hash();
+        run.events += world.kernel.events();
+        for (group, case, count) in world.coverage.borrow().rows() {
+            (0..count).take_while(|_| group == GROUP).for_each(|_| run.coverage.hit(GROUP, &case));
+        }
+    }
+    run.log.sort_by_key(|line| line.at_ms);
+    run
+}

@@ -1,0 +1,149 @@
+//! What must hold between two sites. Each world's own oracle checks the rest.
+
+use std::collections::BTreeSet;
+
+use bellwether_core::dr::{Replication, Role};
+use bellwether_types::VmId;
+
+use super::ID;
+use super::pair::{Pair, Site};
+use crate::kernel::ProcId;
+use crate::run;
+use crate::storage::DiskRecord;
+
+pub struct Oracle {
+    vm: VmId,
+    seen: [Seen; 2],
+    /// Generations that an operator took while the other site was down, and that it must therefore respect.
+    taken_in_outage: BTreeSet<u64>,
+}
+
+/// One site at the last check.
+#[derive(Default)]
+struct Seen {
+    role: Option<Role>,
+    /// The last generation that it owned, and the one under which its last guest began.
+    owned: u64,
+    guest: u64,
+    guests_begun: usize,
+    record: Option<DiskRecord>,
+}
+
+fn replication(site: &Site) -> Result<Replication, String> {
+    let own = site.world.committed(|state| state.dr.replications.get(ID).cloned());
+    own.ok_or_else(|| "sites: a site has lost the replication".to_owned())
+}
+
+fn has_guest(site: &Site, vm: VmId) -> bool {
+    site.world.runner(vm).is_some()
+}
+
+impl Oracle {
+    pub fn new(vm: VmId) -> Self {
+        Self { vm, seen: <_>::default(), taken_in_outage: BTreeSet::new() }
+    }
+
+    pub fn check(&mut self, pair: &Pair) -> Result<(), String> {
+        let owns = [replication(&pair.sites[0])?, replication(&pair.sites[1])?];
+        if owns.iter().all(Replication::owns) && owns[0].generation == owns[1].generation {
+            return Err(format!("sites: both own generation {}", owns[0].generation));
+        }
+        for (index, own) in owns.iter().enumerate() {
+            self.follow_role(pair, index, own);
+            self.check_guest(pair, index, own)?;
+        }
+        Ok(())
+    }
+
+    fn follow_role(&mut self, pair: &Pair, index: usize, own: &Replication) {
+        let (site, seen) = (&pair.sites[index], &mut self.seen[index]);
+        let is_new =
+            own.owns() && std::mem::replace(&mut seen.owned, own.generation) < own.generation;
+        let case = match (seen.role.replace(own.role.clone()), &own.role) {
+            (None, _) => return,
+            _ if is_new && own.by_attempt > 0 => "switched over",
+            (Some(Role::Surrendered { .. }), _) if is_new => "surrender overridden",
+            _ if is_new && pair.forced.borrow().contains(&own.generation) => "forced failover",
+            _ if is_new => "automatic failover",
+            (Some(Role::Switching { .. }), Role::Owner) => "switchover aborted",
+            (Some(Role::Surrendered { .. }), Role::Owner) => "surrender refused",
+            (Some(Role::Owner), Role::Leaving { .. }) => "owner superseded",
+            _ => return,
+        };
+        site.note(case);
+        // A witness would confirm the old owner.
+        if is_new && own.automatic.is_none() && pair.sites[1 - index].was_down.get() {
+            self.taken_in_outage.insert(own.generation);
+            site.note("taken over in an outage");
+        }
+    }
+
+    fn check_guest(&mut self, pair: &Pair, index: usize, own: &Replication) -> Result<(), String> {
+        let (site, seen) = (&pair.sites[index], &mut self.seen[index]);
+        let record = site.last_record(self.vm);
+        let written = record.filter(|_| std::mem::replace(&mut seen.record, record) != record);
+        let begun = site.world.oracle.borrow().begun[seen.guests_begun..].to_vec();
+        seen.guests_begun += begun.len();
+        if let Some((.., has_memory)) = begun.first() {
+            let has_arrived = std::mem::replace(&mut seen.guest, seen.owned) < seen.owned;
+            if has_arrived && own.by_attempt > 0 {
+                site.note(if *has_memory { "arrived with memory" } else { "arrived cold" });
+            }
+        }
+        if matches!(own.role, Role::Replica | Role::Surrendered { .. }) && has_guest(site, self.vm)
+        {
+            return Err(format!("sites: the guest runs at a site whose role is {:?}", own.role));
+        }
+        match written {
+            Some(copy) if copy.by == ProcId::default() => self.check_copy(pair, index, own, copy),
+            None if begun.is_empty() => Ok(()),
+            _ => self.check_writer(pair, index),
+        }
+    }
+
+    /// A switchover brings every record, unless the source has since overridden its surrender.
+    fn check_copy(
+        &self,
+        pair: &Pair,
+        index: usize,
+        own: &Replication,
+        copy: DiskRecord,
+    ) -> Result<(), String> {
+        let top = pair.sites[1 - index].last_record(self.vm).map_or(0, |record| record.number);
+        let is_overridden = pair.forced.borrow().last() > Some(&own.generation);
+        match own.by_attempt == 0 || is_overridden || copy.number == top {
+            true => Ok(()),
+            false => Err(format!("sites: a switchover brought {} of {top} records", copy.number)),
+        }
+    }
+
+    /// No guest acts after one of a newer generation has begun, unless an operator has forced that.
+    fn check_writer(&self, pair: &Pair, index: usize) -> Result<(), String> {
+        let (old, new) = (self.seen[index].guest, self.seen[1 - index].guest);
+        let excuses = |generation: &u64| {
+            (old + 1..=new).contains(generation)
+                && (pair.has_confirmed.get() || !self.taken_in_outage.contains(generation))
+        };
+        match new <= old || pair.forced.borrow().iter().any(excuses) {
+            true => Ok(()),
+            false => Err(format!("sites: generation {old} runs after generation {new} has begun")),
+        }
+    }
+}
+
+/// Why the sites are not an owner and its replica, both at rest.
+pub fn unrest(pair: &Pair) -> Option<String> {
+    let [one, other] = pair.sites.each_ref().map(|site| replication(site).ok());
+    let (one, other) = (one?, other?);
+    let is_settled = |owner: &Replication, replica: &Replication, site: &Site| {
+        (&owner.role, &replica.role) == (&Role::Owner, &Role::Replica)
+            && !owner.is_unconfirmed
+            && owner.to_resume.is_empty()
+            && [replica.generation, site.files.get().generation] == [owner.generation; 2]
+            && site.files.get().point.is_some()
+    };
+    if !is_settled(&one, &other, &pair.sites[1]) && !is_settled(&other, &one, &pair.sites[0]) {
+        return Some(format!("the sites have not settled: {one:?} and {other:?}"));
+    }
+    pair.sites.iter().find_map(|site| run::unrest(&site.world))
+}

@@ -1,0 +1,173 @@
+//! What lies between two worlds: the links, the witness, and the replica's files.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bellwether_core::command::Change;
+use bellwether_core::dr::witness::{Grants, LEASE_MS, Verdict};
+use bellwether_core::dr::{DrChange, Encoded, Vote};
+use bellwether_core::{Command, Place, State, Vm};
+use bellwether_types::VmId;
+
+use super::lead::Lead;
+use super::{GROUP, ID, STEP};
+use crate::kernel::{MS, Nanos, ProcId, SECOND};
+use crate::rng::Rng;
+use crate::storage::{DiskRecord, StateFile};
+use crate::wire::disk_path;
+use crate::world::Shared;
+
+/// The index of the link between the two sites. The links to the witness have the index of their site.
+pub const PEER_LINK: usize = 2;
+
+pub struct Pair {
+    pub sites: [Site; 2],
+    pub witness: RefCell<Witness>,
+    pub cut_until: [Cell<Nanos>; 3],
+    /// The share of messages that are lost, of those that are late, and of those that are sent twice.
+    pub trouble_permille: Cell<u32>,
+    pub rng: RefCell<Rng>,
+    /// Every point that was read, oldest first. Messages and commands name one by its index.
+    pub points: RefCell<Vec<Point>>,
+    /// For the oracle: the generations that an operator has asked for, and whether one has confirmed an ownership.
+    pub forced: RefCell<BTreeSet<u64>>,
+    pub has_confirmed: Cell<bool>,
+}
+
+pub struct Site {
+    pub world: Shared,
+    /// By term.
+    pub leads: RefCell<BTreeMap<u64, Rc<Lead>>>,
+    /// All hosts have lost power, and no leader has committed `Doubt` since.
+    pub was_down: Cell<bool>,
+    pub files: Cell<Files>,
+}
+
+/// Like the product's replica, the files remember their generation, so that a deposed leader cannot change them.
+#[derive(Clone, Copy, Default)]
+pub struct Files {
+    pub generation: u64,
+    /// They are a VM's disks, and take no points.
+    pub are_live: bool,
+    pub point: Option<usize>,
+}
+
+/// A recovery point: the disk is its highest record.
+#[derive(Clone)]
+pub struct Point {
+    pub vm: Vm,
+    pub runs: bool,
+    pub top: u64,
+    pub memory: Option<StateFile>,
+}
+
+pub fn encode(point: usize) -> Encoded {
+    point.to_le_bytes().to_vec()
+}
+
+pub fn decode(point: &Encoded) -> Option<usize> {
+    point.as_slice().try_into().ok().map(usize::from_le_bytes)
+}
+
+impl Pair {
+    pub fn has_trouble(&self) -> bool {
+        self.rng.borrow_mut().permille(self.trouble_permille.get())
+    }
+
+    /// How long a message takes; `None` if it is lost.
+    pub fn delay(&self, link: usize, now: Nanos) -> Option<Nanos> {
+        if now < self.cut_until[link].get() || self.has_trouble() {
+            return None;
+        }
+        let longest = if self.has_trouble() { 15 * SECOND } else { STEP + 10 * MS };
+        Some(self.rng.borrow_mut().within(STEP, longest))
+    }
+}
+
+impl Site {
+    pub fn new(world: Shared) -> Self {
+        Self { world, leads: RefCell::default(), was_down: Cell::default(), files: Cell::default() }
+    }
+
+    /// The newest leader, which may be dead or deposed.
+    pub fn lead(&self) -> Option<Rc<Lead>> {
+        self.leads.borrow().values().next_back().cloned()
+    }
+
+    pub fn note(&self, case: &'static str) {
+        self.world.hit(GROUP, case);
+        self.world.say("site", case);
+    }
+
+    pub fn last_record(&self, vm: VmId) -> Option<DiskRecord> {
+        self.world.storage.server(|server| server.disks.get(&disk_path(vm))?.last().copied())
+    }
+
+    pub fn read_point(&self, vm: Vm, runs: bool) -> Point {
+        let top = self.last_record(vm.id).map_or(0, |record| record.number);
+        let memory = match &vm.place {
+            Place::Sealed { file, .. } => {
+                let path = file.path.display().to_string();
+                self.world.storage.server(|server| server.states.get(&path).cloned())
+            }
+            _ => None,
+        };
+        Point { vm, runs, top, memory }
+    }
+
+    /// Returns whether the replica now has this point or a newer one.
+    pub fn receive(&self, generation: u64, point: usize) -> bool {
+        let files = self.files.get();
+        let is_taken = !files.are_live && generation >= files.generation;
+        if is_taken {
+            self.files.set(Files {
+                generation,
+                are_live: false,
+                point: files.point.max(Some(point)),
+            });
+        }
+        is_taken
+    }
+
+    /// Makes the replica the VM's disk, once for each generation.
+    pub fn promote(&self, generation: u64, points: &[Point]) {
+        let files = self.files.get();
+        let point = files.point.and_then(|point| points.get(point));
+        let Some(Point { vm, top, .. }) = point.filter(|_| files.generation < generation) else {
+            return;
+        };
+        self.files.set(Files { generation, are_live: true, ..files });
+        let record = DiskRecord { number: *top, epoch: vm.epoch, by: ProcId::default() };
+        self.world.storage.server(|server| server.disks.insert(disk_path(vm.id), vec![record]));
+        // What the last owner here wrote beyond it was given up by a failover.
+        self.world.oracle.borrow_mut().acknowledged(vm.id, *top);
+    }
+
+    pub fn demote(&self, generation: u64) {
+        let files = self.files.get();
+        if files.are_live && files.generation < generation {
+            self.files.set(Files { generation, are_live: false, point: None });
+        }
+    }
+}
+
+/// The third site: one replicated state without a log, and its leader's timer.
+pub struct Witness {
+    pub state: State,
+    pub grants: Grants,
+}
+
+impl Witness {
+    /// Answers a claim with the generation of the vote, and a lease.
+    pub fn answer(&mut self, claim: &Vote, is_takeover: bool, now: u64) -> (u64, u64) {
+        let mut verdict = self.grants.judge(self.state.dr.votes.get(ID), claim, is_takeover, now);
+        if verdict == Verdict::Commit {
+            let change = Change::Dr(DrChange::Vote { id: ID.into(), vote: claim.clone() });
+            self.state.apply(Command { at: now, change });
+            verdict = self.grants.judge(self.state.dr.votes.get(ID), claim, is_takeover, now);
+        }
+        let voted = self.state.dr.votes.get(ID).map_or(0, |vote| vote.generation);
+        (voted, if verdict == Verdict::Grant { LEASE_MS } else { 0 })
+    }
+}

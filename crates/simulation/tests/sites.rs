@@ -1,0 +1,22 @@
+//! Two sites under random faults. `cargo xtask sim` runs many more seeds.
+
+use bellwether_simulation::{Coverage, Verdict, sites};
+
+#[test]
+fn two_sites_never_run_a_vm_twice_and_come_to_rest() {
+    let mut coverage = Coverage::default();
+    for seed in (1..).filter(|seed| sites::takes_part(*seed)).take(6) {
+        let run = sites::run(seed);
+        let log: Vec<String> = run.log.iter().map(ToString::to_string).collect();
+        assert_eq!(run.verdict, Verdict::Held, "seed {seed}\n{}", log.join("\n"));
+        coverage.merge(&run.coverage);
+    }
+    for case in ["arrived with memory", "switchover aborted", "owner superseded"] {
+        assert!(coverage.count(sites::GROUP, case) > 0, "never: {case}\n{coverage:?}");
+    }
+}
+
+#[test]
+fn one_seed_is_one_run_of_two_sites() {
+    assert_eq!(sites::run(16), sites::run(16));
+}
