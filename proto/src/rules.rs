@@ -15,7 +15,14 @@ impl From<ClusterSettings> for v1::ClusterSettings {
             quarantine_s,
             pre_copy_mib_s,
         } = settings;
-        Self { reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s }
+        Self {
+            reserve_nodes,
+            quarantine_exits,
+            quarantine_window_s,
+            quarantine_s,
+            pre_copy_mib_s,
+            reserve_domain: "none".to_owned(),
+        }
     }
 }
 
@@ -27,6 +34,8 @@ impl From<v1::SetClusterRequest> for ClusterPatch {
             quarantine_window_s,
             quarantine_s,
             pre_copy_mib_s,
+            // The controller keeps it with the labels.
+            reserve_domain: _,
         } = request;
         Self { reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s }
     }

@@ -62,7 +62,7 @@ pub enum ClusterCommand {
     /// Every controller must respond to the leader. Every node writes a file on the shared storage and locks it
     /// while another node checks it, which detects storage that is only a copy and mounts whose locks are local to
     /// the host. Fence devices and storage fence agents are queried for their status. Certificates must be valid
-    /// for at least 90 more days.
+    /// for at least 90 more days. If hosts have site labels, the controllers must survive the loss of each site.
     ///
     /// No VM is affected. The exit code is 1 if any check fails.
     #[command(after_help = "Example:\n  bell cluster validate")]

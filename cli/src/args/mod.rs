@@ -30,7 +30,7 @@ pub use disk::*;
 pub use dr::*;
 pub use image::*;
 pub use network::*;
-pub use node::{ConfirmDown, NodeCommand};
+pub use node::{ConfirmDown, NodeCommand, NodeSet};
 pub use replication::*;
 pub use rules::*;
 pub use setup::*;

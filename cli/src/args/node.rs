@@ -10,6 +10,14 @@ pub enum NodeCommand {
     /// Show a node's phase, resources, VMs and available fence proofs
     #[command(alias = "status", after_help = "Example:\n  bell node show n1")]
     Show(NodeName),
+    /// Set the site and rack of a node or a controller
+    ///
+    /// Anti-affinity groups are spread over sites, then racks. Labels that you omit are unchanged, and an empty value
+    /// clears one. These sites are parts of one cluster; `bell site` pairs separate clusters.
+    #[command(
+        after_help = "Examples:\n  bell node set n1 --site east --rack r1\n  bell node set witness --site north"
+    )]
+    Set(NodeSet),
     /// Put a node into maintenance: migrate its VMs away and place no new ones on it
     ///
     /// Waits until the node is empty, showing which VMs remain and what blocks them. If you interrupt the command
@@ -51,6 +59,18 @@ pub enum NodeCommand {
 pub struct NodeName {
     /// Node name or ID
     pub node: String,
+}
+
+#[derive(Args, Debug)]
+pub struct NodeSet {
+    /// Name or ID of a node or a controller
+    pub node: String,
+    /// The host's site
+    #[arg(long)]
+    pub site: Option<String>,
+    /// The host's rack within its site
+    #[arg(long)]
+    pub rack: Option<String>,
 }
 
 #[derive(Args, Debug)]

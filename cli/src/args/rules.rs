@@ -182,6 +182,9 @@ pub struct ClusterSet {
     /// nodes; 0 reserves none
     #[arg(long, value_name = "N")]
     pub reserve_nodes: Option<u32>,
+    /// Reserve failover capacity for the loss of any one site or rack (see `bell node set`)
+    #[arg(long, value_name = "KIND", value_parser = ["site", "rack", "none"])]
+    pub reserve_domain: Option<String>,
     /// Quarantine a node that becomes unreachable N times within the window; 0 disables quarantine
     #[arg(long, value_name = "N")]
     pub quarantine_after: Option<u32>,
@@ -203,6 +206,7 @@ impl ClusterSet {
     pub fn request(&self) -> v1::SetClusterRequest {
         v1::SetClusterRequest {
             reserve_nodes: self.reserve_nodes,
+            reserve_domain: self.reserve_domain.clone(),
             quarantine_exits: self.quarantine_after,
             quarantine_window_s: self.quarantine_window.map(|time| time.as_secs()),
             quarantine_s: self.quarantine_time.map(|time| time.as_secs()),

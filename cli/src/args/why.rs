@@ -1,5 +1,6 @@
 //! `bell what-if …` and `bell explain …`.
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 
 use super::vm::CreateArgs;
@@ -11,6 +12,23 @@ pub enum WhatIfCommand {
         after_help = "Examples:\n  bell what-if node-down n3\n  bell what-if node-down n3 --and n4"
     )]
     NodeDown(WhatIfNodes),
+    /// Predict the failover if a whole site loses power, and whether the controllers keep quorum
+    #[command(after_help = "Example:\n  bell what-if site-down east")]
+    SiteDown {
+        /// Site label, as set by `bell node set`
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        site: String,
+    },
+    /// Predict the failover if a whole rack loses power, and whether the controllers keep quorum
+    #[command(after_help = "Example:\n  bell what-if rack-down r1 --site east")]
+    RackDown {
+        /// Rack label, as set by `bell node set`
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        rack: String,
+        /// The rack's site, if several sites have a rack of that name
+        #[arg(long)]
+        site: Option<String>,
+    },
     /// Predict a drain: where the VMs migrate, how long it takes, and which cannot migrate
     #[command(after_help = "Example:\n  bell what-if drain n2")]
     Drain(WhatIfNodes),

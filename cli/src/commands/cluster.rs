@@ -242,9 +242,16 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
     let status = session
         .cluster()?
         .act("change the cluster's settings", &Subject::Cluster, async |mut client| {
-            client.set_cluster(request).await
+            client.set_cluster(request.clone()).await
         })
         .await?;
+    // An older controller ignores the field, and reports none.
+    let is_known = status.settings.as_ref().is_some_and(|it| !it.reserve_domain.is_empty());
+    if request.reserve_domain.is_some() && !is_known {
+        let message =
+            "the leader is too old for --reserve-domain; it applied only the other settings";
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
+    }
     session.output.result(&status.to_json(), || status_sheet(&status))
 }
 

@@ -7,10 +7,10 @@ use serde_json::json;
 
 use super::cluster::remove_member;
 use super::{Session, check_tasks};
-use crate::args::{ConfirmDown, NodeCommand};
+use crate::args::{ConfirmDown, NodeCommand, NodeSet};
 use crate::client::Cluster;
 use crate::exit::{Failure, Subject};
-use crate::output::{ToJson, node as node_sheet, nodes as nodes_table};
+use crate::output::{ToJson, escape, node as node_sheet, nodes as nodes_table};
 
 pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -20,6 +20,7 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
             let node = get(&cluster, &name.node).await?;
             session.output.result(&node.to_json(), || node_sheet(&node))
         }
+        NodeCommand::Set(args) => set(session, &cluster, args).await,
         NodeCommand::Drain(name) => {
             let request = v1::NodeRequest { node: name.node, confirm: String::new() };
             let reply = act(&cluster, "drain", &request, async |mut client, request| {
@@ -67,6 +68,26 @@ async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
         &nodes_table(&nodes),
         "no nodes yet; create a join token with `bell cluster join-token --role agent`",
     )
+}
+
+async fn set(session: &Session<'_>, cluster: &Cluster, args: NodeSet) -> Result<(), Failure> {
+    let NodeSet { node, site, rack } = args;
+    if site.is_none() && rack.is_none() {
+        return Err(Failure::usage("no changes specified").remedy("give --site or --rack"));
+    }
+    let (what, subject) = (format!("label host {node}"), Subject::Node(node.clone()));
+    let request = v1::SetNodeRequest { node, site, rack };
+    let host = cluster
+        .act(&what, &subject, async |mut client| client.set_node(request.clone()).await)
+        .await?;
+    session.output.result(&host.to_json(), || {
+        let label = |kind: &str, value: &str| match value {
+            "" => format!("no {kind}"),
+            _ => format!("{kind} {value}"),
+        };
+        let (site, rack) = (label("site", &host.site), label("rack", &host.rack));
+        escape(&format!("host {}: {site}, {rack}", host.name))
+    })
 }
 
 async fn get(cluster: &Cluster, node: &str) -> Result<v1::Node, Failure> {

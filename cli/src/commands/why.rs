@@ -15,6 +15,13 @@ pub async fn what_if(session: &Session<'_>, command: WhatIfCommand) -> Result<()
         WhatIfCommand::NodeDown(nodes) => {
             v1::WhatIfRequest { nodes_down: nodes.all(), ..Default::default() }
         }
+        WhatIfCommand::SiteDown { site } => {
+            v1::WhatIfRequest { site_down: site, ..Default::default() }
+        }
+        WhatIfCommand::RackDown { rack, site } => {
+            let site_down = site.unwrap_or_default();
+            v1::WhatIfRequest { site_down, rack_down: rack, ..Default::default() }
+        }
         WhatIfCommand::Drain(nodes) => {
             v1::WhatIfRequest { drain: nodes.all(), ..Default::default() }
         }

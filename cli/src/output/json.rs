@@ -67,11 +67,12 @@ impl ToJson for v1::ClusterSettings {
             quarantine_window_s,
             quarantine_s,
             pre_copy_mib_s,
+            reserve_domain,
         } = self;
         json!({
             "reserve_nodes": reserve_nodes, "quarantine_exits": quarantine_exits,
             "quarantine_window_s": quarantine_window_s, "quarantine_s": quarantine_s,
-            "pre_copy_mib_s": pre_copy_mib_s,
+            "pre_copy_mib_s": pre_copy_mib_s, "reserve_domain": reserve_domain,
         })
     }
 }
@@ -87,11 +88,14 @@ impl ToJson for v1::ControllerStatus {
             silent,
             release,
             max_cluster_version,
+            site,
+            rack,
         } = self;
         json!({
             "member": member.to_json(), "leader": leader, "voter": voter, "matched": matched,
             "heard_ms_ago": heard_ms_ago, "silent": silent,
             "release": release, "max_cluster_version": max_cluster_version,
+            "site": site, "rack": rack,
         })
     }
 }
@@ -133,6 +137,8 @@ impl ToJson for v1::Node {
             processor,
             cpu_level,
             capabilities,
+            site,
+            rack,
         } = self;
         json!({
             "id": id, "name": name, "address": address, "phase": phase, "boot_id": boot_id,
@@ -142,7 +148,15 @@ impl ToJson for v1::Node {
             "quarantine_left_s": quarantine_left_s, "losses": losses,
             "proofs": proofs.to_json(), "storage": storage,
             "processor": processor.to_json(), "cpu_level": cpu_level, "capabilities": capabilities,
+            "site": site, "rack": rack,
         })
+    }
+}
+
+impl ToJson for v1::HostLabels {
+    fn to_json(&self) -> Value {
+        let Self { name, site, rack } = self;
+        json!({ "name": name, "site": site, "rack": rack })
     }
 }
 

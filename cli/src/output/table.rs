@@ -79,11 +79,38 @@ pub(super) fn memory(mib: u64) -> String {
     }
 }
 
+/// The columns SITE and RACK, which a table of hosts has only if one of them is labelled.
+struct LabelColumns {
+    are_shown: bool,
+}
+
+impl LabelColumns {
+    fn of<'a>(mut labels: impl Iterator<Item = &'a String>) -> Self {
+        Self { are_shown: labels.any(|label| !label.is_empty()) }
+    }
+
+    fn table(&self, header: &[&str]) -> Table {
+        let mut header = header.to_vec();
+        if self.are_shown {
+            header.extend(["SITE", "RACK"]);
+        }
+        Table::new(&header)
+    }
+
+    fn append(&self, mut cells: Vec<String>, site: &str, rack: &str) -> Vec<String> {
+        if self.are_shown {
+            cells.extend([or_dash(site), or_dash(rack)]);
+        }
+        cells
+    }
+}
+
 pub fn nodes(nodes: &[v1::Node]) -> Table {
+    let labels = LabelColumns::of(nodes.iter().flat_map(|node| [&node.site, &node.rack]));
     let mut table =
-        Table::new(&["NAME", "ID", "PHASE", "ADDRESS", "MEMORY", "VCPUS", "VMS", "LAST SEEN"]);
+        labels.table(&["NAME", "ID", "PHASE", "ADDRESS", "MEMORY", "VCPUS", "VMS", "LAST SEEN"]);
     for node in nodes {
-        table.row(vec![
+        let cells = vec![
             node.name.clone(),
             node.id.to_string(),
             phase(node),
@@ -92,7 +119,8 @@ pub fn nodes(nodes: &[v1::Node]) -> Table {
             format!("{}/{}", node.vcpus_used, node.vcpus),
             node.vms.len().to_string(),
             heard(node.heard_ms_ago),
-        ]);
+        ];
+        table.row(labels.append(cells, &node.site, &node.rack));
     }
     table
 }
@@ -121,6 +149,8 @@ pub fn node(node: &v1::Node) -> String {
         .add("Reason", node.reason.clone())
         .add("Quarantine", quarantine(node))
         .add("Address", node.address.clone())
+        .add("Site", node.site.clone())
+        .add("Rack", node.rack.clone())
         .add("Last seen", heard(node.heard_ms_ago))
         .add(
             "Memory",
@@ -251,28 +281,32 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
         .add("VMs", format!("{} of {} running", status.vms_running, status.vms_total))
         .add("Storage", status.storage.clone());
     super::versions::add(&mut sheet, status);
-    if let Some(known) = status.settings {
+    if let Some(known) = &status.settings {
         settings(&mut sheet, known);
     }
-    let mut table = Table::new(&["CONTROLLER", "ID", "ADDRESS", "ROLE", "LAST SEEN", "LOG"]);
+    let labels = LabelColumns::of(status.controllers.iter().flat_map(|it| [&it.site, &it.rack]));
+    let mut table = labels.table(&["CONTROLLER", "ID", "ADDRESS", "ROLE", "LAST SEEN", "LOG"]);
     for controller in &status.controllers {
         let member = controller.member.clone().unwrap_or_default();
-        table.row(vec![
+        let cells = vec![
             member.name,
             member.id.to_string(),
             member.address,
             raft_role(controller).to_owned(),
             heard(controller.heard_ms_ago),
             log_position(controller, status.last_applied),
-        ]);
+        ];
+        table.row(labels.append(cells, &controller.site, &controller.rack));
     }
     format!("{}\n{}", sheet.render(), table.render(None))
 }
 
-fn settings(sheet: &mut Sheet, settings: v1::ClusterSettings) {
-    let reserve = match settings.reserve_nodes {
-        0 => "none".to_owned(),
-        nodes => format!("failover capacity for {nodes} of the nodes"),
+fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
+    let reserve = match (settings.reserve_nodes, settings.reserve_domain.as_str()) {
+        (0, "" | "none") => "none".to_owned(),
+        (nodes, "" | "none") => format!("failover capacity for {nodes} of the nodes"),
+        (0, kind) => format!("failover capacity for any one {kind}"),
+        (nodes, kind) => format!("failover capacity for {nodes} of the nodes, or any one {kind}"),
     };
     let quarantine = match settings.quarantine_exits {
         0 => "never".to_owned(),

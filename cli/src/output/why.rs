@@ -24,6 +24,7 @@ pub fn forecast(told: &v1::Forecast) -> String {
         .filter(|one| !one.before)
         .partition(|one| one.reason.starts_with(KEEPS_RUNNING));
     let mut parts = vec![summary(told, down.len(), staying.len())];
+    parts.extend(told.quorum.as_ref().map(quorum));
     if !told.moves.is_empty() {
         parts.push(moves(&told.moves));
     }
@@ -58,6 +59,17 @@ fn summary(told: &v1::Forecast, down: usize, staying: usize) -> String {
         text.push_str(" The forecast is incomplete: it covers only the first hour.");
     }
     text
+}
+
+fn quorum(quorum: &v1::ForecastQuorum) -> String {
+    let count = format!("{} of {} controllers would remain", quorum.left, quorum.voters);
+    match quorum.kept {
+        true => format!("Quorum would be kept: {count}."),
+        false => format!(
+            "Quorum would be LOST: {count}, so no VM would fail over. Keep fewer than half of the \
+             controllers in each site or rack; two sites need a controller at a third."
+        ),
+    }
 }
 
 fn vms(count: usize) -> String {
@@ -180,12 +192,19 @@ pub fn task_explanation(told: &v1::TaskExplanation) -> String {
 
 impl ToJson for v1::Forecast {
     fn to_json(&self) -> Value {
-        let Self { moves, stuck, nodes, events, ends_ms, finished, refused } = self;
+        let Self { moves, stuck, nodes, events, ends_ms, finished, refused, quorum } = self;
         json!({
             "moves": moves.to_json(), "stuck": stuck.to_json(), "nodes": nodes.to_json(),
             "events": events.to_json(), "ends_ms": ends_ms, "finished": finished,
-            "refused": refused,
+            "refused": refused, "quorum": quorum.to_json(),
         })
+    }
+}
+
+impl ToJson for v1::ForecastQuorum {
+    fn to_json(&self) -> Value {
+        let Self { kept, left, voters } = self;
+        json!({ "kept": kept, "left": left, "voters": voters })
     }
 }
 

@@ -155,6 +155,26 @@ fn rules_and_settings_are_changed_by_what_is_named() {
 }
 
 #[test]
+fn hosts_are_labelled_and_the_loss_of_a_site_is_forecast() {
+    let (lab, calls) = Lab::with(Behaviour::Serve);
+    assert_eq!(lab.bell("node set n1").code, 2);
+    assert_eq!(lab.bell("node set n1 --site east --rack=").stdout, "host n1: site east, no rack\n");
+    assert_eq!(lab.bell("node set n1 --rack r1 -o json").json()["rack"], "r1");
+    let site = lab.bell("what-if site-down east");
+    assert!(site.stdout.contains("Quorum would be LOST: 1 of 3"), "{site:?}");
+    assert_eq!(lab.bell("what-if rack-down r1 --site east -o json").json()["quorum"]["left"], 1);
+    let asked = [
+        "label n1 Some(\"east\") Some(\"\")",
+        "label n1 None Some(\"r1\")",
+        "what-if east/",
+        "what-if east/r1",
+    ];
+    assert_eq!(*calls.lock().unwrap(), asked);
+    let ignored = lab.bell("cluster set --reserve-domain site");
+    assert!(ignored.code == 4 && ignored.stderr.contains("too old"), "{ignored:?}");
+}
+
+#[test]
 fn hardware_is_changed_by_set_disk_and_nic() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     for line in [

@@ -18,6 +18,7 @@ use crate::hardware::HardwareChange;
 use crate::profile::{Profile, ProfileChange};
 use crate::state::{Dirtying, Member};
 use crate::task::{StepEvent, TaskRequest};
+use crate::topology::TopologyChange;
 
 /// One change, with the leader's clock in milliseconds since 1970.
 #[derive(Clone, PartialEq, Debug)]
@@ -186,6 +187,8 @@ pub enum Change {
         boot_id: BootId,
         capabilities: BTreeSet<String>,
     },
+    /// Labels a host with its site and rack, or reserves capacity for the loss of one.
+    Topology(TopologyChange),
     /// Changes a storage, a volume or a network.
     Catalog(CatalogChange),
     Profile {
@@ -243,6 +246,7 @@ impl Change {
             | Self::NoteAccess { .. }
             | Self::NoteProcessor { .. }
             | Self::NoteCapabilities { .. }
+            | Self::Topology(_)
             | Self::Catalog(_)
             | Self::RemoveMember { .. }
             | Self::RaiseVersion { .. } => None,

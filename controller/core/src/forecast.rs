@@ -12,7 +12,7 @@ mod run;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{NodeId, VmId, VmRules, VmSpec};
+use bellwether_types::{Arbiter, NodeId, NodePhase, VmId, VmRules, VmSpec};
 
 pub use bellwether_converge::DirtyRate;
 pub use copy::rate_bytes_per_s;
@@ -22,7 +22,7 @@ pub use pace::Pace;
 use crate::config::Timing;
 use crate::planner::{self, Free};
 use crate::reconcile;
-use crate::state::{Desired, Place, State};
+use crate::state::{Desired, Place, State, Vm};
 use crate::task::TaskKind;
 
 /// What is supposed to happen.
@@ -113,6 +113,26 @@ pub fn forecast(
         finished,
         refused: None,
     }
+}
+
+/// What follows if these nodes fail together with the controllers' quorum: nothing is decided any more.
+pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
+    let stops = |vm: &Vm| {
+        let reason = match lost.contains(&vm.place.runner()?.node) {
+            true => "its node is down, and no failover begins without quorum",
+            false if vm.arbiter == Arbiter::Lease => "its lease is not renewed without quorum",
+            false => return None,
+        };
+        Some(Stuck { vm: vm.spec.name.clone(), reason: reason.into(), before: false })
+    };
+    let mut stuck: Vec<Stuck> = state.vms.values().filter_map(stops).collect();
+    stuck.sort_by(|a, b| a.vm.cmp(&b.vm));
+    let nodes = state.nodes.keys().filter_map(|id| node_after(state, state, *id));
+    let nodes = nodes.map(|node| match lost.contains(&node.node) {
+        true => NodeAfter { phase: NodePhase::Unknown.as_str(), ..node },
+        false => node,
+    });
+    Forecast { stuck, nodes: nodes.collect(), finished: true, ..Forecast::default() }
 }
 
 fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {

@@ -42,6 +42,7 @@ pub mod saga;
 pub mod state;
 pub mod state_file;
 pub mod task;
+pub mod topology;
 pub mod version;
 pub mod voters;
 

@@ -4,7 +4,7 @@
 //! a hard rule is rejected with a reason. The eligible nodes are ranked as follows, so that the same state always
 //! gives the same answer:
 //!
-//! 1. the fewest VMs of the VM's own anti-affinity groups,
+//! 1. the fewest VMs of the VM's own anti-affinity groups in its site, then in its rack, then on the node itself,
 //! 2. the highest position among its preferred owners,
 //! 3. the lowest load including the VM: the largest of the memory share, the vCPU share, and the guests' dirty rate
 //!    as a share of the storage bandwidth,
@@ -14,6 +14,7 @@
 
 mod reason;
 mod reserve;
+mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,10 +24,13 @@ use bellwether_types::{NodeId, Processor, Strength, TaskId};
 pub(crate) use reason::NOT_WANTED;
 pub use reason::{Choice, NoNode, Reason};
 pub use reserve::admit;
+pub use spread::Crowding;
+use spread::Spread;
 
 use crate::processor::Need;
 use crate::state::{Members, Node, NodeLoad, State, Vm, nodes_of};
 use crate::task::{Task, TaskKind};
+use crate::topology::Position;
 
 /// How many refused nodes a decision names; the others it counts.
 const NAMED_MAX: usize = 4;
@@ -88,7 +92,7 @@ pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
 /// Why a node that was chosen a moment ago will not do any more: something else has taken its room.
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
-    let candidate = Candidate::new(node, state.used_on(node.id));
+    let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
     let planner = Planner { state, nodes: Vec::new(), placed: BTreeMap::new() };
     let judged = candidate.judge(&Wish::of(task, vm), &planner.demand(vm));
     judged
@@ -118,6 +122,7 @@ pub struct Planner<'a> {
 struct Candidate<'a> {
     node: &'a Node,
     used: NodeLoad,
+    position: Position,
     /// Why its storage is not the cluster's, if it is not.
     no_storage: Option<&'a str>,
     processor: Option<&'a Processor>,
@@ -136,6 +141,7 @@ type Neighbours<'a> = BTreeMap<NodeId, Near<'a>>;
 /// What every node is asked for a VM, besides what its specification says.
 struct Demand<'a> {
     near: Neighbours<'a>,
+    spread: Spread,
     processor: Need<'a>,
     dirty_permyriad: u64,
     needs_networks: bool,
@@ -144,7 +150,7 @@ struct Demand<'a> {
 /// Lower is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Rank {
-    neighbours: u32,
+    neighbours: Crowding,
     preference: usize,
     load_permyriad: u64,
     vms: usize,
@@ -181,10 +187,12 @@ impl Ballot {
 impl<'a> Planner<'a> {
     pub fn new(state: &'a State) -> Self {
         let mut loads = state.index.loads().peekable();
+        let mut positions = state.index.positions.iter().peekable();
         let nodes = state.nodes.values().map(|node| {
             while loads.next_if(|(id, _)| *id < node.id).is_some() {}
             let used = loads.next_if(|(id, _)| *id == node.id).map(|(_, load)| load);
-            Candidate::new(node, used.unwrap_or_default())
+            let position = positions.next_if(|(id, _)| **id == node.id).map(|(_, it)| *it);
+            Candidate::new(node, used.unwrap_or_default(), position.unwrap_or_default())
         });
         Self { state, nodes: nodes.collect(), placed: BTreeMap::new() }
     }
@@ -221,6 +229,8 @@ impl<'a> Planner<'a> {
         let Candidate { node, used, .. } = &self.nodes[index];
         let name = |(_, index): (Rank, usize)| self.nodes[index].node.name.clone();
         ballot.refused.truncate(NAMED_MAX);
+        let is_spread =
+            !vm.rules.anti_affinity.is_empty() && !self.state.index.positions.is_empty();
         Choice {
             node: node.id,
             name: node.name.clone(),
@@ -228,6 +238,7 @@ impl<'a> Planner<'a> {
             total: (node.memory_mib, node.vcpus),
             preference: vm.rules.preferred_owners.get(rank.preference).map(|_| rank.preference),
             neighbours: rank.neighbours,
+            spread_to: is_spread.then(|| self.state.topology.of(&node.name).clone()),
             next_best: ballot.next.map(name),
             others: self.nodes.len() - ballot.refused_count - 1,
             refused: ballot.refused,
@@ -260,17 +271,21 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// How many VMs of a VM's groups are on a node.
-    pub fn neighbours_on(&self, vm: &Vm, node: NodeId) -> u32 {
-        self.neighbours(vm).get(&node).map_or(0, |near| near.others)
+    /// How many VMs of a VM's groups are on a node, in its rack and in its site.
+    pub fn neighbours_on(&self, vm: &Vm, node: NodeId) -> Crowding {
+        let near = self.neighbours(vm);
+        let on_node = near.get(&node).map_or(0, |near| near.others);
+        Spread::new(self.state, &near).at(self.state.index.position(node), on_node)
     }
 
     fn demand<'v>(&self, vm: &'v Vm) -> Demand<'v>
     where
         'a: 'v,
     {
+        let near = self.neighbours(vm);
         Demand {
-            near: self.neighbours(vm),
+            spread: Spread::new(self.state, &near),
+            near,
             processor: vm.processor_need(),
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
@@ -308,9 +323,9 @@ impl<'a> Planner<'a> {
 }
 
 impl<'a> Candidate<'a> {
-    fn new(node: &'a Node, used: NodeLoad) -> Self {
+    fn new(node: &'a Node, used: NodeLoad, position: Position) -> Self {
         let (no_storage, processor) = (node.storage_refusal(), node.processor.as_ref());
-        Self { node, used, no_storage, processor }
+        Self { node, used, position, no_storage, processor }
     }
 
     /// How good this node would be, or why it will not do.
@@ -346,7 +361,7 @@ impl<'a> Candidate<'a> {
         let vcpu_share = u64::from(vcpus) * 10_000 / u64::from(node.vcpus.max(1));
         let dirty_share = self.used.dirty_permyriad + demand.dirty_permyriad;
         Ok(Rank {
-            neighbours: near.others,
+            neighbours: demand.spread.at(self.position, near.others),
             preference: wish.vm.rules.preference(node.id),
             load_permyriad: memory_share.max(vcpu_share).max(dirty_share),
             vms: self.used.vms,

@@ -25,6 +25,7 @@ use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::profile::Profile;
 use crate::task::{Task, TaskKind};
+use crate::topology::Topology;
 
 /// How many events are kept.
 pub const EVENTS_MAX: usize = 2_000;
@@ -50,6 +51,7 @@ pub struct State {
     pub settings: ClusterSettings,
     /// Members that were removed. Their certificates are still good, so their numbers are never given out again.
     pub removed: BTreeSet<(MemberRole, u64)>,
+    pub topology: Topology,
     pub catalog: Catalog,
     pub backups: Backups,
     pub dr: Dr,
@@ -73,6 +75,7 @@ impl Default for State {
             next_task: 1,
             settings: ClusterSettings::default(),
             removed: BTreeSet::new(),
+            topology: Topology::default(),
             catalog: Catalog::default(),
             backups: Backups::default(),
             dr: Dr::default(),

@@ -3,7 +3,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
-//! | 2 | they are in Protocol Buffers; the capabilities of nodes; storages, volumes, networks, VM profiles, backups and disaster recovery |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -34,7 +34,7 @@ impl Change {
     /// The lowest cluster version at which this may be proposed.
     pub fn min_version(&self) -> u32 {
         match self {
-            Self::NoteCapabilities { .. } => 2,
+            Self::NoteCapabilities { .. } | Self::Topology(_) => 2,
             Self::Catalog(_) | Self::Profile { .. } | Self::Provision { .. } | Self::Backup(_) => {
                 CATALOG
             }

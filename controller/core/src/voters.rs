@@ -15,10 +15,23 @@ use crate::state::{Member, State};
 pub struct Voters(pub BTreeMap<u64, bool>);
 
 impl Voters {
-    /// Whether the others that are heard from could decide without these.
-    fn decide_without(&self, gone: &BTreeSet<u64>) -> bool {
+    /// What would remain without these controllers.
+    pub fn without(&self, gone: &BTreeSet<u64>) -> Quorum {
         let left = self.0.iter().filter(|(id, is_heard)| **is_heard && !gone.contains(id)).count();
-        left * 2 > self.0.len()
+        Quorum { left, voters: self.0.len() }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Quorum {
+    /// The voters that remain and are reachable.
+    pub left: usize,
+    pub voters: usize,
+}
+
+impl Quorum {
+    pub const fn is_kept(self) -> bool {
+        self.left * 2 > self.voters
     }
 }
 
@@ -41,5 +54,5 @@ pub(crate) fn need(state: &State, observed: &Observed, node: NodeId) -> bool {
     let Some(own) = voter_on(state, observed, node) else { return false };
     let going = observed.switches.iter().filter(|(_, switch)| switch.is_switching);
     let going = going.filter_map(|(id, _)| voter_on(state, observed, *id));
-    !observed.voters.decide_without(&going.chain([own]).collect())
+    !observed.voters.without(&going.chain([own]).collect()).is_kept()
 }

@@ -20,6 +20,7 @@ use bellwether_core::profile::{
 };
 use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token};
 use bellwether_core::task::{Retry, TaskRequest, Then};
+use bellwether_core::topology::{DomainKind, Labels, Topology, TopologyChange};
 use bellwether_core::{
     Attempt, Checkpoint, Command, Desired, HardwareChange, Liveness, Member, Node, Place, Runner,
     Step, StepEvent, Task, TaskKind, Vm,
@@ -40,6 +41,7 @@ use crate::{Convert, pb};
 enumeration!(MemberRole { Controller, Agent });
 message!(Ports => Ports { api, raft, join, agent });
 message!(Member => Member { id, name, address, ports });
+enumeration!(DomainKind { Site, Rack });
 enumeration!(Arbiter { Storage, Lease });
 enumeration!(RestartPolicy { Restart, Never });
 enumeration!(CpuModel { Common, Host, V2, V3, V4 });
@@ -192,6 +194,8 @@ message!(Cluster => Cluster { id, name, storage });
 message!(ClusterSettings => ClusterSettings {
     reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s,
 });
+message!(Topology => Topology { hosts, reserve });
+message!(Labels => Labels { site, rack });
 pair!((MemberRole, u64) => RemovedMember { role, id });
 pair!(([u8; 32], Token) => TokenEntry { hash, token });
 message!(Token => Token { role, expires_at, used_by });
@@ -275,11 +279,16 @@ oneof!(Change => Change in change {
     RemoveMember { role, id, by },
     RaiseVersion { to, supported_by },
     NoteCapabilities { node, boot_id, capabilities },
+    Topology(change),
     Catalog(change),
     Profile { vm, change },
     Provision { id, spec, rules, arbiter, profile, volumes, copied },
     Backup(change),
     Dr(change),
+});
+oneof!(TopologyChange => TopologyChange in topology_change {
+    Label { host, site, rack },
+    Reserve { kind, patch },
 });
 message!(Registration => Registration {
     node, name, boot_id, address, agent_port, memory_mib, vcpus, version, replaces,

@@ -4,6 +4,7 @@
 use bellwether_core::backup::{Repository, Secrets};
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::task::{Measures, StepEvent, TaskRequest};
+use bellwether_core::topology::{DomainKind, TopologyChange};
 use bellwether_core::{Command, Member, State, TaskKind, version};
 use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
 use bellwether_types::{
@@ -136,6 +137,28 @@ fn a_newer_format_is_refused_and_a_cut_one_too() {
     bytes[0] = 9;
     assert!(matches!(state_of(&bytes), Err(DecodeError::StateFormat(9))));
     assert!(state_of(&STATE_1[..STATE_1.len() - 1]).is_err());
+}
+
+#[test]
+fn labels_and_the_reserve_are_kept_in_commands_and_snapshots() {
+    let changes = [
+        TopologyChange::Label { host: "n1".into(), site: Some("east".into()), rack: None },
+        TopologyChange::Label { host: "n1".into(), site: None, rack: Some(String::new()) },
+        TopologyChange::Reserve { kind: Some(DomainKind::Site), patch: Default::default() },
+    ];
+    let mut state = State { version: version::PROTOBUF, ..applied(&commands()) };
+    for change in changes {
+        let command = Command { at: 2_000, change: Change::Topology(change) };
+        let (encoding, bytes) =
+            bellwether_encoding::encode::<pb::Command>(&command.to_wire(), Encoding::Postcard);
+        assert_eq!((encoding, command.change.min_version()), (Encoding::Protobuf, 2));
+        let read = Command::from_wire(decode::<pb::Command>(encoding, &bytes).unwrap()).unwrap();
+        assert_eq!(read, command);
+        state.apply(read);
+    }
+    assert_eq!(state.topology.reserve, Some(DomainKind::Site));
+    let (encoding, bytes) = encode_state(&state);
+    assert_eq!(decode_state(encoding, &bytes).unwrap(), state);
 }
 
 /// The types crate publishes this serde form, though replicated data no longer uses it.

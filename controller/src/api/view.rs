@@ -29,6 +29,7 @@ pub fn node(
     let vms: Vec<String> = state.vms_of(node.id).map(|vm| vm.spec.name.clone()).collect();
     let free = planner::free(state, node);
     let report = observed.nodes.get(&node.id);
+    let labels = state.topology.of(&node.name);
     v1::Node {
         id: node.id.0,
         name: node.name.clone(),
@@ -51,6 +52,8 @@ pub fn node(
         processor: node.processor.as_ref().map(v1::Processor::from),
         cpu_level: node.processor.as_ref().map(|it| it.level().to_owned()).unwrap_or_default(),
         capabilities: node.capabilities.iter().cloned().collect(),
+        site: labels.site.clone(),
+        rack: labels.rack.clone(),
         proofs: fence::yields(observed, node, timing).into_iter().map(proof).collect(),
     }
 }

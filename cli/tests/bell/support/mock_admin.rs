@@ -221,6 +221,12 @@ impl Admin for MockAdmin {
         self.enter(format!("unquarantine {}", request.get_ref().node)).await?;
         Ok(Response::new(NodeReply { node: Some(node("n1", 1)), tasks: vec![] }))
     }
+    async fn set_node(&self, request: Request<SetNodeRequest>) -> Answer<HostLabels> {
+        let SetNodeRequest { node, site, rack } = request.into_inner();
+        self.enter(format!("label {node} {site:?} {rack:?}")).await?;
+        let (site, rack) = (site.unwrap_or_default(), rack.unwrap_or_default());
+        Ok(Response::new(HostLabels { name: node, site, rack }))
+    }
     async fn list_vms(&self, _: Request<ListVmsRequest>) -> Answer<ListVmsReply> {
         self.enter("vms").await?;
         Ok(Response::new(ListVmsReply { vms: vec![vm("web-1", "running", "n1")] }))
@@ -310,7 +316,13 @@ impl Admin for MockAdmin {
     }
 
     async fn what_if(&self, request: Request<WhatIfRequest>) -> Answer<Forecast> {
-        let WhatIfRequest { nodes_down, drain, add_vm } = request.into_inner();
+        let WhatIfRequest { nodes_down, drain, add_vm, site_down, rack_down } =
+            request.into_inner();
+        if !site_down.is_empty() {
+            self.enter(format!("what-if {site_down}/{rack_down}")).await?;
+            let quorum = Some(ForecastQuorum { kept: false, left: 1, voters: 3 });
+            return Ok(Response::new(Forecast { quorum, finished: true, ..Default::default() }));
+        }
         let vm = add_vm.and_then(|new| new.spec).map(|spec| spec.name).unwrap_or_default();
         self.enter(format!("what-if {nodes_down:?} {drain:?} {vm}")).await?;
         let to = ForecastMove { vm: "web-1".into(), to: "n2".into(), ..Default::default() };

@@ -9,6 +9,7 @@ use crate::access::AccessNews;
 use crate::command::{Outcome, Registration, Rejection, RejectionKind};
 use crate::fence::{self, NodeWatchdog};
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
+use crate::topology::positions;
 
 /// Used and expired tokens are forgotten this long after they expired, milliseconds.
 const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
@@ -92,6 +93,8 @@ impl State {
             MemberRole::Agent => {
                 let node = Node::joining(NodeId(id), name, address, ports.agent);
                 self.nodes.insert(node.id, node);
+                // The host may have been labelled as a controller.
+                self.index.positions = positions(self);
             }
         }
         Ok(Outcome::Member(id))

@@ -13,6 +13,7 @@ mod removal;
 mod rules;
 mod seal;
 mod steps;
+mod topology;
 mod transition;
 mod vms;
 mod volumes;
@@ -133,6 +134,7 @@ impl State {
             Change::RemoveMember { role, id, by } => {
                 self.remove_member(at, role, id, &by).inspect(|_| self.assign_node_addresses())
             }
+            Change::Topology(change) => self.change_topology(at, change),
             Change::Catalog(change) => self.change_catalog(at, change),
             Change::Backup(change) => self.change_backups(at, change),
             Change::Dr(change) => self.change_dr(at, change),

@@ -19,6 +19,7 @@ impl State {
             MemberRole::Agent => self.remove_node(NodeId(id))?,
         };
         self.removed.insert((role, id));
+        self.forget_labels(&name);
         let what = match role {
             MemberRole::Controller => "controller",
             MemberRole::Agent => "node",

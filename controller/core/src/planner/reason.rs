@@ -4,7 +4,8 @@ use std::fmt;
 
 use bellwether_types::NodeId;
 
-use super::Free;
+use super::{Crowding, Free};
+use crate::topology::Labels;
 
 /// How a decision describes every other node when an operator named one. Stored decisions contain this text, and
 /// failback recognises them by it (`Placed::is_operators_choice`), so it must not change.
@@ -126,7 +127,9 @@ pub struct Choice {
     /// Its place among the preferred owners, from 0.
     pub preference: Option<usize>,
     /// VMs of the VM's own anti-affinity groups there.
-    pub neighbours: u32,
+    pub neighbours: Crowding,
+    /// Its labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
+    pub spread_to: Option<Labels>,
     pub next_best: Option<String>,
     /// Other nodes that could take it.
     pub others: usize,
@@ -146,7 +149,19 @@ impl fmt::Display for Choice {
         if let Some(preference) = self.preference {
             write!(f, " It is the VM's preferred owner number {}.", preference + 1)?;
         }
-        match self.neighbours {
+        if let Some(labels) = &self.spread_to {
+            write!(
+                f,
+                " It is in {labels}. Anti-affinity groups are spread over sites, then racks,"
+            )?;
+            let Crowding { site, rack, .. } = self.neighbours;
+            write!(f, " then nodes; other VMs of the same groups: {site} in that site")?;
+            if !labels.rack.is_empty() {
+                write!(f, ", {rack} in that rack")?;
+            }
+            f.write_str(".")?;
+        }
+        match self.neighbours.node {
             0 => {}
             1 => write!(f, " It had 1 VM of the same anti-affinity groups.")?,
             many => write!(f, " It had {many} VMs of the same anti-affinity groups.")?,

@@ -1,36 +1,70 @@
 //! Admission control: whether the cluster would still have its reserved failover capacity with one more VM running.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use bellwether_types::{NodeId, RestartPolicy};
 
 use super::{Planner, Wish, free};
 use crate::state::{Node, State, Vm};
+use crate::topology::DomainKind;
 
 /// Rejects a VM that would use the reserved failover capacity; the error gives the numbers. Nothing is rejected
 /// without a reserve, or if the VM is already running. Start dependencies are ignored here.
 pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
     let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
-    if lost == 0 || vm.place.runner().is_some() {
+    let nodes = (lost > 0).then_some(Reserve::Nodes(lost));
+    let domain = state.topology.reserve.map(Reserve::Domain);
+    let Some(first) = nodes.or(domain).filter(|_| vm.place.runner().is_none()) else {
         return Ok(());
-    }
+    };
     let tried = BTreeSet::new();
     let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
     let planner = Planner::new(state);
     let home = match (planner.choose_place(&wish), planner.choose(&wish)) {
         (Some(home), _) => home,
-        (None, Err(no)) => return Err(format!("{}; {no}", kept_for(lost))),
+        (None, Err(no)) => return Err(format!("{first}; {no}")),
         (None, Ok(choice)) => choice.node,
     };
     let loss = Loss { state, newcomer: vm, home };
-    loss.sets(lost).into_iter().try_for_each(|set| loss.survives(&set))
+    if lost > 0 {
+        for set in loss.sets(lost) {
+            loss.survives(&set).map_err(|stuck| {
+                let names: Vec<String> = set.iter().map(|node| state.node_name(*node)).collect();
+                loss.shortage(Reserve::Nodes(set.len()), &names.join(", "), &set, stuck)
+            })?;
+        }
+    }
+    if let Some(kind) = state.topology.reserve {
+        for domain in state.topology.domains(kind) {
+            let set = state.nodes_in(&domain);
+            loss.survives(&set).map_err(|stuck| {
+                loss.shortage(Reserve::Domain(kind), &domain.to_string(), &set, stuck)
+            })?;
+        }
+    }
+    Ok(())
 }
 
-fn kept_for(lost: usize) -> String {
-    let nodes = if lost == 1 { "1 node".to_owned() } else { format!("{lost} nodes") };
-    format!(
-        "the cluster reserves failover capacity for the loss of {nodes} (`bell cluster set --reserve-nodes`)"
-    )
+/// The loss for which capacity is reserved.
+#[derive(Clone, Copy)]
+enum Reserve {
+    Nodes(usize),
+    Domain(DomainKind),
+}
+
+impl fmt::Display for Reserve {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (loss, option) = match self {
+            Self::Nodes(1) => ("1 node".to_owned(), "nodes"),
+            Self::Nodes(lost) => (format!("{lost} nodes"), "nodes"),
+            Self::Domain(kind) => (format!("any one {}", kind.as_str()), "domain"),
+        };
+        write!(
+            f,
+            "the cluster reserves failover capacity for the loss of {loss} (`bell cluster set --reserve-{option}`)"
+        )
+    }
 }
 
 struct Loss<'a> {
@@ -55,8 +89,8 @@ impl<'a> Loss<'a> {
         vec![heaviest(&used), heaviest(&|node| node.memory_mib)]
     }
 
-    /// Finds a new node for each VM of the lost ones.
-    fn survives(&self, lost: &BTreeSet<NodeId>) -> Result<(), String> {
+    /// Finds a new node for each VM of the lost ones. The error is the first VM that fits nowhere.
+    fn survives(&self, lost: &BTreeSet<NodeId>) -> Result<(), &'a Vm> {
         let displaced = self.displaced(lost);
         if self.fits_for_certain(lost, &displaced) {
             return Ok(());
@@ -70,7 +104,7 @@ impl<'a> Loss<'a> {
             let wish = Wish { vm, wanted: None, tried: lost, leaving: None, task: None };
             match planner.choose_place(&wish) {
                 Some(node) => planner.take(node, vm),
-                None => return Err(self.shortage(lost, vm)),
+                None => return Err(vm),
             }
         }
         Ok(())
@@ -107,8 +141,7 @@ impl<'a> Loss<'a> {
         slots.sum::<u64>() >= displaced.len() as u64
     }
 
-    fn shortage(&self, lost: &BTreeSet<NodeId>, vm: &Vm) -> String {
-        let names: Vec<String> = lost.iter().map(|node| self.state.node_name(*node)).collect();
+    fn shortage(&self, reserve: Reserve, failed: &str, lost: &BTreeSet<NodeId>, vm: &Vm) -> String {
         let left: Vec<&Node> = self
             .state
             .nodes
@@ -119,11 +152,9 @@ impl<'a> Loss<'a> {
         let newcomer = &self.newcomer.spec.name;
         let also = if vm.id == self.newcomer.id { "" } else { " any more" };
         format!(
-            "{}: with VM {newcomer} running, if {} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
+            "{reserve}: with VM {newcomer} running, if {failed} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
              node{also}. The VMs would need {memory} MiB and {vcpus} vCPUs in total, and the {} \
              remaining nodes have {} MiB and {} vCPUs",
-            kept_for(lost.len()),
-            names.join(", "),
             vm.spec.name,
             vm.spec.memory_mib,
             vm.spec.vcpus,

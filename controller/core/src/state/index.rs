@@ -13,6 +13,7 @@ use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
 use super::{Place, State, Vm};
 use crate::dr::{Replication, ReplicationId};
 use crate::task::Task;
+use crate::topology::{Position, positions};
 
 /// What the VMs of one node take from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,6 +48,8 @@ pub struct Index {
     /// Like `disks`, with the files of checkpoints.
     referrers: BTreeSet<(PathBuf, VmId)>,
     loads: BTreeMap<NodeId, NodeLoad>,
+    /// Of the labelled nodes. It is rebuilt when a label changes, and when a node joins or is removed.
+    pub(crate) positions: BTreeMap<NodeId, Position>,
     runs: BTreeSet<(NodeId, VmId)>,
     groups: BTreeMap<String, BTreeMap<NodeId, Members>>,
     /// Who is started only after a VM: pairs of that VM and the one that waits.
@@ -77,7 +80,7 @@ pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = Nod
 impl Index {
     /// The index of a state, found by walking through all of it.
     pub fn of(state: &State) -> Self {
-        let mut index = Self::default();
+        let mut index = Self { positions: positions(state), ..Self::default() };
         for vm in state.vms.values() {
             index.put_in(vm, state);
         }
@@ -255,6 +258,10 @@ impl Index {
 
     pub(crate) fn load(&self, node: NodeId) -> Option<&NodeLoad> {
         self.loads.get(&node)
+    }
+
+    pub(crate) fn position(&self, node: NodeId) -> Position {
+        self.positions.get(&node).copied().unwrap_or_default()
     }
 
     /// The loads of all nodes that have any, by their numbers.

@@ -20,3 +20,4 @@ mod removal;
 mod rules;
 mod scenarios;
 mod sealed;
+mod topology;

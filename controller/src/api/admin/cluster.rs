@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::topology::DomainKind;
 use bellwether_core::{Member, Node, State};
 use bellwether_member::not_started;
 use bellwether_pki::JoinToken;
@@ -36,6 +37,7 @@ pub(super) fn controllers(
     let releases = controller.raft.releases(None);
     let seen = |member: &Member| {
         let release = releases.get(&member.id);
+        let labels = state.topology.of(&member.name);
         let itself = member.id == status.node_id;
         let heard_ago = match itself {
             true => Some(Duration::ZERO),
@@ -54,6 +56,8 @@ pub(super) fn controllers(
             silent: is_silent(heard_ms_ago, leading_ms, suspect_after_ms),
             release: release.map(|it| it.name.clone()).unwrap_or_default(),
             max_cluster_version: release.map_or(0, |it| it.max_cluster_version),
+            site: labels.site.clone(),
+            rack: labels.rack.clone(),
         }
     };
     state.controllers.values().map(seen).collect()
@@ -101,7 +105,10 @@ impl AdminApi {
             nodes_total: state.nodes.len() as u64,
             vms_running: running as u64,
             vms_total: state.vms.len() as u64,
-            settings: Some(state.settings.into()),
+            settings: Some(v1::ClusterSettings {
+                reserve_domain: state.topology.reserve.map_or("none", DomainKind::as_str).into(),
+                ..v1::ClusterSettings::from(state.settings)
+            }),
             cluster_version: state.version,
             node_releases: node_releases(&state),
         }

@@ -3,46 +3,66 @@
 use std::collections::BTreeSet;
 
 use bellwether_core::explain;
-use bellwether_core::forecast::{Forecast, Pace, Scenario, forecast};
+use bellwether_core::forecast::{Forecast, Pace, Scenario, forecast, without_quorum};
+use bellwether_core::voters::{Quorum, Voters};
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, TaskId, VmSpec};
 use tonic::Status;
 
-use super::AdminApi;
-use crate::api::view;
+use super::{AdminApi, cluster};
+use crate::api::{refusal, view};
 
 impl AdminApi {
     pub(super) async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::Forecast, Status> {
-        let scenario = self.scenario(request)?;
+        let (scenario, quorum) = self.scenario(request)?;
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let now = self.controller.clock.now_ms();
         // A large cluster has many decisions to make, and the leader has other things to do.
         let work = move || {
-            let pace = Pace::measured(&state);
-            let told = forecast(&state, &timing, &pace, scenario, now);
-            to_message(&state, told)
+            let told = match scenario {
+                Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
+                    without_quorum(&state, &lost)
+                }
+                scenario => forecast(&state, &timing, &Pace::measured(&state), scenario, now),
+            };
+            to_message(&state, told, quorum)
         };
         tokio::task::spawn_blocking(work)
             .await
             .map_err(|error| Status::internal(format!("compute the forecast: {error}")))
     }
 
-    fn scenario(&self, request: v1::WhatIfRequest) -> Result<Scenario, Status> {
-        let v1::WhatIfRequest { nodes_down, drain, add_vm } = request;
-        match (&nodes_down[..], &drain[..], add_vm) {
-            ([_, ..], [], None) => Ok(Scenario::NodesDown(self.node_set(&nodes_down)?)),
-            ([], [_, ..], None) => Ok(Scenario::Drain(self.node_set(&drain)?)),
-            ([], [], Some(new)) => {
+    /// The scenario and, for the loss of a site or a rack, what remains of the controllers.
+    fn scenario(&self, request: v1::WhatIfRequest) -> Result<(Scenario, Option<Quorum>), Status> {
+        let v1::WhatIfRequest { nodes_down, drain, add_vm, site_down, rack_down } = request;
+        let has_domain = !site_down.is_empty() || !rack_down.is_empty();
+        match (&nodes_down[..], &drain[..], add_vm, has_domain) {
+            ([_, ..], [], None, false) => {
+                Ok((Scenario::NodesDown(self.node_set(&nodes_down)?), None))
+            }
+            ([], [_, ..], None, false) => Ok((Scenario::Drain(self.node_set(&drain)?), None)),
+            ([], [], None, true) => self.domain_down(&site_down, &rack_down),
+            ([], [], Some(new), false) => {
                 let spec =
                     new.spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
                 let rules = self.rules(new.rules.unwrap_or_default())?;
-                Ok(Scenario::AddVm(Box::new((VmSpec::try_from(spec)?, rules))))
+                Ok((Scenario::AddVm(Box::new((VmSpec::try_from(spec)?, rules))), None))
             }
             _ => Err(Status::invalid_argument(
-                "specify exactly one of: nodes that are down, nodes to drain, or a VM to add",
+                "specify exactly one of: nodes that are down, a site or rack that is down, nodes to drain, or a VM to add",
             )),
         }
+    }
+
+    fn domain_down(&self, site: &str, rack: &str) -> Result<(Scenario, Option<Quorum>), Status> {
+        let state = self.controller.state();
+        let domain = state.topology.find(site, rack).map_err(refusal)?;
+        let seen = cluster::controllers(&self.controller, &state, &self.controller.raft.status());
+        let voters = seen.iter().filter(|it| it.voter);
+        let voters = voters.filter_map(|it| Some((it.member.as_ref()?.id, !it.silent)));
+        let quorum = Voters(voters.collect()).without(&state.controllers_in(&domain));
+        Ok((Scenario::NodesDown(state.nodes_in(&domain)), Some(quorum)))
     }
 
     fn node_set(&self, names: &[String]) -> Result<BTreeSet<NodeId>, Status> {
@@ -111,7 +131,7 @@ fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
     })
 }
 
-fn to_message(state: &State, told: Forecast) -> v1::Forecast {
+fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Forecast {
     let name = |id: NodeId| state.nodes.get(&id).map(|node: &Node| node.name.clone());
     let moves = told.moves.into_iter().map(|one| v1::ForecastMove {
         vm: one.vm,
@@ -145,5 +165,10 @@ fn to_message(state: &State, told: Forecast) -> v1::Forecast {
         ends_ms: told.ends_ms,
         finished: told.finished,
         refused: told.refused.unwrap_or_default(),
+        quorum: quorum.map(|it| v1::ForecastQuorum {
+            kept: it.is_kept(),
+            left: it.left as u64,
+            voters: it.voters as u64,
+        }),
     }
 }

@@ -88,6 +88,7 @@ serve! {
         fn resume_node(v1::NodeRequest) -> v1::NodeReply;
         fn confirm_node_down(v1::NodeRequest, by) -> v1::NodeReply;
         fn unquarantine_node(v1::NodeRequest, by) -> v1::NodeReply;
+        fn set_node(v1::SetNodeRequest) -> v1::HostLabels;
         fn set_vm(v1::SetVmRequest, by) -> v1::VmReply;
         fn set_link(v1::SetLinkRequest) -> v1::VmReply;
         fn resize_disk(v1::ResizeDiskRequest) -> v1::VmReply;

@@ -1,7 +1,8 @@
-//! RPCs for nodes: list, drain, resume, and an operator's confirmation that a node is down.
+//! RPCs for nodes: list, label, drain, resume, and an operator's confirmation that a node is down.
 
 use bellwether_core::Timing;
 use bellwether_core::command::Change;
+use bellwether_core::topology::{Labels, TopologyChange};
 use bellwether_proto::v1;
 use tonic::Status;
 
@@ -22,6 +23,26 @@ impl AdminApi {
 
     pub(super) async fn get_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
         self.node(&request.node)
+    }
+
+    pub(super) async fn set_node(
+        &self,
+        request: v1::SetNodeRequest,
+    ) -> Result<v1::HostLabels, Status> {
+        let v1::SetNodeRequest { node, site, rack } = request;
+        let name = self.host_with_id(&node).unwrap_or(node);
+        let change = TopologyChange::Label { host: name.clone(), site, rack };
+        commit(&self.controller, Change::Topology(change)).await?;
+        let Labels { site, rack } = self.controller.state().topology.of(&name).clone();
+        Ok(v1::HostLabels { name, site, rack })
+    }
+
+    fn host_with_id(&self, id: &str) -> Option<String> {
+        let state = self.controller.state();
+        match state.find_node(id) {
+            Some(node) => Some(node.name.clone()),
+            None => Some(state.controllers.get(&id.parse::<u64>().ok()?)?.name.clone()),
+        }
     }
 
     pub(super) async fn drain_node(

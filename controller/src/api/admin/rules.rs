@@ -2,6 +2,7 @@
 
 use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
+use bellwether_core::topology::{DomainKind, TopologyChange};
 use bellwether_core::{HardwareChange, Outcome, State, TaskKind, Vm, planner};
 use bellwether_proto::{restart_policy, rules, v1};
 use bellwether_types::{NodeId, VmId, VmPatch, VmRules, VmSpec};
@@ -15,7 +16,13 @@ impl AdminApi {
         &self,
         request: v1::SetClusterRequest,
     ) -> Result<v1::ClusterStatus, Status> {
-        commit(&self.controller, Change::SetCluster { patch: request.into() }).await?;
+        let reserve = request.reserve_domain.as_deref().map(domain_kind).transpose()?;
+        let patch = request.into();
+        let change = match reserve {
+            Some(kind) => Change::Topology(TopologyChange::Reserve { kind, patch }),
+            None => Change::SetCluster { patch },
+        };
+        commit(&self.controller, change).await?;
         Ok(self.cluster_status())
     }
 
@@ -107,6 +114,17 @@ impl AdminApi {
         let state = self.controller.state();
         let vm = Vm::new(id, spec.clone(), rules.clone(), 0);
         admit(&state, &vm)
+    }
+}
+
+fn domain_kind(word: &str) -> Result<Option<DomainKind>, Status> {
+    match word {
+        "none" => Ok(None),
+        "site" => Ok(Some(DomainKind::Site)),
+        "rack" => Ok(Some(DomainKind::Rack)),
+        _ => Err(Status::invalid_argument(format!(
+            "`{word}` is not a failure domain; give site, rack or none"
+        ))),
     }
 }
 

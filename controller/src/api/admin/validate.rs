@@ -5,6 +5,7 @@
 //! copies of it.
 
 mod hosts;
+mod sites;
 mod vms;
 
 use std::sync::Arc;
@@ -75,6 +76,7 @@ impl Validation {
             let name = controller.member.as_ref().map_or("", |member| &member.name);
             self.report(name, "controller", heard(controller)).await;
         }
+        self.check_sites().await;
         let (online, silent): (Vec<&Node>, Vec<&Node>) =
             subject.nodes.iter().partition(|node| node.is_online());
         if subject.nodes.is_empty() {
