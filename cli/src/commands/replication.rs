@@ -21,8 +21,9 @@ pub async fn run(session: &Session<'_>, command: ReplicationCommand) -> Result<(
     match command {
         ReplicationCommand::Enable(args) => enable(session, args).await,
         ReplicationCommand::Set(args) => set(session, args).await,
-        ReplicationCommand::Disable { of, force, yes } => {
-            disable(session, of.name, force, yes).await
+        ReplicationCommand::Disable { of, force, site_lost, yes } => {
+            disable(session, v1::DisableReplicationRequest { name: of.name, force, site_lost }, yes)
+                .await
         }
         ReplicationCommand::Pause(of) => set_paused(session, of.name, true).await,
         ReplicationCommand::Resume(of) => set_paused(session, of.name, false).await,
@@ -122,17 +123,18 @@ async fn edit(
 
 async fn disable(
     session: &Session<'_>,
-    name: String,
-    force: bool,
+    request: v1::DisableReplicationRequest,
     yes: bool,
 ) -> Result<(), Failure> {
+    let (name, force) = (request.name.clone(), request.force);
     let word = shell_word(&name);
-    let command = format!("replication disable {word}{}", if force { " --force" } else { "" });
+    let flags = [(force, " --force"), (request.site_lost, " --site-lost")];
+    let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
+    let command = format!("replication disable {word}{flags}");
     let question =
         format!("End the replication of {word}, and delete its replica and recovery points?");
     let instead = format!("`bell replication pause {word}` keeps the replica");
     session.confirm(yes, &command, &question, &instead)?;
-    let request = v1::DisableReplicationRequest { name: name.clone(), force };
     let call = async |mut client: Replications| client.disable_replication(request.clone()).await;
     change(&session.cluster()?, &format!("disable the replication of {name}"), call).await?;
     let text = || escape(&format!("replication of {name} disabled"));

@@ -120,9 +120,22 @@ impl SiteLink for SiteLinkApi {
         if self.shared(site, Some(&message)).is_err() {
             return Ok(done(()));
         }
-        let Replication { id, name, generation, role, .. } = self.current(site, Some(&message))?;
+        let replication = self.current(site, Some(&message))?;
+        let has_own_writes = match replication.role {
+            Role::Leaving { unreplicated, .. } => unreplicated,
+            Role::Replica => {
+                let points = incoming::points(&self.controller, &replication).await?;
+                points.iter().any(|point| point.kind == "unreplicated")
+            }
+            _ => false,
+        };
+        let Replication { id, name, generation, role, .. } = replication;
         match role {
             Role::Removing { .. } => Ok(done(())),
+            _ if has_own_writes => Err(Status::failed_precondition(format!(
+                "it has writes that were never replicated; there, delete their point with `bell replication points \
+                 {name} --delete NUMBER`"
+            ))),
             Role::Replica | Role::Leaving { .. } => {
                 change(&self.controller, DrChange::Remove { id, generation }).await.map(done)
             }

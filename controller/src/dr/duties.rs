@@ -86,9 +86,8 @@ async fn follow(controller: Arc<Controller>, id: ReplicationId) {
             state.dr.replications.get(&id).cloned().zip(standing(&state, &id))
         };
         let Some((replication, now)) = now else { return controller.dr.problems.clear(&id) };
-        let changed = until(&controller, |state| {
-            (standing(state, &id).as_ref() != Some(&now)).then_some(())
-        });
+        let changed =
+            until(&controller, |state| (standing(state, &id).as_ref() != Some(&now)).then_some(()));
         let attempt = async {
             let begun = Instant::now();
             let result = carry_out(&controller, &replication, &now.1).await;

@@ -194,6 +194,15 @@ impl Store {
                 "`{path}` has to be compared completely; the next attempt does that"
             )));
         }
+        // This may be another disk, and no token describes a file that is half overwritten by it.
+        if !is_staged
+            && disk.is_some()
+            && candidates.all(&(0..file.bytes))
+            && let Some(state) = self.record.files.get_mut(&path).filter(|it| it.has_base)
+        {
+            state.doubt();
+            self.save()?;
+        }
         let (vm_id, name, bytes) = (vm_id.into(), file.name.clone(), file.bytes);
         Ok(Expected { vm_id, name, path, bytes, candidates, disk, is_staged })
     }

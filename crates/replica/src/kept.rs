@@ -29,12 +29,11 @@ pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result
         let path =
             Directory::new(Path::new(&storage.path), &directory.id)?.path.join(KEPT).join(name);
         let copy = v1::FileRef { storage: Some(storage), path: path.display().to_string() };
-        bellwether_volume::create(
-            &target(Some(&copy))?,
-            Some(Path::new(path_of(file))),
-            0,
-            report,
-        )?;
+        let source = Some(Path::new(path_of(file)));
+        if let Err(error) = bellwether_volume::create(&target(Some(&copy))?, source, 0, report) {
+            point.copies.values().for_each(|made| drop(std::fs::remove_file(&made.path)));
+            return Err(error.into());
+        }
         point.copies.insert(key_of(vm, file), copy);
     }
     directory.target(&format!("{KEPT}/0"))?.create_directories()?;

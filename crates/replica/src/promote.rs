@@ -52,6 +52,12 @@ impl Store {
             // Damage that is found halfway would cost the newer points too.
             rewind(&self.directory, &self.record, point.number, &Outputs::new())?;
         }
+        // No copy is kept of a read-only file that this site has itself.
+        for (_, file) in files_of(&point.vms).filter(|(_, file)| is_original(file)) {
+            let known = self.record.files.get(path_of(file)).and_then(|state| state.version);
+            self.record.is_in_doubt |=
+                known.is_some() && known != crate::record::Version::at(path_of(file))?;
+        }
         let record = &mut self.record;
         (record.generation, record.promoted) = (generation, Some(point.clone()));
         (record.is_owner, record.is_reverting) = (true, true);

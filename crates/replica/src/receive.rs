@@ -130,7 +130,10 @@ impl Receiver {
         }
         self.with_space(|receiver| match file.is_staged {
             _ if changes.is_empty() => Ok(()),
-            true => receiver.staging.add(&file.path, &changes),
+            true => {
+                require_reserve(&receiver.store.directory.path)?;
+                receiver.staging.add(&file.path, &changes)
+            }
             false => disk.change(&changes, file.bytes),
         })
     }
@@ -230,4 +233,10 @@ fn is_same(before: &[v1::ReplicaVm], now: &[v1::ReplicaVm]) -> bool {
         vm
     };
     before.iter().map(bare).eq(now.iter().map(bare))
+}
+
+/// A backlog must not fill the default storage: the site's own VMs need it, and so does a failover.
+fn require_reserve(directory: &std::path::Path) -> Result<()> {
+    let reserve = (bellwether_volume::space(directory)?.total_bytes / 20).min(1 << 30);
+    Ok(bellwether_volume::require_space(directory, reserve)?)
 }

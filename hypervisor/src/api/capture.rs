@@ -17,6 +17,9 @@ use crate::machine::Machine;
 /// More than one batch of `FillDisks`.
 const QUEUED_MAX: usize = 64;
 
+/// A cut can have a bitmap for each disk, of 2 MiB for each TiB.
+pub(super) const REQUEST_BYTES_MAX: usize = 128 << 20;
+
 type Replies<T> = ReceiverStream<Result<T, Status>>;
 
 /// Both directions of a call.

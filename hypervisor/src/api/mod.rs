@@ -64,7 +64,10 @@ impl Listener {
         };
         let server = Server::builder()
             .add_service(VmmServer::new(service.clone()))
-            .add_service(CaptureServer::new(service.clone()))
+            .add_service(
+                CaptureServer::new(service.clone())
+                    .max_decoding_message_size(capture::REQUEST_BYTES_MAX),
+            )
             .add_service(GuestServer::new(service))
             .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), until);
         tokio::pin!(server);

@@ -1,6 +1,7 @@
 //! Pairing, replication and recovery points.
 
 use std::fs;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, Subject, files_below};
@@ -16,11 +17,17 @@ const VM: &str = "web";
 async fn a_token_pairs_once_and_in_time_and_a_quota_limits_the_peer() -> Result<()> {
     let (east, west, north) = tokio::try_join!(
         start_site("east", Options::patient(1)),
-        start_site("west", Options { wall_clocks: true, ..Options::patient(1) }),
+        start_site("west", Options::patient(1)),
         start_site("north", Options::patient(1)),
     )?;
-    let late = invite(&west, "--valid 1m").await?;
-    west.cluster.nodes()[0].set_clock(120)?;
+    let invitation = west.bell("site invite --valid 1s").await?;
+    let late = invitation["token"].as_str().context("there is no token")?;
+    let expiry =
+        Duration::from_millis(invitation["expires_ms"].as_u64().context("no expiry")? + 100);
+    wait_for("the token to expire", SOON, async || {
+        Ok((UNIX_EPOCH.elapsed()? > expiry).then_some(()))
+    })
+    .await?;
     east.refused(&format!("site pair west {late}"), "expired").await?;
     let token = invite(&west, "east --quota 1M").await?;
     east.bell(&format!("site pair west {token}")).await?;

@@ -34,7 +34,7 @@ async fn a_plan_starts_its_tiers_in_order_in_every_mode() -> Result<()> {
     pair.sites[WEST].bell("dr plan run shop --test").await?;
     reported(&pair, WEST, "test").await?;
     pair.tests_end(WEST).await?;
-    drill(&pair, &plan).await?;
+    drill(&mut pair, &plan).await?;
     tokio::try_join!(pair.runs_at(EAST, &db), pair.runs_at(EAST, &web))?;
 
     pair.sites[WEST].bell("dr plan run shop --switchover").await?;
@@ -60,12 +60,16 @@ async fn heard(vm: &Subject, mark: usize, wanted: Line) -> Result<Instant> {
 }
 
 /// Schedules a drill for the hour after the next, and moves the clock there.
-async fn drill(pair: &Pair, plan: &str) -> Result<()> {
+async fn drill(pair: &mut Pair, plan: &str) -> Result<()> {
     let now_s = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
     let hour = now_s / 3600 + 2;
     let schedule = format!("drill = \"0 {} * * *\"\ntime_zone = \"UTC\"\n", hour % 24);
     pair.apply_plan(WEST, &format!("{schedule}{plan}")).await?;
     pair.cluster(WEST).nodes()[0].set_clock(hour * 3600 - now_s + 1)?;
+    // A controller reads the time of day when it starts.
+    let node = pair.sites[WEST].cluster.node(1);
+    node.kill_controller();
+    node.start_controller()?;
     reported(pair, WEST, "drill").await?;
     pair.tests_end(WEST).await
 }

@@ -14,16 +14,28 @@ enum Refusal {
     Because(String),
 }
 
+fn id_taken(vm: &Vm) -> Rejection {
+    let text = format!("a VM with the id {} already exists", vm.id);
+    Rejection::new(RejectionKind::AlreadyExists, text)
+}
+
 impl State {
     /// Checks everything about a new VM that needs no node.
     pub fn check_new_vm(&self, vm: &Vm) -> Result<(), Rejection> {
+        match self.replication_of(vm.id) {
+            Some(_) => Err(id_taken(vm)),
+            None => self.check_replica_vm(vm),
+        }
+    }
+
+    /// The same for a VM that this site has a replica of.
+    pub fn check_replica_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         let Vm { id, spec, rules, .. } = vm;
         let id = *id;
         spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         self.check_name_free(&spec.name)?;
-        if self.vms.contains_key(&id) || self.replication_of(id).is_some() {
-            let text = format!("a VM with the id {id} already exists");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        if self.vms.contains_key(&id) {
+            return Err(id_taken(vm));
         }
         self.check_fits_somewhere(spec)?;
         self.check_model(spec)?;

@@ -28,8 +28,11 @@ pub async fn failover(
     let is_chosen = choice.number != 0 || choice.at_ms != 0 || choice.frozen;
     let mut told = v1::RecoveryReport { mode: "failover".into(), begun_ms, ..<_>::default() };
     told.vms = own_vms(&controller.state(), replication);
+    // Its point could not be restored, so another one may be chosen.
+    let is_stuck = matches!(replication.role, Role::Arriving { point: None, .. })
+        && controller.dr.problems.of(id).is_some();
     let number = match &replication.role {
-        Role::Replica => {
+        role if *role == Role::Replica || is_stuck => {
             report(progress, "reading the recovery point", 0, 0);
             let point = point(controller, replication, &choice).await?;
             preview(&controller.state(), replication, &point, &mut told)?;
@@ -61,7 +64,7 @@ pub async fn failover(
         if let Some(number) = number {
             let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
             change(controller, DrChange::Failover { id, generation, number, start, by }).await?;
-            generation = replication.next_generation();
+            generation = if is_stuck { generation } else { replication.next_generation() };
         }
         if number.is_some() || matches!(replication.role, Role::Arriving { .. }) {
             follow(controller, id, generation, progress).await?;

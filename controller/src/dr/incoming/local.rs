@@ -65,7 +65,7 @@ impl<'a> Arrival<'a> {
         let (vm, notes) = self.vm(sent, &Described::of(sent)?.placeholders())?;
         match self.state.vms.contains_key(&vm.id) {
             true => self.state.check_addresses(&vm).map_err(refusal)?,
-            false => self.state.check_new_vm(&vm).map_err(refusal)?,
+            false => self.state.check_replica_vm(&vm).map_err(refusal)?,
         }
         Ok((vm, notes))
     }

@@ -23,7 +23,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 pub use failover::failover;
 pub use install::{install, promote};
-pub use local::{local_vm};
+pub use local::local_vm;
 pub use points::{delete_point, point, points};
 pub use reception::{Incoming, status};
 pub use replica::{create, demote, remove_files, seed};

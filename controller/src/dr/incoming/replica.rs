@@ -111,15 +111,20 @@ async fn newest_backup(
     Ok(opened.backup.filter(|it| is_theirs && !access.repository.damaged.contains(&it.id)))
 }
 
-/// Restores the newest backups into the replica's files. What has gone since `create` is sent over the link instead.
+/// Restores the newest backups into the replica's files. What cannot be restored is sent over the link instead.
 pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
     if let Ok(access) = Access::to(controller, &replication.seed_repository) {
         for (id, vm) in &replication.vms {
-            match newest_backup(controller, &access, replication.peer, *id).await? {
-                Some(backup) => restore(controller, &access, &backup, vm).await?,
-                None => {
-                    tracing::warn!(vm_id = %id, "the backup that was to seed a replica is gone")
+            let seeded = async {
+                let backup = newest_backup(controller, &access, replication.peer, *id).await?;
+                let backup = backup.ok_or_else(|| Status::not_found("its backup is gone"))?;
+                restore(controller, &access, &backup, vm).await
+            };
+            match seeded.await {
+                Err(status) if status.code() != Code::Aborted => {
+                    tracing::warn!(vm_id = %id, error = status.message(), "cannot seed a replica");
                 }
+                other => other?,
             }
         }
     }

@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::described::{Described, from_peer};
 use super::files::{Layout, Origins, origins};
-use super::receive::Memory;
 use super::local::LocalVm;
+use super::receive::Memory;
 use super::{arrival, install, local_vm, points, replica, stream};
 use crate::backup::record;
 

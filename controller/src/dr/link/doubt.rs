@@ -45,7 +45,8 @@ impl Presence {
 }
 
 pub(super) fn is_sure(replication: &Replication) -> bool {
-    replication.owns() && !replication.is_unconfirmed
+    let may_resume = matches!(replication.role, bellwether_core::dr::Role::Surrendered { .. });
+    (replication.owns() || may_resume && replication.is_announced) && !replication.is_unconfirmed
 }
 
 /// Another controller has sent entries or a heartbeat as the leader.

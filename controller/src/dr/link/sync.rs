@@ -180,6 +180,12 @@ fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
     match own.role {
         Role::Removing { .. } => false,
         _ if view.generation > own.generation => is_peers,
+        // The new owner knows them only once it has restored its point.
+        Role::Leaving { unreplicated: true, ref base_tokens }
+            if view.generation == own.generation =>
+        {
+            base_tokens.is_empty() && !view.base_tokens.is_empty()
+        }
         _ => is_refused || (is_fresh && own.is_unconfirmed),
     }
 }

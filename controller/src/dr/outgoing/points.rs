@@ -34,6 +34,8 @@ const SWITCHING_INTERVAL_MS: u64 = 50;
 /// How long nothing may move while running guests pay for an open point, and while stopped ones wait for the final.
 const STALL_S_MAX: u64 = 120;
 const FINAL_STALL_S_MAX: u64 = 30;
+/// The most that the final point of a warm switchover may offer.
+const FINAL_BYTES_MAX: u64 = 2 << 30;
 
 struct Points<'a> {
     stream: &'a Stream,
@@ -140,6 +142,14 @@ impl Points<'_> {
         let attempt = ending.map_or(0, |switch| switch.attempt);
         let begin = v1::ReplicaPoint { vms: vms.clone(), attempt, ..<_>::default() };
         self.note_backlog(&mut vms);
+        if ending.is_some_and(|it| !it.cold)
+            && stream.flow.figures().backlog_bytes > FINAL_BYTES_MAX
+        {
+            return Err(Status::aborted(
+                "too much would have to be compared while the guests are paused, as for a disk on a block device; \
+                 switch over with --cold",
+            ));
+        }
         let sending = async {
             stream.send(Kind::Begin(begin)).await?;
             let transfers = try_join_all(self.senders.iter_mut().map(|it| it.transfer(stream)));
@@ -193,7 +203,7 @@ impl Points<'_> {
             sender.cut(subject, v1::CutRequest { base, in_group, ..shared.clone() }).await;
             group.extend(in_group.then_some(sender));
         }
-        for stage in [BackupStage::Frozen, BackupStage::Cut] {
+        for stage in [BackupStage::Prepared, BackupStage::Frozen, BackupStage::Cut] {
             let arrivals = try_join_all(group.iter_mut().map(|sender| sender.reach(stage)));
             arrivals.await?;
             for sender in &mut group {

@@ -197,6 +197,10 @@ impl Sender {
             match next_frame(&mut self.mover, &self.name).await? {
                 Kind::Sent(sent) => written_bytes = sent.changed_bytes,
                 Kind::Files(v1::ReplicaVm { files, consistency, .. }) => {
+                    // A saved guest has data in its memory that its disks lack.
+                    let is_saved =
+                        matches!(subject.vm.place, bellwether_core::Place::Sealed { .. });
+                    let consistency = if is_saved { "crash".into() } else { consistency };
                     let vm = v1::ReplicaVm { files, consistency, ..subject.described.clone() };
                     return Ok((vm, written_bytes));
                 }
@@ -229,7 +233,8 @@ impl Sender {
 }
 
 fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
-    let now_ms = stream.now_ms();
+    // A long comparison may find nothing to send.
+    let now_ms = stream.note_moved();
     if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
         stream.controller.dr.problems.clear(&stream.replication.id);
     }

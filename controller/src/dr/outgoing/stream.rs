@@ -189,9 +189,15 @@ impl Stream {
         }
     }
 
-    fn count(&self, bytes: u64) {
+    /// Returns the time.
+    pub fn note_moved(&self) -> u64 {
         let now_ms = self.now_ms();
         self.moved_ms.fetch_max(now_ms, Ordering::Relaxed);
+        now_ms
+    }
+
+    fn count(&self, bytes: u64) {
+        let now_ms = self.note_moved();
         self.flow.figures().link.add(now_ms, bytes);
     }
 

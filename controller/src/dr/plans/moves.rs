@@ -126,7 +126,7 @@ impl Run<'_> {
         for (point, vms) in points {
             for recovered in vms {
                 if !state.vms.contains_key(&recovered.vm.id) {
-                    state.check_new_vm(&recovered.vm).map_err(refusal)?;
+                    state.check_replica_vm(&recovered.vm).map_err(refusal)?;
                 }
                 if self.mode == Mode::Failover {
                     self.note_point(recovered.vm.id, &point);

@@ -57,7 +57,13 @@ impl<'a> Stream<'a> {
     where
         'a: 's,
     {
-        let mut hashing = None;
+        let (mut hashing, link) = (None, self.link);
+        // The way back may be full of hashes, which move only while this thread reads.
+        let (marks, to_answer) = std::sync::mpsc::channel();
+        let answer =
+            move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));
+        let started = thread::Builder::new().spawn_scoped(scope, answer);
+        started.map_err(|error| Status::resource_exhausted(format!("start a thread: {error}")))?;
         loop {
             let Some(frame) = self.next()? else {
                 self.stop(hashing.take())?;
@@ -85,7 +91,7 @@ impl<'a> Stream<'a> {
                 }
                 Frame::Mark(mark) => {
                     self.memory.sync(&mark.vm_id)?;
-                    self.link.send_frame(Frame::Mark(mark))?;
+                    marks.send(mark).map_err(|_| cancelled())?;
                 }
                 Frame::Sealed(sealed) => self.memory.seal(sealed)?,
                 _ => {

@@ -86,6 +86,7 @@ impl<'a> Sender<'a> {
         for source in request.sources.iter().filter(|it| !is_live(it)) {
             offers.insert(&source.name, self.offer_at_rest(request, source)?);
         }
+        self.wait_at(request, BackupStage::Prepared)?;
         let (mut point, mut consistency) = (None, "stopped".to_owned());
         if request.at_rest {
             self.wait_at(request, BackupStage::Frozen)?;

@@ -128,6 +128,8 @@ impl State {
         rules
             .start_after
             .retain(|vm| self.vms.contains_key(vm) || replication.vms.contains_key(vm));
+        // An older point may be from before the witness was set.
+        let arbiter = replication.automatic.map_or(arbiter, |_| bellwether_types::Arbiter::Lease);
         let mut vm = Vm { arbiter, epoch, ..Vm::new(id, spec, rules, at) };
         vm.profile = self.arriving_profile(id, profile);
         if let Some(kept) = kept {

@@ -132,6 +132,12 @@ impl Update<'_> {
             return Ok(None);
         }
         self.check_generation(generation)?;
+        // The point that was chosen first could not be restored.
+        if let Role::Arriving { number: chosen, point: None, .. } = &mut self.replication.role {
+            *chosen = number;
+            return Ok(None);
+        }
+        let it = &self.replication;
         let (role, to_resume) = match &it.role {
             Role::Replica => {
                 let installed = BTreeSet::new();

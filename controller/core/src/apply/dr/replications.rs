@@ -312,7 +312,8 @@ impl Update<'_> {
                 true
             }
             Role::Owner | Role::Disabling => true,
-            Role::Arriving { installed, .. } => !installed.is_empty(),
+            // The replica's files are the only current copy, and no VM has them yet.
+            Role::Arriving { .. } => return Err(self.wrong_role("disable the replication of")),
             Role::Leaving { .. } | Role::Replica => false,
         };
         let (state, replication) = (self.state, &mut self.replication);

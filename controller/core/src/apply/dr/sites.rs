@@ -39,9 +39,18 @@ impl State {
         check_addresses(&invitation.addresses)?;
         let open = self.dr.invitations.values().filter(|it| it.expires_at > at).count();
         check_count("open invitations", open + 1, INVITATIONS_MAX)?;
-        self.dr.invitations.retain(|_, it| it.expires_at > at);
+        self.drop_old_invitations(at);
         self.dr.invitations.insert(hash, Invitation { used_by: None, ..invitation });
         self.done(at, "an invitation for one site was created".into())
+    }
+
+    /// One that a paired site has used stays, so that this site can repeat an interrupted pairing.
+    fn drop_old_invitations(&mut self, at: u64) {
+        let sites = &self.dr.sites;
+        let is_paired = |key: &Vec<u8>| sites.values().any(|site| site.public_key == *key);
+        self.dr
+            .invitations
+            .retain(|_, it| it.expires_at > at || it.used_by.as_ref().is_some_and(is_paired));
     }
 
     pub(super) fn pair(&mut self, at: u64, mut site: Site, hash: Option<[u8; 32]>) -> Applied {
@@ -72,7 +81,7 @@ impl State {
             Some(_) => format!("the pairing with site {} was renewed", site.name),
             None => format!("site {} was paired", site.name),
         };
-        self.dr.invitations.retain(|_, it| it.expires_at > at);
+        self.drop_old_invitations(at);
         if let Some(invitation) = hash.and_then(|hash| self.dr.invitations.get_mut(&hash)) {
             invitation.used_by = Some(site.public_key.clone());
         }

@@ -63,5 +63,7 @@ fn relay(
     reports: watch::Receiver<v1::BackupProgress>,
     result: impl Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
 ) -> Reports {
-    crate::api::serve::relay(reports, async { Ok(v1::BackupProgress { done: true, ..result.await? }) })
+    crate::api::serve::relay(reports, async {
+        Ok(v1::BackupProgress { done: true, ..result.await? })
+    })
 }

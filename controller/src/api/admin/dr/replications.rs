@@ -63,7 +63,7 @@ impl AdminApi {
         let replication = find(&self.controller, &request.name)?;
         match replication.role {
             Role::Removing { .. } => {}
-            _ if request.force => self.remove_replication(&replication).await?,
+            _ if request.force => self.remove_replication(&replication, request.site_lost).await?,
             _ => {
                 let remedy = "disable its replication there, or delete the replica with --force";
                 self.require_owner(&replication, remedy)?;
@@ -75,13 +75,18 @@ impl AdminApi {
     }
 
     /// Removes this site's part, and the replica at the other site if that answers.
-    async fn remove_replication(&self, replication: &Replication) -> Result<(), Status> {
+    async fn remove_replication(
+        &self,
+        replication: &Replication,
+        is_lost: bool,
+    ) -> Result<(), Status> {
         let controller = &self.controller;
-        if replication.owns() && replication.automatic.is_some() {
+        if replication.owns() && replication.automatic.is_some() && !is_lost {
             link::set_witness(controller, replication, "").await.map_err(|status| {
                 Status::failed_precondition(format!(
                     "cannot remove the replication of {} while the other site may fail over by itself, because \
-                     both sites could then run it; automatic failover could not be turned off: {}",
+                     both sites could then run it; automatic failover could not be turned off: {}. If that site is gone for \
+                     good, add --site-lost",
                     replication.name,
                     status.message()
                 ))
