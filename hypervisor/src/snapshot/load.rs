@@ -132,7 +132,7 @@ impl Machine {
         let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
         let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
         let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
-        if let Some(known) = devices.as_ref().filter(|_| fit)
+        if let Some(known) = devices.as_ref().filter(|_| fit && !file.is_adopted())
             && self.plugs.fit(&known.plugged)?
         {
             tracing::warn!(devices = ?known.plugged, "using the devices that the VM was saved with");

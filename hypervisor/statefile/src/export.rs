@@ -96,3 +96,9 @@ pub(crate) fn adopted(file: &DirectFile, key: &StateKey) -> Option<Cipher> {
     let (salt, masked) = rest.split_first_chunk()?;
     FileKey(key.mask(salt, masked.first_chunk()?)).cipher().ok()
 }
+
+/// Whether the file has come from another cluster. A slot that cannot be read counts as that.
+pub(crate) fn is_adopted(file: &DirectFile) -> bool {
+    let mut magic = [0; MAGIC.len()];
+    file.read_exact_at("reading the header", &mut magic, 0).is_err() || magic == *MAGIC
+}

@@ -133,6 +133,11 @@ impl StateFile {
         self.file.path()
     }
 
+    /// Whether it has come from another site, so that the paths and bridges in it are not this site's.
+    pub fn is_adopted(&self) -> bool {
+        crate::export::is_adopted(&self.file)
+    }
+
     pub fn header(&self) -> &Header {
         &self.header
     }

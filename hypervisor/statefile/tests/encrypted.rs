@@ -176,10 +176,12 @@ fn another_cluster_adopts_a_file_with_its_key_alone() {
     let (file_key, theirs) = (export.key(&key()).unwrap().unwrap(), StateKey::new([8; 32]));
     let file = OpenOptions::new().write(true).open(&sealed.path).unwrap();
 
+    assert!(!open(&sealed, Some(&key())).unwrap().is_adopted());
     adopt(&file, &FileKey([0; 32]), &theirs).unwrap();
     assert!(open(&sealed, Some(&theirs)).is_err());
     adopt(&file, &file_key, &theirs).unwrap();
     assert!(read_all(&open(&sealed, Some(&theirs)).unwrap()).unwrap() == memories);
+    assert!(open(&sealed, Some(&theirs)).unwrap().is_adopted());
     assert!(open(&sealed, Some(&StateKey::new([9; 32]))).is_err());
     assert!(!fs::read(&sealed.path).unwrap().windows(32).any(|part| part == file_key.0));
 }

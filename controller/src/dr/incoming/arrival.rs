@@ -98,6 +98,10 @@ fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
 }
 
 fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
+    // The planner places no VM that this site does not own, so these stand in for them.
+    for (number, vm) in (1..).zip(&mut vms) {
+        vm.id = bellwether_types::VmId::from_uuid(uuid::Uuid::from_u128(number));
+    }
     vms.sort_by_key(bellwether_core::planner::urgency);
     let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
     for vm in &vms {

@@ -81,9 +81,9 @@ impl Incoming {
         let hash = described.hash.as_slice().try_into().map_err(|_| incomplete())?;
         part.file.set_len(described.bytes).map_err(failed(&part.path))?;
         let key = super::state_key(&self.state_key)?;
-        if let Ok(file_key) = sealed.key.as_slice().try_into() {
-            adopt(&part.file, &FileKey(file_key), &key).map_err(failed(&part.path))?;
-        }
+        // This also marks the file, so that no VMM opens the paths in it.
+        let file_key = sealed.key.as_slice().try_into().map_err(|_| incomplete())?;
+        adopt(&part.file, &FileKey(file_key), &key).map_err(failed(&part.path))?;
         part.file.sync_data().map_err(failed(&part.path))?;
         let expect = Expect { vm_id: vm, epoch: Epoch(described.epoch), generation: None, hash };
         let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
