@@ -165,13 +165,14 @@ async fn two_consumers_have_points_at_once_and_one_adds_blocks_of_its_own() {
         hold: true,
         ..Default::default()
     };
+    vmm.console().await.wait_for("journal ").await;
     let mut first = Session::open(&vmm).await;
     first.step(Step::Cut(cut.clone())).await.unwrap();
     let at_cut = fs::read(&disk).unwrap();
     let ready = first.resume().await.unwrap();
     back_up(&mut vmm, &disk, &mut vec![0; DISK as usize], &mut String::new()).await;
     let stream = UnixStream::connect(&ready.nbd_socket).unwrap();
-    let mut start = vec![0; 2 * MIB as usize];
+    let mut start = vec![0; BLOCK as usize];
     bellwether_nbd::Client::connect(stream, "disk-0").unwrap().read(0, &mut start).unwrap();
     assert!(at_cut.starts_with(&start), "the other point has displaced this one");
     drop(first);
