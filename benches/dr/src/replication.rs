@@ -106,6 +106,12 @@ impl Replicated {
         let east = &self.pair.sites[EAST];
         let plain = self.pair.run(&self.pair.guest("plain", self.data_bytes)?).await?;
         self.pair.wan.cut(Cut::BlackHole);
+        // The checks have read the disk, and a direct write to a cached page must first invalidate it.
+        for disk in [&plain.disk, &self.vm.disk] {
+            let file = std::fs::File::open(disk)?;
+            file.sync_all()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
         let (mut with, mut without) = (Vec::new(), Vec::new());
         for _ in 0..RATE_ROUNDS {
             without.push(plain.write_rate(east).await?);

@@ -31,11 +31,12 @@ const TARGET_STEPS: [&str; 9] = [
     "dr.receive.applied",
     "dr.arrival.prepared",
     "dr.arrival.accepted",
-    "dr.arrival.promoted",
+    PROMOTED,
     "dr.arrival.installed",
     REVERTED,
 ];
-/// Only a failover to an older point passes it.
+/// Only a failover passes these.
+const PROMOTED: &str = "dr.arrival.promoted";
 const REVERTED: &str = "dr.promote.reverted";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +44,10 @@ pub enum Fault {
     Link(Cut),
     SourceLeader,
     TargetLeader,
+}
+
+fn is_of_failover(step: &str) -> bool {
+    [PROMOTED, REVERTED].contains(&step)
 }
 
 /// Every fault at every step.
@@ -108,7 +113,7 @@ impl Run {
         ensure!(!has_succeeded || self.owner == target, "the command succeeded without effect");
         self.pair.runs_at(self.owner, &self.subject).await?;
         let has_rebooted = self.subject.watch.record().boots() > boots;
-        ensure!(has_rebooted == (step == REVERTED), "the guest rebooted: {has_rebooted}");
+        ensure!(has_rebooted == is_of_failover(step), "the guest rebooted: {has_rebooted}");
         self.pair.is_replicated(self.owner, VM).await?;
         if is_streaming { self.pair.sent_only_changes(sent) } else { Ok(()) }
     }
@@ -118,7 +123,7 @@ impl Run {
         if step.starts_with("dr.send.") || step.starts_with("dr.receive.") {
             return Ok(None);
         }
-        if step != REVERTED {
+        if !is_of_failover(step) {
             return Ok(Some(self.pair.sites[self.owner].spawn(&format!("dr switchover {VM}"))));
         }
         let target = 1 - self.owner;

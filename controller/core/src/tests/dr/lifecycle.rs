@@ -41,7 +41,11 @@ fn an_invitation_works_once_and_expires() {
     model.now += 1_000;
     assert_refused(model.dr(redeem(2, site(6, "other"))), "has expired");
     invite(&mut model, 3, "");
-    assert_eq!(model.state.dr.invitations.len(), 2, "the new one, and the one that site 5 may repeat");
+    assert_eq!(
+        model.state.dr.invitations.len(),
+        2,
+        "the new one, and the one that site 5 may repeat"
+    );
 }
 
 #[test]
