@@ -73,8 +73,8 @@ pub struct Seen {
     first_running: Option<Instant>,
     /// When a question that was answered with "running" was asked for the last time.
     last_running: Option<Instant>,
-    /// Another site may take over without its consent.
-    may_be_overruled: bool,
+    /// How many forced failovers have begun since it was found. It may overlap with the VMMs that they start.
+    failovers_since: u32,
 }
 
 impl Seen {
@@ -102,13 +102,13 @@ impl Record {
             incarnation,
             first_running: None,
             last_running: None,
-            may_be_overruled: false,
+            failovers_since: 0,
         });
         (self.incarnations.len() - 1, true)
     }
 
     pub(super) fn expect_forced_failover(&mut self) {
-        self.incarnations.iter_mut().for_each(|seen| seen.may_be_overruled = true);
+        self.incarnations.iter_mut().for_each(|seen| seen.failovers_since += 1);
     }
 
     pub(super) fn hear(&mut self, who: usize, text: &str) {
@@ -257,7 +257,7 @@ impl Record {
         booted: bool,
     ) -> Result<()> {
         let (one, two) = (&self.incarnations[earlier], &self.incarnations[later]);
-        if one.may_be_overruled && !two.may_be_overruled && one.site() != two.site() {
+        if one.failovers_since > two.failovers_since && one.site() != two.site() {
             return Ok(());
         }
         let names = || {
@@ -384,6 +384,8 @@ mod tests {
             record.check().unwrap();
             record.saw_running(0, t0 + ms(15), t0 + ms(16));
             assert_eq!(record.check().is_ok(), is_forced);
+            record.expect_forced_failover();
+            assert_eq!(record.check().is_ok(), is_forced, "a later failover changes nothing");
             record.saw_running(1, t0 + ms(30), t0 + ms(31));
             assert!(record.check().is_err());
         }
