@@ -22,7 +22,7 @@ pub enum ReplicationCommand {
         /// Remove this site's part even if the other site does not answer, or is the owner
         #[arg(long)]
         force: bool,
-        /// With a witness: the other site is gone for good. If it is only cut off, it will start the VMs too
+        /// With a witness: the other site is permanently lost. If it is only cut off, it will start the VMs too
         #[arg(long, requires = "force")]
         site_lost: bool,
         /// Do not ask for confirmation

@@ -119,7 +119,7 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Accepts or refuses a surrender, for good.
+/// Accepts or refuses a surrender, permanently.
 pub async fn take_ownership(
     controller: &Arc<Controller>,
     replication: &Replication,

@@ -85,8 +85,8 @@ impl AdminApi {
             link::set_witness(controller, replication, "").await.map_err(|status| {
                 Status::failed_precondition(format!(
                     "cannot remove the replication of {} while the other site may fail over by itself, because \
-                     both sites could then run it; automatic failover could not be turned off: {}. If that site is gone for \
-                     good, add --site-lost",
+                     both sites could then run it; automatic failover could not be turned off: {}. If that site is permanently \
+                     lost, add --site-lost",
                     replication.name,
                     status.message()
                 ))
