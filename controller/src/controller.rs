@@ -115,6 +115,13 @@ impl Controller {
         self.raft.view().state
     }
 
+    /// The cluster's key for state files, or why this controller does not have it.
+    pub fn state_key(&self) -> Result<Vec<u8>, &'static str> {
+        let missing = "the leader lacks the CA key, from which the state file key is derived; \
+            copy `ca-key.pem` from another controller's data directory";
+        Ok(self.files.ca().ok_or(missing)?.state_key().to_vec())
+    }
+
     /// Whether a member does not belong to the cluster any more, although its certificate is good.
     pub fn was_removed(&self, role: MemberRole, id: u64) -> bool {
         self.state().removed.contains(&(role, id))

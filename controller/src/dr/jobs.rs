@@ -19,12 +19,7 @@ pub fn replica_ref(state: &State, replication: &Replication) -> Result<v1::Repli
 
 /// The cluster's key for state files.
 pub fn state_key(controller: &Controller) -> Result<Vec<u8>, Status> {
-    let none = || {
-        Status::failed_precondition(
-            "the leader lacks the CA key; copy `ca-key.pem` from another controller's data directory",
-        )
-    };
-    Ok(controller.files.ca().ok_or_else(none)?.state_key().to_vec())
+    controller.state_key().map_err(Status::failed_precondition)
 }
 
 pub async fn on(controller: &Controller, node: &Node, job: Job) -> Result<Mover, Status> {

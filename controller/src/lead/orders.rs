@@ -107,12 +107,7 @@ impl Orders {
 
     /// Without it a VMM would write memory that whoever reads the storage can read, too.
     fn state_key(&self) -> Result<Vec<u8>> {
-        let none = || {
-            let error = "the leader lacks the CA key, from which the state file key is derived; \
-                copy `ca-key.pem` from another controller's data directory";
-            refused(error.into())
-        };
-        Ok(self.controller.files.ca().ok_or_else(none)?.state_key().to_vec())
+        self.controller.state_key().map_err(|error| refused(error.into()))
     }
 
     /// What one copy may write, or one restore read, a second; 0 for all that the storage takes.

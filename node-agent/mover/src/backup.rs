@@ -17,7 +17,7 @@ use prost::Message;
 use tonic::Status;
 
 use self::at_rest::AtRest;
-pub use self::at_rest::{is_unchanged, version};
+pub use self::at_rest::is_unchanged;
 use self::file::{File, Upload, Uploader};
 use crate::catalog::Catalog;
 use crate::failure::{Result, cancelled, pass};

@@ -1,6 +1,7 @@
 //! Why a job failed, as the status of its call.
 
 use bellwether_backup::ErrorKind;
+use bellwether_types::VmId;
 use bellwether_volume::VolumeError;
 use tonic::{Code, Status};
 
@@ -11,6 +12,14 @@ pub struct Failure(pub Status);
 
 pub fn cancelled() -> Failure {
     Failure(Status::cancelled("the job was cancelled"))
+}
+
+pub fn parse_vm(id: &str) -> Result<VmId> {
+    Ok(id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?)
+}
+
+pub fn no_thread(error: std::io::Error) -> Failure {
+    Failure(Status::resource_exhausted(format!("start a thread: {error}")))
 }
 
 /// A failpoint, at which a test can hold or kill the mover, or fail its job.

@@ -5,6 +5,7 @@
 //! harms neither the repository nor a guest.
 #![forbid(unsafe_code)]
 
+mod at_rest;
 mod backup;
 mod catalog;
 mod failure;

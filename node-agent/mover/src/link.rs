@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
-use crate::failure::{Result, cancelled};
+use crate::failure::{Result, cancelled, no_thread};
 
 pub type Inputs = mpsc::Receiver<v1::MoverInput>;
 
@@ -111,8 +111,6 @@ pub async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let (sender, result) = oneshot::channel();
-    thread::Builder::new()
-        .spawn(move || drop(sender.send(work())))
-        .map_err(|error| Status::resource_exhausted(format!("start a thread: {error}")))?;
+    thread::Builder::new().spawn(move || drop(sender.send(work()))).map_err(no_thread)?;
     result.await.map_err(|_| Status::internal("a thread of the data mover failed"))?
 }

@@ -7,15 +7,14 @@ use std::path::Path;
 
 use bellwether_backup::BackupFile;
 use bellwether_claim::identity::DiskVersion;
-use bellwether_claim::{Claim, claim_path};
 use bellwether_proto::v1;
-use bellwether_tracking::{Bitmap, Doubt, changes_at_rest};
-use bellwether_types::VmId;
-use bellwether_volume::{Source, VolumeError};
+use bellwether_tracking::{Doubt, changes_at_rest};
+use bellwether_volume::Source;
 use tonic::Status;
 
 use super::file::{CHUNK, File, Survey, Upload};
-use crate::failure::Result;
+use crate::at_rest::{data_blocks, last_epoch, version};
+use crate::failure::{Result, parse_vm};
 
 pub struct AtRest {
     source: Source,
@@ -26,15 +25,12 @@ pub struct AtRest {
 impl AtRest {
     /// `slot` is that of a writable disk.
     pub fn open(job: &v1::BackupJob, file: File, slot: Option<u32>) -> Result<(Self, Upload)> {
-        let vm: VmId =
-            job.vm_id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?;
+        let vm = parse_vm(&job.vm_id)?;
         let (storage, source) = (Path::new(&job.storage), Source::open(&file.path)?);
         let opened = Self { version: version(&source)?, source };
         let Self { source, version } = &opened;
 
-        // A power loss can undo a new modification time but keep the data, so any run of the VM is a new version.
-        let claim = slot.and_then(|_| Claim::peek(&claim_path(storage, vm)).ok()?.record);
-        let epoch = claim.map_or(0, |record| record.epoch.0);
+        let epoch = last_epoch(storage, vm, slot);
         let version = version.map(|it| describe(it, epoch, &source.path)).unwrap_or_default();
 
         let (disk, token) = ((source.path.as_path(), &source.file), &file.previous.token);
@@ -47,11 +43,7 @@ impl AtRest {
         };
         // The changes since that point also cover those since this backup.
         let token = if changed.is_ok() { token.clone() } else { String::new() };
-        let mut data = Bitmap::new(CHUNK);
-        source.for_each_chunk(u64::MAX, |extent| {
-            data.set(&extent);
-            Ok(())
-        })?;
+        let data = data_blocks(source, CHUNK)?;
         let upload = file.plan(Survey { bytes: source.bytes, changed, data, token, version });
         Ok((opened, upload))
     }
@@ -81,9 +73,4 @@ pub fn is_unchanged(file: &BackupFile) -> bool {
 
 fn describe(version: DiskVersion, epoch: u64, path: &Path) -> String {
     format!("{version} epoch={epoch} path={}", path.display())
-}
-
-pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
-    let (operation, path) = ("read the version of", file.path.clone());
-    Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)
 }

@@ -13,7 +13,7 @@ use bellwether_statefile::{Expect, FileKey, Known, StateFile, adopt};
 use bellwether_types::{Epoch, VmId};
 use tonic::{Code, Status};
 
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, parse_vm};
 
 /// The largest consistency group.
 const FILES_MAX: usize = 32;
@@ -72,7 +72,7 @@ impl Incoming {
     /// Verifies a VM's state file, and makes it one of this cluster, to resume on `disks` as they are now. That includes
     /// the read-only disks. `None` if the VM has come without memory.
     pub fn finish(&mut self, vm_id: &str, disks: &[PathBuf]) -> Result<Option<v1::StateFile>> {
-        let vm = parse(vm_id)?;
+        let vm = parse_vm(vm_id)?;
         let Some(part) = self.parts.get(&vm) else { return Ok(None) };
         let incomplete = || Status::invalid_argument("a state file was not sent completely");
         let sealed = part.sealed.as_ref().ok_or_else(incomplete)?;
@@ -109,7 +109,7 @@ impl Incoming {
     }
 
     fn part(&mut self, vm_id: &str) -> Result<&mut Part> {
-        let vm = parse(vm_id)?;
+        let vm = parse_vm(vm_id)?;
         if !self.parts.contains_key(&vm) && self.parts.len() < FILES_MAX {
             let path = self.directory.join(format!("{}{vm}", self.prefix()));
             let mut options = File::options();
@@ -131,10 +131,6 @@ impl Drop for Incoming {
             let _renamed_if_finished = fs::remove_file(&part.path);
         }
     }
-}
-
-fn parse(vm_id: &str) -> Result<VmId> {
-    Ok(vm_id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?)
 }
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {

@@ -11,7 +11,7 @@ use bellwether_replica::{Hasher, Receiver};
 use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::failure::{Result, cancelled};
+use crate::failure::{Result, cancelled, no_thread};
 use crate::link::{Inputs, Link};
 use crate::memory::Incoming;
 
@@ -63,7 +63,7 @@ impl<'a> Stream<'a> {
         let answer =
             move || to_answer.iter().try_for_each(|mark| link.send_frame(Frame::Mark(mark)));
         let started = thread::Builder::new().spawn_scoped(scope, answer);
-        started.map_err(|error| Status::resource_exhausted(format!("start a thread: {error}")))?;
+        started.map_err(no_thread)?;
         loop {
             let Some(frame) = self.next()? else {
                 self.stop(hashing.take())?;
@@ -141,8 +141,7 @@ impl<'a> Stream<'a> {
             Ok(hashed.inspect_err(|_| signals.failed.notify_one())?)
         };
         let started = thread::Builder::new().spawn_scoped(scope, work);
-        Ok(started
-            .map_err(|error| Status::resource_exhausted(format!("start a thread: {error}")))?)
+        started.map_err(no_thread)
     }
 
     fn stop(&self, hashing: Option<ScopedJoinHandle<'_, Result<()>>>) -> Result<()> {

@@ -4,17 +4,15 @@
 use std::path::PathBuf;
 
 use bellwether_claim::identity::DiskVersion;
-use bellwether_claim::{Claim, claim_path};
 use bellwether_proto::v1;
 use bellwether_replica::wire::{BLOCK_BYTES, DATA_BYTES_MAX, unpack_blocks};
 use bellwether_tracking::{Bitmap, changes_at_rest};
-use bellwether_types::VmId;
 use bellwether_volume::Source;
 use tonic::Status;
 
 use super::{Offer, Sender, all_blocks, base_of, describe, malformed, path_of};
-use crate::backup::version;
-use crate::failure::Result;
+use crate::at_rest::{data_blocks, last_epoch, version};
+use crate::failure::{Result, parse_vm};
 
 pub struct AtRest {
     source: Source,
@@ -42,12 +40,10 @@ impl Sender<'_> {
         request: &v1::CutRequest,
         of: &v1::FileSource,
     ) -> Result<Offer> {
-        let vm: VmId =
-            self.job.vm_id.parse().map_err(|_| Status::invalid_argument("a VM ID is a UUID"))?;
+        let vm = parse_vm(&self.job.vm_id)?;
         let source = Source::open(path_of(of))?;
-        let claim = of.slot.and_then(|_| Claim::peek(&claim_path(&self.storage, vm)).ok()?.record);
         let (path, bytes) = (source.path.clone(), source.bytes);
-        let epoch = claim.map_or(0, |record| record.epoch.0);
+        let epoch = last_epoch(&self.storage, vm, of.slot);
         let state = FileState { path, bytes, version: version(&source)?, epoch };
         let before = self.seen.get(&of.name).filter(|it| it.state == state && !request.compare);
         let (mut file, mut candidates) = (describe(of, bytes), all_blocks(bytes));
@@ -72,14 +68,10 @@ impl Sender<'_> {
             file.content_hash = known.unwrap_or_else(|| self.hash(&source))?;
         }
         // Looking for holes takes long in a fragmented file, and is only worth it if much is to be read.
-        let mut data = candidates.clone();
-        if candidates.bytes() >= bytes && before.is_none() {
-            data = Bitmap::new(BLOCK_BYTES);
-            source.for_each_chunk(u64::MAX, |extent| {
-                data.set(&extent);
-                Ok(())
-            })?;
-        }
+        let data = match candidates.bytes() >= bytes && before.is_none() {
+            true => data_blocks(&source, BLOCK_BYTES)?,
+            false => candidates.clone(),
+        };
         let seen = Seen { state, content_hash: file.content_hash.clone() };
         Ok(Offer { file, candidates, data, at_rest: Some(AtRest { source, seen }) })
     }

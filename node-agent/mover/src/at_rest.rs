@@ -1,0 +1,34 @@
+//! What backups and replication need to know of a file that no VMM writes.
+
+use std::path::Path;
+
+use bellwether_claim::identity::DiskVersion;
+use bellwether_claim::{Claim, claim_path};
+use bellwether_tracking::Bitmap;
+use bellwether_types::VmId;
+use bellwether_volume::{Source, VolumeError};
+
+use crate::failure::Result;
+
+/// `None` for a block device.
+pub fn version(file: &Source) -> Result<Option<DiskVersion>> {
+    let (operation, path) = ("read the version of", file.path.clone());
+    Ok(DiskVersion::of(&file.file).map_err(|source| VolumeError::Io { operation, path, source })?)
+}
+
+/// The epoch of the VM's last runner for a writable disk, which has a `slot`, and otherwise 0. A power loss can undo a
+/// new modification time but keep the data, so any run of the VM is a new version of its disks.
+pub fn last_epoch(storage: &Path, vm: VmId, slot: Option<u32>) -> u64 {
+    let claim = slot.and_then(|_| Claim::peek(&claim_path(storage, vm)).ok()?.record);
+    claim.map_or(0, |record| record.epoch.0)
+}
+
+/// The blocks that are not holes.
+pub fn data_blocks(file: &Source, block_bytes: u64) -> Result<Bitmap> {
+    let mut data = Bitmap::new(block_bytes);
+    file.for_each_chunk(u64::MAX, |extent| {
+        data.set(&extent);
+        Ok(())
+    })?;
+    Ok(data)
+}
