@@ -126,7 +126,7 @@ pub enum DrChange {
         generation: u64,
         prepared: Prepared,
     },
-    /// Answers a surrender for good: the replica takes the next generation if it has prepared this attempt and there
+    /// Answers a surrender permanently: the replica takes the next generation if it has prepared this attempt and there
     /// is no `objection`, and otherwise records its refusal.
     Accept {
         id: ReplicationId,

@@ -105,7 +105,7 @@ fn request(vm: &Vm, kind: TaskKind) -> TaskRequest {
     TaskRequest { vm: vm.id, kind, node: None, by: BY_CLUSTER.into() }
 }
 
-/// The next command that stops a VM or discards its memory; none while a task has to go on first.
+/// The next command that stops a VM or discards its memory; none while a task has to advance first.
 fn bring_to_rest(state: &State, vm: &Vm) -> Option<Change> {
     const BECAUSE: &str = "the other site owns the VM";
     let begin = |kind| Some(Change::Begin { request: request(vm, kind), because: BECAUSE.into() });
