@@ -48,6 +48,33 @@ pub struct Replication {
 }
 
 impl Replication {
+    /// A replication of generation 1, as yet without a name and VMs.
+    pub fn new(id: ReplicationId, peer: ClusterId, is_home: bool) -> Self {
+        Self {
+            id,
+            name: String::new(),
+            peer,
+            is_home,
+            generation: 1,
+            role: if is_home { Role::Owner } else { Role::Replica },
+            vms: BTreeMap::new(),
+            settings: Settings::default(),
+            automatic: None,
+            is_paused: false,
+            is_announced: !is_home,
+            seed_repository: String::new(),
+            is_unconfirmed: false,
+            is_rpo_missed: false,
+            attempt: 0,
+            to_resume: BTreeSet::new(),
+            prepared: None,
+            refused: None,
+            arrival_plan: Vec::new(),
+            by_attempt: 0,
+            base_tokens: BTreeMap::new(),
+        }
+    }
+
     /// What the other site is told.
     pub fn view(&self) -> PeerView {
         let (refused_attempt, refusal) = self.refused.clone().unwrap_or_default();

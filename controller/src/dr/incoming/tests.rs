@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::catalog::{Storage, Volume, VolumeKind, VolumeState};
-use bellwether_core::dr::{ReplicaVm, Replication, Role, Settings, Site};
+use bellwether_core::dr::{ReplicaVm, Replication, Role, Site};
 use bellwether_core::network::{Network, Overlay};
 use bellwether_core::profile::Attachment;
 use bellwether_core::state::{Cluster, Index};
@@ -56,29 +56,8 @@ fn here(subnet: &str) -> State {
 }
 
 fn replication() -> Replication {
-    Replication {
-        id: ID.into(),
-        name: "web".into(),
-        peer: PEER,
-        is_home: false,
-        generation: 3,
-        role: Role::Replica,
-        vms: [(WEB, ReplicaVm::default())].into(),
-        settings: Settings::default(),
-        automatic: None,
-        is_paused: false,
-        is_announced: true,
-        seed_repository: String::new(),
-        is_unconfirmed: false,
-        is_rpo_missed: false,
-        attempt: 0,
-        to_resume: BTreeSet::new(),
-        prepared: None,
-        refused: None,
-        arrival_plan: Vec::new(),
-        by_attempt: 0,
-        base_tokens: BTreeMap::new(),
-    }
+    let (name, vms) = ("web".into(), [(WEB, ReplicaVm::default())].into());
+    Replication { name, vms, generation: 3, ..Replication::new(ID.into(), PEER, false) }
 }
 
 /// A VM with a kernel and a disk in this directory, and the address 10.1.0.9 on `lan`.

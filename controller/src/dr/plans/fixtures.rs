@@ -1,6 +1,6 @@
 //! States for the unit tests.
 
-use bellwether_core::dr::{ReplicaVm, Replication, Role, Settings};
+use bellwether_core::dr::{ReplicaVm, Replication};
 use bellwether_core::network::{Network, Overlay};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
@@ -22,29 +22,9 @@ pub fn add_replica(state: &mut State, name: &str, vms: &[(u128, &str)]) {
     let member = |(number, name): &(u128, &str)| {
         (id(*number), ReplicaVm { name: (*name).into(), ..Default::default() })
     };
-    let replication = Replication {
-        id: name.into(),
-        name: name.into(),
-        peer: ClusterId::from_uuid(Uuid::from_u128(1)),
-        is_home: false,
-        generation: 1,
-        role: Role::Replica,
-        vms: vms.iter().map(member).collect(),
-        settings: Settings::default(),
-        automatic: None,
-        is_paused: false,
-        is_announced: true,
-        seed_repository: String::new(),
-        is_unconfirmed: false,
-        is_rpo_missed: false,
-        attempt: 0,
-        to_resume: Default::default(),
-        prepared: None,
-        refused: None,
-        arrival_plan: Vec::new(),
-        by_attempt: 0,
-        base_tokens: Default::default(),
-    };
+    let first = Replication::new(name.into(), ClusterId::from_uuid(Uuid::from_u128(1)), false);
+    let replication =
+        Replication { name: name.into(), vms: vms.iter().map(member).collect(), ..first };
     state.dr.replications.insert(name.into(), replication);
 }
 

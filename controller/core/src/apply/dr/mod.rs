@@ -83,7 +83,7 @@ impl State {
             To::Vote { id, vote } => self.vote(at, id, vote),
 
             To::Create { id, name, peer, is_home, vms, settings, seed_repository } => {
-                let first = replications::first_generation(id, peer, is_home);
+                let first = Replication::new(id, peer, is_home);
                 let new = Replication { name, vms, settings, seed_repository, ..first };
                 self.create_replication(at, new)
             }

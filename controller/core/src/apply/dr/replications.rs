@@ -1,49 +1,22 @@
 //! Creates, configures and removes replications.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bellwether_types::size::describe;
-use bellwether_types::{Arbiter, ClusterId, VmId};
+use bellwether_types::{Arbiter, VmId};
 
 use super::limits::{check_count, check_id, check_vms, reason};
 use super::{Update, Updated, about, info, warn};
 use crate::apply::Applied;
 use crate::catalog::check_name;
 use crate::command::{Outcome, Rejection, RejectionKind};
-use crate::dr::{Automatic, ReplicaVm, Replication, ReplicationId, Role, Settings};
+use crate::dr::{Automatic, ReplicaVm, Replication, Role, Settings};
 use crate::hardware;
 use crate::state::{Level, State, Vm};
 use crate::task::TaskKind;
 
 /// For each site, so that one cannot use up the replications of the others.
 const REPLICATIONS_MAX: usize = 4_096;
-
-/// A new replication, as yet without a name and VMs.
-pub(super) fn first_generation(id: ReplicationId, peer: ClusterId, is_home: bool) -> Replication {
-    Replication {
-        id,
-        name: String::new(),
-        peer,
-        is_home,
-        generation: 1,
-        role: if is_home { Role::Owner } else { Role::Replica },
-        vms: BTreeMap::new(),
-        settings: Settings::default(),
-        automatic: None,
-        is_paused: false,
-        is_announced: !is_home,
-        seed_repository: String::new(),
-        is_unconfirmed: false,
-        is_rpo_missed: false,
-        attempt: 0,
-        to_resume: BTreeSet::new(),
-        prepared: None,
-        refused: None,
-        arrival_plan: Vec::new(),
-        by_attempt: 0,
-        base_tokens: BTreeMap::new(),
-    }
-}
 
 impl State {
     pub(super) fn create_replication(&mut self, at: u64, mut new: Replication) -> Applied {
