@@ -90,6 +90,23 @@ fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Status> {
     key.ok_or_else(|| Status::unauthenticated("the connection has no client key"))
 }
 
+/// The other site may drop only a replica that holds no writes of this site's own.
+fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Status> {
+    let name = &replication.name;
+    let has_own_writes = match replication.role {
+        Role::Leaving { unreplicated, .. } => unreplicated,
+        Role::Replica => points.iter().any(|point| point.kind == "unreplicated"),
+        _ => return Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
+    };
+    match has_own_writes {
+        false => Ok(()),
+        true => Err(Status::failed_precondition(format!(
+            "it has writes that were never replicated; there, delete their point with `bell replication points \
+             {name} --delete NUMBER`"
+        ))),
+    }
+}
+
 fn done<T>(_: T) -> Response<v1::Done> {
     Response::new(v1::Done::default())
 }
@@ -121,26 +138,14 @@ impl SiteLink for SiteLinkApi {
             return Ok(done(()));
         }
         let replication = self.current(site, Some(&message))?;
-        let has_own_writes = match replication.role {
-            Role::Leaving { unreplicated, .. } => unreplicated,
-            Role::Replica => {
-                let points = incoming::points(&self.controller, &replication).await?;
-                points.iter().any(|point| point.kind == "unreplicated")
-            }
-            _ => false,
+        let points = match replication.role {
+            Role::Removing { .. } => return Ok(done(())),
+            Role::Replica => incoming::points(&self.controller, &replication).await?,
+            _ => Vec::new(),
         };
-        let Replication { id, name, generation, role, .. } = replication;
-        match role {
-            Role::Removing { .. } => Ok(done(())),
-            _ if has_own_writes => Err(Status::failed_precondition(format!(
-                "it has writes that were never replicated; there, delete their point with `bell replication points \
-                 {name} --delete NUMBER`"
-            ))),
-            Role::Replica | Role::Leaving { .. } => {
-                change(&self.controller, DrChange::Remove { id, generation }).await.map(done)
-            }
-            _ => Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
-        }
+        check_drop(&replication, &points)?;
+        let Replication { id, generation, .. } = replication;
+        change(&self.controller, DrChange::Remove { id, generation }).await.map(done)
     }
 
     async fn replicate(
@@ -197,5 +202,30 @@ impl SiteLink for SiteLinkApi {
     async fn witness(&self, request: Request<v1::WitnessRequest>) -> Reply<v1::WitnessReply> {
         let Call { site, term, message } = self.accept(request).await?;
         link::answer_claims(&self.controller, term, site, message).await.map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_with_unreplicated_writes_is_not_dropped() {
+        let check = |role, kind: &str| {
+            let first =
+                Replication::new("id".into(), ClusterId::from_uuid(Uuid::from_u128(1)), true);
+            let point = v1::RecoveryPoint { kind: kind.into(), ..Default::default() };
+            check_drop(&Replication { role, ..first }, &[point])
+                .map_err(|it| it.message().to_owned())
+        };
+        let leaving =
+            |unreplicated| Role::Leaving { unreplicated, base_tokens: Default::default() };
+        check(Role::Replica, "journal").unwrap();
+        check(leaving(false), "journal").unwrap();
+        assert!(check(Role::Replica, "unreplicated").unwrap_err().contains("--delete"));
+        assert!(check(leaving(true), "journal").unwrap_err().contains("--delete"));
+        assert!(check(Role::Owner, "journal").unwrap_err().contains("it owns"));
     }
 }

@@ -125,6 +125,26 @@ fn a_failover_without_a_start_leaves_the_vm_stopped() {
 }
 
 #[test]
+fn another_point_can_be_chosen_until_one_is_promoted() {
+    let (_, mut b, _) = two_sites();
+    let choose = |generation, number| DrChange::Failover {
+        id: id(),
+        generation,
+        number,
+        start: true,
+        by: "admin".into(),
+    };
+    b.once(choose(1, 7));
+    b.once(choose(2, 5));
+    assert_eq!(b.dr(choose(1, 7)), Outcome::Unchanged, "a late repetition of the first choice");
+    assert!(matches!(b.replication().role, Role::Arriving { number: 5, point: None, .. }));
+    assert_eq!((b.replication().generation, b.duty()), (2, Duty::Promote));
+    let (point, base_tokens) = (vec![1], BTreeMap::new());
+    b.once(DrChange::Promoted { id: id(), generation: 2, point, base_tokens });
+    assert_refused(b.dr(choose(2, 3)), "still arriving");
+}
+
+#[test]
 fn an_arrival_that_is_refused_changes_nothing() {
     let (a, mut b, vm) = two_sites();
     b.create("web");
