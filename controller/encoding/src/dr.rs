@@ -87,7 +87,7 @@ oneof!(Role => ReplicationRole in replication_role {
     Removing { keeps_vms },
 });
 entries!(VmId, ReplicaVm => ReplicaVmEntry { id, vm });
-message!(ReplicaVm => ReplicaVm { name, files });
+message!(ReplicaVm => ReplicaVm { name, files, first_disks });
 message!(ReplicaFile => ReplicaFile { storage, path, bytes });
 message!(Settings => ReplicationSettings { rpo_ms, bytes_per_s, journal_s, journal_bytes, freeze_interval_s });
 message!(Automatic => Automatic { witness, fence_ms });

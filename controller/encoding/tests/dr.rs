@@ -41,7 +41,8 @@ fn changes(state: &State) -> Vec<DrChange> {
     let invitation = Invitation { name, quota_bytes: 0, expires_at: 9, addresses, used_by: None };
     let addresses = Some((vec!["b:1".into()], true));
     let file = ReplicaFile { storage: "default".into(), path: "/s/r".into(), bytes: 512 };
-    let replica = ReplicaVm { name: "db".into(), files: [("disk-0".into(), file)].into() };
+    let files = [("disk-0".into(), file)].into();
+    let replica = ReplicaVm { name: "db".into(), files, ..ReplicaVm::default() };
     let mut spec = state.vms.values().next().unwrap().spec.clone();
     (spec.name, spec.disks[0].path) = ("db".into(), "/s/r".into());
     let file = StateFileRef { path: "/s/state/f".into(), hash, epoch: Epoch(3), bytes: 1 };

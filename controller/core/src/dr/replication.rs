@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{ClusterId, VmId};
+use bellwether_types::{ClusterId, DiskSpec, VmId};
 
 use super::Encoded;
 use crate::catalog::VOLUME_BYTES_MAX;
@@ -177,6 +177,8 @@ pub struct ReplicaVm {
     pub name: String,
     /// The files that a replica receives, by their names in a point. Empty for an owner.
     pub files: BTreeMap<String, ReplicaFile>,
+    /// Of an owner: the VM's disks when this site took it over. Only these may overwrite those that the other has kept.
+    pub first_disks: Vec<DiskSpec>,
 }
 
 /// Where a replica keeps a file.

@@ -52,7 +52,8 @@ fn site(number: u8, name: &str) -> Site {
 
 fn files(vm: VmId, path: &str, bytes: u64) -> BTreeMap<VmId, ReplicaVm> {
     let file = ReplicaFile { storage: "default".into(), path: path.into(), bytes };
-    [(vm, ReplicaVm { name: "web".into(), files: [("disk-0".into(), file)].into() })].into()
+    let files = [("disk-0".into(), file)].into();
+    [(vm, ReplicaVm { name: "web".into(), files, ..ReplicaVm::default() })].into()
 }
 
 fn create(id: String, peer: u8, is_home: bool, vms: BTreeMap<VmId, ReplicaVm>) -> DrChange {

@@ -10,7 +10,7 @@ use bellwether_core::State;
 use bellwether_core::dr::{ReplicaFile, ReplicaVm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::{ClusterId, VmId};
+use bellwether_types::{ClusterId, DiskSpec, VmId};
 use tonic::Status;
 
 use super::described::{Described, File};
@@ -34,6 +34,26 @@ pub fn origins(vms: &[Described]) -> Origins {
     vms.iter().flat_map(of).collect()
 }
 
+/// What an owner sends, so that the replica recognizes a disk that was replaced before its first point.
+pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
+    let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
+    let named = |(index, disk): (usize, &DiskSpec)| {
+        (record::disk_file(index, disk), disk.path.display().to_string())
+    };
+    member.into_iter().flat_map(|it| &it.first_disks).enumerate().map(named).collect()
+}
+
+/// Takes out of a point the paths with which its owner began. `described` has the same VMs in the same order.
+pub fn take_first_origins(sent: &mut [v1::ReplicaVm], described: &[Described]) -> Origins {
+    let mut origins = Origins::new();
+    for (sent, vm) in sent.iter_mut().zip(described) {
+        for (name, path) in std::mem::take(&mut sent.first_paths) {
+            origins.insert((vm.id, name), path.into());
+        }
+    }
+    origins
+}
+
 /// The files of one replication.
 pub struct Layout<'a> {
     pub state: &'a State,
@@ -54,7 +74,8 @@ impl Layout<'_> {
         let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
         for file in &described.files {
             let origin = origins.get(&(described.id, file.name.clone()));
-            let is_replaced = origin.is_some_and(|origin| *origin != file.path);
+            // A disk of unknown origin is new, even if this site has kept one in its position.
+            let is_replaced = origin != Some(&file.path);
             let may_write = |known: &ReplicaFile| {
                 let is_same_disk = file.slot.is_some() && !is_replaced;
                 !is_in_use(self.state, &known.path)
@@ -82,7 +103,7 @@ impl Layout<'_> {
                 sent.name
             )));
         }
-        Ok(ReplicaVm { name: sent.name.clone(), files })
+        Ok(ReplicaVm { name: sent.name.clone(), files, ..ReplicaVm::default() })
     }
 
     fn is_own_disk(&self, vm: VmId, path: &str) -> bool {

@@ -22,6 +22,7 @@ use bellwether_core::dr::Replication;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 pub use failover::failover;
+pub use files::first_paths;
 pub use install::{install, promote};
 pub use local::local_vm;
 pub use points::{delete_point, point, points};

@@ -151,9 +151,13 @@ impl<'a> Inbound<'a> {
             let why = "the owner has continued to replicate".to_owned();
             arrival::answer(controller, &replication, prepared.attempt, Some(why)).await?;
         }
+        let first = files::take_first_origins(&mut vms, &described);
         let before = match self.origins.replace(files::origins(&described)) {
             Some(before) => before,
-            None => stored_origins(controller, &replication).await?,
+            None => {
+                let stored = stored_origins(controller, &replication).await?;
+                if stored.is_empty() { first } else { stored }
+            }
         };
         let mut placed = BTreeMap::new();
         for (sent, vm) in vms.iter_mut().zip(&described) {

@@ -185,6 +185,7 @@ pub(super) fn as_replica(
             ..<_>::default()
         };
         placed.files.clear();
+        placed.first_disks.clear();
         for source in record::sources(state, vm) {
             placed.files.insert(source.name.clone(), kept_file(&layout, vm, &source)?);
             sent.files.push(v1::ReplicaFile {

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::described::{Described, from_peer};
-use super::files::{Layout, Origins, origins};
+use super::files::{Layout, Origins, first_paths, origins, take_first_origins};
 use super::local::LocalVm;
 use super::receive::Memory;
 use super::{arrival, install, local_vm, points, replica, stream};
@@ -259,6 +259,29 @@ fn a_disk_that_replaces_another_does_not_overwrite_a_volume() {
     let removing = Replication { vms: [(WEB, replaced)].into(), ..replication() };
     let spare = replica::spare_files(&state, &removing).into_iter().map(|file| file.path);
     assert_eq!(Vec::from_iter(spare), [plain_path("disk-0.2"), plain_path("kernel")]);
+}
+
+#[test]
+fn a_disk_that_is_replaced_before_the_first_reverse_point_does_not_overwrite_a_volume() {
+    let (mut state, theirs) = (here("10.1.0.0/24"), web("/there"));
+    add(&mut state, web("/here"));
+    let (_, kept) = replica::as_replica(&state, &replication()).unwrap();
+    let first_point = |first_disks: Vec<DiskSpec>| {
+        let (mut there, mut owned) = (cluster(PEER, "/there"), replication());
+        owned.vms.insert(WEB, ReplicaVm { first_disks, ..ReplicaVm::default() });
+        there.dr.replications.insert(ID.into(), owned);
+        add(&mut there, theirs.clone());
+        let mut vms = [v1::ReplicaVm { first_paths: first_paths(&there, WEB), ..sent(&theirs) }];
+        let described = [Described::of(&vms[0]).unwrap()];
+        let before = take_first_origins(&mut vms, &described);
+        place(&state, &theirs, &kept[&WEB], &before).files
+    };
+    assert_eq!(first_point(theirs.spec.disks.clone())["disk-0"].path, "/here/disk");
+    for first_disks in [vec![DiskSpec::raw("/there/detached")], Vec::new()] {
+        let files = first_point(first_disks);
+        assert_eq!(files["disk-0"].path, plain_path("disk-0"));
+        assert_eq!(files["disk-0@5"].path, "/here/disk");
+    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::backup::create::check_whole;
 use crate::backup::mover::{self, Input, Job, Mover, Output};
 use crate::backup::record;
 use crate::controller::Controller;
-use crate::dr::jobs;
+use crate::dr::{incoming, jobs};
 
 /// A stream that has made progress for this long has overcome what ended the one before.
 const RECOVERED_AFTER_MS: u64 = 5_000;
@@ -95,6 +95,7 @@ impl Subject {
             description: record::of(state, vm).encode_to_vec(),
             epoch: vm.epoch.0,
             runs,
+            first_paths: incoming::first_paths(state, id),
             ..<_>::default()
         };
         let source = |v1::BackupSource { name, file, slot }| v1::FileSource { name, file, slot };

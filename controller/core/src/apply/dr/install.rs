@@ -91,7 +91,10 @@ impl State {
         let vm = self.arriving_vm(at, &replication, new)?;
 
         self.adopt_volumes(at, volumes);
-        replication.vms.entry(vm_id).and_modify(|it| it.files.clear());
+        replication.vms.entry(vm_id).and_modify(|it| {
+            it.files.clear();
+            it.first_disks.clone_from(&vm.spec.disks);
+        });
         let kind = if vm.place == Place::Stopped { TaskKind::Start } else { TaskKind::Restore };
         let (starts, name) = (vm.desired == Desired::Running, vm.spec.name.clone());
         self.dr.replications.insert(id.to_owned(), replication);

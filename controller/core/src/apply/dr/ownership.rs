@@ -150,6 +150,13 @@ impl Update<'_> {
         let generation = it.next_generation();
         self.replication.enter(generation, role);
         self.replication.to_resume = to_resume;
+        // No VM is installed, but the other site may have taken the surrender and have disks of its own.
+        if self.replication.role == Role::Owner {
+            for (id, member) in &mut self.replication.vms {
+                let disks = self.state.vms.get(id).map(|vm| vm.spec.disks.clone());
+                member.first_disks = disks.unwrap_or_default();
+            }
+        }
         let Self { name, site, .. } = &*self;
         warn(format!(
             "failover of {name} from site {site} begins, as generation {generation}, requested by {by}"

@@ -90,6 +90,18 @@ fn when_both_sites_force_a_failover_one_gives_way() {
 }
 
 #[test]
+fn a_site_that_takes_over_records_the_disks_that_it_begins_with() {
+    let (mut a, mut b, vm) = two_sites();
+    a.seal_for_switchover(vm);
+    a.once(a.surrender(vm));
+    take_over(&a, &mut b, vm);
+    a.once(failover(1));
+    for owner in [&a, &b] {
+        assert_eq!(owner.replication().vms[&vm].first_disks, owner.state.vms[&vm].spec.disks);
+    }
+}
+
+#[test]
 fn an_owner_that_is_disabling_still_gives_way() {
     let (mut a, mut b, vm) = two_sites();
     a.once(DrChange::Disable { id: id() });
