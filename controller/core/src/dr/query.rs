@@ -30,10 +30,28 @@ impl State {
         self.dr.sites.get(&id).map_or_else(|| id.to_string(), |site| site.name.clone())
     }
 
-    /// What the disks and journals of a site's replicas may take here.
+    /// What the disks and journals of a site's replicas, and of its VMs that have arrived, may take here.
     pub fn site_used_bytes(&self, site: ClusterId) -> u64 {
         let replications = self.dr.replications.values().filter(|it| it.peer == site);
-        replications.map(Replication::used_bytes).fold(0, u64::saturating_add)
+        replications.map(|it| self.used_bytes(it)).fold(0, u64::saturating_add)
+    }
+
+    /// What counts against the other site's quota. VMs that came from it count even while this site owns them, or it
+    /// could free its quota by switching them over.
+    pub(crate) fn used_bytes(&self, replication: &Replication) -> u64 {
+        if replication.is_home && replication.is_own_generation(replication.generation) {
+            return 0;
+        }
+        // The files of a VM that has arrived have become its volumes.
+        let arrived = replication.vms.iter().filter(|(_, vm)| vm.files.is_empty());
+        let paths = arrived.filter_map(|(id, _)| self.vms.get(id)).flat_map(|vm| {
+            let disks = vm.spec.disks.iter().map(|disk| &disk.path);
+            disks.chain(&vm.spec.kernel).chain(&vm.spec.initrd)
+        });
+        let volumes = paths.filter_map(|path| self.volume_at(path)).map(|volume| volume.bytes);
+        let files = replication.files().map(|file| file.bytes);
+        let disk_bytes = files.chain(volumes).fold(0, u64::saturating_add);
+        disk_bytes.saturating_add(replication.journal_bytes(disk_bytes))
     }
 
     /// A replication by its ID, by its name, or by the name or ID of one of its VMs. `SITE/` in front of a name selects

@@ -112,15 +112,6 @@ impl Replication {
         }
     }
 
-    /// What counts against the other site's quota.
-    pub(crate) fn used_bytes(&self) -> u64 {
-        if self.is_own_generation(self.generation) {
-            return 0;
-        }
-        let disk_bytes = self.files().map(|file| file.bytes).fold(0, u64::saturating_add);
-        disk_bytes.saturating_add(self.journal_bytes(disk_bytes))
-    }
-
     pub(crate) fn files(&self) -> impl Iterator<Item = &ReplicaFile> {
         self.vms.values().flat_map(|vm| vm.files.values())
     }

@@ -130,8 +130,8 @@ impl State {
     /// A replica that does not grow is accepted even above a quota that was lowered.
     fn check_quota(&self, new: &Replication) -> Result<(), Rejection> {
         let site = self.paired(new.peer)?;
-        let before = self.dr.replications.get(&new.id).map_or(0, Replication::used_bytes);
-        let after = new.used_bytes();
+        let before = self.dr.replications.get(&new.id).map_or(0, |old| self.used_bytes(old));
+        let after = self.used_bytes(new);
         if site.quota_bytes == 0 || after <= before {
             return Ok(());
         }

@@ -136,6 +136,25 @@ fn the_quota_covers_disks_and_journals() {
 }
 
 #[test]
+fn a_vm_that_has_arrived_counts_against_the_quota_of_its_first_site() {
+    let (mut a, mut b, vm) = two_sites();
+    let used = |a: &Model, b: &Model| {
+        (a.state.site_used_bytes(cluster(2)), b.state.site_used_bytes(cluster(1)))
+    };
+    let edit = SiteEdit { quota_bytes: Some(3 * GIB), ..SiteEdit::default() };
+    b.once(DrChange::EditSite { site: cluster(1), edit });
+    switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+    assert_eq!(used(&a, &b), (2 * GIB, 2 * GIB));
+    let mut second = create(OTHER_ID.into(), 1, false, files(unknown_vm(), "/s/x", GIB));
+    if let DrChange::Create { name, .. } = &mut second {
+        *name = "db".into();
+    }
+    assert_refused(b.dr(second), "exceeds its quota");
+    switch(&mut b, &mut a, vm, [DISK_AT_B, DISK_AT_A]);
+    assert_eq!(used(&a, &b), (0, 2 * GIB));
+}
+
+#[test]
 fn a_storage_and_a_site_stay_while_a_replica_needs_them() {
     let (_, mut b, vm) = two_sites();
     let storage = Storage { path: "/fast".into(), marker: "m".into() };
