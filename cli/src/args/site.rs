@@ -74,7 +74,7 @@ pub struct PairingArgs {
 #[derive(Args, Debug)]
 #[command(
     group = ArgGroup::new("change")
-        .args(["addresses", "quota", "limit", "map_storage", "map_network"])
+        .args(["addresses", "quota", "limit", "map_storage", "map_network", "only_mapped_networks", "all_networks"])
         .required(true)
         .multiple(true),
     after_help = "Examples:\n  bell site set west --limit 10M\n  \
@@ -99,4 +99,10 @@ pub struct SiteSetArgs {
     /// Connect NICs from its network THEIRS to the network OURS
     #[arg(long, value_name = "THEIRS=OURS", value_parser = parse::mapping)]
     pub map_network: Vec<(String, String)>,
+    /// Refuse its VMs on networks that are not mapped
+    #[arg(long, conflicts_with = "all_networks")]
+    pub only_mapped_networks: bool,
+    /// Also give its VMs networks by name, which is the default
+    #[arg(long)]
+    pub all_networks: bool,
 }

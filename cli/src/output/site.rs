@@ -40,6 +40,7 @@ pub fn site(site: &v1::Site, now_ms: u64) -> String {
         .add("Limit", unless_zero(site.bytes_per_s, rate))
         .add("Storages", mappings(&site.storages))
         .add("Networks", mappings(&site.networks))
+        .add("Other networks", if site.only_mapped_networks { "refused" } else { "" })
         .add("Outgoing", site.outgoing.join(", "))
         .add("Incoming", site.incoming.join(", "));
     sheet.render()

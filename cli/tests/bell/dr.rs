@@ -53,6 +53,14 @@ fn only_the_given_settings_are_changed() {
     let request = &mock.requests::<EditSiteRequest>()[0];
     assert_eq!((request.quota_bytes, request.bytes_per_s), (Some(0), None));
     assert_eq!(request.networks["lan"], "");
+    assert_eq!(request.only_mapped_networks, None);
+    for flag in ["--only-mapped-networks", "--all-networks"] {
+        mock.reply(Site::default());
+        assert_eq!(lab.bell(&format!("site set west {flag}")).code, 0);
+    }
+    let requests = mock.requests::<EditSiteRequest>();
+    let limits = Vec::from_iter(requests.iter().map(|it| it.only_mapped_networks));
+    assert_eq!(limits, [Some(true), Some(false)]);
 
     mock.reply(replication("replicating", None));
     assert_eq!(lab.bell("replication set web --freeze-every off --no-witness").code, 0);

@@ -63,9 +63,11 @@ message!(Invitation => Invitation { name, quota_bytes, expires_at, addresses, us
 entries!(ClusterId, Site => SiteEntry { id, site });
 message!(Site => Site {
     id, name, ca_pin, public_key, addresses, has_fixed_addresses, quota_bytes, bytes_per_s, storages,
-    networks,
+    networks, only_mapped_networks,
 });
-message!(SiteEdit => SiteEdit { addresses, quota_bytes, bytes_per_s, storages, networks });
+message!(SiteEdit => SiteEdit {
+    addresses, quota_bytes, bytes_per_s, storages, networks, only_mapped_networks,
+});
 pair!((Vec<String>, bool) => SiteAddresses { addresses, are_fixed });
 message!(Vote => WitnessVote { generation, owner, peer });
 message!(Plan => Plan { definition, drilled_at });

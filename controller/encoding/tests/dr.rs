@@ -31,6 +31,7 @@ fn site(number: u8) -> Site {
         bytes_per_s: 0,
         storages: BTreeMap::new(),
         networks: BTreeMap::new(),
+        only_mapped_networks: false,
     }
 }
 
@@ -66,7 +67,7 @@ fn changes(state: &State) -> Vec<DrChange> {
         DrChange::Pair { site: site(2), invitation: None },
         DrChange::EditSite {
             site: cluster(1),
-            edit: SiteEdit { addresses, ..SiteEdit::default() },
+            edit: SiteEdit { addresses, only_mapped_networks: Some(true), ..SiteEdit::default() },
         },
         DrChange::Create {
             id: id(),

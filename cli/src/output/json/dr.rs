@@ -24,7 +24,7 @@ messages! {
     SiteInvitation { token, expires_ms }
     Site {
         name, cluster_id, addresses, reachable, problem, heard_ms, round_trip_us, quota_bytes,
-        used_bytes, bytes_per_s, storages, networks, outgoing, incoming
+        used_bytes, bytes_per_s, storages, networks, only_mapped_networks, outgoing, incoming
     }
     ReplicationSettings { rpo_ms, bytes_per_s, journal_s, journal_bytes, freeze_interval_s }
     Replication {

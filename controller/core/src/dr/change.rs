@@ -227,6 +227,7 @@ pub struct SiteEdit {
     /// An empty value removes a mapping.
     pub storages: BTreeMap<String, String>,
     pub networks: BTreeMap<String, String>,
+    pub only_mapped_networks: Option<bool>,
 }
 
 /// Creates a VM that arrives, or updates the one that this site has kept.

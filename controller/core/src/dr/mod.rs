@@ -93,6 +93,8 @@ pub struct Site {
     /// From its names to those of this cluster.
     pub storages: BTreeMap<String, String>,
     pub networks: BTreeMap<String, String>,
+    /// Its VMs get no network merely because that has the same name.
+    pub only_mapped_networks: bool,
 }
 
 /// The newest generation of a replication between two other sites.

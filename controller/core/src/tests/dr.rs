@@ -47,6 +47,7 @@ fn site(number: u8, name: &str) -> Site {
         bytes_per_s: 0,
         storages: BTreeMap::new(),
         networks: BTreeMap::new(),
+        only_mapped_networks: false,
     }
 }
 

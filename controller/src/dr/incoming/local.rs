@@ -48,6 +48,8 @@ pub fn local_vm(
 pub struct Arrival<'a> {
     pub state: &'a State,
     pub peer: ClusterId,
+    /// The VMs were first replicated from this site.
+    pub is_home: bool,
     pub plan: Option<&'a v1::RecoveryPlan>,
 }
 
@@ -57,7 +59,7 @@ impl<'a> Arrival<'a> {
         replication: &Replication,
         plan: Option<&'a v1::RecoveryPlan>,
     ) -> Self {
-        Self { state, peer: replication.peer, plan }
+        Self { state, peer: replication.peer, is_home: replication.is_home, plan }
     }
 
     /// The VM without its files, if this site could create it.
@@ -144,7 +146,10 @@ impl<'a> Arrival<'a> {
             let mapped = mapped.or_else(|| site?.networks.get(&theirs));
             let had = kept.and_then(|kept| nic_of(kept, old.mac.parse().ok()?));
             let name = mapped.unwrap_or(&theirs);
+            let is_barred = mapped.is_none() && site.is_some_and(|it| it.only_mapped_networks);
             let (place, network) = match (self.state.network(name), had) {
+                (_, Some(had)) if is_barred && self.is_home => had,
+                _ if is_barred => return Err(self.barred(sent, &theirs)),
                 // A VM that returns needs no mapping for the NICs that it had here.
                 (found, Some(had)) if mapped.is_none() && (is_own || found.is_err()) => had,
                 (Ok(network), _) => {
@@ -160,6 +165,16 @@ impl<'a> Arrival<'a> {
             old.network = network;
         }
         Ok(())
+    }
+
+    /// Says nothing about the networks that this site has.
+    fn barred(&self, vm: &v1::ReplicaVm, theirs: &str) -> Status {
+        let (site, theirs) = (self.state.site_name(self.peer), excerpt(theirs));
+        Status::failed_precondition(format!(
+            "VM {} has a NIC on {theirs}, and the recovery site allows only mapped networks; there, run `bell site \
+             set {site} --map-network {theirs}=OURS`",
+            vm.name
+        ))
     }
 
     fn unmapped(&self, vm: &v1::ReplicaVm, theirs: &str, ours: &str) -> Status {

@@ -77,7 +77,8 @@ pub(super) fn first_files(
         return Err(Status::invalid_argument(format!("`{}` is not a UUID", excerpt(id))));
     }
     check_name("replication", &request.name).map_err(refusal)?;
-    let (layout, arrival) = (Layout { state, id, peer }, Arrival { state, peer, plan: None });
+    let (layout, arrival) =
+        (Layout { state, id, peer }, Arrival { state, peer, is_home: false, plan: None });
     let mut vms = BTreeMap::new();
     for (sent, vm) in request.vms.iter().zip(&described::from_peer(state, &request.vms, None)?) {
         // It would count as kept, and its disks would be overwritten.

@@ -50,6 +50,7 @@ fn here(subnet: &str) -> State {
         bytes_per_s: 0,
         storages: BTreeMap::new(),
         networks: BTreeMap::new(),
+        only_mapped_networks: false,
     };
     state.dr.sites.insert(PEER, site);
     state
@@ -150,6 +151,26 @@ fn a_plain_bridge_or_tap_needs_a_mapping() {
         let nics = local(&state, &vm, None).unwrap().spec.nics;
         assert_eq!((nics[0].bridge.as_str(), nics[0].options.tap.as_str()), ("bwbr1", ""));
     }
+}
+
+#[test]
+fn a_site_can_be_limited_to_mapped_networks() {
+    let (mut state, vm) = (here("10.1.0.0/24"), web("/there"));
+    state.dr.sites.get_mut(&PEER).unwrap().only_mapped_networks = true;
+    let refused = local(&state, &vm, None).unwrap_err();
+    assert!(refused.message().contains("only mapped networks"), "{refused}");
+    let networks = BTreeMap::from([("lan".to_owned(), "lan".to_owned())]);
+    let plan = v1::RecoveryPlan { networks: networks.clone(), ..Default::default() };
+    local(&state, &vm, Some(&plan)).unwrap();
+
+    // Only a VM of this site keeps a network merely because it has had it.
+    add(&mut state, web("/here"));
+    assert!(local(&state, &vm, None).is_err());
+    let (home, sent) = (Replication { is_home: true, ..replication() }, sent(&vm));
+    local_vm(&state, &home, &sent, &Described::of(&sent).unwrap().placeholders(), None).unwrap();
+
+    state.dr.sites.get_mut(&PEER).unwrap().networks = networks;
+    assert_eq!(local(&state, &vm, None).unwrap().spec.nics[0].bridge, "bwbr1");
 }
 
 #[test]

@@ -90,6 +90,7 @@ fn read_site(identity: v1::SiteIdentity, name: &str, quota_bytes: u64) -> Result
         bytes_per_s: 0,
         storages: <_>::default(),
         networks: <_>::default(),
+        only_mapped_networks: false,
     })
 }
 

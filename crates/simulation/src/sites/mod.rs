@@ -151,6 +151,7 @@ fn paired(id: ClusterId, name: &str) -> dr::Site {
         bytes_per_s: 0,
         storages: <_>::default(),
         networks: <_>::default(),
+        only_mapped_networks: false,
     }
 }
 

@@ -30,6 +30,7 @@ pub fn commands(site: usize) -> Vec<Change> {
         bytes_per_s: 0,
         storages: <_>::default(),
         networks: <_>::default(),
+        only_mapped_networks: false,
     };
     let mut commands = vec![
         Change::InitCluster { id: cluster_id(site), name: "c".into(), storage: "/s".into(), first },

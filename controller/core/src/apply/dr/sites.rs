@@ -141,6 +141,7 @@ impl State {
         }
         site.quota_bytes = edit.quota_bytes.unwrap_or(site.quota_bytes);
         site.bytes_per_s = edit.bytes_per_s.unwrap_or(site.bytes_per_s);
+        site.only_mapped_networks = edit.only_mapped_networks.unwrap_or(site.only_mapped_networks);
         for storage in edit.storages.values().filter(|name| !name.is_empty()) {
             self.storage(storage)?;
         }
@@ -234,6 +235,7 @@ fn renewed(old: &Site, new: Site, is_named: bool) -> Result<Site, Rejection> {
         bytes_per_s: old.bytes_per_s,
         storages: old.storages.clone(),
         networks: old.networks.clone(),
+        only_mapped_networks: old.only_mapped_networks,
         ..new
     })
 }

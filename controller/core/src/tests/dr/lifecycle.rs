@@ -54,7 +54,7 @@ fn new_credentials_replace_those_of_a_site_only_under_its_name() {
     let networks = [("lan".into(), "dr-lan".into())].into();
     b.once(DrChange::EditSite {
         site: cluster(1),
-        edit: SiteEdit { networks, ..SiteEdit::default() },
+        edit: SiteEdit { networks, only_mapped_networks: Some(true), ..SiteEdit::default() },
     });
     let rekeyed = Site { public_key: vec![9], ..site(1, "a") };
     invite(&mut b, 1, "");
@@ -62,6 +62,7 @@ fn new_credentials_replace_those_of_a_site_only_under_its_name() {
     invite(&mut b, 2, "a");
     b.once(redeem(2, rekeyed));
     assert_eq!(b.state.find_site("a").unwrap().networks["lan"], "dr-lan");
+    assert!(b.state.find_site("a").unwrap().only_mapped_networks);
     assert_refused(b.dr(DrChange::Pair { site: site(2, "me"), invitation: None }), "with itself");
 }
 

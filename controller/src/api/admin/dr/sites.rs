@@ -53,14 +53,20 @@ impl AdminApi {
     }
 
     async fn edit_site(&self, request: v1::EditSiteRequest) -> Result<v1::Site, Status> {
-        let v1::EditSiteRequest { name, addresses, quota_bytes, bytes_per_s, storages, networks } =
-            request;
+        let v1::EditSiteRequest { name, addresses, .. } = request;
         let site = self.controller.state().find_site(&name).map_err(refusal)?.id;
         let addresses = (!addresses.is_empty()).then_some((addresses, true));
         if let Some((addresses, _)) = &addresses {
             check_site_addresses(addresses).map_err(Status::invalid_argument)?;
         }
-        let edit = SiteEdit { addresses, quota_bytes, bytes_per_s, storages, networks };
+        let edit = SiteEdit {
+            addresses,
+            quota_bytes: request.quota_bytes,
+            bytes_per_s: request.bytes_per_s,
+            storages: request.storages,
+            networks: request.networks,
+            only_mapped_networks: request.only_mapped_networks,
+        };
         change(&self.controller, DrChange::EditSite { site, edit }).await?;
         self.site_by_id(site)
     }
@@ -99,6 +105,7 @@ impl AdminApi {
             bytes_per_s: site.bytes_per_s,
             storages: site.storages.clone(),
             networks: site.networks.clone(),
+            only_mapped_networks: site.only_mapped_networks,
             outgoing: names(true),
             incoming: names(false),
         }
