@@ -20,13 +20,26 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "dr.proto",
         "replica.proto",
         "site_link.proto",
+        "api.proto",
+        "access.proto",
+        "audit.proto",
+        "monitor.proto",
+        "usage.proto",
+        "peer.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
     }
-    let descriptors = protox::compile(files, ["proto"])?;
+    let mut compiler = protox::Compiler::new(["proto"])?;
+    compiler.include_source_info(true).include_imports(true).open_files(files)?;
+    // Only the encoded form keeps custom options.
+    let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     let secrets = ["RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
         .map(|name| format!(".bellwether.v1.{name}"));
-    tonic_prost_build::configure().btree_map(".").skip_debug(secrets).compile_fds(descriptors)?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
+    let builder = tonic_prost_build::configure().btree_map(".").skip_debug(secrets);
+    builder.compile_fds_with_config(compiler.file_descriptor_set(), config)?;
     Ok(())
 }

@@ -13,6 +13,9 @@ pub mod v1 {
     tonic::include_proto!("bellwether.v1");
 }
 
+/// The `FileDescriptorSet` of all `.proto` files, with their comments and options.
+pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
 macro_rules! debug_without_secrets {
     ($($name:ident),*) => {$(
         impl std::fmt::Debug for v1::$name {

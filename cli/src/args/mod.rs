@@ -1,6 +1,12 @@
 //! The command-line definition. Its doc comments are the text of `--help` and of the manual page.
 
+mod access;
+mod apply;
+mod audit;
 mod backup;
+mod directory;
+mod notify;
+mod pool;
 mod cluster;
 mod demo;
 mod disk;
@@ -23,7 +29,13 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
+pub use access::*;
+pub use apply::*;
+pub use audit::*;
 pub use backup::*;
+pub use directory::*;
+pub use notify::*;
+pub use pool::*;
 pub use cluster::*;
 pub use demo::*;
 pub use disk::*;
@@ -154,6 +166,7 @@ pub enum Command {
     ///     to check that it works     bell dr test web-1         does not affect the VM
     #[command(subcommand, verbatim_doc_comment)]
     Dr(DrCommand),
+    Apply(ApplyArgs),
     /// Show running and finished tasks, such as starts, migrations and failovers
     #[command(subcommand)]
     Task(TaskCommand),
@@ -193,6 +206,37 @@ pub enum Command {
     /// Show the cluster's event log
     #[command(subcommand)]
     Event(EventCommand),
+    /// Send events by webhook or mail
+    #[command(subcommand)]
+    Notify(NotifyCommand),
+    Login(LoginArgs),
+    /// End the session of the current context
+    #[command(after_help = "Example:\n  bell logout")]
+    Logout,
+    /// Show who you are, and what you may do
+    #[command(after_help = "Example:\n  bell whoami")]
+    Whoami,
+    /// Manage local users, their passwords and second factors
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Manage roles, and grant them to users and directory groups
+    #[command(subcommand)]
+    Role(RoleCommand),
+    /// Manage API tokens for scripts and monitoring
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// List and revoke administrator certificates
+    #[command(subcommand)]
+    Certificate(CertificateCommand),
+    /// Let users log in through LDAP, Active Directory or OpenID Connect
+    #[command(subcommand)]
+    Directory(DirectoryCommand),
+    /// Manage pools: sets of VMs with a quota, which can be delegated
+    #[command(subcommand)]
+    Pool(PoolCommand),
+    /// Show, export and verify the record of changes, logins and refusals
+    #[command(subcommand)]
+    Audit(AuditCommand),
     /// Manage contexts: the controller addresses and credentials of each cluster
     #[command(subcommand)]
     Context(ContextCommand),

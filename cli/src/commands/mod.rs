@@ -1,6 +1,12 @@
 //! The command implementations, one function for each command.
 
+mod access;
+mod apply;
+mod audit;
 mod backup;
+mod directory;
+mod notify;
+mod pool;
 mod checkpoint;
 mod cluster;
 mod context;
@@ -141,6 +147,18 @@ pub async fn run(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Explain(command) => why::explain(&session, command).await,
         Command::Simulate { file } => simulate::run(&session, &file),
         Command::Event(command) => event::run(&session, command).await,
+        Command::Apply(args) => apply::run(&session, args).await,
+        Command::Notify(command) => notify::run(&session, command).await,
+        Command::Login(args) => access::login(&session, args).await,
+        Command::Logout => access::logout(&session).await,
+        Command::Whoami => access::whoami(&session).await,
+        Command::User(command) => access::user(&session, command).await,
+        Command::Role(command) => access::role(&session, command).await,
+        Command::Token(command) => access::token(&session, command).await,
+        Command::Certificate(command) => access::certificate(&session, command).await,
+        Command::Directory(command) => directory::run(&session, command).await,
+        Command::Pool(command) => pool::run(&session, command).await,
+        Command::Audit(command) => audit::run(&session, command).await,
         Command::Context(command) => context::run(&session, command).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();

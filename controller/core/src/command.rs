@@ -18,6 +18,11 @@ use crate::hardware::HardwareChange;
 use crate::profile::{Profile, ProfileChange};
 use crate::state::{Dirtying, Member};
 use crate::task::{StepEvent, TaskRequest};
+use crate::auth::AuthChange;
+use crate::directories::DirectoryChange;
+use crate::pools::PoolChange;
+use crate::audit::AuditChange;
+use crate::notifications::NotificationChange;
 use crate::topology::TopologyChange;
 
 /// One change, with the leader's clock in milliseconds since 1970.
@@ -209,6 +214,16 @@ pub enum Change {
     Backup(BackupChange),
     /// Changes a paired site, a replication or a recovery plan.
     Dr(DrChange),
+    /// Changes a user, a role, a grant, a token, a session or a certificate.
+    Auth(AuthChange),
+    /// Changes an LDAP directory or an OpenID Connect provider.
+    Directory(DirectoryChange),
+    /// Changes a pool, or the pool of a VM.
+    Pool(PoolChange),
+    /// Appends to the audit log, or records an idempotency key.
+    Audit(AuditChange),
+    /// Changes a notification target, or records a delivery.
+    Notification(NotificationChange),
 }
 
 impl Change {
@@ -231,6 +246,7 @@ impl Change {
             | Self::NoteDirtying { vm, .. } => Some(*vm),
             Self::Backup(change) => change.vm(),
             Self::Dr(change) => change.vm(),
+            Self::Pool(change) => change.vm(),
             Self::InitCluster { .. }
             | Self::CreateToken { .. }
             | Self::RedeemToken { .. }
@@ -247,6 +263,10 @@ impl Change {
             | Self::NoteProcessor { .. }
             | Self::NoteCapabilities { .. }
             | Self::Topology(_)
+            | Self::Auth(_)
+            | Self::Directory(_)
+            | Self::Audit(_)
+            | Self::Notification(_)
             | Self::Catalog(_)
             | Self::RemoveMember { .. }
             | Self::RaiseVersion { .. } => None,

@@ -17,6 +17,11 @@
 pub mod access;
 pub mod answer;
 mod apply;
+pub mod auth;
+pub mod directories;
+pub mod pools;
+pub mod audit;
+pub mod notifications;
 pub mod backup;
 pub mod capabilities;
 pub mod catalog;

@@ -17,6 +17,11 @@ pub use index::{Index, NodeLoad};
 pub(crate) use index::{Members, nodes_of};
 
 use crate::access::StorageAccess;
+use crate::auth::Auth;
+use crate::directories::Directories;
+use crate::pools::Pools;
+use crate::audit::Audit;
+use crate::notifications::Notifications;
 use crate::backup::Backups;
 use crate::catalog::Catalog;
 use crate::checkpoint::Checkpoint;
@@ -55,6 +60,11 @@ pub struct State {
     pub catalog: Catalog,
     pub backups: Backups,
     pub dr: Dr,
+    pub auth: Auth,
+    pub directories: Directories,
+    pub pools: Pools,
+    pub audit: Audit,
+    pub notifications: Notifications,
     /// Found from the rest when it is loaded, and kept right by every command.
     pub index: Index,
 }
@@ -79,6 +89,11 @@ impl Default for State {
             catalog: Catalog::default(),
             backups: Backups::default(),
             dr: Dr::default(),
+            auth: Auth::default(),
+            directories: Directories::default(),
+            pools: Pools::default(),
+            audit: Audit::default(),
+            notifications: Notifications::default(),
             index: Index::default(),
         }
     }

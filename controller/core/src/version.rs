@@ -3,7 +3,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
-//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -24,6 +24,8 @@ pub const PROTOBUF: u32 = 2;
 pub const CATALOG: u32 = 2;
 /// From this version on, the cluster can pair with other sites and replicate VMs.
 pub const DR: u32 = 2;
+/// From this version on, the cluster has users, pools, an audit log and notifications.
+pub const ACCESS: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -39,6 +41,7 @@ impl Change {
                 CATALOG
             }
             Self::Dr(_) => DR,
+            Self::Auth(_) | Self::Directory(_) | Self::Pool(_) | Self::Audit(_) | Self::Notification(_) => ACCESS,
             _ => FIRST,
         }
     }

@@ -6,12 +6,17 @@
 //!                                             +------ mod postcard --> bytes     cluster version 1; frozen
 //! ```
 //!
-//! A new field needs a line in a `.proto` file and its name in `tables.rs` or `dr.rs`; the compiler insists on both. The
-//! `postcard` module never changes.
+//! A new field needs a line in a `.proto` file and its name in the table of that file; the compiler insists on both.
+//! The `postcard` module never changes.
 #![forbid(unsafe_code)]
 
 #[macro_use]
 mod convert;
+mod auth;
+mod directories;
+mod pools;
+mod audit;
+mod notifications;
 mod dr;
 mod postcard;
 mod state;

@@ -27,6 +27,11 @@ impl Convert<pb::State> for State {
             catalog: unless_empty(self.catalog.to_wire()),
             backups: unless_empty(self.backups.to_wire()),
             dr: unless_empty(self.dr.to_wire()),
+            auth: unless_empty(self.auth.to_wire()),
+            directories: unless_empty(self.directories.to_wire()),
+            pools: unless_empty(self.pools.to_wire()),
+            audit: unless_empty(self.audit.to_wire()),
+            notifications: unless_empty(self.notifications.to_wire()),
         }
     }
 
@@ -50,6 +55,11 @@ impl Convert<pb::State> for State {
             catalog: Convert::from_wire(wire.catalog)?,
             backups: Convert::from_wire(wire.backups)?,
             dr: Convert::from_wire(wire.dr)?,
+            auth: Convert::from_wire(wire.auth)?,
+            directories: Convert::from_wire(wire.directories)?,
+            pools: Convert::from_wire(wire.pools)?,
+            audit: Convert::from_wire(wire.audit)?,
+            notifications: Convert::from_wire(wire.notifications)?,
             index: Index::default(),
         };
         state.index = Index::of(&state);

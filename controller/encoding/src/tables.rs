@@ -285,6 +285,11 @@ oneof!(Change => Change in change {
     Provision { id, spec, rules, arbiter, profile, volumes, copied },
     Backup(change),
     Dr(change),
+    Auth(change),
+    Directory(change),
+    Pool(change),
+    Audit(change),
+    Notification(change),
 });
 oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },

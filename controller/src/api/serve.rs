@@ -9,7 +9,8 @@ use tonic::Status;
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send + 'static>>;
 
 /// Each RPC is served by the inherent `async fn` of the same name, which takes the request message and returns
-/// the reply or a status. With `by` after the request type, it also gets the caller's name.
+/// the reply or a status. With `by` after the request type, it also gets the caller's name, and with `caller` the
+/// [`Caller`](crate::guard::Caller).
 macro_rules! serve {
     (
         impl $service:ident for $api:ident {
@@ -25,14 +26,14 @@ macro_rules! serve {
                 &self,
                 request: tonic::Request<$request>,
             ) -> Result<tonic::Response<$reply>, tonic::Status> {
-                $(let $by = bellwether_pki::caller(&request)?.name.clone();)?
+                $(let $by = $crate::guard::Caller::of(&request)?.$by();)?
                 $api::$rpc(self, request.into_inner() $(, $by)?).await.map(tonic::Response::new)
             })*
         }
     };
 }
 
-pub(super) use serve;
+pub(crate) use serve;
 
 /// Streams the reports, and then the result.
 pub fn relay<T: Clone + Send + Sync + 'static>(

@@ -113,6 +113,9 @@ impl Leader {
         background.spawn(policies::correct_last_backups(Arc::clone(&self.controller)));
         background.spawn(restores::keep(Arc::clone(&self.controller)));
         background.spawn(crate::dr::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::identity::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::monitor::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::notify::keep(Arc::clone(&self.controller)));
         background.spawn(certificates::watch(Arc::clone(&self.controller)));
         while self.leadership.still_leads() {
             states.mark_unchanged();

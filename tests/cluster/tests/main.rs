@@ -1,7 +1,16 @@
 //! All cluster tests in one program, because each separate program would take as long to link.
 #![forbid(unsafe_code)]
 
+mod apply;
+mod audit;
 mod backup;
+mod directories;
+mod logins;
+mod metrics;
+mod notifications;
+mod permissions;
+mod pools;
+mod rest;
 mod backup_faults;
 mod backup_restore;
 mod bad_input;

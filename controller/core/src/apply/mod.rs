@@ -1,5 +1,10 @@
 //! The deterministic application of commands to the state.
 
+mod auth;
+mod directories;
+mod pools;
+mod audit;
+mod notifications;
 mod backups;
 mod checkpoint;
 mod choose;
@@ -137,6 +142,11 @@ impl State {
             Change::Topology(change) => self.change_topology(at, change),
             Change::Catalog(change) => self.change_catalog(at, change),
             Change::Backup(change) => self.change_backups(at, change),
+            Change::Auth(change) => self.change_auth(at, change),
+            Change::Directory(change) => self.change_directories(at, change),
+            Change::Pool(change) => self.change_pools(at, change),
+            Change::Audit(change) => self.change_audit(at, change),
+            Change::Notification(change) => self.change_notifications(at, change),
             Change::Dr(change) => self.change_dr(at, change),
             Change::Profile { vm, change } => self.change_profile(at, vm, change),
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {
