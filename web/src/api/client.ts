@@ -1,0 +1,35 @@
+import createClient from 'openapi-fetch';
+import { createStore } from '../state/store';
+import { errorFromBody, unreachable } from './error';
+import type { paths } from './schema';
+
+export const BASE = '/api/v1';
+export const CSRF = { 'X-Bellwether-Csrf': '1' };
+
+/** Counts the replies that said that there is no valid session. */
+export const rejections = createStore(0);
+
+/** Like `fetch`, but every failure is thrown as an `ApiError`. */
+export async function send(request: Request): Promise<Response> {
+  const response = await fetch(request).catch((error: unknown) => {
+    throw request.signal.aborted ? error : unreachable();
+  });
+  if (response.ok) return response;
+  const body: unknown = await response.json().catch(() => null);
+  if (response.status === 401 && request.method === 'GET') rejections.set(rejections.get() + 1);
+  throw errorFromBody(body, `The controller answered with status ${response.status}.`);
+}
+
+/** The typed REST client. Its calls throw an `ApiError` if they fail. */
+export const api = createClient<paths>({ baseUrl: BASE, headers: CSRF, fetch: send });
+
+/** The body of a reply. */
+export async function ok<T>(call: Promise<{ data?: T }>): Promise<T> {
+  return (await call).data as T;
+}
+
+/** The body of a reply, and the header that makes an edit fail if someone else has changed the resource since. */
+export async function versioned<T>(call: Promise<{ data?: T; response: Response }>) {
+  const { data, response } = await call;
+  return { value: data as T, headers: { 'If-Match': response.headers.get('ETag') ?? '*' } };
+}

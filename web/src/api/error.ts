@@ -1,0 +1,30 @@
+/** A refusal by the API, or a failure to reach it (the code `unreachable`). */
+export class ApiError extends Error {
+  constructor(
+    readonly code: string,
+    message: string,
+    readonly remedy = '',
+  ) {
+    super(message);
+  }
+
+  /** Whether the cluster as a whole cannot answer. The banner reports this. */
+  get outage(): boolean {
+    return ['unreachable', 'no_quorum', 'unavailable'].includes(this.code);
+  }
+}
+
+export function unreachable(): ApiError {
+  return new ApiError('unreachable', 'This controller does not answer.', 'Wait, or use another controller.');
+}
+
+/** Reads the API's error body. */
+export function errorFromBody(body: unknown, fallback = 'The request failed.'): ApiError {
+  const error = (body as { error?: { code?: string; message?: string; remedy?: string } } | null)?.error;
+  return new ApiError(error?.code ?? 'unknown', error?.message ?? fallback, error?.remedy);
+}
+
+export function toApiError(error: unknown): ApiError {
+  if (error instanceof ApiError) return error;
+  return new ApiError('unknown', error instanceof Error ? error.message : String(error));
+}

@@ -1,0 +1,118 @@
+import { createContext, type ComponentChildren } from 'preact';
+import { useContext, useId, useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { refresh } from '../state/live';
+import { createStore, useStore } from '../state/store';
+import { Button } from './button';
+import { TextField, useSubmit } from './fields';
+import { ErrorNotice } from './status';
+
+const dialogs = createStore<{ id: number; content: ComponentChildren }[]>([]);
+const Close = createContext<() => void>(() => undefined);
+let lastId = 0;
+
+/** Shows a component that renders a `Dialog`, `FormDialog` or `Confirm`. */
+export function openDialog(content: ComponentChildren): void {
+  dialogs.set([...dialogs.get(), { id: ++lastId, content }]);
+}
+
+/** Closes the dialog that the calling component is in. */
+export function useClose(): () => void {
+  return useContext(Close);
+}
+
+export function Dialogs() {
+  useLayoutEffect(() => () => dialogs.set([]), []);
+  return (
+    <>
+      {useStore(dialogs).map(({ id, content }) => (
+        <Close.Provider key={id} value={() => dialogs.set(dialogs.get().filter((it) => it.id !== id))}>
+          {content}
+        </Close.Provider>
+      ))}
+    </>
+  );
+}
+
+interface DialogProps {
+  title: string;
+  wide?: boolean;
+  children?: ComponentChildren;
+}
+
+/** A native modal dialog. The focus starts at its first field, and returns to where it was. */
+export function Modal({ title, wide, children }: DialogProps) {
+  const id = useId();
+  const close = useClose();
+  const ref = useRef<HTMLDialogElement>(null);
+  useLayoutEffect(() => {
+    const dialog = ref.current;
+    dialog?.showModal();
+    dialog?.querySelector<HTMLElement>(':is(input, select, textarea):enabled')?.focus();
+    return () => dialog?.close();
+  }, []);
+  return (
+    <dialog ref={ref} class={wide ? 'wide' : undefined} aria-labelledby={id} onClose={close}>
+      <div class="dialog-head">
+        <h2 id={id}>{title}</h2>
+        <Button kind="quiet" small icon="close" label="Close dialog" onClick={close} />
+      </div>
+      {children}
+    </dialog>
+  );
+}
+
+/** A dialog that only informs. */
+export function Dialog({ children, ...modal }: DialogProps) {
+  const close = useClose();
+  return (
+    <Modal {...modal}>
+      <div class="dialog-body" tabIndex={0}>
+        {children}
+      </div>
+      <div class="dialog-foot">
+        <Button onClick={close}>Close</Button>
+      </div>
+    </Modal>
+  );
+}
+
+interface FormDialogProps extends DialogProps {
+  /** The label of the button that submits. */
+  action: string;
+  danger?: boolean;
+  disabled?: boolean;
+  /** The dialog closes if this succeeds, and otherwise shows the error. */
+  onSubmit: () => Promise<unknown>;
+}
+
+export function FormDialog({ action, danger, disabled, onSubmit, children, ...modal }: FormDialogProps) {
+  const close = useClose();
+  const submit = useSubmit(() => onSubmit().then(close).finally(refresh));
+  return (
+    <Modal {...modal}>
+      <form onSubmit={submit.onSubmit}>
+        <div class="dialog-body" tabIndex={0}>
+          {children}
+        </div>
+        <ErrorNotice error={submit.error} />
+        <div class="dialog-foot">
+          <Button onClick={close}>Cancel</Button>
+          <Button submit kind={danger ? 'danger' : 'primary'} busy={submit.busy} disabled={disabled}>
+            {action}
+          </Button>
+        </div>
+      </form>
+    </Modal>
+  );
+}
+
+/** Asks before a dangerous action. The children state its consequence. With `typed`, the user must type that name. */
+export function Confirm({ typed, disabled, children, ...form }: FormDialogProps & { typed?: string }) {
+  const [text, setText] = useState('');
+  return (
+    <FormDialog danger {...form} disabled={!!disabled || (!!typed && text !== typed)}>
+      {typeof children === 'string' ? <p>{children}</p> : children}
+      {typed && <TextField label={`Type ${typed} to confirm`} value={text} onChange={setText} />}
+    </FormDialog>
+  );
+}

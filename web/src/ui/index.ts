@@ -1,0 +1,7 @@
+export * from './button';
+export * from './dialog';
+export * from './fields';
+export * from './icon';
+export * from './layout';
+export * from './status';
+export * from './table';
