@@ -1,0 +1,74 @@
+function Get-BwBackup {
+    <#
+    .SYNOPSIS
+    Gets backups, the oldest of each repository first.
+    .PARAMETER VMName
+    The names that the VMs had, or VMs from the pipeline. Wildcards are allowed.
+    .PARAMETER Repository
+    The default is every repository.
+    .EXAMPLE
+    Get-BwVM db-1 | Get-BwBackup | Sort-Object Time | Select-Object -Last 1
+    #>
+    [CmdletBinding()]
+    [OutputType('Bellwether.Backup')]
+    param(
+        [Parameter(Position = 0, ValueFromPipelineByPropertyName)] [Alias('Name')] [SupportsWildcards()] [string[]] $VMName = '*',
+        [string[]] $Repository
+    )
+    begin { $patterns = [Collections.Generic.List[string]]::new() }
+    process { $patterns.AddRange($VMName) }
+    end {
+        if (-not $patterns.Count) { return }
+        $places = $Repository ?? (Invoke-Reported $PSCmdlet $null { Get-Paged /repositories repositories | ForEach-Object { $_.name } })
+        foreach ($place in $places) {
+            Invoke-Reported $PSCmdlet $place {
+                Get-Paged /backups items @{ repository = $place } | ForEach-Object { if (Test-Name $_.vm $patterns) { ConvertTo-Object $_ Backup } }
+            }
+        }
+    }
+}
+
+function Backup-BwVM {
+    <#
+    .SYNOPSIS
+    Backs up VMs one after the other, and returns the backups. Ctrl+C cancels the backup that is running.
+    .PARAMETER Repository
+    It can be left out if the cluster has only one.
+    .PARAMETER Freeze
+    Try freezes the guest's file systems if it can, Require fails if it cannot, and Never leaves the guest alone.
+    .EXAMPLE
+    Get-BwVM -Tag backup | Backup-BwVM -Repository nas
+    #>
+    [CmdletBinding(SupportsShouldProcess)]
+    [OutputType('Bellwether.Backup')]
+    param(
+        [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
+        [string] $Repository,
+        [ValidateSet('Try', 'Require', 'Never')] [string] $Freeze = 'Try'
+    )
+    process {
+        Invoke-VMChange $PSCmdlet $VM 'Back up the VM' {
+            param($target)
+            $request = @{ repository = $Repository; vms = @($target.Id); no_freeze = $Freeze -eq 'Never'; require_freeze = $Freeze -eq 'Require' }
+            $result = Invoke-Work "back up $($target.Name)" /backups $request
+            foreach ($note in $result.notes) { Write-Warning $note }
+            foreach ($backup in $result.backups) { ConvertTo-Object $backup Backup }
+        }
+    }
+}
+
+function Get-BwReplication {
+    <#
+    .SYNOPSIS
+    Gets the replications to and from other sites, by their own name or that of a VM.
+    .EXAMPLE
+    Get-BwReplication | Where-Object { $_.AchievedRpoMs -gt $_.Settings.RpoMs }
+    #>
+    [CmdletBinding()]
+    [OutputType('Bellwether.Replication')]
+    param([Parameter(Position = 0)] [SupportsWildcards()] [string[]] $Name)
+    Invoke-Reported $PSCmdlet $Name {
+        Get-Paged /replications replications |
+            Where-Object { (@($_.name) + $_.vms).Where({ Test-Name $_ $Name }) } | ForEach-Object { ConvertTo-Object $_ Replication }
+    }
+}
