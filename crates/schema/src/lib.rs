@@ -1,0 +1,39 @@
+//! The public API as the `.proto` files describe it: its operations, the JSON form of its messages, its ETags and
+//! error codes, and its OpenAPI description. The REST gateway, the permission checks and `bell` share it.
+#![forbid(unsafe_code)]
+
+mod codes;
+mod decode;
+mod encode;
+mod etag;
+mod openapi;
+mod operation;
+#[cfg(test)]
+mod tests;
+
+use std::sync::LazyLock;
+
+use prost_reflect::DescriptorPool;
+pub use prost_reflect::{self, DynamicMessage, MessageDescriptor, MethodDescriptor};
+
+pub use codes::ErrorCode;
+pub use decode::{JsonError, from_json, set_from_text};
+pub use encode::{FieldJson, Json, dynamic_to_json, redacted, to_json};
+pub use etag::etag_of_bytes;
+pub use openapi::openapi;
+pub use operation::{Operation, PAGE_SIZE_MAX, field_at, operation, operations, value_at};
+
+/// What all REST paths begin with.
+pub const API_PREFIX: &str = "/api/v1";
+/// Metadata of a gRPC error that overrides its REST code, such as `etag_mismatch` or `rate_limited`.
+pub const CODE_HEADER: &str = "bellwether-code";
+/// Metadata of a reply that was stored for an earlier request with the same idempotency key.
+pub const REPLAYED_HEADER: &str = "idempotency-replayed";
+
+/// The descriptors of all `.proto` files.
+pub fn pool() -> &'static DescriptorPool {
+    static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+        DescriptorPool::decode(bellwether_proto::DESCRIPTORS).expect("protox wrote the descriptors")
+    });
+    &POOL
+}

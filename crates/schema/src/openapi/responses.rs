@@ -1,0 +1,79 @@
+//! The responses of an operation.
+
+use serde_json::{Value, json};
+
+use super::schemas::{Schemas, Use, reference};
+use crate::{ErrorCode, Operation};
+
+/// One response for each error status, with the codes that have it.
+pub fn errors() -> Value {
+    let mut responses = json!({});
+    for status in ErrorCode::ALL.iter().map(|code| code.status()) {
+        let codes = ErrorCode::ALL.iter().filter(|code| code.status() == status);
+        let codes: Vec<_> = codes.map(|code| format!("`{}`", code.name())).collect();
+        let mut response = json(reference("Error"));
+        response["description"] = codes.join(", ").into();
+        if matches!(status, 429 | 503) {
+            response["headers"] = json!({"Retry-After": header("Seconds to wait.")});
+        }
+        responses[format!("Error{status}")] = response;
+    }
+    responses
+}
+
+/// References to all of [`errors`].
+pub fn failures() -> Value {
+    let statuses = ErrorCode::ALL.iter().map(|code| code.status());
+    statuses
+        .map(|status| {
+            (status.to_string(), json!({"$ref": format!("#/components/responses/Error{status}")}))
+        })
+        .collect()
+}
+
+pub fn of(op: &Operation, schemas: &mut Schemas) -> Value {
+    let mut responses = failures();
+    if op.method.is_client_streaming() {
+        responses["101"] =
+            json!({"description": "A WebSocket, with one JSON message in each text frame."});
+        return responses;
+    }
+    let mut success = match op.stream.as_str() {
+        "endless" => json!({"description": "Success.", "content": {}}),
+        "list" => json(schemas.items(&op.method.output())),
+        _ if op.paged_field().is_some() => json(schemas.paged(&op.method.output())),
+        _ => json(match op.body_field() {
+            Some(field) => schemas.field(&field, Use::Reply),
+            None => schemas.message(&op.method.output(), Use::Reply),
+        }),
+    };
+    if op.method.is_server_streaming() {
+        success["content"]["text/event-stream"] = json!({});
+    } else if op.http_method == "GET" {
+        success["headers"] = json!({"ETag": header("For `If-None-Match` and `If-Match`.")});
+        responses["304"] = json!({"description": "The ETag is unchanged."});
+    }
+    if op.name() == "Download" {
+        success["content"]["application/octet-stream"] = json!({"schema": binary()});
+    }
+    if op.task_field().is_some() {
+        let mut accepted = success.clone();
+        accepted["description"] = "A task carries out the request.".into();
+        accepted["headers"] = json!({"Location": header("The path of the task.")});
+        responses["202"] = accepted;
+    }
+    responses["200"] = success;
+    responses
+}
+
+pub fn json(schema: Value) -> Value {
+    json!({"description": "Success.", "content": {"application/json": {"schema": schema}}})
+}
+
+pub fn binary() -> Value {
+    json!({"type": "string", "format": "binary"})
+}
+
+fn header(about: &str) -> Value {
+    json!({"description": about, "schema": {"type": "string"}})
+}

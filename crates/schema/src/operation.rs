@@ -1,0 +1,178 @@
+//! The RPCs of the public API, with what their `api` option says.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use bellwether_proto::v1;
+use prost_reflect::{
+    DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage,
+};
+
+use crate::{FieldJson, pool, set_from_text};
+
+/// The largest and the default page of a list that the gateway pages.
+pub const PAGE_SIZE_MAX: usize = 10_000;
+
+/// One RPC of the public API. `api.proto` explains the fields.
+#[derive(Clone, Debug)]
+pub struct Operation {
+    pub method: MethodDescriptor,
+    /// Such as `/bellwether.v1.Admin/StartVm`.
+    pub grpc_path: String,
+    pub http_method: String,
+    /// Below `/api/v1`, such as `/vms/{vm}/start`.
+    pub path: String,
+    pub permission: String,
+    pub pooled: bool,
+    /// It changes nothing.
+    pub read_only: bool,
+    pub audited: bool,
+    pub secret_reply: bool,
+    pub body: String,
+    pub stream: String,
+    pub resource: String,
+}
+
+/// All operations, in the order of the `.proto` files.
+pub fn operations() -> &'static [Operation] {
+    static ALL: LazyLock<Vec<Operation>> = LazyLock::new(|| {
+        let methods = pool().services().flat_map(|service| service.methods().collect::<Vec<_>>());
+        methods.filter_map(Operation::of).collect()
+    });
+    &ALL
+}
+
+/// The operation with this gRPC path; none for an RPC that is not public.
+pub fn operation(grpc_path: &str) -> Option<&'static Operation> {
+    static BY_PATH: LazyLock<HashMap<&str, &Operation>> =
+        LazyLock::new(|| operations().iter().map(|op| (op.grpc_path.as_str(), op)).collect());
+    BY_PATH.get(grpc_path).copied()
+}
+
+impl Operation {
+    fn of(method: MethodDescriptor) -> Option<Self> {
+        let extension = pool().get_extension_by_name("bellwether.v1.api")?;
+        let options = method.options();
+        if !options.has_extension(&extension) {
+            return None;
+        }
+        let api: v1::Operation =
+            options.get_extension(&extension).as_message()?.transcode_to().ok()?;
+        let (http_method, path) = api.route.split_once(' ')?;
+        Some(Self {
+            grpc_path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
+            // An upload is a GET only because every WebSocket begins as one.
+            read_only: api.read_only || (http_method == "GET" && method.name() != "Upload"),
+            http_method: http_method.into(),
+            path: path.into(),
+            permission: api.permission,
+            pooled: api.pooled,
+            audited: api.audited,
+            secret_reply: api.secret_reply,
+            body: api.body,
+            stream: api.stream,
+            resource: api.resource,
+            method,
+        })
+    }
+
+    /// The name of the RPC, such as `StartVm`.
+    pub fn name(&self) -> &str {
+        self.method.name()
+    }
+
+    /// The request fields that the path names.
+    pub fn path_fields(&self) -> impl Iterator<Item = &str> {
+        self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
+    }
+
+    /// The values of the path's fields in a request, in the order of the path.
+    pub fn path_values(&self, request: &DynamicMessage) -> Vec<String> {
+        self.path_fields().map(|path| text_at(request, path)).collect()
+    }
+
+    /// The GET operation and request that return the resource which `request` changes.
+    pub fn resource_request(
+        &self,
+        request: &DynamicMessage,
+    ) -> Option<(&'static Operation, DynamicMessage)> {
+        let get =
+            operations().iter().find(|op| op.http_method == "GET" && op.path == self.resource)?;
+        let mut message = DynamicMessage::new(get.method.input());
+        for path in get.path_fields() {
+            set_from_text(&mut message, path, &text_at(request, path)).ok()?;
+        }
+        Some((get, message))
+    }
+
+    /// Whether some operation compares `If-Match` with this one's ETag.
+    pub fn is_resource(&self) -> bool {
+        self.http_method == "GET" && operations().iter().any(|op| op.resource == self.path)
+    }
+
+    /// Whether the fields outside the path come from a JSON body, and not from the query.
+    pub fn has_request_body(&self) -> bool {
+        !matches!(self.http_method.as_str(), "GET" | "DELETE")
+    }
+
+    /// The field of the reply that is the HTTP body, unless the whole reply is.
+    pub fn body_field(&self) -> Option<FieldDescriptor> {
+        self.method.output().get_field_by_name(&self.body)
+    }
+
+    /// For a list in one reply that has no paging of its own: the field with its items.
+    pub fn paged_field(&self) -> Option<FieldDescriptor> {
+        let reply = self.method.output();
+        let unpaged = self.name().starts_with("List")
+            && self.http_method == "GET"
+            && !self.method.is_server_streaming()
+            && reply.get_field_by_name("next_page_token").is_none();
+        reply
+            .fields()
+            .find(|field| unpaged && field.is_list() && field.kind().as_message().is_some())
+    }
+
+    /// For a list that the gateway pages and filters: the type of its items.
+    pub fn paged_item(&self) -> Option<MessageDescriptor> {
+        match self.stream == "list" && self.http_method == "GET" {
+            true => Some(self.method.output()),
+            false => self.paged_field()?.kind().as_message().cloned(),
+        }
+    }
+
+    /// The field of the reply that names the tasks which the request started.
+    pub fn task_field(&self) -> Option<FieldDescriptor> {
+        self.method.output().fields().find(|field| {
+            !self.read_only
+                && matches!(field.name(), "task" | "tasks")
+                && field.kind() == Kind::Uint64
+        })
+    }
+}
+
+/// The field at a dotted path. Only the last part may be a list or a map.
+pub fn field_at(message: &MessageDescriptor, path: &str) -> Option<FieldDescriptor> {
+    let Some((name, rest)) = path.split_once('.') else { return message.get_field_by_name(path) };
+    let field =
+        message.get_field_by_name(name).filter(|field| !field.is_list() && !field.is_map())?;
+    field_at(field.kind().as_message()?, rest)
+}
+
+/// The JSON form of the field at a dotted path.
+pub fn value_at(message: &DynamicMessage, path: &str) -> Option<serde_json::Value> {
+    match path.split_once('.') {
+        Some((name, rest)) => value_at(message.get_field_by_name(name)?.as_message()?, rest),
+        None => {
+            let field = message.descriptor().get_field_by_name(path)?;
+            serde_json::to_value(FieldJson(message, &field)).ok()
+        }
+    }
+}
+
+fn text_at(message: &DynamicMessage, path: &str) -> String {
+    match value_at(message, path) {
+        Some(serde_json::Value::String(text)) => text,
+        Some(serde_json::Value::Null) | None => String::new(),
+        Some(other) => other.to_string(),
+    }
+}

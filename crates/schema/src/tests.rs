@@ -1,0 +1,186 @@
+use std::collections::HashMap;
+
+use bellwether_proto::v1;
+use prost_reflect::Kind;
+use serde_json::{Value, json};
+
+use super::*;
+
+/// The services that only members of a cluster, or of a paired one, call.
+const INTERNAL: &[&str] = &[
+    "Agent",
+    "Capture",
+    "Guest",
+    "HostBackups",
+    "HostFiles",
+    "HostGuests",
+    "HostNetworks",
+    "HostReplicas",
+    "HostUsage",
+    "Join",
+    "Nodes",
+    "Peers",
+    "Raft",
+    "SiteLink",
+    "Vmm",
+    "VmmUsage",
+];
+
+fn named(name: &str) -> &'static Operation {
+    operations().iter().find(|op| op.name() == name).unwrap()
+}
+
+fn message(name: &str, json: Value) -> Result<DynamicMessage, JsonError> {
+    from_json(pool().get_message_by_name(&format!("bellwether.v1.{name}")).unwrap(), &json)
+}
+
+#[test]
+fn every_public_rpc_has_a_route_and_a_permission() {
+    for service in pool().services() {
+        for method in service.methods() {
+            let op = operation(&format!("/{}/{}", service.full_name(), method.name()));
+            let public = !INTERNAL.contains(&service.name());
+            assert_eq!(op.is_some(), public, "the `api` option of {}", method.full_name());
+            assert!(op.is_none_or(|op| !op.permission.is_empty()), "{}", method.full_name());
+        }
+    }
+}
+
+#[test]
+fn routes_and_names_are_unique() {
+    let (mut routes, mut names, mut shapes) = (HashMap::new(), HashMap::new(), HashMap::new());
+    for op in operations() {
+        let parts = op.path.split('/').map(|part| if part.starts_with('{') { "*" } else { part });
+        let shape: Vec<_> = parts.collect();
+        assert_eq!(
+            routes.insert((&op.http_method, shape.clone()), op.name()),
+            None,
+            "{}",
+            op.name()
+        );
+        assert_eq!(names.insert(op.name(), &op.path), None);
+        assert_eq!(*shapes.entry(shape).or_insert(&op.path), &op.path, "one path, spelled twice");
+    }
+}
+
+#[test]
+fn options_name_what_exists() {
+    for op in operations() {
+        let (name, request) = (op.name(), op.method.input());
+        assert!(["GET", "POST", "PUT", "PATCH", "DELETE"].contains(&&*op.http_method), "{name}");
+        for path in op.path_fields() {
+            let field = field_at(&request, path).unwrap_or_else(|| panic!("{name} has no {path}"));
+            assert!(
+                !field.is_list() && !matches!(field.kind(), Kind::Message(_)),
+                "{name}: {path}"
+            );
+        }
+        assert_eq!(op.body.is_empty(), op.body_field().is_none(), "{name}");
+        let streams = op.method.is_server_streaming() && !op.method.is_client_streaming();
+        assert_eq!(["list", "last", "endless"].contains(&&*op.stream), streams, "{name}");
+        let resource = op.resource_request(&DynamicMessage::new(request.clone()));
+        assert_eq!(op.resource.is_empty(), resource.is_none(), "{name}");
+        for path in resource.iter().flat_map(|(get, _)| get.path_fields()) {
+            assert!(field_at(&request, path).is_some(), "{name} has no {path}");
+        }
+        for added in ["page_size", "page_token", "filter"] {
+            assert!(op.paged_item().is_none() || field_at(&request, added).is_none(), "{name}");
+        }
+    }
+    assert!(named("GetVm").read_only && named("WhatIf").read_only && !named("Upload").read_only);
+}
+
+#[test]
+fn the_openapi_file_is_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
+    let text = format!("{:#}\n", openapi());
+    if std::env::var_os("BELLWETHER_BLESS").is_some() {
+        std::fs::write(path, &text).unwrap();
+    }
+    let stored: Value = std::fs::read_to_string(path).unwrap().parse().unwrap();
+    let document = openapi();
+    assert!(stored == document, "run `BELLWETHER_BLESS=1 cargo test -p bellwether-schema`");
+    for reference in text.split("\"$ref\": \"#").skip(1) {
+        let pointer = reference.split('"').next().unwrap();
+        assert!(document.pointer(pointer).is_some_and(Value::is_object), "{pointer}");
+    }
+}
+
+#[test]
+fn json_has_every_field_and_reads_back() {
+    let vm = v1::Vm {
+        epoch: u64::MAX,
+        tags: [("b".into(), "1".into()), ("a".into(), "2".into())].into(),
+        state_file: Some(v1::StateFile { hash: vec![0, 255], ..Default::default() }),
+        checkpoints: vec![v1::Checkpoint::default()],
+        ..Default::default()
+    };
+    let json = to_json(&vm);
+    assert_eq!(json["epoch"], u64::MAX);
+    assert_eq!(json["state_file"]["hash"], "00ff");
+    assert_eq!((json.get("spec"), json.get("node")), (Some(&Value::Null), Some(&json!(""))));
+    assert_eq!(message("Vm", json).unwrap().transcode_to::<v1::Vm>().unwrap(), vm);
+
+    let zero = message("SetClusterRequest", json!({"reserve_nodes": 0.0})).unwrap();
+    let zero: v1::SetClusterRequest = zero.transcode_to().unwrap();
+    assert_eq!((zero.reserve_nodes, zero.quarantine_s), (Some(0), None));
+}
+
+#[test]
+fn wrong_json_names_the_field_and_not_the_value() {
+    for (json, expected) in [
+        (json!([]), "the body must be an object"),
+        (json!({"spec": {"vcpus": -1}}), "`spec.vcpus` must be a whole number"),
+        (json!({"spec": {"vcpus": 1.5}}), "`spec.vcpus` must be a whole number"),
+        (json!({"spec": {"vcpus": 1u64 << 32}}), "`spec.vcpus` must be a whole number"),
+        (json!({"spec": {"disks": [{"path": 7}]}}), "`spec.disks.0.path` must be a string"),
+        (json!({"strat": "hunter2"}), "`strat` is not a field of CreateVmRequest; use spec, start"),
+    ] {
+        let error = message("CreateVmRequest", json).unwrap_err().to_string();
+        assert!(error.starts_with(expected) && !error.contains("hunter2"), "{error}");
+    }
+    for data in ["0", "0g", "é", "+1"] {
+        assert!(message("DataFrame", json!({"data": data})).is_err(), "{data}");
+    }
+}
+
+#[test]
+fn text_sets_nested_fields_and_extends_lists() {
+    let op = named("RemovePortForward");
+    let mut request = DynamicMessage::new(op.method.input());
+    for (path, text) in op.path_fields().zip(["lab", "tcp", "80"]) {
+        set_from_text(&mut request, path, text).unwrap();
+    }
+    assert_eq!(op.path_values(&request), ["lab", "tcp", "80"]);
+    for (path, text) in [("forward.port", "x"), ("forward", "{}"), ("network.a", ""), ("", "")] {
+        assert!(set_from_text(&mut request, path, text).is_err(), "{path}");
+    }
+    let mut find = DynamicMessage::new(named("FindVms").method.input());
+    set_from_text(&mut find, "tags", "a").unwrap();
+    set_from_text(&mut find, "tags", "b=1").unwrap();
+    assert_eq!(redacted(&find), json!({"tags": ["a", "b=1"]}));
+}
+
+#[test]
+fn redaction_hides_secrets_and_bytes_at_any_depth() {
+    let directory = message("Directory", json!({"name": "ad", "ldap": {"bind_password": "x"}}));
+    let expected = json!({"name": "ad", "ldap": {"bind_password": "[hidden]"}});
+    assert_eq!(redacted(&directory.unwrap()), expected);
+    let frame = message("DataFrame", json!({"data": "00"})).unwrap();
+    assert_eq!(redacted(&frame), json!({"data": "[hidden]"}));
+}
+
+#[test]
+fn if_match_ignores_volatile_fields_only() {
+    let start = message("StartVmRequest", json!({"vm": "web", "node": "n1"})).unwrap();
+    let (get, request) = named("StartVm").resource_request(&start).unwrap();
+    assert_eq!((get.name(), redacted(&request)), ("GetVm", json!({"vm": "web"})));
+
+    let reply = |vm: Value| message("VmReply", json!({"vm": vm})).unwrap();
+    let etag = get.etag(&reply(json!({"description": "a"})));
+    let busier = reply(json!({"description": "a", "guest_agent": true}));
+    assert_ne!(get.etag(&busier), etag);
+    assert!(get.matches(&busier, &etag) && get.matches(&busier, &format!("\"x\", W/{etag}")));
+    let edited = reply(json!({"description": "b"}));
+    assert!(!get.matches(&edited, &etag) && !get.matches(&edited, "") && get.matches(&edited, "*"));
+}
