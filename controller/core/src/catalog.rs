@@ -105,6 +105,10 @@ pub struct Volume {
     pub created_at: u64,
     /// Where its contents came from, for display.
     pub source: String,
+    /// Empty for none, as for every image.
+    pub pool: String,
+    /// A larger size that it has had, and that a checkpoint can bring back, or one that it is about to get.
+    pub peak_bytes: u64,
 }
 
 /// The sizes of volumes whose files are complete, by path.

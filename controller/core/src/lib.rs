@@ -51,7 +51,7 @@ pub mod topology;
 pub mod version;
 pub mod voters;
 
-pub use apply::{all_nics, check_size};
+pub use apply::{all_nics, check_size, ruled};
 pub use checkpoint::Checkpoint;
 pub use command::{Command, Outcome, Rejection, RejectionKind};
 pub use config::Timing;

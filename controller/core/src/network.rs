@@ -152,7 +152,7 @@ impl State {
     }
 }
 
-pub(crate) fn no_network(name: &str) -> Rejection {
+pub fn no_network(name: &str) -> Rejection {
     Rejection::not_found(format!("there is no network `{name}`; see `bell network list`"))
 }
 

@@ -44,6 +44,10 @@ pub struct Profile {
     pub restoring: Option<Restoring>,
     /// Whether the last event about a thaw said that it was overdue.
     pub thaw_overdue: bool,
+    /// The name of its pool; empty for none.
+    pub pool: String,
+    /// What the checkpoint that is being taken counts against the pool's quota, until its size is known.
+    pub checkpoint_reserve_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -182,7 +186,7 @@ fn change_pairs(
     }
 }
 
-fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
+pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
     match text.len() <= TEXT_LEN_MAX && !text.contains(char::is_control) {
         true => Ok(()),
         false => Err(Rejection::invalid(format!(

@@ -463,6 +463,8 @@ pub struct Event {
     pub node: Option<String>,
     pub task: Option<TaskId>,
     pub text: String,
+    /// The pool that its VM or disk was in; empty for none.
+    pub pool: String,
 }
 
 impl State {

@@ -361,6 +361,8 @@ pub struct Task {
     pub ended_at: u64,
     pub measures: Measures,
     pub log: Vec<(u64, String)>,
+    /// The pool that its VM was in; empty for none.
+    pub pool: String,
 }
 
 /// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.

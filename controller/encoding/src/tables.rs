@@ -145,7 +145,7 @@ message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_ne
 message!(Storage => Storage { path, marker });
 enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel });
 enumeration!(VolumeState { Creating, Ready, Deleting });
-message!(Volume => Volume { name, kind, storage, bytes, state, created_at, source });
+message!(Volume => Volume { name, kind, storage, bytes, state, created_at, source, pool, peak_bytes });
 message!(CopiedAt => CopiedAt { vm, epoch });
 message!(Network => Network { bridge, vlan, overlay, firewall });
 message!(Overlay => Overlay { id, nat, subnet, first, last, mtu, gateway, nodes, forwards });
@@ -169,7 +169,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 });
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
-    checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue,
+    checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
@@ -240,10 +240,10 @@ oneof!(Step => Step in step {
 });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
-    proof, outcome, since, created_at, ended_at, measures, log,
+    proof, outcome, since, created_at, ended_at, measures, log, pool,
 });
 enumeration!(Level { Info, Warn, Error });
-message!(Event => Event { seq, at, level, vm, node, task, text });
+message!(Event => Event { seq, at, level, vm, node, task, text, pool });
 
 // command.proto
 

@@ -120,7 +120,9 @@ fn new_volume(rng: &mut Rng) -> CatalogChange {
     let kind = if rng.permille(600) { VolumeKind::Disk } else { VolumeKind::Snapshot };
     let path = format!("/s/disks/{name}.raw");
     let (storage, state, source) = ("default".into(), VolumeState::Creating, String::new());
-    let volume = Volume { name, kind, storage, bytes: VOLUME_BYTES, state, created_at: 0, source };
+    let (bytes, pool) = (VOLUME_BYTES, String::new());
+    let volume =
+        Volume { name, kind, storage, bytes, state, created_at: 0, source, pool, peak_bytes: 0 };
     CatalogChange::AddVolume { path, volume }
 }
 

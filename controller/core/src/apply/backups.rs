@@ -309,6 +309,7 @@ impl State {
         self.with_finished(&volumes, |state| {
             state.check_disks_free(&vm.spec)?;
             state.check_restoring(&vm)?;
+            state.check_vm_quota(&vm)?;
             let text = format!("the disks of VM {} were replaced from a backup", vm.spec.name);
             state.vms.insert(id, vm);
             state.event(at, Level::Info, About::vm(id), text);

@@ -6,6 +6,7 @@ use super::Applied;
 use super::transition::{Next, Transition};
 use crate::checkpoint::{CHECKPOINTS_MAX, Checkpoint, Taken, refuse_name};
 use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::pools::Amounts;
 use crate::state::{Desired, Place, State, Vm};
 use crate::state_file;
 use crate::task::{Attempt, Step, StepEvent, TaskKind, TaskRequest};
@@ -54,11 +55,23 @@ impl State {
                 known[0].name
             )));
         }
+        let reserve_bytes = self.vms.get(&vm).map_or(Ok(0), |vm| self.checkpoint_reserve(vm))?;
         let begun = self.begin_task(at, request, Some(format!("{name}, requested by {by}")))?;
         if let (&Outcome::Task(task), Some(vm)) = (&begun, self.vms.get_mut(&vm)) {
             vm.checkpoints.push(Checkpoint { name, task, by, taken: None, is_coming_back: false });
+            vm.profile.checkpoint_reserve_bytes = reserve_bytes;
         }
         Ok(begun)
+    }
+
+    /// The most that a new checkpoint takes from the quota of the VM's pool, if the quota has room for it.
+    fn checkpoint_reserve(&self, vm: &Vm) -> Result<u64, Rejection> {
+        if vm.profile.pool.is_empty() {
+            return Ok(0);
+        }
+        let memory_bytes = vm.spec.memory_mib.saturating_mul(1 << 20);
+        let bytes = self.writable_bytes(vm).saturating_add(memory_bytes);
+        self.check_quota(&vm.profile.pool, Amounts::disk(bytes)).map(|()| bytes)
     }
 
     /// From this commit on the VM is a saved one, whose disks have to be brought back first.
@@ -76,6 +89,7 @@ impl State {
         let (id, because) = (before.id, format!("checkpoint {name}, requested by {}", request.by));
         let shown = taken.shown.or(before.shown.clone());
         let mut vm = Vm { spec, shown, needs: taken.needs, ..before.clone() };
+        self.check_vm_quota(&vm)?;
         let file = state_file::renamed(taken.file, id, vm.next_epoch(), self.next_task);
         vm.place = Place::Sealed { file, sealer: None };
         self.vms.insert(id, vm);
@@ -170,6 +184,9 @@ impl State {
     pub(super) fn forget_incomplete(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else { return };
         vm.checkpoints.retain(|it| it.taken.is_some() || vm.task == Some(it.task));
+        if vm.checkpoints.iter().all(|it| it.taken.is_some()) {
+            vm.profile.checkpoint_reserve_bytes = 0;
+        }
     }
 
     /// What would leave a VM without anything to boot from, or checkpoints without a VM.

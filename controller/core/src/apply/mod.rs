@@ -24,6 +24,7 @@ mod vms;
 mod volumes;
 
 pub use networks::all_nics;
+pub use rules::ruled;
 pub(crate) use transition::{is_due, is_from_another_clock};
 pub use volumes::check_size;
 
@@ -43,6 +44,7 @@ impl State {
         let (at, touched) = (command.at, command.change.vm(self));
         let task = touched.and_then(|id| self.unindex(id));
         let volumes = touched.map(|id| self.dependent_volumes(id)).unwrap_or_default();
+        let share = touched.and_then(|id| self.pool_share(id));
         let outcome = self.change(command).unwrap_or_else(Outcome::Rejected);
         if let Some(id) = touched {
             self.undo_restore(id);
@@ -53,6 +55,7 @@ impl State {
             self.attach(id);
             self.reindex(id, task);
             self.delete_unused(volumes);
+            self.settle_pool(id, share);
         }
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
@@ -215,19 +218,20 @@ impl State {
     }
 
     fn event(&mut self, at: u64, level: Level, about: About<'_>, text: impl Into<String>) {
-        let vm = about.vm.and_then(|id| self.vms.get(&id)).map(|vm| vm.spec.name.clone());
+        let vm = about.vm.and_then(|id| self.vms.get(&id));
         let event = Event {
             seq: self.next_event,
             at,
             level,
-            vm,
+            vm: vm.map(|vm| vm.spec.name.clone()),
             node: about.node.map(str::to_owned),
             task: about.task,
             text: text.into(),
+            pool: vm.map(|vm| vm.profile.pool.clone()).unwrap_or_default(),
         };
         self.next_event += 1;
         if self.events.len() == EVENTS_MAX {
-            self.events.pop_front();
+            self.drop_oldest_event();
         }
         self.events.push_back(event);
     }

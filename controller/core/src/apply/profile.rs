@@ -37,7 +37,11 @@ impl State {
         let entry = |path: &String| Some((path.clone(), self.catalog.volumes.get(path)?.clone()));
         let before: Vec<_> = volumes.keys().filter_map(entry).collect();
         self.finish_volumes(volumes);
-        change(self).inspect_err(|_| self.catalog.volumes.extend(before))
+        let outcome = change(self);
+        if outcome.is_err() {
+            before.into_iter().for_each(|(path, volume)| self.put_volume(path, volume));
+        }
+        outcome
     }
 
     /// Checks that a copy of a stopped VM's disks is consistent: the VM has had no chance to write since.
@@ -65,10 +69,7 @@ impl State {
     }
 
     pub(super) fn change_profile(&mut self, at: u64, id: VmId, change: ProfileChange) -> Applied {
-        let vm = self
-            .vms
-            .get(&id)
-            .ok_or_else(|| Rejection::not_found(format!("there is no VM {id}")))?;
+        let vm = self.vms.get(&id).ok_or_else(|| no_vm(id))?;
         let (mut profile, mut epoch, name) = (vm.profile.clone(), vm.epoch, vm.spec.name.clone());
         let mut finished = Finished::new();
         let mut level = Level::Info;
@@ -221,6 +222,10 @@ impl Vm {
             )))
         })
     }
+}
+
+pub(super) fn no_vm(id: VmId) -> Rejection {
+    Rejection::not_found(format!("there is no VM {id}"))
 }
 
 fn thaw_news(vm: &str, overdue: bool) -> String {

@@ -68,7 +68,8 @@ impl State {
         if changes == waiting {
             return Ok(None);
         }
-        self.check_addresses(&Vm { changes: changes.clone(), ..vm.clone() })?;
+        let next = Vm { changes: changes.clone(), ..vm.clone() };
+        self.check_addresses(&next)?;
         vm.check_not_reverting()?;
         let spec = hardware::changed(vm, &changes).spec;
         if vm.profile.restoring.as_ref().is_some_and(|it| !it.fits(&spec.disks)) {
@@ -79,6 +80,7 @@ impl State {
         self.check_model(&spec)?;
         vm.check_stays_quarantined(&spec)?;
         self.check_disks_free(&spec)?;
+        self.check_vm_quota(&next)?;
         Ok(Some(changes))
     }
 
@@ -243,7 +245,7 @@ impl State {
 }
 
 /// A VM with other rules; what the patch does not name stays.
-fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
+pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
     let mut next = vm.clone();
     if let Some(owners) = &patch.possible_owners {
         next.spec.possible_owners.clone_from(owners);

@@ -24,7 +24,7 @@ impl State {
     pub fn check_new_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         match self.replication_of(vm.id) {
             Some(_) => Err(id_taken(vm)),
-            None => self.check_replica_vm(vm),
+            None => self.check_replica_vm(vm).and_then(|()| self.check_vm_quota(vm)),
         }
     }
 
@@ -343,7 +343,7 @@ impl State {
             Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
             _ => None,
         };
-        let vm_name = vm.spec.name.clone();
+        let (vm_name, pool) = (vm.spec.name.clone(), vm.profile.pool.clone());
         let kind = request.kind.noun();
         let text = match because {
             None => format!("{kind} of VM {vm_name} begins, requested by {}", request.by),
@@ -370,6 +370,7 @@ impl State {
             ended_at: 0,
             measures: Measures::new(),
             log: Vec::new(),
+            pool,
         };
         task.say(at, &text);
         self.tasks.insert(id, task);

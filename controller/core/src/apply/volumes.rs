@@ -199,8 +199,8 @@ impl State {
         if !Path::new(&path).starts_with(self.storage(&volume.storage)?.path) {
             return Err(Rejection::conflict(format!("storage {} has moved", volume.storage)));
         }
-        let volume = Volume { state: VolumeState::Creating, created_at: at, ..volume };
-        self.catalog.volumes.insert(path, volume);
+        self.check_quota(&volume.pool, volume.share())?;
+        self.put_volume(path, Volume { state: VolumeState::Creating, created_at: at, ..volume });
         Ok(Outcome::Done)
     }
 
@@ -212,15 +212,16 @@ impl State {
         self.finish_volumes(&finished);
         let Some(volume) = self.catalog.volumes.get(&path) else { return Ok(Outcome::Unchanged) };
         let done = if is_new { "created" } else { "resized" };
-        let (kind, name) = (volume.kind.as_str(), &volume.name);
-        self.done(at, format!("{kind} {name} was {done}: {}", describe(bytes)))
+        let (kind, name, pool) = (volume.kind.as_str(), &volume.name, volume.pool.clone());
+        self.done_in(at, &pool, format!("{kind} {name} was {done}: {}", describe(bytes)))
     }
 
-    /// Refuses volumes that were deleted while their files were being written, as after a change of leader.
+    /// Refuses volumes that were deleted while their files were being written, as after a change of leader,
+    /// and sizes that exceed a quota.
     pub(super) fn check_unfinished(&self, volumes: &Finished) -> Result<(), Rejection> {
         let is_live = |it: &Volume| it.state != VolumeState::Deleting;
         match volumes.keys().find(|path| !self.catalog.volumes.get(*path).is_some_and(is_live)) {
-            None => Ok(()),
+            None => self.check_sizes_quota(volumes),
             Some(path) => Err(Rejection::conflict(format!(
                 "{path} was deleted before it was complete; try again"
             ))),
@@ -229,9 +230,12 @@ impl State {
 
     pub(super) fn finish_volumes(&mut self, volumes: &Finished) {
         for (path, bytes) in volumes {
-            if let Some(volume) = self.catalog.volumes.get_mut(path) {
+            self.edit_volume(path, |volume| {
+                if volume.state == VolumeState::Ready && *bytes < volume.bytes {
+                    volume.peak_bytes = volume.peak_bytes.max(volume.bytes);
+                }
                 (volume.state, volume.bytes) = (VolumeState::Ready, *bytes);
-            }
+            });
         }
     }
 
@@ -253,9 +257,9 @@ impl State {
                 replication.name
             )));
         }
-        self.catalog.volumes.entry(path.into()).and_modify(|it| it.state = VolumeState::Deleting);
+        self.edit_volume(path, |it| it.state = VolumeState::Deleting);
         match volume.kind.is_named() && volume.state == VolumeState::Ready {
-            true => self.done(at, format!("{kind} {name} was deleted")),
+            true => self.done_in(at, &volume.pool, format!("{kind} {name} was deleted")),
             false => Ok(Outcome::Done),
         }
     }
@@ -264,7 +268,7 @@ impl State {
     pub(super) fn delete_unused(&mut self, paths: Vec<String>) {
         for path in paths {
             if self.users_of(&path).next().is_none() {
-                self.catalog.volumes.entry(path).and_modify(|it| it.state = VolumeState::Deleting);
+                self.edit_volume(&path, |it| it.state = VolumeState::Deleting);
             }
         }
     }

@@ -12,6 +12,7 @@ use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
 
 use super::{Place, State, Vm};
 use crate::dr::{Replication, ReplicationId};
+use crate::pools::Usage;
 use crate::task::Task;
 use crate::topology::{Position, positions};
 
@@ -64,6 +65,7 @@ pub struct Index {
     away: BTreeSet<VmId>,
     /// The replication of each VM, even of one that has no `Vm` at this site.
     replicated: BTreeMap<VmId, ReplicationId>,
+    pub(crate) pools: Usage,
 }
 
 /// The nodes on which a VM takes room: where it runs or may still run, and where it is going.
@@ -80,7 +82,8 @@ pub(crate) fn nodes_of(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = Nod
 impl Index {
     /// The index of a state, found by walking through all of it.
     pub fn of(state: &State) -> Self {
-        let mut index = Self { positions: positions(state), ..Self::default() };
+        let mut index =
+            Self { positions: positions(state), pools: Usage::of(state), ..Self::default() };
         for vm in state.vms.values() {
             index.put_in(vm, state);
         }

@@ -33,6 +33,8 @@ pub(super) fn add_volume(model: &mut Model, kind: VolumeKind, name: &str) -> Str
         state,
         created_at: 0,
         source: String::new(),
+        pool: String::new(),
+        peak_bytes: 0,
     };
     assert_eq!(
         change(model, CatalogChange::AddVolume { path: path.clone(), volume }),

@@ -199,6 +199,8 @@ fn arriving(vm: &Vm, disk: &str) -> Install {
         state: VolumeState::Ready,
         created_at: 0,
         source: String::new(),
+        pool: String::new(),
+        peak_bytes: 0,
     };
     let memory = match &vm.place {
         Place::Sealed { file, .. } => {

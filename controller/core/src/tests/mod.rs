@@ -12,6 +12,7 @@ mod forecast;
 mod hardware;
 pub mod model;
 mod packing;
+mod pools;
 mod pre_copy;
 mod processor;
 mod proof_only;

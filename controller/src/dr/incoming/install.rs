@@ -126,6 +126,8 @@ fn volumes(
                 state: VolumeState::Ready,
                 created_at: 0,
                 source: format!("site {}", state.site_name(layout.peer)),
+                pool: String::new(),
+                peak_bytes: 0,
             },
             _ => continue,
         };

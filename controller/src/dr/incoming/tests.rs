@@ -109,6 +109,8 @@ fn add_volume(state: &mut State, path: &str) {
         state: VolumeState::Ready,
         created_at: 0,
         source: String::new(),
+        pool: String::new(),
+        peak_bytes: 0,
     };
     state.catalog.volumes.insert(path.into(), volume);
 }

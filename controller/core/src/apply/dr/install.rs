@@ -172,8 +172,8 @@ impl State {
         self.check_rules(vm.id, name, &rules)
     }
 
-    /// Backups and checkpoints belong to this site. A NIC keeps the address that it had here unless it is given one,
-    /// and gets a free one if that is taken.
+    /// Backups, checkpoints and the pool belong to this site. A NIC keeps the address that it had here unless it is
+    /// given one, and gets a free one if that is taken.
     fn arriving_profile(&self, id: VmId, given: Profile) -> Profile {
         let kept = self.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default();
         let others = self.vms.values().filter(|vm| vm.id != id);
@@ -200,6 +200,7 @@ impl State {
             restoring: None,
             heartbeat_lost: false,
             thaw_overdue: false,
+            pool: kept.pool,
             ..given
         }
     }
@@ -232,7 +233,9 @@ impl State {
             }
             let bytes = volume.bytes;
             let new = Volume { name, state: VolumeState::Ready, created_at: at, ..volume };
-            self.catalog.volumes.entry(path).or_insert(new).bytes = bytes;
+            let known = self.catalog.volumes.get(&path).cloned();
+            let volume = known.unwrap_or(Volume { pool: String::new(), ..new });
+            self.put_volume(path, Volume { bytes, ..volume });
         }
     }
 }
