@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bellwether_core::Vm;
 use bellwether_proto::v1;
 use bellwether_types::{Epoch, NodeId, VmId};
 
@@ -14,6 +15,14 @@ pub struct Known {
     /// Each node's last answer to a network configuration.
     pub networks: BTreeMap<NodeId, v1::NetworkStatus>,
     held: BTreeSet<String>,
+}
+
+impl Known {
+    /// What a VM's guest has reported under its present runner.
+    pub fn guest_of(&self, vm: &Vm) -> Option<&v1::GuestInfo> {
+        let runner = vm.place.runner()?;
+        self.guests.get(&vm.id).filter(|(epoch, _)| *epoch == runner.epoch).map(|(_, guest)| guest)
+    }
 }
 
 #[derive(Clone, Default)]

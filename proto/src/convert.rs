@@ -68,6 +68,7 @@ impl From<&NicSpec> for v1::Nic {
             link: link.as_str().into(),
             slot: slot.map(u32::from),
             isolated: *isolated,
+            network: String::new(),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bellwether_core::fence;
+use bellwether_core::observe::VmReport;
 use bellwether_core::state::{Dirtying, Event};
 use bellwether_core::{
     Checkpoint, Member, Node, Observed, Place, State, Task, TaskKind, Timing, Vm, hardware, planner,
@@ -97,9 +98,8 @@ fn held_up(state: &State, node: &Node) -> String {
 }
 
 /// A VM without its profile, which `AdminApi::describe` adds.
-pub fn vm(state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
-    let (seen, reason) = seen_state(state, observed, vm);
-    let report = vm.place.runner().and_then(|it| observed.report(it.node, vm.id, it.epoch));
+pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
+    let (seen, reason) = state_by_report(state, vm, report.map(state_and_reason));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
     let waiting = &vm.changes;
     let barred = if is_up { None } else { state.barred(vm.id) };
@@ -177,14 +177,32 @@ pub fn rules(state: &State, rules: &VmRules) -> v1::VmRules {
     }
 }
 
+/// What a VM's runner has last reported of it.
+pub fn report<'a>(observed: &'a Observed, vm: &Vm) -> Option<&'a VmReport> {
+    vm.place.runner().and_then(|runner| observed.report(runner.node, vm.id, runner.epoch))
+}
+
+fn state_and_reason(report: &VmReport) -> (VmState, &str) {
+    (report.state, &report.reason)
+}
+
 /// The state as last reported. Where no runner can report, the task that works on it says more.
 pub fn seen_state(state: &State, observed: &Observed, vm: &Vm) -> (VmState, String) {
+    state_by_report(state, vm, report(observed, vm).map(state_and_reason))
+}
+
+/// [`seen_state`], given the state and the reason that the runner has reported.
+pub fn state_by_report(
+    state: &State,
+    vm: &Vm,
+    reported: Option<(VmState, &str)>,
+) -> (VmState, String) {
     let kind = vm.task.and_then(|id| state.tasks.get(&id)).map(|task| task.kind);
     match (&vm.place, kind) {
         (Place::Runner(runner), _) => {
             let online = state.nodes.get(&runner.node).is_some_and(Node::is_online);
-            match observed.report(runner.node, vm.id, runner.epoch) {
-                Some(report) if online => (report.state, report.reason.clone()),
+            match reported {
+                Some((seen, reason)) if online => (seen, reason.to_owned()),
                 None if online && kind.is_some() => (VmState::Starting, String::new()),
                 None if online => {
                     (VmState::Unknown, "its node has not reported to this leader yet".into())

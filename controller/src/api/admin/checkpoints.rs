@@ -1,6 +1,7 @@
 //! RPCs that take, restore and delete VM checkpoints.
 
 use bellwether_core::command::Change;
+use bellwether_core::hardware::changed;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -50,7 +51,11 @@ impl AdminApi {
         let node = if node.is_empty() { None } else { Some(self.find_node(&node)?.id) };
         let _requested = match self.reverted_spec(&vm, &name).filter(|_| kind == TaskKind::Restore)
         {
-            Some(spec) => Some(self.check_unshared(vm.id, &spec).await?),
+            Some(spec) => {
+                let reverted = Vm { spec, changes: Vec::new(), ..changed(&vm, &vm.changes) };
+                self.scope.check_vm(&self.controller.state(), Some(&vm), &reverted)?;
+                Some(self.check_unshared(vm.id, &reverted.spec).await?)
+            }
             None => None,
         };
         let request = TaskRequest { vm: vm.id, kind, node, by };

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_core::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::command::Change;
+use bellwether_core::pools::Amounts;
 use bellwether_core::profile::Profile;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, TaskKind, Vm, all_nics};
@@ -36,8 +37,8 @@ impl AdminApi {
         let clone = self.draft_clone(&source, &request.name)?;
         let network = request.network.clone().unwrap_or_default();
         cloud_init::identity(&self.controller.state(), &clone, &network)?;
-        let api = self.clone();
-        Ok(work::run(|progress| async move {
+        self.check_clone_allowed(&source, &clone, &request)?;
+        Ok(self.work(|api, progress| async move {
             if source.place.runner().is_none() {
                 let from = Source::Disks(at_rest(&source)?);
                 return api.copy_vm(&source, clone, from, &request, &progress).await;
@@ -56,6 +57,22 @@ impl AdminApi {
             }
             cloned
         }))
+    }
+
+    /// A clone keeps the read-only files and the rules of its source. Its NICs are checked like new ones.
+    fn check_clone_allowed(
+        &self,
+        source: &Vm,
+        clone: &Vm,
+        request: &v1::CloneRequest,
+    ) -> Result<(), Status> {
+        let (state, pool) = (self.controller.state(), &clone.profile.pool);
+        self.scope.check_nics(&state, None, clone)?;
+        self.scope.check_cloud_init(request.network.as_ref())?;
+        if !request.storage.is_empty() {
+            self.scope.check_storage(&state, pool, &request.storage)?;
+        }
+        state.check_quota(pool, Amounts::disk(state.writable_bytes(source))).map_err(refusal)
     }
 
     /// The clone with a new identity, and placeholders for the disks that are to be copied.
@@ -83,6 +100,7 @@ impl AdminApi {
             heartbeat_restart_s: old.heartbeat_restart_s,
             firewalls: firewalls.filter(|(_, rules)| !rules.is_empty()).collect(),
             quarantine: old.quarantine.clone(),
+            pool: old.pool.clone(),
             ..Profile::default()
         };
         let clone =
@@ -162,12 +180,10 @@ impl AdminApi {
                     let storage = if request.storage.is_empty() { own } else { &request.storage };
                     let (name, origin) =
                         (self.free_disk_name(&clone.spec.name), format!("VM {}", source.spec.name));
-                    let target = new
-                        .add(
-                            work::volume(VolumeKind::Disk, &name, storage, &origin),
-                            Some(&clone.spec),
-                        )
-                        .await?;
+                    let volume = work::volume(VolumeKind::Disk, &name, storage, &origin);
+                    let bytes = known.as_ref().map_or(0, |known| known.bytes);
+                    let volume = work::for_vm(volume, &clone, bytes);
+                    let target = new.add(volume, Some(&clone.spec)).await?;
                     new.fill(target, (&file, 0), &format!("copying to disk {name}"), progress)
                         .await?
                 } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {

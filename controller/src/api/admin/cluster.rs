@@ -58,6 +58,7 @@ pub(super) fn controllers(
             max_cluster_version: release.map_or(0, |it| it.max_cluster_version),
             site: labels.site.clone(),
             rack: labels.rack.clone(),
+            web_url: state.auth.web_urls.get(&member.id).cloned().unwrap_or_default(),
         }
     };
     state.controllers.values().map(seen).collect()

@@ -41,19 +41,17 @@ impl AdminApi {
         request: v1::ResizeDiskRequest,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let name = &vm.spec.name;
         let disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
+        self.scope.check_resize(&self.controller.state(), &vm, Path::new(&disk.path))?;
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
-        if !matches!(vm.place, Place::Runner(_)) {
-            self.grow_stopped(&vm, &disk).await?;
-            return self.vm(&vm.id.to_string());
+        match (&vm.place, vm.task) {
+            // A destination that has opened the disk already would not fit the guest.
+            (Place::Runner(_), Some(task)) => return Err(busy(&vm.spec.name, task)),
+            (Place::Runner(_), None) => {
+                self.grow(&disk, self.adjust(&vm, Some(disk.clone()))).await?
+            }
+            _ => self.grow(&disk, self.grow_stopped(&vm, &disk)).await?,
         }
-        // A destination that has opened the disk already would not fit the guest.
-        if let Some(task) = vm.task {
-            return Err(busy(name, task));
-        }
-        self.adjust(&vm, Some(disk.clone())).await?;
-        self.note_size(&disk).await?;
         self.vm(&vm.id.to_string())
     }
 

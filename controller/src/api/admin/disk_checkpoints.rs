@@ -9,6 +9,7 @@ use std::path::Path;
 use bellwether_core::Vm;
 use bellwether_core::catalog::VolumeKind;
 use bellwether_core::command::Change;
+use bellwether_core::pools::Amounts;
 use bellwether_core::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
 use tonic::Status;
@@ -67,8 +68,9 @@ impl AdminApi {
             name = format!("checkpoint-{}", work::random_suffix());
         }
         self.controller.state().check_disk_checkpoint(&vm, &name, vm.epoch).map_err(refusal)?;
-        let api = self.clone();
-        Ok(work::run(|progress| async move {
+        let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
+        self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
+        Ok(self.work(|api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let taken = async {
                 let copies = api.copy_disks(&mut new, &vm, &progress).await?;
@@ -98,7 +100,8 @@ impl AdminApi {
             }
             let storage = self.controller.state().storage_of(&disk.path).to_owned();
             let volume = work::volume(VolumeKind::Snapshot, &vm.spec.name, &storage, "");
-            let target = new.add(volume, Some(&vm.spec)).await?;
+            let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
+            let target = new.add(work::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
             let copy = new.fill(target, (&path, 0), &copying(&path), progress).await?;
             copies.insert(path, copy);
         }
@@ -117,8 +120,7 @@ impl AdminApi {
                 vm.spec.name
             ))
         })?;
-        let api = self.clone();
-        Ok(work::run(|progress| async move {
+        Ok(self.work(|api, progress| async move {
             let mut staged = StagedCopies { copies: Vec::new(), hold: Some(hold) };
             api.revert(&vm, name, &mut staged.copies, &progress).await?;
             staged.copies.clear();

@@ -7,9 +7,10 @@ use bellwether_core::forecast::{Forecast, Pace, Scenario, forecast, without_quor
 use bellwether_core::voters::{Quorum, Voters};
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::{NodeId, TaskId, VmSpec};
+use bellwether_types::NodeId;
 use tonic::Status;
 
+use super::tasks::seen_event;
 use super::{AdminApi, cluster};
 use crate::api::{refusal, view};
 
@@ -44,10 +45,9 @@ impl AdminApi {
             ([], [_, ..], None, false) => Ok((Scenario::Drain(self.node_set(&drain)?), None)),
             ([], [], None, true) => self.domain_down(&site_down, &rack_down),
             ([], [], Some(new), false) => {
-                let spec =
-                    new.spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
+                let spec = self.spec(new.spec)?;
                 let rules = self.rules(new.rules.unwrap_or_default())?;
-                Ok((Scenario::AddVm(Box::new((VmSpec::try_from(spec)?, rules))), None))
+                Ok((Scenario::AddVm(Box::new((spec, rules))), None))
             }
             _ => Err(Status::invalid_argument(
                 "specify exactly one of: nodes that are down, a site or rack that is down, nodes to drain, or a VM to add",
@@ -102,13 +102,11 @@ impl AdminApi {
         &self,
         v1::TaskRequest { id }: v1::TaskRequest,
     ) -> Result<v1::TaskExplanation, Status> {
-        let task = self.task(id)?;
+        let task = Some(self.censor_task(self.task(id)?));
         let state = self.controller.state();
-        let events = state
-            .tasks
-            .get(&TaskId(id))
-            .map(|task| explain::events_of(&state, task).map(view::event).collect::<Vec<_>>());
-        Ok(v1::TaskExplanation { task: Some(task), events: events.unwrap_or_default() })
+        let related = explain::events_of(&state, self.scope.find_task(&state, id)?);
+        let events = related.filter_map(|event| seen_event(&self.scope, &state, event)).collect();
+        Ok(v1::TaskExplanation { task, events })
     }
 }
 

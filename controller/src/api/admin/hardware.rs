@@ -7,9 +7,19 @@ use bellwether_proto::{cpu_model, v1};
 use bellwether_types::{Arbiter, DiskSpec, Mac, NicSpec};
 use tonic::Status;
 
+/// More than any VM needs. Each change is checked against all earlier ones.
+const DEVICE_CHANGES_MAX: usize = 128;
+
 /// The changes in the order in which they are applied: removals first, to free slots for additions.
 pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Status> {
     use HardwareChange as To;
+    let disks = wanted.remove_disks.len() + wanted.set_disks.len() + wanted.add_disks.len();
+    let nics = wanted.remove_nics.len() + wanted.set_nics.len() + wanted.add_nics.len();
+    if disks + nics > DEVICE_CHANGES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "one request can change at most {DEVICE_CHANGES_MAX} disks and NICs"
+        )));
+    }
     let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
     let devices = [
         each(wanted.remove_disks, |disk| Ok(To::RemoveDisk(disk.into())))?,

@@ -11,6 +11,7 @@ mod disk_checkpoints;
 pub mod dr;
 mod forecast;
 mod hardware;
+mod listing;
 mod networks;
 mod nodes;
 mod plan;
@@ -18,6 +19,7 @@ mod profile;
 pub mod provision;
 mod removal;
 mod rules;
+mod scoped;
 mod sharing;
 mod storages;
 mod tasks;
@@ -36,9 +38,11 @@ use bellwether_proto::v1::networks_server::Networks;
 use bellwether_proto::v1::storages_server::Storages;
 use tonic::{Status, Streaming};
 
+use self::scoped::serve_scoped;
 use self::work::Work;
-use super::serve::{BoxStream, serve};
+use super::serve::BoxStream;
 use crate::controller::Controller;
+use crate::scope::Scope;
 
 /// How the reason of a running VM begins if a disk's file was deleted or replaced (`vmm.proto`).
 const DISK_FILE_WARNING: &str = "disk-file: ";
@@ -47,11 +51,13 @@ const DISK_FILE_WARNING: &str = "disk-file: ";
 pub struct AdminApi {
     controller: Arc<Controller>,
     requests: Arc<sharing::Requests>,
+    /// What the caller of the request that is being served may see and use.
+    scope: Scope,
 }
 
 impl AdminApi {
     pub fn new(controller: Arc<Controller>) -> Self {
-        Self { controller, requests: Arc::default() }
+        Self { controller, requests: Arc::default(), scope: Scope::unlimited() }
     }
 }
 
@@ -71,7 +77,7 @@ fn why(status: &Status) -> &str {
     }
 }
 
-serve! {
+serve_scoped! {
     impl Admin for AdminApi {
         type WatchTaskStream = BoxStream<v1::Task>;
         type ValidateClusterStream = BoxStream<v1::Finding>;
@@ -123,7 +129,7 @@ serve! {
     }
 }
 
-serve! {
+serve_scoped! {
     impl Machines for AdminApi {
         type ProvisionVmStream = Work;
         type CloneVmStream = Work;
@@ -140,7 +146,7 @@ serve! {
     }
 }
 
-serve! {
+serve_scoped! {
     impl Networks for AdminApi {
         fn list_networks(v1::ListNetworksRequest) -> v1::ListNetworksReply;
         fn create_network(v1::CreateNetworkRequest) -> v1::Network;
@@ -152,7 +158,7 @@ serve! {
     }
 }
 
-serve! {
+serve_scoped! {
     impl Storages for AdminApi {
         type MoveDefaultStorageStream = Work;
         type CreateDiskStream = Work;

@@ -1,11 +1,11 @@
 //! Named networks, port forwards, firewall rules and quarantine. Each change is on the nodes before it is answered.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use bellwether_core::catalog::CatalogChange;
-use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves};
+use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
 use bellwether_core::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm};
 use bellwether_proto::v1;
@@ -15,46 +15,70 @@ use bellwether_types::text::excerpt;
 use bellwether_types::{NicOptions, NicSpec, NodeId};
 use tonic::Status;
 
+use super::listing::PAGES;
 use super::{AdminApi, hardware};
 use crate::api::{commit, refusal};
 use crate::files;
 use crate::lead::networks::{attachments, configure_all, managers};
+use crate::scope::Scope;
 
 /// VXLAN adds 50 bytes over IPv4, and 70 over IPv6.
 const VXLAN_BYTES: [u32; 2] = [50, 70];
 const ETHERNET_MTU: u32 = 1_500;
 const JUMBO_MTU: u32 = 9_000;
 
+/// The NICs of the VMs that the caller sees, by network.
+type Members = BTreeMap<String, Vec<v1::NetworkMember>>;
+
 impl AdminApi {
     pub(super) async fn list_networks(
         &self,
         v1::ListNetworksRequest { name }: v1::ListNetworksRequest,
     ) -> Result<v1::ListNetworksReply, Status> {
-        let all = || self.controller.state().catalog.networks.keys().cloned().collect();
-        let names: Vec<String> = if name.is_empty() { all() } else { vec![name] };
-        let networks = names.iter().map(|name| self.network(name));
+        let members = self.members().await?;
+        let state = self.controller.state();
+        let all = state.catalog.networks.keys().filter(|it| self.scope.sees_network(&state, it));
+        let names = if name.is_empty() { all.collect() } else { vec![&name] };
+        let networks = names.into_iter().map(|name| self.describe_network(&state, name, &members));
         Ok(v1::ListNetworksReply { networks: networks.collect::<Result<_, _>>()? })
     }
 
-    fn network(&self, name: &str) -> Result<v1::Network, Status> {
-        let state = self.controller.state();
-        let network = state.network(name).map_err(refusal)?;
-        let members = state.vms_after("").flat_map(|vm| {
-            attachments(vm, name).map(|it| v1::NetworkMember {
-                vm: vm.spec.name.clone(),
-                mac: it.mac.to_string(),
-                address: it.address.map(|address| address.to_string()).unwrap_or_default(),
-            })
-        });
+    async fn network(&self, name: &str) -> Result<v1::Network, Status> {
+        let members = self.members().await?;
+        self.describe_network(&self.controller.state(), name, &members)
+    }
+
+    async fn members(&self) -> Result<Members, Status> {
+        self.listing(&PAGES, |api| {
+            let mut members = Members::new();
+            api.scan(|_, chunk| chunk.iter().for_each(|vm| add_member(&mut members, vm)));
+            members.values_mut().for_each(|all| all.sort_by(|a, b| a.vm.cmp(&b.vm)));
+            members
+        })
+        .await
+    }
+
+    /// A network as the caller sees it.
+    fn describe_network(
+        &self,
+        state: &State,
+        name: &str,
+        members: &Members,
+    ) -> Result<v1::Network, Status> {
+        let network = state.catalog.networks.get(name);
+        let network = network.filter(|_| self.scope.sees_network(state, name));
+        let network = network.ok_or_else(|| refusal(no_network(name)))?;
+        let nodes = state.nodes.values().filter(|node| node.is_online() && self.scope.sees_nodes());
+        let overlay = network.overlay.as_ref().map(|overlay| view(&self.scope, state, overlay));
         Ok(v1::Network {
             name: name.into(),
             kind: network.kind().into(),
             bridge: network.bridge.clone(),
             vlan: network.vlan.into(),
             firewall: network.firewall.iter().map(ToString::to_string).collect(),
-            members: members.collect(),
-            problems: self.problems(state.nodes.values().filter(|node| node.is_online())),
-            ..network.overlay.as_ref().map(|overlay| view(&state, overlay)).unwrap_or_default()
+            members: members.get(name).cloned().unwrap_or_default(),
+            problems: self.problems(nodes),
+            ..overlay.unwrap_or_default()
         })
     }
 
@@ -106,7 +130,7 @@ impl AdminApi {
         };
         self.change_network(CatalogChange::CreateNetwork { name: request.name.clone(), network })
             .await?;
-        self.network(&request.name)
+        self.network(&request.name).await
     }
 
     /// Asks the nodes for their routes and MTUs, and fits the overlay to them.
@@ -160,7 +184,7 @@ impl AdminApi {
             to_port: to_port(wanted.to_port)?,
         };
         self.change_network(CatalogChange::AddForward { name: name.clone(), forward }).await?;
-        self.network(&name)
+        self.network(&name).await
     }
 
     pub(super) async fn remove_port_forward(
@@ -171,7 +195,7 @@ impl AdminApi {
             (request.network, listening(&request.forward.unwrap_or_default())?);
         self.change_network(CatalogChange::RemoveForward { name: name.clone(), is_udp, port })
             .await?;
-        self.network(&name)
+        self.network(&name).await
     }
 
     pub(super) async fn set_firewall(
@@ -249,7 +273,21 @@ impl AdminApi {
     }
 }
 
-fn view(state: &State, overlay: &Overlay) -> v1::Network {
+fn add_member(members: &mut Members, vm: &Vm) {
+    for it in &vm.profile.attachments {
+        members.entry(it.network.clone()).or_default().push(v1::NetworkMember {
+            vm: vm.spec.name.clone(),
+            mac: it.mac.to_string(),
+            address: it.address.map(|address| address.to_string()).unwrap_or_default(),
+        });
+    }
+}
+
+fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
+    let gateway = overlay.gateway.filter(|_| scope.sees_nodes());
+    let is_seen = |forward: &&PortForward| {
+        state.vms.get(&forward.vm).is_some_and(|vm| scope.sees(&vm.profile.pool))
+    };
     let forward = |forward: &PortForward| v1::PortForward {
         protocol: forward.protocol().into(),
         port: forward.port.into(),
@@ -259,10 +297,10 @@ fn view(state: &State, overlay: &Overlay) -> v1::Network {
     v1::Network {
         subnet: overlay.subnet.to_string(),
         gateway_address: overlay.gateway_address().to_string(),
-        gateway_node: overlay.gateway.map(|node| state.node_name(node)).unwrap_or_default(),
+        gateway_node: gateway.map(|node| state.node_name(node)).unwrap_or_default(),
         range: format!("{}-{}", overlay.first, overlay.last),
         mtu: overlay.mtu,
-        forwards: overlay.forwards.iter().map(forward).collect(),
+        forwards: overlay.forwards.iter().filter(is_seen).map(forward).collect(),
         ..Default::default()
     }
 }

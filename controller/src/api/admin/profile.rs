@@ -1,16 +1,13 @@
-//! Tags and guest settings of VMs, selecting VMs by them, and showing them.
+//! Tags and guest settings of VMs, and showing VMs.
 
 use bellwether_core::catalog::VolumeKind;
 use bellwether_core::profile::{DiskCheckpoint, Edit, ProfileChange};
-use bellwether_core::{Observed, State, Vm, all_nics};
+use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
-use bellwether_types::VmState;
 use tonic::Status;
 
 use super::AdminApi;
 use crate::api::view;
-
-const PAGE_SIZE_MAX: u32 = 1_000;
 
 pub(super) fn edit(request: v1::EditVmRequest) -> Edit {
     let v1::EditVmRequest {
@@ -32,43 +29,11 @@ impl AdminApi {
         self.vm_reply(&vm, 0)
     }
 
-    /// The page token is the name of the last VM of the previous page, so changes in between skip no other VM.
-    pub(super) async fn find_vms(
-        &self,
-        request: v1::FindVmsRequest,
-    ) -> Result<v1::FindVmsReply, Status> {
-        let node = Some(&request.node).filter(|name| !name.is_empty());
-        let node = node.map(|name| self.find_node(name)).transpose()?.map(|node| node.id);
-        let wanted = VmState::from_word(&request.state);
-        if wanted.is_none() && !request.state.is_empty() {
-            return Err(Status::invalid_argument(format!(
-                "`{}` is not the state of a VM; give one such as running, stopped, paused or saved",
-                request.state
-            )));
-        }
-        let size = Some(request.page_size)
-            .filter(|size| *size > 0)
-            .unwrap_or(PAGE_SIZE_MAX)
-            .min(PAGE_SIZE_MAX);
-        let (state, observed) = (self.controller.state(), self.controller.observed());
-        let mut matching = state.vms_after(&request.page_token).filter(|vm| {
-            request.tags.iter().all(|tag| vm.profile.has_tag(tag))
-                && node
-                    .is_none_or(|node| vm.place.runner().is_some_and(|runner| runner.node == node))
-                && wanted.is_none_or(|wanted| view::seen_state(&state, &observed, vm).0 == wanted)
-        });
-        let page: Vec<&Vm> = matching.by_ref().take(size as usize).collect();
-        let last = matching.next().and(page.last()).map(|vm| vm.spec.name.clone());
-        let vms = page.iter().map(|vm| self.describe(&state, &observed, vm)).collect();
-        Ok(v1::FindVmsReply { vms, next_page_token: last.unwrap_or_default() })
-    }
-
-    /// A VM as the API shows it.
-    pub(super) fn describe(&self, state: &State, observed: &Observed, vm: &Vm) -> v1::Vm {
+    /// A VM as the API shows it to the caller.
+    pub(super) fn describe(&self, state: &State, vm: &Vm) -> v1::Vm {
         let profile = &vm.profile;
-        let reported = self.controller.inventory.lock().guests.get(&vm.id).cloned();
-        let is_current = |epoch| vm.place.runner().is_some_and(|runner| runner.epoch == epoch);
-        let guest = reported.filter(|(epoch, _)| is_current(*epoch)).map(|(_, guest)| guest);
+        let report = view::report(&self.controller.observed(), vm).cloned();
+        let guest = self.controller.inventory.lock().guest_of(vm).cloned();
         let networks = nic_networks(vm);
         let assigned = networks.iter().map(|nic| nic.address.clone());
         let mut addresses: Vec<String> = assigned.filter(|address| !address.is_empty()).collect();
@@ -94,7 +59,8 @@ impl AdminApi {
             last_backup_ms: last_backup.map_or(0, |(_, backup)| backup.at),
             last_backup_repository: last_backup.map(|(name, _)| name.clone()).unwrap_or_default(),
             restoring_backup: profile.restoring.iter().map(|it| it.backup.as_str()).collect(),
-            ..view::vm(state, observed, vm)
+            pool: profile.pool.clone(),
+            ..view::vm(state, vm, report.as_ref())
         };
         shown.checkpoints.extend(profile.checkpoints.iter().map(|it| checkpoint(state, vm, it)));
         for disk in &vm.spec.disks {
@@ -107,7 +73,7 @@ impl AdminApi {
                 _ => {}
             }
         }
-        shown
+        self.scope.censor_vm(state, shown)
     }
 }
 

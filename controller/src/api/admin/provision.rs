@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use bellwether_core::Vm;
 use bellwether_core::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::command::Change;
+use bellwether_core::pools::Amounts;
 use bellwether_core::profile::Profile;
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, DiskSpec, VmId, VmSpec};
@@ -27,14 +28,38 @@ pub fn new_id() -> VmId {
     VmId::from_uuid(Uuid::now_v7())
 }
 
+/// Gives each disk without a path a placeholder, and returns the positions of these disks in ascending order.
+fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<usize>, Status> {
+    let disks = request.spec.iter_mut().flat_map(|spec| &mut spec.disks);
+    let mut places = Vec::new();
+    for (index, disk) in disks.enumerate().filter(|(_, disk)| disk.path.is_empty()) {
+        (disk.path, disk.format) = (placeholder(index).display().to_string(), "raw".into());
+        places.push(index);
+    }
+    match places.len() == new_disks {
+        true => Ok(places),
+        false => {
+            Err(Status::invalid_argument("each disk without a path needs one entry in new_disks"))
+        }
+    }
+}
+
 impl AdminApi {
     pub(super) async fn provision_vm(&self, request: v1::ProvisionRequest) -> Result<Work, Status> {
         self.require_catalog()?;
-        let v1::ProvisionRequest { vm, new_disks, cloud_init, edit } = request;
-        let (mut vm, places) = self.draft(vm.unwrap_or_default(), new_disks.len())?;
-        vm.profile =
-            Profile::default().edited(profile::edit(edit.unwrap_or_default())).map_err(refusal)?;
-        new_disks.iter().try_for_each(|disk| self.check_new_disk(disk).map(drop))?;
+        let v1::ProvisionRequest { vm, mut new_disks, cloud_init, edit } = request;
+        let mut request = vm.unwrap_or_default();
+        let places = make_room(&mut request, new_disks.len())?;
+        let mut vm = self.draft(request, &places)?;
+        vm.profile = vm.profile.edited(profile::edit(edit.unwrap_or_default())).map_err(refusal)?;
+        let mut growth = vm.share();
+        for disk in &mut new_disks {
+            disk.pool.clone_from(&vm.profile.pool);
+            self.scope.place_disk(&self.controller.state(), disk)?;
+            let image_bytes = self.check_new_disk(disk)?.map_or(0, |image| image.bytes);
+            growth = growth.plus(Amounts::disk(disk.bytes.max(image_bytes)));
+        }
+        self.scope.check_cloud_init(cloud_init.as_ref())?;
         let seed = cloud_init
             .map(|config| cloud_init::files(&self.controller.state(), &vm, &config))
             .transpose()?;
@@ -45,8 +70,8 @@ impl AdminApi {
             });
         }
         self.controller.state().check_new_vm(&vm).map_err(refusal)?;
-        let api = self.clone();
-        Ok(work::run(|progress| async move {
+        self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
+        Ok(self.work(|api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let disks = places.into_iter().zip(new_disks).collect();
             let created = api.provision(&mut new, vm, disks, seed, &progress).await;
@@ -54,29 +79,31 @@ impl AdminApi {
         }))
     }
 
-    /// The VM of a request, and the positions of the disks that are still to be created.
-    fn draft(
+    /// The VM of a request, if the caller may create it. The disks at `new_places` are still to be created.
+    pub(super) fn draft(
         &self,
         request: v1::CreateVmRequest,
-        new_disks: usize,
-    ) -> Result<(Vm, Vec<usize>), Status> {
-        let mut spec =
-            request.spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
-        let mut places = Vec::new();
-        for (index, disk) in
-            spec.disks.iter_mut().enumerate().filter(|(_, disk)| disk.path.is_empty())
-        {
-            (disk.path, disk.format) = (placeholder(index).display().to_string(), "raw".into());
-            places.push(index);
-        }
-        if places.len() != new_disks {
-            return Err(Status::invalid_argument(
-                "each disk without a path needs one entry in new_disks",
-            ));
-        }
+        new_places: &[usize],
+    ) -> Result<Vm, Status> {
+        let spec = self.spec(request.spec)?;
         let rules = self.rules(request.rules.unwrap_or_default())?;
         let arbiter = hardware::arbiter(&request.arbiter)?.unwrap_or(Arbiter::Storage);
-        Ok((Vm { arbiter, ..Vm::new(new_id(), VmSpec::try_from(spec)?, rules, 0) }, places))
+        let state = self.controller.state();
+        let pool = self.scope.pool_for_new(&state, &request.pool)?;
+        let profile = Profile { pool, ..Profile::default() };
+        let vm = Vm { arbiter, profile, ..Vm::new(new_id(), spec, rules, 0) };
+        let mut given = vm.clone();
+        for place in new_places.iter().rev() {
+            given.spec.disks.remove(*place);
+        }
+        self.scope.check_vm(&state, None, &given).map(|()| vm)
+    }
+
+    /// The specification of a request, with its NICs on the networks that they name.
+    pub(super) fn spec(&self, spec: Option<v1::VmSpec>) -> Result<VmSpec, Status> {
+        let mut spec = spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
+        self.scope.resolve_networks(&self.controller.state(), &mut spec.nics)?;
+        Ok(VmSpec::try_from(spec)?)
     }
 
     async fn provision(

@@ -1,15 +1,16 @@
 //! RPCs that change VM rules and cluster settings, and lift a node's quarantine.
 
 use bellwether_core::command::Change;
+use bellwether_core::hardware::changed;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::topology::{DomainKind, TopologyChange};
-use bellwether_core::{HardwareChange, Outcome, State, TaskKind, Vm, planner};
+use bellwether_core::{HardwareChange, Outcome, State, TaskKind, Vm, planner, ruled};
 use bellwether_proto::{restart_policy, rules, v1};
 use bellwether_types::{NodeId, VmId, VmPatch, VmRules, VmSpec};
 use tonic::Status;
 
 use super::AdminApi;
-use crate::api::{commit, rejected};
+use crate::api::{commit, refusal};
 
 impl AdminApi {
     pub(super) async fn set_cluster(
@@ -46,11 +47,12 @@ impl AdminApi {
         let changes = request.changes.unwrap_or_default();
         let target = changes.memory_target_mib;
         let patch = self.patch(changes)?;
-        let mut hardware = super::hardware::changes(request.hardware.unwrap_or_default())?;
+        let mut hardware = self.hardware_changes(request.hardware.unwrap_or_default())?;
+        self.check_allowed(&vm, patch.clone(), &hardware)?;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let mut _requested = None;
         if !hardware.is_empty() {
-            let spec = vm.spec_with(&hardware).map_err(|refused| rejected(&refused))?;
+            let spec = vm.spec_with(&hardware).map_err(refusal)?;
             self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
         }
@@ -72,6 +74,30 @@ impl AdminApi {
             _ => 0,
         };
         self.vm_reply(&vm, task)
+    }
+
+    fn hardware_changes(
+        &self,
+        mut wanted: v1::HardwareChanges,
+    ) -> Result<Vec<HardwareChange>, Status> {
+        let state = self.controller.state();
+        self.scope.resolve_networks(&state, &mut wanted.add_nics)?;
+        self.scope.resolve_networks(&state, &mut wanted.set_nics)?;
+        super::hardware::changes(wanted)
+    }
+
+    /// Checks that the caller may make these changes, before any node is asked about the files that they name.
+    fn check_allowed(
+        &self,
+        vm: &Vm,
+        patch: VmPatch,
+        wanted: &[HardwareChange],
+    ) -> Result<(), Status> {
+        let next = ruled(vm, patch);
+        let spec = next.spec_with(wanted).map_err(refusal)?;
+        let arbiter = changed(vm, &[vm.changes.as_slice(), wanted].concat()).arbiter;
+        let after = Vm { spec, arbiter, changes: Vec::new(), ..next };
+        self.scope.check_vm(&self.controller.state(), Some(vm), &after)
     }
 
     /// The rules of a VM that is to be created.
@@ -101,6 +127,9 @@ impl AdminApi {
     }
 
     fn nodes_named(&self, names: &v1::NodeNames) -> Result<Vec<NodeId>, Status> {
+        if !names.nodes.is_empty() && !self.scope.sees_nodes() {
+            self.scope.check_may_place()?;
+        }
         names.nodes.iter().map(|name| Ok(self.find_node(name)?.id)).collect()
     }
 

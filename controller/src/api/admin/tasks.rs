@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::Task;
+use bellwether_core::state::Event;
 use bellwether_core::task::Measures;
+use bellwether_core::{State, Task};
 use bellwether_proto::v1;
 use bellwether_raft::StateView;
 use bellwether_types::TaskId;
@@ -16,6 +17,7 @@ use tonic::Status;
 
 use super::{AdminApi, BoxStream};
 use crate::api::{confirm, view};
+use crate::scope::Scope;
 
 /// For so long a stream brings no news before a quorum is asked again whether this controller leads.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -26,22 +28,24 @@ impl AdminApi {
         v1::ListTasksRequest { all }: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksReply, Status> {
         let state = self.controller.state();
-        let wanted = |task: &&Task| all || task.outcome.is_none();
+        let wanted = |task: &&Task| (all || task.outcome.is_none()) && self.scope.sees(&task.pool);
         let tasks = state.tasks.values().filter(wanted).map(|task| view::task(&state, task));
-        Ok(v1::ListTasksReply { tasks: tasks.collect() })
+        let tasks = tasks.map(|task| self.scope.censor_task(&state, task)).collect();
+        Ok(v1::ListTasksReply { tasks })
     }
 
     pub(super) async fn get_task(&self, request: v1::TaskRequest) -> Result<v1::Task, Status> {
-        self.task(request.id)
+        Ok(self.censor_task(self.task(request.id)?))
     }
 
+    pub(super) fn censor_task(&self, task: v1::Task) -> v1::Task {
+        self.scope.censor_task(&self.controller.state(), task)
+    }
+
+    /// A task that the caller sees. It is not censored yet.
     pub(super) fn task(&self, id: u64) -> Result<v1::Task, Status> {
         let state = self.controller.state();
-        let task = state.tasks.get(&TaskId(id)).ok_or_else(|| {
-            Status::not_found(format!(
-                "there is no task {id}, or it ended long ago; see `bell task list --all`"
-            ))
-        })?;
+        let task = self.scope.find_task(&state, id)?;
         Ok(with_progress(view::task(&state, task), &self.controller.watch_progress().borrow()))
     }
 
@@ -58,10 +62,11 @@ impl AdminApi {
                     return None;
                 }
                 let next = next_of(&mut states, &mut progress, id, &last).await?;
-                Some((Ok(next.clone()), (next, states, progress)))
+                Some((next.clone(), (next, states, progress)))
             },
         );
-        Ok(self.while_leading(Box::pin(stream::iter([Ok(first)]).chain(rest))))
+        let (api, all) = (self.clone(), stream::iter([first]).chain(rest));
+        Ok(self.while_leading(Box::pin(all.map(move |task| Ok(api.censor_task(task))))))
     }
 
     pub(super) async fn list_events(
@@ -69,16 +74,16 @@ impl AdminApi {
         request: v1::EventsRequest,
     ) -> Result<BoxStream<v1::Event>, Status> {
         let states = self.controller.raft.watch_state();
-        let start = (request.after, states, Vec::new().into_iter());
+        let start = (self.scope.clone(), request.after, states, Vec::new().into_iter());
         let follow = request.follow;
-        let next = move |(mut after, mut states, mut batch): Cursor| async move {
+        let next = move |(scope, mut after, mut states, mut batch): Cursor| async move {
             loop {
                 if let Some(event) = batch.next() {
                     let event: v1::Event = event;
                     after = event.seq;
-                    return Some((Ok(event), (after, states, batch)));
+                    return Some((Ok(event), (scope, after, states, batch)));
                 }
-                let newer = events_after(&states.borrow_and_update().state, after);
+                let newer = events_after(&scope, &states.borrow_and_update().state, after);
                 let empty = newer.is_empty();
                 batch = newer.into_iter();
                 if !empty {
@@ -127,8 +132,8 @@ where
 
 type States = watch::Receiver<StateView>;
 type Progress = watch::Receiver<BTreeMap<TaskId, Measures>>;
-/// The last event that was sent, where news come from, and what is still to be sent.
-type Cursor = (u64, States, std::vec::IntoIter<v1::Event>);
+/// Who reads, the last event that was sent, where news come from, and what is still to be sent.
+type Cursor = (Scope, u64, States, std::vec::IntoIter<v1::Event>);
 
 /// The task when it no longer is what it was; none when it is forgotten.
 async fn next_of(
@@ -161,8 +166,14 @@ fn with_progress(mut task: v1::Task, all: &BTreeMap<TaskId, Measures>) -> v1::Ta
     task
 }
 
-fn events_after(state: &bellwether_core::State, after: u64) -> Vec<v1::Event> {
-    state.events.iter().filter(|event| event.seq > after).map(view::event).collect()
+fn events_after(scope: &Scope, state: &State, after: u64) -> Vec<v1::Event> {
+    let newer = state.events.iter().filter(|event| event.seq > after);
+    newer.filter_map(|event| seen_event(scope, state, event)).collect()
+}
+
+/// An event as the caller sees it, if they do.
+pub(super) fn seen_event(scope: &Scope, state: &State, event: &Event) -> Option<v1::Event> {
+    scope.sees(&event.pool).then(|| scope.censor_event(state, view::event(event)))
 }
 
 #[cfg(test)]

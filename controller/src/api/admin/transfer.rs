@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bellwether_core::auth::Permission;
 use bellwether_core::catalog::Volume;
 use bellwether_proto::v1;
 use bellwether_types::DiskFormat;
@@ -60,12 +61,16 @@ impl AdminApi {
         if disk.is_none_or(|disk| disk.format != DiskFormat::Raw) {
             return Err(Status::not_found(format!("VM {} has no raw disk {path}", vm.spec.name)));
         }
+        if self.controller.state().volume_at(Path::new(&path)).is_none() {
+            let action = "downloading a file that is not a managed disk";
+            self.scope.require(Permission::HostPaths, "", action)?;
+        }
         let (worker, file) = self.worker_for(&path, Some(&vm.spec)).await?;
         let frames =
             worker.client.clone().read_file(file).await.map_err(|status| worker.failed(&status))?;
         let api = self.clone();
         Ok(Box::pin(frames.into_inner().map(move |frame| {
-            let frame = frame.map_err(|status| worker.failed(&status))?;
+            let frame = frame.map_err(|status| api.censor(worker.failed(&status)))?;
             api.controller.state().check_unchanged(copied).map_err(refusal)?;
             Ok(frame)
         })))

@@ -4,9 +4,8 @@ use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::{Arbiter, NodeId, VmId, VmSpec};
+use bellwether_types::{NodeId, VmSpec};
 use tonic::{Status, Streaming};
-use uuid::Uuid;
 
 use super::{AdminApi, BoxStream, DISK_FILE_WARNING, outcome_unknown};
 use crate::api::{commit, console};
@@ -18,16 +17,7 @@ const LOG_READERS_MAX: usize = 3;
 
 impl AdminApi {
     pub(super) fn find_vm(&self, name: &str) -> Result<Vm, Status> {
-        self.controller.state().find_vm(name).cloned().ok_or_else(|| {
-            Status::not_found(format!("there is no VM `{name}`; see `bell vm list`"))
-        })
-    }
-
-    pub(super) async fn list_vms(&self, _: v1::ListVmsRequest) -> Result<v1::ListVmsReply, Status> {
-        let state = self.controller.state();
-        let observed = self.controller.observed();
-        let vms = state.vms.values().map(|vm| self.describe(&state, &observed, vm)).collect();
-        Ok(v1::ListVmsReply { vms })
+        self.scope.find_vm(&self.controller.state(), name).cloned()
     }
 
     pub(super) async fn get_vm(&self, request: v1::VmRequest) -> Result<v1::VmReply, Status> {
@@ -40,9 +30,8 @@ impl AdminApi {
 
     pub(super) fn vm_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
         let state = self.controller.state();
-        let vm = state.vms.get(&vm.id).unwrap_or(vm);
-        let vm = self.describe(&state, &self.controller.observed(), vm);
-        Ok(v1::VmReply { vm: Some(vm), task })
+        let now = state.vms.get(&vm.id).filter(|now| self.scope.sees(&now.profile.pool));
+        Ok(v1::VmReply { vm: Some(self.describe(&state, now.unwrap_or(vm))), task })
     }
 
     pub(super) async fn create_vm(
@@ -50,25 +39,30 @@ impl AdminApi {
         request: v1::CreateVmRequest,
         who: String,
     ) -> Result<v1::VmReply, Status> {
-        let spec = request.spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
-        let spec = VmSpec::try_from(spec)?;
+        let start = request.start;
+        let Vm { id, spec, rules, arbiter, profile, .. } = self.draft(request, &[])?;
+        self.scope.check_start(start, &profile.pool)?;
         self.inspect(&spec, None).await?;
-        let id = VmId::from_uuid(Uuid::now_v7());
-        let name = spec.name.clone();
-        let rules = self.rules(request.rules.unwrap_or_default())?;
-        if request.start {
+        if start {
             self.admit(id, &spec, &rules)?;
         }
-        let arbiter = super::hardware::arbiter(&request.arbiter)?.unwrap_or(Arbiter::Storage);
         // A repeated command is to be told of its name, not of its disks.
-        if self.controller.state().find_vm(&name).is_some_and(|vm| vm.spec.name == name) {
+        let name = &spec.name;
+        if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
         let _requested = self.check_unshared(id, &spec).await?;
-        commit(&self.controller, Change::CreateVm { id, spec, rules, arbiter }).await?;
-        match request.start {
-            true => self.begin(TaskKind::Start, &name, "", who).await,
-            false => self.vm(&name),
+        let change = if profile.pool.is_empty() {
+            // Controllers of the first release know only this one.
+            Change::CreateVm { id, spec, rules, arbiter }
+        } else {
+            let (volumes, copied) = (Default::default(), None);
+            Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }
+        };
+        commit(&self.controller, change).await?;
+        match start {
+            true => self.begin(TaskKind::Start, &id.to_string(), "", who).await,
+            false => self.vm(&id.to_string()),
         }
     }
 
@@ -200,7 +194,7 @@ impl AdminApi {
         &self,
         input: Streaming<v1::ConsoleInputFrame>,
     ) -> Result<BoxStream<v1::ConsoleOutputFrame>, Status> {
-        console::attach(&self.controller, input).await
+        console::attach(&self.controller, self.scope.clone(), input).await
     }
 
     /// Any node can read the log, so another one is asked if the first cannot.

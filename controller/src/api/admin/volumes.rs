@@ -2,25 +2,30 @@
 
 use std::path::Path;
 
+use bellwether_core::auth::Permission;
 use bellwether_core::catalog::{CatalogChange, CopiedAt, Volume, VolumeKind, VolumeState};
+use bellwether_core::command::Change;
+use bellwether_core::pools::PoolChange;
 use bellwether_core::{Place, State, Vm, check_size};
 use bellwether_proto::v1;
 use bellwether_types::VmSpec;
 use bellwether_types::size::describe;
 use tonic::Status;
 
-use super::AdminApi;
 use super::work::{self, NewVolumes, Progress, Work};
-use crate::api::refusal;
+use super::{AdminApi, outcome_unknown};
+use crate::api::{commit, refusal};
 use crate::files::{self, CALL_TIMEOUT, Worker};
-use crate::lead::orders::within;
+use crate::lead::orders::{self, within};
+use crate::scope::Scope;
 
 pub(super) fn kind_of(word: &str) -> Result<VolumeKind, Status> {
     let kind = [VolumeKind::Disk, VolumeKind::Image].into_iter().find(|it| it.as_str() == word);
     kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk or image"))
 }
 
-fn view(state: &State, path: &str, volume: &Volume) -> v1::Volume {
+fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
+    let users = state.users_of(path).filter(|vm| scope.sees(&vm.profile.pool));
     v1::Volume {
         name: volume.name.clone(),
         kind: volume.kind.as_str().into(),
@@ -28,18 +33,22 @@ fn view(state: &State, path: &str, volume: &Volume) -> v1::Volume {
         path: path.into(),
         bytes: volume.bytes,
         state: volume.state.as_str().into(),
-        used_by: state.users_of(path).map(|vm| vm.spec.name.clone()).collect(),
+        used_by: users.map(|vm| vm.spec.name.clone()).collect(),
         created_at_ms: volume.created_at,
-        source: volume.source.clone(),
+        // It can name a VM of another pool, or a URL with credentials.
+        source: if scope.sees("") { volume.source.clone() } else { String::new() },
+        pool: volume.pool.clone(),
     }
 }
 
 impl AdminApi {
-    /// A volume that is complete.
+    /// A volume that is complete, and that the caller sees.
     pub(super) fn find_volume(&self, kind: VolumeKind, name: &str) -> Result<v1::Volume, Status> {
         let (state, word) = (self.controller.state(), kind.as_str());
-        match state.find_volume(kind, name) {
-            Some((path, it)) if it.state == VolumeState::Ready => Ok(view(&state, path, it)),
+        match state.find_volume(kind, name).filter(|(_, it)| self.scope.sees_volume(&state, it)) {
+            Some((path, it)) if it.state == VolumeState::Ready => {
+                Ok(view(&self.scope, &state, path, it))
+            }
             Some(_) => Err(Status::failed_precondition(format!(
                 "the {word} {name} is still being created"
             ))),
@@ -55,16 +64,18 @@ impl AdminApi {
     ) -> Result<v1::ListVolumesReply, Status> {
         let (kind, state) = (kind_of(&request.kind)?, self.controller.state());
         let of_kind = state.catalog.volumes.iter().filter(|(_, volume)| volume.kind == kind);
+        let seen = of_kind.filter(|(_, volume)| self.scope.sees_volume(&state, volume));
         let mut volumes: Vec<_> =
-            of_kind.map(|(path, volume)| view(&state, path, volume)).collect();
+            seen.map(|(path, volume)| view(&self.scope, &state, path, volume)).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(v1::ListVolumesReply { volumes })
     }
 
-    pub(super) async fn create_disk(&self, disk: v1::NewDisk) -> Result<Work, Status> {
+    pub(super) async fn create_disk(&self, mut disk: v1::NewDisk) -> Result<Work, Status> {
         self.require_catalog()?;
-        let api = self.clone();
-        Ok(work::run(|progress| async move {
+        disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
+        self.scope.place_disk(&self.controller.state(), &mut disk)?;
+        Ok(self.work(|api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let created = async {
                 api.write_disk(&mut new, &disk, None, &progress).await?;
@@ -111,7 +122,9 @@ impl AdminApi {
         vm: Option<&VmSpec>,
         progress: &Progress,
     ) -> Result<String, Status> {
-        let (step, origin, source) = match self.check_new_disk(disk)? {
+        let image = self.check_new_disk(disk)?;
+        let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
+        let (step, origin, source) = match image {
             Some(image) => (
                 format!("copying image {}", image.name),
                 format!("image {}", image.name),
@@ -120,7 +133,7 @@ impl AdminApi {
             None => (format!("creating disk {}", disk.name), String::new(), String::new()),
         };
         let volume = work::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
-        let target = new.add(Volume { bytes: disk.bytes, ..volume }, vm).await?;
+        let target = new.add(Volume { bytes, pool: disk.pool.clone(), ..volume }, vm).await?;
         new.fill(target, (&source, disk.bytes), &step, progress).await
     }
 
@@ -128,7 +141,7 @@ impl AdminApi {
         &self,
         v1::ResizeVolumeRequest { name, bytes }: v1::ResizeVolumeRequest,
     ) -> Result<v1::Volume, Status> {
-        let v1::Volume { path, .. } = self.find_volume(VolumeKind::Disk, &name)?;
+        let path = self.volume_to_change(VolumeKind::Disk, &name)?;
         let has_it = |vm: &&Vm| vm.spec.disks.iter().any(|disk| disk.path == Path::new(&path));
         let user = self.controller.state().users_of(&path).find(has_it).map(|vm| vm.id.to_string());
         let disk = v1::DiskSize { path, bytes };
@@ -136,9 +149,55 @@ impl AdminApi {
             Some(vm) => {
                 drop(self.resize_disk(v1::ResizeDiskRequest { vm, disk: Some(disk) }).await?)
             }
-            None => self.grow_file(&disk, None).await?,
+            None => self.grow(&disk, self.grow_file(&disk, None)).await?,
         }
         self.find_volume(VolumeKind::Disk, &name)
+    }
+
+    /// The path of a volume that the caller may grow or delete.
+    fn volume_to_change(&self, kind: VolumeKind, name: &str) -> Result<String, Status> {
+        let v1::Volume { path, pool, .. } = self.find_volume(kind, name)?;
+        self.scope.require(Permission::VolumeManage, &pool, "this request")?;
+        let state = self.controller.state();
+        let is_shared = state.users_of(&path).any(|vm| !self.scope.allows(&vm.profile.pool));
+        match is_shared {
+            false => Ok(path),
+            true => Err(Status::failed_precondition(format!(
+                "the disk {name} is also used outside pool {pool}; ask an administrator"
+            ))),
+        }
+    }
+
+    /// Runs `growing`, which makes a disk's file larger, within the quota of the disk's pool.
+    ///
+    /// The size is reserved first. It stays reserved unless the file has certainly not grown.
+    pub(super) async fn grow(
+        &self,
+        disk: &v1::DiskSize,
+        growing: impl Future<Output = Result<(), Status>>,
+    ) -> Result<(), Status> {
+        let recorded = || self.controller.state().volume_at(Path::new(&disk.path)).cloned();
+        if recorded().is_none_or(|volume| volume.pool.is_empty()) {
+            growing.await?;
+            return self.note_size(disk).await;
+        }
+        // A resize that fails must not take back what another one has reserved.
+        let _hold = self.controller.inventory.hold(&disk.path).ok_or_else(|| {
+            Status::failed_precondition("another request is working on the disk; wait for that")
+        })?;
+        let reserve = |bytes| {
+            let change = PoolChange::Reserve { path: disk.path.clone(), bytes };
+            commit(&self.controller, Change::Pool(change))
+        };
+        let before = recorded().map_or(0, |volume| volume.peak_bytes);
+        reserve(disk.bytes.max(before)).await?;
+        if let Err(status) = growing.await {
+            if !orders::is_unknown(status.code()) {
+                reserve(before).await?;
+            }
+            return Err(status);
+        }
+        self.note_size(disk).await
     }
 
     /// Grows a disk of a VM that has no VMM.
@@ -163,12 +222,15 @@ impl AdminApi {
         let (worker, file) = self.worker_for(&disk.path, vm).await?;
         let request =
             within(CALL_TIMEOUT, v1::GrowFileRequest { file: Some(file), bytes: disk.bytes });
-        worker.client.clone().grow_file(request).await.map_err(|status| worker.failed(&status))?;
-        self.note_size(disk).await
+        let grown = worker.client.clone().grow_file(request).await;
+        grown.map(drop).map_err(|status| match orders::is_unknown(status.code()) {
+            true => outcome_unknown(&format!("grow {}", disk.path), &status),
+            false => worker.failed(&status),
+        })
     }
 
     /// Records the new size of a disk, if it is a managed one.
-    pub(super) async fn note_size(&self, disk: &v1::DiskSize) -> Result<(), Status> {
+    async fn note_size(&self, disk: &v1::DiskSize) -> Result<(), Status> {
         let known = self.controller.state().volume_at(Path::new(&disk.path)).map(|it| it.bytes);
         if known.is_some_and(|bytes| bytes != disk.bytes) {
             let grown = CatalogChange::FinishVolume { path: disk.path.clone(), bytes: disk.bytes };
@@ -194,8 +256,8 @@ impl AdminApi {
         &self,
         request: v1::VolumeRequest,
     ) -> Result<v1::Done, Status> {
-        let volume = self.find_volume(kind_of(&request.kind)?, &request.name)?;
-        files::delete_volume(&self.controller, &volume.path).await?;
+        let path = self.volume_to_change(kind_of(&request.kind)?, &request.name)?;
+        files::delete_volume(&self.controller, &path).await?;
         Ok(v1::Done {})
     }
 }

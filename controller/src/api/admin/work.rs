@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bellwether_core::Vm;
 use bellwether_core::catalog::{
     CatalogChange, DEFAULT_STORAGE, Finished, Volume, VolumeKind, VolumeState,
 };
@@ -17,6 +18,8 @@ use crate::api::refusal;
 use crate::controller::Controller;
 use crate::files::{self, Worker};
 use crate::inventory::Hold;
+
+const SECTOR_BYTES: u64 = 512;
 
 pub(super) type Work = BoxStream<v1::WorkProgress>;
 
@@ -88,7 +91,14 @@ pub fn volume(kind: VolumeKind, name: &str, storage: &str, source: &str) -> Volu
         state: VolumeState::Creating,
         created_at: 0,
         source: source.into(),
+        pool: String::new(),
+        peak_bytes: 0,
     }
+}
+
+/// A volume for a VM that is expected to get this size, which counts against the quota of the VM's pool at once.
+pub fn for_vm(volume: Volume, vm: &Vm, bytes: u64) -> Volume {
+    Volume { pool: vm.profile.pool.clone(), bytes: bytes - bytes % SECTOR_BYTES, ..volume }
 }
 
 /// Eight random hexadecimal digits.

@@ -23,6 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::controller::Controller;
 use crate::lead::orders;
+use crate::scope::Scope;
 use follow::{Next, is_switching, next};
 
 type Frames = Pin<Box<dyn Stream<Item = Result<v1::ConsoleOutputFrame, Status>> + Send + 'static>>;
@@ -37,18 +38,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attaches to the console of the VM that the first message names.
 pub async fn attach(
     controller: &Arc<Controller>,
+    scope: Scope,
     mut input: Streaming<v1::ConsoleInputFrame>,
 ) -> Result<Frames, Status> {
     let first = input.message().await?;
     let v1::ConsoleInputFrame { vm, data, hvc0 } =
         first.ok_or_else(|| Status::invalid_argument("the first message must name the VM"))?;
-    let found = controller.state().find_vm(&vm).map(|vm| (vm.id, vm.spec.name.clone()));
-    let (id, name) = found.ok_or_else(|| Status::not_found(format!("there is no VM `{vm}`")))?;
+    let (id, name) =
+        scope.find_vm(&controller.state(), &vm).map(|vm| (vm.id, vm.spec.name.clone()))?;
     let (output, frames) = mpsc::channel(QUEUE);
     let states = controller.raft.watch_state();
     let controller = Arc::clone(controller);
-    let relay =
-        Relay { controller, states, id, name, hvc0, input: Some(input), typed: data, output };
+    let relay = Relay {
+        controller,
+        scope,
+        states,
+        id,
+        name,
+        hvc0,
+        input: Some(input),
+        typed: data,
+        output,
+    };
     let link = match relay.next(None) {
         Next::Connect(runner, node) => Some(relay.connect(runner, &node, 0).await?),
         Next::Wait => None,
@@ -67,6 +78,7 @@ pub async fn attach(
 /// One operator's console.
 struct Relay {
     controller: Arc<Controller>,
+    scope: Scope,
     states: watch::Receiver<StateView>,
     id: VmId,
     name: String,
@@ -127,7 +139,7 @@ impl Relay {
             let may_type = {
                 let state = &self.states.borrow_and_update().state;
                 let Some(vm) = state.vms.get(&self.id) else { return };
-                if follow::is_lost(vm) {
+                if follow::is_lost(vm) || !self.scope.allows(&vm.profile.pool) {
                     return;
                 }
                 let is_here = vm.place.runner().is_some_and(|it| it.node == link.runner.node);
@@ -151,7 +163,11 @@ impl Relay {
     }
 
     fn next(&self, last: Option<&Runner>) -> Next {
-        next(&self.controller.state(), self.id, &self.name, last)
+        let state = self.controller.state();
+        match state.vms.get(&self.id).is_none_or(|vm| self.scope.allows(&vm.profile.pool)) {
+            true => next(&state, self.id, &self.name, last),
+            false => Next::End(format!("VM {} has left your pool", self.name)),
+        }
     }
 
     async fn connect(&self, runner: Runner, node: &Node, seen: u64) -> Result<Link, Status> {
@@ -168,6 +184,7 @@ impl Relay {
     }
 
     async fn notify(&self, notice: String) {
+        let notice = self.scope.censor(&self.controller.state(), &notice, &self.name);
         let frame = v1::ConsoleOutputFrame { notice, ..Default::default() };
         let _operator_gone = self.output.send(Ok(frame)).await;
     }

@@ -13,12 +13,13 @@ use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
 use super::AdminApi;
-use crate::api::serve::{BoxStream, serve};
+use super::scoped::serve_scoped;
+use crate::api::serve::BoxStream;
 use crate::backup::{Progress, while_leading};
 
 type Reports = BoxStream<v1::BackupProgress>;
 
-serve! {
+serve_scoped! {
     impl Backups for AdminApi {
         type CreateBackupStream = Reports;
         type ListBackupsStream = BoxStream<v1::Backup>;

@@ -130,6 +130,7 @@ impl AdminApi {
         for file in &mut restore.files {
             file.is_reused &= opened.unchanged_files.contains(&file.name);
         }
+        self.confine_restore(&mut restore)?;
         self.find_originals(&mut restore).await?;
         self.check_restore(&restore)?;
         let mut new = NewVolumes::new(&self.controller);
@@ -201,6 +202,24 @@ impl AdminApi {
             ));
         }
         Ok(Restore { access, request, backup, vm, is_replacing: existing.is_some(), files, notes })
+    }
+
+    /// A backup can name any file, bridge or tap of a host. A caller who may not do so gets copies of such files.
+    fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
+        let (state, scope) = (self.controller.state(), &self.scope);
+        let Restore { request, vm, files, is_replacing, .. } = restore;
+        scope.check_restore(request, &vm.profile.pool)?;
+        vm.spec.disks.iter().try_for_each(|disk| scope.check_format(disk))?;
+        if !*is_replacing {
+            scope.check_nics(&state, None, vm).map_err(|refused| {
+                Status::permission_denied(format!("{}; or {WITHOUT_NICS}", refused.message()))
+            })?;
+        }
+        for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
+            let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
+            file.is_reused &= is_image || scope.may_use_host_paths();
+        }
+        Ok(())
     }
 
     /// Decides which read-only files need not be restored, and finds other problems before anything is copied.
@@ -279,7 +298,7 @@ impl AdminApi {
                 wanted => wanted,
             };
             let volume = work::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
-            let target = new.add(volume, Some(&vm.spec)).await?.file;
+            let target = new.add(work::for_vm(volume, vm, bytes), Some(&vm.spec)).await?.file;
             *paths(&mut vm.spec)[index] = target.path.clone().into();
             new.finished.insert(target.path.clone(), bytes);
             let on_demand = file.is_writable && is_instant(request);

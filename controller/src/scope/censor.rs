@@ -1,0 +1,114 @@
+//! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, and other pools' VMs.
+//!
+//! Reasons, logs and events are stored as finished sentences, so names are found in their text.
+
+use bellwether_core::State;
+use bellwether_core::auth::Permission;
+use bellwether_proto::v1;
+use tonic::{Code, Status};
+
+use super::Scope;
+
+/// What follows one of these phrases describes the nodes and their load.
+const PLACEMENT_DETAILS: [&str; 2] =
+    ["no node is eligible", "the cluster reserves failover capacity"];
+/// Only the explanation of why a node was chosen has this.
+const CHOICE: &str = " vCPUs free.";
+/// A word is taken for the name of a VM only after one of these, since a VM can be named like any word.
+const BEFORE_VM: [&str; 5] = ["VM ", LIST_OF_VMS, "vm start ", "vm show ", "vm discard "];
+const LIST_OF_VMS: &str = "dependency of ";
+const HIDDEN: &str = "(hidden)";
+
+impl Scope {
+    pub fn sees_nodes(&self) -> bool {
+        self.sees("") || self.rights.has(Permission::ClusterView)
+    }
+
+    pub fn censor_vm(&self, state: &State, mut vm: v1::Vm) -> v1::Vm {
+        if !self.has(Permission::VmEdit, &vm.pool) {
+            vm.values.clear();
+            vm.spec.iter_mut().chain(&mut vm.next_spec).for_each(|spec| spec.oem_strings.clear());
+            for checkpoint in &mut vm.checkpoints {
+                checkpoint.restore_changes.retain(|line| !line.starts_with("OEM strings"));
+            }
+        }
+        if !self.sees("") {
+            if let Some(rules) = &mut vm.rules {
+                rules.start_after.retain(|name| !self.hides_vm(state, name));
+            }
+            vm.reason = self.censor(state, &vm.reason, "");
+            vm.pending = self.censor(state, &vm.pending, "");
+        }
+        if !self.sees_nodes() {
+            vm.node.clear();
+        }
+        vm
+    }
+
+    pub fn censor_task(&self, state: &State, mut task: v1::Task) -> v1::Task {
+        for text in task.log.iter_mut().map(|line| &mut line.text).chain([&mut task.error]) {
+            *text = self.censor(state, text, &task.vm_name);
+        }
+        if !self.sees_nodes() {
+            (task.source, task.destination) = (String::new(), String::new());
+        }
+        task
+    }
+
+    pub fn censor_event(&self, state: &State, event: v1::Event) -> v1::Event {
+        let text = self.censor(state, &event.text, &event.vm);
+        let node = if self.sees_nodes() { event.node } else { String::new() };
+        v1::Event { text, node, ..event }
+    }
+
+    pub fn censor_error(&self, state: &State, status: Status) -> Status {
+        // These repeat the caller's own words, and must read the same whether or not those name something.
+        let is_echo = matches!(
+            status.code(),
+            Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
+        );
+        if is_echo || self.sees("") {
+            return status;
+        }
+        let text = self.censor(state, status.message(), "");
+        Status::with_metadata(status.code(), text, status.metadata().clone())
+    }
+
+    /// `subject` is the name that the text's own VM had, which another VM may have by now.
+    pub fn censor(&self, state: &State, text: &str, subject: &str) -> String {
+        if self.sees("") {
+            return text.to_owned();
+        }
+        let mut rest = if self.sees_nodes() { text } else { without_placement(text) };
+        let (mut shown, mut is_in_list) = (String::new(), false);
+        let is_in_name = |it: char| it.is_ascii_alphanumeric() || it == '-';
+        while let Some(start) = rest.find(is_in_name) {
+            let (gap, from_word) = rest.split_at(start);
+            let len = from_word.find(|it| !is_in_name(it)).unwrap_or(from_word.len());
+            let (word, after) = from_word.split_at(len);
+            shown.push_str(gap);
+            is_in_list = (is_in_list && gap == ", ") || shown.ends_with(LIST_OF_VMS);
+            let is_hidden = match is_in_list || BEFORE_VM.iter().any(|it| shown.ends_with(it)) {
+                true => word != subject && self.hides_vm(state, word),
+                false => !self.sees_nodes() && state.nodes.values().any(|node| node.name == word),
+            };
+            shown.push_str(if is_hidden { HIDDEN } else { word });
+            rest = after;
+        }
+        shown + rest
+    }
+
+    fn hides_vm(&self, state: &State, name: &str) -> bool {
+        state.find_vm(name).is_some_and(|vm| !self.sees(&vm.profile.pool))
+    }
+}
+
+fn without_placement(text: &str) -> &str {
+    let ends =
+        PLACEMENT_DETAILS.iter().filter_map(|phrase| Some(text.find(phrase)? + phrase.len()));
+    match ends.min() {
+        Some(end) => &text[..end],
+        None if text.contains(CHOICE) => "a node with enough free capacity was found",
+        None => text,
+    }
+}

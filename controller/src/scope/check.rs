@@ -1,0 +1,129 @@
+//! The checks that the guard makes on the contents of a request, before any handler runs.
+
+use std::sync::Arc;
+
+use bellwether_core::State;
+use bellwether_core::auth::Permission;
+use bellwether_proto::v1;
+use bellwether_schema::Operation;
+use prost::Message;
+use tonic::Status;
+
+use super::Scope;
+use crate::controller::Controller;
+use crate::guard::Caller;
+
+/// What keeps an RPC within the pools of a delegated caller.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Target {
+    /// Field 1 of the request names a VM.
+    Vm,
+    Task,
+    /// The handler filters its reply, or finds the pool of what it creates or changes.
+    Handler,
+}
+
+/// `None` for an RPC that is not prepared for delegated callers.
+pub(super) fn target(operation: &Operation) -> Option<Target> {
+    Some(match operation.method.name() {
+        "GetVm" | "SetVm" | "EditVm" | "SetLink" | "ResizeDisk" | "CloneVm" | "DeleteVm" => {
+            Target::Vm
+        }
+        "StartVm" | "ShutdownVm" | "StopVm" | "PauseVm" | "ResumeVm" => Target::Vm,
+        "SaveVm" | "RestoreVm" | "DiscardVm" => Target::Vm,
+        "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => Target::Vm,
+        "TakeDiskCheckpoint" | "RestoreDiskCheckpoint" | "DeleteDiskCheckpoint" => Target::Vm,
+        "Console" | "GetConsoleLog" | "Download" | "GetVmUsage" => Target::Vm,
+        "GetTask" | "WatchTask" | "ExplainTask" => Target::Task,
+        "ListVms" | "FindVms" | "ListTasks" | "ListEvents" | "GetOverview" => Target::Handler,
+        "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,
+        "CreateVm" | "ProvisionVm" | "CreateDisk" => Target::Handler,
+        "ResizeVolume" | "DeleteVolume" => Target::Handler,
+        _ => return None,
+    })
+}
+
+/// Checks the first message of a call whose caller has the operation's permission, if only on a pool.
+pub fn check(
+    controller: &Arc<Controller>,
+    caller: &Caller,
+    operation: &Operation,
+    first_request: &[u8],
+) -> Result<(), Status> {
+    // The permissions `public` and `self` are about no VM.
+    let Some(permission) = Permission::from_name(&operation.permission) else { return Ok(()) };
+    Scope::new(caller, permission).check_request(&controller.state(), operation, first_request)
+}
+
+impl Scope {
+    pub(super) fn check_request(
+        &self,
+        state: &State,
+        operation: &Operation,
+        request: &[u8],
+    ) -> Result<(), Status> {
+        if self.is_delegated() {
+            match target(operation).filter(|_| operation.pooled) {
+                Some(Target::Vm) => _ = self.find_vm(state, &read::<v1::VmRequest>(request)?.vm)?,
+                Some(Target::Task) => {
+                    _ = self.find_task(state, read::<v1::TaskRequest>(request)?.id)?;
+                }
+                Some(Target::Handler) => {}
+                None => self.require(self.permission, "", "this request")?,
+            }
+        }
+        match operation.method.name() {
+            "StartVm" | "RestoreVm" => self.check_node(&read::<v1::StartVmRequest>(request)?.node),
+            "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => {
+                self.check_node(&read::<v1::CheckpointRequest>(request)?.node)
+            }
+            "RunRecoveryPlan" => {
+                match read::<v1::RunRecoveryPlanRequest>(request)?.mode.as_str() {
+                    // The handler refuses a missing mode.
+                    "test" | "" => Ok(()),
+                    _ => self.require(Permission::DrRun, "", "a run that is not a test"),
+                }
+            }
+            "RestoreBackup" => {
+                // Only the handler knows the VM. A pool in which the caller has both permissions will do here.
+                let request = read::<v1::RestoreBackupRequest>(request)?;
+                let mut pools = self.rights.pools.keys();
+                match pools.any(|pool| self.check_restore(&request, pool).is_ok()) {
+                    true => Ok(()),
+                    false => self.check_restore(&request, ""),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the options of a restore whose VM is in this pool.
+    pub fn check_restore(
+        &self,
+        request: &v1::RestoreBackupRequest,
+        pool: &str,
+    ) -> Result<(), Status> {
+        if request.replace {
+            self.require(Permission::VmEdit, pool, "replacing the disks of a VM")?;
+        }
+        self.check_start(request.start, pool)
+    }
+
+    /// For a request that can also start the VM that it creates.
+    pub fn check_start(&self, start: bool, pool: &str) -> Result<(), Status> {
+        if start { self.require(Permission::VmPower, pool, "starting a VM") } else { Ok(()) }
+    }
+
+    fn check_node(&self, node: &str) -> Result<(), Status> {
+        if node.is_empty() { Ok(()) } else { self.check_may_place() }
+    }
+
+    pub fn check_may_place(&self) -> Result<(), Status> {
+        self.require(Permission::VmMigrate, "", "choosing nodes")
+    }
+}
+
+fn read<M: Message + Default>(request: &[u8]) -> Result<M, Status> {
+    M::decode(request)
+        .map_err(|error| Status::invalid_argument(format!("the request is malformed: {error}")))
+}

@@ -1,0 +1,162 @@
+//! What a caller sees and may use, where that depends on the contents of a request.
+//!
+//! ```text
+//!   guard --> check: the VM or task that the request names, and its plain fields
+//!         --> handler, with a Scope: finds the VM, checks what the request makes of it, commits by its ID
+//!                                    filters lists, and censors replies and errors
+//! ```
+//!
+//! A name can pass to another VM between the two steps, so a handler relies only on its own lookup.
+//!
+//! A caller is *delegated* if the permission that an RPC needs is granted to them only on pools.
+
+mod censor;
+mod check;
+mod service;
+mod spec;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use bellwether_core::auth::{Permission, Rights};
+use bellwether_core::catalog::{Volume, VolumeKind};
+use bellwether_core::pools::{Pool, no_pool};
+use bellwether_core::state::Event;
+use bellwether_core::{State, Task, Vm};
+use bellwether_types::TaskId;
+pub use check::check;
+pub use service::add_routes;
+use tonic::Status;
+
+use crate::api::refusal;
+use crate::guard::Caller;
+
+/// A task belongs to the pool that its VM was in, whatever has become of the VM or its name since.
+pub fn sees_task(caller: &Caller, _: &State, task: &Task) -> bool {
+    Scope::viewing(caller).sees(&task.pool)
+}
+
+/// As [`sees_task`].
+pub fn sees_event(caller: &Caller, _: &State, event: &Event) -> bool {
+    Scope::viewing(caller).sees(&event.pool)
+}
+
+/// A VM that the caller may view, by its name or ID.
+pub fn find_vm<'a>(caller: &Caller, state: &'a State, name: &str) -> Result<&'a Vm, Status> {
+    Scope::viewing(caller).find_vm(state, name)
+}
+
+/// The rights of a caller, and the permission that their request needs. An empty pool name stands for no pool.
+#[derive(Clone)]
+pub struct Scope {
+    rights: Arc<Rights>,
+    permission: Permission,
+}
+
+impl Scope {
+    pub fn new(caller: &Caller, permission: Permission) -> Self {
+        Self { rights: Arc::clone(&caller.rights), permission }
+    }
+
+    pub fn viewing(caller: &Caller) -> Self {
+        Self::new(caller, Permission::VmView)
+    }
+
+    /// For what the cluster does by itself.
+    pub fn unlimited() -> Self {
+        Self { rights: Arc::new(Rights::all()), permission: Permission::VmView }
+    }
+
+    pub fn is_delegated(&self) -> bool {
+        !self.rights.has(self.permission)
+    }
+
+    pub fn has(&self, permission: Permission, pool: &str) -> bool {
+        self.rights.has_in(permission, Some(pool).filter(|pool| !pool.is_empty()))
+    }
+
+    /// Whether the request may work on what is in this pool.
+    pub fn allows(&self, pool: &str) -> bool {
+        self.has(self.permission, pool)
+    }
+
+    /// Whether the caller may know of what is in this pool.
+    pub fn sees(&self, pool: &str) -> bool {
+        self.allows(pool) || self.has(Permission::VmView, pool)
+    }
+
+    /// Refuses an action, such as "starting the VM", for which the caller lacks a permission.
+    pub fn require(&self, permission: Permission, pool: &str, action: &str) -> Result<(), Status> {
+        if self.has(permission, pool) {
+            return Ok(());
+        }
+        let place = if pool.is_empty() { "the cluster".into() } else { format!("pool {pool}") };
+        Err(Status::permission_denied(format!(
+            "{action} needs the permission {} on {place}; ask an administrator for a role that has it",
+            permission.name()
+        )))
+    }
+
+    /// The VM that a request is to work on. One that the caller does not see is reported like a missing one.
+    pub fn find_vm<'a>(&self, state: &'a State, name: &str) -> Result<&'a Vm, Status> {
+        let vm = state.find_vm(name).filter(|vm| self.sees(&vm.profile.pool)).ok_or_else(|| {
+            Status::not_found(format!("there is no VM `{name}`; see `bell vm list`"))
+        })?;
+        self.require(self.permission, &vm.profile.pool, "this request").map(|()| vm)
+    }
+
+    pub fn find_task<'a>(&self, state: &'a State, id: u64) -> Result<&'a Task, Status> {
+        state.tasks.get(&TaskId(id)).filter(|task| self.sees(&task.pool)).ok_or_else(|| {
+            Status::not_found(format!(
+                "there is no task {id}, or it ended long ago; see `bell task list --all`"
+            ))
+        })
+    }
+
+    pub fn find_pool<'a>(&self, state: &'a State, name: &str) -> Result<&'a Pool, Status> {
+        let pool = state.pools.all.get(name).filter(|_| self.sees(name));
+        pool.ok_or_else(|| refusal(no_pool(name)))
+    }
+
+    /// The pool of a new VM or disk: the given one, or else the only one in which a delegated caller may create it.
+    pub fn pool_for_new(&self, state: &State, given: &str) -> Result<String, Status> {
+        if !given.is_empty() {
+            self.find_pool(state, given)?;
+            return self.require(self.permission, given, "this request").map(|()| given.to_owned());
+        }
+        if !self.is_delegated() {
+            return Ok(String::new());
+        }
+        let own = self.rights.pools.keys().map(String::as_str).filter(|pool| self.allows(pool));
+        match Vec::from_iter(own).as_slice() {
+            [only] => Ok((*only).to_owned()),
+            several => Err(Status::invalid_argument(format!(
+                "choose a pool with --pool; yours are {}",
+                several.join(", ")
+            ))),
+        }
+    }
+
+    /// An image is visible in the pools that it is granted to.
+    pub fn sees_volume(&self, state: &State, volume: &Volume) -> bool {
+        match volume.kind {
+            VolumeKind::Image => self.sees_granted(state, |it| it.images.contains(&volume.name)),
+            _ => self.sees(&volume.pool),
+        }
+    }
+
+    pub fn sees_network(&self, state: &State, name: &str) -> bool {
+        self.sees_granted(state, |pool| pool.networks.contains(name))
+    }
+
+    fn sees_granted(&self, state: &State, is_granted: impl Fn(&Pool) -> bool) -> bool {
+        let own = self.rights.pools.keys().filter(|name| self.sees(name));
+        self.sees("") || own.filter_map(|name| state.pools.all.get(name)).any(is_granted)
+    }
+
+    /// Whether the request may give a VM or disk of this pool something that must be granted to the pool.
+    fn may_use(&self, state: &State, pool: &str, is_granted: impl Fn(&Pool) -> bool) -> bool {
+        !self.is_delegated() || state.pools.all.get(pool).is_some_and(is_granted)
+    }
+}

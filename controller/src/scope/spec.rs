@@ -1,0 +1,220 @@
+//! The files, networks and rules that a caller may give a VM. What a VM has already may stay.
+
+use std::path::Path;
+
+use bellwether_core::auth::Permission;
+use bellwether_core::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
+use bellwether_core::{State, Vm, all_nics, hardware};
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::{Arbiter, DiskFormat, DiskSpec, Mac, NicSpec, Spoofing};
+use tonic::Status;
+
+use super::Scope;
+
+impl Scope {
+    /// Checks a new VM, or what a request makes of one. `after` has no pending changes, and no disks that are
+    /// still to be created.
+    pub fn check_vm(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+        // Pending changes count as made, so that nobody keeps what an administrator has removed.
+        let before =
+            before.map(|vm| Vm { changes: Vec::new(), ..hardware::changed(vm, &vm.changes) });
+        self.check_files(state, before.as_ref(), after)?;
+        self.check_nics(state, before.as_ref(), after)?;
+        self.check_rules(state, before.as_ref(), after)
+    }
+
+    pub fn may_use_host_paths(&self) -> bool {
+        self.rights.has(Permission::HostPaths)
+    }
+
+    fn check_files(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+        if self.may_use_host_paths() {
+            return Ok(());
+        }
+        let (old, new, pool) = (before.map(|vm| &vm.spec), &after.spec, &after.profile.pool);
+        let is_image = |volume: &Volume| {
+            volume.kind == VolumeKind::Image
+                && self.may_use(state, pool, |pool| pool.images.contains(&volume.name))
+        };
+        let is_disk = |volume: &Volume| {
+            volume.kind == VolumeKind::Disk && (volume.pool == *pool || !self.is_delegated())
+        };
+        for disk in &new.disks {
+            // Volumes are found by the exact text of their paths, which `Path` does not compare.
+            let is_same = |known: &DiskSpec| {
+                (known.path.as_os_str(), known.format) == (disk.path.as_os_str(), disk.format)
+                    && (disk.read_only || !known.read_only)
+            };
+            if old.is_some_and(|old| old.disks.iter().any(is_same)) {
+                continue;
+            }
+            if !state.volume_at(&disk.path).is_some_and(|it| is_disk(it) || is_image(it)) {
+                return Err(not_managed(&disk.path, "a managed disk or an image"));
+            }
+            self.check_format(disk)?;
+        }
+        let kernel = new.kernel.as_ref().filter(|_| old.is_none_or(|it| it.kernel != new.kernel));
+        let initrd = new.initrd.as_ref().filter(|_| old.is_none_or(|it| it.initrd != new.initrd));
+        let mut boot_files = kernel.into_iter().chain(initrd);
+        let foreign = boot_files.find(|path| !state.volume_at(path).is_some_and(is_image));
+        foreign.map_or(Ok(()), |path| Err(not_managed(path, "an image")))
+    }
+
+    /// A guest can write a qcow2 header to its disk, and such a header can name any file of the host.
+    pub fn check_format(&self, disk: &DiskSpec) -> Result<(), Status> {
+        match disk.format {
+            DiskFormat::Raw => Ok(()),
+            DiskFormat::Qcow2 => self.require(Permission::HostPaths, "", "a disk in qcow2 format"),
+        }
+    }
+
+    /// Checks the NICs alone, as for a copy of a VM.
+    pub fn check_nics(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+        if self.may_use_host_paths() {
+            return Ok(());
+        }
+        let known = before.map(all_nics).unwrap_or_default();
+        for (mac, nic) in all_nics(after) {
+            let old = known.iter().find(|(known, _)| *known == mac).map(|(_, old)| old);
+            // Any other address could be that of a host or a router, which the cluster does not know.
+            if self.is_delegated() && old.is_none() && mac != Mac::of(after.id, mac.0[5]) {
+                return Err(not_in_a_pool("choose a MAC address", "leave it out"));
+            }
+            let spoofs = |nic: &NicSpec| nic.options.spoofing == Spoofing::Allow;
+            if old.is_some_and(|old| is_same_port(old, &nic) && (spoofs(old) || !spoofs(&nic))) {
+                continue;
+            }
+            if spoofs(&nic) {
+                self.require(Permission::HostPaths, "", "a NIC with spoofing=allow")?;
+            }
+            let network = state.catalog.networks.iter().find(|(_, network)| network.has(&nic));
+            let is_usable = network.is_some_and(|(name, _)| {
+                self.may_use(state, &after.profile.pool, |pool| pool.networks.contains(name))
+            });
+            if !is_usable || !nic.options.tap.is_empty() {
+                return Err(Status::permission_denied(format!(
+                    "NIC {mac} is not on a network that you may use for this VM; see `bell network list`. A \
+                     bridge, VLAN or tap device needs the permission host.paths"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_rules(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+        let nodes = |vm: &Vm| (vm.spec.possible_owners.clone(), vm.rules.preferred_owners.clone());
+        if nodes(after) != before.map(nodes).unwrap_or_default() {
+            self.check_may_place()?;
+        }
+        if !self.is_delegated() {
+            return Ok(());
+        }
+        if after.spec.priority > before.map_or(0, |vm| vm.spec.priority) {
+            return Err(not_in_a_pool("raise the priority of a VM", "leave it as it is"));
+        }
+        if after.arbiter != before.map_or(Arbiter::Storage, |vm| vm.arbiter) {
+            return Err(not_in_a_pool("choose the arbiter of a VM", "leave it as it is"));
+        }
+        let pool = &after.profile.pool;
+        let is_foreign = |(group, strength): (&String, _)| {
+            before.is_none_or(|vm| vm.rules.anti_affinity.get(group) != Some(strength))
+                && pool_of_group(state, group) != Some(pool.as_str())
+        };
+        match after.rules.anti_affinity.iter().any(is_foreign) {
+            false => Ok(()),
+            true => Err(not_in_a_pool(
+                "use an anti-affinity group that other VMs may be in",
+                &format!("begin its name with `{pool}-`"),
+            )),
+        }
+    }
+
+    /// Replaces the name of each NIC's network with its bridge and VLAN.
+    pub fn resolve_networks(&self, state: &State, nics: &mut [v1::Nic]) -> Result<(), Status> {
+        for nic in nics.iter_mut().filter(|nic| !nic.network.is_empty()) {
+            if !nic.bridge.is_empty() || !nic.tap.is_empty() || nic.vlan != 0 {
+                return Err(Status::invalid_argument(
+                    "a NIC on a named network has no bridge, VLAN or tap; leave those empty",
+                ));
+            }
+            let name = std::mem::take(&mut nic.network);
+            let network = state.catalog.networks.get(&name);
+            let network = network.filter(|_| self.sees_network(state, &name));
+            let network = network.ok_or_else(|| missing("network", &name))?;
+            (nic.bridge, nic.vlan) = (network.bridge.clone(), network.vlan.into());
+        }
+        Ok(())
+    }
+
+    /// Checks the image and the storage of a new disk, whose pool is set, and chooses a storage if it names none.
+    pub fn place_disk(&self, state: &State, disk: &mut v1::NewDisk) -> Result<(), Status> {
+        let has_image = self.may_use(state, &disk.pool, |pool| pool.images.contains(&disk.image));
+        if !disk.image.is_empty() && !has_image {
+            return Err(missing("image", &disk.image));
+        }
+        if disk.storage.is_empty() {
+            let pool = state.pools.all.get(&disk.pool);
+            disk.storage = pool.map_or(DEFAULT_STORAGE, |pool| pool.first_storage()).into();
+        }
+        self.check_storage(state, &disk.pool, &disk.storage)
+    }
+
+    pub fn check_storage(&self, state: &State, pool: &str, storage: &str) -> Result<(), Status> {
+        match self.may_use(state, pool, |pool| pool.has_storage(storage)) {
+            true => Ok(()),
+            false => Err(Status::not_found(format!(
+                "pool {pool} has no storage `{}`; see `bell pool show {pool}`",
+                excerpt(storage)
+            ))),
+        }
+    }
+
+    /// The cluster cannot tell whether a static address is another machine's.
+    pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Status> {
+        match self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
+            true => Err(not_in_a_pool("choose a static address", "use DHCP")),
+            false => Ok(()),
+        }
+    }
+
+    /// A file that is not a managed disk of the VM's pool counts against no quota.
+    pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
+        let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
+        match is_own || !self.is_delegated() {
+            true => Ok(()),
+            false => Err(not_in_a_pool("grow a disk outside the pool", "see `bell disk list`")),
+        }
+    }
+}
+
+/// Whether a NIC reaches nothing that it did not reach before.
+fn is_same_port(old: &NicSpec, new: &NicSpec) -> bool {
+    let (was, is) = (&old.options, &new.options);
+    (&old.bridge, was.vlan, &was.tap) == (&new.bridge, is.vlan, &is.tap)
+        && (is.isolated || !was.isolated)
+}
+
+/// The pool with the longest name that the group's name begins with, followed by a hyphen.
+fn pool_of_group<'a>(state: &State, group: &'a str) -> Option<&'a str> {
+    group.rmatch_indices('-').map(|(at, _)| &group[..at]).find(|name| state.pools.contains(name))
+}
+
+fn missing(what: &str, name: &str) -> Status {
+    Status::not_found(format!("there is no {what} `{}`; see `bell {what} list`", excerpt(name)))
+}
+
+/// The same for a host's file and for another pool's disk, so that it reveals neither.
+fn not_managed(path: &Path, expected: &str) -> Status {
+    Status::permission_denied(format!(
+        "`{}` is not {expected} that you may use for this VM; see `bell disk list` and `bell image list`. Any \
+         other file needs the permission host.paths",
+        excerpt(&path.display().to_string())
+    ))
+}
+
+fn not_in_a_pool(action: &str, remedy: &str) -> Status {
+    Status::permission_denied(format!(
+        "a role on a pool does not let you {action}; {remedy}, or ask an administrator"
+    ))
+}

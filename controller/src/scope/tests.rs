@@ -1,0 +1,193 @@
+//! The rules for an operator of the pool `dev`, beside a VM of the pool `dev-eu`.
+
+use bellwether_core::auth::BuiltInRole;
+use bellwether_core::catalog::VolumeState;
+use bellwether_core::network::Network;
+use bellwether_core::planner::{NoNode, Reason};
+use bellwether_core::state::Index;
+use bellwether_core::{HardwareChange, Node};
+use bellwether_proto::v1;
+use bellwether_schema::{operation, operations};
+use bellwether_types::{Arbiter, DiskFormat, DiskSpec, NodeId, Strength, VmId, VmRules};
+use prost::Message;
+use tonic::Code;
+use uuid::Uuid;
+
+use super::check::{Target, target};
+use super::*;
+use crate::api::admin::work;
+
+fn operator(pool: Option<&str>, permission: Permission) -> Scope {
+    let mut rights = Rights::default();
+    rights.add(BuiltInRole::Operator.permissions(), pool);
+    Scope { rights: Arc::new(rights), permission }
+}
+
+fn vm(number: u128, name: &str, pool: &str) -> Vm {
+    let (name, kernel) = (name.into(), "/boot/kernel".into());
+    let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+    let id = VmId::from_uuid(Uuid::from_u128(number));
+    let mut vm = Vm::new(id, spec.try_into().unwrap(), VmRules::default(), 0);
+    vm.profile.pool = pool.into();
+    vm
+}
+
+fn cluster() -> State {
+    let mut state = State::default();
+    let (networks, images) = (["lan".to_owned()].into(), ["debian".to_owned()].into());
+    state.pools.all.insert("dev".into(), Pool { networks, images, ..Pool::default() });
+    state.pools.all.insert("dev-eu".into(), Pool::default());
+    state.nodes.insert(NodeId(1), Node::joining(NodeId(1), "n1".into(), String::new(), 1));
+    for (name, bridge) in [("lan", "br0"), ("dmz", "br1")] {
+        let network = Network { bridge: bridge.into(), vlan: 0, overlay: None, firewall: vec![] };
+        state.catalog.networks.insert(name.into(), network);
+    }
+    for (kind, name, pool) in [
+        (VolumeKind::Disk, "own", "dev"),
+        (VolumeKind::Disk, "theirs", "dev-eu"),
+        (VolumeKind::Snapshot, "snapshot", "dev"),
+        (VolumeKind::Image, "debian", ""),
+        (VolumeKind::Image, "windows", ""),
+    ] {
+        let volume = work::volume(kind, name, "", "");
+        let volume = Volume { pool: pool.into(), state: VolumeState::Ready, ..volume };
+        state.catalog.volumes.insert(format!("/s/{name}"), volume);
+    }
+    state.vms.extend([vm(1, "web", "dev"), vm(2, "secret", "dev-eu")].map(|vm| (vm.id, vm)));
+    state.index = Index::of(&state);
+    state
+}
+
+#[test]
+fn every_pooled_rpc_is_known_and_all_others_are_refused() {
+    let (state, mut rights) = (cluster(), Rights::default());
+    rights.pools.insert("dev".into(), BuiltInRole::Admin.permissions());
+    let rights = Arc::new(rights);
+    for operation in operations() {
+        let path = &operation.grpc_path;
+        assert_eq!(target(operation).is_some(), operation.pooled, "{path}");
+        let Some(permission) = Permission::from_name(&operation.permission) else { continue };
+        let scope = Scope { rights: Arc::clone(&rights), permission };
+        let check = |vm: &str| {
+            let request = v1::VmRequest { vm: vm.into() }.encode_to_vec();
+            scope.check_request(&state, operation, &request).map_err(|status| status.code())
+        };
+        match target(operation) {
+            None => assert_eq!(check("web"), Err(Code::PermissionDenied), "{path}"),
+            Some(Target::Vm) => {
+                assert_eq!(operation.method.input().get_field(1).unwrap().name(), "vm", "{path}");
+                assert_eq!(
+                    (check("web"), check("secret")),
+                    (Ok(()), Err(Code::NotFound)),
+                    "{path}"
+                );
+            }
+            Some(Target::Task | Target::Handler) => {}
+        }
+    }
+}
+
+#[test]
+fn a_field_can_need_a_second_permission() {
+    let check = |scope: Scope, rpc: &str, request: Vec<u8>| {
+        let operation = operation(&format!("/bellwether.v1.{rpc}")).unwrap();
+        scope.check_request(&cluster(), operation, &request).is_ok()
+    };
+    let start = || v1::StartVmRequest { vm: "web".into(), node: "n1".into() }.encode_to_vec();
+    assert!(check(operator(None, Permission::VmPower), "Admin/StartVm", start()));
+    assert!(!check(operator(Some("dev"), Permission::VmPower), "Admin/StartVm", start()));
+    for mode in ["test", "failover", "switchover"] {
+        let run = v1::RunRecoveryPlanRequest { mode: mode.into(), ..Default::default() };
+        let (scope, rpc) = (operator(None, Permission::DrTest), "RecoveryPlans/RunRecoveryPlan");
+        assert_eq!(check(scope, rpc, run.encode_to_vec()), mode == "test");
+    }
+    let mut rights = Rights::default();
+    rights.add([Permission::BackupRestore], None);
+    let restorer = Scope { rights: Arc::new(rights), permission: Permission::BackupRestore };
+    for (start, replace) in [(false, false), (true, false), (false, true)] {
+        let restore = v1::RestoreBackupRequest { start, replace, ..Default::default() };
+        let is_allowed = check(restorer.clone(), "Backups/RestoreBackup", restore.encode_to_vec());
+        assert_eq!(is_allowed, !start && !replace);
+    }
+}
+
+type Edit = fn(&mut Vm);
+
+fn disk(vm: &mut Vm, path: &str, format: DiskFormat) {
+    vm.spec.disks.push(DiskSpec { format, read_only: true, ..DiskSpec::raw(path) });
+}
+
+fn nic(vm: &mut Vm, options: &str) {
+    vm.spec.nics.push(options.parse().unwrap());
+}
+
+fn group(vm: &mut Vm, name: &str) {
+    vm.rules.anti_affinity.insert(name.into(), Strength::Hard);
+}
+
+/// Each edit, and whether the pool's operator and the cluster's operator may make it.
+const EDITS: [(Edit, [bool; 2]); 20] = [
+    (|vm| disk(vm, "/s/own", DiskFormat::Raw), [true, true]),
+    (|vm| disk(vm, "/s/debian", DiskFormat::Raw), [true, true]),
+    (|vm| disk(vm, "/s/theirs", DiskFormat::Raw), [false, true]),
+    (|vm| disk(vm, "/s/windows", DiskFormat::Raw), [false, true]),
+    (|vm| disk(vm, "/s/own", DiskFormat::Qcow2), [false, false]),
+    (|vm| disk(vm, "/s/snapshot", DiskFormat::Raw), [false, false]),
+    (|vm| disk(vm, "/s/own/../file", DiskFormat::Raw), [false, false]),
+    (|vm| vm.spec.kernel = Some("/s/file".into()), [false, false]),
+    (|vm| vm.spec.initrd = Some("/s/own".into()), [false, false]),
+    (|vm| nic(vm, "bridge=br0"), [true, true]),
+    (|vm| nic(vm, "bridge=br1"), [false, true]),
+    (|vm| nic(vm, "bridge=br0,mac=02:00:5e:10:00:01"), [false, true]),
+    (|vm| nic(vm, "bridge=br0,vlan=7"), [false, false]),
+    (|vm| nic(vm, "bridge=br0,spoofing=allow"), [false, false]),
+    (|vm| nic(vm, "tap=tap0"), [false, false]),
+    (|vm| vm.spec.priority = 1, [false, true]),
+    (|vm| vm.arbiter = Arbiter::Lease, [false, true]),
+    (|vm| vm.rules.preferred_owners = vec![NodeId(1)], [false, true]),
+    (|vm| group(vm, "dev-web"), [true, true]),
+    (|vm| group(vm, "dev-eu-web"), [false, true]),
+];
+
+#[test]
+fn a_vm_gets_only_what_its_editor_may_use_and_keeps_what_it_has() {
+    let (state, before) = (cluster(), vm(1, "web", "dev"));
+    let editors = [Some("dev"), None].map(|pool| operator(pool, Permission::VmEdit));
+    for (index, (edit, expected)) in EDITS.into_iter().enumerate() {
+        let mut after = before.clone();
+        edit(&mut after);
+        let may = |scope: &Scope, before: &Vm| scope.check_vm(&state, Some(before), &after).is_ok();
+        assert_eq!(editors.each_ref().map(|scope| may(scope, &before)), expected, "edit {index}");
+        assert!(may(&editors[0], &after) && may(&Scope::unlimited(), &before), "edit {index}");
+    }
+}
+
+#[test]
+fn a_hosts_file_is_not_made_writable_nor_kept_against_its_removal() {
+    let (state, scope) = (cluster(), operator(None, Permission::VmEdit));
+    let mut old = vm(1, "web", "dev");
+    disk(&mut old, "/srv/file", DiskFormat::Raw);
+    let mut writable = old.clone();
+    writable.spec.disks[0].read_only = false;
+    assert!(scope.check_vm(&state, Some(&old), &writable).is_err());
+    let changes = vec![HardwareChange::RemoveDisk("/srv/file".into())];
+    assert!(scope.check_vm(&state, Some(&Vm { changes, ..old.clone() }), &old).is_err());
+}
+
+#[test]
+fn texts_name_no_node_and_no_vm_of_another_pool() {
+    let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
+    let reasons = vec![("n1".to_owned(), Reason::Apart { group: "theirs".into() })];
+    let no_node = NoNode { vm: "web".into(), barred: None, waits_for: None, reasons }.to_string();
+    for (text, shown) in [
+        (no_node.as_str(), "cannot place VM web: no node is eligible"),
+        ("VM web is running on n1, not on n10.", "VM web is running on (hidden), not on n10."),
+        ("the secret disk belongs to VM secret", "the secret disk belongs to VM (hidden)"),
+        ("a start dependency of web, secret; ü", "a start dependency of web, (hidden); ü"),
+    ] {
+        assert_eq!(scope.censor(&state, text, ""), shown);
+        assert_eq!(Scope::unlimited().censor(&state, text, ""), text);
+    }
+    let reused = "VM secret was deleted";
+    assert_eq!(scope.censor(&state, reused, "secret"), reused);
+}
