@@ -68,6 +68,9 @@ pub struct NewDiskArgs {
     /// Fill it with a copy of this image
     #[arg(long, value_name = "NAME")]
     pub image: Option<String>,
+    /// The pool to create it in [default: none, or the only pool in which you may create disks]
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub pool: Option<String>,
 }
 
 #[derive(Args, Debug)]

@@ -131,8 +131,14 @@ async fn restore(
             .remedy("leave out --on, and choose the node when you start the VM"));
         }
         // The cluster would refuse it too, after the question.
-        if !args.stop && !known.node.is_empty() {
-            let message = format!("VM {} is running on node {}", args.vm.vm, known.node);
+        if !args.stop && (!known.node.is_empty() || known.state == "running") {
+            // The users of a pool are not told the node.
+            let place = if known.node.is_empty() {
+                String::new()
+            } else {
+                format!(" on node {}", known.node)
+            };
+            let message = format!("VM {} is running{place}", args.vm.vm);
             return Err(Failure::new(Exit::Conflict, message).remedy(format!(
                 "add --stop to power it off first; all data written to its disks since checkpoint {} will be lost",
                 args.name

@@ -35,6 +35,7 @@ async fn create(session: &Session<'_>, args: NewDiskArgs) -> Result<(), Failure>
         storage: args.storage.unwrap_or_default(),
         bytes: args.size.unwrap_or(0) << 20,
         image: args.image.unwrap_or_default(),
+        pool: args.pool.unwrap_or_default(),
     };
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
     let stream = session.cluster()?.change(&what, &Subject::Cluster, call).await?;

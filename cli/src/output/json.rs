@@ -90,12 +90,13 @@ impl ToJson for v1::ControllerStatus {
             max_cluster_version,
             site,
             rack,
+            web_url,
         } = self;
         json!({
             "member": member.to_json(), "leader": leader, "voter": voter, "matched": matched,
             "heard_ms_ago": heard_ms_ago, "silent": silent,
             "release": release, "max_cluster_version": max_cluster_version,
-            "site": site, "rack": rack,
+            "site": site, "rack": rack, "web_url": web_url,
         })
     }
 }

@@ -13,10 +13,12 @@ use super::time::{ago, coarse, local, now_ms};
 /// The most characters shown of one text from a guest. JSON has all of it.
 const GUEST_CHARS_MAX: usize = 200;
 
-/// The columns of the first release keep their positions. TAGS is left out if no VM has one.
+/// The columns of the first release keep their positions. POOL and TAGS are left out if no VM has one.
 pub fn vms(vms: &[v1::Vm]) -> Table {
     let has_tags = vms.iter().any(|vm| !vm.tags.is_empty());
     let mut header = vec!["NAME", "STATE", "DESIRED", "NODE", "MEMORY", "VCPUS", "ADDRESS"];
+    let has_pools = vms.iter().any(|vm| !vm.pool.is_empty());
+    header.extend(has_pools.then_some("POOL"));
     header.extend(has_tags.then_some("TAGS"));
     header.push("NOTE");
     let mut table = Table::new(&header);
@@ -31,6 +33,7 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
             spec.vcpus.to_string(),
             ip_addresses(vm).next().map_or_else(|| "-".to_owned(), |first| first.to_string()),
         ];
+        row.extend(has_pools.then(|| or_dash(&vm.pool)));
         row.extend(has_tags.then(|| or_dash(&tags(vm).join(","))));
         row.push(note(vm));
         table.row(row);
@@ -74,6 +77,7 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
         .add("VM", spec.name.clone())
         .add("ID", vm.id.clone())
         .add("Description", vm.description.clone())
+        .add("Pool", vm.pool.clone())
         .add("Tags", tags(vm).join(", "))
         .add("State", vm.state.clone())
         .add("Reason", vm.reason.clone())

@@ -57,6 +57,7 @@ impl DiskArg {
                 storage: storage.unwrap_or_default(),
                 bytes: bytes.unwrap_or(0),
                 image: image.unwrap_or_default(),
+                pool: String::new(),
             }),
         };
         Ok(Self { source, spec })
@@ -180,7 +181,7 @@ mod tests {
             name: "data".into(),
             storage: "fast".into(),
             bytes: 2 << 30,
-            image: String::new(),
+            ..Default::default()
         };
         assert_eq!((new.source, new.spec.options.limits.iops), (DiskSource::New(expected), 5));
         let old = disk("name=data,format=raw,readonly").unwrap();

@@ -50,6 +50,7 @@ pub struct SpecFile {
     pub image: Option<String>,
     pub disk_size: Option<NumberOrText>,
     pub storage: Option<String>,
+    pub pool: Option<String>,
     pub cloud_init: CloudInitEntry,
     pub tags: BTreeMap<String, String>,
     pub description: Option<String>,
@@ -135,7 +136,18 @@ impl NicEntry {
             Some(_) => NicArg::UNRESOLVED_BRIDGE.to_owned(),
             None => bridge,
         };
-        let nic = v1::Nic { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated };
+        let nic = v1::Nic {
+            bridge,
+            mac,
+            tap,
+            vlan,
+            mbit_s,
+            spoofing,
+            link,
+            slot,
+            isolated,
+            network: String::new(),
+        };
         Ok(NicArg { network, spec: NicSpec::try_from(nic).map_err(invalid)? })
     }
 }

@@ -40,6 +40,7 @@ pub struct Draft {
     pub owners: Vec<String>,
     pub rules: v1::VmChanges,
     pub arbiter: Option<Arbiter>,
+    pub pool: Option<String>,
     pub cloud_init: Option<v1::CloudInit>,
     /// Its tags, description and heartbeat policy; none if it has none of them.
     pub edit: Option<v1::EditVmRequest>,
@@ -109,6 +110,7 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
         ),
         rules: rules(&args.rules, &file)?,
         arbiter: args.arbiter.or(word(file.arbiter.as_deref(), parse::arbiter)?),
+        pool: args.pool.clone().or(word(file.pool.as_deref(), parse::name)?),
         cloud_init: cloud_init::settings(&first_boot, has_image)?,
         edit: edit(args, &file)?,
     };

@@ -28,6 +28,9 @@ pub struct CreateArgs {
     /// Storage for the new disks that do not name one [default: default]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub storage: Option<String>,
+    /// The pool to create it in [default: none, or the only pool in which you may create VMs]
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub pool: Option<String>,
     /// Memory size, such as 256M or 1.5G; a number without a unit is MiB [default with --image: 1G]
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib, required_unless_present_any = ["file", "image"])]
     pub memory: Option<u64>,

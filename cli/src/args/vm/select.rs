@@ -81,6 +81,12 @@ pub struct VmListArgs {
     /// List only the VMs in this state
     #[arg(long, value_name = "STATE", value_parser = STATES)]
     pub state: Option<String>,
+    /// List only the VMs of this pool
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub pool: Option<String>,
+    /// List only the VMs with this text in their name, description, a tag or an address, in upper or lower case
+    #[arg(long, value_name = "TEXT")]
+    pub search: Option<String>,
     /// Keep running, and show the list again whenever it changes
     #[arg(short, long)]
     pub watch: bool,

@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use bellwether_proto::v1;
+use bellwether_schema::to_json;
 use bellwether_types::disk::raw_disk_argument;
 use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::DeleteVolumeArgs;
 use crate::client::{Cluster, Storages};
@@ -111,13 +112,4 @@ pub fn report_new(session: &Session<'_>, kind: Kind, volume: &v1::Volume) -> Res
         session.output.note(&hint);
     }
     Ok(())
-}
-
-fn to_json(volume: &v1::Volume) -> Value {
-    let v1::Volume { name, kind, storage, path, bytes, state, used_by, created_at_ms, source } =
-        volume;
-    json!({
-        "name": name, "kind": kind, "storage": storage, "path": path, "bytes": bytes, "state": state,
-        "used_by": used_by, "created_at_ms": created_at_ms, "source": source,
-    })
 }

@@ -135,7 +135,7 @@ async fn add_new_disk(
         Some(name) => name.to_owned(),
         None => unused_disk_name(cluster, &known).await?,
     };
-    let request = v1::NewDisk { name: name.clone(), ..new.clone() };
+    let request = v1::NewDisk { name: name.clone(), pool: known.pool.clone(), ..new.clone() };
     let what = format!("create disk {name}");
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;

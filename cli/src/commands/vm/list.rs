@@ -5,7 +5,7 @@ use std::time::Duration;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep};
 
-use super::if_implemented;
+use super::{if_implemented, name_of};
 use crate::args::VmListArgs;
 use crate::client::{Cluster, Machines};
 use crate::commands::{Session, node};
@@ -27,6 +27,8 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
         tags: args.tags,
         node,
         state: args.state.unwrap_or_default(),
+        pool: args.pool.unwrap_or_default(),
+        search: args.search.unwrap_or_default(),
         ..Default::default()
     };
     let is_filtered = filter != v1::FindVmsRequest::default();
@@ -113,6 +115,7 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
     Ok(vms)
 }
 
+/// For controllers of the first release, whose VMs have no pool, description or address.
 fn matches(filter: &v1::FindVmsRequest, vm: &v1::Vm) -> bool {
     let has_tag = |tag: &String| match tag.split_once('=') {
         Some((key, value)) => vm.tags.get(key).is_some_and(|it| it == value),
@@ -121,4 +124,6 @@ fn matches(filter: &v1::FindVmsRequest, vm: &v1::Vm) -> bool {
     filter.tags.iter().all(has_tag)
         && (filter.node.is_empty() || filter.node == vm.node)
         && (filter.state.is_empty() || filter.state == vm.state)
+        && filter.pool.is_empty()
+        && name_of(vm).to_lowercase().contains(&filter.search.to_lowercase())
 }

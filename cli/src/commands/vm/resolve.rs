@@ -46,6 +46,7 @@ pub async fn create_request(
         start: false,
         rules: Some(draft.rules.clone()),
         arbiter: draft.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
+        pool: draft.pool.clone().unwrap_or_default(),
     })
 }
 

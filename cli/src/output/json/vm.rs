@@ -40,6 +40,7 @@ impl ToJson for v1::Vm {
             last_backup_ms,
             last_backup_repository,
             restoring_backup,
+            pool,
         } = self;
         json!({
             "id": id, "spec": spec.to_json(), "desired": desired, "state": state,
@@ -54,6 +55,7 @@ impl ToJson for v1::Vm {
             "quarantined": quarantined, "quarantine_allow": quarantine_allow,
             "managed_disks": managed_disks, "seed": seed, "last_backup_ms": last_backup_ms,
             "last_backup_repository": last_backup_repository, "restoring_backup": restoring_backup,
+            "pool": pool,
         })
     }
 }
@@ -155,10 +157,10 @@ impl ToJson for v1::VmSpec {
 
 impl ToJson for v1::Nic {
     fn to_json(&self) -> Value {
-        let Self { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated } = self;
+        let Self { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, network } = self;
         json!({
             "bridge": bridge, "mac": mac, "tap": tap, "vlan": vlan, "mbit_s": mbit_s,
-            "spoofing": spoofing, "link": link, "slot": slot, "isolated": isolated,
+            "spoofing": spoofing, "link": link, "slot": slot, "isolated": isolated, "network": network,
         })
     }
 }

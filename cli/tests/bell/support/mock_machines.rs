@@ -70,7 +70,7 @@ impl Machines for MockMachines {
             "" => (vec![vm("web-1", if pages < 4 { "running" } else { "stopped" }, "n1")], "2"),
             _ => (vec![vm("shop", "running", "n1")], ""),
         };
-        let reply = FindVmsReply { vms, next_page_token: next.into() };
+        let reply = FindVmsReply { vms, next_page_token: next.into(), total: 0 };
         self.answer(format!("find {tags:?} {node} {state} {page_token}"), reply)
     }
     async fn edit_vm(&self, request: Request<EditVmRequest>) -> Answer<VmReply> {
