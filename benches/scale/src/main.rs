@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 
 /// Measure how the controllers scale with the number of nodes and VMs.
 ///
-/// Has three parts: in-memory clusters, bin packing of random clusters, and a real controller group under load from
-/// simulated hosts.
+/// Has four parts: in-memory clusters, bin packing of random clusters, a real controller group under load from
+/// simulated hosts, and pages of VMs over REST.
 #[derive(Parser)]
 #[command(args_conflicts_with_subcommands = true)]
 struct Cli {
@@ -38,6 +38,12 @@ struct Cli {
     /// Sizes of the clusters with real controllers, like 50x1000
     #[arg(long, value_name = "NODESxVMS,..", value_delimiter = ',')]
     grpc: Vec<Size>,
+    /// Number of VMs in the cluster whose pages are measured [default: 100000]
+    #[arg(long, value_name = "N")]
+    listing_vms: Option<usize>,
+    /// Keep that cluster running until Enter is pressed, and print a login for its web console
+    #[arg(long)]
+    keep: bool,
     #[command(subcommand)]
     piece: Option<Piece>,
 }
@@ -47,6 +53,7 @@ enum Part {
     Core,
     Packing,
     Grpc,
+    Listing,
 }
 
 /// What this program does in processes of its own, so that memory and CPU time are those of one thing.
@@ -106,6 +113,8 @@ const GRPC: [Size; 7] = [
     Size(200, 20_000),
 ];
 const GRPC_QUICK: [Size; 3] = [Size(10, 100), Size(10, 200), Size(20, 100)];
+const LISTING_VMS: usize = 100_000;
+const LISTING_VMS_QUICK: usize = 200;
 const REST_S: u64 = 10;
 const REST_S_QUICK: u64 = 2;
 
@@ -151,6 +160,12 @@ fn report(cli: &Cli) -> Result<()> {
         let cells = grpc_cells(sizes, if cli.quick { REST_S_QUICK } else { REST_S })?;
         let growth = growth::exponents(&cells, &grpc::MEASURES);
         result["grpc"] = json!({ "growth": growth, "cells": cells });
+    }
+    if wanted(Part::Listing) {
+        bellwether_pki::install_crypto_provider();
+        let vms =
+            cli.listing_vms.unwrap_or(if cli.quick { LISTING_VMS_QUICK } else { LISTING_VMS });
+        result["listing"] = runtime()?.block_on(grpc::listing::measure(vms, cli.keep))?;
     }
     match cli.json {
         true => println!("{result}"),
@@ -211,6 +226,9 @@ fn text(result: &Value) -> String {
     }
     if let Some(grpc) = result.get("grpc") {
         let _ = writeln!(text, "three controllers over gRPC:\n{}", table(grpc, &grpc::MEASURES));
+    }
+    if let Some(listing) = result.get("listing") {
+        text.push_str(&grpc::listing::table(listing));
     }
     text
 }

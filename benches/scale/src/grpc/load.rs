@@ -37,7 +37,7 @@ impl Pace {
 }
 
 /// Asks for `count` things, [`CLIENTS`] at a time, each of a controller in turn.
-async fn each<F>(admin: &Admin, count: usize, ask: impl Fn(Client, usize) -> F) -> Result<Pace>
+pub async fn each<F>(admin: &Admin, count: usize, ask: impl Fn(Client, usize) -> F) -> Result<Pace>
 where
     F: Future<Output = Result<(), Status>>,
 {
@@ -99,11 +99,11 @@ pub async fn touch(client: &Client, count: usize) -> Result<()> {
     Ok(())
 }
 
-fn name(index: usize) -> String {
+pub fn name(index: usize) -> String {
     format!("vm-{index:06}")
 }
 
-fn spec(index: usize) -> v1::VmSpec {
+pub fn spec(index: usize) -> v1::VmSpec {
     let name = name(index);
     let disk = v1::Disk {
         path: format!("/srv/bellwether/disks/{name}.raw"),

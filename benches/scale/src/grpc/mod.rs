@@ -11,6 +11,7 @@
 
 mod claims;
 mod fleet;
+pub mod listing;
 mod load;
 mod orders;
 pub mod snapshot;
