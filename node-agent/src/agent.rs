@@ -15,6 +15,7 @@ use bellwether_proto::v1::host_backups_server::HostBackupsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
+use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -39,6 +40,7 @@ use crate::service::AgentService;
 use crate::session::NodeSession;
 use crate::status_cache::StatusCache;
 use crate::terms::Terms;
+use crate::usage::UsageService;
 
 /// A controller that is gone without a word is noticed within these.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -81,6 +83,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         ))
         .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(&registry)))))
         .add_service(guarded(networks))
+        .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
     let client_tls = client_config(&files).context("set up TLS")?;
     let handover_after = Duration::from_millis(config.handover_after_ms);

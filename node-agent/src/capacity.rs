@@ -77,10 +77,15 @@ async fn ask<T: DeserializeOwned>(vmm: &Path, command: &str) -> Result<T, NoAnsw
 }
 
 fn total_mib(meminfo: &str) -> io::Result<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    Ok(meminfo_kib(meminfo, "MemTotal")? / 1024)
+}
+
+/// One value of `/proc/meminfo`.
+pub(crate) fn meminfo_kib(meminfo: &str, key: &str) -> io::Result<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
     let kib = line.and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "/proc/meminfo has no MemTotal line");
-    Ok(kib.ok_or_else(bad)? / 1024)
+    let bad = || format!("/proc/meminfo has no {key} line");
+    kib.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, bad()))
 }
 
 #[cfg(test)]

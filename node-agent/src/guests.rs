@@ -23,7 +23,7 @@ use crate::vmm;
 /// For all VMMs together.
 const SYNC_MAX: Duration = Duration::from_secs(2);
 /// Limits the open sockets.
-const CALLS_AT_ONCE: usize = 64;
+pub(crate) const CALLS_AT_ONCE: usize = 64;
 /// Guests' values must not push the reply beyond gRPC's limit of 4 MiB, which would hide every guest of the node.
 const VALUES_BYTES_MAX: usize = 2 << 20;
 
@@ -75,7 +75,7 @@ pub(crate) fn find_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<Option<P
 }
 
 /// Unlike [`RuntimeDir::incarnations`], it leaves a directory alone that an owner task is just filling.
-fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
+pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     let parse = |name: &str| {
         let (vm, epoch) = name.split_once('.')?;
         Some((vm.parse::<VmId>().ok()?, Epoch(epoch.parse().ok()?)))

@@ -49,5 +49,6 @@ pub mod session;
 pub mod status_cache;
 pub mod storage;
 pub mod terms;
+mod usage;
 pub mod vmm;
 mod wire;

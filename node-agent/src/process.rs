@@ -17,6 +17,8 @@ use tokio::io::unix::AsyncFd;
 
 /// The most processes that one scan looks at.
 const SCAN_MAX: usize = 4_194_304;
+/// Of `/proc/<pid>/stat`.
+pub(crate) const START_TIME_FIELD: usize = 22;
 
 /// A process that is held by a pidfd.
 #[derive(Debug)]
@@ -79,12 +81,15 @@ fn watched(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(fd, Interest::READABLE)
 }
 
-/// Field 22 of `/proc/<pid>/stat`; the fields are counted behind the name, which may hold anything.
+/// A numeric field of `/proc/<pid>/stat`, numbered as in proc(5). The name, which is field 2, may contain anything.
+pub(crate) fn stat_field(stat: &str, number: usize) -> Option<u64> {
+    let (_, behind) = stat.rsplit_once(')')?;
+    behind.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
+}
+
 fn start_ticks(pid: Pid) -> io::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))?;
-    let behind = stat.rsplit_once(')').map_or("", |(_, behind)| behind);
-    let ticks = behind.split_ascii_whitespace().nth(19).and_then(|field| field.parse().ok());
-    ticks.ok_or_else(|| {
+    stat_field(&stat, START_TIME_FIELD).ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidData, "the process's stat file has no start time")
     })
 }

@@ -292,7 +292,7 @@ impl Home {
         std::fs::rename(&tmp, &path).map_err(RuntimeError::io("rename", &path))
     }
 
-    fn read_record(&self) -> Result<Option<IncarnationRecord>, RuntimeError> {
+    pub(crate) fn read_record(&self) -> Result<Option<IncarnationRecord>, RuntimeError> {
         let path = self.dir.join("incarnation.json");
         let bytes = match std::fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -10,6 +10,7 @@ mod pre_copy;
 mod seats;
 mod service;
 mod socket;
+mod usage;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bellwether_proto::v1::capture_server::CaptureServer;
 use bellwether_proto::v1::guest_server::GuestServer;
 use bellwether_proto::v1::vmm_server::VmmServer;
+use bellwether_proto::v1::vmm_usage_server::VmmUsageServer;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -69,6 +71,7 @@ impl Listener {
                     .max_decoding_message_size(capture::REQUEST_BYTES_MAX),
             )
             .add_service(GuestServer::new(service))
+            .add_service(VmmUsageServer::new(usage::UsageService))
             .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), until);
         tokio::pin!(server);
         tokio::select! {

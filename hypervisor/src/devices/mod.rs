@@ -8,6 +8,7 @@ pub mod block;
 pub mod chipset;
 pub mod cmos;
 pub mod console;
+pub mod counters;
 mod debug_port;
 pub mod fw_cfg;
 pub mod generation;

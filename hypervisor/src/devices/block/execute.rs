@@ -26,7 +26,7 @@ use super::{Origin, SECTOR_BYTES, Shared};
 use crate::devices::virtio::Piece;
 use crate::devices::warnings::Warnings;
 
-const STATUS_OK: u8 = 0;
+pub const STATUS_OK: u8 = 0;
 pub const STATUS_IO_ERROR: u8 = 1;
 const STATUS_UNSUPPORTED: u8 = 2;
 

@@ -10,6 +10,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::SECTOR_BYTES;
 use crate::GuestMemory;
+use crate::devices::counters::{DISK_READS, DISK_WRITES};
 use crate::devices::virtio::{Chain, ChainError, Piece};
 
 const HEADER_BYTES: usize = 16;
@@ -82,6 +83,17 @@ impl Request {
             }
             _ => 0..0,
         }
+    }
+
+    /// Adds a completed read or write to the VM's counters.
+    pub fn count(&self) {
+        let traffic = match self.kind {
+            RequestKind::Read { .. } => &DISK_READS,
+            RequestKind::Write { .. } => &DISK_WRITES,
+            _ => return,
+        };
+        let Range { start, end } = self.range();
+        traffic.add(end - start);
     }
 }
 

@@ -21,7 +21,7 @@ use rustix::time::Timespec;
 use virtio_queue::{DescriptorChain, QueueOwnedT, QueueT};
 use vm_memory::Bytes;
 
-use super::execute::{Executor, Job, Next, STATUS_IO_ERROR};
+use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
 use super::request::{Parsed, Request, parse};
 use super::submit::{Done, Submission, Way};
@@ -339,6 +339,9 @@ impl<'a> Worker<'a> {
 
     fn answer(&mut self, active: &mut Active, job: &Job, status: u8, written: u32) {
         self.under_way -= 1;
+        if status == STATUS_OK {
+            job.request.count();
+        }
         if active.is_broken {
             return;
         }

@@ -27,6 +27,7 @@ use bellwether_types::{LinkState, Mac, NicOptions, Spoofing};
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
 
+use super::counters::{NETWORK_RECEIVED, NETWORK_SENT};
 use super::saved::SavedDevice;
 use super::virtio::engine::{Backend, Broken, Engine, EngineV1, Queues};
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
@@ -407,6 +408,7 @@ impl Cable {
             let Some(chain) = queues.pop(TRANSMIT)? else { return Ok(count) };
             let len = chain.gather(queues.memory, &mut self.packet)?;
             self.pay(TRANSMIT, len);
+            NETWORK_SENT.add(len.saturating_sub(HEADER_BYTES) as u64);
             if !self.is_honest(len) {
                 tracing::debug!(
                     len,
@@ -459,6 +461,7 @@ impl Cable {
                 }
                 continue;
             }
+            NETWORK_RECEIVED.add(len.saturating_sub(HEADER_BYTES) as u64);
             queues.push(RECEIVE, chain.head, written)?;
         }
         Ok(BURST)
