@@ -104,7 +104,10 @@ fn note(
             let change = ProfileChange::NoteThaw { overdue: info.thaw_overdue };
             changes.push(Change::Profile { vm: *id, change });
         }
-        controller.inventory.lock().guests.insert(*id, (*epoch, info));
+        let before = controller.inventory.lock().guests.insert(*id, (*epoch, info.clone()));
+        if before.is_none_or(|(_, before)| before != info) {
+            controller.usage.note_change();
+        }
     }
     changes
 }

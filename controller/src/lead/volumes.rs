@@ -92,6 +92,7 @@ pub async fn watch_space(controller: Arc<Controller>) {
 async fn note_space(controller: &Controller, name: &str) -> Result<(), Status> {
     let storage = controller.state().storage(name).map_err(crate::api::refusal)?;
     let space = Worker::find(controller, &storage, None).await?.check(&storage).await?;
+    controller.usage.note_space(name, controller.clock.now_ms(), space);
     let (free_bytes, total_bytes) = (space.free_bytes, space.total_bytes);
     let was_low = controller.state().catalog.low_on_space.contains(name);
     if is_low(was_low, free_bytes, total_bytes) != was_low {

@@ -8,6 +8,7 @@ mod replica;
 use std::io;
 use std::sync::Arc;
 
+use bellwether_core::command::Change;
 use bellwether_core::{Command, Outcome, State};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -28,6 +29,8 @@ pub struct StateView {
     /// The index and the term of the last entry applied; `None` before the first.
     pub last_applied: Option<AppliedAt>,
     pub state: Arc<State>,
+    /// How many commands other than audit entries this process has applied.
+    pub changes: u64,
 }
 
 /// The place of the last entry applied.
@@ -38,10 +41,10 @@ pub struct AppliedAt {
 }
 
 impl StateView {
-    fn new(last: Option<LogId>, state: Arc<State>) -> Self {
+    fn new(last: Option<LogId>, state: Arc<State>, changes: u64) -> Self {
         let last_applied =
             last.map(|id| AppliedAt { index: id.index, term: id.committed_leader_id().term });
-        Self { last_applied, state }
+        Self { last_applied, state, changes }
     }
 
     /// Whether this state has applied the entry with this index.
@@ -56,6 +59,7 @@ pub struct StateMachine {
     replica: Replica,
     applied: Option<LogId>,
     membership: StoredMembership,
+    changes: u64,
     view: watch::Sender<StateView>,
 }
 
@@ -72,6 +76,7 @@ impl StateMachine {
             replica: Replica::default(),
             applied: None,
             membership: StoredMembership::default(),
+            changes: 0,
             view: watch::Sender::new(StateView::default()),
             store,
         };
@@ -97,7 +102,7 @@ impl StateMachine {
     fn publish(&self) {
         let state = self.replica.front();
         self.store.versions().note_cluster(state.version);
-        self.view.send_replace(StateView::new(self.applied, state));
+        self.view.send_replace(StateView::new(self.applied, state, self.changes));
     }
 
     /// Applies what has gathered, publishes, and only then answers: whoever proposed finds the
@@ -120,6 +125,7 @@ impl StateMachine {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Normal(proposal) => {
+                self.changes += u64::from(!matches!(proposal.0.change, Change::Audit(_)));
                 commands.push(proposal.0);
                 return true;
             }

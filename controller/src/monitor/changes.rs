@@ -1,0 +1,137 @@
+//! `WatchCluster`: one stream that tells a client when to fetch again, with the new events and the current tasks.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bellwether_core::state::Event;
+use bellwether_core::{State, Task};
+use bellwether_proto::v1;
+use futures::stream;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::api::serve::BoxStream;
+use crate::api::{confirm, view};
+use crate::controller::Controller;
+use crate::guard::Caller;
+use crate::scope::{self, Scope};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+const FIRST_EVENTS: usize = 50;
+const TASKS_MAX: usize = 50;
+
+/// Changes whenever something that the API shows may have. Audit entries and lease renewals leave it alone, because a
+/// client that fetches again could cause the next change itself.
+pub fn revision(controller: &Controller) -> u64 {
+    let view = controller.raft.view();
+    let (term, reports) =
+        (view.last_applied.map(|at| at.term), *controller.watch_reports().borrow());
+    let volatile = controller.usage.volatile_changes.load(Ordering::Relaxed);
+    let mut hasher = DefaultHasher::new();
+    (term, view.changes, reports, volatile).hash(&mut hasher);
+    hasher.finish()
+}
+
+struct Watcher {
+    controller: Arc<Controller>,
+    caller: Caller,
+    /// The newest event that was looked at, if any.
+    after: Option<u64>,
+    /// The last message's revision and time.
+    sent: Option<(u64, Instant)>,
+    /// Whether the last message had a running task. A task's progress is not part of the revision.
+    has_running: bool,
+    confirmed_at: Instant,
+}
+
+/// The stream ends with an error when this controller no longer leads, so that the client connects again.
+pub fn watch(
+    controller: Arc<Controller>,
+    caller: Caller,
+    after: u64,
+) -> BoxStream<v1::ClusterChange> {
+    // A client that is ahead comes from a cluster that was set up again.
+    let after = (1..controller.state().next_event).contains(&after).then_some(after);
+    let confirmed_at = Instant::now();
+    let watcher =
+        Watcher { controller, caller, after, sent: None, has_running: false, confirmed_at };
+    Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
+        let change = watcher.next().await?;
+        Ok::<_, Status>(Some((change, watcher)))
+    }))
+}
+
+impl Watcher {
+    async fn next(&mut self) -> Result<v1::ClusterChange, Status> {
+        while let Some((sent, sent_at)) = self.sent {
+            sleep(INTERVAL).await;
+            // A leader that is cut off does not know it, and would report that nothing changes.
+            if !self.controller.raft.status().is_leader()
+                || self.confirmed_at.elapsed() >= SILENCE_MAX
+            {
+                confirm(&self.controller).await?;
+                self.confirmed_at = Instant::now();
+            }
+            let is_due = self.has_running || sent_at.elapsed() >= SILENCE_MAX;
+            if is_due || revision(&self.controller) != sent {
+                break;
+            }
+        }
+        Ok(self.message())
+    }
+
+    fn message(&mut self) -> v1::ClusterChange {
+        // Read first, so that a change in between gives another message.
+        let revision = revision(&self.controller);
+        let state = self.controller.state();
+        let (tasks, tasks_running) = self.tasks(&state);
+        let events = self.events(&state);
+        self.after = Some(state.next_event.saturating_sub(1));
+        self.sent = Some((revision, Instant::now()));
+        self.has_running = tasks_running > 0;
+        v1::ClusterChange {
+            revision: format!("{revision:016x}"),
+            events,
+            tasks,
+            tasks_running,
+            leader: self.controller.member.name.clone(),
+            now_ms: self.controller.clock.now_ms(),
+        }
+    }
+
+    fn events(&self, state: &State) -> Vec<v1::Event> {
+        let is_new = |event: &&Event| self.after.is_none_or(|after| event.seq > after);
+        let new = state.events.iter().rev().take_while(is_new);
+        let seen = new.filter(|event| scope::sees_event(&self.caller, state, event));
+        let count_max = if self.after.is_some() { usize::MAX } else { FIRST_EVENTS };
+        let viewer = Scope::viewing(&self.caller);
+        let describe = |event: &Event| viewer.censor_event(state, view::event(event));
+        let mut events: Vec<_> = seen.take(count_max).map(describe).collect();
+        events.reverse();
+        events
+    }
+
+    /// The tasks to show, and how many are running. Finished tasks never push out a running one.
+    fn tasks(&self, state: &State) -> (Vec<v1::Task>, u64) {
+        let sees = |task: &&Task| scope::sees_task(&self.caller, state, task);
+        let running: Vec<&Task> = state.active_tasks().filter(sees).collect();
+        let ended = state.tasks.values().rev().filter(|task| task.outcome.is_some()).filter(sees);
+        let mut shown: Vec<&Task> =
+            running.iter().rev().copied().chain(ended).take(TASKS_MAX).collect();
+        shown.sort_by_key(|task| std::cmp::Reverse(task.id));
+        let (progress, viewer) = (self.controller.watch_progress(), Scope::viewing(&self.caller));
+        let describe = |task: &Task| {
+            let mut described = v1::Task { log: Vec::new(), ..view::task(state, task) };
+            if let Some(measures) =
+                progress.borrow().get(&task.id).filter(|_| task.outcome.is_none())
+            {
+                described.measures.extend(measures.clone());
+            }
+            viewer.censor_task(state, described)
+        };
+        (shown.into_iter().map(describe).collect(), running.len() as u64)
+    }
+}

@@ -1,0 +1,102 @@
+//! Metrics of migrations, failovers, backups, replication and notifications.
+
+use std::sync::Arc;
+
+use bellwether_core::TaskKind;
+
+use super::page::Page;
+use crate::controller::Controller;
+use crate::dr::link::contact;
+use crate::dr::outgoing::describe;
+use crate::monitor::lock;
+use crate::monitor::overview::is_overdue;
+
+pub fn tasks(page: &mut Page, controller: &Controller) {
+    let (migrations, failovers) = {
+        let tally = lock(&controller.usage.tally);
+        (tally.migrations.clone(), tally.failovers.clone())
+    };
+    let outcomes = [
+        ("done", migrations.done, failovers.done),
+        ("failed", migrations.failed, failovers.failed),
+    ];
+    page.table(&outcomes, |it| vec![("outcome", it.0.into())])
+        .counter("migrations", "Migrations that have ended.", |it| it.1)
+        .counter("failovers", "Failovers that have ended.", |it| it.2);
+    page.histogram(
+        "migration_downtime_seconds",
+        "How long migrations paused their guests.",
+        migrations.seconds,
+    );
+    page.histogram(
+        "failover_duration_seconds",
+        "From the start of a failover to its end.",
+        failovers.seconds,
+    );
+    let state = controller.state();
+    let last = state.tasks.values().rev().find(|task| task.kind == TaskKind::Failover);
+    let last_s = last.map(|task| task.created_at / 1_000);
+    page.gauge(
+        "last_failover_timestamp_seconds",
+        "When the newest failover in the task list began.",
+        last_s,
+    );
+    page.gauge("tasks_running", "Tasks that have not ended.", state.active_tasks().count() as u64);
+}
+
+pub fn backups(page: &mut Page, controller: &Controller) {
+    let state = controller.state();
+    let policies = Vec::from_iter(&state.backups.policies);
+    page.table(&policies, |it| vec![("policy", it.0.clone())])
+        .gauge("backup_policy_failed", "1 if its last run failed.", |it| {
+            it.1.backups.last_error.is_some()
+        })
+        .gauge("backup_policy_overdue", "1 if a scheduled run is outstanding.", |it| {
+            is_overdue(it.1)
+        });
+    let repositories = Vec::from_iter(&state.backups.repositories);
+    page.table(&repositories, |it| vec![("repository", it.0.clone())]).gauge(
+        "backups_damaged",
+        "Backups that verification has found damaged.",
+        |it| it.1.damaged.len() as u64,
+    );
+}
+
+pub fn sites(page: &mut Page, controller: &Arc<Controller>) {
+    let state = controller.state();
+    let sites = Vec::from_iter(state.dr.sites.values());
+    page.table(&sites, |it| vec![("site", it.name.clone())]).gauge(
+        "site_reachable",
+        "1 if the paired site answers.",
+        |it| contact(controller, it.id).reachable,
+    );
+    let replications =
+        Vec::from_iter(state.dr.replications.values().map(|it| (it, describe(controller, it))));
+    let seconds = |ms: u64| ms as f64 / 1e3;
+    page.table(&replications, |(_, it)| {
+        vec![("replication", it.name.clone()), ("site", it.site.clone()), ("role", it.role.clone())]
+    })
+    .gauge("replication_rpo_seconds", "The age of the replica's newest point.", |it| {
+        it.1.achieved_rpo_ms.map(seconds)
+    })
+    .gauge("replication_rpo_target_seconds", "The RPO that is set.", |it| {
+        seconds(it.0.settings.rpo_ms)
+    })
+    .gauge("replication_rpo_missed", "1 while the RPO is missed.", |it| it.0.is_rpo_missed)
+    .gauge("replication_paused", "1 if an operator has paused it.", |it| it.0.is_paused)
+    .gauge("replication_backlog_bytes", "Changed data that is still to be sent.", |it| {
+        it.1.backlog_bytes
+    });
+}
+
+pub fn notifications(page: &mut Page, controller: &Controller) {
+    let state = controller.state();
+    let targets = Vec::from_iter(state.notifications.targets.iter());
+    page.table(&targets, |it| vec![("target", it.0.clone())])
+        .gauge("notifications_pending", "Events that wait to be sent.", |it| {
+            it.1.waiting(&state).count() as u64
+        })
+        .gauge("notification_failing", "1 if the last attempt to send failed.", |it| {
+            it.1.delivery.error.is_some()
+        });
+}

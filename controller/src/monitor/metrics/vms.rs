@@ -1,0 +1,98 @@
+//! Metrics of VMs. Only `vm_info` names the node, so that a migration starts no new series of the others.
+
+use bellwether_proto::v1::DeviceCounters;
+use bellwether_types::{RestartPolicy, VmState};
+
+use super::MIB;
+use super::page::Page;
+use crate::clock::wall_ms;
+use crate::controller::Controller;
+use crate::monitor::readiness::is_ready;
+use crate::monitor::{lock, scan};
+
+struct Row {
+    name: String,
+    node: String,
+    pool: String,
+    state: VmState,
+    is_wanted: bool,
+    is_down: bool,
+    /// `None` unless it runs and is set to restart.
+    is_failover_ready: Option<bool>,
+    vcpus: u64,
+    memory_bytes: u64,
+    resident_bytes: Option<u64>,
+    cpu_s: Option<f64>,
+    devices: Option<DeviceCounters>,
+    backup_age_s: Option<u64>,
+    has_backup_failed: bool,
+}
+
+fn rows(controller: &Controller, fresh_since_ms: u64) -> Vec<Row> {
+    let (stranded, now_ms) = (lock(&controller.usage.stranded).clone(), wall_ms());
+    let mut rows = Vec::new();
+    scan::each_vm(controller, |state, vm, seen, _| {
+        let usage = lock(&controller.usage.history).vms.get(&vm.id).map(|it| (it.totals, it.last));
+        let runner = vm.place.runner();
+        let fresh = usage.filter(|(_, last)| runner.is_some() && last.at_ms >= fresh_since_ms);
+        let restarts = runner.is_some() && vm.spec.restart == RestartPolicy::Restart;
+        rows.push(Row {
+            name: vm.spec.name.clone(),
+            node: runner.map(|it| state.node_name(it.node)).unwrap_or_default(),
+            pool: vm.profile.pool.clone(),
+            state: seen,
+            is_wanted: scan::is_wanted(vm),
+            is_down: scan::is_down(state, vm, seen),
+            is_failover_ready: restarts.then(|| is_ready(vm, &stranded)),
+            vcpus: vm.spec.vcpus.into(),
+            memory_bytes: vm.spec.memory_mib.saturating_mul(MIB),
+            resident_bytes: fresh.map(|(_, last)| last.resident_bytes),
+            cpu_s: usage.map(|(totals, _)| totals.cpu_us as f64 / 1e6),
+            devices: usage.and_then(|(totals, _)| totals.devices),
+            backup_age_s: vm.last_backup().map(|(_, it)| now_ms.saturating_sub(it.at) / 1_000),
+            has_backup_failed: vm.profile.backup_error.is_some(),
+        });
+    });
+    rows
+}
+
+pub fn vms(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
+    let rows = rows(controller, fresh_since_ms);
+    page.table(&rows, |it| {
+        vec![("vm", it.name.clone()), ("node", it.node.clone()), ("pool", it.pool.clone())]
+    })
+    .gauge("vm_info", "Always 1.", |_| true);
+    page.table(&rows, |it| vec![("vm", it.name.clone()), ("state", it.state.to_string())]).gauge(
+        "vm_state",
+        "1 for the VM's current state.",
+        |_| true,
+    );
+    page.table(&rows, |it| vec![("vm", it.name.clone())])
+        .gauge("vm_wanted", "1 if it should be running.", |it| it.is_wanted)
+        .gauge("vm_down", "1 if it should be running, is not, and is not being started.", |it| {
+            it.is_down
+        })
+        .gauge("vm_failover_ready", "1 if another node could restart it.", |it| {
+            it.is_failover_ready
+        })
+        .gauge("vm_vcpus", "Its vCPUs.", |it| it.vcpus)
+        .gauge("vm_memory_bytes", "Its configured memory.", |it| it.memory_bytes)
+        .gauge("vm_resident_memory_bytes", "Host memory that its VMM uses.", |it| it.resident_bytes)
+        .counter("vm_cpu_seconds", "CPU time of its guest and its VMM.", |it| it.cpu_s)
+        .counter("vm_disk_read_bytes", "Data read from its disks.", |it| {
+            Some(it.devices?.disk_read_bytes)
+        })
+        .counter("vm_disk_written_bytes", "Data written to its disks.", |it| {
+            Some(it.devices?.disk_written_bytes)
+        })
+        .counter("vm_disk_reads", "Completed read requests.", |it| Some(it.devices?.disk_reads))
+        .counter("vm_disk_writes", "Completed write requests.", |it| Some(it.devices?.disk_writes))
+        .counter("vm_network_received_bytes", "Data that its NICs received.", |it| {
+            Some(it.devices?.network_received_bytes)
+        })
+        .counter("vm_network_sent_bytes", "Data that its NICs sent.", |it| {
+            Some(it.devices?.network_sent_bytes)
+        })
+        .gauge("vm_backup_age_seconds", "The age of its newest good backup.", |it| it.backup_age_s)
+        .gauge("vm_backup_failed", "1 if its last backup failed.", |it| it.has_backup_failed);
+}

@@ -1,0 +1,181 @@
+//! The `Monitoring` service, and what the leader collects for it. None of that is replicated: a new leader begins with
+//! no history, and with all counters at zero.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`poll`], [`history`] | ask the nodes for their counters, and turn them into totals and charts |
+//! | [`tally`] | counts migrations and failovers |
+//! | [`readiness`] | finds the VMs that could not fail over |
+//! | [`overview`], [`metrics`], [`changes`] | answer the RPCs |
+
+mod changes;
+mod history;
+mod metrics;
+mod overview;
+mod poll;
+mod readiness;
+mod scan;
+mod tally;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_proto::v1;
+use bellwether_proto::v1::monitoring_server::{Monitoring, MonitoringServer};
+use bellwether_types::text::excerpt;
+pub use metrics::controller_metrics;
+use tokio::time::sleep;
+use tonic::Status;
+use tonic::service::Routes;
+
+use crate::api::serve::{BoxStream, serve};
+use crate::certificates::{self, Expiring};
+use crate::controller::Controller;
+use crate::guard::Caller;
+use crate::scope;
+
+/// A new leader has more urgent work than a handshake with every member.
+const CERTIFICATES_DELAY: Duration = Duration::from_secs(60);
+const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(15 * 60);
+/// The free space of a storage is read every 10 s. An older reading means that no node can read it.
+const SPACE_AGE_MS_MAX: u64 = 60_000;
+
+/// What this controller has collected as the leader. No lock is held across an await, or together with another.
+#[derive(Default)]
+pub struct Usage {
+    history: Mutex<history::History>,
+    tally: Mutex<tally::Tally>,
+    stranded: Mutex<Arc<readiness::Stranded>>,
+    expiring: Mutex<Vec<Expiring>>,
+    /// By storage, with the time of the reading.
+    space: Mutex<BTreeMap<String, (u64, v1::StorageSpace)>>,
+    summaries: overview::Cache,
+    /// Counts changes that are in neither the state nor the agents' reports.
+    volatile_changes: AtomicU64,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Usage {
+    /// Tells the clients of `WatchCluster` that something in the leader's memory has changed.
+    pub fn note_change(&self) {
+        self.volatile_changes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn note_space(&self, storage: &str, now_ms: u64, space: v1::StorageSpace) {
+        let mut known = lock(&self.space);
+        known.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) <= SPACE_AGE_MS_MAX);
+        known.insert(storage.to_owned(), (now_ms, space));
+    }
+
+    fn space(&self, storage: &str, now_ms: u64) -> Option<v1::StorageSpace> {
+        let (at_ms, space) = *lock(&self.space).get(storage)?;
+        (now_ms.saturating_sub(at_ms) <= SPACE_AGE_MS_MAX).then_some(space)
+    }
+}
+
+/// Collects while this controller leads.
+pub async fn keep(controller: Arc<Controller>) {
+    // Scrapers have seen another leader's counters since, so those of an earlier leadership must not continue.
+    *lock(&controller.usage.history) = history::History::default();
+    *lock(&controller.usage.tally) = tally::Tally::new(&controller.state());
+    tokio::join!(
+        poll::keep(&controller),
+        tally::keep(&controller),
+        readiness::keep(&controller),
+        overview::watch(&controller),
+        watch_certificates(&controller),
+    );
+}
+
+async fn watch_certificates(controller: &Controller) {
+    sleep(CERTIFICATES_DELAY).await;
+    loop {
+        let expiring = certificates::expiring(controller).await;
+        *lock(&controller.usage.expiring) = expiring;
+        sleep(CERTIFICATES_INTERVAL).await;
+    }
+}
+
+/// Runs work that grows with the cluster on a thread where it delays no lease renewal.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|error| Status::internal(format!("collect the cluster's figures: {error}")))
+}
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    routes.add_service(MonitoringServer::new(MonitoringApi { controller: Arc::clone(controller) }))
+}
+
+struct MonitoringApi {
+    controller: Arc<Controller>,
+}
+
+serve! {
+    impl Monitoring for MonitoringApi {
+        type WatchClusterStream = BoxStream<v1::ClusterChange>;
+        type GetMetricsStream = BoxStream<v1::MetricsText>;
+
+        fn get_overview(v1::OverviewRequest, caller) -> v1::Overview;
+        fn watch_cluster(v1::WatchClusterRequest, caller) -> BoxStream<v1::ClusterChange>;
+        fn get_metrics(v1::MetricsRequest) -> BoxStream<v1::MetricsText>;
+        fn get_vm_usage(v1::VmRequest, caller) -> v1::UsageHistory;
+        fn get_node_usage(v1::NodeUsageRequest) -> v1::UsageHistory;
+    }
+}
+
+impl MonitoringApi {
+    async fn get_overview(
+        &self,
+        _: v1::OverviewRequest,
+        caller: Caller,
+    ) -> Result<v1::Overview, Status> {
+        overview::overview(&self.controller, &caller.rights).await
+    }
+
+    async fn watch_cluster(
+        &self,
+        request: v1::WatchClusterRequest,
+        caller: Caller,
+    ) -> Result<BoxStream<v1::ClusterChange>, Status> {
+        Ok(changes::watch(Arc::clone(&self.controller), caller, request.after))
+    }
+
+    async fn get_metrics(
+        &self,
+        _: v1::MetricsRequest,
+    ) -> Result<BoxStream<v1::MetricsText>, Status> {
+        metrics::cluster_metrics(Arc::clone(&self.controller)).await
+    }
+
+    async fn get_vm_usage(
+        &self,
+        request: v1::VmRequest,
+        caller: Caller,
+    ) -> Result<v1::UsageHistory, Status> {
+        let id = scope::find_vm(&caller, &self.controller.state(), &request.vm)?.id;
+        let history = lock(&self.controller.usage.history);
+        let now_ms = self.controller.clock.now_ms();
+        Ok(history.vms.get(&id).map(|vm| vm.chart.samples(now_ms)).unwrap_or_default())
+    }
+
+    async fn get_node_usage(
+        &self,
+        request: v1::NodeUsageRequest,
+    ) -> Result<v1::UsageHistory, Status> {
+        let id = self.controller.state().find_node(&request.node).map(|node| node.id);
+        let id = id.ok_or_else(|| {
+            let name = excerpt(&request.node);
+            Status::not_found(format!("there is no node `{name}`; see `bell node list`"))
+        })?;
+        let history = lock(&self.controller.usage.history);
+        let now_ms = self.controller.clock.now_ms();
+        Ok(history.nodes.get(&id).map(|node| node.chart.samples(now_ms)).unwrap_or_default())
+    }
+}

@@ -1,0 +1,160 @@
+//! What needs attention among the controllers, nodes, storages, networks and certificates.
+
+use std::sync::Arc;
+
+use bellwether_core::state::Level::{Error, Info, Warn};
+use bellwether_core::voters::Quorum;
+use bellwether_core::{Liveness, Node, State};
+use bellwether_proto::v1::Attention;
+use bellwether_types::size;
+
+use super::item;
+use crate::controller::Controller;
+use crate::monitor::lock;
+
+pub fn controllers(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, voters) = (controller.state(), controller.observed().voters.clone());
+    let silent = state.controllers.values().filter(|it| voters.0.get(&it.id) == Some(&false));
+    let silent = silent.map(|member| {
+        let name = &member.name;
+        let remedy = format!(
+            "Check the host and its bellwether-controller service. If it is permanently gone, run `bell cluster \
+             remove-controller {name}`."
+        );
+        item(Warn, "cluster", name, format!("Controller {name} does not answer."), remedy)
+    });
+    tolerance(voters.without(&<_>::default())).into_iter().chain(silent).collect()
+}
+
+fn tolerance(Quorum { left, voters }: Quorum) -> Option<Attention> {
+    if voters == 0 || (Quorum { left: left.saturating_sub(1), voters }).is_kept() {
+        return None;
+    }
+    let (level, remedy) = match left < voters {
+        true => (Error, "Restore the controllers that do not answer, and take no other one down."),
+        false => (Warn, "Run controllers on three hosts; see `bell cluster join-token --help`."),
+    };
+    let text = format!(
+        "The cluster cannot tolerate the failure of a controller: {left} of {voters} are reachable. Without a \
+         quorum, no VM fails over."
+    );
+    Some(item(level, "cluster", "", text, remedy.into()))
+}
+
+pub fn nodes(controller: &Arc<Controller>) -> Vec<Attention> {
+    let state = controller.state();
+    state.nodes.values().filter_map(|it| node(&state, it)).collect()
+}
+
+fn node(state: &State, node: &Node) -> Option<Attention> {
+    let (name, vms) = (&node.name, state.load_of(node.id));
+    let (level, text, remedy) = match &node.liveness {
+        Liveness::Joining => (
+            Warn,
+            "has joined, but its agent has not registered".to_owned(),
+            "Start the bellwether-agent service on it.".to_owned(),
+        ),
+        Liveness::Unknown { .. } | Liveness::Fenced { .. } if node.cordoned && vms == 0 => (
+            Info,
+            "is down for maintenance".into(),
+            format!("When it is back, run `bell node resume {name}`."),
+        ),
+        Liveness::Unknown { .. } => (
+            Error,
+            "is unreachable".into(),
+            format!(
+                "Check its power, its network and its bellwether-agent service. If its VMs wait for a fence \
+                 proof and you know that it is off, run `bell node confirm-down {name}`."
+            ),
+        ),
+        Liveness::Fenced { .. } => (
+            Error,
+            "is down and fenced".into(),
+            format!("Repair and start it, or remove it with `bell node remove {name}`."),
+        ),
+        Liveness::Online if node.storage_refusal().is_some() => (
+            Error,
+            format!("gets no VMs: {}", node.storage_refusal()?),
+            "Check its mount of the shared storage, then run `bell cluster validate`.".into(),
+        ),
+        Liveness::Online if node.quarantined_until.is_some() => (
+            Warn,
+            format!("is quarantined, because it was lost {} times", node.losses.len()),
+            format!("Find the cause, then run `bell node unquarantine {name}`."),
+        ),
+        Liveness::Online if node.cordoned && vms > 0 => (
+            Warn,
+            format!("is being drained; VMs left: {vms}"),
+            format!("If it makes no progress, `bell node show {name}` says why."),
+        ),
+        Liveness::Online if node.cordoned => (
+            Info,
+            "is in maintenance, and gets no VMs".into(),
+            format!("When the work is done, run `bell node resume {name}`."),
+        ),
+        Liveness::Online => return None,
+    };
+    Some(item(level, "node", name, format!("Node {name} {text}."), remedy))
+}
+
+pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, now_ms) = (controller.state(), controller.clock.now_ms());
+    let low = state.catalog.low_on_space.iter().map(|name| {
+        let space = controller.usage.space(name, now_ms);
+        let free = space.map(|it| format!(": {} are free", size::describe(it.free_bytes)));
+        let text = format!("Storage {name} is nearly full{}.", free.unwrap_or_default());
+        let remedy = "Enlarge it, or delete disks, images or checkpoints that are not needed.";
+        item(Warn, "storage", name, text, remedy.into())
+    });
+    low.collect()
+}
+
+pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, known) = (controller.state(), controller.inventory.lock());
+    let problems = known.networks.iter().filter(|(_, status)| !status.problem.is_empty());
+    let problems = problems.filter_map(|(id, status)| {
+        let name = &state.nodes.get(id).filter(|node| node.is_online())?.name;
+        let text = format!("Node {name} cannot set up its networks: {}", status.problem);
+        let remedy =
+            "Fix the cause on the node; it tries again by itself. See `bell network list`.";
+        Some(item(if status.unfiltered { Error } else { Warn }, "network", "", text, remedy.into()))
+    });
+    problems.collect()
+}
+
+pub fn certificates(controller: &Arc<Controller>) -> Vec<Attention> {
+    let remedy = "Renew it; see `bellwether-controller renew --help`.";
+    let expiring = lock(&controller.usage.expiring);
+    let items = expiring.iter().map(|member| {
+        let problem = member.text.split_once(": ").map_or(member.text.as_str(), |(it, _)| it);
+        let text = format!("On {}, {problem}.", member.name);
+        item(Warn, "cluster", &member.name, text, remedy.into())
+    });
+    items.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_cannot_lose_a_controller_is_reported() {
+        let level = |left, voters| tolerance(Quorum { left, voters }).map(|item| item.level);
+        assert_eq!([level(3, 3), level(4, 5), level(0, 0)], [None, None, None]);
+        assert_eq!([level(1, 1).unwrap(), level(2, 2).unwrap()], ["warn", "warn"]);
+        assert_eq!([level(2, 3).unwrap(), level(3, 5).unwrap()], ["error", "error"]);
+    }
+
+    #[test]
+    fn a_node_that_is_off_for_maintenance_is_no_error() {
+        let level = |liveness, cordoned| {
+            let joining = Node::joining(NodeId(1), "n1".into(), String::new(), 0);
+            node(&State::default(), &Node { liveness, cordoned, ..joining }).map(|item| item.level)
+        };
+        assert_eq!(level(Liveness::Online, false), None);
+        assert_eq!(level(Liveness::Unknown { since: 0 }, false).unwrap(), "error");
+        assert_eq!(level(Liveness::Unknown { since: 0 }, true).unwrap(), "info");
+    }
+}

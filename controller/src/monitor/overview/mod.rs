@@ -1,0 +1,134 @@
+//! `GetOverview`: how well the VMs are protected, and what needs an operator.
+
+mod cluster;
+mod protection;
+mod vms;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::auth::{Permission, Rights};
+use bellwether_core::planner;
+use bellwether_core::state::Level;
+use bellwether_proto::v1;
+pub use protection::is_overdue;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::{blocking, changes};
+use crate::controller::Controller;
+
+const ATTENTION_MAX: usize = 100;
+/// The summaries also change with time, as backups age.
+const CACHE_AGE_MAX: Duration = Duration::from_secs(30);
+/// While the cluster keeps changing, the VMs are scanned for at most a fifth of the time.
+const TIME_PER_SCAN: u32 = 5;
+/// A scan that is quicker than this is repeated after every change.
+const SCAN_NEGLIGIBLE: Duration = Duration::from_millis(20);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The last scan of the VMs, which all callers share.
+#[derive(Default)]
+pub struct Cache(tokio::sync::Mutex<Option<Scan>>);
+
+struct Scan {
+    revision: u64,
+    begun: Instant,
+    took: Duration,
+    summaries: Arc<vms::ByPool>,
+}
+
+fn item(level: Level, kind: &str, name: &str, text: String, remedy: String) -> v1::Attention {
+    v1::Attention {
+        level: level.as_str().into(),
+        kind: kind.into(),
+        name: name.into(),
+        text,
+        remedy,
+    }
+}
+
+pub async fn overview(
+    controller: &Arc<Controller>,
+    rights: &Rights,
+) -> Result<v1::Overview, Status> {
+    let summaries = summaries(controller).await?;
+    let mut overview = vms::overview(&summaries, rights);
+    if rights.has(Permission::ClusterView) {
+        add_capacity(controller, &mut overview);
+    }
+    // Within a level, causes such as a lost node come before their effects on VMs.
+    overview.attention.splice(..0, attention(controller, rights));
+    let rank = |level: &str| ["error", "warn"].iter().position(|it| *it == level).unwrap_or(2);
+    overview.attention.sort_by_key(|item| rank(&item.level));
+    overview.attention.truncate(ATTENTION_MAX);
+    Ok(overview)
+}
+
+async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Status> {
+    let (asked_at, asked_revision) = (Instant::now(), changes::revision(controller));
+    let mut cached = controller.usage.summaries.0.lock().await;
+    if let Some(scan) = cached.as_ref() {
+        let is_current = scan.revision == asked_revision && scan.begun.elapsed() < CACHE_AGE_MAX;
+        if is_current || scan.begun > asked_at {
+            return Ok(Arc::clone(&scan.summaries));
+        }
+        // An old answer would stay on the screen until the next change, so the caller waits for a new one.
+        if scan.took > SCAN_NEGLIGIBLE {
+            tokio::time::sleep_until(scan.begun + scan.took * TIME_PER_SCAN).await;
+        }
+    }
+    let (revision, begun) = (changes::revision(controller), Instant::now());
+    let scanner = Arc::clone(controller);
+    let summaries = Arc::new(blocking(move || vms::summarise(&scanner)).await?);
+    *cached =
+        Some(Scan { revision, begun, took: begun.elapsed(), summaries: Arc::clone(&summaries) });
+    Ok(summaries)
+}
+
+fn add_capacity(controller: &Controller, overview: &mut v1::Overview) {
+    let state = controller.state();
+    overview.nodes_total = state.nodes.len() as u64;
+    for node in state.nodes.values().filter(|node| node.is_online()) {
+        let free = planner::free(&state, node);
+        overview.nodes_online += 1;
+        overview.memory_mib += node.memory_mib;
+        overview.memory_used_mib += node.memory_mib - free.memory_mib;
+        overview.vcpus += u64::from(node.vcpus);
+        overview.vcpus_used += u64::from(node.vcpus - free.vcpus);
+    }
+    let quorum = controller.observed().voters.without(&<_>::default());
+    overview.controllers_reachable = quorum.left as u64;
+    overview.controllers_total = quorum.voters as u64;
+}
+
+/// The items that are not about single VMs.
+fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention> {
+    type Check = fn(&Arc<Controller>) -> Vec<v1::Attention>;
+    let checks: [(Permission, Check); 8] = [
+        (Permission::ClusterView, cluster::controllers),
+        (Permission::ClusterView, cluster::nodes),
+        (Permission::ClusterView, cluster::storages),
+        (Permission::ClusterView, cluster::networks),
+        (Permission::ClusterView, cluster::certificates),
+        (Permission::BackupView, protection::backups),
+        (Permission::DrView, protection::sites),
+        (Permission::NotificationManage, protection::notifications),
+    ];
+    let allowed = checks.into_iter().filter(|(permission, _)| rights.has(*permission));
+    allowed.flat_map(|(_, check)| check(controller)).collect()
+}
+
+/// Changes the revision when an item appears or goes. Some, such as a silent controller, are not in the state.
+pub async fn watch(controller: &Arc<Controller>) {
+    let (rights, mut known) = (Rights::all(), Vec::new());
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        let items = attention(controller, &rights).into_iter();
+        let items: Vec<_> = items.map(|item| (item.level, item.kind, item.name)).collect();
+        if items != known {
+            known = items;
+            controller.usage.note_change();
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! What needs attention among backup policies, repositories, other sites and notifications.
+
+use std::sync::Arc;
+
+use bellwether_core::backup::{Policy, PolicyJob};
+use bellwether_core::state::Level::{Error, Warn};
+use bellwether_proto::v1::Attention;
+
+use super::item;
+use crate::backup::schedule::due_at;
+use crate::clock::wall_ms;
+use crate::controller::Controller;
+use crate::dr::link::contact;
+
+const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
+
+/// Whether a scheduled backup was missed, or is long past its time.
+pub fn is_overdue(policy: &Policy) -> bool {
+    let is_late = |due_ms: u64| due_ms.saturating_add(OVERDUE_AFTER_MS) < wall_ms();
+    policy.backups.is_owed || due_at(policy, PolicyJob::Backup).is_some_and(is_late)
+}
+
+pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, mut items) = (controller.state(), Vec::new());
+    for (name, policy) in &state.backups.policies {
+        let (level, text) = match (&policy.backups.last_error, &policy.verifications.last_error) {
+            (Some(error), _) => {
+                (Error, format!("The last run of backup policy {name} failed: {error}"))
+            }
+            _ if is_overdue(policy) => (Warn, format!("Backup policy {name} is overdue.")),
+            (_, Some(error)) => {
+                (Warn, format!("The last verification of backup policy {name} failed: {error}"))
+            }
+            _ => continue,
+        };
+        let remedy = format!("See `bell backup policy show {name}` and `bell backup status`.");
+        items.push(item(level, "backup", name, text, remedy));
+    }
+    for (name, repository) in &state.backups.repositories {
+        if !repository.damaged.is_empty() {
+            let text =
+                format!("Repository {name} has damaged backups: {}.", repository.damaged.len());
+            let remedy =
+                format!("Back up the affected VMs again; see `bell backup list --repo {name}`.");
+            items.push(item(Error, "backup", name, text, remedy));
+        }
+    }
+    items
+}
+
+pub fn sites(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, mut items) = (controller.state(), Vec::new());
+    for site in state.dr.sites.values() {
+        let (name, problem) = (&site.name, contact(controller, site.id).problem);
+        if !problem.is_empty() {
+            let text = format!("Site {name} is unreachable: {problem}");
+            let remedy =
+                format!("Check the link and its controllers; see `bell site show {name}`.");
+            items.push(item(Error, "site", name, text, remedy));
+        }
+    }
+    let missed = state.dr.replications.values().filter(|it| it.is_rpo_missed && !it.is_paused);
+    let paused = state.dr.replications.values().filter(|it| it.is_paused);
+    let groups = [
+        (
+            Error,
+            "The RPO is missed",
+            "`bell replication status` says why. Give the link more bandwidth, or raise the RPO.",
+            Vec::from_iter(missed),
+        ),
+        (Warn, "Replication is paused", "Run `bell replication resume`.", Vec::from_iter(paused)),
+    ];
+    for (level, what, remedy, replications) in groups {
+        let (name, text) = match replications[..] {
+            [] => continue,
+            [one] => (one.name.as_str(), format!("{what} for {}.", one.name)),
+            [first, ..] => {
+                ("", format!("{what} for {} and {} more.", first.name, replications.len() - 1))
+            }
+        };
+        items.push(item(level, "replication", name, text, remedy.into()));
+    }
+    items
+}
+
+pub fn notifications(controller: &Arc<Controller>) -> Vec<Attention> {
+    let failing = crate::notify::failing(controller).into_iter().map(|(name, pending, error)| {
+        let text = format!("Notifications to {name} fail, with {pending} waiting: {error}");
+        let remedy = format!("Fix the target or its server, then run `bell notify test {name}`.");
+        item(Warn, "cluster", &name, text, remedy)
+    });
+    failing.collect()
+}

@@ -1,0 +1,228 @@
+//! Sums up the VMs by pool, so that one scan serves every caller.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::auth::{Permission, Rights};
+use bellwether_core::state::Level;
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::VmState;
+
+use super::item;
+use crate::clock::wall_ms;
+use crate::controller::Controller;
+use crate::monitor::readiness::{Stranded, is_ready};
+use crate::monitor::{lock, scan};
+
+/// A day, and an hour for a daily backup to finish.
+const BACKUP_AGE_MS_MAX: u64 = 25 * 3_600_000;
+/// With more VMs than this, a problem becomes one item that names only these.
+const NAMED_MAX: usize = 3;
+
+/// By the name of the pool, which is empty for VMs in none.
+pub type ByPool = BTreeMap<String, Summary>;
+
+#[derive(Default)]
+pub struct Summary {
+    states: BTreeMap<VmState, u64>,
+    wanted: u64,
+    failover_ready: u64,
+    backed_up: u64,
+    replicated: u64,
+    within_rpo: u64,
+    problems: BTreeMap<Problem, Affected>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    Down,
+    Unknown,
+    BackupFailed,
+    Stranded,
+    HeartbeatLost,
+}
+
+#[derive(Default)]
+struct Affected {
+    count: usize,
+    /// The first few VMs: the name, and the reason, which may be empty.
+    named: Vec<(String, String)>,
+}
+
+impl Problem {
+    /// The level, the words after one VM and after several, and the remedy. `NAME` stands for the VM.
+    const fn words(self) -> (Level, &'static str, &'static str, &'static str) {
+        match self {
+            Self::Down => (
+                Level::Error,
+                "should be running but is not",
+                "should be running but are not",
+                "`bell explain vm NAME` says why. After fixing the cause, start the VM if it stays stopped.",
+            ),
+            Self::Unknown => (
+                Level::Error,
+                "is in an unknown state",
+                "are in an unknown state",
+                "Restore contact with the node, or wait for the failover; see `bell explain vm NAME`.",
+            ),
+            Self::BackupFailed => (
+                Level::Error,
+                "could not be backed up",
+                "could not be backed up",
+                "Fix the cause, then run `bell backup create NAME`.",
+            ),
+            Self::Stranded => (
+                Level::Warn,
+                "could not fail over",
+                "could not fail over",
+                "Add a node, free capacity, relax the VM's rules, or set up fencing; see `bell what-if node-down`.",
+            ),
+            Self::HeartbeatLost => (
+                Level::Warn,
+                "has lost its guest's heartbeat",
+                "have lost their guests' heartbeats",
+                "Check the guest and its agent with `bell vm console NAME`.",
+            ),
+        }
+    }
+
+    fn items(self, affected: &Affected, shows_reasons: bool) -> Vec<v1::Attention> {
+        let (level, one, many, remedy) = self.words();
+        if affected.count > NAMED_MAX {
+            let names =
+                Vec::from_iter(affected.named.iter().take(NAMED_MAX).map(|it| it.0.as_str()));
+            let text = format!("{} VMs {many}, among them {}.", affected.count, names.join(", "));
+            return vec![item(level, "vm", "", text, remedy.into())];
+        }
+        let single = |(name, reason): &(String, String)| {
+            let text = match shows_reasons && !reason.is_empty() {
+                true => format!("VM {name} {one}: {reason}"),
+                false => format!("VM {name} {one}."),
+            };
+            item(level, "vm", name, text, remedy.replace("NAME", name))
+        };
+        affected.named.iter().map(single).collect()
+    }
+}
+
+impl Summary {
+    fn note(&mut self, problem: Problem, name: &str, reason: &str) {
+        let affected = self.problems.entry(problem).or_default();
+        affected.count += 1;
+        if affected.named.len() < NAMED_MAX {
+            affected.named.push((name.to_owned(), reason.to_owned()));
+        }
+    }
+
+    fn add_health(&mut self, state: &State, vm: &Vm, seen: VmState, reason: &str) {
+        let name = &vm.spec.name;
+        *self.states.entry(seen).or_default() += 1;
+        self.wanted += u64::from(scan::is_wanted(vm));
+        if seen == VmState::Unknown {
+            self.note(Problem::Unknown, name, reason);
+        } else if scan::is_down(state, vm, seen) {
+            self.note(Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
+        } else if seen == VmState::Running && vm.profile.heartbeat_lost {
+            self.note(Problem::HeartbeatLost, name, "");
+        }
+    }
+
+    fn add_protection(&mut self, state: &State, vm: &Vm, stranded: &Stranded, now_ms: u64) {
+        let name = &vm.spec.name;
+        self.failover_ready += u64::from(scan::is_wanted(vm) && is_ready(vm, stranded));
+        if let Some(why) = stranded.get(&vm.id).filter(|_| vm.place.runner().is_some()) {
+            self.note(Problem::Stranded, name, why);
+        }
+        let backup_age_ms = vm.last_backup().map(|(_, backup)| now_ms.saturating_sub(backup.at));
+        self.backed_up += u64::from(backup_age_ms.is_some_and(|age| age <= BACKUP_AGE_MS_MAX));
+        if let Some(error) = &vm.profile.backup_error {
+            self.note(Problem::BackupFailed, name, error);
+        }
+        self.replicated += u64::from(state.replication_of(vm.id).is_some());
+    }
+}
+
+/// Scans all VMs. Call it on a blocking thread.
+pub fn summarise(controller: &Arc<Controller>) -> ByPool {
+    let (stranded, now_ms) = (lock(&controller.usage.stranded).clone(), wall_ms());
+    let (mut pools, mut is_within_rpo) = (ByPool::new(), BTreeMap::new());
+    scan::each_vm(controller, |state, vm, seen, reason| {
+        let summary = pools.entry(vm.profile.pool.clone()).or_default();
+        summary.add_health(state, vm, seen, reason);
+        summary.add_protection(state, vm, &stranded, now_ms);
+        if let Some(replication) = state.replication_of(vm.id) {
+            let is_within = is_within_rpo.entry(replication.id.clone()).or_insert_with(|| {
+                let described = crate::dr::outgoing::describe(controller, replication);
+                let is_current = matches!(described.state.as_str(), "replicating" | "receiving");
+                is_current && described.achieved_rpo_ms.is_some()
+            });
+            summary.within_rpo += u64::from(*is_within);
+        }
+    });
+    pools
+}
+
+/// The part of the overview that is about the VMs which a caller can see.
+pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
+    let (mut overview, mut problems) =
+        (v1::Overview::default(), BTreeMap::<Problem, Affected>::new());
+    let sees =
+        |pool: &str| rights.has_in(Permission::VmView, Some(pool).filter(|it| !it.is_empty()));
+    for (_, summary) in pools.iter().filter(|(pool, _)| sees(pool)) {
+        for (state, count) in &summary.states {
+            *overview.vm_states.entry(state.to_string()).or_default() += count;
+            overview.vms_total += count;
+        }
+        overview.vms_wanted += summary.wanted;
+        overview.vms_failover_ready += summary.failover_ready;
+        overview.vms_backed_up += summary.backed_up;
+        overview.vms_replicated += summary.replicated;
+        overview.vms_within_rpo += summary.within_rpo;
+        for (problem, affected) in &summary.problems {
+            let all = problems.entry(*problem).or_default();
+            all.count += affected.count;
+            all.named.extend_from_slice(&affected.named);
+        }
+    }
+    if !rights.has(Permission::BackupView) {
+        problems.remove(&Problem::BackupFailed);
+    }
+    // A reason can name other VMs, and the capacity of nodes.
+    let shows_reasons = rights.has(Permission::ClusterView) && rights.has(Permission::VmView);
+    let items = problems.iter().flat_map(|(problem, it)| problem.items(it, shows_reasons));
+    v1::Overview { attention: items.collect(), ..overview }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pools() -> ByPool {
+        let mut pools = ByPool::new();
+        for (pool, name) in [("", "db"), ("", "dns"), ("shop", "cart"), ("lab", "ci")] {
+            let summary = pools.entry(pool.into()).or_default();
+            *summary.states.entry(VmState::Stopped).or_default() += 1;
+            summary.note(Problem::Down, name, "it waits for VM db");
+        }
+        pools
+    }
+
+    #[test]
+    fn the_same_problem_of_many_vms_is_one_item() {
+        let overview = overview(&pools(), &Rights::all());
+        let [item] = &overview.attention[..] else { panic!("{overview:?}") };
+        assert_eq!(item.text, "4 VMs should be running but are not, among them db, dns, ci.");
+        assert_eq!((overview.vms_total, overview.vm_states["stopped"]), (4, 4));
+    }
+
+    #[test]
+    fn a_caller_with_one_pool_learns_nothing_of_other_vms() {
+        let mut rights = Rights::default();
+        rights.add([Permission::VmView], Some("shop"));
+        let overview = overview(&pools(), &rights);
+        let [item] = &overview.attention[..] else { panic!("{overview:?}") };
+        assert_eq!(item.text, "VM cart should be running but is not.");
+        assert!(item.remedy.contains("bell explain vm cart") && overview.vms_total == 1);
+    }
+}

@@ -1,0 +1,109 @@
+//! Asks the nodes for their counters.
+
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_usage_client::HostUsageClient;
+use bellwether_types::{NodeId, VmId};
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep_until};
+use tonic::{Code, Status};
+
+use super::history::{Reading, Totals};
+use super::lock;
+use crate::controller::Controller;
+use crate::lead::orders::within;
+use crate::links::Use;
+
+const INTERVAL_MS_MIN: u64 = 5_000;
+/// A large cluster is asked less often: for at most 2,000 VMs and 50 nodes per second.
+const VMS_PER_MS: u64 = 2;
+const MS_PER_NODE: u64 = 20;
+const CALLS_AT_ONCE: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Deleted VMs and nodes are looked for once in so many rounds.
+const ROUNDS_PER_PRUNE: u64 = 12;
+/// Limits how long the state is held.
+const LOOKUPS_AT_ONCE: usize = 1_000;
+
+/// The time between two rounds.
+pub fn interval_ms(state: &State) -> u64 {
+    let (vms, nodes) = (state.vms.len() as u64, state.nodes.len() as u64);
+    INTERVAL_MS_MIN.max(vms / VMS_PER_MS).max(nodes * MS_PER_NODE)
+}
+
+pub async fn keep(controller: &Controller) {
+    for round in 1_u64.. {
+        let (nodes, interval) = {
+            let state = controller.state();
+            let online = state.nodes.values().filter(|node| node.is_online());
+            (Vec::from_iter(online.map(|node| node.id)), Duration::from_millis(interval_ms(&state)))
+        };
+        let next = Instant::now() + interval;
+        stream::iter(nodes).for_each_concurrent(CALLS_AT_ONCE, |node| poll(controller, node)).await;
+        if round.is_multiple_of(ROUNDS_PER_PRUNE) {
+            prune(controller).await;
+        }
+        sleep_until(next).await;
+    }
+}
+
+async fn poll(controller: &Controller, node: NodeId) {
+    match ask(controller, node).await {
+        Ok(host) => record(controller, node, host),
+        // An agent of an earlier release.
+        Err(status) if status.code() == Code::Unimplemented => {}
+        Err(status) => {
+            tracing::debug!(node_id = node.0, error = status.message(), "cannot read the counters");
+        }
+    }
+}
+
+async fn ask(controller: &Controller, id: NodeId) -> Result<v1::HostCounters, Status> {
+    let channel = controller.state().nodes.get(&id).map(|it| controller.links.host(it, Use::Bulk));
+    let channel = channel.ok_or_else(|| Status::not_found("the node was removed"))?;
+    let mut client = HostUsageClient::new(channel.map_err(Status::unavailable)?);
+    let reply = client.get_host_counters(within(TIMEOUT, v1::HostCountersRequest {})).await?;
+    Ok(reply.into_inner())
+}
+
+/// Only a VM's runner counts. During a migration, the destination has a VMM for it too.
+fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
+    let (state, at_ms) = (controller.state(), controller.clock.now_ms());
+    let (vmms, host_us) = (std::mem::take(&mut host.vms), host.at_us);
+    let reading = |vmm: v1::VmCounters| {
+        let vm = state.vms.get(&vmm.vm_id.parse::<VmId>().ok()?)?;
+        vm.place.runner().filter(|runner| runner.node == node && runner.epoch.0 == vmm.epoch)?;
+        let reading = Reading {
+            process: (node, vmm.started_us),
+            at_ms,
+            host_us,
+            vcpus: vm.spec.vcpus,
+            resident_bytes: vmm.resident_bytes,
+            counters: Totals { cpu_us: vmm.cpu_us, devices: vmm.devices },
+        };
+        Some((vm.id, reading))
+    };
+    let readings = vmms.into_iter().filter_map(reading).collect();
+    drop(state);
+    lock(&controller.usage.history).record(node, at_ms, host, readings);
+}
+
+async fn prune(controller: &Controller) {
+    let (vms, mut deleted_nodes): (Vec<VmId>, Vec<NodeId>) = {
+        let history = lock(&controller.usage.history);
+        (history.vms.keys().copied().collect(), history.nodes.keys().copied().collect())
+    };
+    deleted_nodes.retain(|id| !controller.state().nodes.contains_key(id));
+    let mut deleted_vms = Vec::new();
+    for ids in vms.chunks(LOOKUPS_AT_ONCE) {
+        deleted_vms.extend(deleted(&controller.state(), ids));
+        tokio::task::yield_now().await;
+    }
+    lock(&controller.usage.history).prune(&deleted_vms, &deleted_nodes);
+}
+
+fn deleted(state: &State, ids: &[VmId]) -> Vec<VmId> {
+    ids.iter().copied().filter(|id| !state.vms.contains_key(id)).collect()
+}

@@ -1,0 +1,95 @@
+//! Counts migrations and failovers as they end.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bellwether_core::{State, Task, TaskKind};
+use bellwether_types::TaskId;
+use prometheus_client::metrics::histogram::Histogram;
+
+use super::lock;
+use crate::controller::Controller;
+
+/// The state keeps 500 ended tasks, and fewer than that end in this time.
+const INTERVAL: Duration = Duration::from_millis(200);
+const DOWNTIME_BUCKETS_S: [f64; 10] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+const FAILOVER_BUCKETS_S: [f64; 10] = [0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
+
+/// The tasks of one kind that have ended under this leader.
+#[derive(Clone)]
+pub struct Outcomes {
+    pub done: u64,
+    pub failed: u64,
+    /// Of those that are done.
+    pub seconds: Histogram,
+}
+
+impl Outcomes {
+    fn new(buckets: [f64; 10]) -> Self {
+        Self { done: 0, failed: 0, seconds: Histogram::new(buckets) }
+    }
+
+    fn add(&mut self, task: &Task, seconds: Option<f64>) {
+        if task.outcome != Some(Ok(())) {
+            self.failed += 1;
+            return;
+        }
+        self.done += 1;
+        if let Some(seconds) = seconds {
+            self.seconds.observe(seconds);
+        }
+    }
+}
+
+pub struct Tally {
+    pub migrations: Outcomes,
+    pub failovers: Outcomes,
+    /// The tasks from this number on, and those in `running`, have not been counted.
+    next_task: u64,
+    running: BTreeSet<TaskId>,
+}
+
+impl Default for Tally {
+    fn default() -> Self {
+        Self::new(&State::default())
+    }
+}
+
+impl Tally {
+    pub fn new(state: &State) -> Self {
+        Self {
+            migrations: Outcomes::new(DOWNTIME_BUCKETS_S),
+            failovers: Outcomes::new(FAILOVER_BUCKETS_S),
+            next_task: state.next_task,
+            running: state.active_tasks().map(|task| task.id).collect(),
+        }
+    }
+
+    fn update(&mut self, state: &State) {
+        let running = std::mem::take(&mut self.running);
+        let known = running.iter().filter_map(|id| state.tasks.get(id));
+        let new = state.tasks.range(TaskId(self.next_task)..).map(|(_, task)| task);
+        self.next_task = state.next_task;
+        for task in known.chain(new) {
+            match task.kind {
+                _ if task.outcome.is_none() => drop(self.running.insert(task.id)),
+                TaskKind::Migrate => {
+                    let downtime_us = task.measures.get("outage_us");
+                    self.migrations.add(task, downtime_us.map(|us| *us as f64 / 1e6));
+                }
+                TaskKind::Failover => {
+                    let duration_ms = task.ended_at.saturating_sub(task.created_at);
+                    self.failovers.add(task, Some(duration_ms as f64 / 1e3));
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+pub async fn keep(controller: &Controller) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        lock(&controller.usage.tally).update(&controller.state());
+    }
+}
