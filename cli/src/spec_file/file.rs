@@ -8,6 +8,7 @@ use bellwether_input::{from_json, from_toml, has_extension, read_text};
 use bellwether_proto::v1;
 use bellwether_types::{DiskSpec, NicSpec, RestartPolicy};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::{invalid, word};
 use crate::args::{CloudInitArgs, StaticAddressArgs};
@@ -55,6 +56,16 @@ pub struct SpecFile {
     pub tags: BTreeMap<String, String>,
     pub description: Option<String>,
     pub heartbeat_restart: Option<String>,
+    /// Only for `bell apply`.
+    pub state: Option<VmState>,
+}
+
+#[derive(Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum VmState {
+    Running,
+    Stopped,
+    Absent,
 }
 
 /// The fields and words of the message `Disk`, and those of a managed disk.
@@ -207,7 +218,8 @@ impl NumberOrText {
     }
 }
 
-pub fn read(path: &Path) -> Result<SpecFile, Failure> {
+/// Reads a TOML or JSON file, by its extension.
+pub fn read_structured<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
     let bad = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
     let text = read_text(path).map_err(|error| bad(error.to_string()))?;
     let parsed = if has_extension(path, "toml") {

@@ -15,7 +15,8 @@ use bellwether_types::text::{excerpt, shorten};
 use bellwether_types::{Arbiter, DiskSpec, VmOptions, VmSpec};
 
 pub use self::cloud_init::{seed_warning, static_network};
-use self::file::{DiskEntry, NicEntry, NumberOrText, SpecFile};
+use self::file::{DiskEntry, NicEntry, NumberOrText};
+pub use self::file::{SpecFile, VmState, read_structured};
 use crate::args::{CreateArgs, RuleArgs};
 use crate::exit::{Exit, Failure};
 use crate::parse::{self, DiskArg, DiskSource, NicArg};
@@ -85,10 +86,18 @@ pub fn stand_in_path(index: usize) -> String {
 
 /// Builds and checks the specification; options go before the file.
 pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
-    let mut file = args.file.as_deref().map(file::read).transpose()?.unwrap_or_default();
+    let file: SpecFile = args.file.as_deref().map(read_structured).transpose()?.unwrap_or_default();
+    if file.state.is_some() {
+        return Err(Failure::usage("the key `state` is only for `bell apply`")
+            .remedy("remove it; --start starts the new VM"));
+    }
+    draft_from(args, file, args.file.as_deref().and_then(Path::parent).unwrap_or(Path::new("")))
+}
+
+/// The same from a file that has been read, and whose relative paths start at `directory`.
+pub fn draft_from(args: &CreateArgs, mut file: SpecFile, directory: &Path) -> Result<Draft, Failure> {
     let image_disk = image_disk(args, &file)?;
     let has_image = image_disk.is_some();
-    let directory = args.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""));
     let first_boot = file.cloud_init.under(&args.cloud_init, directory)?;
     let draft = Draft {
         spec: base_spec(args, &file, has_image)?,

@@ -11,7 +11,7 @@ use super::VmProfileArgs;
 use crate::args::RuleArgs;
 use crate::parse::{self, DiskArg, NicArg};
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub struct CreateArgs {
     /// VM name: letters, digits and hyphens, unique in the cluster
     #[arg(required_unless_present = "file")]

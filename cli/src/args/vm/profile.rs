@@ -8,7 +8,7 @@ use crate::parse;
 const HEADING: &str = "Tags and guest services";
 
 /// What both `create` and `set` accept.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(next_help_heading = HEADING)]
 pub struct VmProfileArgs {
     /// Set a tag, such as tier=web, by which commands can select the VM; can be repeated

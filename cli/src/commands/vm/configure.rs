@@ -130,17 +130,8 @@ async fn add_new_disk(
     disk: &DiskArg,
     new: &v1::NewDisk,
 ) -> Result<(), Failure> {
-    let known = get_to(cluster, "change", &vm).await?;
-    let name = match disk.name() {
-        Some(name) => name.to_owned(),
-        None => unused_disk_name(cluster, &known).await?,
-    };
-    let request = v1::NewDisk { name: name.clone(), pool: known.pool.clone(), ..new.clone() };
-    let what = format!("create disk {name}");
-    let call = async |mut client: Storages| client.create_disk(request.clone()).await;
-    let stream = cluster.change(&what, &Subject::Cluster, call).await?;
-    let created = work::follow(session, &what, &Subject::Cluster, stream).await?;
-    let add_disks = vec![disk.at(created.volume.unwrap_or_default().path)];
+    let v1::Volume { name, path, .. } = create_disk_for(session, cluster, &vm, new).await?;
+    let add_disks = vec![disk.at(path)];
     match set_hardware(cluster, vm, v1::HardwareChanges { add_disks, ..Default::default() }).await {
         Ok(reply) => conclude(session, cluster, reply).await,
         // With an unknown outcome, the VM may be about to get the disk.
@@ -154,6 +145,25 @@ async fn add_new_disk(
             Err(failure.details([format!("the new disk {name} was kept; see `bell disk list`")]))
         }
     }
+}
+
+/// Creates a managed disk in a VM's pool, by default with a name that is derived from the VM's.
+pub async fn create_disk_for(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    vm: &str,
+    new: &v1::NewDisk,
+) -> Result<v1::Volume, Failure> {
+    let known = get_to(cluster, "change", vm).await?;
+    let name = match new.name.as_str() {
+        "" => unused_disk_name(cluster, &known).await?,
+        name => name.to_owned(),
+    };
+    let what = format!("create disk {name}");
+    let request = v1::NewDisk { name, pool: known.pool, ..new.clone() };
+    let call = async |mut client: Storages| client.create_disk(request.clone()).await;
+    let stream = cluster.change(&what, &Subject::Cluster, call).await?;
+    Ok(work::follow(session, &what, &Subject::Cluster, stream).await?.volume.unwrap_or_default())
 }
 
 async fn unused_disk_name(cluster: &Cluster, vm: &v1::Vm) -> Result<String, Failure> {

@@ -12,7 +12,7 @@ use crate::command_line::cluster_options;
 use crate::commands::{Session, work};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{escape, ip_addresses};
-use crate::spec_file::{draft, seed_warning, static_network};
+use crate::spec_file::{Draft, draft, seed_warning, static_network};
 
 pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Failure> {
     // An invalid specification is refused before the cluster is asked.
@@ -21,20 +21,32 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         session.output.warning(warning);
     }
     let cluster = session.cluster()?;
-    let request = create_request(session, &cluster, &draft).await?;
-    let (name, new_disks) = (&draft.spec.name, draft.new_disks());
-    let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name.clone()));
+    let name = draft.spec.name.clone();
     // The released call also works with old controllers.
-    if new_disks.is_empty() && draft.cloud_init.is_none() && draft.edit.is_none() {
+    if draft.new_disks().is_empty() && draft.cloud_init.is_none() && draft.edit.is_none() {
+        let request = create_request(session, &cluster, &draft).await?;
         let request = v1::CreateVmRequest { start: args.start, ..request };
+        let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
         let reply =
             cluster.act(&what, &subject, async |mut c| c.create_vm(request.clone()).await).await?;
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
+    let id = provision(session, &cluster, draft).await?;
+    conclude(session, &cluster, (&name, &id), args.start, &settings).await
+}
+
+/// Creates a stopped VM with its managed disks, and returns its ID.
+pub async fn provision(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    draft: Draft,
+) -> Result<String, Failure> {
+    let name = &draft.spec.name;
+    let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name.clone()));
     let request = v1::ProvisionRequest {
-        vm: Some(request),
-        new_disks,
+        vm: Some(create_request(session, cluster, &draft).await?),
+        new_disks: draft.new_disks(),
         cloud_init: draft.cloud_init,
         edit: draft.edit,
     };
@@ -43,8 +55,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         let stream = cluster.change(&what, &subject, call).await?;
         work::follow(session, &what, &subject, stream).await
     };
-    let id = provision.await.map_err(|failure| name_lists(failure, "image"))?.vm_id;
-    conclude(session, &cluster, (name, &id), args.start, &settings).await
+    Ok(provision.await.map_err(|failure| name_lists(failure, "image"))?.vm_id)
 }
 
 pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failure> {

@@ -6,12 +6,14 @@ mod create;
 mod delete;
 mod list;
 mod power;
-mod resolve;
+pub(super) mod resolve;
 
 use bellwether_proto::v1;
 use serde_json::{Value, json};
 use tonic::{Code, Response, Status};
 
+pub(super) use self::configure::create_disk_for;
+pub(super) use self::create::provision;
 use self::power::Verb;
 pub(super) use self::resolve::create_request;
 use super::{Session, check_tasks, checkpoint, log, network, node, transfer};

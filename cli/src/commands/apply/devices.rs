@@ -1,0 +1,254 @@
+//! Matches the disks and NICs of the file with those that a VM has.
+
+use bellwether_proto::v1;
+use bellwether_types::NicSpec;
+
+use super::step::Differences;
+use crate::client::{Cluster, Storages};
+use crate::commands::vm::resolve;
+use crate::commands::{Session, vm};
+use crate::exit::{Exit, Failure, Subject};
+use crate::parse::{DiskArg, DiskSource, NicArg};
+use crate::spec_file::Draft;
+
+/// What VMs can refer to.
+#[derive(Default)]
+pub struct Known<'a> {
+    networks: &'a [v1::Network],
+    /// The networks of the file, which may not exist yet.
+    planned: Vec<&'a str>,
+    volumes: Vec<v1::Volume>,
+}
+
+impl<'a> Known<'a> {
+    pub async fn load(
+        cluster: &Cluster,
+        networks: &'a [v1::Network],
+        planned: Vec<&'a str>,
+        needs_volumes: bool,
+    ) -> Result<Self, Failure> {
+        let mut volumes = Vec::new();
+        for kind in ["disk", "image"].into_iter().filter(|_| needs_volumes) {
+            let request = v1::ListVolumesRequest { kind: kind.into() };
+            let call = async |mut client: Storages| client.list_volumes(request.clone()).await;
+            volumes.extend(cluster.query("list the disks", &Subject::Cluster, call).await?.volumes);
+        }
+        Ok(Self { networks, planned, volumes })
+    }
+
+    fn volume(&self, kind: &str, name: &str) -> Result<&v1::Volume, Failure> {
+        let found = self.volumes.iter().find(|it| it.kind == kind && it.name == name);
+        found.ok_or_else(|| missing(kind, name))
+    }
+
+    /// `None` for a network that is still to be created.
+    fn network(&self, name: &str) -> Result<Option<&v1::Network>, Failure> {
+        match self.networks.iter().find(|network| network.name == name) {
+            None if !self.planned.contains(&name) => Err(missing("network", name)),
+            found => Ok(found),
+        }
+    }
+}
+
+fn missing(kind: &str, name: &str) -> Failure {
+    Failure::new(Exit::NotFound, format!("there is no {kind} `{name}`"))
+        .remedy(format!("`bell {kind} list` shows the {kind}s"))
+}
+
+/// The changes to a VM's disks and NICs.
+#[derive(Default)]
+pub struct Devices {
+    pub descriptions: Vec<String>,
+    add_disks: Vec<DiskArg>,
+    set_disks: Vec<v1::Disk>,
+    grow_disks: Vec<v1::ResizeVolumeRequest>,
+    remove_disks: Vec<String>,
+    add_nics: Vec<NicArg>,
+    /// Each with the NIC that it replaces.
+    set_nics: Vec<(NicArg, v1::Nic)>,
+    remove_nics: Vec<String>,
+}
+
+/// Gives each wanted item the first free existing one that a rule accepts, trying the rules in order. Also returns
+/// the existing ones that are left.
+fn pair_up<'a, W, E>(
+    wanted: &[W],
+    mut free: Vec<&'a E>,
+    rules: &[&dyn Fn(&W, &E) -> bool],
+) -> (Vec<Option<&'a E>>, Vec<&'a E>) {
+    let mut partners = vec![None; wanted.len()];
+    for rule in rules {
+        for (item, partner) in wanted.iter().zip(&mut partners).filter(|(_, it)| it.is_none()) {
+            *partner = free.iter().position(|it| rule(item, it)).map(|index| free.remove(index));
+        }
+    }
+    (partners, free)
+}
+
+impl Devices {
+    pub fn compare(
+        draft: &Draft,
+        vm: &v1::Vm,
+        is: &v1::VmSpec,
+        known: &Known<'_>,
+    ) -> Result<Self, Failure> {
+        let mut devices = Self::default();
+        devices.compare_disks(draft, vm, is, known)?;
+        devices.compare_nics(draft, is, known)?;
+        Ok(devices)
+    }
+
+    pub fn removes_any(&self) -> bool {
+        !self.remove_disks.is_empty() || !self.remove_nics.is_empty()
+    }
+
+    fn compare_disks(
+        &mut self,
+        draft: &Draft,
+        vm: &v1::Vm,
+        is: &v1::VmSpec,
+        known: &Known<'_>,
+    ) -> Result<(), Failure> {
+        let volume = |disk: &v1::Disk| known.volumes.iter().find(|it| it.path == disk.path);
+        let label = |disk: &v1::Disk| volume(disk).map_or(disk.path.clone(), |it| it.name.clone());
+        let is_named = |arg: &DiskArg, disk: &v1::Disk| match arg.name() {
+            Some(name) => volume(disk).is_some_and(|it| it.name == name),
+            None => arg.spec.path.as_os_str() == disk.path.as_str(),
+        };
+        let is_next = |arg: &DiskArg, disk: &v1::Disk| {
+            matches!(arg.source, DiskSource::New(_)) && arg.name().is_none() && volume(disk).is_some()
+        };
+        let existing = is.disks.iter().filter(|disk| disk.path != vm.seed).collect();
+        let (partners, left) = pair_up(&draft.disks, existing, &[&is_named, &is_next]);
+        for (arg, partner) in draft.disks.iter().zip(partners) {
+            let Some(disk) = partner else {
+                self.add_disk(arg, known)?;
+                continue;
+            };
+            let mut wanted = arg.at(disk.path.clone());
+            wanted.slot = wanted.slot.or(disk.slot);
+            let mut differences = Differences::default();
+            let prefix = format!("disk {}: ", label(disk));
+            if differences.of_messages(&prefix, disk, &wanted) {
+                self.set_disks.push(wanted);
+            }
+            if let (DiskSource::New(new), Some(volume)) = (&arg.source, volume(disk))
+                && new.bytes != 0
+            {
+                if new.bytes < volume.bytes {
+                    return Err(Failure::new(Exit::Conflict, format!("disk {} cannot shrink", volume.name))
+                        .remedy(format!("give it a size of at least {}M", volume.bytes.div_ceil(1 << 20))));
+                }
+                let grown = differences.of(&format!("{prefix}bytes"), volume.bytes, new.bytes);
+                let name = volume.name.clone();
+                self.grow_disks.extend(grown.map(|bytes| v1::ResizeVolumeRequest { name, bytes }));
+            }
+            self.descriptions.extend(differences.0);
+        }
+        for disk in left {
+            self.descriptions.push(format!("detach disk {}, and keep its data", label(disk)));
+            self.remove_disks.push(disk.path.clone());
+        }
+        Ok(())
+    }
+
+    fn add_disk(&mut self, arg: &DiskArg, known: &Known<'_>) -> Result<(), Failure> {
+        let mut arg = arg.clone();
+        // An earlier run may have created it and failed to attach it.
+        if let Some(volume) = arg.name().and_then(|name| known.volume("disk", name).ok()) {
+            arg.source = DiskSource::Existing(volume.name.clone());
+        }
+        self.descriptions.push(match &arg.source {
+            DiskSource::Path => format!("attach disk {}", arg.spec.path.display()),
+            DiskSource::Existing(name) => format!("attach disk {}", known.volume("disk", name)?.name),
+            DiskSource::New(new) if new.image.is_empty() => {
+                format!("add an empty disk of {} MiB", new.bytes >> 20)
+            }
+            DiskSource::New(new) => {
+                format!("add a disk from image {}", known.volume("image", &new.image)?.name)
+            }
+        });
+        self.add_disks.push(arg);
+        Ok(())
+    }
+
+    fn compare_nics(&mut self, draft: &Draft, is: &v1::VmSpec, known: &Known<'_>) -> Result<(), Failure> {
+        let mut args = draft.nics.clone();
+        if draft.wants_default_nic && known.network("default").is_ok() {
+            let spec = NicSpec::on(NicArg::UNRESOLVED_BRIDGE);
+            args.push(NicArg { network: Some("default".into()), spec });
+        }
+        let mut wanted = Vec::new();
+        for arg in args {
+            let mut nic = v1::Nic::from(&arg.spec);
+            if let Some(name) = &arg.network {
+                let network = known.network(name)?;
+                nic.bridge = network.map_or(format!("that of {name}"), |it| it.bridge.clone());
+                nic.vlan = network.map_or(0, |it| it.vlan);
+            }
+            wanted.push((arg, nic));
+        }
+        type Wanted = (NicArg, v1::Nic);
+        let same_mac = |(_, new): &Wanted, old: &v1::Nic| new.mac == old.mac;
+        let same_place = |(_, new): &Wanted, old: &v1::Nic| {
+            new.mac.is_empty() && (&new.bridge, new.vlan, &new.tap) == (&old.bridge, old.vlan, &old.tap)
+        };
+        let any = |(_, new): &Wanted, _: &v1::Nic| new.mac.is_empty();
+        let (partners, left) = pair_up(&wanted, is.nics.iter().collect(), &[&same_mac, &same_place, &any]);
+        for ((arg, nic), partner) in wanted.into_iter().zip(partners) {
+            let Some(old) = partner else {
+                let place = arg.network.clone().unwrap_or(nic.bridge + &nic.tap);
+                self.descriptions.push(format!("add a NIC on {place}"));
+                self.add_nics.push(arg);
+                continue;
+            };
+            let mut differences = Differences::default();
+            if differences.of_messages(&format!("NIC {}: ", old.mac), old, &in_place_of(nic, old)) {
+                self.set_nics.push((arg, old.clone()));
+            }
+            self.descriptions.extend(differences.0);
+        }
+        for nic in left {
+            self.descriptions.push(format!("remove NIC {}", nic.mac));
+            self.remove_nics.push(nic.mac.clone());
+        }
+        Ok(())
+    }
+
+    /// Creates and grows managed disks, and adds the rest to the request.
+    pub async fn prepare(
+        self,
+        session: &Session<'_>,
+        cluster: &Cluster,
+        vm: &str,
+        hardware: &mut v1::HardwareChanges,
+    ) -> Result<(), Failure> {
+        for request in self.grow_disks {
+            let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
+            cluster.change(&format!("grow disk {}", request.name), &Subject::Cluster, call).await?;
+        }
+        for arg in &self.add_disks {
+            let DiskSource::New(new) = &arg.source else {
+                hardware.add_disks.push(resolve::disk(cluster, arg).await?);
+                continue;
+            };
+            let volume = vm::create_disk_for(session, cluster, vm, new).await?;
+            hardware.add_disks.push(arg.at(volume.path));
+        }
+        for arg in &self.add_nics {
+            hardware.add_nics.push(resolve::nic(cluster, arg).await?);
+        }
+        for (arg, old) in &self.set_nics {
+            hardware.set_nics.push(in_place_of(resolve::nic(cluster, arg).await?, old));
+        }
+        hardware.set_disks = self.set_disks;
+        hardware.remove_disks = self.remove_disks;
+        hardware.remove_nics = self.remove_nics;
+        Ok(())
+    }
+}
+
+/// A NIC keeps the address and the slot that the cluster gave it.
+fn in_place_of(new: v1::Nic, old: &v1::Nic) -> v1::Nic {
+    v1::Nic { mac: old.mac.clone(), slot: new.slot.or(old.slot), ..new }
+}

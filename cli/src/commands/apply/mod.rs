@@ -1,0 +1,68 @@
+//! `bell apply`: reads a file, compares it with the cluster, and carries out the differences in order.
+
+mod devices;
+mod file;
+mod networks;
+mod policies;
+mod step;
+mod vms;
+
+use bellwether_types::text::shell_word;
+use serde_json::json;
+
+use self::step::Step;
+use super::{Session, network};
+use crate::args::ApplyArgs;
+use crate::client::Cluster;
+use crate::exit::Failure;
+
+pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> {
+    if session.global.no_wait {
+        return Err(Failure::usage("`bell apply` waits for each step").remedy("omit --no-wait"));
+    }
+    let wanted = file::read(&args.file)?;
+    let cluster = session.cluster()?;
+    let steps = plan(&cluster, wanted).await?;
+    let listing = steps.iter().map(Step::describe).collect::<Vec<_>>().join("\n");
+    let changes: Vec<_> = steps.iter().map(Step::to_json).collect();
+    let json = json!({ "dry_run": args.dry_run, "changes": changes });
+    if steps.is_empty() {
+        return session.output.result(&json, || "The cluster already matches the file.".into());
+    }
+    if args.dry_run {
+        return session.output.result(&json, || format!("{listing}\n\nNothing was changed."));
+    }
+    session.output.note(&format!("{listing}\n"));
+    if steps.iter().any(|step| step.is_disruptive) {
+        let command = format!("apply -f {}", shell_word(&args.file));
+        let question = "The changes marked with ! delete or stop something. Continue?";
+        session.confirm(args.yes, &command, question, "`--dry-run` only shows the changes")?;
+    }
+    let count = steps.len();
+    for (done, step) in steps.into_iter().enumerate() {
+        session.output.note(&format!("[{}/{count}] {}", done + 1, step.title()));
+        step.carry_out(session, &cluster).await.map_err(|failure| {
+            failure.details([format!(
+                "{done} of {count} changes were made; applying the file again makes the rest"
+            )])
+        })?;
+    }
+    let plural = if count == 1 { "" } else { "s" };
+    session.output.result(&json, || format!("Made {count} change{plural}."))
+}
+
+async fn plan(cluster: &Cluster, wanted: file::Wanted) -> Result<Vec<Step>, Failure> {
+    let existing = match wanted.networks.is_empty() && !wanted.names_a_network() {
+        true => Vec::new(),
+        false => network::list(cluster, "list the networks", "").await?,
+    };
+    let mut steps = Vec::new();
+    for network in &wanted.networks {
+        steps.extend(networks::plan(network, &existing)?);
+    }
+    steps.extend(vms::plan(cluster, &wanted, &existing).await?);
+    steps.extend(policies::plan(cluster, &wanted.policies).await?);
+    // Stable, so that VMs stay in the order of their dependencies.
+    steps.sort_by_key(|step| step.work.phase());
+    Ok(steps)
+}

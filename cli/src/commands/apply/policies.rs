@@ -1,0 +1,96 @@
+//! Backup policies.
+
+use std::collections::BTreeSet;
+
+use bellwether_proto::v1;
+use serde::Deserialize;
+
+use super::file::{Presence, about};
+use super::step::{Differences, Step, Work};
+use crate::client::{Backups, Cluster};
+use crate::exit::{Failure, Subject};
+use crate::parse;
+
+const KIND: &str = "backup policy";
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct PolicyEntry {
+    pub name: String,
+    state: Presence,
+    repository: String,
+    vms: BTreeSet<String>,
+    tags: BTreeSet<String>,
+    schedule: String,
+    time_zone: Option<String>,
+    keep: Keep,
+    bandwidth: Option<String>,
+    verify_schedule: String,
+    together: bool,
+    no_freeze: bool,
+}
+
+#[derive(Deserialize, Default, Clone, Copy)]
+#[serde(deny_unknown_fields, default)]
+struct Keep {
+    last: u32,
+    hourly: u32,
+    daily: u32,
+    weekly: u32,
+    monthly: u32,
+}
+
+pub async fn plan(cluster: &Cluster, entries: &[PolicyEntry]) -> Result<Vec<Step>, Failure> {
+    if entries.is_empty() {
+        return Ok(Vec::new());
+    }
+    let call = async |mut client: Backups| {
+        client.list_backup_policies(v1::ListBackupPoliciesRequest {}).await
+    };
+    let existing = cluster.query("list the policies", &Subject::Backup, call).await?.policies;
+    let mut steps = Vec::new();
+    for entry in entries {
+        let existing = existing.iter().find(|policy| policy.name == entry.name);
+        let step = step(entry, existing);
+        steps.extend(step.map_err(|reason| about(KIND, &entry.name, Failure::usage(reason)))?);
+    }
+    Ok(steps)
+}
+
+fn step(entry: &PolicyEntry, existing: Option<&v1::BackupPolicy>) -> Result<Option<Step>, String> {
+    let step = |verb, work| Step::new(verb, KIND, &entry.name, work);
+    if entry.state == Presence::Absent {
+        return Ok(existing.map(|_| step("delete", Work::DeletePolicy)));
+    }
+    if entry.schedule.is_empty() || (entry.vms.is_empty() && entry.tags.is_empty()) {
+        return Err("give `schedule`, and `vms` or `tags`".into());
+    }
+    let is = existing.cloned().unwrap_or_default();
+    let Keep { last, hourly, daily, weekly, monthly } = entry.keep;
+    let wanted = v1::BackupPolicy {
+        name: entry.name.clone(),
+        repository: if entry.repository.is_empty() { &is.repository } else { &entry.repository }.clone(),
+        vms: entry.vms.iter().cloned().collect(),
+        tags: entry.tags.iter().map(|tag| parse::tag_filter(tag)).collect::<Result<_, _>>()?,
+        schedule: entry.schedule.clone(),
+        // Not this machine's zone: a file means the same wherever it is applied.
+        time_zone: parse::time_zone(entry.time_zone.as_deref().unwrap_or("UTC"))?,
+        keep: Some(v1::Retention { last, hourly, daily, weekly, monthly }),
+        bytes_per_s: entry.bandwidth.as_deref().map_or(Ok(0), parse::bytes_per_s)?,
+        verify_schedule: entry.verify_schedule.clone(),
+        together: entry.together,
+        no_freeze: entry.no_freeze,
+        ..is.clone()
+    };
+    let mut differences = Differences::default();
+    Ok(match existing {
+        None => {
+            let details = [format!("{} ({})", wanted.schedule, wanted.time_zone)];
+            Some(step("create", Work::SetPolicy(wanted.into())).with(details))
+        }
+        Some(is) if differences.of_messages("", is, &wanted) => {
+            Some(step("change", Work::SetPolicy(wanted.into())).with(differences.0))
+        }
+        Some(_) => None,
+    })
+}

@@ -1,0 +1,205 @@
+//! One change of a plan: how it is shown, and how it is carried out.
+
+use std::fmt::Display;
+
+use bellwether_proto::v1;
+use serde_json::{Value, json};
+
+use super::devices::Devices;
+use crate::client::{Backups, Client, Cluster, Machines, Networks};
+use crate::commands::{Session, check_tasks, vm};
+use crate::exit::{Failure, Subject};
+use crate::output::escape;
+use crate::spec_file::Draft;
+
+pub struct Step {
+    pub verb: &'static str,
+    pub kind: &'static str,
+    pub name: String,
+    pub details: Vec<String>,
+    /// It needs a confirmation.
+    pub is_disruptive: bool,
+    pub work: Work,
+}
+
+pub enum Work {
+    CreateNetwork(v1::CreateNetworkRequest),
+    SetFirewall(Vec<String>),
+    RemoveForward(v1::PortForward),
+    ShutDownVm,
+    CreateVm(Box<Draft>),
+    ChangeVm(Box<VmChange>),
+    AddForward(v1::PortForward),
+    SetPolicy(Box<v1::BackupPolicy>),
+    StartVm,
+    DeletePolicy,
+    DeleteVm,
+    DeleteNetwork,
+}
+
+pub struct VmChange {
+    pub edit: v1::EditVmRequest,
+    pub changes: v1::VmChanges,
+    pub hardware: v1::HardwareChanges,
+    pub devices: Devices,
+    pub pool: Option<String>,
+}
+
+impl Work {
+    /// What others need comes first, and deletions come last.
+    pub const fn phase(&self) -> u8 {
+        match self {
+            Self::CreateNetwork(_) | Self::SetFirewall(_) | Self::RemoveForward(_) => 0,
+            Self::ShutDownVm => 1,
+            Self::CreateVm(_) | Self::ChangeVm(_) => 2,
+            Self::AddForward(_) | Self::SetPolicy(_) | Self::StartVm => 3,
+            Self::DeletePolicy | Self::DeleteVm => 4,
+            Self::DeleteNetwork => 5,
+        }
+    }
+}
+
+impl Step {
+    pub fn new(verb: &'static str, kind: &'static str, name: &str, work: Work) -> Self {
+        let is_disruptive = matches!(verb, "delete" | "shut down");
+        Self { verb, kind, name: name.to_owned(), details: Vec::new(), is_disruptive, work }
+    }
+
+    pub fn with(self, details: impl IntoIterator<Item = String>) -> Self {
+        Self { details: details.into_iter().collect(), ..self }
+    }
+
+    pub fn title(&self) -> String {
+        format!("{} {} {}", self.verb, self.kind, escape(&self.name))
+    }
+
+    pub fn describe(&self) -> String {
+        let mark = match self.verb {
+            _ if self.is_disruptive => '!',
+            "create" => '+',
+            _ => '~',
+        };
+        let details = self.details.iter().map(|line| format!("\n    {}", escape(line)));
+        format!("{mark} {}{}", self.title(), details.collect::<String>())
+    }
+
+    pub fn to_json(&self) -> Value {
+        json!({
+            "action": self.verb.replace(' ', ""), "kind": self.kind.to_lowercase().replace(' ', "_"),
+            "name": self.name, "details": self.details, "disruptive": self.is_disruptive,
+        })
+    }
+
+    pub async fn carry_out(self, session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
+        let (what, name) = (self.title(), self.name);
+        let subject = match self.kind {
+            "VM" => Subject::Vm(name.clone()),
+            _ => Subject::Cluster,
+        };
+        macro_rules! call {
+            ($client:ty, $rpc:ident, $request:expr) => {{
+                let request = $request;
+                let call = async |mut client: $client| client.$rpc(request.clone()).await;
+                cluster.change(&what, &subject, call).await?
+            }};
+        }
+        let forward = |it| v1::PortForwardRequest { network: name.clone(), forward: Some(it) };
+        let mut task = 0;
+        match self.work {
+            Work::CreateNetwork(request) => {
+                let network = call!(Networks, create_network, request);
+                network.problems.iter().for_each(|problem| session.output.warning(problem));
+            }
+            Work::SetFirewall(rules) => {
+                let request = v1::SetFirewallRequest { network: name, rules, ..Default::default() };
+                call!(Networks, set_firewall, request);
+            }
+            Work::AddForward(it) => drop(call!(Networks, add_port_forward, forward(it))),
+            Work::RemoveForward(it) => drop(call!(Networks, remove_port_forward, forward(it))),
+            Work::DeleteNetwork => {
+                call!(Networks, delete_network, v1::NetworkRequest { name });
+            }
+            Work::SetPolicy(policy) => drop(call!(Backups, set_backup_policy, *policy)),
+            Work::DeletePolicy => {
+                call!(Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
+            }
+            Work::CreateVm(draft) => drop(vm::provision(session, cluster, *draft).await?),
+            Work::ChangeVm(change) => {
+                let VmChange { edit, changes, mut hardware, devices, pool } = *change;
+                if let Some(pool) = pool {
+                    let request = v1::AssignPoolRequest { vm: name.clone(), pool };
+                    call!(crate::client::Pools, assign_pool, request);
+                }
+                if edit != v1::EditVmRequest::default() {
+                    call!(Machines, edit_vm, v1::EditVmRequest { vm: name.clone(), ..edit });
+                }
+                devices.prepare(session, cluster, &name, &mut hardware).await?;
+                if changes != v1::VmChanges::default() || hardware != Default::default() {
+                    let (changes, hardware) = (Some(changes), Some(hardware));
+                    let request =
+                        v1::SetVmRequest { vm: name.clone(), changes, hardware, name: String::new() };
+                    task = call!(Client, set_vm, request).task;
+                }
+            }
+            Work::StartVm => {
+                let request = v1::StartVmRequest { vm: name.clone(), node: String::new() };
+                task = match vm::get(cluster, &name).await?.state.as_str() {
+                    "saved" => call!(Client, restore_vm, request).task,
+                    _ => call!(Client, start_vm, request).task,
+                };
+            }
+            Work::ShutDownVm => task = call!(Client, shutdown_vm, v1::StopVmRequest { vm: name }).task,
+            Work::DeleteVm => {
+                call!(Client, delete_vm, v1::VmRequest { vm: name });
+            }
+        }
+        let tasks = Vec::from_iter((task != 0).then_some(task));
+        check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())
+    }
+}
+
+/// The differences between what is and what is wanted, in words.
+#[derive(Default)]
+pub struct Differences(pub Vec<String>);
+
+impl Differences {
+    /// The wanted value, if it differs.
+    pub fn of<T: PartialEq + Display>(&mut self, key: &str, is: T, wanted: T) -> Option<T> {
+        self.shown_as(key, is, wanted, T::to_string)
+    }
+
+    pub fn of_lists<T>(&mut self, key: &str, is: Vec<T>, wanted: Vec<T>) -> Option<Vec<T>>
+    where
+        T: PartialEq + Display,
+    {
+        self.shown_as(key, is, wanted, |list| Vec::from_iter(list.iter().map(T::to_string)).join(", "))
+    }
+
+    pub fn shown_as<T: PartialEq>(
+        &mut self,
+        key: &str,
+        is: T,
+        wanted: T,
+        show: impl Fn(&T) -> String,
+    ) -> Option<T> {
+        let show = |value| Some(show(value)).filter(|it| !it.is_empty()).unwrap_or("none".into());
+        if is == wanted {
+            return None;
+        }
+        self.0.push(format!("{key}: {} -> {}", show(&is), show(&wanted)));
+        Some(wanted)
+    }
+
+    /// Compares two messages field by field. Returns whether they differ.
+    pub fn of_messages<M>(&mut self, prefix: &str, is: &M, wanted: &M) -> bool
+    where
+        M: prost::Message + prost::Name + PartialEq,
+    {
+        let (old, new) = (bellwether_schema::to_json(is), bellwether_schema::to_json(wanted));
+        for (key, value) in new.as_object().into_iter().flatten() {
+            let show = |it: &&Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+            self.shown_as(&format!("{prefix}{key}"), &old[key], value, show);
+        }
+        is != wanted
+    }
+}

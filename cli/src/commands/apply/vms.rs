@@ -1,0 +1,195 @@
+//! VMs: which are created, changed, started, shut down or deleted.
+
+use std::collections::BTreeMap;
+
+use bellwether_proto::v1;
+use bellwether_types::{Failback, PreCopy};
+
+use super::devices::{Devices, Known};
+use super::file::{Presence, Wanted, about};
+use super::step::{Differences, Step, VmChange, Work};
+use crate::client::Cluster;
+use crate::commands::{node, vm};
+use crate::exit::{Exit, Failure};
+use crate::spec_file::{Draft, VmState, owner_numbers};
+
+pub async fn plan(
+    cluster: &Cluster,
+    wanted: &Wanted,
+    networks: &[v1::Network],
+) -> Result<Vec<Step>, Failure> {
+    let names_nodes = |vm: &Draft| !vm.owners.is_empty() || vm.rules.preferred_owners.is_some();
+    let nodes = match wanted.vms.iter().any(|(vm, _)| names_nodes(vm)) {
+        true => node::all(cluster).await?,
+        false => Vec::new(),
+    };
+    let planned = wanted.networks.iter().filter(|it| it.state == Presence::Present);
+    let planned = planned.map(|it| it.name.as_str()).collect();
+    let known = Known::load(cluster, networks, planned, !wanted.vms.is_empty()).await?;
+    let mut steps = Vec::new();
+    for (draft, state) in &wanted.vms {
+        let existing = find(cluster, &draft.spec.name).await?;
+        let planned = plan_one(draft, *state, existing, &nodes, &known);
+        steps.extend(planned.map_err(|failure| about("VM", &draft.spec.name, failure))?);
+    }
+    for name in &wanted.absent_vms {
+        if let Some(existing) = find(cluster, name).await? {
+            if existing.desired == "running" {
+                steps.push(Step::new("shut down", "VM", name, Work::ShutDownVm));
+            }
+            let details = ["its disks are kept".to_owned()];
+            steps.push(Step::new("delete", "VM", name, Work::DeleteVm).with(details));
+        }
+    }
+    Ok(steps)
+}
+
+async fn find(cluster: &Cluster, name: &str) -> Result<Option<v1::Vm>, Failure> {
+    match vm::get(cluster, name).await {
+        Err(failure) if failure.exit == Exit::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn plan_one(
+    draft: &Draft,
+    state: Option<VmState>,
+    existing: Option<v1::Vm>,
+    nodes: &[v1::Node],
+    known: &Known<'_>,
+) -> Result<Vec<Step>, Failure> {
+    let step = |verb, work| Step::new(verb, "VM", &draft.spec.name, work);
+    let desired = existing.as_ref().map_or("stopped", |vm| &vm.desired);
+    let power = match state {
+        Some(VmState::Running) if desired != "running" => Some(step("start", Work::StartVm)),
+        Some(VmState::Stopped) if desired == "running" => Some(step("shut down", Work::ShutDownVm)),
+        _ => None,
+    };
+    let keeps_running = desired != "stopped" && state != Some(VmState::Stopped);
+    let is_new = existing.is_none();
+    // For a new VM this only checks that what it names exists.
+    let mut differences = Differences::default();
+    let change = change(draft, existing.unwrap_or_default(), nodes, known, &mut differences)?;
+    let own = if is_new {
+        let size = format!("{} vCPUs, {} MiB", draft.spec.vcpus, draft.spec.memory_mib);
+        let details = [size].into_iter().chain(change.devices.descriptions);
+        Some(step("create", Work::CreateVm(draft.clone().into())).with(details))
+    } else {
+        let Differences(mut details) = differences;
+        details.extend(change.devices.descriptions.clone());
+        if keeps_running && change.hardware != v1::HardwareChanges::default() {
+            details.push("hardware changes take effect after its next stop".into());
+        }
+        let is_disruptive = change.devices.removes_any();
+        let changed = step("change", Work::ChangeVm(change.into())).with(details);
+        Some(Step { is_disruptive, ..changed }).filter(|step| !step.details.is_empty())
+    };
+    Ok(own.into_iter().chain(power).collect())
+}
+
+fn change(
+    draft: &Draft,
+    vm: v1::Vm,
+    nodes: &[v1::Node],
+    known: &Known<'_>,
+    found: &mut Differences,
+) -> Result<VmChange, Failure> {
+    let is = vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default();
+    let devices = Devices::compare(draft, &vm, &is, known)?;
+    let wanted = v1::VmSpec::from(&draft.spec);
+    let arbiter = draft.arbiter.unwrap_or_default().to_string();
+    // A pending change of the arbiter shows only in its description.
+    let is_pending = vm.next_changes.iter().any(|it| it.starts_with("arbiter") && it.ends_with(&arbiter));
+    let has_arbiter = if is_pending { arbiter.clone() } else { vm.arbiter.clone() };
+    let count = |all: &Vec<String>| format!("{} strings", all.len());
+    let hardware = v1::HardwareChanges {
+        memory_mib: found.of("memory_mib", is.memory_mib, wanted.memory_mib),
+        vcpus: found.of("vcpus", is.vcpus, wanted.vcpus),
+        kernel: found.of("kernel", is.kernel, wanted.kernel),
+        initrd: found.of("initrd", is.initrd, wanted.initrd),
+        cmdline: found.of("cmdline", is.cmdline, wanted.cmdline),
+        cpu: found.of("cpu", is.cpu, wanted.cpu).unwrap_or_default(),
+        arbiter: found.of("arbiter", has_arbiter, arbiter).unwrap_or_default(),
+        oem_strings: found
+            .shown_as("oem_strings", is.oem_strings, wanted.oem_strings, count)
+            .map(|strings| v1::OemStrings { strings }),
+        ..Default::default()
+    };
+    let mut owners = owner_numbers(&draft.owners, nodes)?;
+    owners.sort_unstable();
+    owners.dedup();
+    let changes = v1::VmChanges {
+        possible_owners: found.of_lists("possible_owners", is.possible_owners, owners).map(node_list),
+        priority: found.of("priority", is.priority, wanted.priority),
+        restart: found.of("restart", is.restart, wanted.restart).unwrap_or_default(),
+        memory_target_mib: found.of("memory_target_mib", is.memory_target_mib, wanted.memory_target_mib),
+        ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
+    };
+    let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
+    // Without `pool` it stays where it is: a delegated user's VMs are put into their pool unasked.
+    let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
+    Ok(VmChange { edit, changes, hardware, devices, pool })
+}
+
+fn node_list(ids: Vec<u64>) -> v1::NodeNames {
+    v1::NodeNames { nodes: ids.iter().map(u64::to_string).collect() }
+}
+
+fn rules(
+    wanted: v1::VmChanges,
+    is: v1::VmRules,
+    nodes: &[v1::Node],
+    found: &mut Differences,
+) -> Result<v1::VmChanges, Failure> {
+    let or = |word: String, default: String| if word.is_empty() { default } else { word };
+    let sorted = |mut names: Vec<String>| {
+        names.sort_unstable();
+        names.dedup();
+        names
+    };
+    let preferred = owner_numbers(&wanted.preferred_owners.unwrap_or_default().nodes, nodes)?;
+    let after = sorted(wanted.start_after.unwrap_or_default().vms);
+    let groups = wanted.anti_affinity.unwrap_or_default().groups;
+    let limit = v1::RestartLimit { times: is.restarts_max, period_s: is.restarts_period_s };
+    let wanted_limit = wanted.restart_limit.filter(|it| it.times > 0).unwrap_or_default();
+    let show_limit = |it: &v1::RestartLimit| match it.times {
+        0 => String::new(),
+        times => format!("{times}/{}s", it.period_s),
+    };
+    let failback = or(wanted.failback, Failback::default().to_string());
+    let pre_copy = or(wanted.pre_copy, PreCopy::default().as_str().into());
+    Ok(v1::VmChanges {
+        preferred_owners: found.of_lists("preferred_owners", is.preferred_owners, preferred).map(node_list),
+        failback: found.of("failback", is.failback, failback).unwrap_or_default(),
+        anti_affinity: found
+            .shown_as("anti_affinity", is.anti_affinity, groups, pairs)
+            .map(|groups| v1::Groups { groups }),
+        start_after: found
+            .of_lists("start_after", sorted(is.start_after), after)
+            .map(|vms| v1::VmNames { vms }),
+        restart_limit: found.shown_as("restarts", limit, wanted_limit, show_limit),
+        pre_copy: found.of("pre_copy", is.pre_copy, pre_copy).unwrap_or_default(),
+        downtime_ms: found.of("downtime_ms", is.downtime_ms, wanted.downtime_ms.unwrap_or(0)),
+        ..Default::default()
+    })
+}
+
+fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v1::EditVmRequest {
+    let remove_tags = vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
+    let heartbeat_s = wanted.heartbeat_restart_s.unwrap_or(0);
+    v1::EditVmRequest {
+        remove_tags,
+        set_tags: found.shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs).unwrap_or_default(),
+        description: found.of("description", vm.description.clone(), wanted.description.unwrap_or_default()),
+        heartbeat_restart_s: found.of("heartbeat_restart", vm.heartbeat_restart_s, heartbeat_s),
+        ..Default::default()
+    }
+}
+
+fn pairs(map: &BTreeMap<String, String>) -> String {
+    let pair = |(key, value): (&String, &String)| match value.is_empty() {
+        true => key.clone(),
+        false => format!("{key}={value}"),
+    };
+    Vec::from_iter(map.iter().map(pair)).join(", ")
+}

@@ -1,0 +1,110 @@
+//! `bell apply` on a real cluster.
+
+use bellwether_cluster_tests::{Cluster, Options};
+use serde_json::Value;
+
+const FIRST: &str = r#"
+[[networks]]
+name = "office"
+kind = "bridge"
+bridge = "br-office"
+firewall = ["in,accept,tcp,port=22"]
+
+[[vms]]
+name = "web"
+image = "guest"
+memory = "64M"
+start_after = ["db"]
+tags = { tier = "web", old = "" }
+restarts = "3/10m"
+preferred_owners = ["node1"]
+disks = [{ size = "8M", name = "web-data" }]
+nics = [{ network = "office" }]
+
+[[vms]]
+name = "db"
+image = "guest"
+memory = "64M"
+state = "running"
+
+[[backup_policies]]
+name = "nightly"
+vms = ["web", "db"]
+schedule = "@daily"
+keep = { daily = 7 }
+"#;
+
+const SECOND: &str = r#"
+[[vms]]
+name = "web"
+image = "guest"
+memory = "96M"
+disk_size = "32M"
+tags = { tier = "shop" }
+disks = [{ name = "web-data", iops = 100 }, { size = "4M" }]
+nics = []
+
+[[vms]]
+name = "db"
+image = "guest"
+memory = "128M"
+
+[[networks]]
+name = "office"
+state = "absent"
+
+[[backup_policies]]
+name = "nightly"
+state = "absent"
+"#;
+
+fn titles(result: &Value) -> Vec<String> {
+    let title = |it: &Value| ["action", "name"].map(|key| it[key].as_str().unwrap()).join(" ");
+    result["changes"].as_array().unwrap().iter().map(title).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
+    let cluster = Cluster::start(Options::patient(1)).await?;
+    cluster.boot_image("guest").await?;
+    let bell = cluster.bell();
+    let at = |name: &str| cluster.root().join(name).display().to_string();
+    let (file, key, repository) = (at("site.toml"), at("key"), at("repository"));
+    std::fs::create_dir(&repository)?;
+    bell.text(&["backup", "key", "generate", &key]).await?;
+    bell.text(&["backup", "repo", "add", "nas", "--path", &repository, "--key-file", &key]).await?;
+    let apply = ["apply", "-f", &file];
+
+    std::fs::write(&file, FIRST.replace("network = \"office\"", "network = \"ofice\""))?;
+    bell.refused(&apply, 3, &["VM web", "no network `ofice`"]).await?;
+    std::fs::write(&file, FIRST)?;
+    let planned = bell.json(&["apply", "-f", &file, "--dry-run"]).await?;
+    let expected =
+        ["create office", "change office", "create db", "create web", "start db", "create nightly"];
+    assert_eq!(titles(&planned), expected);
+    assert_eq!(bell.json(&["network", "list"]).await?, serde_json::json!([]));
+    assert_eq!(titles(&bell.json(&apply).await?), expected);
+    assert_eq!(cluster.admin().vm("db").await?.desired, "running");
+    assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
+
+    std::fs::write(&file, SECOND)?;
+    bell.refused(&apply, 2, &["confirmation"]).await?;
+    assert_eq!(cluster.admin().vm("web").await?.tags.len(), 2);
+    bell.text(&["apply", "-f", &file, "--yes"]).await?;
+    assert_eq!(bell.json(&apply).await?["changes"], serde_json::json!([]));
+    let web = cluster.admin().vm("web").await?;
+    let (spec, rules) = (web.spec.unwrap(), web.rules.unwrap());
+    assert_eq!(web.tags, [("tier".into(), "shop".into())].into());
+    assert_eq!((spec.memory_mib, spec.nics.len(), rules.restarts_max), (96, 0, 0));
+    assert!(rules.start_after.is_empty() && rules.preferred_owners.is_empty());
+    assert_eq!(spec.disks.iter().filter(|disk| disk.iops == 100).count(), 1);
+    assert_eq!(spec.disks.iter().filter(|disk| disk.path != web.seed).count(), 3);
+    assert_eq!(cluster.admin().vm("db").await?.next_spec.unwrap().memory_mib, 128);
+
+    std::fs::write(&file, SECOND.replace("32M", "16M"))?;
+    bell.refused(&apply, 4, &["cannot shrink"]).await?;
+    std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
+    bell.text(&["apply", "-f", &file, "--yes"]).await?;
+    bell.refused(&["vm", "show", "db"], 3, &[]).await?;
+    cluster.finish()
+}
