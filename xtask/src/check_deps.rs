@@ -30,7 +30,7 @@ pub struct Args {}
 const PURE: [(&str, &[&str]); 7] = [
     ("bellwether-controller-steps", &["bellwether-core", "bellwether-types", "futures", "tracing"]),
     ("bellwether-agent-steps", &["bellwether-agent-core", "bellwether-types", "tracing"]),
-    ("bellwether-types", &["serde", "thiserror", "uuid"]),
+    ("bellwether-types", &["serde", "sha2", "thiserror", "uuid"]),
     ("bellwether-core", &["bellwether-types", "bellwether-converge", "serde", "thiserror"]),
     ("bellwether-agent-core", &["bellwether-types", "serde", "thiserror"]),
     ("bellwether-lifecycle", &["thiserror"]),

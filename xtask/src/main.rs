@@ -25,6 +25,7 @@ mod test_disk;
 mod tried_by;
 mod upgrade;
 mod verify;
+mod web;
 
 use std::process::ExitCode;
 
@@ -54,6 +55,7 @@ enum Cli {
     UpgradeTest(upgrade::Args),
     Package(package::Args),
     CheckDeps(check_deps::Args),
+    Web(web::Args),
     Setup(setup::Args),
 }
 
@@ -100,6 +102,7 @@ fn run() -> Result<()> {
         Cli::UpgradeTest(args) => upgrade::run_command(args),
         Cli::Package(args) => package::run_command(args),
         Cli::CheckDeps(_) => check_deps::run(),
+        Cli::Web(_) => web::build(),
         Cli::Setup(args) => setup::run(args),
     }
 }

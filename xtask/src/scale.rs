@@ -21,6 +21,8 @@ use crate::command::{cargo, forwarded, run, target_dir};
 /// process; that controller's restart until it has caught up; and the failover of all VMs after a tenth of the
 /// hosts lose power. CPU time covers only the controllers; wall time covers everything on this machine.
 ///
+/// listing: the time of a filtered page of VMs over REST, with 100,000 VMs.
+///
 /// For each measure a growth exponent is fitted, over VMs with a fixed number of nodes and over nodes with a fixed
 /// number of VMs: 1 is linear.
 #[derive(clap::Args)]
@@ -31,12 +33,18 @@ pub struct Args {
     /// Smoke test with small clusters; takes a minute or two
     #[arg(long)]
     quick: bool,
-    /// Measure core, packing or grpc alone
+    /// Measure core, packing, grpc or listing alone
     #[arg(long, value_name = "PART")]
     only: Option<String>,
     /// Sizes of the clusters with real controllers, such as 50x1000
     #[arg(long, value_name = "NODESxVMS,..")]
     grpc: Option<String>,
+    /// Number of VMs for listing [default: 100000]
+    #[arg(long, value_name = "N")]
+    listing_vms: Option<String>,
+    /// Keep the cluster of listing running, and print a login for its web console
+    #[arg(long)]
+    keep: bool,
 }
 
 /// What a group of controllers consists of, besides the benchmark itself.
@@ -44,8 +52,8 @@ const PROGRAM_PACKAGES: [&str; 4] =
     ["bellwether-scale", "bellwether-controller", "bell", "bellwether-demo"];
 
 pub fn bench(args: &Args) -> Result<()> {
-    let flags = [("json", args.json), ("quick", args.quick)];
-    let arguments = forwarded(&flags, &[("only", &args.only), ("grpc", &args.grpc)]);
+    let flags = [("json", args.json), ("quick", args.quick), ("keep", args.keep)];
+    let arguments = forwarded(&flags, &[("only", &args.only), ("grpc", &args.grpc), ("listing-vms", &args.listing_vms)]);
     let mut build = vec!["build", "--release", "--bins"];
     build.extend(PROGRAM_PACKAGES.iter().flat_map(|package| ["-p", package]));
     run(&mut cargo(&build))?;

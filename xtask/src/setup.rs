@@ -27,6 +27,11 @@ pub struct Args {
     /// This takes some minutes; without them `test` uses `cargo test`, and `verify` leaves the licences to CI
     #[arg(long)]
     tools: bool,
+    /// Also install what the tests of the console, logins and monitoring run against: Chromium, slapd, Prometheus
+    /// and aiosmtpd from apt, and schemathesis and PowerShell into target/tools. Debian starts slapd and
+    /// Prometheus as services; the tests start their own, so you can disable those
+    #[arg(long)]
+    servers: bool,
 }
 
 /// A program, and the Debian package that has it.
@@ -86,6 +91,9 @@ pub fn run(args: &Args) -> Result<()> {
     if args.tools {
         install_tools();
     }
+    if args.servers {
+        crate::web::ensure_servers()?;
+    }
     match check_kvm() {
         Ok(()) => println!("this machine is ready"),
         // A machine that only builds needs no KVM.
@@ -113,11 +121,15 @@ fn ensure_minio() {
     if prefix.join("bin/minio").exists() || is_installed("minio") || !is_installed("micromamba") {
         return;
     }
-    let mut micromamba = Command::new("micromamba");
-    micromamba.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
-    if let Err(error) = run_command(micromamba.arg(prefix).arg("minio-server")) {
+    if let Err(error) = from_conda_forge("minio-server", &prefix) {
         eprintln!("warning: cannot install MinIO, so the tests of S3 are skipped: {error:#}");
     }
+}
+
+pub fn from_conda_forge(package: &str, prefix: &Path) -> Result<()> {
+    let mut micromamba = Command::new("micromamba");
+    micromamba.args(["create", "--yes", "--quiet", "--channel", "conda-forge", "--prefix"]);
+    run_command(micromamba.arg(prefix).arg(package))
 }
 
 /// The same for the lab, with what every build needs.
@@ -132,7 +144,8 @@ pub fn ensure_linux_packages() -> Result<()> {
     ensure(&LINUX_PACKAGES)
 }
 
-fn ensure(packages: &[(&str, &[&str])]) -> Result<()> {
+/// Installs the packages of those programs that are missing.
+pub fn ensure(packages: &[(&str, &[&str])]) -> Result<()> {
     let is_present =
         |program: &str| is_installed(program) || (program == qemu::PROGRAM && qemu::is_unpacked());
     let missing: Vec<&str> = packages

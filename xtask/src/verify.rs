@@ -7,7 +7,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, bail};
 
 use crate::command::{cargo, guest_cargo, is_installed, root, run};
-use crate::{check_deps, cluster, lab, linux, prerequisites, setup, sim, upgrade};
+use crate::{check_deps, cluster, lab, linux, prerequisites, setup, sim, upgrade, web};
 
 /// Set up, build, and run all tests.
 ///
@@ -21,14 +21,18 @@ pub struct TestArgs {
     /// Leave out the clusters, the lab and the 2000 seeds
     #[arg(long)]
     quick: bool,
-    /// Add what is too slow for CI, which takes hours: the slowest tests, 20,000 seeds, all lab scenarios, Linux guests, the upgrade
-    /// test and the torture. Without /dev/kvm the torture is skipped, and the tests that start VMs run on an
+    /// Add what is too slow for CI, which takes hours: the slowest tests, those of --servers, 20,000 seeds, all
+    /// lab scenarios, Linux guests, the upgrade test and the torture. Without /dev/kvm the torture is skipped, and the tests that start VMs run on an
     /// emulated host
     #[arg(long, conflicts_with = "quick")]
     full: bool,
+    /// Run only the tests against Chromium, slapd, an OpenID Connect provider, Prometheus, a mail server,
+    /// schemathesis and PowerShell. Installs them first; see `cargo xtask setup --help`
+    #[arg(long, conflicts_with_all = ["quick", "full"])]
+    servers: bool,
 }
 
-/// What CI runs, read-only: formatting, lints, dependency rules, licences, then all tests.
+/// What CI runs, read-only: formatting, lints, types, web/dist, dependency rules, licences, then all tests.
 #[derive(clap::Args)]
 pub struct VerifyArgs {
     /// Leave the tests out
@@ -40,6 +44,7 @@ pub struct VerifyArgs {
 enum Extent {
     Quick,
     Standard,
+    Servers,
     Full,
 }
 
@@ -63,13 +68,20 @@ const SLOW_TESTS: &str = "\
     | test(migration_faults::kill_the_leader_at_every_step) \
     | test(torture::half_a_minute_of_torture)";
 
+/// In the names of the tests that need the programs of `cargo xtask setup --servers`.
+const WITH_SERVERS: &str = "with_servers_";
+
 pub fn test(args: &TestArgs) -> Result<()> {
     let extent = match args {
         TestArgs { quick: true, .. } => Extent::Quick,
         TestArgs { full: true, .. } => Extent::Full,
+        TestArgs { servers: true, .. } => Extent::Servers,
         _ => Extent::Standard,
     };
     setup::ensure_test_packages()?;
+    if args.full || args.servers {
+        web::ensure_servers()?;
+    }
     run_tests(extent)
 }
 
@@ -89,6 +101,7 @@ fn check_statically() -> Result<()> {
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
     run(&mut guest_cargo(&["fmt", "--all", "--check"]))?;
     check_deps::run()?;
+    web::verify()?;
     run(&mut cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]))?;
     run(&mut guest_cargo(&[
         "clippy",
@@ -136,6 +149,7 @@ fn run_tests(extent: Extent) -> Result<()> {
         (Ok(()), Extent::Quick) => Scope::NoClusters,
         (Ok(()), Extent::Standard) => Scope::NoSlowTests,
         (Ok(()), Extent::Full) => Scope::All,
+        (Ok(()), Extent::Servers) => return run_with(Scope::All, &[WITH_SERVERS]),
     };
     let runnable = prerequisites::runnable()?;
     if !runnable.is_empty() {
@@ -143,9 +157,9 @@ fn run_tests(extent: Extent) -> Result<()> {
         run_with(scope, &["--ignored"].into_iter().chain(names).collect::<Vec<_>>())?;
     }
     // Last, so that the summary which ends the output is that of the main run.
-    run_with(scope, &[])?;
+    run_with(scope, if scope == Scope::All { &[] } else { &["--skip", WITH_SERVERS] })?;
     match extent {
-        Extent::Quick => {}
+        Extent::Quick | Extent::Servers => {}
         Extent::Standard => run_standard_suites(kvm.is_ok())?,
         Extent::Full => run_slow_suites(kvm.is_ok())?,
     }
@@ -213,10 +227,11 @@ fn run_nextest(scope: Scope, selection: &[&str]) -> Result<()> {
     if matches!(scope, Scope::NoSlowTests | Scope::NoClusters) {
         nextest.args(["--filterset", &format!("not ({SLOW_TESTS})")]);
     }
-    if !selection.is_empty() {
+    if selection.contains(&"--ignored") {
         // Without KVM the profile may leave out all of them.
-        nextest.args(["--no-tests=pass", "--"]).args(selection);
+        nextest.arg("--no-tests=pass");
     }
+    nextest.arg("--").args(selection);
     run(&mut nextest)?;
     let report = fs::read_to_string(&report)
         .with_context(|| format!("read the tests' report {}", report.display()))?;

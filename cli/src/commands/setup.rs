@@ -12,6 +12,7 @@
 mod address;
 mod admin;
 mod checks;
+mod console;
 mod create;
 mod host;
 mod host_token;

@@ -32,6 +32,7 @@ const UP: Duration = Duration::from_secs(60);
 pub struct Cluster {
     name: &'static str,
     root: PathBuf,
+    subnet: Subnet,
     nodes: Vec<Node>,
     agents: bool,
     storage: Storage,
@@ -98,6 +99,7 @@ impl Cluster {
             name: options.name,
             identity,
             root,
+            subnet,
             nodes,
             agents: options.agents,
             storage,
@@ -225,6 +227,9 @@ impl Cluster {
     }
     pub fn root(&self) -> &Path {
         &self.root
+    }
+    pub fn subnet(&self) -> Subnet {
+        self.subnet
     }
     pub fn storage(&self) -> &Path {
         self.storage.path()

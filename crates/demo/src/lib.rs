@@ -21,6 +21,7 @@
 pub mod admin;
 pub mod bell;
 pub mod binaries;
+mod boot_image;
 pub mod clock;
 pub mod cluster;
 pub mod failpoints;
@@ -32,12 +33,14 @@ pub mod node;
 pub mod options;
 pub mod process;
 pub mod reaper;
+pub mod servers;
 pub mod sites;
 pub mod storage;
 pub mod vmm;
 pub mod wait;
 pub mod wan;
 pub mod watch;
+mod web;
 
 pub use cluster::Cluster;
 pub use guest::Guest;

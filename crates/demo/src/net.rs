@@ -9,7 +9,8 @@ pub const API_PORT: u16 = 7400;
 pub const RAFT_PORT: u16 = 7401;
 pub const JOIN_PORT: u16 = 7402;
 pub const AGENT_PORT: u16 = 7410;
-const PORTS: [u16; 4] = [API_PORT, RAFT_PORT, JOIN_PORT, AGENT_PORT];
+pub const WEB_PORT: u16 = 7443;
+const PORTS: [u16; 5] = [API_PORT, RAFT_PORT, JOIN_PORT, AGENT_PORT, WEB_PORT];
 
 /// A chosen range is taken by another cluster at the same time about once in 40,000 runs.
 const TRIES: usize = 50;

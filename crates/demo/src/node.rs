@@ -94,6 +94,14 @@ impl Node {
         SocketAddr::new(self.address, API_PORT)
     }
 
+    pub fn web(&self) -> SocketAddr {
+        SocketAddr::new(self.address, crate::net::WEB_PORT)
+    }
+
+    pub fn web_url(&self) -> String {
+        format!("https://{}", self.web())
+    }
+
     pub fn raft(&self) -> SocketAddr {
         SocketAddr::new(self.address, RAFT_PORT)
     }

@@ -10,6 +10,7 @@ pub mod dr;
 pub mod measure;
 pub mod migration;
 pub mod report;
+pub mod rest;
 pub mod stalls;
 pub mod torture;
 
@@ -18,4 +19,5 @@ pub use bellwether_demo::{
     guest, journal, lines, net, node, options, process, sites, storage, vmm, wait, wait_for, wan,
     watch,
 };
+pub use bellwether_demo::servers::{Server, tool};
 pub use cases::Cases;

@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 
 use super::admin::{self, ADMIN_NAME, CLUSTER_NAME};
 use super::checks::{Problems, check_cluster_storage, check_host, nearest_existing, storage_class};
+use super::console::{self, Console};
 use super::host::{Host, absolute};
 use super::run::{Interrupt, Made, Run};
 use super::services::Services;
@@ -47,6 +48,7 @@ struct Ready {
     context: Context,
     storage: String,
     network: Option<v1::Network>,
+    console: Console,
 }
 
 pub async fn setup(session: &Session<'_>, args: SetupArgs) -> Result<(), Failure> {
@@ -147,7 +149,11 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
         true => ensure_network(run, plan, &node, open).await?,
         false => None,
     };
-    Ok(Ready { controller, context, storage: status.storage, network })
+    let console = match is_supported {
+        true => console::prepare(&cluster, controller.id.0, !plan.is_finished).await?,
+        false => Console::default(),
+    };
+    Ok(Ready { controller, context, storage: status.storage, network, console })
 }
 
 fn create_cluster(run: &mut Run<'_>, plan: &Plan) -> Result<MemberConfig, Failure> {
@@ -270,7 +276,7 @@ async fn ensure_network(
 }
 
 fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
-    let Ready { controller, context, storage, network } = ready;
+    let Ready { controller, context, storage, network, console } = ready;
     let (output, file) = (run.session.output, run.session.contexts()?);
     let sudo = if admin::sudo_user().is_some() { "sudo " } else { "" };
     let bell = format!("{sudo}bell {}", cluster_options(run.session.global));
@@ -286,20 +292,22 @@ fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
         "storage": storage, "subnet": network.as_ref().map(|network| &network.subnet),
         "services": run.services.kind(), "identity": context.identity,
         "context": plan.context_name, "config": file.path(), "changed": !plan.is_finished,
-        "next": next,
+        "next": next, "web_url": console.url, "user": console.password.as_ref().map(|_| ADMIN_NAME),
+        "password": console.password,
     });
     output.result(&json, || {
         let state = if plan.is_finished { "was already set up, and is" } else { "is" };
         let network =
             network.as_ref().map(|it| format!("  network        default, {}\n", it.subnet));
         format!(
-            "{} {state} running at {}.\n  storage        {}\n{}  administrator  {}\n\n\
+            "{} {state} running at {}.\n  storage        {}\n{}  administrator  {}\n{}\n\
              Create a VM from a cloud image:\n  {}",
             controller.name,
             controller.address,
             Escaped(storage),
             network.unwrap_or_default(),
             Escaped(context.identity.display()),
+            console.describe(&bell),
             next.join("\n  "),
         )
     })?;

@@ -142,13 +142,15 @@ impl State {
     /// Whether forwarding this port would cut the hosts off from their operators or from each other.
     fn is_host_port(&self, is_udp: bool, port: u16) -> bool {
         const VXLAN: u16 = 4789;
-        const SSH_AND_NFS: [u16; 2] = [22, 2049];
+        const SSH_NFS_AND_WEB: [u16; 3] = [22, 2049, 7443];
         let of = |Ports { api, raft, join, agent }| [api, raft, join, agent];
         let controllers = self.controllers.values().flat_map(|member| of(member.ports));
         let agents = self.nodes.values().map(|node| node.agent_port);
+        let web = self.auth.web_urls.values().filter_map(|url| url.rsplit(':').next()?.parse().ok());
+        let mut used = controllers.chain(agents).chain(web).chain(SSH_NFS_AND_WEB);
         match is_udp {
             true => port == VXLAN,
-            false => controllers.chain(agents).chain(SSH_AND_NFS).any(|used| used == port),
+            false => used.any(|used| used == port),
         }
     }
 

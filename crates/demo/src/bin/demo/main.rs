@@ -100,24 +100,30 @@ async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     report.say(&format!("cluster directory: {}", cluster.root().display()));
     let cluster = steps::all(cluster, report).await?;
     if cli.keep {
-        return Ok(Some(keep(cluster)));
+        return keep(cluster).await.map(Some);
     }
     cluster.finish()?;
     report.check("all processes are stopped and all files are removed", true)?;
     Ok(None)
 }
 
-fn keep(cluster: Cluster) -> String {
+async fn keep(cluster: Cluster) -> Result<String> {
+    let password = cluster.user("admin", "admin").await?;
+    cluster.boot_image("test-guest").await?;
+    let (console, ca) = (cluster.nodes()[0].web_url(), cluster.ca_file());
     let words = cluster.bell().words();
     let bell = cluster.binaries().bell.clone();
     let root = cluster.keep();
     let commands =
         ["cluster status", "node list", "vm list", "vm console web-1", "event list --follow"];
     let lines: String = commands.map(|command| format!("  {words} {command}\n")).concat();
-    format!(
-        "\nThe cluster is still running. Try:\n\n{lines}\n\
+    Ok(format!(
+        "\nThe cluster is still running. Open its web console:\n\n  \
+         address   {console}\n  user      admin\n  password  {password}\n\n\
+         The browser warns of the certificate unless it trusts {}. Or try:\n\n{lines}\n\
          To stop it and remove its files:\n\n  {} demo --stop {}\n",
+        ca.display(),
         bell.display(),
         root.display()
-    )
+    ))
 }

@@ -1,0 +1,56 @@
+//! Runs the browser tests of `web/tests` against three nodes, whose power they control through a socket.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use bellwether_cluster_tests::{Cluster, Options};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::Command;
+
+const IMAGE: &str = "test-guest";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_servers_the_console_works_in_chromium() -> Result<()> {
+    let mut cluster = Cluster::start(Options::patient(3)).await?;
+    cluster.boot_image(IMAGE).await?;
+    let control = cluster.root().join("control.sock");
+    let listener = UnixListener::bind(&control)?;
+    let urls: Vec<String> = cluster.nodes().iter().map(|node| node.web_url()).collect();
+    let mut npm = Command::new("npm")
+        .args(["run", &std::env::var("BELLWETHER_WEB_SCRIPT").unwrap_or("test".into())])
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web"))
+        .env("BELLWETHER_URLS", urls.join(","))
+        .env("BELLWETHER_PASSWORD", cluster.user("admin", "admin").await?)
+        .env("BELLWETHER_IMAGE", IMAGE)
+        .env("BELLWETHER_BELL", &cluster.binaries().bell)
+        .env("BELLWETHER_CONFIG", cluster.bell().config())
+        .env("BELLWETHER_CONTROL", &control)
+        .kill_on_drop(true)
+        .spawn()
+        .context("start npm")?;
+    let status = loop {
+        tokio::select! {
+            status = npm.wait() => break status?,
+            accepted = listener.accept() => obey(&mut cluster, accepted?.0).await?,
+        }
+    };
+    ensure!(status.success(), "the browser tests failed");
+    cluster.finish()
+}
+
+/// Each connection carries one order.
+async fn obey(cluster: &mut Cluster, stream: UnixStream) -> Result<()> {
+    let (mut stream, mut line) = (BufReader::new(stream), String::new());
+    stream.read_line(&mut line).await?;
+    let (order, number) = line.trim().split_once(' ').context("an order has two words")?;
+    let node = cluster.node(number.parse()?);
+    match order {
+        "power-off" => node.power_off(),
+        "power-on" => node.power_on()?,
+        "kill-controller" => node.kill_controller(),
+        "start-controller" => node.start_controller()?,
+        _ => bail!("unknown order `{order}`"),
+    }
+    Ok(stream.write_all(b"ok\n").await?)
+}

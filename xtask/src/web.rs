@@ -1,0 +1,94 @@
+//! The web console's checks, and the programs that the tests named `with_servers_*` run against.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command::{is_installed, output, root, run};
+use crate::setup;
+
+const NODE: [(&str, &[&str]); 2] = [("node", &["nodejs"]), ("npm", &["npm"])];
+const SERVERS: [(&str, &[&str]); 5] = [
+    ("chromium", &["chromium"]),
+    ("/usr/sbin/slapd", &["slapd"]),
+    ("prometheus", &["prometheus"]),
+    ("/usr/lib/python3/dist-packages/aiosmtpd/smtp.py", &["python3-aiosmtpd"]),
+    ("/usr/share/doc/python3-venv/copyright", &["python3-venv"]),
+];
+
+/// Check the web console's source, and rebuild web/dist.
+///
+/// web/dist is committed and embedded in the controller, so that `cargo build` needs no Node.js. Run this after
+/// a change in web/ or in the API. `cargo xtask verify` fails if web/dist is out of date.
+#[derive(clap::Args)]
+pub struct Args {}
+
+pub fn build() -> Result<()> {
+    ensure_modules()?;
+    run(&mut npm(&["run", "check"]))?;
+    run(&mut npm(&["run", "build"]))
+}
+
+/// Types, lints, formatting, and whether web/dist is what the source builds.
+pub fn verify() -> Result<()> {
+    ensure_modules()?;
+    run(&mut npm(&["run", "check"]))?;
+    let built = root().join("target/web-dist");
+    run(npm(&["run", "build", "--", "--emptyOutDir", "--outDir"]).arg(&built))?;
+    let mut diff = Command::new("diff");
+    diff.args(["--recursive", "--brief"]).arg(built).arg(root().join("web/dist"));
+    run(&mut diff).context("web/dist is out of date; run `cargo xtask web`")
+}
+
+fn npm(arguments: &[&str]) -> Command {
+    let mut npm = Command::new("npm");
+    npm.args(arguments).current_dir(root().join("web"));
+    npm
+}
+
+fn ensure_modules() -> Result<()> {
+    setup::ensure(&NODE)?;
+    let modified = |name: &str| fs::metadata(root().join("web").join(name))?.modified();
+    match (modified("package-lock.json"), modified("node_modules/.package-lock.json")) {
+        (Ok(wanted), Ok(installed)) if installed >= wanted => Ok(()),
+        _ => run(&mut npm(&["ci", "--no-audit", "--no-fund"])),
+    }
+}
+
+/// Installs Chromium, slapd, Prometheus, a mail server, schemathesis and PowerShell.
+pub fn ensure_servers() -> Result<()> {
+    setup::ensure(&SERVERS)?;
+    ensure_modules()?;
+    let tools = root().join("target/tools");
+    fs::create_dir_all(tools.join("bin")).context("create target/tools/bin")?;
+    ensure_schemathesis(&tools)?;
+    ensure_powershell(&tools)
+}
+
+fn ensure_schemathesis(tools: &Path) -> Result<()> {
+    let (link, python) = (tools.join("bin/schemathesis"), tools.join("python"));
+    if link.exists() {
+        return Ok(());
+    }
+    run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&python))?;
+    output(Command::new(python.join("bin/pip")).args(["install", "schemathesis>=4,<5"]))?;
+    symlink(python.join("bin/schemathesis"), link).context("link schemathesis")
+}
+
+/// Debian has no PowerShell. That of conda-forge has to be told where .NET is.
+fn ensure_powershell(tools: &Path) -> Result<()> {
+    let script = tools.join("bin/pwsh");
+    if script.exists() || is_installed("pwsh") {
+        return Ok(());
+    }
+    ensure!(is_installed("micromamba"), "install PowerShell 7 (pwsh), or micromamba to fetch it");
+    setup::from_conda_forge("powershell", &tools.join("powershell"))?;
+    let text = "#!/bin/sh\nprefix=$(dirname \"$0\")/../powershell\n\
+        export DOTNET_ROOT=\"$prefix/lib/dotnet\" POWERSHELL_TELEMETRY_OPTOUT=1 POWERSHELL_UPDATECHECK=Off\n\
+        exec \"$prefix/bin/pwsh\" \"$@\"\n";
+    fs::write(&script, text).context("write target/tools/bin/pwsh")?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).context("make pwsh executable")
+}
