@@ -2,6 +2,7 @@
 //! Generated types are not used beyond these conversions.
 #![forbid(unsafe_code)]
 
+mod audit;
 mod convert;
 pub mod rules;
 

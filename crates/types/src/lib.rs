@@ -4,6 +4,7 @@
 //! ([`states`]). Nothing here does I/O or reads a clock.
 #![forbid(unsafe_code)]
 
+pub mod audit;
 pub mod capability;
 pub mod cpu;
 pub mod disk;
