@@ -1,19 +1,24 @@
 //! Forwards requests to the leader, so that clients can call any controller.
 //!
 //! A follower forwards the whole HTTP/2 request, including streams, using its own certificate, and names the
-//! original caller in a header. Only controllers may set that header. A request is forwarded at most once: a
+//! original caller in headers that only controllers may set ([`origin`]). A request is forwarded at most once: a
 //! controller that receives a forwarded request and is not the leader answers UNAVAILABLE, and the caller retries.
 //! A leader that is partitioned from the others answers the same, because its state may be stale.
 
+mod origin;
+
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bellwether_member::{ELECTION_PATIENCE, not_started};
-use bellwether_pki::{ConnectInfo, Identity, Role};
-use bellwether_proto::v1::{backups_server, nodes_server, storages_server};
-use bellwether_types::MemberRole;
+use bellwether_pki::ConnectInfo;
+use bellwether_proto::v1::{
+    audit_server, backups_server, monitoring_server, nodes_server, storages_server,
+};
 use futures::future::BoxFuture;
-use http::{HeaderValue, Request, Response};
+use http::{Request, Response};
+pub use origin::Origin;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -21,19 +26,23 @@ use tower::{Layer, Service, ServiceExt};
 
 use crate::api::confirm;
 use crate::controller::Controller;
+use crate::guard::Credential;
+use crate::identity;
 use crate::links::Use;
 
-/// Who really asks, as the URI of the certificate.
-const ON_BEHALF_OF: &str = "bellwether-on-behalf-of";
+/// For so long after a quorum has confirmed this leader, strangers cannot make it ask again.
+const STRANGER_CONFIRM_INTERVAL_MS: u64 = 250;
 
 #[derive(Clone)]
 pub struct ForwardLayer {
     controller: Arc<Controller>,
+    /// When a quorum last confirmed this leader for a request.
+    confirmed_ms: Arc<AtomicU64>,
 }
 
 impl ForwardLayer {
     pub fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+        Self { controller, confirmed_ms: Arc::default() }
     }
 }
 
@@ -41,14 +50,14 @@ impl<S> Layer<S> for ForwardLayer {
     type Service = Forward<S>;
 
     fn layer(&self, inner: S) -> Forward<S> {
-        Forward { inner, controller: Arc::clone(&self.controller) }
+        Forward { inner, layer: self.clone() }
     }
 }
 
 #[derive(Clone)]
 pub struct Forward<S> {
     inner: S,
-    controller: Arc<Controller>,
+    layer: ForwardLayer,
 }
 
 impl<S> Service<Request<Body>> for Forward<S>
@@ -67,9 +76,9 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
-        let controller = Arc::clone(&self.controller);
+        let layer = self.layer.clone();
         Box::pin(async move {
-            match route(&controller, &mut request).await {
+            match route(&layer, &mut request).await {
                 Ok(Route::Here) => inner.call(request).await,
                 Ok(Route::To(channel)) => Ok(pass_on(channel, request).await),
                 Err(status) => Ok(status.into_http()),
@@ -83,59 +92,46 @@ enum Route {
     To(Channel),
 }
 
-/// Takes over the identity that a controller vouches for. Returns whether the request was
-/// passed on already.
-fn adopt_identity(controller: &Controller, request: &mut Request<Body>) -> Result<bool, Status> {
-    let Some(header) = request.headers_mut().remove(ON_BEHALF_OF) else {
-        return Ok(false);
-    };
-    let info = request.extensions_mut().get_mut::<ConnectInfo>();
-    let Some(info) = info.filter(|info| is_controller(info)) else {
-        return Err(Status::permission_denied("only controllers may forward requests"));
-    };
-    check_belongs(controller, info)?;
-    let uri = header.to_str().unwrap_or_default();
-    let identity = Identity::from_uri(uri)
-        .map_err(|error| Status::invalid_argument(format!("{ON_BEHALF_OF}: {error}")))?;
-    if identity.cluster != controller.member.cluster_id {
-        return Err(Status::permission_denied("the forwarded request comes from another cluster"));
-    }
-    info.identity = Some(identity);
-    Ok(true)
-}
-
-fn is_controller(info: &ConnectInfo) -> bool {
-    info.identity.as_ref().is_some_and(|identity| identity.role == Role::Controller)
-}
-
-/// Whoever asked a controller that was removed, and does not know it yet, has to ask another one.
-fn check_belongs(controller: &Controller, info: &ConnectInfo) -> Result<(), Status> {
-    let removed = |by: &&Identity| controller.was_removed(MemberRole::Controller, by.id);
-    match info.identity.as_ref().filter(removed) {
-        None => Ok(()),
-        Some(by) => Err(not_started(format!(
-            "the controller {} was removed from the cluster; run `bell context refresh` to update \
-             the endpoints",
-            by.name
-        ))),
-    }
-}
-
 /// An administrator is answered only by a leader that a quorum follows. What agents say is confirmed where it
 /// counts (`api/nodes.rs`).
-async fn route(controller: &Controller, request: &mut Request<Body>) -> Result<Route, Status> {
-    let forwarded = adopt_identity(controller, request)?;
-    let service = request.uri().path().split('/').nth(1);
-    let is_administration = service != Some(nodes_server::SERVICE_NAME);
-    let usage = match service {
-        Some(storages_server::SERVICE_NAME | backups_server::SERVICE_NAME) => Use::Bulk,
-        _ => Use::Commands,
-    };
+async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Route, Status> {
+    let ForwardLayer { controller, confirmed_ms } = layer;
+    let forwarded = origin::establish(controller, request)?;
+    let usage = usage(request);
     let route = find_leader(controller, forwarded, usage).await?;
-    if is_administration && matches!(route, Route::Here) {
-        confirm(controller).await?;
+    if usage != Use::Leases && matches!(route, Route::Here) {
+        let now_ms = controller.clock.now_ms();
+        let is_recent =
+            now_ms < confirmed_ms.load(Ordering::Relaxed) + STRANGER_CONFIRM_INTERVAL_MS;
+        if !(is_recent && is_stranger(controller, request)) {
+            confirm(controller).await?;
+            confirmed_ms.store(now_ms, Ordering::Relaxed);
+        }
     }
     Ok(route)
+}
+
+fn usage(request: &Request<Body>) -> Use {
+    let has_certificate = request.extensions().get::<ConnectInfo>().is_some();
+    let mut names = request.uri().path().split('/').skip(1);
+    match (names.next().unwrap_or_default(), names.next().unwrap_or_default()) {
+        (nodes_server::SERVICE_NAME, _) if has_certificate => Use::Leases,
+        (storages_server::SERVICE_NAME | backups_server::SERVICE_NAME, _)
+        | (audit_server::SERVICE_NAME, "ExportAudit")
+        | (monitoring_server::SERVICE_NAME, "GetMetrics") => Use::Bulk,
+        _ => Use::Commands,
+    }
+}
+
+/// Whether it is a web request without a valid secret.
+fn is_stranger(controller: &Arc<Controller>, request: &Request<Body>) -> bool {
+    let extensions = request.extensions();
+    match extensions.get::<Origin>() {
+        Some(Origin { credential: secret @ Credential::Bearer(_), address }) => {
+            identity::authenticate(controller, secret.clone(), *address).is_err()
+        }
+        _ => extensions.get::<ConnectInfo>().is_none(),
+    }
 }
 
 async fn find_leader(
@@ -165,12 +161,9 @@ async fn find_leader(
 }
 
 async fn pass_on(mut channel: Channel, mut request: Request<Body>) -> Response<Body> {
-    let identity = request.extensions().get::<ConnectInfo>().and_then(|info| info.identity.clone());
-    let uri = identity.map(|identity| identity.uri()).unwrap_or_default();
-    match HeaderValue::from_str(&uri) {
-        Ok(value) if !uri.is_empty() => request.headers_mut().insert(ON_BEHALF_OF, value),
-        _ => return Status::unauthenticated("the client presented no certificate").into_http(),
-    };
+    if let Err(status) = origin::vouch(&mut request) {
+        return status.into_http();
+    }
     let sent = match channel.ready().await {
         Ok(ready) => ready.call(request).await,
         Err(error) => Err(error),

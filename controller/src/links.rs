@@ -22,6 +22,8 @@ type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     Commands,
+    /// The calls of agents that a follower forwards, so that no long reply delays a lease renewal.
+    Leases,
     Bulk,
 }
 

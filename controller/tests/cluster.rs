@@ -95,9 +95,13 @@ impl Cluster {
 
     /// An administrator's connection to the first controller.
     pub fn admin(&self) -> AdminClient<Channel> {
+        AdminClient::new(self.admin_channel())
+    }
+
+    pub fn admin_channel(&self) -> Channel {
         let identity = IdentityFiles::load(&self.report.admin.dir).unwrap();
         let tls = client_config(&identity).unwrap();
-        AdminClient::new(connect_channel(self.report.endpoint, tls, ServerIdentity::AnyController))
+        connect_channel(self.report.endpoint, tls, ServerIdentity::AnyController)
     }
 
     pub async fn status(&self) -> Option<v1::ClusterStatus> {

@@ -2,6 +2,7 @@
 
 use bellwether_member::MemberRole;
 use bellwether_proto::v1;
+use bellwether_proto::v1::audit_client::AuditClient;
 use bellwether_proto::v1::join_client::JoinClient;
 use futures::{poll, stream};
 use http::uri::PathAndQuery;
@@ -10,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, wait_for};
 
 /// The answer to a request that is so long, and not one of a newcomer.
 async fn refusal(channel: Channel, len: usize) -> Status {
@@ -41,8 +42,11 @@ async fn strangers_cannot_fill_the_memory() {
     assert_eq!(second.await.code(), Code::InvalidArgument);
 }
 
-/// The index of the last entry in the cluster's log.
+/// The index of the last entry in the cluster's log, after the queued audit entries have been committed.
 async fn last_entry(cluster: &Cluster) -> u64 {
+    let mut audit = AuditClient::new(cluster.admin_channel());
+    let flush = async || audit.list_audit(v1::ListAuditRequest::default()).await.ok();
+    wait_for("the audit log", flush).await;
     cluster.status().await.unwrap().controllers[0].matched
 }
 

@@ -39,19 +39,24 @@ const JOIN_LEN_MAX: usize = 64 * 1024;
 
 type Guarded<S> = InterceptedService<S, RequireRole>;
 
-/// The services for administrators.
+/// The public services and `Peers`. They check no permissions, so they must be behind [`crate::guard::GuardLayer`].
 pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
-    let (api, only) =
-        (admin::AdminApi::new(Arc::clone(controller)), || RequireRole::any_of(&[Role::Admin]));
-    Routes::new(AdminServer::with_interceptor(api.clone(), only()))
-        .add_service(BackupsServer::with_interceptor(api.clone(), only()))
-        .add_service(MachinesServer::with_interceptor(api.clone(), only()))
-        .add_service(NetworksServer::with_interceptor(api.clone(), only()))
-        .add_service(RecoveryServer::with_interceptor(api.clone(), only()))
-        .add_service(RecoveryPlansServer::with_interceptor(api.clone(), only()))
-        .add_service(ReplicationsServer::with_interceptor(api.clone(), only()))
-        .add_service(SitesServer::with_interceptor(api.clone(), only()))
-        .add_service(StoragesServer::with_interceptor(api, only()))
+    let api = admin::AdminApi::new(Arc::clone(controller));
+    let routes = Routes::new(AdminServer::new(api.clone()))
+        .add_service(BackupsServer::new(api.clone()))
+        .add_service(MachinesServer::new(api.clone()))
+        .add_service(NetworksServer::new(api.clone()))
+        .add_service(RecoveryServer::new(api.clone()))
+        .add_service(RecoveryPlansServer::new(api.clone()))
+        .add_service(ReplicationsServer::new(api.clone()))
+        .add_service(SitesServer::new(api.clone()))
+        .add_service(StoragesServer::new(api));
+    let routes = crate::audit::add_routes(routes, controller);
+    let routes = crate::directory::add_routes(routes, controller);
+    let routes = crate::identity::add_routes(routes, controller);
+    let routes = crate::monitor::add_routes(routes, controller);
+    let routes = crate::notify::add_routes(routes, controller);
+    crate::scope::add_routes(routes, controller)
 }
 
 pub fn nodes_server(controller: &Arc<Controller>) -> Guarded<NodesServer<nodes::NodesApi>> {
@@ -79,6 +84,12 @@ pub fn site_link_server(
 pub async fn confirm(controller: &Controller) -> Result<ConfirmedLeadership, Status> {
     let confirmed = controller.raft.confirm_leadership().await;
     confirmed.map_err(|error| not_started(error.to_string()))
+}
+
+/// Refuses a request that needs users or the audit log while the cluster version is too low for them.
+pub fn require_access(controller: &Controller) -> Result<(), Status> {
+    version::require(&controller.state(), &controller.support(None), version::ACCESS)
+        .map_err(refusal)
 }
 
 /// Commits a change and turns what cannot be answered into a status.

@@ -1,0 +1,27 @@
+//! The audit log.
+//!
+//! ```text
+//!   guard --> refusals (coalesced) --> recorder --batches--> Raft --> State::audit --> archive (files, on every
+//!        \----------------------------/                                    \--> service <--/        controller)
+//! ```
+
+mod archive;
+mod page;
+mod recorder;
+mod refusals;
+mod service;
+
+use std::sync::Arc;
+
+pub use recorder::{Recorder, commit, defer, flush, is_kept, refusal};
+pub use service::add_routes;
+
+use crate::controller::Controller;
+
+/// Commits what is queued, and copies what is committed to this controller's files.
+pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
+    tokio::select! {
+        never = recorder::keep(&controller) => match never {},
+        ended = archive::keep(&controller) => ended,
+    }
+}

@@ -1,0 +1,197 @@
+//! Commits audit entries in batches, one batch at a time. An entry that nobody waits for travels with the next
+//! batch, so that it seldom costs a commit of its own.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::audit::{AuditChange, KeyChange};
+use bellwether_core::command::Change;
+use bellwether_core::{Outcome, version};
+use bellwether_member::not_started;
+use bellwether_types::audit::Entry;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::MissedTickBehavior;
+use tonic::Status;
+
+use super::refusals::Refusals;
+use crate::controller::Controller;
+
+/// How long an entry that nobody waits for may stay in the queue.
+const LINGER: Duration = Duration::from_millis(250);
+const QUEUE_MAX: usize = 16_384;
+/// So many of the largest entries and replies fit into one Raft message.
+const BATCH_MAX: usize = 128;
+/// A batch is refused if an earlier one, which had timed out, was committed after all.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The entries that wait for their commit.
+#[derive(Default)]
+pub struct Recorder {
+    queue: Mutex<Queue>,
+    urgent: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    items: VecDeque<Item>,
+    refusals: Refusals,
+}
+
+#[derive(Default)]
+struct Item {
+    entry: Option<Entry>,
+    key: Option<KeyChange>,
+    /// Gets the entry's number, or why it may not have been committed.
+    waiter: Option<oneshot::Sender<Result<u64, String>>>,
+}
+
+impl Recorder {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn push_and_wait(&self, item: Item) -> Result<u64, Status> {
+        let (waiter, committed) = oneshot::channel();
+        self.queue().push(Item { waiter: Some(waiter), ..item });
+        self.urgent.notify_one();
+        let committed =
+            committed.await.unwrap_or_else(|_| Err("the controller is stopping".into()));
+        committed.map_err(|reason| not_started(format!("cannot write the audit log: {reason}")))
+    }
+
+    fn next_batch(&self) -> Option<Vec<Item>> {
+        let items = &mut self.queue().items;
+        (!items.is_empty()).then(|| items.drain(..items.len().min(BATCH_MAX)).collect())
+    }
+}
+
+impl Queue {
+    fn push(&mut self, item: Item) {
+        match self.items.len() < QUEUE_MAX {
+            true => self.items.push_back(item),
+            false => item.fail("too many entries are waiting"),
+        }
+    }
+
+    fn push_all(&mut self, entries: Vec<Entry>) {
+        for entry in entries {
+            self.push(Item { entry: Some(entry), ..Item::default() });
+        }
+    }
+}
+
+impl Item {
+    /// The controller's own log is the last place where the entry can be kept.
+    fn fail(self, reason: &str) {
+        if let Some(Entry { user, action, target, outcome, .. }) = self.entry {
+            tracing::warn!(
+                user,
+                action,
+                subject = target,
+                outcome,
+                reason,
+                "cannot commit an audit entry"
+            );
+        }
+        if let Some(waiter) = self.waiter {
+            let _ = waiter.send(Err(reason.to_owned()));
+        }
+    }
+}
+
+/// Whether the cluster has an audit log. It has none while controllers of the first release belong to it.
+pub fn is_kept(controller: &Controller) -> bool {
+    controller.state().version >= version::ACCESS
+}
+
+/// Commits an entry, and returns its number. An error says "not started".
+pub async fn commit(
+    controller: &Controller,
+    entry: Entry,
+    key: Option<KeyChange>,
+) -> Result<u64, Status> {
+    controller.audit.push_and_wait(Item { entry: Some(entry), key, waiter: None }).await
+}
+
+/// Queues an entry or a change of a key, without waiting.
+pub fn defer(controller: &Controller, entry: Option<Entry>, key: Option<KeyChange>) {
+    controller.audit.queue().push(Item { entry, key, waiter: None });
+}
+
+/// Queues a refusal, or only counts it. Returns whether it was queued.
+pub fn refusal(controller: &Controller, entry: Entry) -> bool {
+    if !is_kept(controller) {
+        return false;
+    }
+    let mut queue = controller.audit.queue();
+    let entries = Vec::from_iter(queue.refusals.note(entry));
+    let is_queued = !entries.is_empty();
+    queue.push_all(entries);
+    is_queued
+}
+
+/// Commits what is queued. `with_counts` includes the refusals that have only been counted so far.
+pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Status> {
+    if with_counts {
+        let mut queue = controller.audit.queue();
+        let counted = queue.refusals.take_counted();
+        queue.push_all(counted);
+    }
+    controller.audit.push_and_wait(Item::default()).await.map(drop)
+}
+
+pub(super) async fn keep(controller: &Controller) -> Infallible {
+    let recorder = &controller.audit;
+    let mut tick = tokio::time::interval(LINGER);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            () = recorder.urgent.notified() => {}
+            _ = tick.tick() => {}
+        }
+        loop {
+            {
+                let mut queue = recorder.queue();
+                let counted = queue.refusals.end_window(controller.clock.now_ms());
+                queue.push_all(counted);
+            }
+            let Some(batch) = recorder.next_batch() else { break };
+            let committed = propose(controller, &batch).await;
+            answer(batch, committed);
+        }
+    }
+}
+
+/// Returns the number of the entry before the batch.
+async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, String> {
+    let mut reason = String::new();
+    for _ in 0..ATTEMPTS_MAX {
+        let after = controller.state().audit.log.head().0;
+        let entries: Vec<_> = batch.iter().filter_map(|item| item.entry.clone()).collect();
+        let keys: Vec<_> = batch.iter().filter_map(|item| item.key.clone()).collect();
+        if entries.is_empty() && keys.is_empty() {
+            return Ok(after);
+        }
+        match controller.propose(Change::Audit(AuditChange { after, entries, keys })).await {
+            Ok(Outcome::Rejected(rejection)) => reason = rejection.text,
+            Ok(_) => return Ok(after),
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+    Err(reason)
+}
+
+fn answer(batch: Vec<Item>, committed: Result<u64, String>) {
+    let mut seq = match committed {
+        Ok(after) => after,
+        Err(reason) => return batch.into_iter().for_each(|item| item.fail(&reason)),
+    };
+    for item in batch {
+        seq += u64::from(item.entry.is_some());
+        if let Some(waiter) = item.waiter {
+            let _ = waiter.send(Ok(seq));
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The service `Audit`. It reads the state, and this controller's files for what is older.
+
+use std::io;
+use std::sync::Arc;
+
+use bellwether_core::audit::Log;
+use bellwether_proto::v1;
+use bellwether_proto::v1::audit_server::{Audit, AuditServer};
+use bellwether_types::audit::Entry;
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::archive::Archive;
+use super::page::Page;
+use crate::api::require_access;
+use crate::api::serve::{BoxStream, serve};
+use crate::controller::Controller;
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    routes.add_service(AuditServer::new(AuditApi { controller: Arc::clone(controller) }))
+}
+
+struct AuditApi {
+    controller: Arc<Controller>,
+}
+
+serve! {
+    impl Audit for AuditApi {
+        type ExportAuditStream = BoxStream<v1::AuditEntry>;
+
+        fn list_audit(v1::ListAuditRequest) -> v1::ListAuditReply;
+        fn export_audit(v1::ExportAuditRequest) -> BoxStream<v1::AuditEntry>;
+    }
+}
+
+impl AuditApi {
+    /// The log, with everything that has happened before this call.
+    async fn log(&self) -> Result<(Log, Archive), Status> {
+        require_access(&self.controller)?;
+        super::flush(&self.controller, true).await?;
+        Ok((self.controller.state().audit.log.clone(), Archive::new(&self.controller.data_dir)))
+    }
+
+    async fn list_audit(
+        &self,
+        request: v1::ListAuditRequest,
+    ) -> Result<v1::ListAuditReply, Status> {
+        let (log, archive) = self.log().await?;
+        let (head_seq, head_hash) = log.head();
+        let page = Page::new(request, head_seq)?;
+        let (entries, next_page_token) = read(move || fill(page, &log, &archive)).await?.finish();
+        let entries = entries.into_iter().map(Into::into).collect();
+        Ok(v1::ListAuditReply { entries, next_page_token, head_seq, head_hash: head_hash.to_vec() })
+    }
+
+    async fn export_audit(
+        &self,
+        v1::ExportAuditRequest { after }: v1::ExportAuditRequest,
+    ) -> Result<BoxStream<v1::AuditEntry>, Status> {
+        let (log, archive) = self.log().await?;
+        let parts = stream::try_unfold(after, move |after| {
+            let (log, archive) = (log.clone(), archive.clone());
+            async move {
+                let part = read(move || part_after(after, &log, &archive)).await?;
+                let last = part.last().map(|entry| entry.seq);
+                Ok::<_, Status>(last.map(|last| (stream::iter(part).map(Ok::<_, Status>), last)))
+            }
+        });
+        Ok(Box::pin(parts.try_flatten().map_ok(v1::AuditEntry::from)))
+    }
+}
+
+async fn read<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).and_then(|it| it);
+    done.map_err(|error| Status::internal(format!("cannot read the audit files: {error}")))
+}
+
+fn fill(mut page: Page, log: &Log, archive: &Archive) -> io::Result<Page> {
+    let from = page.from;
+    let mut newest = log.entries().rev().filter(|entry| entry.seq <= from);
+    if newest.try_for_each(|entry| page.take(entry)).is_break() {
+        return Ok(page);
+    }
+    let from = from.min(log.first_seq() - 1);
+    for file in archive.files()?.into_iter().rev().filter(|first_seq| *first_seq <= from) {
+        let entries = archive.read(file)?;
+        let mut older = entries.iter().rev().filter(|entry| entry.seq <= from);
+        if older.try_for_each(|entry| page.take(entry)).is_break() {
+            return Ok(page);
+        }
+    }
+    page.note_gap(0);
+    Ok(page)
+}
+
+/// The next entries that this controller has: those of one file, or some from the state. None at the end.
+fn part_after(after: u64, log: &Log, archive: &Archive) -> io::Result<Vec<Entry>> {
+    const PART_LEN: usize = 1024;
+    let older = after.saturating_add(1)..log.first_seq();
+    if !older.is_empty() {
+        let files = archive.files()?;
+        let begun = files.partition_point(|first_seq| *first_seq <= older.start);
+        for &file in files.iter().skip(begun.saturating_sub(1)).take_while(|it| **it < older.end) {
+            let mut entries = archive.read(file)?;
+            entries.retain(|entry| older.contains(&entry.seq));
+            if !entries.is_empty() {
+                return Ok(entries);
+            }
+        }
+    }
+    Ok(log.after(after).take(PART_LEN).cloned().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_that_the_state_has_dropped_come_from_the_files() {
+        let entry = |seq| Entry { seq, ..Entry::default() };
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("audit")).unwrap();
+        for numbers in [[1, 2], [4, 5]] {
+            let lines = numbers.map(|seq| serde_json::to_string(&entry(seq)).unwrap() + "\n");
+            let path = dir.path().join(format!("audit/{:020}.jsonl", numbers[0]));
+            std::fs::write(path, lines.concat()).unwrap();
+        }
+        let (archive, mut log) = (Archive::new(dir.path()), Log::default());
+        (5..=6).for_each(|seq| log.push(entry(seq)));
+        let numbers = |entries: &[Entry]| Vec::from_iter(entries.iter().map(|entry| entry.seq));
+
+        let parts = [0, 2, 4, 6].map(|after| numbers(&part_after(after, &log, &archive).unwrap()));
+        assert_eq!(parts, [vec![1, 2], vec![4], vec![5, 6], vec![]]);
+        let page = Page::new(v1::ListAuditRequest::default(), 6).unwrap();
+        let (listed, token) = fill(page, &log, &archive).unwrap().finish();
+        assert_eq!(numbers(&listed), [6, 5, 4, 3, 2, 1]);
+        assert_eq!((listed[3].action.as_str(), token.as_str()), ("Gap", ""));
+    }
+}

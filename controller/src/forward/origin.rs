@@ -1,0 +1,177 @@
+//! Who sends a request and from where, and the headers in which a follower tells its leader.
+//!
+//! Only a controller of the cluster may send these headers, and a follower replaces any that a client has sent. A
+//! controller of the first release knows only [`ON_BEHALF_OF`], and refuses [`WEB_CLIENT`] as its value. A web request
+//! therefore never acts with the identity of the controller that forwards it.
+
+use std::net::IpAddr;
+
+use bellwether_gateway::WebClient;
+use bellwether_member::not_started;
+use bellwether_pki::{ConnectInfo, Identity, Role};
+use bellwether_types::MemberRole;
+use bellwether_types::audit::hex;
+use http::{HeaderMap, HeaderValue, Request};
+use tonic::Status;
+use tonic::body::Body;
+use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::time::ASN1Time;
+
+use crate::controller::Controller;
+use crate::guard::{Certificate, Credential};
+
+/// The URI of the client's certificate, or [`WEB_CLIENT`].
+const ON_BEHALF_OF: &str = "bellwether-on-behalf-of";
+/// The client has no certificate. Its secret, if any, is still in `authorization`.
+const WEB_CLIENT: &str = "web-client";
+/// The serial number of an administrator certificate, and the start and the end of its validity.
+const CERTIFICATE: &str = "bellwether-certificate";
+const CLIENT_ADDRESS: &str = "bellwether-client-address";
+
+/// An extension of every request that reaches the guard. Agents and controllers have no credential in it: their
+/// identity is in [`ConnectInfo`], which a web request never has.
+#[derive(Clone, Debug)]
+pub struct Origin {
+    pub credential: Credential,
+    pub address: IpAddr,
+}
+
+/// Adds the [`Origin`]. Returns whether the request was forwarded already.
+pub fn establish(controller: &Controller, request: &mut Request<Body>) -> Result<bool, Status> {
+    let [on_behalf_of, certificate, address] =
+        [ON_BEHALF_OF, CERTIFICATE, CLIENT_ADDRESS].map(|name| request.headers_mut().remove(name));
+    let web = request.extensions().get::<WebClient>().map(|client| client.address);
+    let mut info = request.extensions_mut().remove::<ConnectInfo>().filter(|_| web.is_none());
+    let peer = web.or(info.as_ref().map(|info| info.remote_addr.ip()));
+    let mut client = peer.ok_or_else(|| Status::internal("the request has no peer"))?;
+    if let Some(named) = &on_behalf_of {
+        let forwarder = check_forwarder(controller, info)?;
+        let identity = vouched_identity(controller, text(named))?;
+        info = identity.map(|identity| ConnectInfo { identity: Some(identity), ..forwarder });
+        client = address.and_then(|address| text(&address).parse().ok()).unwrap_or(client);
+    }
+    let credential = match &info {
+        None => bearer(request.headers()),
+        Some(ConnectInfo { identity: Some(admin), peer_certs, .. })
+            if admin.role == Role::Admin =>
+        {
+            let name = admin.name.clone();
+            let read = match on_behalf_of {
+                Some(_) => vouched_certificate(name, certificate.as_ref().map(text)),
+                None => peer_certs.first().and_then(|der| presented_certificate(name, der)),
+            };
+            let unreadable = || Status::unauthenticated("the client's certificate cannot be read");
+            Credential::Certificate(read.ok_or_else(unreadable)?)
+        }
+        Some(_) => Credential::Anonymous,
+    };
+    request.extensions_mut().insert(Origin { credential, address: client.to_canonical() });
+    if let Some(info) = info {
+        request.extensions_mut().insert(info);
+    }
+    Ok(on_behalf_of.is_some())
+}
+
+/// Writes the origin into the headers, for the leader.
+pub fn vouch(request: &mut Request<Body>) -> Result<(), Status> {
+    let extensions = request.extensions();
+    let identity = extensions.get::<ConnectInfo>().and_then(|info| info.identity.as_ref());
+    let mut headers = vec![(ON_BEHALF_OF, identity.map_or(WEB_CLIENT.to_owned(), Identity::uri))];
+    if let Some(Origin { credential, address }) = extensions.get::<Origin>() {
+        headers.push((CLIENT_ADDRESS, address.to_string()));
+        if let Credential::Certificate(it) = credential {
+            headers.push((
+                CERTIFICATE,
+                format!("{} {} {}", it.serial, it.not_before_ms, it.not_after_ms),
+            ));
+        }
+    }
+    for (name, value) in headers {
+        let value = HeaderValue::try_from(value);
+        let value = value.map_err(|error| Status::internal(format!("{name}: {error}")))?;
+        request.headers_mut().insert(name, value);
+    }
+    Ok(())
+}
+
+fn text(value: &HeaderValue) -> &str {
+    value.to_str().unwrap_or_default()
+}
+
+fn check_forwarder(
+    controller: &Controller,
+    info: Option<ConnectInfo>,
+) -> Result<ConnectInfo, Status> {
+    let denied = || Status::permission_denied("only controllers may forward requests");
+    let info = info.ok_or_else(denied)?;
+    let by = info.identity.as_ref().filter(|by| by.role == Role::Controller).ok_or_else(denied)?;
+    // The client of a controller that was removed, and does not know it yet, has to ask another one.
+    if controller.was_removed(MemberRole::Controller, by.id) {
+        return Err(not_started(format!(
+            "the controller {} was removed from the cluster; run `bell context refresh` to update \
+             the endpoints",
+            by.name
+        )));
+    }
+    Ok(info)
+}
+
+fn vouched_identity(controller: &Controller, named: &str) -> Result<Option<Identity>, Status> {
+    if named == WEB_CLIENT {
+        return Ok(None);
+    }
+    let identity = Identity::from_uri(named)
+        .map_err(|error| Status::invalid_argument(format!("{ON_BEHALF_OF}: {error}")))?;
+    match identity.cluster == controller.member.cluster_id {
+        true => Ok(Some(identity)),
+        false => Err(Status::permission_denied("the forwarded request comes from another cluster")),
+    }
+}
+
+/// A controller of the first release sends no details.
+fn vouched_certificate(name: String, details: Option<&str>) -> Option<Certificate> {
+    let mut words = details.unwrap_or(" 0 0").split(' ');
+    let serial = words.next()?.to_owned();
+    let (not_before_ms, not_after_ms) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+    Some(Certificate { name, serial, not_before_ms, not_after_ms })
+}
+
+fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
+    let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
+    Some(Certificate {
+        name,
+        serial: hex(&parsed.serial.to_bytes_be()),
+        not_before_ms: ms(parsed.validity().not_before),
+        not_after_ms: ms(parsed.validity().not_after),
+    })
+}
+
+fn bearer(headers: &HeaderMap) -> Credential {
+    match headers.get(http::header::AUTHORIZATION).and_then(|value| text(value).split_once(' ')) {
+        Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => {
+            Credential::Bearer(secret.trim().to_owned())
+        }
+        _ => Credential::Anonymous,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_release_cannot_take_a_web_client_for_an_identity() {
+        assert!(Identity::from_uri(WEB_CLIENT).is_err());
+    }
+
+    #[test]
+    fn a_forwarded_certificate_has_all_its_details_or_none() {
+        let read = |details| {
+            vouched_certificate("ann".into(), details).map(|it| (it.serial, it.not_after_ms))
+        };
+        assert_eq!(read(Some("0a 1 2")), Some(("0a".into(), 2)));
+        assert_eq!(read(None), Some((String::new(), 0)));
+        assert_eq!(read(Some("0a 1")), None);
+    }
+}

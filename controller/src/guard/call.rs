@@ -1,0 +1,132 @@
+//! Runs a request whose caller has the permission for it.
+
+use std::sync::Arc;
+
+use bellwether_schema::Operation;
+use futures::FutureExt;
+use http::{Request, Response};
+use prost_reflect::DynamicMessage;
+use tonic::body::Body;
+use tonic::codegen::Bytes;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+use super::idempotency::{self, Claim, Lookup};
+use super::record::{self, Started};
+use super::{Caller, login, precondition, rights, wire};
+use crate::controller::Controller;
+use crate::{audit, scope};
+
+type Reply = Result<Response<Body>, Status>;
+
+#[derive(Clone)]
+pub struct Call {
+    pub controller: Arc<Controller>,
+    pub routes: Routes,
+    pub operation: &'static Operation,
+    pub caller: Caller,
+    /// The first message of the request, encoded.
+    pub first: Bytes,
+}
+
+/// Runs work to its end even if the client disconnects, so that its outcome is known and recorded.
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<T, Status> {
+    let ended = tokio::spawn(work).await;
+    ended.unwrap_or_else(|_| {
+        Err(Status::unknown("the request was interrupted: the outcome is unknown"))
+    })
+}
+
+impl Call {
+    pub async fn run(self, request: Request<Body>) -> Reply {
+        let operation = self.operation;
+        if operation.read_only {
+            self.check_scope()?;
+            return self.relay(request, None).await;
+        }
+        if operation.permission == rights::PUBLIC {
+            return to_the_end(login::run(self, request)).await;
+        }
+        let message = self.message()?;
+        let claim = match idempotency::look_up(&self, request.headers(), &message) {
+            Ok(Lookup::Replay(response)) => return Ok(response),
+            Ok(Lookup::Run(claim)) => claim,
+            Err(status) => return Err(self.refuse(status)),
+        };
+        self.check_scope()?;
+        let condition = precondition::of(request.headers())?;
+        let lock = precondition::check(&self, &message, condition).await;
+        let lock = lock.map_err(|status| self.refuse(status))?;
+        if self.is_stream() {
+            return self.relay(request, claim).await;
+        }
+        to_the_end(async move {
+            let mut started = Started::commit(self.clone(), claim).await?;
+            started.run();
+            let reply = wire::unary(self.routes, request).await;
+            drop(lock);
+            match &reply {
+                Ok(message) => started.end(Status::ok(""), Some(message.clone())).await,
+                Err(status) => started.end(status.clone(), None).await,
+            }
+            reply.map(|message| wire::reply(&message))
+        })
+        .await
+    }
+
+    /// Runs a read or a stream. Both are cancelled when the client disconnects.
+    async fn relay(self, mut request: Request<Body>, claim: Option<Claim>) -> Reply {
+        let mut started = None;
+        if self.operation.audited || !self.operation.read_only {
+            started.insert(to_the_end(Started::commit(self.clone(), claim)).await?).run();
+        }
+        if self.operation.method.is_client_streaming() {
+            // A client that does not read the response must not be able to go on sending.
+            request = request.map(|body| wire::until(body, rights::lost(self.clone()).map(Err)));
+        }
+        let mut response = wire::send(self.routes.clone(), request).await;
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            match started {
+                Some(started) => started.end(status, None).await,
+                None if status.code() == Code::PermissionDenied => drop(self.refuse(status)),
+                None => {}
+            }
+            return Ok(response);
+        }
+        if self.operation.method.is_server_streaming() {
+            let lost = rights::lost(self).map(|status| Ok(wire::trailers(&status)));
+            response = response.map(|body| wire::until(body, lost));
+        }
+        Ok(match started {
+            Some(started) => {
+                response.map(|body| wire::observed(body, |status, last| started.end(status, last)))
+            }
+            None => response,
+        })
+    }
+
+    fn is_stream(&self) -> bool {
+        let method = &self.operation.method;
+        method.is_client_streaming() || method.is_server_streaming()
+    }
+
+    fn check_scope(&self) -> Result<(), Status> {
+        let checked = scope::check(&self.controller, &self.caller, self.operation, &self.first);
+        checked.map_err(|status| self.refuse(status))
+    }
+
+    pub fn message(&self) -> Result<DynamicMessage, Status> {
+        let decoded = DynamicMessage::decode(self.operation.method.input(), self.first.clone());
+        decoded.map_err(|error| {
+            Status::invalid_argument(format!("cannot decode the request: {error}"))
+        })
+    }
+
+    /// Records a refusal, and returns it.
+    pub fn refuse(&self, status: Status) -> Status {
+        audit::refusal(&self.controller, record::refused(record::describe(self), status.message()));
+        status
+    }
+}

@@ -1,0 +1,168 @@
+//! The one authorisation layer, for gRPC and REST alike. It runs on the leader, works on encoded messages, and takes
+//! its rules from the `api` option of each RPC. An RPC without that option is refused.
+//!
+//! ```text
+//!   authenticate --> permission --> idempotency key --> scope --> If-Match --> commit `started` --> handler --> outcome
+//!        |               |            |         |         |          |
+//!        +---------------+------------|---------+---------+----------+--> refused, and recorded
+//!                                     +--> the stored reply
+//! ```
+//!
+//! The key comes before the scope, because the first request may have deleted the VM that its repeat names.
+
+mod call;
+mod caller;
+mod idempotency;
+mod login;
+mod precondition;
+mod record;
+mod rights;
+mod wire;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bellwether_pki::{ConnectInfo, RequireRole, Role};
+use bellwether_proto::v1::{nodes_server, peers_server};
+pub use caller::*;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::{Layer, Service};
+
+use self::call::Call;
+use crate::controller::Controller;
+use crate::forward::Origin;
+use crate::{audit, identity};
+
+/// The longest first message of a caller who has logged in, which is also tonic's limit, and of one who has not.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
+
+/// What the requests that are under way hold.
+#[derive(Default)]
+pub struct Locks {
+    keys: idempotency::Running,
+    resources: precondition::Resources,
+}
+
+#[derive(Clone)]
+pub struct GuardLayer {
+    controller: Arc<Controller>,
+}
+
+impl GuardLayer {
+    pub fn new(controller: Arc<Controller>) -> Self {
+        Self { controller }
+    }
+}
+
+impl Layer<Routes> for GuardLayer {
+    type Service = Guard;
+
+    fn layer(&self, routes: Routes) -> Guard {
+        Guard { routes, controller: Arc::clone(&self.controller) }
+    }
+}
+
+#[derive(Clone)]
+pub struct Guard {
+    routes: Routes,
+    controller: Arc<Controller>,
+}
+
+impl Service<Request<Body>> for Guard {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let role = match request.uri().path().split('/').nth(1) {
+            Some(nodes_server::SERVICE_NAME) => Role::Agent,
+            Some(peers_server::SERVICE_NAME) => Role::Controller,
+            _ => Role::Admin,
+        };
+        let info = request.extensions().get::<ConnectInfo>();
+        // Only the public API can be called without a certificate.
+        if (info.is_some() || role != Role::Admin)
+            && let Err(status) = RequireRole::any_of(&[role]).check(info)
+        {
+            self.record_stranger(&request, &status);
+            return std::future::ready(Ok(status.into_http())).boxed();
+        }
+        if role != Role::Admin {
+            return self.routes.call(request).boxed();
+        }
+        let admitted = self.clone().admit(request);
+        admitted.map(|reply| Ok(reply.unwrap_or_else(Status::into_http))).boxed()
+    }
+}
+
+impl Guard {
+    async fn admit(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let operation = bellwether_schema::operation(request.uri().path());
+        let operation = operation.ok_or_else(|| Status::unimplemented(""))?;
+        let is_public = operation.permission == rights::PUBLIC;
+        let caller = self.authenticate(&request, is_public);
+        let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
+        let permitted = rights::check(&caller, operation);
+
+        // The message is read even if the permission is missing, so that the refusal can name its target.
+        let (mut parts, body) = request.into_parts();
+        let bytes_max = if is_public { PUBLIC_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+        let read = wire::first_message(body, bytes_max).await;
+        let first = read.as_ref().map(|(first, _)| first.clone()).unwrap_or_default();
+        parts.extensions.insert(caller.clone());
+        let call =
+            Call { controller: self.controller, routes: self.routes, operation, caller, first };
+        permitted.map_err(|status| call.refuse(status))?;
+        call.run(Request::from_parts(parts, read?.1)).await
+    }
+
+    /// A public RPC ignores the credential, so that an expired session does not prevent a login.
+    fn authenticate(&self, request: &Request<Body>, is_public: bool) -> Result<Caller, Status> {
+        let origin = request.extensions().get::<Origin>();
+        let origin =
+            origin.ok_or_else(|| Status::internal("the origin of the request is unknown"))?;
+        match &origin.credential {
+            _ if is_public => Ok(anonymous(origin)),
+            Credential::Anonymous => Err(Status::unauthenticated(
+                "this request needs a login; run `bell login`, or send `Authorization: Bearer TOKEN`",
+            )),
+            credential => {
+                identity::authenticate(&self.controller, credential.clone(), origin.address)
+            }
+        }
+    }
+
+    /// Records the refusal of a request whose credential is missing, invalid or of the wrong role.
+    fn record_stranger(&self, request: &Request<Body>, status: &Status) {
+        let Some(origin) = request.extensions().get::<Origin>() else { return };
+        let mut caller = anonymous(origin);
+        let info = request.extensions().get::<ConnectInfo>();
+        if let Some(holder) = info.and_then(|info| info.identity.as_ref()) {
+            (caller.name, caller.kind) = (holder.name.clone(), CallerKind::Certificate);
+        }
+        let action = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let entry = record::entry(&self.controller, &caller, action);
+        audit::refusal(&self.controller, record::refused(entry, status.message()));
+    }
+}
+
+fn anonymous(origin: &Origin) -> Caller {
+    Caller {
+        name: String::new(),
+        kind: CallerKind::Anonymous,
+        rights: Arc::default(),
+        credential: Credential::Anonymous,
+        address: origin.address,
+    }
+}

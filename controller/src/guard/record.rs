@@ -1,0 +1,171 @@
+//! The audit entries of one request.
+
+use bellwether_core::audit::KeyChange;
+use bellwether_member::CallFailure;
+use bellwether_types::audit::{DONE, Entry, FAILED, REFUSED, STARTED, UNKNOWN};
+use bellwether_types::text::shorten;
+use tonic::codegen::Bytes;
+use tonic::{Code, Status};
+
+use super::Caller;
+use super::call::Call;
+use super::idempotency::Claim;
+use crate::audit;
+use crate::controller::Controller;
+
+pub const NAME_CHARS_MAX: usize = 128;
+const REQUEST_CHARS_MAX: usize = 2048;
+pub const ERROR_CHARS_MAX: usize = 512;
+
+/// The fields that name the target of a request whose path names none, in order of preference.
+const TARGET_FIELDS: [&str; 9] = [
+    "/name",
+    "/spec/name",
+    "/vm/spec/name",
+    "/header/name",
+    "/vm",
+    "/user",
+    "/group",
+    "/network",
+    "/choice/id",
+];
+
+/// An entry without the request and the outcome.
+pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
+    Entry {
+        at_ms: controller.clock.now_ms(),
+        user: shorten(&caller.name, NAME_CHARS_MAX),
+        kind: caller.kind.as_str().into(),
+        address: caller.address.to_string(),
+        action: shorten(action, NAME_CHARS_MAX),
+        count: 1,
+        ..Entry::default()
+    }
+}
+
+/// An entry without the outcome.
+pub fn describe(call: &Call) -> Entry {
+    let entry = entry(&call.controller, &call.caller, call.operation.method.name());
+    let Ok(message) = call.message() else { return entry };
+    let request = bellwether_schema::redacted(&message);
+    let target = match call.operation.path_values(&message).join("/") {
+        none if none.is_empty() => {
+            let named = TARGET_FIELDS.iter().find_map(|field| request.pointer(field)?.as_str());
+            named.unwrap_or_default().to_owned()
+        }
+        path => path,
+    };
+    let request = shorten(&request.to_string(), REQUEST_CHARS_MAX);
+    Entry { target: shorten(&target, NAME_CHARS_MAX), request, ..entry }
+}
+
+pub fn refused(entry: Entry, reason: &str) -> Entry {
+    Entry { outcome: REFUSED.into(), error: shorten(reason, ERROR_CHARS_MAX), ..entry }
+}
+
+fn is_not_started(status: &Status) -> bool {
+    matches!(CallFailure::of(status), CallFailure::NotStarted(_))
+}
+
+fn outcome_of(status: &Status) -> &'static str {
+    match status.code() {
+        Code::Ok => DONE,
+        Code::PermissionDenied | Code::Unauthenticated => REFUSED,
+        _ if is_not_started(status) => FAILED,
+        Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable => UNKNOWN,
+        _ => FAILED,
+    }
+}
+
+/// A request whose `started` entry is committed. Dropping it records that the client has disconnected.
+pub struct Started {
+    call: Call,
+    /// The entry for the outcome, until that is recorded. A cluster without an audit log has none.
+    outcome: Option<Entry>,
+    claim: Option<Claim>,
+    has_run: bool,
+}
+
+impl Started {
+    /// Commits the entry together with the idempotency key. If that fails, the request must not run.
+    pub async fn commit(call: Call, claim: Option<Claim>) -> Result<Self, Status> {
+        if !audit::is_kept(&call.controller) {
+            return Ok(Self { call, outcome: None, claim, has_run: false });
+        }
+        let entry = Entry { outcome: STARTED.into(), ..describe(&call) };
+        let key = claim.as_ref().map(Claim::pending);
+        let committed = audit::commit(&call.controller, entry.clone(), key).await;
+        if committed.is_err() && claim.is_some() {
+            // The commit may still succeed.
+            audit::defer(&call.controller, None, claim.as_ref().map(Claim::freed));
+        }
+        let outcome = Entry { outcome_of: committed?, request: String::new(), ..entry };
+        Ok(Self { call, outcome: Some(outcome), claim, has_run: false })
+    }
+
+    /// Notes that the handler is about to be called.
+    pub fn run(&mut self) {
+        self.has_run = true;
+    }
+
+    /// Records the outcome. With an idempotency key it waits for the commit, so that a client that has the reply can
+    /// get it again from the next leader.
+    pub async fn end(mut self, status: Status, reply: Option<Bytes>) {
+        let Some((entry, key)) = self.take_outcome(&status, reply) else { return };
+        match key {
+            // The reply is still true if this fails, and the key then stays unknown.
+            Some(_) => drop(audit::commit(&self.call.controller, entry, key).await),
+            None => audit::defer(&self.call.controller, Some(entry), None),
+        }
+    }
+
+    fn take_outcome(
+        &mut self,
+        status: &Status,
+        reply: Option<Bytes>,
+    ) -> Option<(Entry, Option<KeyChange>)> {
+        let outcome = outcome_of(status);
+        let entry = Entry {
+            at_ms: self.call.controller.clock.now_ms(),
+            outcome: outcome.into(),
+            error: shorten(status.message(), ERROR_CHARS_MAX),
+            ..self.outcome.take()?
+        };
+        let key = self.claim.as_ref().and_then(|claim| match outcome {
+            _ if is_not_started(status) => Some(claim.freed()),
+            UNKNOWN => None,
+            DONE => Some(claim.succeeded(reply.filter(|_| !self.call.operation.secret_reply))),
+            _ => Some(claim.failed(status)),
+        });
+        Some((entry, key))
+    }
+}
+
+impl Drop for Started {
+    fn drop(&mut self) {
+        let status = match (self.has_run, self.call.operation.read_only) {
+            (false, _) => {
+                bellwether_member::not_started("the client disconnected before the start")
+            }
+            // That is how a console is closed.
+            (true, true) => Status::ok(""),
+            (true, false) => Status::cancelled("the client disconnected before the end"),
+        };
+        if let Some((entry, key)) = self.take_outcome(&status, None) {
+            audit::defer(&self.call.controller, Some(entry), key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_never_recorded_as_a_failure() {
+        assert_eq!(outcome_of(&Status::unknown("no commit")), UNKNOWN);
+        assert_eq!(outcome_of(&Status::unavailable("the node is gone")), UNKNOWN);
+        assert_eq!(outcome_of(&bellwether_member::not_started("no leader")), FAILED);
+        assert_eq!(outcome_of(&Status::not_found("no such VM")), FAILED);
+    }
+}
