@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use bellwether_schema::CODE_HEADER;
 use tonic::{Code, Status};
 
 /// Shown under `bell --help`; `docs/reference/scripting.md` repeats it and a test compares the two.
@@ -103,7 +104,11 @@ impl Failure {
             "" => status.code().description(),
             message => message,
         };
+        let is_rate_limited =
+            status.metadata().get(CODE_HEADER).is_some_and(|it| it == "rate_limited");
         match exit {
+            _ if is_rate_limited => Self::new(Exit::Refused, format!("cannot {what}: {said}"))
+                .remedy("nothing was changed; wait, and try again"),
             Exit::Unknown => Self::outcome_unknown(what, said),
             _ => Self {
                 exit,
@@ -187,8 +192,11 @@ fn remedy(code: Code, subject: &Subject) -> Option<String> {
             "`bell node list` shows each node's memory and vCPU usage, and `bell storage list` the free space"
                 .into()
         }
-        (Code::PermissionDenied | Code::Unauthenticated, _) => {
-            "use a context with an administrator's identity; `bell context list` shows yours".into()
+        (Code::Unauthenticated, _) => {
+            "log in with `bell login`, or use another context; `bell context list` shows yours".into()
+        }
+        (Code::PermissionDenied, _) => {
+            "`bell whoami` shows your permissions, and `bell context list` your other contexts".into()
         }
         (Code::Unavailable, _) => {
             "`bell cluster status` shows whether the cluster has a leader".into()
@@ -245,6 +253,21 @@ mod tests {
         let failure = Failure::from_status("x", &Subject::Cluster, &Status::unimplemented(""));
         assert_eq!(failure.message, "cannot x: the controllers are too old for this");
         assert!(failure.remedy.unwrap().starts_with("upgrade the controllers"));
+    }
+
+    #[test]
+    fn each_refusal_of_a_caller_has_its_own_remedy() {
+        let mut limited = Status::resource_exhausted("too many requests");
+        limited.metadata_mut().insert(CODE_HEADER, "rate_limited".parse().unwrap());
+        for (status, exit, words) in [
+            (Status::unauthenticated("expired"), Exit::Forbidden, "bell login"),
+            (Status::permission_denied("no"), Exit::Forbidden, "bell whoami"),
+            (limited, Exit::Refused, "wait"),
+        ] {
+            let failure = Failure::from_status("x", &Subject::Cluster, &status);
+            assert_eq!(failure.exit, exit);
+            assert!(failure.remedy.unwrap().contains(words), "{status}");
+        }
     }
 
     #[test]

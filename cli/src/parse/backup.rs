@@ -50,13 +50,25 @@ pub fn time_zone(text: &str) -> Result<String, String> {
 
 /// The last millisecond of the day, minute or second that the text names, in Unix time.
 pub fn instant_ms(text: &str) -> Result<u64, String> {
-    let at_ms = last_ms(text, &Zoned::now());
+    positive_ms(text, last_ms(text, &Zoned::now()))
+}
+
+/// The first millisecond of the same.
+pub fn first_instant_ms(text: &str) -> Result<u64, String> {
+    positive_ms(text, edge_ms(text, &Zoned::now(), false))
+}
+
+fn positive_ms(text: &str, at_ms: Result<i64, &'static str>) -> Result<u64, String> {
     // To the API, 0 means the newest backup.
     let positive = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms > 0).ok_or("is before 1970");
     at_ms.and_then(positive).map_err(|reason| format!("`{}` {reason}", excerpt(text)))
 }
 
 fn last_ms(text: &str, now: &Zoned) -> Result<i64, &'static str> {
+    edge_ms(text, now, true)
+}
+
+fn edge_ms(text: &str, now: &Zoned, is_end: bool) -> Result<i64, &'static str> {
     const NOT_A_TIME: &str = "is not a time; write the year first and use 24 hours, like \
         '2026-03-01 14:30', 2026-03-01T13:30:00Z, 14:30 or '2h ago'";
     let text = text.trim().to_ascii_lowercase();
@@ -71,6 +83,7 @@ fn last_ms(text: &str, now: &Zoned) -> Result<i64, &'static str> {
     }
     let (date, clock, offset) = split(&text, now).ok_or(NOT_A_TIME)?;
     let (clock, rest_ms) = match (clock.matches(':').count(), clock.contains(['.', ','])) {
+        _ if clock.is_empty() && !is_end => (Time::midnight(), 0),
         _ if clock.is_empty() => (Time::constant(23, 59, 59, 0), 999),
         (0, _) => return Err(NOT_A_TIME),
         (colons, has_fraction) => {
@@ -78,7 +91,7 @@ fn last_ms(text: &str, now: &Zoned) -> Result<i64, &'static str> {
             let clock = format!("{zero}{clock}").parse().map_err(|_| NOT_A_TIME)?;
             (
                 clock,
-                if has_fraction {
+                if has_fraction || !is_end {
                     0
                 } else if colons == 1 {
                     59_999
