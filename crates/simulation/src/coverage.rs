@@ -113,6 +113,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "end-restore",
         ],
     ),
+    ("access", &["set-pool", "delete-pool", "assign", "resize", "set-directory", "delete-directory", "audit", "set-target", "deliver", "create-user", "delete-user", "set-role", "delete-role", "grant", "revoke", "login", "token"]),
     ("isolation", &["in-touch", "blind", "no-quorum", "cut-off"]),
     (
         "fault",

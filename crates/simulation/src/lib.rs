@@ -34,6 +34,7 @@
 //! does both.
 #![forbid(unsafe_code)]
 
+mod access;
 mod admin;
 mod agent;
 mod backups;

@@ -147,6 +147,9 @@ impl Oracle {
         if let Err(broken) = it.after.invariants() {
             self.fail(format!("1: {broken}"));
         }
+        if let Err(broken) = crate::access::check(&self.reference, it.after) {
+            self.fail(format!("2: {broken}"));
+        }
         self.check_places(it);
         self.check_step(it);
         self.check_power(it);

@@ -13,7 +13,7 @@ use crate::kernel::{Host, MS, Nanos};
 use crate::scenario::{Event, Opening, Request, Scenario};
 use crate::timeline::{Begun, Timeline};
 use crate::world::{Shared, World};
-use crate::{admin, agent, backups, controller, faults, fencer, provisioning};
+use crate::{access, admin, agent, backups, controller, faults, fencer, provisioning};
 
 /// How often a run checks for a violation or for convergence.
 const CHECK_INTERVAL: Nanos = 100 * MS;
@@ -142,6 +142,8 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
             spawn_admin(world, provisioning::run(Rc::clone(world), scenario.heal_at_ms));
             let (there, until_ms) = (Rc::clone(world), scenario.heal_at_ms);
             spawn_admin(world, provisioning::send(there, until_ms, "backups", backups::request));
+            let there = Rc::clone(world);
+            spawn_admin(world, provisioning::send(there, until_ms, "access", access::request));
         }
         let there = Rc::clone(world);
         world.kernel.at(scenario.heal_at_ms * MS, move |_| {
