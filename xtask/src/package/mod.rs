@@ -48,6 +48,7 @@ const MANUAL_SECTIONS: [&str; 4] = ["explanation", "howto", "reference", "tutori
 /// The package that ships the manual. The others recommend it.
 const MANUAL_PACKAGE: &str = "bellwether-cli";
 const MANUAL_DIRECTORY: &str = "/usr/share/doc/bellwether";
+const POWERSHELL_DIRECTORY: &str = "/usr/share/bellwether/powershell/Bellwether";
 /// The programs that this calls, and the package that has them.
 const TOOLS: [(&str, &str); 4] =
     [("dpkg-deb", "dpkg"), ("strip", "binutils"), ("readelf", "binutils"), ("gzip", "gzip")];
@@ -172,6 +173,11 @@ impl Release {
             for page in pages()? {
                 let at = format!("{MANUAL_DIRECTORY}/{}", page.display());
                 tree.file(&at, &fs::read(root().join("docs").join(&page))?, 0o644)?;
+            }
+            for file in fs::read_dir(root().join("powershell/Bellwether"))? {
+                let file = file?;
+                let at = format!("{POWERSHELL_DIRECTORY}/{}", file.file_name().display());
+                tree.file(&at, &fs::read(file.path())?, 0o644)?;
             }
         }
         let copyright = fs::read(root().join("deploy/debian/copyright"))?;
