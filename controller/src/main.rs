@@ -58,8 +58,8 @@ enum Verb {
     /// Create an administrator identity for using `bell` on any machine: for an additional administrator, or to
     /// replace a lost identity.
     ///
-    /// Events and tasks record the name of the administrator who requested them. An identity cannot be revoked: it
-    /// is valid until its certificate expires, after five years.
+    /// Events and tasks record the name of the administrator who requested them. An identity has every permission.
+    /// It is valid for five years, or until `bell certificate revoke` revokes it.
     #[command(after_help = "Example:\n  bellwether-controller admin-identity --name ada --to ada \
         --data-dir /var/lib/bellwether/controller")]
     AdminIdentity {
@@ -77,7 +77,8 @@ enum Verb {
     ///
     /// The key is kept, so only `cert.pem` changes. It is read at start-up, so restart the controller or agent
     /// afterwards; VMs keep running. Expired certificates can be renewed too. The cluster's CA is valid for ten
-    /// years and cannot be renewed, and no certificate is valid longer than the CA.
+    /// years and cannot be renewed, and no certificate is valid longer than the CA. The renewal of a revoked
+    /// administrator certificate is revoked too; use `admin-identity` to issue a new one.
     #[command(after_help = "Examples:\n  \
         bellwether-controller renew --data-dir /var/lib/bellwether/controller\n  \
         bellwether-controller renew --data-dir /var/lib/bellwether/controller \\\n      \

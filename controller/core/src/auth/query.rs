@@ -1,0 +1,103 @@
+//! Who may do what, computed from the current state.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::text::excerpt;
+
+use super::{ApiToken, Auth, BuiltInRole, EXPIRED_TOKEN_KEPT_MS, Grant, Permission, Rights, User};
+use crate::command::Rejection;
+
+impl Auth {
+    pub fn user(&self, name: &str) -> Result<&User, Rejection> {
+        self.users.get(name).ok_or_else(|| {
+            Rejection::not_found(format!(
+                "there is no local user `{}`; see `bell user list`",
+                excerpt(name)
+            ))
+        })
+    }
+
+    /// The permissions of a built-in or custom role.
+    pub fn role(&self, name: &str) -> Result<BTreeSet<Permission>, Rejection> {
+        if let Some(role) = BuiltInRole::from_name(name) {
+            return Ok(role.permissions());
+        }
+        let role = self.roles.get(name).ok_or_else(|| {
+            Rejection::not_found(format!(
+                "there is no role `{}`; see `bell role list`",
+                excerpt(name)
+            ))
+        })?;
+        Ok(role.permissions.iter().filter_map(|name| Permission::from_name(name)).collect())
+    }
+
+    /// The grants to one user or one group.
+    pub fn grants_to(&self, is_group: bool, subject: &str) -> Vec<&Grant> {
+        let first = Grant { is_group, subject: subject.to_owned(), ..Grant::default() };
+        let following = self.grants.range(first..);
+        following.take_while(|it| it.is_group == is_group && it.subject == subject).collect()
+    }
+
+    /// The grants to a user and to their groups.
+    pub fn grants_of(&self, user: &str, groups: &[String]) -> Vec<&Grant> {
+        let mut grants = self.grants_to(false, user);
+        grants.extend(groups.iter().flat_map(|group| self.grants_to(true, group)));
+        grants
+    }
+
+    pub fn rights_of(&self, user: &str, groups: &[String]) -> Rights {
+        let mut rights = Rights::default();
+        for grant in self.grants_of(user, groups) {
+            rights.add(self.role(&grant.role).unwrap_or_default(), grant.pool.as_deref());
+        }
+        rights
+    }
+
+    /// The permissions of the token's role that its creator had, and that its owner still has.
+    pub fn rights_of_token(&self, token: &ApiToken) -> Rights {
+        let pool = token.pool.as_deref();
+        let owner = token.owner.as_ref().map(|name| self.rights_of(name, &[]));
+        let mut permissions = self.role(&token.role).unwrap_or_default();
+        permissions.retain(|it| {
+            token.ceiling.contains(it.name())
+                && owner.as_ref().is_none_or(|owner| owner.has_in(*it, pool))
+        });
+        let mut rights = Rights::default();
+        rights.add(permissions, pool);
+        rights
+    }
+
+    /// A token with the hash of its secret.
+    pub fn token_named(&self, name: &str) -> Option<(&String, &ApiToken)> {
+        self.tokens.iter().find(|(_, token)| token.name == name)
+    }
+
+    /// When the certificate with this name and start of validity was revoked, if it was.
+    pub fn revoked_ms(&self, name: &str, not_before_ms: u64) -> Option<u64> {
+        let known = self.certificates.values();
+        let mut same = known.filter(|it| it.not_before_ms == not_before_ms && it.name == name);
+        let by_name = self.revoked_names.get(name).filter(|it| not_before_ms <= it.not_before_ms);
+        same.find_map(|it| it.revoked_ms).or(by_name.map(|it| it.revoked_ms))
+    }
+
+    /// Whether a local user or a known certificate can manage access. Tokens expire and directories fail, so they
+    /// do not count.
+    pub fn has_administrator(&self, now_ms: u64) -> bool {
+        let manages = |name: &str| self.rights_of(name, &[]).has(Permission::AccessManage);
+        let mut valid = self.certificates.values().filter(|it| it.not_after_ms > now_ms);
+        self.users.iter().any(|(name, user)| !user.disabled && manages(name))
+            || valid.any(|it| self.revoked_ms(&it.name, it.not_before_ms).is_none())
+    }
+
+    /// Whether [`super::AuthChange::Expire`] would remove anything.
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.sessions.values().any(|session| session.expires_ms <= now_ms)
+            || self.tokens.values().any(|token| token.is_forgotten(now_ms))
+    }
+}
+
+impl ApiToken {
+    pub(crate) fn is_forgotten(&self, now_ms: u64) -> bool {
+        self.expires_ms.saturating_add(EXPIRED_TOKEN_KEPT_MS) <= now_ms
+    }
+}

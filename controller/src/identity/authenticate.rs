@@ -1,0 +1,101 @@
+//! Turns a credential into a caller, from this controller's copy of the state.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bellwether_core::auth::{ApiToken, Auth, LoginMethod, Rights, Session};
+use tonic::Status;
+
+use super::certificates::note_in_background;
+use super::secret::{SESSION_PREFIX, key_of};
+use crate::controller::Controller;
+use crate::guard::{Caller, CallerKind, Credential};
+
+/// What a bearer's secret stands for.
+pub(super) enum Holder<'a> {
+    Session(&'a Session),
+    Token(&'a ApiToken),
+}
+
+impl<'a> Holder<'a> {
+    pub(super) fn find(auth: &'a Auth, secret: &str, now_ms: u64) -> Result<Self, Status> {
+        let key = key_of(secret);
+        if secret.starts_with(SESSION_PREFIX) {
+            let session = auth.sessions.get(&key).filter(|session| session.expires_ms > now_ms);
+            return session.map(Self::Session).ok_or_else(|| {
+                Status::unauthenticated(
+                    "the session has expired or was ended; log in again, in the console or with `bell login`",
+                )
+            });
+        }
+        let refusal = match auth.tokens.get(&key) {
+            None => {
+                "the token is unknown or was revoked; create one with `bell token create`".into()
+            }
+            Some(token) if token.expires_ms <= now_ms => {
+                format!(
+                    "the token {} has expired; create a new one with `bell token create`",
+                    token.name
+                )
+            }
+            Some(token) => match &token.owner {
+                Some(owner) if auth.users.get(owner).is_none_or(|user| user.disabled) => format!(
+                    "the token's owner is disabled; an administrator can run `bell user set {owner} --enable`"
+                ),
+                _ => return Ok(Self::Token(token)),
+            },
+        };
+        Err(Status::unauthenticated(refusal))
+    }
+
+    /// `None` unless the caller is the bearer of a secret.
+    pub(super) fn of(auth: &'a Auth, caller: &Caller, now_ms: u64) -> Result<Option<Self>, Status> {
+        match &caller.credential {
+            Credential::Bearer(secret) => Self::find(auth, secret, now_ms).map(Some),
+            Credential::Anonymous | Credential::Certificate(_) => Ok(None),
+        }
+    }
+
+    pub(super) fn identify(&self, auth: &Auth) -> (String, CallerKind, Rights) {
+        match self {
+            Self::Token(token) => {
+                (format!("token:{}", token.name), CallerKind::Token, auth.rights_of_token(token))
+            }
+            Self::Session(session) => {
+                let kind = match session.method {
+                    LoginMethod::Local => CallerKind::Local,
+                    LoginMethod::Ldap => CallerKind::Ldap,
+                    LoginMethod::Oidc => CallerKind::Oidc,
+                };
+                (session.user.clone(), kind, auth.rights_of(&session.user, &session.groups))
+            }
+        }
+    }
+}
+
+/// Fails with `UNAUTHENTICATED` if the credential is unknown, expired, revoked or disabled.
+pub fn authenticate(
+    controller: &Arc<Controller>,
+    credential: Credential,
+    address: IpAddr,
+) -> Result<Caller, Status> {
+    let state = controller.state();
+    let (name, kind, rights) = match &credential {
+        Credential::Anonymous => ("anonymous".to_owned(), CallerKind::Anonymous, Rights::default()),
+        Credential::Bearer(secret) => {
+            Holder::find(&state.auth, secret, controller.clock.now_ms())?.identify(&state.auth)
+        }
+        Credential::Certificate(certificate) => {
+            if state.auth.revoked_ms(&certificate.name, certificate.not_before_ms).is_some() {
+                return Err(Status::unauthenticated(format!(
+                    "this certificate of {} has been revoked, and so have its renewals; root on a controller host \
+                     can issue a new one with `bellwether-controller admin-identity`",
+                    certificate.name
+                )));
+            }
+            note_in_background(controller, &state, certificate);
+            (certificate.name.clone(), CallerKind::Certificate, Rights::all())
+        }
+    };
+    Ok(Caller { name, kind, rights: Arc::new(rights), credential, address })
+}

@@ -1,0 +1,136 @@
+//! Listing and revoking administrator certificates.
+//!
+//! Root issues them on a controller host without the cluster's knowledge, so the cluster learns of one at its first
+//! use, and a revocation by name compares times.
+
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+
+use bellwether_core::auth::{AdminCertificate, Auth, AuthChange};
+use bellwether_core::{State, version};
+use bellwether_pki::Validity;
+use bellwether_proto::v1;
+use tonic::Status;
+
+use super::{IdentityApi, commit, non_empty};
+use crate::clock::wall_ms;
+use crate::controller::Controller;
+use crate::guard::{Caller, Certificate, Credential};
+
+/// The change that records a certificate's first use, unless that is known or cannot be recorded.
+fn first_use(state: &State, certificate: &Certificate) -> Option<AuthChange> {
+    let Certificate { name, serial, not_before_ms, not_after_ms } = certificate;
+    let is_new = !serial.is_empty() && !state.auth.certificates.contains_key(serial);
+    (is_new && state.version >= version::ACCESS).then(|| AuthChange::NoteCertificate {
+        serial: serial.clone(),
+        certificate: AdminCertificate {
+            name: name.clone(),
+            not_before_ms: *not_before_ms,
+            not_after_ms: *not_after_ms,
+            ..AdminCertificate::default()
+        },
+    })
+}
+
+pub(super) fn note_in_background(
+    controller: &Arc<Controller>,
+    state: &State,
+    certificate: &Certificate,
+) {
+    let Some(change) = first_use(state, certificate) else { return };
+    let (controller, serial) = (Arc::clone(controller), certificate.serial.clone());
+    if !controller
+        .logins
+        .noting
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .insert(serial.clone())
+    {
+        return;
+    }
+    tokio::spawn(async move {
+        // After a failure, the certificate's next request tries again.
+        if let Err(status) = commit(&controller, change).await {
+            tracing::debug!(serial, error = status.message(), "cannot record a certificate's use");
+        }
+        controller.logins.noting.lock().unwrap_or_else(PoisonError::into_inner).remove(&serial);
+    });
+}
+
+impl IdentityApi {
+    pub(super) async fn list_certificates(
+        &self,
+        _: v1::ListCertificatesRequest,
+        caller: Caller,
+    ) -> Result<v1::ListCertificatesReply, Status> {
+        let current = self.note_current(&caller).await?;
+        Ok(list(&self.controller.state().auth, current.as_deref()))
+    }
+
+    pub(super) async fn revoke_certificate(
+        &self,
+        request: v1::RevokeCertificateRequest,
+        caller: Caller,
+    ) -> Result<v1::ListCertificatesReply, Status> {
+        let own = self.note_current(&caller).await?;
+        let current = own.clone();
+        match (non_empty(request.name), non_empty(request.serial)) {
+            (Some(name), None) => {
+                let now_ms = wall_ms();
+                let not_before_ms = not_before_of_one_issued_at(now_ms);
+                self.commit(AuthChange::RevokeName { name, not_before_ms, current }).await?;
+                // Certificates count whole seconds. One that is issued after the reply must be from a later one.
+                tokio::time::sleep(Duration::from_millis(1000 - now_ms % 1000)).await;
+            }
+            (None, Some(typed)) => {
+                let serial = known_serial(&self.controller.state().auth, &typed);
+                self.commit(AuthChange::RevokeSerial { serial, current }).await?;
+            }
+            _ => return Err(Status::invalid_argument("give either a name or a serial number")),
+        }
+        Ok(list(&self.controller.state().auth, own.as_deref()))
+    }
+
+    /// Makes sure that the caller's certificate is known, and returns its serial number.
+    async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Status> {
+        let Credential::Certificate(certificate) = &caller.credential else { return Ok(None) };
+        let change = first_use(&self.controller.state(), certificate);
+        if let Some(change) = change {
+            self.commit(change).await?;
+        }
+        Ok(Some(certificate.serial.clone()))
+    }
+}
+
+/// Certificates are back-dated.
+fn not_before_of_one_issued_at(now_ms: u64) -> u64 {
+    let start = Validity::days(UNIX_EPOCH + Duration::from_millis(now_ms), 0).not_before;
+    start.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * 1000
+}
+
+/// Also accepts a serial number as OpenSSL prints it: in upper case, with colons or with other leading zeros.
+fn known_serial(auth: &Auth, typed: &str) -> String {
+    let digits = typed.replace(':', "").to_ascii_lowercase();
+    let is_same = |it: &&String| it.trim_start_matches('0') == digits.trim_start_matches('0');
+    auth.certificates.keys().find(is_same).map_or_else(|| typed.to_owned(), String::clone)
+}
+
+fn list(auth: &Auth, current: Option<&str>) -> v1::ListCertificatesReply {
+    let used = auth.certificates.iter().map(|(serial, it)| v1::AdminCertificate {
+        name: it.name.clone(),
+        serial: serial.clone(),
+        expires_ms: it.not_after_ms,
+        first_used_ms: it.first_used_ms,
+        revoked_ms: auth.revoked_ms(&it.name, it.not_before_ms).unwrap_or(0),
+        current: current == Some(serial.as_str()),
+    });
+    let mut certificates: Vec<_> = used.collect();
+    for (name, revoked) in auth.revoked_names.iter() {
+        if !certificates.iter().any(|it| it.name == *name && it.revoked_ms > 0) {
+            let (name, revoked_ms) = (name.clone(), revoked.revoked_ms);
+            certificates.push(v1::AdminCertificate { name, revoked_ms, ..Default::default() });
+        }
+    }
+    certificates.sort_by(|a, b| (&a.name, a.first_used_ms).cmp(&(&b.name, b.first_used_ms)));
+    v1::ListCertificatesReply { certificates }
+}

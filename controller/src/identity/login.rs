@@ -1,0 +1,206 @@
+//! Logging in: as a local user, through LDAP, or through OpenID Connect.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::auth::{
+    AuthChange, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SUBJECT_BYTES_MAX, User,
+};
+use bellwether_proto::v1;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::{Code, Status};
+
+use super::account::describe_holder;
+use super::authenticate::Holder;
+use super::secret::{SESSION_PREFIX, generate, key_of};
+use super::{IdentityApi, commit, totp};
+use crate::clock::wall_ms;
+use crate::controller::Controller;
+use crate::directory::{self, Person};
+use crate::guard::{Caller, CallerKind};
+
+/// How long the only LDAP directory may take for a name without `@`. Every failure of such a name takes this long,
+/// so that the time does not reveal whether it is a local user's.
+const FALLBACK_TIME: Duration = Duration::from_secs(2);
+
+/// What a password and a code proved.
+enum Verdict {
+    Wrong,
+    CodeRequired,
+    Local(PasswordProof),
+    Directory(Person),
+}
+
+impl IdentityApi {
+    pub(super) async fn get_login_options(
+        &self,
+        _: v1::LoginOptionsRequest,
+    ) -> Result<v1::LoginOptions, Status> {
+        let state = self.controller.state();
+        Ok(v1::LoginOptions {
+            cluster: self.controller.member.cluster_name.clone(),
+            ldap: state.directories.ldap_names(),
+            oidc: state.directories.oidc_names(),
+        })
+    }
+
+    pub(super) async fn login(
+        &self,
+        request: v1::LoginRequest,
+        caller: Caller,
+    ) -> Result<v1::LoginReply, Status> {
+        let controller = &self.controller;
+        let name = request.user.trim().to_lowercase();
+        if name.is_empty() || name.len() > SUBJECT_BYTES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "give a user name of 1 to {SUBJECT_BYTES_MAX} bytes"
+            )));
+        }
+        let ldap = controller.state().directories.ldap_names();
+        let (account, now_ms) = (account_of(&name, &ldap), controller.clock.now_ms());
+        let attempt = controller.logins.throttle.begin(Some(&account), caller.address, now_ms)?;
+        let reply = match self.check(&name, &ldap, &request).await {
+            Ok(Verdict::Wrong) => return Err(wrong_login(&ldap)),
+            Ok(Verdict::Local(proof)) => {
+                open(controller, name, LoginMethod::Local, Vec::new(), Some(proof)).await
+            }
+            Ok(Verdict::Directory(person)) => {
+                open_session(controller, &person.name, CallerKind::Ldap, person.groups).await
+            }
+            Ok(Verdict::CodeRequired) => {
+                Ok(v1::LoginReply { code_required: true, ..Default::default() })
+            }
+            Err(status) => Err(status),
+        };
+        match &reply {
+            Ok(reply) if !reply.code_required => attempt.succeed(),
+            // A code that has been used, or a user without a role.
+            Err(status) if status.code() == Code::PermissionDenied => {}
+            _ => attempt.refund(),
+        }
+        reply
+    }
+
+    async fn check(
+        &self,
+        name: &str,
+        ldap: &[String],
+        request: &v1::LoginRequest,
+    ) -> Result<Verdict, Status> {
+        let (controller, password) = (&self.controller, request.password.as_str());
+        if let Some((user, wanted)) = name.rsplit_once('@') {
+            let found = ldap.iter().find(|it| it.eq_ignore_ascii_case(wanted));
+            let Some(found) = found else { return Ok(Verdict::Wrong) };
+            let person = directory::check_password(controller, found, user, password).await?;
+            return Ok(person.map_or(Verdict::Wrong, Verdict::Directory));
+        }
+        let user = controller.state().auth.users.get(name).cloned();
+        let stored = user.as_ref().map(|user| &user.password);
+        let is_right = controller.logins.hasher.verify(password, stored).await?;
+        let deadline = Instant::now() + FALLBACK_TIME;
+        let verdict = match (user, ldap) {
+            (Some(user), _) if is_right && !user.disabled => check_code(user, &request.code),
+            (None, [only]) => {
+                let asked = directory::check_password(controller, only, name, password);
+                match timeout_at(deadline, asked).await {
+                    Ok(Ok(Some(person))) => Verdict::Directory(person),
+                    // The directory's error would reveal that there is no such local user.
+                    _ => Verdict::Wrong,
+                }
+            }
+            _ => Verdict::Wrong,
+        };
+        if matches!(verdict, Verdict::Wrong) && ldap.len() == 1 {
+            sleep_until(deadline).await;
+        }
+        Ok(verdict)
+    }
+
+    pub(super) async fn begin_oidc_login(
+        &self,
+        request: v1::BeginOidcLoginRequest,
+    ) -> Result<v1::OidcRedirect, Status> {
+        directory::begin_oidc(&self.controller, request).await
+    }
+
+    pub(super) async fn finish_oidc_login(
+        &self,
+        request: v1::FinishOidcLoginRequest,
+        caller: Caller,
+    ) -> Result<v1::LoginReply, Status> {
+        let controller = &self.controller;
+        let attempt =
+            controller.logins.throttle.begin(None, caller.address, controller.clock.now_ms())?;
+        let person = directory::finish_oidc(controller, &request).await?;
+        attempt.refund();
+        open_session(controller, &person.name, CallerKind::Oidc, person.groups).await
+    }
+}
+
+fn check_code(user: User, code: &str) -> Verdict {
+    let totp_step = match &user.totp {
+        None => None,
+        Some(_) if code.is_empty() => return Verdict::CodeRequired,
+        Some(secret) => match totp::matching_step(secret, code, wall_ms()) {
+            None => return Verdict::Wrong,
+            step => step,
+        },
+    };
+    Verdict::Local(PasswordProof { salt: user.password.salt, totp_step })
+}
+
+/// The name under which attempts are counted: one for the spellings that reach the same account.
+fn account_of(name: &str, ldap: &[String]) -> String {
+    let name = match (name.rsplit_once('@'), ldap) {
+        (Some((user, directory)), [only]) if only.eq_ignore_ascii_case(directory) => user,
+        _ => name,
+    };
+    name.split_whitespace().collect()
+}
+
+fn wrong_login(ldap: &[String]) -> Status {
+    let hint = match ldap {
+        [] => String::new(),
+        [only] => format!(", or as a directory user write USER@{only}"),
+        _ => ", or as a directory user write USER@DIRECTORY".to_owned(),
+    };
+    Status::unauthenticated(format!(
+        "the user name, the password or the code is wrong; check them and try again{hint}"
+    ))
+}
+
+/// Opens a session for `USER@DIRECTORY`, whom that directory has vouched for. Refuses a user without any grant.
+pub async fn open_session(
+    controller: &Arc<Controller>,
+    user: &str,
+    kind: CallerKind,
+    mut groups: Vec<String>,
+) -> Result<v1::LoginReply, Status> {
+    let method = if kind == CallerKind::Oidc { LoginMethod::Oidc } else { LoginMethod::Ldap };
+    groups.retain(|group| group.len() <= SUBJECT_BYTES_MAX);
+    groups.sort();
+    groups.dedup();
+    {
+        // A user may be in thousands of groups. Those with a grant are the ones to keep.
+        let state = controller.state();
+        groups.sort_by_cached_key(|group| state.auth.grants_to(true, group).is_empty());
+    }
+    groups.truncate(SESSION_GROUPS_MAX);
+    open(controller, user.to_owned(), method, groups, None).await
+}
+
+async fn open(
+    controller: &Controller,
+    user: String,
+    method: LoginMethod,
+    groups: Vec<String>,
+    proof: Option<PasswordProof>,
+) -> Result<v1::LoginReply, Status> {
+    let token = generate(SESSION_PREFIX)?;
+    let key = key_of(&token);
+    commit(controller, AuthChange::OpenSession { key, user, method, groups, proof }).await?;
+    let state = controller.state();
+    let holder = Holder::find(&state.auth, &token, controller.clock.now_ms())?;
+    let session = Some(describe_holder(controller, &state, &holder));
+    Ok(v1::LoginReply { code_required: false, token, session })
+}

@@ -1,0 +1,122 @@
+//! Who a caller is: logins, sessions, API tokens and administrator certificates, and the services that manage them.
+
+mod account;
+mod authenticate;
+mod certificates;
+mod login;
+mod password;
+mod peers;
+mod roles;
+mod secret;
+mod throttle;
+mod tokens;
+mod totp;
+mod users;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_core::auth::AuthChange;
+use bellwether_core::command::Change;
+use bellwether_proto::v1;
+use bellwether_proto::v1::peers_server::PeersServer;
+use bellwether_proto::v1::sessions_server::{Sessions, SessionsServer};
+use bellwether_proto::v1::users_server::{Users, UsersServer};
+use tonic::Status;
+use tonic::service::Routes;
+
+pub use self::authenticate::authenticate;
+pub use self::login::open_session;
+pub use self::roles::grants_of;
+use crate::api::serve::serve;
+use crate::controller::Controller;
+
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Strangers can send these requests. The longest has the code of an OpenID Connect provider.
+const SESSION_REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// What this controller knows about logins that is not replicated.
+#[derive(Default)]
+pub struct Logins {
+    throttle: throttle::Throttle,
+    hasher: password::Hasher,
+    /// The serial numbers of certificates whose first use is being recorded.
+    noting: Mutex<BTreeSet<String>>,
+}
+
+#[derive(Clone)]
+struct IdentityApi {
+    controller: Arc<Controller>,
+}
+
+impl IdentityApi {
+    async fn commit(&self, change: AuthChange) -> Result<v1::Done, Status> {
+        commit(&self.controller, change).await
+    }
+}
+
+async fn commit(controller: &Controller, change: AuthChange) -> Result<v1::Done, Status> {
+    crate::api::commit(controller, Change::Auth(change)).await.map(|_| v1::Done {})
+}
+
+/// The API's empty text means "none".
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+serve! {
+    impl Sessions for IdentityApi {
+        fn get_login_options(v1::LoginOptionsRequest) -> v1::LoginOptions;
+        fn login(v1::LoginRequest, caller) -> v1::LoginReply;
+        fn begin_oidc_login(v1::BeginOidcLoginRequest) -> v1::OidcRedirect;
+        fn finish_oidc_login(v1::FinishOidcLoginRequest, caller) -> v1::LoginReply;
+        fn get_session(v1::SessionRequest, caller) -> v1::Session;
+        fn logout(v1::SessionRequest, caller) -> v1::Done;
+        fn change_password(v1::ChangePasswordRequest, caller) -> v1::Done;
+        fn begin_totp(v1::BeginTotpRequest, caller) -> v1::TotpSecret;
+        fn confirm_totp(v1::ConfirmTotpRequest, caller) -> v1::Done;
+    }
+}
+
+serve! {
+    impl Users for IdentityApi {
+        fn list_users(v1::ListUsersRequest) -> v1::ListUsersReply;
+        fn get_user(v1::UserRequest) -> v1::User;
+        fn create_user(v1::CreateUserRequest) -> v1::UserReply;
+        fn edit_user(v1::EditUserRequest) -> v1::UserReply;
+        fn delete_user(v1::UserRequest) -> v1::Done;
+        fn end_sessions(v1::UserRequest) -> v1::Done;
+        fn list_roles(v1::ListRolesRequest) -> v1::ListRolesReply;
+        fn set_role(v1::Role) -> v1::Role;
+        fn delete_role(v1::RoleRequest) -> v1::Done;
+        fn list_grants(v1::ListGrantsRequest) -> v1::ListGrantsReply;
+        fn add_grant(v1::RoleGrant) -> v1::RoleGrant;
+        fn remove_grant(v1::RoleGrant) -> v1::Done;
+        fn list_tokens(v1::ListTokensRequest, caller) -> v1::ListTokensReply;
+        fn create_token(v1::CreateTokenRequest, caller) -> v1::NewToken;
+        fn revoke_token(v1::TokenRequest, caller) -> v1::Done;
+        fn list_certificates(v1::ListCertificatesRequest, caller) -> v1::ListCertificatesReply;
+        fn revoke_certificate(v1::RevokeCertificateRequest, caller) -> v1::ListCertificatesReply;
+    }
+}
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    let api = IdentityApi { controller: Arc::clone(controller) };
+    let sessions = SessionsServer::new(api.clone());
+    routes
+        .add_service(sessions.max_decoding_message_size(SESSION_REQUEST_BYTES_MAX))
+        .add_service(UsersServer::new(api.clone()))
+        .add_service(PeersServer::new(api))
+}
+
+/// Removes what has expired, while this controller leads. Authentication checks the times itself.
+pub async fn keep(controller: Arc<Controller>) {
+    loop {
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        let is_due = controller.state().auth.has_expired(controller.clock.now_ms());
+        if is_due && let Err(status) = commit(&controller, AuthChange::Expire).await {
+            tracing::debug!(error = status.message(), "cannot remove expired sessions and tokens");
+        }
+    }
+}

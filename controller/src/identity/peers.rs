@@ -1,0 +1,29 @@
+//! What other controllers tell the leader.
+
+use bellwether_core::auth::AuthChange;
+use bellwether_pki::Role;
+use bellwether_proto::v1;
+use bellwether_proto::v1::peers_server::Peers;
+use tonic::{Request, Response, Status};
+
+use super::IdentityApi;
+
+#[tonic::async_trait]
+impl Peers for IdentityApi {
+    async fn report_web(
+        &self,
+        request: Request<v1::WebReport>,
+    ) -> Result<Response<v1::Done>, Status> {
+        let peer = bellwether_pki::caller(&request)?;
+        if peer.role != Role::Controller {
+            return Err(Status::permission_denied("only controllers report a console's address"));
+        }
+        let controller = peer.id;
+        let url = request.into_inner().url;
+        let known = self.controller.state().auth.web_urls.get(&controller).cloned();
+        if known.unwrap_or_default() != url {
+            self.commit(AuthChange::NoteWebUrl { controller, url }).await?;
+        }
+        Ok(Response::new(v1::Done {}))
+    }
+}

@@ -1,0 +1,104 @@
+//! Managing roles and grants.
+
+use bellwether_core::State;
+use bellwether_core::auth::{Auth, AuthChange, BuiltInRole, CustomRole, Grant, Permission};
+use bellwether_proto::v1;
+use tonic::Status;
+
+use super::account::names;
+use super::{IdentityApi, non_empty};
+
+impl IdentityApi {
+    pub(super) async fn list_roles(
+        &self,
+        _: v1::ListRolesRequest,
+    ) -> Result<v1::ListRolesReply, Status> {
+        let state = self.controller.state();
+        let mut roles = Vec::from(BuiltInRole::ALL.map(|role| role_view(&state.auth, role.name())));
+        roles.extend(state.auth.roles.keys().map(|name| role_view(&state.auth, name)));
+        let permissions = Permission::ALL.iter().map(|it| v1::Permission {
+            name: it.name().to_owned(),
+            description: it.description().to_owned(),
+            pooled: it.is_pooled(),
+        });
+        Ok(v1::ListRolesReply { roles, permissions: permissions.collect() })
+    }
+
+    pub(super) async fn set_role(&self, request: v1::Role) -> Result<v1::Role, Status> {
+        let v1::Role { name, description, permissions, .. } = request;
+        let role = CustomRole { description, permissions: permissions.into_iter().collect() };
+        self.commit(AuthChange::SetRole { name: name.clone(), role }).await?;
+        Ok(role_view(&self.controller.state().auth, &name))
+    }
+
+    pub(super) async fn delete_role(&self, request: v1::RoleRequest) -> Result<v1::Done, Status> {
+        self.commit(AuthChange::DeleteRole { name: request.name }).await
+    }
+
+    pub(super) async fn list_grants(
+        &self,
+        _: v1::ListGrantsRequest,
+    ) -> Result<v1::ListGrantsReply, Status> {
+        let grants = self.controller.state().auth.grants.iter().map(grant_view).collect();
+        Ok(v1::ListGrantsReply { grants })
+    }
+
+    pub(super) async fn add_grant(&self, request: v1::RoleGrant) -> Result<v1::RoleGrant, Status> {
+        let grant = grant_from(request)?;
+        let reply = grant_view(&grant);
+        self.commit(AuthChange::AddGrant(grant)).await?;
+        Ok(reply)
+    }
+
+    pub(super) async fn remove_grant(&self, request: v1::RoleGrant) -> Result<v1::Done, Status> {
+        self.commit(AuthChange::RemoveGrant(grant_from(request)?)).await
+    }
+}
+
+fn role_view(auth: &Auth, name: &str) -> v1::Role {
+    let built_in = BuiltInRole::from_name(name);
+    let description = match built_in {
+        Some(BuiltInRole::Viewer) => "Sees the cluster, its VMs, backups and sites",
+        Some(BuiltInRole::Operator) => "Also creates, changes and runs VMs, and maintains nodes",
+        Some(BuiltInRole::Admin) => "Has every permission",
+        None => auth.roles.get(name).map_or("", |role| role.description.as_str()),
+    };
+    v1::Role {
+        name: name.to_owned(),
+        description: description.to_owned(),
+        permissions: names(&auth.role(name).unwrap_or_default()),
+        built_in: built_in.is_some(),
+    }
+}
+
+fn grant_from(wire: v1::RoleGrant) -> Result<Grant, Status> {
+    let (is_group, subject) = match (non_empty(wire.user), non_empty(wire.group)) {
+        (Some(user), None) => (false, user),
+        (None, Some(group)) => (true, group),
+        _ => return Err(Status::invalid_argument("give either a user or a group")),
+    };
+    Ok(Grant {
+        is_group,
+        subject: subject.to_lowercase(),
+        role: wire.role,
+        pool: non_empty(wire.pool),
+    })
+}
+
+fn grant_view(grant: &Grant) -> v1::RoleGrant {
+    let (user, group) = match grant.is_group {
+        true => (String::new(), grant.subject.clone()),
+        false => (grant.subject.clone(), String::new()),
+    };
+    v1::RoleGrant {
+        user,
+        group,
+        role: grant.role.clone(),
+        pool: grant.pool.clone().unwrap_or_default(),
+    }
+}
+
+/// The grants to a user and to their groups.
+pub fn grants_of(state: &State, user: &str, groups: &[String]) -> Vec<v1::RoleGrant> {
+    state.auth.grants_of(user, groups).into_iter().map(grant_view).collect()
+}

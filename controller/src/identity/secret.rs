@@ -1,0 +1,30 @@
+//! Random secrets, and the hashes under which sessions and tokens are stored.
+
+use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use ring::digest::{SHA256, digest};
+use ring::rand::{SecureRandom, SystemRandom};
+use tonic::Status;
+
+pub const SESSION_PREFIX: &str = "bws_";
+pub const TOKEN_PREFIX: &str = "bwt_";
+
+pub fn random<const N: usize>() -> Result<[u8; N], Status> {
+    let mut bytes = [0; N];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.map_err(|_| Status::internal("the system's random number generator failed"))?;
+    Ok(bytes)
+}
+
+/// `N` random bytes as letters and digits, which need no quoting anywhere.
+pub fn random_text<const N: usize>() -> Result<String, Status> {
+    Ok(BASE32_NOPAD.encode(&random::<N>()?).to_ascii_lowercase())
+}
+
+pub fn generate(prefix: &str) -> Result<String, Status> {
+    Ok(format!("{prefix}{}", random_text::<32>()?))
+}
+
+/// A secret of 256 random bits needs neither a salt nor a slow hash.
+pub fn key_of(secret: &str) -> String {
+    HEXLOWER.encode(digest(&SHA256, secret.as_bytes()).as_ref())
+}

@@ -1,0 +1,199 @@
+//! Limits failed logins with token buckets: by user and address, by address, and by user.
+//!
+//! An attempt is charged before it is checked and refunded if it was right, so parallel and cancelled attempts count.
+//! The bucket of a user does not apply at addresses from which that user has logged in, so strangers cannot lock them
+//! out. The buckets are in the leader's memory; a new leader starts with full ones.
+
+use std::collections::{HashMap, VecDeque};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_schema::CODE_HEADER;
+use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
+
+const BUCKETS_MAX: usize = 16_384;
+const FAMILIAR_MAX: usize = 4096;
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Key {
+    Pair(String, IpAddr),
+    Address(IpAddr),
+    User(String),
+}
+
+impl Key {
+    /// The burst of failures that is allowed, and the time after which one more is.
+    const fn burst_and_refill_ms(&self) -> (u64, u64) {
+        match self {
+            Self::Pair(..) => (5, 60_000),
+            Self::Address(_) => (30, 10_000),
+            Self::User(_) => (50, 20_000),
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Throttle(Mutex<Buckets>);
+
+#[derive(Default)]
+struct Buckets {
+    /// When each bucket will be full again. One that is not listed is full.
+    full_at_ms: HashMap<Key, u64>,
+    /// The pairs that have logged in, the latest last.
+    familiar: VecDeque<Key>,
+}
+
+/// An attempt that has been charged. Dropping it leaves it counted as a failure.
+pub struct Attempt<'a> {
+    throttle: &'a Throttle,
+    keys: Vec<Key>,
+}
+
+impl Throttle {
+    /// Charges an attempt, or says when to retry. Without a user, only the address is charged.
+    pub fn begin(
+        &self,
+        user: Option<&str>,
+        address: IpAddr,
+        now_ms: u64,
+    ) -> Result<Attempt<'_>, Status> {
+        let (mut buckets, address) = (self.lock(), network_of(address));
+        let mut keys = vec![Key::Address(address)];
+        if let Some(user) = user {
+            let pair = Key::Pair(user.to_owned(), address);
+            if !buckets.familiar.contains(&pair) {
+                keys.push(Key::User(user.to_owned()));
+            }
+            keys.push(pair);
+        }
+        let wait_ms = keys.iter().map(|key| buckets.wait_ms(key, now_ms)).max().unwrap_or(0);
+        if wait_ms > 0 {
+            return Err(rate_limited("too many failed attempts", Duration::from_millis(wait_ms)));
+        }
+        buckets.make_room(keys.len(), now_ms);
+        for key in &keys {
+            let full_at_ms = buckets.full_at_ms.entry(key.clone()).or_default();
+            *full_at_ms = now_ms.max(*full_at_ms) + key.burst_and_refill_ms().1;
+        }
+        Ok(Attempt { throttle: self, keys })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buckets> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Buckets {
+    fn wait_ms(&self, key: &Key, now_ms: u64) -> u64 {
+        let (burst, refill_ms) = key.burst_and_refill_ms();
+        self.full_at_ms.get(key).map_or(0, |at| at.saturating_sub(now_ms + (burst - 1) * refill_ms))
+    }
+
+    /// Forgets the fullest buckets first, so that a flood of new names does not refill one that is under attack.
+    fn make_room(&mut self, wanted: usize, now_ms: u64) {
+        if self.full_at_ms.len() + wanted <= BUCKETS_MAX {
+            return;
+        }
+        let mut times: Vec<u64> = self.full_at_ms.values().copied().collect();
+        let cutoff_ms = now_ms.max(*times.select_nth_unstable(BUCKETS_MAX / 4).1);
+        self.full_at_ms.retain(|_, at| *at > cutoff_ms);
+    }
+}
+
+impl Attempt<'_> {
+    /// It was not a wrong guess. Earlier failures still count, so a known password buys no more guesses at the code.
+    pub fn refund(self) {
+        let mut buckets = self.throttle.lock();
+        for key in &self.keys {
+            if let Some(at) = buckets.full_at_ms.get_mut(key) {
+                *at = at.saturating_sub(key.burst_and_refill_ms().1);
+            }
+        }
+    }
+
+    /// It opened a session.
+    pub fn succeed(self) {
+        if let Some(pair @ Key::Pair(..)) = self.keys.last() {
+            let mut buckets = self.throttle.lock();
+            buckets.familiar.retain(|it| it != pair);
+            if buckets.familiar.len() == FAMILIAR_MAX {
+                buckets.familiar.pop_front();
+            }
+            buckets.familiar.push_back(pair.clone());
+        }
+        self.refund();
+    }
+}
+
+/// One IPv6 host can use any address of its /64.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        v4 => v4,
+    }
+}
+
+pub fn rate_limited(cause: &str, wait: Duration) -> Status {
+    let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
+    let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));
+    status.metadata_mut().insert(CODE_HEADER, AsciiMetadataValue::from_static("rate_limited"));
+    status.metadata_mut().insert("retry-after", AsciiMetadataValue::from(seconds));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn host(number: u32) -> IpAddr {
+        Ipv4Addr::from_bits(number).into()
+    }
+
+    #[test]
+    fn attempts_in_flight_count_until_they_are_refunded() {
+        let throttle = Throttle::default();
+        let begin = |now_ms| throttle.begin(Some("ada"), host(1), now_ms);
+        let mut running: Vec<_> = (0..5).map(|_| begin(0).unwrap()).collect();
+        let refusal = begin(500).err().unwrap();
+        assert_eq!(refusal.message(), "too many failed attempts; try again in 60 s");
+        assert_eq!(refusal.metadata().get(CODE_HEADER).unwrap(), "rate_limited");
+        running.pop().unwrap().refund();
+        assert!(begin(500).is_ok() && begin(500).is_err());
+        assert!(begin(60_000).is_ok() && begin(60_000).is_err());
+        assert!(throttle.begin(Some("ada"), host(2), 60_000).is_ok());
+    }
+
+    #[test]
+    fn one_network_cannot_try_many_users() {
+        let throttle = Throttle::default();
+        let allowed = (0..100).filter(|number| {
+            let address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, *number).into();
+            throttle.begin(Some(&format!("user-{number}")), address, 0).is_ok()
+        });
+        assert_eq!(allowed.count(), 30);
+    }
+
+    #[test]
+    fn strangers_are_limited_but_cannot_lock_a_user_out() {
+        let throttle = Throttle::default();
+        throttle.begin(Some("admin"), host(0), 0).unwrap().succeed();
+        let allowed = (1..100).filter(|it| throttle.begin(Some("admin"), host(*it), 0).is_ok());
+        assert_eq!(allowed.count(), 50);
+        assert!(throttle.begin(Some("admin"), host(0), 0).is_ok());
+    }
+
+    #[test]
+    fn a_flood_stays_bounded_and_refills_no_empty_bucket() {
+        let throttle = Throttle::default();
+        while throttle.begin(Some("ada"), host(0), 0).is_ok() {}
+        for number in 1..10_000 {
+            assert!(throttle.begin(Some(&number.to_string()), host(number), 0).is_ok());
+        }
+        assert!(throttle.lock().full_at_ms.len() <= BUCKETS_MAX);
+        assert!(throttle.begin(Some("ada"), host(0), 0).is_err());
+    }
+}
