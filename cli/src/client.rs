@@ -4,6 +4,9 @@
 //! retried on any controller. A mutation is sent to another controller only if the previous one has certainly not
 //! started it; otherwise the command reports that the outcome is unknown.
 
+pub mod login;
+pub mod trust;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -13,44 +16,48 @@ use bellwether_pki::{
     ChannelTimes, IdentityFiles, Role, ServerIdentity, client_config, connect_channel_with,
     days_to_renewal,
 };
-use bellwether_proto::v1::admin_client::AdminClient;
-use bellwether_proto::v1::backups_client::BackupsClient;
-use bellwether_proto::v1::machines_client::MachinesClient;
-use bellwether_proto::v1::networks_client::NetworksClient;
-use bellwether_proto::v1::recovery_client::RecoveryClient;
-use bellwether_proto::v1::recovery_plans_client::RecoveryPlansClient;
-use bellwether_proto::v1::replications_client::ReplicationsClient;
-use bellwether_proto::v1::sites_client::SitesClient;
-use bellwether_proto::v1::storages_client::StoragesClient;
+use bellwether_proto::v1;
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use self::login::{Bearer, Login};
 use crate::contexts::Context;
 use crate::exit::{Exit, Failure, Subject};
 
-pub type Backups = BackupsClient<Channel>;
-pub type Client = AdminClient<Channel>;
-pub type Machines = MachinesClient<Channel>;
-pub type Networks = NetworksClient<Channel>;
-pub type Recovery = RecoveryClient<Channel>;
-pub type RecoveryPlans = RecoveryPlansClient<Channel>;
-pub type Replications = ReplicationsClient<Channel>;
-pub type Sites = SitesClient<Channel>;
-pub type Storages = StoragesClient<Channel>;
+pub type Audit = v1::audit_client::AuditClient<Connection>;
+pub type Backups = v1::backups_client::BackupsClient<Connection>;
+pub type Client = v1::admin_client::AdminClient<Connection>;
+pub type Directories = v1::directories_client::DirectoriesClient<Connection>;
+pub type Machines = v1::machines_client::MachinesClient<Connection>;
+pub type Monitoring = v1::monitoring_client::MonitoringClient<Connection>;
+pub type Networks = v1::networks_client::NetworksClient<Connection>;
+pub type Notifications = v1::notifications_client::NotificationsClient<Connection>;
+pub type Pools = v1::pools_client::PoolsClient<Connection>;
+pub type Recovery = v1::recovery_client::RecoveryClient<Connection>;
+pub type RecoveryPlans = v1::recovery_plans_client::RecoveryPlansClient<Connection>;
+pub type Replications = v1::replications_client::ReplicationsClient<Connection>;
+pub type Sessions = v1::sessions_client::SessionsClient<Connection>;
+pub type Sites = v1::sites_client::SitesClient<Connection>;
+pub type Storages = v1::storages_client::StoragesClient<Connection>;
+pub type Users = v1::users_client::UsersClient<Connection>;
+
+/// A channel to one controller, which adds the secret of a login to each request.
+pub type Connection = InterceptedService<Channel, Bearer>;
 
 /// A client of one of the controllers' services.
 pub trait Service {
-    fn over(channel: Channel) -> Self;
+    fn over(connection: Connection) -> Self;
     fn times() -> ChannelTimes;
 }
 
 macro_rules! services {
     ($times:expr => $($client:ty),*) => {$(
         impl Service for $client {
-            fn over(channel: Channel) -> Self {
+            fn over(connection: Connection) -> Self {
                 // Guests may print faster than a terminal reads, and lists may be long.
-                Self::new(channel).max_decoding_message_size(64 << 20)
+                Self::new(connection).max_decoding_message_size(64 << 20)
             }
 
             fn times() -> ChannelTimes {
@@ -61,7 +68,8 @@ macro_rules! services {
 }
 
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Sites);
-services!(ChannelTimes::bulk() => Backups, Recovery, RecoveryPlans, Storages);
+services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
+services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Storages);
 
 /// How long an answer is awaited unless `--timeout` says otherwise: several election times.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -81,6 +89,7 @@ enum Kind {
 pub struct Cluster {
     endpoints: Vec<SocketAddr>,
     tls: Arc<rustls::ClientConfig>,
+    bearer: Bearer,
     /// When the whole command gives up, if `--timeout` was given.
     deadline: Option<Instant>,
     days_to_renewal: Option<u64>,
@@ -98,6 +107,10 @@ enum Next {
 impl Cluster {
     /// Reads the identity of the context; connects to nobody yet.
     pub fn open(name: &str, context: &Context, timeout: Option<Duration>) -> Result<Self, Failure> {
+        if let Some(login) = Login::load(&context.identity)? {
+            let bearer = login.bearer(name)?;
+            return Ok(Self::https(context.endpoints.clone(), login.trust.tls()?, bearer, timeout));
+        }
         let bad = |reason: String| {
             Failure::new(Exit::Forbidden, format!("context `{name}`: {reason}"))
                 .remedy("repair the identity files, or select other ones with `bell context add`")
@@ -114,9 +127,21 @@ impl Cluster {
         Ok(Self {
             endpoints: context.endpoints.clone(),
             tls: client_config(&files).map_err(|error| bad(error.to_string()))?,
+            bearer: Bearer::default(),
             deadline: timeout.map(|time| Instant::now() + time),
             days_to_renewal: days_to_renewal(end, SystemTime::now()),
         })
+    }
+
+    /// The controllers' HTTPS ports, which take the secret of a session or a token instead of a certificate.
+    pub fn https(
+        endpoints: Vec<SocketAddr>,
+        tls: Arc<rustls::ClientConfig>,
+        bearer: Bearer,
+        timeout: Option<Duration>,
+    ) -> Self {
+        let deadline = timeout.map(|time| Instant::now() + time);
+        Self { endpoints, tls, bearer, deadline, days_to_renewal: None }
     }
 
     /// In how many days the administrator's certificate ends, if that is soon.
@@ -140,7 +165,8 @@ impl Cluster {
 
     fn connect<S: Service>(&self, endpoint: SocketAddr) -> S {
         let (tls, server) = (Arc::clone(&self.tls), ServerIdentity::AnyController);
-        S::over(connect_channel_with(endpoint, tls, server, S::times()))
+        let channel = connect_channel_with(endpoint, tls, server, S::times());
+        S::over(InterceptedService::new(channel, self.bearer.clone()))
     }
 
     /// Like [`Self::ask`], for the service that the closure's parameter names.

@@ -19,9 +19,9 @@ use crate::exit::{Exit, Failure};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
-    /// API addresses of controllers, tried in this order.
+    /// The controllers' API addresses, or for a login their HTTPS addresses. They are tried in this order.
     pub endpoints: Vec<SocketAddr>,
-    /// The directory with `ca.pem`, `cert.pem` and `key.pem`.
+    /// The directory with `ca.pem`, `cert.pem` and `key.pem`, or with the `login.toml` of `bell login`.
     pub identity: PathBuf,
     /// Whether commands that see the cluster's controllers update `endpoints`. Written only when set, so that the
     /// first release can read the other contexts.

@@ -10,6 +10,7 @@ use super::Session;
 use super::cluster::cluster_status;
 use crate::args::{ContextAdd, ContextCommand};
 use crate::client::Cluster;
+use crate::client::login::Login;
 use crate::contexts::{Context, ContextFile, Contexts};
 use crate::exit::{Exit, Failure};
 use crate::output::{contexts as contexts_table, escape};
@@ -84,7 +85,16 @@ async fn refresh(session: &Session<'_>, name: Option<&str>) -> Result<(), Failur
     let all = file.load()?;
     let (name, context) = all.choose(name.or(session.global.context.as_deref()))?;
     let cluster = Cluster::open(name, context, session.global.timeout)?;
-    set_endpoints(&file, name, endpoints(&cluster_status(&cluster).await?)?)?;
+    let current = match Login::load(&context.identity)? {
+        Some(mut login) => {
+            let web_urls = super::access::current_session(&cluster).await?.web_urls;
+            let current = login.learn(&web_urls).await?;
+            login.save(&context.identity)?;
+            current
+        }
+        None => endpoints(&cluster_status(&cluster).await?)?,
+    };
+    set_endpoints(&file, name, current)?;
     show(session, Some(name))
 }
 
@@ -152,12 +162,14 @@ fn gone(name: &str) -> Failure {
 }
 
 fn remove(session: &Session<'_>, name: &str) -> Result<(), Failure> {
-    session.contexts()?.change(|all| {
-        if all.contexts.remove(name).is_none() {
-            return Err(gone(name));
-        }
+    let file = session.contexts()?;
+    file.change(|all| {
+        let context = all.contexts.remove(name).ok_or_else(|| gone(name))?;
         all.current.take_if(|current| current == name);
-        Ok(())
+        match context.identity == Login::dir(&file, name) {
+            true => Login::delete(&context.identity),
+            false => Ok(()),
+        }
     })?;
     session
         .output

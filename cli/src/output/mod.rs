@@ -174,10 +174,15 @@ impl Output {
         if !std::io::stdin().is_terminal() || !self.stderr_is_terminal {
             return None;
         }
-        write_stderr(format!("{} ", escape_lines(text)).as_bytes());
+        self.prompt(text);
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer).ok()?;
         Some(answer.trim().to_owned())
+    }
+
+    /// Prints a prompt on standard error, without a line feed.
+    pub fn prompt(&self, text: &str) {
+        write_stderr(format!("{} ", escape_lines(text)).as_bytes());
     }
 
     fn bold(&self, text: &str) -> String {

@@ -1,0 +1,204 @@
+//! What `bell login` stores for a context. It is a file of its own, so that every release can read the contexts.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bellwether_input::read_text;
+use bellwether_member::{create_private_dir, write_atomic};
+use bellwether_types::text::{excerpt, shell_word};
+use serde::{Deserialize, Serialize};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+use super::trust::Trust;
+use crate::contexts::ContextFile;
+use crate::exit::{Exit, Failure};
+
+/// Replaces the stored secret of a login.
+pub const TOKEN_VARIABLE: &str = "BELLWETHER_TOKEN";
+const FILE: &str = "login.toml";
+const DEFAULT_PORT: u16 = 7443;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Login {
+    /// The address that was given to `bell login`.
+    pub url: String,
+    /// Empty for a token.
+    pub user: String,
+    /// Of a session or a token; empty after `bell logout`.
+    pub secret: String,
+    pub trust: Trust,
+}
+
+impl Login {
+    /// Where the login of a context is kept.
+    pub fn dir(file: &ContextFile, context: &str) -> PathBuf {
+        // Two files of contexts in one directory must not share their logins.
+        file.path().with_extension("logins").join(context)
+    }
+
+    /// `None` if the directory has no login, as that of a certificate.
+    pub fn load(dir: &Path) -> Result<Option<Self>, Failure> {
+        let path = dir.join(FILE);
+        if !path.exists() {
+            return Ok(None);
+        }
+        let text = read_text(&path).map_err(|error| unusable(dir, &error))?;
+        // The parser's message would quote the secret.
+        toml::from_str(&text).map(Some).map_err(|_| unusable(dir, &"the file is damaged"))
+    }
+
+    pub fn save(&self, dir: &Path) -> Result<(), Failure> {
+        let text = toml::to_string(self).map_err(|error| unusable(dir, &error))?;
+        create_private_dir(dir).map_err(|error| unusable(dir, &error))?;
+        write_atomic(&dir.join(FILE), text.as_bytes(), 0o600).map_err(|error| unusable(dir, &error))
+    }
+
+    pub fn delete(dir: &Path) -> Result<(), Failure> {
+        match std::fs::remove_file(dir.join(FILE)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(unusable(dir, &error)),
+            _ => {
+                // The directory stays if something else is in it.
+                let _ = std::fs::remove_dir(dir);
+                Ok(())
+            }
+        }
+    }
+
+    /// The secret from the environment, or else the stored one.
+    pub fn bearer(&self, context: &str) -> Result<Bearer, Failure> {
+        match token_in_environment() {
+            Some(token) => Bearer::new(&token),
+            None if self.secret.is_empty() => Err(Failure::new(
+                Exit::Forbidden,
+                format!("you are logged out of the context {}", shell_word(context)),
+            )
+            .remedy("log in with `bell login`")),
+            None => Bearer::new(&self.secret),
+        }
+    }
+
+    /// Returns the addresses of `url` and then of the other controllers, and accepts certificates for their names.
+    pub async fn learn(&mut self, web_urls: &[String]) -> Result<Vec<SocketAddr>, Failure> {
+        let (host, mut endpoints) = resolve(&self.url).await?;
+        self.trust.hosts = [host].into();
+        for url in web_urls {
+            // A name that only the cluster's own network knows is of no use here.
+            let Ok((host, mut addresses)) = resolve(url).await else { continue };
+            addresses.retain(|address| !endpoints.contains(address));
+            endpoints.extend(addresses);
+            self.trust.hosts.insert(host);
+        }
+        Ok(endpoints)
+    }
+}
+
+pub fn token_in_environment() -> Option<String> {
+    let token = std::env::var(TOKEN_VARIABLE).ok()?;
+    Some(token.trim().to_owned()).filter(|token| !token.is_empty())
+}
+
+fn unusable(dir: &Path, reason: &dyn std::fmt::Display) -> Failure {
+    Failure::new(Exit::Forbidden, format!("{}: {reason}", dir.join(FILE).display()))
+        .remedy("check the directory's permissions, or delete the file and log in again")
+}
+
+async fn resolve(url: &str) -> Result<(String, Vec<SocketAddr>), Failure> {
+    let (host, port) = host_and_port(url)?;
+    let lookup = tokio::net::lookup_host((host.clone(), port));
+    let reason = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
+        Ok(Ok(addresses)) => return Ok((host, addresses.collect())),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    Err(Failure::new(Exit::Unreachable, format!("cannot resolve {host}: {reason}"))
+        .remedy("check the name, or give the controller's IP address"))
+}
+
+/// Reads `[https://]HOST[:PORT][/PATH]`.
+pub fn host_and_port(url: &str) -> Result<(String, u16), Failure> {
+    let bad = |what: String| {
+        Failure::usage(format!("{what} is not the address of a controller"))
+            .remedy(format!("write it like https://192.0.2.11:{DEFAULT_PORT}"))
+    };
+    if url.contains('@') {
+        return Err(bad("a URL with credentials".into()));
+    }
+    let bad = || bad(format!("`{}`", excerpt(url)));
+    let rest = match url.trim().split_once("://") {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => rest,
+        Some(_) => return Err(bad()),
+        None => url.trim(),
+    };
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
+    let (host, port) = match authority.rsplit_once(':') {
+        _ if authority.parse::<std::net::Ipv6Addr>().is_ok() => (authority, DEFAULT_PORT),
+        Some((host, port)) if !port.ends_with(']') => (host, port.parse().map_err(|_| bad())?),
+        _ => (authority, DEFAULT_PORT),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']').to_ascii_lowercase();
+    match port != 0 && rustls::pki_types::ServerName::try_from(host.as_str()).is_ok() {
+        true => Ok((host, port)),
+        false => Err(bad()),
+    }
+}
+
+/// Adds `authorization: Bearer SECRET` to each request; the default adds nothing.
+#[derive(Clone, Default)]
+pub struct Bearer(Option<AsciiMetadataValue>);
+
+impl Bearer {
+    pub fn new(secret: &str) -> Result<Self, Failure> {
+        let is_secret = secret.starts_with("bw") && secret.bytes().all(|it| it.is_ascii_graphic());
+        let value = format!("Bearer {secret}").parse::<AsciiMetadataValue>().ok();
+        let mut value = value.filter(|_| is_secret).ok_or_else(|| {
+            Failure::usage("the token is malformed")
+                .remedy("give the whole line that `bell token create` printed; it begins with bwt_")
+        })?;
+        value.set_sensitive(true);
+        Ok(Self(Some(value)))
+    }
+}
+
+impl Interceptor for Bearer {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = &self.0 {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok(request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_as_browsers_show_them() {
+        for (url, host, port) in [
+            ("https://Lab.example:443/vms?x=1", "lab.example", 443),
+            ("192.0.2.1", "192.0.2.1", 7443),
+            ("https://[2001:db8::1]:8443/", "2001:db8::1", 8443),
+            ("[2001:db8::1]", "2001:db8::1", 7443),
+            ("2001:db8::1", "2001:db8::1", 7443),
+        ] {
+            assert_eq!(host_and_port(url).unwrap(), (host.to_owned(), port));
+        }
+        for url in ["", "http://lab", "lab:0", "lab:70000", "a b", "https://ada:hunter2@lab"] {
+            assert!(!host_and_port(url).unwrap_err().message.contains("hunter2"));
+        }
+    }
+
+    #[test]
+    fn a_damaged_login_is_not_quoted() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Login::load(dir.path()).unwrap().is_none());
+        std::fs::write(dir.path().join(FILE), "secret = \"bws_hunter2").unwrap();
+        let failure = Login::load(dir.path()).err().unwrap();
+        assert!(failure.message.ends_with("the file is damaged"));
+    }
+}

@@ -1,0 +1,62 @@
+//! `bell login`, `logout`, `whoami`, `user`, `role`, `token` and `certificate`.
+
+mod credentials;
+mod login;
+mod pin;
+mod role;
+mod secret;
+mod user;
+
+use bellwether_proto::v1;
+use tonic::{Response, Status};
+
+pub use self::credentials::{certificate, token};
+pub use self::login::{login, logout, whoami};
+pub use self::role::role;
+pub use self::secret::read_secret;
+pub use self::user::user;
+use crate::client::{Cluster, Service, Sessions};
+use crate::exit::{Exit, Failure, Subject};
+use crate::output::local;
+
+pub async fn current_session(cluster: &Cluster) -> Result<v1::Session, Failure> {
+    let call = async |mut api: Sessions| api.get_session(v1::SessionRequest {}).await;
+    query(cluster, "show the session", call).await
+}
+
+async fn query<S: Service, T>(
+    cluster: &Cluster,
+    what: &str,
+    call: impl AsyncFn(S) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    cluster.query(what, &Subject::Cluster, call).await
+}
+
+async fn change<S: Service, T>(
+    cluster: &Cluster,
+    what: &str,
+    call: impl AsyncFn(S) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    cluster.change(what, &Subject::Cluster, call).await.map_err(|failure| match failure.exit {
+        Exit::Unknown => failure.remedy("check `bell audit list` before you retry"),
+        // These refusals end with their own remedy, and the general ones are about VMs.
+        _ if failure.message.contains("; ") => Failure { remedy: None, ..failure },
+        _ => failure,
+    })
+}
+
+fn time_or_dash(at_ms: u64) -> String {
+    if at_ms == 0 { "-".to_owned() } else { local(at_ms) }
+}
+
+fn scope(pool: &str) -> String {
+    if pool.is_empty() { "the cluster".to_owned() } else { format!("pool {pool}") }
+}
+
+fn roles(grants: &[v1::RoleGrant]) -> String {
+    let role = |grant: &v1::RoleGrant| format!("{} on {}", grant.role, scope(&grant.pool));
+    match grants.is_empty() {
+        true => "none".to_owned(),
+        false => grants.iter().map(role).collect::<Vec<_>>().join(", "),
+    }
+}
