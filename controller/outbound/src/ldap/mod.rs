@@ -1,0 +1,157 @@
+//! Checks passwords against LDAP and Active Directory: search for the user, then bind as the entry that was found.
+
+mod connection;
+mod groups;
+
+use std::time::Duration;
+
+use bellwether_proto::v1::LdapSettings;
+use bellwether_types::text::excerpt;
+use ldap3::{SearchEntry, ldap_escape};
+
+use self::connection::Connection;
+use crate::{Error, Result, Server, within};
+
+/// For all operations of a login, once a server has answered.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// What a directory knows about a user.
+#[derive(Clone, Default, Debug)]
+pub struct Account {
+    /// The server that answered.
+    pub server: String,
+    pub dn: String,
+    /// The value of the login attribute, in lower case.
+    pub name: String,
+    /// The DN of each group, and its CN if no other group has the same; in lower case.
+    pub groups: Vec<String>,
+}
+
+/// Returns the account if the password is right, and [`Error::Refused`] if it or the name is wrong.
+pub async fn log_in(
+    settings: &LdapSettings,
+    ca_pem: &str,
+    user: &str,
+    password: &str,
+) -> Result<Account> {
+    // Servers take a bind without a password as anonymous, and report success.
+    if password.is_empty() {
+        return Err(Error::Refused("the password is empty".into()));
+    }
+    let mut connection = connect(settings, ca_pem).await?;
+    within(TIMEOUT, account(&mut connection, settings, user, Some(password))).await
+}
+
+/// Connects and looks up a user. If `user` is empty, it reads the base entries instead and sets only `server`.
+pub async fn test(settings: &LdapSettings, ca_pem: &str, user: &str) -> Result<Account> {
+    let mut connection = connect(settings, ca_pem).await?;
+    if !user.is_empty() {
+        return within(TIMEOUT, account(&mut connection, settings, user, None)).await;
+    }
+    for base in [settings.base_dn.as_str(), group_base(settings)] {
+        within(TIMEOUT, connection.check_base(base)).await?;
+    }
+    Ok(Account { server: connection.url.clone(), ..Account::default() })
+}
+
+/// Connects to the first server that accepts the search account.
+async fn connect(settings: &LdapSettings, ca_pem: &str) -> Result<Connection> {
+    check(settings)?;
+    let mut failures = Vec::new();
+    for url in &settings.urls {
+        match Connection::open(url, settings, ca_pem).await {
+            Ok(connection) => return Ok(connection),
+            Err(error @ Error::Invalid(_)) => return Err(error),
+            Err(error) => failures.push(format!("{url}: {error}")),
+        }
+    }
+    Err(Error::Failed(failures.join("; ")))
+}
+
+fn check(settings: &LdapSettings) -> Result<()> {
+    settings.urls.iter().try_for_each(|url| Server::parse(url, "ldap").map(drop))?;
+    let filter = &settings.user_filter;
+    let is_filter = || filter.starts_with('(') && ldap3::parse_filter(filter).is_ok();
+    let problem = if settings.bind_dn.is_empty() != settings.bind_password.is_empty() {
+        "give both a bind DN and its password, or neither"
+    } else if !user_attribute(settings).chars().all(|it| it.is_ascii_alphanumeric() || it == '-') {
+        "the user attribute must be the name of an attribute, such as uid"
+    } else if !filter.is_empty() && !is_filter() {
+        "the user filter must be an LDAP filter in parentheses, such as (objectClass=person)"
+    } else {
+        return Ok(());
+    };
+    Err(Error::Invalid(problem.into()))
+}
+
+async fn account(
+    connection: &mut Connection,
+    settings: &LdapSettings,
+    user: &str,
+    password: Option<&str>,
+) -> Result<Account> {
+    let (name, attribute) = (user.to_lowercase(), user_attribute(settings));
+    let refused =
+        |what: &str| Error::Refused(format!("{what} has {attribute} `{}`", excerpt(user)));
+    let filter = user_filter(settings, &name);
+    let found = connection.search(&settings.base_dn, &filter, &[attribute, "memberOf"], 1).await?;
+    let entry = found.ok_or_else(|| refused("more than one entry"))?.pop();
+    let entry = entry.ok_or_else(|| refused("no entry"))?;
+    // Servers ignore extra spaces and more. Each such spelling would get its own count of failed logins.
+    let stored = values(&entry, attribute).find(|value| value.to_lowercase() == name).cloned();
+    let stored = stored.ok_or_else(|| refused("no entry"))?;
+    if let Some(password) = password {
+        connection.bind(&entry.dn, password).await?;
+        connection.bind_for_search(settings).await?;
+    }
+    let groups = groups::of(connection, settings, &entry, &stored).await?;
+    Ok(Account { server: connection.url.clone(), dn: entry.dn, name, groups })
+}
+
+fn user_attribute(settings: &LdapSettings) -> &str {
+    match (settings.user_attribute.as_str(), settings.active_directory) {
+        ("", true) => "sAMAccountName",
+        ("", false) => "uid",
+        (given, _) => given,
+    }
+}
+
+fn group_base(settings: &LdapSettings) -> &str {
+    if settings.group_base_dn.is_empty() { &settings.base_dn } else { &settings.group_base_dn }
+}
+
+fn user_filter(settings: &LdapSettings, name: &str) -> String {
+    // In Active Directory, computers are of the class `user` too.
+    let kind =
+        if settings.active_directory { "(objectCategory=person)(objectClass=user)" } else { "" };
+    format!("(&({}={}){kind}{})", user_attribute(settings), ldap_escape(name), settings.user_filter)
+}
+
+fn values<'a>(entry: &'a SearchEntry, attribute: &'a str) -> impl Iterator<Item = &'a String> {
+    let named = entry.attrs.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(attribute));
+    named.flat_map(|(_, values)| values)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_change_the_filter() {
+        let settings = LdapSettings { active_directory: true, ..LdapSettings::default() };
+        let expected =
+            r"(&(sAMAccountName=\2a\29\28a=\5c)(objectCategory=person)(objectClass=user))";
+        assert_eq!(user_filter(&settings, r"*)(a=\"), expected);
+    }
+
+    #[test]
+    fn settings_cannot_break_the_filter() {
+        let with = |filter: &str, attribute: &str| {
+            let (user_filter, user_attribute) = (filter.to_owned(), attribute.to_owned());
+            check(&LdapSettings { user_filter, user_attribute, ..LdapSettings::default() })
+        };
+        assert_eq!(with("(!(a=b))", "mail"), Ok(()));
+        assert!(with("a=b", "").is_err() && with("(a=b))(|(c=d)", "").is_err());
+        assert!(with("", "uid=*)(cn").is_err());
+    }
+}

@@ -1,0 +1,116 @@
+//! Sends events by SMTP.
+
+use std::time::Duration;
+
+use bellwether_proto::v1::MailSettings;
+use bellwether_types::text::{excerpt, needs_escape};
+use lettre::message::Mailbox;
+use lettre::message::header::{ContentType, HeaderName, HeaderValue};
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
+use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+
+use crate::{Error, Notice, Result, Server, tls, within};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Shorter, because an operator waits for the result.
+const TEST_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// Checks the settings without connecting.
+pub fn check(settings: &MailSettings, ca_pem: &str) -> Result<()> {
+    message(settings, &Notice::default())?;
+    transport(settings, ca_pem, true).map(drop)
+}
+
+pub async fn send(settings: &MailSettings, ca_pem: &str, notice: &Notice) -> Result<()> {
+    let message = message(settings, notice)?;
+    let transport = transport(settings, ca_pem, notice.is_test())?;
+    let operation = format!("send mail through {}", settings.server);
+    let send =
+        async { transport.send(message).await.map_err(|error| Error::failed(&operation, &error)) };
+    within(if notice.is_test() { TEST_TIMEOUT } else { TIMEOUT }, send).await.map(drop)
+}
+
+fn transport(
+    settings: &MailSettings,
+    ca_pem: &str,
+    needs_all_recipients: bool,
+) -> Result<AsyncSmtpTransport<Tokio1Executor>> {
+    let server = Server::parse(&settings.server, "smtp")?;
+    let (tls, port) = match (server.is_tls, settings.insecure) {
+        (true, _) => (Tls::Wrapper(tls_parameters(&server.host, ca_pem)?), 465),
+        (false, false) => (Tls::Required(tls_parameters(&server.host, ca_pem)?), 587),
+        (false, true) => (Tls::None, 25),
+    };
+    let builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(server.host)
+        .port(server.port.unwrap_or(port))
+        .tls(tls)
+        // A mailbox that was closed must not keep the events from the other recipients.
+        .allow_partial_recipients(!needs_all_recipients);
+    match (settings.user.as_str(), settings.password.as_str()) {
+        ("", "") => Ok(builder.build()),
+        ("", _) | (_, "") => {
+            Err(Error::Invalid("give both a user and a password, or neither".into()))
+        }
+        (user, password) => {
+            Ok(builder.credentials(Credentials::new(user.into(), password.into())).build())
+        }
+    }
+}
+
+fn tls_parameters(host: &str, ca_pem: &str) -> Result<TlsParameters> {
+    let failed = |error: lettre::transport::smtp::Error| Error::failed("set up TLS", &error);
+    let mut builder = TlsParameters::builder(host.to_owned());
+    if !ca_pem.is_empty() {
+        tls::roots(ca_pem)?;
+        let ca = Certificate::from_pem(ca_pem.as_bytes()).map_err(failed)?;
+        builder = builder.certificate_store(CertificateStore::None).add_root_certificate(ca);
+    }
+    builder.build_rustls().map_err(failed)
+}
+
+fn message(settings: &MailSettings, notice: &Notice) -> Result<Message> {
+    let from = mailbox(&settings.from)?;
+    let id =
+        format!("<{}@{}>", openidconnect::CsrfToken::new_random().secret(), from.email.domain());
+    // Keeps out-of-office replies away.
+    let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
+    let mut builder = Message::builder()
+        .from(from)
+        .subject(notice.summary())
+        .message_id(Some(id))
+        .header(ContentType::TEXT_PLAIN)
+        .raw_header(HeaderValue::new(automatic, "auto-generated".to_owned()));
+    for recipient in &settings.to {
+        builder = builder.to(mailbox(recipient)?);
+    }
+    let body = notice.lines(usize::MAX).join("\n") + "\n";
+    builder.body(body).map_err(|error| Error::Invalid(format!("cannot compose the mail: {error}")))
+}
+
+fn mailbox(text: &str) -> Result<Mailbox> {
+    text.parse::<Mailbox>().ok().filter(|_| !text.contains(needs_escape)).ok_or_else(|| {
+        Error::Invalid(format!(
+            "`{}` is not a mail address; write ops@example.com or Name <ops@example.com>",
+            excerpt(text)
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::notice::tests::notice;
+
+    #[test]
+    fn no_text_becomes_a_header() {
+        let injected = "a@example.com\r\nBcc: b@example.com";
+        let to = vec!["Ops <ops@example.com>".to_owned()];
+        let settings =
+            MailSettings { from: "lab@example.com".into(), to, ..MailSettings::default() };
+        let mail = message(&settings, &notice(&[("warn", injected)])).unwrap();
+        assert_eq!(mail.envelope().to().len(), 1);
+        assert!(!String::from_utf8(mail.formatted()).unwrap().contains("\nBcc:"));
+        assert!(mailbox(injected).is_err());
+    }
+}
