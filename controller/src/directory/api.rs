@@ -1,0 +1,102 @@
+//! The service `Directories`.
+
+use std::sync::Arc;
+
+use bellwether_core::command::Change;
+use bellwether_core::directories::{Directory, DirectoryChange, Source};
+use bellwether_outbound::Error;
+use bellwether_outbound::ldap::{self, Account};
+use bellwether_outbound::oidc::Provider;
+use bellwether_proto::v1;
+use bellwether_proto::v1::directories_server::{Directories, DirectoriesServer};
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::{Person, convert};
+use crate::api::serve::serve;
+use crate::api::{commit, refusal};
+use crate::controller::Controller;
+use crate::notify::outbound_status;
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    routes
+        .add_service(DirectoriesServer::new(DirectoriesApi { controller: Arc::clone(controller) }))
+}
+
+struct DirectoriesApi {
+    controller: Arc<Controller>,
+}
+
+serve! {
+    impl Directories for DirectoriesApi {
+        fn list_directories(v1::ListDirectoriesRequest) -> v1::ListDirectoriesReply;
+        fn set_directory(v1::Directory) -> v1::Directory;
+        fn delete_directory(v1::DirectoryRequest) -> v1::Done;
+        fn test_directory(v1::TestDirectoryRequest) -> v1::DirectoryTest;
+    }
+}
+
+impl DirectoriesApi {
+    async fn list_directories(
+        &self,
+        _: v1::ListDirectoriesRequest,
+    ) -> Result<v1::ListDirectoriesReply, Status> {
+        let state = self.controller.state();
+        let directories =
+            state.directories.all.iter().map(|(name, it)| convert::shown(name, it)).collect();
+        Ok(v1::ListDirectoriesReply { directories })
+    }
+
+    async fn set_directory(&self, request: v1::Directory) -> Result<v1::Directory, Status> {
+        let name = request.name.clone();
+        let mut directory = convert::stored(request)?;
+        if let Some(old) = self.controller.state().directories.all.get(&name) {
+            directory.keep_secret(old);
+        }
+        self.controller.state().directories.check(&name, &directory).map_err(refusal)?;
+        probe(&directory, "").await.map_err(outbound_status)?;
+        let shown = convert::shown(&name, &directory);
+        commit(&self.controller, Change::Directory(DirectoryChange::Set { name, directory }))
+            .await?;
+        Ok(shown)
+    }
+
+    async fn delete_directory(&self, request: v1::DirectoryRequest) -> Result<v1::Done, Status> {
+        commit(&self.controller, Change::Directory(DirectoryChange::Delete { name: request.name }))
+            .await?;
+        Ok(v1::Done {})
+    }
+
+    async fn test_directory(
+        &self,
+        request: v1::TestDirectoryRequest,
+    ) -> Result<v1::DirectoryTest, Status> {
+        let directory =
+            self.controller.state().directories.get(&request.name).cloned().map_err(refusal)?;
+        let Account { server, dn, name, groups } =
+            probe(&directory, &request.user).await.map_err(outbound_status)?;
+        if request.user.is_empty() {
+            return Ok(v1::DirectoryTest { server, ..v1::DirectoryTest::default() });
+        }
+        let person = Person::new(&request.name, &name, &groups).map_err(outbound_status)?;
+        let grants =
+            crate::identity::grants_of(&self.controller.state(), &person.name, &person.groups);
+        Ok(v1::DirectoryTest { server, dn, groups: person.groups, grants })
+    }
+}
+
+/// Connects to a directory, and looks up `user` unless that is empty.
+async fn probe(directory: &Directory, user: &str) -> Result<Account, Error> {
+    match &directory.source {
+        Source::Ldap(settings) => {
+            ldap::test(&convert::ldap(settings), &directory.ca_pem, user).await
+        }
+        Source::Oidc(settings) if user.is_empty() => {
+            Provider::new(convert::oidc(settings), &directory.ca_pem)?.test().await?;
+            Ok(Account { server: settings.issuer.clone(), ..Account::default() })
+        }
+        Source::Oidc(_) => {
+            Err(Error::Invalid("OpenID Connect cannot look up users; test without a user".into()))
+        }
+    }
+}

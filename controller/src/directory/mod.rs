@@ -1,0 +1,185 @@
+//! Logins through LDAP and OpenID Connect, and the service that configures them.
+//!
+//! Whoever logs in is not known yet, so they learn only that a directory cannot be asked. The reason goes to the log,
+//! and `bell directory test` shows it.
+
+mod api;
+mod convert;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::auth::SUBJECT_BYTES_MAX;
+use bellwether_core::directories::{Directory, Source};
+use bellwether_outbound::oidc::{Attempt, Provider};
+use bellwether_outbound::{Error, ldap};
+use bellwether_proto::v1;
+use bellwether_types::text::{excerpt, needs_escape};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+pub use self::api::add_routes;
+use crate::controller::Controller;
+
+/// How many logins may talk to one directory at a time, and how long a further one waits.
+const LOGINS_MAX: usize = 16;
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Someone for whom a directory vouches.
+#[derive(Clone, Debug)]
+pub struct Person {
+    /// `USER@DIRECTORY`, in lower case.
+    pub name: String,
+    /// Each is `GROUP@DIRECTORY`, in lower case.
+    pub groups: Vec<String>,
+}
+
+impl Person {
+    fn new(directory: &str, name: &str, groups: &[String]) -> Result<Self, Error> {
+        // The Kelvin sign would become the letter k, and so part of someone else's name.
+        let is_odd = |it: char| needs_escape(it) || it == '\u{212a}';
+        let qualified = |name: &str| {
+            let full = format!("{}@{directory}", name.to_lowercase());
+            (!name.is_empty() && !name.contains(is_odd) && full.len() <= SUBJECT_BYTES_MAX)
+                .then_some(full)
+        };
+        let unusable = || Error::Refused(format!("`{}` cannot be a user's name", excerpt(name)));
+        let groups = groups.iter().filter_map(|group| qualified(group)).collect();
+        Ok(Self { name: qualified(name).ok_or_else(unusable)?, groups })
+    }
+}
+
+/// What this controller keeps in memory for each directory.
+#[derive(Default)]
+pub struct Clients(Mutex<BTreeMap<String, Arc<Client>>>);
+
+struct Client {
+    directory: Directory,
+    /// Only for OpenID Connect.
+    provider: Option<Provider>,
+    logins: Arc<Semaphore>,
+}
+
+impl Client {
+    /// The client for the directory's present settings, if there is such a directory.
+    fn of(controller: &Controller, name: &str) -> Result<Option<Arc<Self>>, Status> {
+        let Some(directory) = controller.state().directories.all.get(name).cloned() else {
+            return Ok(None);
+        };
+        let mut clients = controller.directories.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(name).filter(|client| client.directory == directory) {
+            return Ok(Some(Arc::clone(client)));
+        }
+        let provider = match &directory.source {
+            Source::Oidc(settings) => {
+                Some(Provider::new(convert::oidc(settings), &directory.ca_pem))
+            }
+            Source::Ldap(_) => None,
+        };
+        let provider = provider.transpose().map_err(|error| cannot_ask(name, &error))?;
+        let client =
+            Arc::new(Self { directory, provider, logins: Arc::new(Semaphore::new(LOGINS_MAX)) });
+        clients.retain(|name, _| controller.state().directories.contains(name));
+        clients.insert(name.to_owned(), Arc::clone(&client));
+        Ok(Some(client))
+    }
+
+    async fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        match tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.logins).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(Status::resource_exhausted(
+                "too many logins are waiting for this directory; try again soon",
+            )),
+        }
+    }
+}
+
+/// Returns `None` if the name or the password is wrong.
+pub async fn check_password(
+    controller: &Arc<Controller>,
+    directory: &str,
+    user: &str,
+    password: &str,
+) -> Result<Option<Person>, Status> {
+    let Some(client) = Client::of(controller, directory)? else { return Ok(None) };
+    let Source::Ldap(settings) = &client.directory.source else { return Ok(None) };
+    let _permit = client.admit().await?;
+    let account =
+        ldap::log_in(&convert::ldap(settings), &client.directory.ca_pem, user, password).await;
+    match account.and_then(|account| Person::new(directory, &account.name, &account.groups)) {
+        Ok(person) => Ok(Some(person)),
+        Err(Error::Refused(_)) => Ok(None),
+        Err(error) => Err(cannot_ask(directory, &error)),
+    }
+}
+
+pub async fn begin_oidc(
+    controller: &Arc<Controller>,
+    request: v1::BeginOidcLoginRequest,
+) -> Result<v1::OidcRedirect, Status> {
+    let (name, client) = (request.name.as_str(), Client::of(controller, &request.name)?);
+    let provider =
+        client.as_ref().and_then(|it| it.provider.as_ref()).ok_or_else(|| no_provider(name))?;
+    let key = controller.state_key().map_err(Status::failed_precondition)?;
+    let begun = provider.begin(name, &request.redirect_url).await;
+    let (url, attempt) = begun.map_err(|error| oidc_status(name, error))?;
+    let attempt =
+        attempt.seal(&key, crate::clock::wall_ms()).map_err(|error| oidc_status(name, error))?;
+    Ok(v1::OidcRedirect { url, attempt })
+}
+
+pub async fn finish_oidc(
+    controller: &Arc<Controller>,
+    request: &v1::FinishOidcLoginRequest,
+) -> Result<Person, Status> {
+    let key = controller.state_key().map_err(Status::failed_precondition)?;
+    let attempt = Attempt::open(&request.attempt, &request.state, &key, crate::clock::wall_ms());
+    let attempt = attempt.map_err(|error| oidc_status("", error))?;
+    let name = attempt.directory.as_str();
+    let client = Client::of(controller, name)?.ok_or_else(|| no_provider(name))?;
+    let provider = client.provider.as_ref().ok_or_else(|| no_provider(name))?;
+    let _permit = client.admit().await?;
+    let identity = provider.finish(&attempt, &request.code).await;
+    let person = identity.and_then(|identity| Person::new(name, &identity.name, &identity.groups));
+    person.map_err(|error| oidc_status(name, error))
+}
+
+fn no_provider(name: &str) -> Status {
+    let name = excerpt(name);
+    Status::not_found(format!(
+        "there is no OpenID Connect provider `{name}`; choose another way to log in"
+    ))
+}
+
+fn oidc_status(directory: &str, error: Error) -> Status {
+    match error {
+        Error::Invalid(text) => Status::invalid_argument(text),
+        Error::Refused(text) => Status::unauthenticated(format!("{text}; log in again")),
+        Error::Failed(_) => cannot_ask(directory, &error),
+    }
+}
+
+fn cannot_ask(directory: &str, error: &Error) -> Status {
+    tracing::warn!(directory, %error, "a login failed because of the directory");
+    Status::failed_precondition(format!(
+        "directory {directory} cannot be reached or is not set up correctly; log in as a local user, and run \
+         `bell directory test {directory}`"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_in_lower_case_and_cannot_pose_as_others() {
+        let groups = ["Ops", "", "a\nb", "\u{212a}ey"].map(str::to_owned);
+        let person = Person::new("corp", "Ann", &groups).unwrap();
+        assert_eq!(
+            (person.name.as_str(), person.groups),
+            ("ann@corp", vec!["ops@corp".to_owned()])
+        );
+        assert!(Person::new("corp", "\u{212a}im", &[]).is_err());
+    }
+}

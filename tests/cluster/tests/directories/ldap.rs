@@ -1,0 +1,118 @@
+//! The users and groups are in `example.ldif`.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::rest::{Reply, Rest};
+use bellwether_cluster_tests::{Cluster, Server, tool};
+use serde_json::json;
+
+use super::{
+    administrator, bell, bell_fails, grant, is_session, listens, write, write_certificate,
+};
+
+const PASSWORD: &str = "ldap-password";
+const STARTTLS_PORT: u16 = 1389;
+const TLS_PORT: u16 = 1636;
+/// Nothing listens there.
+const CLOSED_PORT: u16 = 1637;
+
+pub async fn check(cluster: &Cluster) -> Result<()> {
+    let ca = write_certificate(cluster)?;
+    let slapd = start_slapd(cluster).await?;
+    add_directories(cluster, &ca).await?;
+    let (rest, admin) = (Rest::new(cluster, 2)?, administrator(cluster, "ldap").await?);
+    for (group, role) in [
+        ("operators@corp", "operator"),
+        ("viewers@corp", "viewer"),
+        ("unlisted@corp", "viewer"),
+        ("admins@corp", "operator"),
+        ("cn=admins,ou=it,dc=example@corp", "admin"),
+        ("operators@upgraded", "viewer"),
+    ] {
+        grant(&admin, group, role).await?;
+    }
+
+    let alice = log_in(&rest, "ALICE@corp", PASSWORD).await?;
+    is_session(&alice, "alice@corp", "operator")?;
+    for (user, role) in [
+        ("bob(*)@corp", "viewer"),
+        ("carol@corp", "viewer"),
+        ("dave@corp", "admin"),
+        ("alice@upgraded", "viewer"),
+    ] {
+        is_session(&log_in(&rest, user, PASSWORD).await?, user, role)?;
+    }
+    for (user, password) in [
+        ("alice@corp", ""),
+        ("alice@corp", "wrong"),
+        ("al*@corp", PASSWORD),
+        ("twin@corp", PASSWORD),
+    ] {
+        let reply = log_in(&rest, user, password).await?;
+        ensure!(matches!(reply.status, 400 | 401), "{user} with `{password}`: {reply:?}");
+    }
+    let namesake = log_in(&rest, "mallory@corp", PASSWORD).await?;
+    ensure!(
+        matches!(namesake.status, 401 | 403),
+        "a group of the same name gave a role: {namesake:?}"
+    );
+    let found = bell(cluster, "directory test corp --user mallory").await?;
+    ensure!(found["groups"] == json!(["cn=admins,ou=lab,dc=example@corp"]), "{found}");
+    let shown = bell(cluster, "directory show corp").await?;
+    ensure!(shown["ldap"]["bind_password"] == "", "{shown}");
+    let kept = admin.send("PUT", "/api/v1/directories/corp", Some(shown)).await?;
+    ensure!(kept.status == 200, "the password was not kept: {kept:?}");
+
+    slapd.kill();
+    let down = log_in(&rest, "dave@corp", PASSWORD).await?;
+    ensure!(down.status != 200 && down.text.contains("cannot be reached"), "{down:?}");
+    let password = cluster.user("local", "viewer").await?;
+    is_session(&log_in(&rest, "local", &password).await?, "local", "viewer")?;
+    let alice = rest.with_token(alice.json["token"].as_str().context("no token")?);
+    ensure!(alice.get("/api/v1/vms").await?.status == 200, "a session ended with the server");
+    bell(cluster, "directory remove corp --yes").await?;
+    ensure!(alice.get("/api/v1/vms").await?.status == 401, "a session outlived its directory");
+    Ok(())
+}
+
+async fn start_slapd(cluster: &Cluster) -> Result<Server> {
+    let config = write(cluster, "slapd.conf", include_str!("slapd.conf"))?;
+    let entries = write(cluster, "example.ldif", include_str!("example.ldif"))?;
+    let mut load = Command::new(tool("slapadd")?);
+    let loaded = load.current_dir(cluster.root()).args(["-f", &config, "-l", &entries]).output()?;
+    ensure!(loaded.status.success(), "slapadd: {}", String::from_utf8_lossy(&loaded.stderr));
+    let [plain, tls] = [STARTTLS_PORT, TLS_PORT].map(|port| cluster.spare_address(port));
+    let mut command = Command::new(tool("slapd")?);
+    let urls = format!("ldap://{plain} ldaps://{tls}");
+    command.current_dir(cluster.root()).args(["-d", "stats", "-f", &config, "-h", &urls]);
+    let server = cluster.spawn_beside("slapd", command)?;
+    listens(tls).await?;
+    Ok(server)
+}
+
+async fn add_directories(cluster: &Cluster, ca: &str) -> Result<()> {
+    let [plain, tls, closed] =
+        [STARTTLS_PORT, TLS_PORT, CLOSED_PORT].map(|port| cluster.spare_address(port));
+    let (right, wrong) = (write(cluster, "right", PASSWORD)?, write(cluster, "wrong", "wrong")?);
+    let add = |rest: String, ca: &str, password: &str| {
+        format!(
+            "directory add-ldap {rest} --base-dn dc=example --ca-file {ca} --bind-dn uid=search,dc=example \
+             --bind-password-file {password}"
+        )
+    };
+    let other_ca = cluster.ca_file().display().to_string();
+    for url in [format!("ldaps://{tls}"), format!("ldap://{plain}")] {
+        bell_fails(cluster, &add(format!("corp --url {url}"), &other_ca, &right), "certificate")
+            .await?;
+    }
+    bell_fails(cluster, &add(format!("corp --url ldaps://{tls}"), ca, &wrong), "search account")
+        .await?;
+    bell(cluster, &add(format!("corp --url ldaps://{closed} --url ldaps://{tls}"), ca, &right))
+        .await?;
+    bell(cluster, &add(format!("upgraded --url ldap://{plain}"), ca, &right)).await.map(drop)
+}
+
+async fn log_in(rest: &Rest, user: &str, password: &str) -> Result<Reply> {
+    rest.post("/api/v1/login", json!({ "user": user, "password": password })).await
+}
