@@ -1,0 +1,45 @@
+//! The tables of `notifications.proto`; see `tables.rs`.
+
+use bellwether_core::notifications::{
+    Channel, Delivery, EventFilter, MailSettings, NotificationChange, Notifications, Target,
+    TargetSettings, WebhookSettings,
+};
+
+use crate::pb;
+
+message!(Notifications => Notifications { targets });
+message!(Target => NotificationTarget { settings, delivery });
+message!(TargetSettings => TargetSettings { channel, ca_pem, filter });
+oneof!(Channel => NotificationChannel in notification_channel { Webhook(settings), Mail(settings) });
+message!(WebhookSettings => WebhookSettings { url, secret });
+message!(MailSettings => MailSettings { server, insecure, user, password, from, to });
+message!(EventFilter => EventFilter { level, nodes, vms, pools, text });
+message!(Delivery => Delivery { cursor, dropped, dropped_reported, sent_at, error, warned_at });
+oneof!(NotificationChange => NotificationChange in notification_change {
+    Set { name, settings },
+    Delete { name },
+    Delivered { name, cursor, dropped },
+    Failed { name, error },
+});
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::state::Level;
+
+    use super::*;
+    use crate::Convert;
+
+    #[test]
+    fn a_target_survives_with_its_cursor() {
+        let mail = MailSettings { to: vec!["a@example.com".into()], ..MailSettings::default() };
+        let [nodes, vms, pools] = ["n1", "web", "lab"].map(|name| vec![name.to_owned()]);
+        let filter = EventFilter { level: Level::Error, nodes, vms, pools, text: "lost".into() };
+        let settings = TargetSettings { channel: Channel::Mail(mail), ca_pem: "ca".into(), filter };
+        let delivery =
+            Delivery { cursor: 7, dropped: 2, warned_at: Some(0), ..Delivery::default() };
+        let all =
+            Notifications { targets: [("ops".to_owned(), Target { settings, delivery })].into() };
+        let wire: pb::Notifications = all.to_wire();
+        assert_eq!(Notifications::from_wire(wire).unwrap(), all);
+    }
+}

@@ -1,0 +1,85 @@
+//! The service `Notifications`.
+
+use std::sync::Arc;
+
+use bellwether_core::command::Change;
+use bellwether_core::notifications::{Channel, NotificationChange};
+use bellwether_outbound::{mail, webhook};
+use bellwether_proto::v1;
+use bellwether_proto::v1::notifications_server::{Notifications, NotificationsServer};
+use tonic::Status;
+use tonic::service::Routes;
+
+use super::{convert, outbound_status, sender, targets};
+use crate::api::serve::serve;
+use crate::api::{commit, refusal};
+use crate::controller::Controller;
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    routes.add_service(NotificationsServer::new(NotificationsApi {
+        controller: Arc::clone(controller),
+    }))
+}
+
+struct NotificationsApi {
+    controller: Arc<Controller>,
+}
+
+serve! {
+    impl Notifications for NotificationsApi {
+        fn list_notifications(v1::ListNotificationsRequest) -> v1::ListNotificationsReply;
+        fn set_notification(v1::Notification) -> v1::Notification;
+        fn delete_notification(v1::NotificationRequest) -> v1::Done;
+        fn test_notification(v1::NotificationRequest) -> v1::Done;
+    }
+}
+
+impl NotificationsApi {
+    async fn list_notifications(
+        &self,
+        _: v1::ListNotificationsRequest,
+    ) -> Result<v1::ListNotificationsReply, Status> {
+        Ok(v1::ListNotificationsReply { notifications: targets(&self.controller) })
+    }
+
+    async fn set_notification(
+        &self,
+        request: v1::Notification,
+    ) -> Result<v1::Notification, Status> {
+        let name = request.name.clone();
+        let mut settings = convert::stored(request)?;
+        if let Some(old) = self.controller.state().notifications.targets.get(&name) {
+            settings.channel.keep_secrets(&old.settings.channel, webhook::origin);
+        }
+        self.controller.state().notifications.check(&name, &settings).map_err(refusal)?;
+        let checked = match &settings.channel {
+            Channel::Webhook(it) => webhook::check(&convert::webhook(it), &settings.ca_pem),
+            Channel::Mail(it) => mail::check(&convert::mail(it), &settings.ca_pem),
+        };
+        checked.map_err(outbound_status)?;
+        let change = NotificationChange::Set { name: name.clone(), settings };
+        commit(&self.controller, Change::Notification(change)).await?;
+        let stored = targets(&self.controller).into_iter().find(|target| target.name == name);
+        stored.ok_or_else(|| Status::aborted("another request has just removed the target"))
+    }
+
+    async fn delete_notification(
+        &self,
+        request: v1::NotificationRequest,
+    ) -> Result<v1::Done, Status> {
+        let change = NotificationChange::Delete { name: request.name };
+        commit(&self.controller, Change::Notification(change)).await?;
+        Ok(v1::Done {})
+    }
+
+    async fn test_notification(
+        &self,
+        request: v1::NotificationRequest,
+    ) -> Result<v1::Done, Status> {
+        let target =
+            self.controller.state().notifications.get(&request.name).cloned().map_err(refusal)?;
+        let notice = sender::empty_notice(&self.controller.state());
+        sender::send(&target.settings, &notice).await.map_err(outbound_status)?;
+        Ok(v1::Done {})
+    }
+}

@@ -1,0 +1,68 @@
+//! Converts notification targets between the API and the replicated state.
+
+use bellwether_core::directories::ServerSecret;
+use bellwether_core::notifications::{
+    Channel, EventFilter, MailSettings, TargetSettings, WebhookSettings,
+};
+use bellwether_core::state::Level;
+use bellwether_outbound::webhook::origin;
+use bellwether_proto::v1;
+use tonic::Status;
+
+pub fn stored(request: v1::Notification) -> Result<TargetSettings, Status> {
+    let v1::Notification { webhook, mail, level, nodes, vms, pools, text, ca_pem, .. } = request;
+    let channel = match (webhook, mail) {
+        (Some(it), None) => Channel::Webhook(WebhookSettings {
+            url: ServerSecret { value: it.url },
+            secret: ServerSecret { value: it.secret },
+        }),
+        (None, Some(v1::MailSettings { server, insecure, user, password, from, to })) => {
+            let password = ServerSecret { value: password };
+            Channel::Mail(MailSettings { server, insecure, user, password, from, to })
+        }
+        _ => return Err(Status::invalid_argument("set either `webhook` or `mail`")),
+    };
+    let level = match level.as_str() {
+        "info" => Level::Info,
+        "" | "warn" => Level::Warn,
+        "error" => Level::Error,
+        _ => return Err(Status::invalid_argument("the level must be info, warn or error")),
+    };
+    Ok(TargetSettings { channel, ca_pem, filter: EventFilter { level, nodes, vms, pools, text } })
+}
+
+/// A target's settings without their secrets.
+pub fn shown(name: &str, settings: &TargetSettings) -> v1::Notification {
+    let (webhook, mail) = match &settings.channel {
+        Channel::Webhook(it) => {
+            (Some(v1::WebhookSettings { url: origin(&it.url.value), secret: String::new() }), None)
+        }
+        Channel::Mail(it) => (None, Some(v1::MailSettings { password: String::new(), ..mail(it) })),
+    };
+    let EventFilter { level, nodes, vms, pools, text } = settings.filter.clone();
+    let (name, level, ca_pem) =
+        (name.to_owned(), level.as_str().to_owned(), settings.ca_pem.clone());
+    v1::Notification {
+        name,
+        webhook,
+        mail,
+        level,
+        nodes,
+        vms,
+        pools,
+        text,
+        ca_pem,
+        ..Default::default()
+    }
+}
+
+/// The settings with their secrets, for sending.
+pub fn webhook(settings: &WebhookSettings) -> v1::WebhookSettings {
+    v1::WebhookSettings { url: settings.url.value.clone(), secret: settings.secret.value.clone() }
+}
+
+/// The settings with their secret, for sending.
+pub fn mail(settings: &MailSettings) -> v1::MailSettings {
+    let MailSettings { server, insecure, user, password, from, to } = settings.clone();
+    v1::MailSettings { server, insecure, user, password: password.value, from, to }
+}

@@ -1,0 +1,153 @@
+//! The leader's senders. Each target has its own, so that a dead one delays no other.
+//!
+//! ```text
+//!   wait for an event --> gather more --> send --> commit the cursor --> pause --> wait ...
+//!                                          ^  \-- fails: commit the first error, back off --\
+//!                                          \------------------------------------------------/
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::State;
+use bellwether_core::command::Change;
+use bellwether_core::notifications::{Channel, NotificationChange, TargetSettings};
+use bellwether_outbound::{Error, Notice, mail, webhook};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::convert;
+use crate::api::view;
+use crate::controller::Controller;
+
+/// How often the targets and the event log are looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the first event waits for those that follow from it.
+const GATHER_TIME: Duration = Duration::from_secs(2);
+/// The pause after a mail, unless a full batch waits.
+const MAIL_INTERVAL: Duration = Duration::from_secs(30);
+const BATCH_EVENTS_MAX: usize = 500;
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// Runs a sender for each target, and replaces it when the target's settings change.
+pub async fn keep(controller: Arc<Controller>) {
+    // Dropping a `JoinSet` ends its task.
+    let mut senders: BTreeMap<String, (TargetSettings, JoinSet<()>)> = BTreeMap::new();
+    loop {
+        let targets = controller.state().notifications.targets.clone();
+        senders.retain(|name, (settings, _)| {
+            targets.get(name).is_some_and(|it| it.settings == *settings)
+        });
+        controller.deliveries.errors().retain(|name, _| senders.contains_key(name));
+        for (name, target) in targets {
+            senders.entry(name.clone()).or_insert_with(|| {
+                let mut task = JoinSet::new();
+                task.spawn(run(Arc::clone(&controller), name, target.settings.clone()));
+                (target.settings, task)
+            });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+struct Batch {
+    notice: Notice,
+    /// What to commit once the target has accepted it.
+    receipt: NotificationChange,
+}
+
+impl Batch {
+    fn next(state: &State, name: &str) -> Option<Self> {
+        let target = state.notifications.targets.get(name)?;
+        let events: Vec<_> =
+            target.waiting(state).take(BATCH_EVENTS_MAX).map(view::event).collect();
+        let cursor = events.last().map_or(target.delivery.cursor, |event| event.seq);
+        let dropped = target.delivery.dropped.saturating_sub(target.delivery.dropped_reported);
+        (!events.is_empty() || dropped > 0).then(|| Self {
+            notice: Notice { events, dropped, ..empty_notice(state) },
+            receipt: NotificationChange::Delivered {
+                name: name.to_owned(),
+                cursor,
+                dropped: target.delivery.dropped,
+            },
+        })
+    }
+}
+
+async fn run(controller: Arc<Controller>, name: String, settings: TargetSettings) {
+    let is_mail = matches!(settings.channel, Channel::Mail(_));
+    loop {
+        wait_for_events(&controller, &name).await;
+        sleep(GATHER_TIME).await;
+        let count = deliver(&controller, &name, &settings).await;
+        if is_mail && count < BATCH_EVENTS_MAX {
+            sleep(MAIL_INTERVAL).await;
+        }
+    }
+}
+
+async fn wait_for_events(controller: &Controller, name: &str) {
+    let mut seen = 0;
+    loop {
+        let next_event = controller.state().next_event;
+        if next_event != seen && Batch::next(&controller.state(), name).is_some() {
+            return;
+        }
+        seen = next_event;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Sends what waits until the target accepts it, and returns the number of events.
+async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings) -> usize {
+    let mut delay = RETRY_DELAY_MIN;
+    loop {
+        let Some(Batch { notice, receipt }) = Batch::next(&controller.state(), name) else {
+            return 0;
+        };
+        match send(settings, &notice).await {
+            Ok(()) => {
+                controller.deliveries.errors().remove(name);
+                if record(controller, receipt).await {
+                    return notice.events.len();
+                }
+            }
+            Err(error) => note_failure(controller, name, error.to_string()).await,
+        }
+        sleep(delay).await;
+        delay = RETRY_DELAY_MAX.min(delay * 2);
+    }
+}
+
+async fn note_failure(controller: &Controller, name: &str, error: String) {
+    tracing::warn!(notification = name, %error, "cannot send a notification");
+    controller.deliveries.errors().insert(name.to_owned(), error.clone());
+    let is_first =
+        controller.state().notifications.get(name).is_ok_and(|it| it.delivery.error.is_none());
+    if is_first {
+        record(controller, NotificationChange::Failed { name: name.to_owned(), error }).await;
+    }
+}
+
+async fn record(controller: &Controller, change: NotificationChange) -> bool {
+    let outcome = controller.propose(Change::Notification(change)).await;
+    outcome.inspect_err(|error| tracing::debug!(%error, "cannot record a delivery")).is_ok()
+}
+
+/// A notice without events, which is sent as a test.
+pub fn empty_notice(state: &State) -> Notice {
+    let names = state.cluster.as_ref().map(|it| (it.name.clone(), it.id.to_string()));
+    let (cluster, cluster_id) = names.unwrap_or_default();
+    Notice { cluster, cluster_id, ..Notice::default() }
+}
+
+pub async fn send(settings: &TargetSettings, notice: &Notice) -> Result<(), Error> {
+    match &settings.channel {
+        Channel::Webhook(it) => {
+            webhook::send(&convert::webhook(it), &settings.ca_pem, notice).await
+        }
+        Channel::Mail(it) => mail::send(&convert::mail(it), &settings.ca_pem, notice).await,
+    }
+}

@@ -1,0 +1,226 @@
+//! A node dies, and webhooks and a real mail server hear of it, although a receiver is down and the leader changes.
+
+use std::process::Command;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::{Cluster, Options, Server, tool, wait_for};
+use ring::hmac;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use crate::directories::{SOON, bell, bell_fails, listens, write, write_certificate};
+
+const KEY: &str = "signing-key";
+const WEBHOOK_PORT: u16 = 8443;
+/// Connections to it are never answered.
+const SILENT_PORT: u16 = 8444;
+const MAIL_PORT: u16 = 2525;
+
+#[tokio::test]
+async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()> {
+    let mut cluster = Cluster::start(Options::patient(3)).await?;
+    cluster.wait_for_web().await?;
+    let ca = write_certificate(&cluster)?;
+    let receiver = Receiver::start(&cluster).await?;
+    let _silent = TcpListener::bind(cluster.spare_address(SILENT_PORT)).await?;
+    let _mail_server = start_mail_server(&cluster).await?;
+    let leader = cluster.leader().await?;
+    let victim = cluster.other_than(&[leader])?;
+    let name = cluster.node(victim).name.clone();
+    add_targets(&cluster, &ca, &name).await?;
+    bell(&cluster, "notify test chat").await?;
+    ensure!(
+        receiver.bodies("/chat").iter().any(|body| body["test"] == true),
+        "no signed test message"
+    );
+    bell_fails(&cluster, "notify test flaky", "503").await?;
+    bell_fails(&cluster, "notify test moved", "redirects are not followed").await?;
+
+    cluster.node(victim).kill_agent();
+    let news = format!("{name} is unreachable");
+    receiver.gets("/chat", &news).await?;
+    wait_for("the mail", SOON, async || {
+        let log = std::fs::read_to_string(cluster.root().join("mail.log"))?;
+        Ok((log.contains(&format!("Subject: [demo] warn: {news}"))
+            && log.contains("To: ops@example.com"))
+        .then_some(()))
+    })
+    .await?;
+    receiver.gets("/chat", "notifications to flaky fail").await?;
+    let failing = target(&cluster, "flaky").await?;
+    ensure!(failing["pending"] != 0 && failing["last_error"] != "", "{failing}");
+    ensure!(
+        !failing.to_string().contains("/flaky") && !failing.to_string().contains(KEY),
+        "{failing}"
+    );
+
+    cluster.node(leader).kill_controller();
+    receiver.log().has_recovered = true;
+    receiver.gets("/flaky", &news).await?;
+    wait_for("the backlog to be sent", SOON, async || {
+        let now = target(&cluster, "flaky").await?;
+        Ok((now["pending"] == 0 && now["last_error"] == "").then_some(()))
+    })
+    .await?;
+    let sent = receiver.bodies("/flaky").into_iter().find(|body| body.to_string().contains(&news));
+    let events = sent.as_ref().and_then(|body| body["events"].as_array()).context("no events")?;
+    ensure!(events.len() > 1 && events.is_sorted_by_key(|it| it["seq"].as_u64()), "{events:?}");
+    ensure!(events.iter().all(|it| it["level"] != "info"), "{events:?}");
+    let log = bell(&cluster, "event list").await?.to_string();
+    ensure!(log.matches("notifications to flaky fail").count() == 1, "{log}");
+    ensure!(receiver.bodies("/errors").is_empty(), "a warning passed the level `error`");
+    let about_node = receiver.events("/node");
+    ensure!(
+        !about_node.is_empty() && about_node.iter().all(|it| it["node"] == name),
+        "{about_node:?}"
+    );
+    bell(&cluster, "notify remove flaky").await?;
+    bell_fails(&cluster, "notify test flaky", "no notification target").await?;
+    cluster.finish()
+}
+
+async fn add_targets(cluster: &Cluster, ca: &str, node: &str) -> Result<()> {
+    let key = write(cluster, "key", KEY)?;
+    let about_node = format!("--node {node}");
+    for (name, port, filter) in [
+        ("absent", SILENT_PORT, ""),
+        ("chat", WEBHOOK_PORT, ""),
+        ("errors", WEBHOOK_PORT, "--level error"),
+        ("flaky", WEBHOOK_PORT, ""),
+        ("moved", WEBHOOK_PORT, "--text never"),
+        ("node", WEBHOOK_PORT, about_node.as_str()),
+    ] {
+        let url =
+            write(cluster, "url", &format!("https://{}/{name}", cluster.spare_address(port)))?;
+        let line = format!(
+            "notify add-webhook {name} --url-file {url} --secret-file {key} --ca-file {ca} {filter}"
+        );
+        bell(cluster, &line).await?;
+    }
+    let server = cluster.spare_address(MAIL_PORT);
+    let add = format!("notify add-mail mail --server smtp://{server} --from lab@example.com");
+    bell_fails(cluster, &format!("{add} --to nobody"), "not a mail address").await?;
+    bell(cluster, &format!("{add} --to ops@example.com --ca-file {}", cluster.ca_file().display()))
+        .await?;
+    bell_fails(cluster, "notify test mail", "certificate").await?;
+    bell(cluster, &format!("{add} --to ops@example.com --ca-file {ca}")).await.map(drop)
+}
+
+async fn target(cluster: &Cluster, name: &str) -> Result<Value> {
+    let all = bell(cluster, "notify list").await?;
+    all.as_array()
+        .into_iter()
+        .flatten()
+        .find(|it| it["name"] == name)
+        .cloned()
+        .context("it is not listed")
+}
+
+/// It insists on STARTTLS, and prints what it receives.
+async fn start_mail_server(cluster: &Cluster) -> Result<Server> {
+    let address = cluster.spare_address(MAIL_PORT);
+    let mut command = Command::new(tool("python3")?);
+    command.current_dir(cluster.root()).args([
+        "-u",
+        "-m",
+        "aiosmtpd",
+        "-n",
+        "-l",
+        &address.to_string(),
+    ]);
+    command.args(["--tlscert", "server.pem", "--tlskey", "server-key.pem"]);
+    let server = cluster.spawn_beside("mail", command)?;
+    listens(address).await?;
+    Ok(server)
+}
+
+#[derive(Default)]
+struct Log {
+    /// Until then, `/flaky` answers 503.
+    has_recovered: bool,
+    /// The path and the body of each request that was signed and accepted.
+    accepted: Vec<(String, Value)>,
+}
+
+/// An HTTPS server for webhooks.
+#[derive(Clone, Default)]
+struct Receiver(Arc<Mutex<Log>>);
+
+impl Receiver {
+    async fn start(cluster: &Cluster) -> Result<Self> {
+        let certificate = CertificateDer::from_pem_file(cluster.root().join("server.pem"))?;
+        let key = PrivateKeyDer::from_pem_file(cluster.root().join("server-key.pem"))?;
+        let config = ServerConfig::builder()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key)?;
+        let (tls, receiver) = (TlsAcceptor::from(Arc::new(config)), Self::default());
+        let (listener, server) =
+            (TcpListener::bind(cluster.spare_address(WEBHOOK_PORT)).await?, receiver.clone());
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(server.clone().answer(tls.clone(), stream));
+            }
+        });
+        Ok(receiver)
+    }
+
+    async fn answer(self, tls: TlsAcceptor, stream: TcpStream) -> Result<()> {
+        let (mut stream, mut head) = (BufReader::new(tls.accept(stream).await?), String::new());
+        while stream.read_line(&mut head).await? > "\r\n".len() {}
+        let header =
+            |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+        let mut body = vec![0; header("content-length: ").parse()?];
+        stream.read_exact(&mut body).await?;
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, KEY.as_bytes()), &body);
+        let signature =
+            tag.as_ref().iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"));
+        let status = match head.split(' ').nth(1).unwrap_or_default() {
+            _ if header("x-bellwether-signature: sha256=") != signature => "403 Forbidden",
+            "/moved" => "307 Temporary Redirect\r\nLocation: /errors",
+            "/flaky" if !self.log().has_recovered => "503 Service Unavailable",
+            path => {
+                let body = serde_json::from_slice(&body)?;
+                self.log().accepted.push((path.to_owned(), body));
+                "200 OK"
+            }
+        };
+        stream
+            .write_all(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").as_bytes())
+            .await?;
+        Ok(stream.shutdown().await?)
+    }
+
+    fn log(&self) -> MutexGuard<'_, Log> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn bodies(&self, path: &str) -> Vec<Value> {
+        self.log()
+            .accepted
+            .iter()
+            .filter(|(to, _)| to == path)
+            .map(|(_, body)| body.clone())
+            .collect()
+    }
+
+    fn events(&self, path: &str) -> Vec<Value> {
+        self.bodies(path)
+            .iter()
+            .filter_map(|body| body["events"].as_array())
+            .flatten()
+            .cloned()
+            .collect()
+    }
+
+    async fn gets(&self, path: &str, text: &str) -> Result<()> {
+        let has_it =
+            || self.events(path).iter().any(|event| event["text"].to_string().contains(text));
+        wait_for(&format!("`{text}` at {path}"), SOON, async || Ok(has_it().then_some(()))).await
+    }
+}
