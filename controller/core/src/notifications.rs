@@ -10,7 +10,7 @@
 //! The cursor moves after a batch has been accepted, so a new leader may repeat a batch but skips none. The fields of
 //! the settings mean the same as in `proto/proto/monitor.proto`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::text::excerpt;
 
@@ -26,6 +26,8 @@ const FILTER_NAMES_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Notifications {
     pub targets: BTreeMap<String, Target>,
+    /// The controllers whose loss has been announced.
+    pub lost_controllers: BTreeSet<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -106,6 +108,11 @@ pub enum NotificationChange {
     Failed {
         name: String,
         error: String,
+    },
+    /// Raises an event, unless the last one about this controller said the same.
+    NoteController {
+        id: u64,
+        is_reachable: bool,
     },
 }
 

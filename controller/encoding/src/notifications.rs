@@ -7,7 +7,7 @@ use bellwether_core::notifications::{
 
 use crate::pb;
 
-message!(Notifications => Notifications { targets });
+message!(Notifications => Notifications { targets, lost_controllers });
 message!(Target => NotificationTarget { settings, delivery });
 message!(TargetSettings => TargetSettings { channel, ca_pem, filter });
 oneof!(Channel => NotificationChannel in notification_channel { Webhook(settings), Mail(settings) });
@@ -20,6 +20,7 @@ oneof!(NotificationChange => NotificationChange in notification_change {
     Delete { name },
     Delivered { name, cursor, dropped },
     Failed { name, error },
+    NoteController { id, is_reachable },
 });
 
 #[cfg(test)]
@@ -38,7 +39,7 @@ mod tests {
         let delivery =
             Delivery { cursor: 7, dropped: 2, warned_at: Some(0), ..Delivery::default() };
         let all =
-            Notifications { targets: [("ops".to_owned(), Target { settings, delivery })].into() };
+            Notifications { targets: [("ops".to_owned(), Target { settings, delivery })].into(), lost_controllers: [2].into() };
         let wire: pb::Notifications = all.to_wire();
         assert_eq!(Notifications::from_wire(wire).unwrap(), all);
     }

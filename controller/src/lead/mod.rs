@@ -4,6 +4,7 @@
 mod answers;
 mod background_jobs;
 mod balloons;
+mod controllers;
 mod guests;
 mod leadership;
 mod membership;
@@ -105,6 +106,7 @@ impl Leader {
         let mut background = JoinSet::new();
         background.spawn(members);
         background.spawn(upgrade::keep(Arc::clone(&self.controller)));
+        background.spawn(controllers::watch(Arc::clone(&self.controller)));
         background.spawn(guests::keep(Arc::clone(&self.controller)));
         background.spawn(networks::keep(Arc::clone(&self.controller)));
         background.spawn(volumes::clean_up(Arc::clone(&self.controller)));

@@ -34,7 +34,27 @@ impl State {
             NotificationChange::Failed { name, error } => {
                 Ok(self.note_undelivered(at, &name, &error))
             }
+            NotificationChange::NoteController { id, is_reachable } => {
+                Ok(self.note_controller(at, id, is_reachable))
+            }
         }
+    }
+
+    fn note_controller(&mut self, at: u64, id: u64, is_reachable: bool) -> Outcome {
+        let Some(name) = self.controllers.get(&id).map(|member| &member.name) else {
+            return Outcome::Unchanged;
+        };
+        let lost = &mut self.notifications.lost_controllers;
+        let (level, text) = match is_reachable {
+            true if lost.remove(&id) => (Level::Info, format!("controller {name} is reachable again")),
+            false if lost.insert(id) => (
+                Level::Warn,
+                format!("controller {name} is unreachable; bring it back before another fails"),
+            ),
+            _ => return Outcome::Unchanged,
+        };
+        self.event(at, level, About::default(), text);
+        Outcome::Done
     }
 
     fn set_target(&mut self, at: u64, name: String, settings: TargetSettings) -> Applied {
