@@ -11,6 +11,8 @@ use bellwether_raft::Timers;
 use bellwether_types::{WatchdogTiming, WatchdogTimingError};
 use serde::Deserialize;
 
+use crate::web::WebConfig;
+
 /// The file's name in a data directory.
 pub const CONFIG_FILE: &str = "controller.toml";
 
@@ -23,6 +25,7 @@ pub struct ControllerConfig {
     /// Without this section the defaults hold, if they fit `lease_ms`.
     pub watchdog: Option<WatchdogTiming>,
     pub raft: RaftTimers,
+    pub web: WebConfig,
 }
 
 /// Raft's timers, milliseconds.
@@ -61,6 +64,8 @@ pub enum ConfigError {
     Timing { path: PathBuf, source: TimingError },
     #[error("{path}: {source}")]
     Watchdog { path: PathBuf, source: Box<WatchdogTimingError> },
+    #[error("{path}: [web]: {problem}")]
+    Web { path: PathBuf, problem: String },
 }
 
 impl ControllerConfig {
@@ -81,6 +86,9 @@ impl ControllerConfig {
             from_toml(text).map_err(|source| ConfigError::Parse { path: path.clone(), source })?;
         if let Err(source) = config.timing.validate() {
             return Err(ConfigError::Timing { path, source });
+        }
+        if let Err(problem) = config.web.validate() {
+            return Err(ConfigError::Web { path, problem });
         }
         match config.watchdog.map(|watchdog| watchdog.validate(config.timing.lease_ms)) {
             Some(Err(source)) => Err(ConfigError::Watchdog { path, source: Box::new(source) }),

@@ -1,4 +1,4 @@
-//! Starts the controller: Raft, then the three ports, then the leader loop.
+//! Starts the controller: Raft, then the three ports of members, then the leader loop and the web port.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,14 +24,16 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Status};
+use tower::Layer;
 use tower::util::MapRequestLayer;
 
 use crate::config::ControllerConfig;
 use crate::controller::{Controller, Settings};
 use crate::dr::link;
 use crate::forward::ForwardLayer;
+use crate::guard::GuardLayer;
 use crate::links::Links;
-use crate::{api, lead};
+use crate::{api, audit, lead, web};
 
 /// A host that lost its power leaves connections behind that nobody would close.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,10 +72,13 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     let controller = Arc::new(Controller::new(member, files, settings, raft, links));
 
     let mut tasks = JoinSet::new();
-    ports.serve(&controller, &mut tasks)?;
+    let api = api_stack(&controller);
+    ports.serve(&controller, api.clone(), &mut tasks)?;
     bootstrap(&controller).await?;
     tasks.spawn(link::watch_quorum(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
+    tasks.spawn(audit::keep(Arc::clone(&controller)));
+    tasks.spawn(web::run(Arc::clone(&controller), config.web, api));
     let member = &controller.member;
     tracing::info!(node_id = member.id.0, name = member.name, api = %member.api_addr(), "serving");
 
@@ -93,6 +98,13 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
         true => Err(Removed { data_dir: data_dir.to_owned() }.into()),
         false => Ok(()),
     }
+}
+
+/// The services of the API port behind forwarding and the guard. The web port calls the same stack.
+fn api_stack(controller: &Arc<Controller>) -> web::Api {
+    let routes = api::admin_routes(controller).add_service(api::nodes_server(controller));
+    let guarded = GuardLayer::new(Arc::clone(controller)).layer(routes.prepare());
+    web::Api::new(ForwardLayer::new(Arc::clone(controller)).layer(guarded))
 }
 
 fn is_removed(controller: &Controller) -> bool {
@@ -208,6 +220,7 @@ impl Listeners {
     fn serve(
         self,
         controller: &Arc<Controller>,
+        api: web::Api,
         tasks: &mut JoinSet<anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         let files = &controller.files;
@@ -217,13 +230,9 @@ impl Listeners {
         let raft = server().layer(heartbeats).add_service(raft);
         let incoming = serve_tls(self.raft, server_config(files, RAFT_PORT_ROLES)?, limits());
         tasks.spawn(async move { Ok(raft.serve_with_incoming(incoming).await?) });
-        let api = server()
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .layer(ForwardLayer::new(Arc::clone(controller)))
-            .add_routes(api::admin_routes(controller))
-            .add_service(api::nodes_server(controller));
+        let port = server().initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         let incoming = serve_tls(self.api, server_config(files, API_PORT_ROLES)?, limits());
-        tasks.spawn(async move { Ok(api.serve_with_incoming(incoming).await?) });
+        tasks.spawn(async move { Ok(port.serve_with_incoming(api, incoming).await?) });
         serve_join_port(controller, tasks, self.join)
     }
 }

@@ -234,6 +234,8 @@ impl Ca {
     }
 
     /// Signs a new certificate for the identity and the key of one that this CA issued before.
+    ///
+    /// An administrator's keeps the start of its validity. Revocation goes by that, so a renewal does not undo it.
     pub fn renew(
         &self,
         certificate_pem: &str,
@@ -244,7 +246,11 @@ impl Ca {
         let identity = crate::identity::peer_identity(std::slice::from_ref(&old), self.cluster)
             .map_err(CaError::NotCa)?;
         let key = VerifiedCsr::of_certificate(&old).map_err(CaError::NotCa)?;
-        self.issue(&identity, &key, validity)
+        let not_before = match identity.role {
+            Role::Admin => validity.not_before.min(not_before(&old).map_err(CaError::NotCa)?),
+            Role::Controller | Role::Agent => validity.not_before,
+        };
+        self.issue(&identity, &key, Validity { not_before, ..validity })
     }
 
     fn leaf_params(
@@ -252,22 +258,45 @@ impl Ca {
         identity: &Identity,
         validity: Validity,
     ) -> Result<CertificateParams, CaError> {
-        let mut params = named_params(&identity.name)?;
-        // A certificate that outlives its CA would fail without its own date saying why.
-        let not_after = validity.not_after.min(self.not_after);
-        set_validity(&mut params, Validity { not_after, ..validity })?;
+        let mut params = self.end_entity_params(&identity.name, validity)?;
         params.subject_alt_names.push(SanType::URI(ia5(identity.uri())?));
         for name in identity.dns_names() {
             params.subject_alt_names.push(SanType::DnsName(ia5(name)?));
         }
-        params.is_ca = IsCa::ExplicitNoCa;
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if identity.role != Role::Admin {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         Ok(params)
+    }
+
+    fn end_entity_params(
+        &self,
+        common_name: &str,
+        validity: Validity,
+    ) -> Result<CertificateParams, CaError> {
+        let mut params = named_params(common_name)?;
+        // A certificate that outlives its CA would fail without its own date saying why.
+        let not_after = validity.not_after.min(self.not_after);
+        set_validity(&mut params, Validity { not_after, ..validity })?;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        Ok(params)
+    }
+
+    /// Makes a key, and signs a certificate for it that has no identity and is good only for a server.
+    pub(crate) fn issue_web(
+        &self,
+        names: Vec<SanType>,
+        validity: Validity,
+    ) -> Result<(CertificateDer<'static>, KeyPair), CaError> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(make("generate a key"))?;
+        let mut params = self.end_entity_params("Bellwether console", validity)?;
+        params.subject_alt_names = names;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let signed = params.signed_by(&key, &self.issuer).map_err(make("sign a certificate"))?;
+        Ok((signed.der().clone(), key))
     }
 
     /// The cluster that this CA belongs to.

@@ -1,8 +1,8 @@
 //! Certificates, roles and TLS configuration of a cluster.
 //!
 //! A cluster has one certificate authority ([`Ca`]). Each certificate says in its URI SAN who its
-//! holder is ([`Identity`]): the cluster, the role, the number and the name. Nothing listens
-//! without mutual TLS, and each port knows the roles it serves:
+//! holder is ([`Identity`]): the cluster, the role, the number and the name. Only the web port
+//! listens without mutual TLS, and each port knows the roles it serves:
 //!
 //! ```text
 //! port    client certificates           refused where
@@ -10,6 +10,7 @@
 //! agent   controller                    in the handshake (AGENT_PORT_ROLES)
 //! api     admin, agent, controller      in the handshake; per service by RequireRole
 //! join    any self-signed certificate   nothing but possession of its key is proven
+//! web     none                          callers log in or send a token
 //! ```
 //!
 //! Certificates are not revoked here: a member that was removed still has a valid certificate
@@ -29,6 +30,7 @@ mod site_token;
 mod tls;
 mod token;
 mod verify;
+mod web;
 
 pub use ca::{Ca, CaError, CaPin, IssuedCertificate, PinParseError, Validity, days_to_renewal};
 pub use channel::{
@@ -47,3 +49,4 @@ pub use tls::{
     server_config,
 };
 pub use token::{JoinSecret, JoinToken, SecretHash, TokenError};
+pub use web::{WEB_CERTIFICATE_DAYS, WebCertificate, WebCertificateError};

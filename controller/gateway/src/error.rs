@@ -1,0 +1,129 @@
+//! Errors as `{"error": {"code", "message", "remedy"}}`.
+
+use bellwether_member::CallFailure;
+use bellwether_schema::{CODE_HEADER, ErrorCode, JsonError};
+use http::header::{ALLOW, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
+use serde_json::json;
+use tonic::body::Body;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::reply;
+
+#[derive(Debug)]
+pub struct ApiError {
+    pub code: ErrorCode,
+    /// The cause, and optionally a semicolon and the remedy.
+    text: String,
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl ApiError {
+    pub fn new(code: ErrorCode, text: impl Into<String>) -> Self {
+        Self { code, text: text.into(), headers: Vec::new() }
+    }
+
+    pub fn invalid(text: impl Into<String>) -> Self {
+        Self::new(ErrorCode::InvalidArgument, text)
+    }
+
+    pub fn method_not_allowed(allowed: &str) -> Self {
+        Self::new(ErrorCode::MethodNotAllowed, format!("this path takes only {allowed}"))
+            .with_header(ALLOW, allowed)
+    }
+
+    pub fn with_header(mut self, name: HeaderName, value: &str) -> Self {
+        self.headers.extend(HeaderValue::from_str(value).map(|value| (name, value)));
+        self
+    }
+
+    /// The error of a call. One that changes nothing has no outcome that could be unknown.
+    pub fn of(status: &Status, read_only: bool) -> Self {
+        let metadata = |name| status.metadata().get(name).and_then(|value| value.to_str().ok());
+        let code = match metadata(CODE_HEADER).and_then(ErrorCode::named).unwrap_or(code_of(status))
+        {
+            ErrorCode::OutcomeUnknown if read_only => ErrorCode::Unavailable,
+            code => code,
+        };
+        let text = match status.message() {
+            "" if code == ErrorCode::Unimplemented => "the leader is too old for this",
+            "" => status.code().description(),
+            text => text,
+        };
+        match metadata("retry-after") {
+            Some(seconds) => Self::new(code, text).with_header(RETRY_AFTER, seconds),
+            None => Self::new(code, text),
+        }
+    }
+
+    pub fn json(&self) -> String {
+        let (message, remedy) =
+            self.text.split_once("; ").unwrap_or((&self.text, self.code.remedy()));
+        json!({"error": {"code": self.code.name(), "message": message, "remedy": remedy}})
+            .to_string()
+    }
+
+    pub fn into_response(self) -> Response<Body> {
+        let mut response = reply::full(reply::JSON, self.json());
+        *response.status_mut() = StatusCode::from_u16(self.code.status()).unwrap_or_default();
+        let implied = match self.code.status() {
+            401 => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
+            426 => Some((UPGRADE, HeaderValue::from_static("websocket"))),
+            429 | 503 => Some((RETRY_AFTER, HeaderValue::from_static("1"))),
+            _ => None,
+        };
+        for (name, value) in implied.into_iter().chain(self.headers) {
+            response.headers_mut().insert(name, value);
+        }
+        response
+    }
+
+    /// The gateway's own refusal of a gRPC request.
+    pub fn into_status(self) -> Status {
+        let code = match self.code {
+            ErrorCode::RateLimited | ErrorCode::TooLarge => Code::ResourceExhausted,
+            ErrorCode::Unimplemented => Code::Unimplemented,
+            _ => Code::InvalidArgument,
+        };
+        let mut status = Status::new(code, self.text);
+        status.metadata_mut().insert(CODE_HEADER, MetadataValue::from_static(self.code.name()));
+        status
+    }
+}
+
+impl From<JsonError> for ApiError {
+    fn from(error: JsonError) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
+impl From<prost::DecodeError> for ApiError {
+    fn from(error: prost::DecodeError) -> Self {
+        Self::new(ErrorCode::Internal, format!("cannot read the leader's reply: {error}"))
+    }
+}
+
+fn code_of(status: &Status) -> ErrorCode {
+    match CallFailure::of(status) {
+        CallFailure::Answered => {}
+        CallFailure::Lost(_) => return ErrorCode::OutcomeUnknown,
+        _ => return ErrorCode::NoQuorum,
+    }
+    match status.code() {
+        Code::InvalidArgument => ErrorCode::InvalidArgument,
+        Code::OutOfRange => ErrorCode::OutOfRange,
+        Code::Unauthenticated => ErrorCode::Unauthenticated,
+        Code::PermissionDenied => ErrorCode::PermissionDenied,
+        Code::NotFound => ErrorCode::NotFound,
+        Code::AlreadyExists => ErrorCode::AlreadyExists,
+        Code::FailedPrecondition => ErrorCode::FailedPrecondition,
+        Code::Aborted => ErrorCode::Aborted,
+        Code::ResourceExhausted => ErrorCode::ResourceExhausted,
+        Code::Unimplemented => ErrorCode::Unimplemented,
+        Code::Unavailable => ErrorCode::Unavailable,
+        Code::DataLoss => ErrorCode::DataLoss,
+        Code::Internal | Code::Ok => ErrorCode::Internal,
+        Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => ErrorCode::OutcomeUnknown,
+    }
+}

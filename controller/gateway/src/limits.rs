@@ -1,0 +1,172 @@
+//! What one client, and all of them together, may cost.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{IpAddr, Ipv6Addr};
+use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bellwether_schema::ErrorCode;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::error::ApiError;
+
+/// The most clients and credentials whose rates are tracked at one time.
+const BUCKETS_MAX: usize = 100_000;
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The section `[web.limits]` of `controller.toml`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// For each client address, and for each credential.
+    pub requests_per_s: NonZeroU32,
+    pub burst: NonZeroU32,
+    /// The size of a JSON body.
+    pub body_bytes: NonZeroU32,
+    /// They take file descriptors, which the other ports need too.
+    pub connections: NonZeroU32,
+    pub connections_per_address: NonZeroU32,
+    /// Requests under way, including open streams.
+    pub requests: NonZeroU32,
+    pub requests_per_address: NonZeroU32,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        let of = |number| NonZeroU32::new(number).unwrap_or(NonZeroU32::MIN);
+        Self {
+            requests_per_s: of(100),
+            burst: of(500),
+            body_bytes: of(1 << 20),
+            connections: of(512),
+            connections_per_address: of(128),
+            requests: of(1024),
+            requests_per_address: of(256),
+        }
+    }
+}
+
+/// An IPv6 client has a whole /64 to choose addresses from.
+fn client_of(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Key {
+    Address(IpAddr),
+    /// A hash, so that no secret is kept.
+    Credential(u64),
+}
+
+/// Token buckets. Each is kept as the time at which it is full again.
+pub struct Rates {
+    per_s: NonZeroU32,
+    interval: Duration,
+    depth: Duration,
+    hasher: RandomState,
+    buckets: Mutex<Buckets>,
+}
+
+struct Buckets {
+    full_at: HashMap<Key, Instant>,
+    swept_at: Instant,
+}
+
+impl Rates {
+    pub fn new(limits: &Limits) -> Self {
+        let interval = Duration::from_secs(1) / limits.requests_per_s.get();
+        Self {
+            per_s: limits.requests_per_s,
+            interval,
+            depth: interval * limits.burst.get(),
+            hasher: RandomState::new(),
+            buckets: Mutex::new(Buckets { full_at: HashMap::new(), swept_at: Instant::now() }),
+        }
+    }
+
+    /// Counts a request, unless it is one too many. The next one is then allowed within a second.
+    pub fn take(&self, address: IpAddr, secret: Option<&str>) -> Result<(), ApiError> {
+        let now = Instant::now();
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        if now >= buckets.swept_at + SWEEP_INTERVAL {
+            buckets.full_at.retain(|_, full_at| *full_at > now);
+            buckets.swept_at = now;
+        }
+        let credential = secret.map(|secret| Key::Credential(self.hasher.hash_one(secret)));
+        let keys = [Some(Key::Address(client_of(address))), credential];
+        for key in keys.iter().flatten() {
+            let has_room = match buckets.full_at.get(key) {
+                Some(full_at) => *full_at + self.interval <= now + self.depth,
+                None => buckets.full_at.len() < BUCKETS_MAX,
+            };
+            if !has_room {
+                let whose = if matches!(key, Key::Address(_)) { "address" } else { "credential" };
+                let text = format!("this {whose} makes more than {} requests a second", self.per_s);
+                return Err(ApiError::new(ErrorCode::RateLimited, text));
+            }
+        }
+        for key in keys.into_iter().flatten() {
+            let full_at = buckets.full_at.entry(key).or_insert(now);
+            *full_at = now.max(*full_at) + self.interval;
+        }
+        Ok(())
+    }
+}
+
+pub fn too_many_requests() -> ApiError {
+    let text = "too many requests and streams are under way; close some, and try again";
+    ApiError::new(ErrorCode::RateLimited, text)
+}
+
+/// Counts what is in use, in all and by each client.
+pub struct Slots {
+    total_max: u32,
+    each_max: u32,
+    used: Arc<Mutex<Used>>,
+}
+
+#[derive(Default)]
+struct Used {
+    total: u32,
+    by_client: HashMap<IpAddr, u32>,
+}
+
+/// Free again when it is dropped.
+pub struct Slot {
+    client: IpAddr,
+    used: Arc<Mutex<Used>>,
+}
+
+impl Slots {
+    pub fn new(total_max: NonZeroU32, each_max: NonZeroU32) -> Self {
+        Self { total_max: total_max.get(), each_max: each_max.get(), used: Arc::default() }
+    }
+
+    pub fn take(&self, address: IpAddr) -> Option<Slot> {
+        let client = client_of(address);
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = used.by_client.get(&client).copied().unwrap_or(0);
+        if used.total >= self.total_max || own >= self.each_max {
+            return None;
+        }
+        used.total += 1;
+        used.by_client.insert(client, own + 1);
+        Some(Slot { client, used: Arc::clone(&self.used) })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        used.total -= 1;
+        if let Some(own @ 2..) = used.by_client.remove(&self.client) {
+            used.by_client.insert(self.client, own - 1);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Accepts connections, and serves HTTP/1.1 and HTTP/2 on them.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::IpAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use rustls::ServerConfig;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tonic::body::Body;
+
+use crate::limits::{Slot, Slots};
+use crate::{Gateway, holding};
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection without a request for this long is closed. That includes the time for a request's headers.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const HEADER_LEN_MAX: u32 = 32 * 1024;
+const STREAMS_PER_CONNECTION_MAX: u32 = 100;
+/// How long to leave the listener alone after an error, such as a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The first byte of a TLS handshake.
+const TLS_HANDSHAKE: u8 = 0x16;
+const USE_HTTPS: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 34\r\n\
+    Connection: close\r\n\r\nThis port needs https:// in URLs.\n";
+
+impl Gateway {
+    pub(crate) async fn serve(
+        self: Arc<Self>,
+        listener: TcpListener,
+        tls: watch::Receiver<Arc<ServerConfig>>,
+    ) {
+        let slots = Slots::new(self.limits.connections, self.limits.connections_per_address);
+        let mut connections = JoinSet::new();
+        loop {
+            let accepted = listener.accept().await;
+            while connections.try_join_next().is_some() {}
+            let Ok((stream, remote)) = accepted else {
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            };
+            let address = remote.ip().to_canonical();
+            let Some(slot) = slots.take(address) else {
+                tracing::debug!(%address, "refused a web connection: too many are open");
+                continue;
+            };
+            let (gateway, tls) = (Arc::clone(&self), Arc::clone(&tls.borrow()));
+            connections.spawn(async move {
+                match timeout(HANDSHAKE_TIMEOUT, handshake(stream, tls)).await {
+                    Ok(Ok(io)) => {
+                        gateway.serve_connection(Counted { io, _slot: slot }, address).await
+                    }
+                    Ok(Err(error)) => tracing::debug!(%address, %error, "a web handshake failed"),
+                    Err(_) => tracing::debug!(%address, "a web handshake timed out"),
+                }
+            });
+        }
+    }
+
+    pub(crate) async fn serve_connection(
+        self: Arc<Self>,
+        io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        address: IpAddr,
+    ) {
+        // Each request holds a receiver until its response has been sent.
+        let activity = watch::Sender::new(());
+        let requests = activity.clone();
+        let service = service_fn(move |request: http::Request<Incoming>| {
+            requests.send_replace(());
+            let active = requests.subscribe();
+            let response = Arc::clone(&self).handle(request.map(Body::new), address);
+            async move { Ok::<_, Infallible>(response.await.map(|body| holding(body, active))) }
+        });
+        let builder = builder();
+        let mut connection =
+            pin!(builder.serve_connection_with_upgrades(TokioIo::new(io), service));
+        tokio::select! {
+            _ = connection.as_mut() => return,
+            () = idle(&activity) => connection.as_mut().graceful_shutdown(),
+        }
+        // A request may have been on its way, or the end of a response may still be in a buffer.
+        tokio::select! {
+            _ = connection => {}
+            () = idle(&activity) => {}
+        }
+    }
+}
+
+/// Waits until no request has been under way for [`IDLE_TIMEOUT`].
+async fn idle(activity: &watch::Sender<()>) {
+    loop {
+        activity.closed().await;
+        if timeout(IDLE_TIMEOUT, activity.subscribe().changed()).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn builder() -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().header_read_timeout(None).max_buf_size(HEADER_LEN_MAX as usize);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .keep_alive_interval(IDLE_TIMEOUT)
+        // On a slow link the answer waits behind an upload.
+        .keep_alive_timeout(IDLE_TIMEOUT * 2)
+        .max_header_list_size(HEADER_LEN_MAX)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX);
+    builder
+}
+
+async fn handshake(
+    mut stream: TcpStream,
+    tls: Arc<ServerConfig>,
+) -> io::Result<tokio_rustls::server::TlsStream<TcpStream>> {
+    stream.set_nodelay(true)?;
+    let mut first = [0];
+    if stream.peek(&mut first).await? == 1 && first != [TLS_HANDSHAKE] {
+        stream.write_all(USE_HTTPS).await?;
+        // Closing with unread input would reset the connection before the client has read the answer.
+        tokio::io::copy(&mut stream.take(HEADER_LEN_MAX.into()), &mut tokio::io::sink()).await?;
+        return Err(io::Error::other("the client does not use TLS"));
+    }
+    TlsAcceptor::from(tls).accept(stream).await
+}
+
+/// A connection that counts against the limits for as long as it exists, also as a WebSocket.
+struct Counted<T> {
+    io: T,
+    _slot: Slot,
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Counted<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(context, buffer)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Counted<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,60 @@
+//! `/healthz`, `/readyz` and `/metrics`.
+
+use bellwether_proto::v1::MetricsText;
+use bellwether_schema::{ErrorCode, operation};
+use bytes::Bytes;
+use http::Response;
+use prost::Message;
+use tonic::body::Body;
+
+use crate::call::Call;
+use crate::error::ApiError;
+use crate::request::Head;
+use crate::{Gateway, reply, session};
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+pub async fn answer(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiError> {
+    head.require_get()?;
+    match head.path() {
+        "/metrics" => metrics(gateway, head).await,
+        "/readyz" if !gateway.local.has_leader() => Err(ApiError::new(
+            ErrorCode::NoQuorum,
+            "this controller has no leader; check that a majority of the controllers is up and reachable",
+        )),
+        _ => Ok(reply::full("text/plain; charset=utf-8", "ok\n")),
+    }
+}
+
+async fn metrics(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiError> {
+    let only_own = match head.query().into_iter().find(|(name, _)| name == "only") {
+        Some((_, value)) if value == "controller" => true,
+        Some(_) => return Err(ApiError::invalid("`only` is unknown; use `only=controller`")),
+        None => false,
+    };
+    let own = gateway.local.metrics(session::secret(head), head.address);
+    let mut text = own.map_err(|status| ApiError::of(&status, true))?;
+    if !only_own && gateway.local.has_leader() {
+        let own_len = text.len();
+        // The controller's own metrics matter most when the leader is in trouble.
+        if let Err(error) = add_cluster_metrics(gateway, head, &mut text).await {
+            tracing::debug!(?error, "the cluster's metrics are left out");
+            text.truncate(own_len);
+        }
+    }
+    text.push_str("# EOF\n");
+    reply::compressed(head, OPEN_METRICS, text.into()).await
+}
+
+async fn add_cluster_metrics(
+    gateway: &Gateway,
+    head: &Head,
+    text: &mut String,
+) -> Result<(), ApiError> {
+    let op = operation("/bellwether.v1.Monitoring/GetMetrics").expect("monitor.proto has it");
+    let mut parts = Call::new(gateway, op, head).send(Bytes::new()).await?;
+    while let Some(part) = parts.next().await? {
+        text.push_str(&MetricsText::decode(part)?.text);
+    }
+    Ok(())
+}

@@ -1,0 +1,124 @@
+//! Building responses.
+
+use std::io::Write;
+
+use bellwether_schema::ErrorCode;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures::{Stream, TryStreamExt};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IntoHeaderName, VARY};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::error::ApiError;
+use crate::request::Head;
+
+pub const JSON: &str = "application/json";
+/// Smaller bodies are not worth compressing.
+const GZIP_LEN_MIN: usize = 4096;
+/// Work on more bytes than this would hold up other requests.
+const INLINE_LEN_MAX: usize = 8192;
+
+/// For everything but the console's page. There is no HSTS: it would apply to all ports of the host.
+const SECURITY_HEADERS: [(&str, &str); 7] = [
+    ("cache-control", "no-store"),
+    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+];
+
+pub fn add_security_headers(headers: &mut HeaderMap) {
+    for (name, value) in SECURITY_HEADERS {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+}
+
+/// Sets a header, unless the value is not valid in one.
+pub fn set(response: &mut Response<Body>, name: impl IntoHeaderName, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        response.headers_mut().insert(name, value);
+    }
+}
+
+pub fn empty(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
+}
+
+pub fn full(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::new(body.into())));
+    set(&mut response, CONTENT_TYPE, content_type);
+    response
+}
+
+/// An error in the stream breaks the response off, so that the client sees that it is incomplete.
+pub fn streamed(
+    content_type: &str,
+    parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+) -> Response<Body> {
+    let mut response = Response::new(Body::new(StreamBody::new(parts.map_ok(Frame::data))));
+    set(&mut response, CONTENT_TYPE, content_type);
+    response
+}
+
+/// A response with a body that is compressed already.
+pub fn gzipped(content_type: &str, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = full(content_type, body);
+    set(&mut response, CONTENT_ENCODING, "gzip");
+    set(&mut response, VARY, "accept-encoding");
+    response
+}
+
+/// Compresses the body if it is large and the client can read that.
+pub async fn compressed(
+    head: &Head,
+    content_type: &str,
+    body: Bytes,
+) -> Result<Response<Body>, ApiError> {
+    if body.len() < GZIP_LEN_MIN || !head.accepts_gzip() {
+        return Ok(full(content_type, body));
+    }
+    let compress = move |body: Bytes| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&body).and_then(|()| encoder.finish()).map_err(internal)
+    };
+    Ok(gzipped(content_type, work(body.len(), move || compress(body)).await?))
+}
+
+/// 304 if the client has this ETag, and otherwise the response.
+pub async fn unless_unchanged(
+    head: &Head,
+    etag: &str,
+    response: impl Future<Output = Result<Response<Body>, ApiError>>,
+) -> Result<Response<Body>, ApiError> {
+    let mut response = match head.has_etag(etag) {
+        true => empty(StatusCode::NOT_MODIFIED),
+        false => response.await?,
+    };
+    set(&mut response, ETAG, etag);
+    Ok(response)
+}
+
+/// Does work on `len` bytes, on a thread for blocking work if they are many.
+pub async fn work<T: Send + 'static>(
+    len: usize,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    match len <= INLINE_LEN_MAX {
+        true => work(),
+        false => tokio::task::spawn_blocking(work).await.map_err(internal)?,
+    }
+}
+
+pub fn internal(error: impl std::fmt::Display) -> ApiError {
+    tracing::warn!(%error, "cannot build a reply");
+    ApiError::new(ErrorCode::Internal, format!("cannot build the reply: {error}"))
+}

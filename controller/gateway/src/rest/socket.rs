@@ -1,0 +1,172 @@
+//! Calls with a stream of requests, as WebSockets with one JSON message in each text frame.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bellwether_schema::{DynamicMessage, ErrorCode, Operation};
+use bytes::Bytes;
+use futures::stream::{SplitSink, SplitStream};
+use futures::{SinkExt, StreamExt};
+use http::header::{
+    CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use http::{Response, StatusCode};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Message};
+use tonic::body::Body;
+
+use super::events::KEEP_ALIVE;
+use super::input::{self, Fields};
+use super::output::message_json;
+use crate::call::Call;
+use crate::error::ApiError;
+use crate::limits::Slot;
+use crate::reply;
+use crate::request::{BODY_TIMEOUT, Head, too_slow};
+
+/// From RFC 6455, section 1.3.
+const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// 1 MiB of data in hexadecimal, and the other fields.
+const MESSAGE_LEN_MAX: usize = (2 << 20) + 4096;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+/// Answers the handshake. The call is made afterwards, because a browser cannot read why a handshake failed.
+pub fn accept(
+    call: Call,
+    op: &'static Operation,
+    mut head: Head,
+    fields: Fields,
+    slot: Arc<Slot>,
+) -> Result<Response<Body>, ApiError> {
+    let from_url = input::merge(DynamicMessage::new(op.method.input()), &fields)?;
+    let upgrade = head.parts.extensions.remove::<OnUpgrade>();
+    let key = head.header(SEC_WEBSOCKET_KEY);
+    let is_handshake = head.names(UPGRADE, "websocket")
+        && head.header(SEC_WEBSOCKET_VERSION) == "13"
+        && !key.is_empty();
+    let upgrade = upgrade.filter(|_| is_handshake);
+    let upgrade = upgrade
+        .ok_or_else(|| ApiError::new(ErrorCode::UpgradeRequired, "this path is a WebSocket"))?;
+    // A console shows output before anything is typed.
+    let first = (op.name() == "Console").then_some(from_url);
+    tokio::spawn(async move {
+        let _slot = slot;
+        if let Ok(upgraded) = upgrade.await {
+            let limit = Some(MESSAGE_LEN_MAX);
+            let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
+            let socket =
+                Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
+            relay(call, op, socket.await, first, fields).await;
+        }
+    });
+    let accept = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_SUFFIX}").as_bytes());
+    let mut response = reply::empty(StatusCode::SWITCHING_PROTOCOLS);
+    reply::set(&mut response, CONNECTION, "upgrade");
+    reply::set(&mut response, UPGRADE, "websocket");
+    reply::set(&mut response, SEC_WEBSOCKET_ACCEPT, &BASE64_STANDARD.encode(accept));
+    Ok(response)
+}
+
+async fn relay(
+    call: Call,
+    op: &Operation,
+    socket: Socket,
+    first: Option<DynamicMessage>,
+    fields: Fields,
+) {
+    let (mut output, mut input) = socket.split();
+    let (requests, queue) = mpsc::channel(1);
+    let result = tokio::select! {
+        result = pass_requests(op, &mut input, requests, first, &fields) => result,
+        result = pass_replies(call, op, queue, &mut output) => result,
+    };
+    let close = async {
+        if let Err(error) = result {
+            output.send(Message::text(error.json())).await?;
+        }
+        let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+        // This fails if the client has closed first. Reading then sends the answer.
+        let _sent = output.send(Message::Close(Some(frame))).await;
+        while input.next().await.transpose()?.is_some() {}
+        Ok::<(), Error>(())
+    };
+    let _closed = timeout(CLOSE_TIMEOUT, close).await;
+}
+
+/// Returns when the client has gone.
+async fn pass_requests(
+    op: &Operation,
+    input: &mut SplitStream<Socket>,
+    requests: mpsc::Sender<Bytes>,
+    first: Option<DynamicMessage>,
+    fields: &Fields,
+) -> Result<(), ApiError> {
+    let mut next = match first {
+        Some(first) => Some(first),
+        None => {
+            let first = timeout(BODY_TIMEOUT, read(op, input)).await.map_err(|_| too_slow())??;
+            first.map(|first| input::merge(first, fields)).transpose()?
+        }
+    };
+    while let Some(request) = next {
+        // If the call takes no more, its replies say why.
+        let _sent = requests.send(request.encode_to_vec().into()).await;
+        next = read(op, input).await?;
+    }
+    Ok(())
+}
+
+async fn read(
+    op: &Operation,
+    input: &mut SplitStream<Socket>,
+) -> Result<Option<DynamicMessage>, ApiError> {
+    loop {
+        return match input.next().await {
+            Some(Ok(Message::Text(json))) => input::parse(op, json.as_bytes()).map(Some),
+            Some(Ok(Message::Binary(_))) => {
+                Err(ApiError::invalid("the frame is binary; send JSON in text frames"))
+            }
+            Some(Err(Error::Capacity(_))) => Err(ApiError::new(
+                ErrorCode::TooLarge,
+                format!("the message is larger than {MESSAGE_LEN_MAX} bytes"),
+            )),
+            Some(Ok(Message::Close(_)) | Err(_)) | None => Ok(None),
+            Some(Ok(_)) => continue,
+        };
+    }
+}
+
+/// Returns when the call has ended.
+async fn pass_replies(
+    call: Call,
+    op: &Operation,
+    queue: mpsc::Receiver<Bytes>,
+    output: &mut SplitSink<Socket, Message>,
+) -> Result<(), ApiError> {
+    let mut replies = call.send_all(ReceiverStream::new(queue).boxed()).await?;
+    loop {
+        let frame = match timeout(KEEP_ALIVE, replies.next()).await {
+            Err(_) => Message::Ping(Bytes::new()),
+            Ok(reply) => match reply? {
+                Some(reply) => Message::text(message_json(op, reply)?),
+                None => return Ok(()),
+            },
+        };
+        if output.send(frame).await.is_err() {
+            return Ok(());
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Disks as raw bodies.
+
+use std::pin::pin;
+
+use bellwether_proto::v1::{DataFrame, UploadFrame, UploadHeader};
+use bellwether_schema::{DynamicMessage, ErrorCode, Operation, pool};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use http::Response;
+use http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH};
+use http_body_util::BodyExt;
+use prost::{Message, Name};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{input, output};
+use crate::call::{Call, Replies};
+use crate::error::ApiError;
+use crate::reply;
+use crate::request::{BODY_TIMEOUT, Head, broken_body, too_slow};
+
+const SECTOR: u64 = 512;
+const FRAME_LEN: usize = 1 << 20;
+static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
+
+pub async fn upload(
+    call: Call,
+    op: &Operation,
+    head: &Head,
+    body: Body,
+) -> Result<Response<Body>, ApiError> {
+    let header = upload_header(head)?;
+    let (frames, queue) = mpsc::channel(2);
+    let mut reply =
+        pin!(async { call.send_all(ReceiverStream::new(queue).boxed()).await?.last().await });
+    let reply = tokio::select! {
+        reply = &mut reply => reply?,
+        sent = send_body(header, body, frames) => {
+            // The leader removes what it has of an incomplete upload before it replies.
+            let reply = reply.await;
+            sent.and(reply)?
+        }
+    };
+    Ok(reply::full(reply::JSON, output::single(op, reply, false)?.json))
+}
+
+fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
+    let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
+    let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
+    let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
+    if header.bytes == 0 {
+        let len = head.header(CONTENT_LENGTH).parse::<u64>().ok();
+        let text =
+            "the size of the upload is not known; send `Content-Length`, or `bytes` in the query";
+        header.bytes = len
+            .and_then(|len| len.checked_next_multiple_of(SECTOR))
+            .ok_or_else(|| ApiError::invalid(text))?;
+    }
+    Ok(header)
+}
+
+async fn send_body(
+    header: UploadHeader,
+    mut body: Body,
+    frames: mpsc::Sender<Bytes>,
+) -> Result<(), ApiError> {
+    let total_bytes = header.bytes;
+    // If the call takes no more, its reply says why.
+    let send = async |header, data| {
+        let _sent = frames.send(UploadFrame { header, data }.encode_to_vec().into()).await;
+    };
+    send(Some(header), None).await;
+    let (mut offset, mut rest) = (0, Bytes::new());
+    loop {
+        let mut data = read_frame(&mut body, &mut rest).await?;
+        let (len, last) = (data.len() as u64, data.is_empty());
+        if offset + len > total_bytes {
+            return Err(ApiError::new(ErrorCode::TooLarge, "the body is larger than `bytes`"));
+        }
+        // Zeros stay holes in the file. The empty frame shows that the upload is alive.
+        if data.chunks(ZEROS.len()).all(|chunk| chunk == &ZEROS[..chunk.len()]) {
+            data.clear();
+        }
+        send(None, Some(DataFrame { offset, data, total_bytes, last })).await;
+        if last {
+            return Ok(());
+        }
+        offset += len;
+    }
+}
+
+/// The next [`FRAME_LEN`] bytes of the body, or fewer at its end.
+async fn read_frame(body: &mut Body, rest: &mut Bytes) -> Result<Vec<u8>, ApiError> {
+    let mut data = Vec::new();
+    while data.len() < FRAME_LEN {
+        if rest.is_empty() {
+            let frame = timeout(BODY_TIMEOUT, body.frame()).await.map_err(|_| too_slow())?;
+            let Some(frame) = frame else {
+                *body = Body::empty();
+                break;
+            };
+            *rest = frame.map_err(|_| broken_body())?.into_data().unwrap_or_default();
+        }
+        data.extend_from_slice(&rest.split_to(rest.len().min(FRAME_LEN - data.len())));
+    }
+    Ok(data)
+}
+
+/// Sends the whole file, with zeros for its holes.
+pub async fn download(mut replies: Replies) -> Result<Response<Body>, ApiError> {
+    let frame = next_frame(&mut replies).await?;
+    let total_bytes = frame.total_bytes;
+    let parts = stream::try_unfold(Download { replies, frame, sent: 0 }, |mut download| async {
+        let part = download.next().await.map_err(|error| Status::aborted(error.json()))?;
+        Ok(part.map(|part| (part, download)))
+    });
+    let mut response = reply::streamed("application/octet-stream", parts);
+    reply::set(&mut response, CONTENT_LENGTH, &total_bytes.to_string());
+    reply::set(&mut response, CONTENT_DISPOSITION, "attachment; filename=\"disk.raw\"");
+    Ok(response)
+}
+
+struct Download {
+    replies: Replies,
+    /// Without its data once that has been sent.
+    frame: DataFrame,
+    sent: u64,
+}
+
+impl Download {
+    async fn next(&mut self) -> Result<Option<Bytes>, ApiError> {
+        loop {
+            let frame = &mut self.frame;
+            let hole_end = if frame.last { frame.total_bytes } else { frame.offset };
+            let part = match hole_end.saturating_sub(self.sent).min(ZEROS.len() as u64) {
+                0 if frame.last => return Ok(None),
+                0 => Bytes::from(std::mem::take(&mut frame.data)),
+                hole => Bytes::from_static(&ZEROS[..hole as usize]),
+            };
+            if !part.is_empty() {
+                self.sent += part.len() as u64;
+                return Ok(Some(part));
+            }
+            self.frame = next_frame(&mut self.replies).await?;
+        }
+    }
+}
+
+async fn next_frame(replies: &mut Replies) -> Result<DataFrame, ApiError> {
+    let incomplete =
+        || ApiError::new(ErrorCode::Aborted, "the download ended early; start it again");
+    Ok(DataFrame::decode(replies.next().await?.ok_or_else(incomplete)?)?)
+}

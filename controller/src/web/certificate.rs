@@ -1,0 +1,105 @@
+//! Keeps the web port's certificate current: the operator's own if it is usable, otherwise one from the cluster's CA.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, anyhow};
+use bellwether_input::read_text;
+use bellwether_pki::{WEB_CERTIFICATE_DAYS, WebCertificate};
+use rustls::ServerConfig;
+
+use super::{Warning, WebConfig};
+use crate::controller::Controller;
+
+/// Half of a certificate's life.
+const RENEW_AFTER: Duration = Duration::from_secs(WEB_CERTIFICATE_DAYS * 24 * 60 * 60 / 2);
+
+pub struct Certificates<'a> {
+    controller: &'a Controller,
+    config: &'a WebConfig,
+    /// The last usable contents of the operator's files.
+    own: Option<([String; 2], WebCertificate)>,
+    issued: Option<(SystemTime, WebCertificate)>,
+    own_warning: Warning,
+    issue_warning: Warning,
+}
+
+impl<'a> Certificates<'a> {
+    pub fn new(controller: &'a Controller, config: &'a WebConfig) -> Self {
+        let (own_warning, issue_warning) = Default::default();
+        Self { controller, config, own: None, issued: None, own_warning, issue_warning }
+    }
+
+    /// The best certificate that there is now.
+    pub fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
+        // The files may be on a slow file system.
+        let read = tokio::task::block_in_place(|| self.read_own());
+        self.own_warning.check(read);
+        if let Some((_, own)) = &self.own {
+            return Some(Arc::clone(&own.config));
+        }
+        let issued = self.issue_if_due(SystemTime::now());
+        self.issue_warning.check(issued);
+        self.issued.as_ref().map(|(_, issued)| Arc::clone(&issued.config))
+    }
+
+    fn read_own(&mut self) -> anyhow::Result<()> {
+        let (Some(chain), Some(key)) = (&self.config.certificate, &self.config.key) else {
+            return Ok(());
+        };
+        let unusable = |cause: String| {
+            anyhow!(
+                "cannot use {} and {} for the web port: {cause}; correct the files, which are then read again",
+                chain.display(),
+                key.display()
+            )
+        };
+        let read = |path: &Path| {
+            let path = self.controller.data_dir.join(path);
+            read_text(&path).map_err(|error| unusable(format!("read {}: {error}", path.display())))
+        };
+        let texts = [read(chain)?, read(key)?];
+        if self.own.as_ref().is_none_or(|(old, _)| *old != texts) {
+            let own = WebCertificate::from_pem(&texts[0], &texts[1]);
+            self.own = Some((texts, own.map_err(|error| unusable(error.to_string()))?));
+            tracing::info!(path = %chain.display(), "loaded the web port's certificate");
+        }
+        let has_expired =
+            self.own.as_ref().is_some_and(|(_, own)| own.not_after < SystemTime::now());
+        anyhow::ensure!(
+            !has_expired,
+            "the certificate {} has expired; replace it",
+            chain.display()
+        );
+        Ok(())
+    }
+
+    fn issue_if_due(&mut self, now: SystemTime) -> anyhow::Result<()> {
+        // A certificate is also replaced if the clock was set back to before it was issued.
+        let is_fresh = |at: SystemTime| now.duration_since(at).is_ok_and(|age| age < RENEW_AFTER);
+        if self.issued.as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
+            return Ok(());
+        }
+        let ca = self.controller.files.ca().context(
+            "the web port has no certificate, because this controller lacks the CA's key; copy `ca-key.pem` from \
+             another controller and restart, or set `certificate` and `key` in the section [web] of controller.toml",
+        )?;
+        let issued = WebCertificate::issue(ca, &self.names(), now);
+        self.issued = Some((now, issued.context("cannot issue the web port's certificate")?));
+        Ok(())
+    }
+
+    fn names(&self) -> Vec<String> {
+        let member = &self.controller.member;
+        let addresses = [member.address, self.config.reachable_address(member.address)];
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let mut names: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        names.extend([member.name.clone(), host.trim().to_owned()]);
+        names.extend(self.config.names.iter().cloned().chain(self.config.url_host()));
+        names.retain(|name| WebCertificate::check_name(name).is_ok());
+        names.sort();
+        names.dedup();
+        names
+    }
+}

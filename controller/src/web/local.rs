@@ -1,0 +1,49 @@
+//! What this controller answers without asking the leader.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::auth::Permission;
+use bellwether_gateway::Local;
+use tonic::Status;
+
+use crate::controller::Controller;
+use crate::guard::Credential;
+use crate::{identity, monitor};
+
+/// A follower that has not answered for this long does not count towards the quorum.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+pub struct LocalAnswers(pub Arc<Controller>);
+
+impl Local for LocalAnswers {
+    fn has_leader(&self) -> bool {
+        let status = self.0.raft.status();
+        if !status.is_leader() {
+            return status.leader.is_some();
+        }
+        // A leader that is cut off still takes itself for one. Asking a quorum would let strangers cause Raft traffic.
+        let follows = |id: &&u64| {
+            **id == status.node_id
+                || status.heard_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)
+        };
+        status.voters.keys().filter(follows).count() * 2 > status.voters.len()
+    }
+
+    fn metrics(&self, secret: Option<&str>, address: IpAddr) -> Result<String, Status> {
+        let secret = secret.ok_or_else(|| {
+            Status::unauthenticated(
+                "metrics need a token; create one with `bell token create prometheus --role viewer`",
+            )
+        })?;
+        let caller = identity::authenticate(&self.0, Credential::Bearer(secret.into()), address)?;
+        match caller.rights.has(Permission::ClusterView) {
+            true => Ok(monitor::controller_metrics(&self.0)),
+            false => Err(Status::permission_denied(format!(
+                "{} lacks the permission `cluster.view`; use a token with the role `viewer`",
+                caller.name
+            ))),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The web port: REST, the console, metrics and health. Nothing that goes wrong here stops the controller. It
+//! warns, and tries again.
+
+mod certificate;
+mod config;
+mod local;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use bellwether_core::version;
+pub use bellwether_gateway::Api;
+use bellwether_gateway::{Gateway, WebRuntime, at_home};
+use bellwether_proto::v1::WebReport;
+use bellwether_proto::v1::peers_client::PeersClient;
+use rustls::ServerConfig;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use self::certificate::Certificates;
+pub use self::config::WebConfig;
+use self::local::LocalAnswers;
+use crate::controller::Controller;
+use crate::links::Use;
+
+/// How often a busy port is tried, the certificate's files are read, and a failed report is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves the web port, and keeps the leader informed of its URL. It never returns.
+pub async fn run(controller: Arc<Controller>, config: WebConfig, api: Api) -> anyhow::Result<()> {
+    let url = watch::Sender::new(None);
+    tokio::join!(serve(&controller, &config, api, &url), keep_reported(&controller, &url));
+    Ok(())
+}
+
+/// Sets `url` after the first attempt: to an empty one while nothing is served.
+async fn serve(
+    controller: &Arc<Controller>,
+    config: &WebConfig,
+    api: Api,
+    url: &watch::Sender<Option<String>>,
+) {
+    if !config.enabled {
+        url.send_replace(Some(String::new()));
+        return;
+    }
+    let address = controller.member.address;
+    let listen = SocketAddr::new(config.listen.unwrap_or(address), config.port.get());
+    let api = at_home(api, Handle::current());
+    let local = LocalAnswers(Arc::clone(controller));
+    let gateway = Gateway::new(api, local, config.limits.clone(), config.url.clone());
+    let mut certificates = Certificates::new(controller, config);
+    let (mut warning, mut serving) = (Warning::default(), None::<Serving>);
+    loop {
+        let tls = certificates.refresh();
+        match (&serving, tls) {
+            (Some(serving), Some(tls)) => drop(serving.tls.send_replace(tls)),
+            (None, Some(tls)) => {
+                serving = warning.check(start(&gateway, listen, tls).await);
+                if serving.is_some() {
+                    tracing::info!(
+                        url = config.public_url(address),
+                        "serving the console and REST"
+                    );
+                }
+            }
+            (_, None) => {}
+        }
+        let served = serving.as_ref().map(|_| config.public_url(address));
+        url.send_replace(Some(served.unwrap_or_default()));
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Dropping it closes the port.
+struct Serving {
+    _runtime: WebRuntime,
+    tls: watch::Sender<Arc<ServerConfig>>,
+}
+
+async fn start(
+    gateway: &Arc<Gateway>,
+    listen: SocketAddr,
+    tls: Arc<ServerConfig>,
+) -> anyhow::Result<Serving> {
+    let listener = TcpListener::bind(listen).await.and_then(TcpListener::into_std);
+    let listener = listener.map_err(|error| {
+        anyhow::anyhow!(
+            "cannot listen on the web port {listen}: {error}; free it, or set `port` or `listen` in the section \
+             [web] of controller.toml"
+        )
+    })?;
+    let runtime = WebRuntime::start().context("cannot start the threads of the web port")?;
+    let (tls, current) = watch::channel(tls);
+    runtime.serve(Arc::clone(gateway), listener, current).context("cannot serve the web port")?;
+    Ok(Serving { _runtime: runtime, tls })
+}
+
+async fn keep_reported(controller: &Controller, url: &watch::Sender<Option<String>>) {
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        let url = url.borrow().clone();
+        let Some(url) = url.filter(|url| needs_report(controller, url)) else { continue };
+        if let Err(error) = report(controller, url).await {
+            tracing::debug!(%error, "cannot report the web port's URL");
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+fn needs_report(controller: &Controller, url: &str) -> bool {
+    let (state, id) = (controller.state(), controller.member.id.0);
+    state.version >= version::ACCESS
+        && state.controllers.contains_key(&id)
+        && state.auth.web_urls.get(&id).map_or("", String::as_str) != url
+}
+
+async fn report(controller: &Controller, url: String) -> anyhow::Result<()> {
+    let (id, leader) = controller.raft.status().leader.context("there is no leader")?;
+    let channel = controller.links.api(id, &leader, Use::Commands).map_err(anyhow::Error::msg)?;
+    let mut peers = PeersClient::new(channel);
+    timeout(REPORT_TIMEOUT, peers.report_web(WebReport { url })).await??;
+    Ok(())
+}
+
+/// Logs a problem once for as long as it lasts.
+#[derive(Default)]
+struct Warning(Option<String>);
+
+impl Warning {
+    fn check<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
+        let problem = result.as_ref().err().map(|error| format!("{error:#}"));
+        if let Some(new) = problem.as_ref().filter(|_| problem != self.0) {
+            tracing::warn!("{new}");
+        }
+        self.0 = problem;
+        result.ok()
+    }
+}
