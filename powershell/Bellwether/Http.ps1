@@ -139,7 +139,9 @@ function Invoke-Api {
     for ($attempt = 1; ; $attempt++) {
         try { return Send-Request $Connection $Connection.Servers[$Connection.Current] $call }
         catch [BellwetherException] { $failure = $_.Exception }
-        if ($failure.Code -notin 'unreachable', 'untrusted', 'no_quorum', 'unavailable', 'rate_limited', 'outcome_unknown') { throw $failure }
+        # After a lost reply, `aborted` says that the first attempt is still running.
+        $passing = $failure.Code -in 'unreachable', 'untrusted', 'no_quorum', 'unavailable', 'rate_limited', 'outcome_unknown'
+        if (-not $passing -and -not ($unknown -and $failure.Code -eq 'aborted' -and $failure.Message -match 'idempotency')) { throw $failure }
         # A throttled login must not be repeated, and a stream cannot be resumed.
         if ($failure.Code -eq 'rate_limited' -and -not $Connection.Token) { throw $failure }
         if ($failure.Code -eq 'outcome_unknown' -and $OnMessage) { throw $failure }

@@ -1,0 +1,167 @@
+import { api } from '../../api/client';
+import { stream } from '../../api/stream';
+import type { Schema } from '../../api/types';
+import { dateTime, plural, sentence, words } from '../../format';
+import { act, toast } from '../../state/toasts';
+import { startWork } from '../../state/work';
+import {
+  Checkbox,
+  Confirm,
+  Dialog,
+  FormDialog,
+  Notice,
+  openDialog,
+  SelectField,
+  Table,
+  Tag,
+  TextField,
+  useForm,
+  type Option,
+} from '../../ui';
+import { NameField, StorageField } from '../shared/fields';
+
+export interface SectionProps {
+  repositories: Schema<'Repository'>[];
+}
+
+type Result = Schema<'BackupProgress'>;
+
+/** Runs work on backups in the task panel, and reports its result. */
+export function backupWork(title: string, route: string, body: object, then: (result: Result) => void): Promise<void> {
+  return startWork(title, (signal) => stream<Result>('POST', route, { body, signal }), { then });
+}
+
+export function RepositoryField({
+  repositories,
+  ...bound
+}: SectionProps & { value: string; onChange: (value: string) => void }) {
+  return <SelectField label="Repository" options={repositories.map((it) => it.name)} {...bound} />;
+}
+
+const CONSISTENCY: Record<string, string> = {
+  application: 'Application',
+  'file-system': 'File system',
+  crash: 'Crash',
+  stopped: 'Stopped VM',
+};
+
+export function consistency(level: string, note = '') {
+  return (
+    level && (
+      <span title={note || undefined}>
+        <Tag>{CONSISTENCY[level] ?? level}</Tag>
+      </span>
+    )
+  );
+}
+
+const FREEZE: Option[] = [
+  ['try', 'If the guest agent answers'],
+  ['require', 'Always, or fail'],
+  ['never', 'Never'],
+];
+
+export function BackUp({ repositories, vm = '' }: SectionProps & { vm?: string }) {
+  const { values, bind } = useForm({ vms: vm, repository: repositories[0]?.name ?? '', freeze: 'try' });
+  const { repository, freeze } = values;
+  const vms = words(values.vms);
+  const body = { repository, vms, no_freeze: freeze === 'never', require_freeze: freeze === 'require', detach: true };
+  const start = () => api.POST('/backups', { body }).then(() => toast(`The backup of ${vms.join(', ')} has begun`));
+  return (
+    <FormDialog title="Back up now" action="Back up" onSubmit={start}>
+      <TextField
+        label="VMs"
+        required
+        hint="Up to 32 names, separated by commas. They are backed up at one instant, and keep running."
+        {...bind('vms')}
+      />
+      <div class="fields">
+        <RepositoryField repositories={repositories} {...bind('repository')} />
+        <SelectField label="Freeze file systems" options={FREEZE} {...bind('freeze')} />
+      </div>
+    </FormDialog>
+  );
+}
+
+export function verify(repository: string, vm = ''): void {
+  const report = ({ damaged, backup_count }: Result) => {
+    if (damaged.length === 0) return toast(`Verified ${plural(backup_count, 'backup')}: no damage`);
+    openDialog(
+      <Dialog wide title={`Damage in ${repository}`}>
+        <Notice tone="error">{plural(damaged.length, 'backup')} cannot be restored. Back these VMs up again.</Notice>
+        <Table
+          label="Damaged backups"
+          rows={damaged}
+          columns={[
+            { title: 'Backup', cell: (it) => <span class="mono">{it.id}</span> },
+            { title: 'VM', cell: (it) => it.vm },
+            { title: 'Time', cell: (it) => it.at_ms > 0 && dateTime(it.at_ms) },
+            { title: 'Problem', kind: 'text', cell: (it) => it.problem },
+          ]}
+        />
+      </Dialog>,
+    );
+  };
+  act(() =>
+    backupWork(`Verify ${vm ? `the backups of ${vm}` : repository}`, '/backups/verify', { repository, vm }, report),
+  );
+}
+
+const MODES: Option[] = [
+  ['copy', 'A new VM beside the original'],
+  ['original', 'The original VM, which was deleted'],
+  ['replace', 'The disks of the original VM'],
+];
+
+export function Restore({ backup: { id, vm, repository, at_ms } }: { backup: Schema<'Backup'> }) {
+  const { values, bind } = useForm({
+    mode: 'copy',
+    name: `${vm.slice(0, 54)}-restored`,
+    storage: '',
+    start: true,
+    copy_first: false,
+    no_nics: false,
+  });
+  const { mode, ...options } = values;
+  const replace = mode === 'replace';
+  const name = mode === 'copy' ? values.name : '';
+  const body = {
+    ...options,
+    choice: { repository, id },
+    name,
+    replace,
+    copy_first: values.start && values.copy_first,
+    no_nics: !replace && values.no_nics,
+  };
+  const report = ({ notes }: Result) => toast([`Restored ${name || vm}`, ...notes.map(sentence)].join('. '));
+  return (
+    <Confirm
+      title={`Restore ${vm}`}
+      action="Restore"
+      danger={replace}
+      typed={replace ? vm : undefined}
+      onSubmit={() => backupWork(`Restore ${name || vm}`, '/backups/restore', body, report)}
+    >
+      <p>
+        From the backup of {dateTime(at_ms)} in {repository}.
+      </p>
+      <SelectField label="Restore as" options={MODES} {...bind('mode')} />
+      {mode === 'copy' && <NameField label="Name of the new VM" {...bind('name')} />}
+      {replace && (
+        <Notice tone="warn">
+          {vm} must be stopped. It goes back to the time of the backup. Its present disks are detached, and not deleted.
+        </Notice>
+      )}
+      <StorageField automatic="Where each disk was" {...bind('storage')} />
+      <Checkbox
+        label="Start the VM"
+        hint="It boots at once, and fetches its blocks from the repository as it needs them."
+        {...bind('start')}
+      />
+      {values.start && <Checkbox label="Copy all data before it starts" {...bind('copy_first')} />}
+      {!replace && (
+        <Checkbox label="Leave out its NICs" hint="Keeps a copy from disturbing the original." {...bind('no_nics')} />
+      )}
+    </Confirm>
+  );
+}

@@ -1,0 +1,129 @@
+import { useState } from 'preact/hooks';
+import { stream } from '../../api/stream';
+import type { Schema } from '../../api/types';
+import { bytes, dateTime, duration } from '../../format';
+import { useQuery } from '../../state/query';
+import { path, setSearch, useSearch } from '../../state/router';
+import { can } from '../../state/session';
+import { startWork } from '../../state/work';
+import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, SearchField, Select, Table } from '../../ui';
+import { confirmItem } from '../shared/actions';
+import { collect, Paged } from '../shared/lists';
+import { consistency, Restore, verify, type SectionProps } from './actions';
+
+type Backup = Schema<'Backup'>;
+
+/** Listing reads the repository, so it is not repeated at each change of the cluster. */
+const LIST_MS = 15_000;
+
+export function History({ repositories }: SectionProps) {
+  const search = useSearch();
+  const names = repositories.map((it) => it.name);
+  const [repository, text] = [search.get('repository') || (names[0] ?? ''), search.get('vm') ?? ''];
+  const [deleted, setDeleted] = useState<string[]>([]);
+  const query = useQuery(() => collect<Backup>(path`/backups?repository=${repository}`), [repository], {
+    live: false,
+    everyMs: LIST_MS,
+  });
+  const matches = (it: Backup) => !deleted.includes(it.id) && it.vm.toLowerCase().includes(text.toLowerCase());
+  const onDeleted = (id: string) => setDeleted((old) => [...old, id]);
+  return (
+    <>
+      <div class="toolbar">
+        <SearchField label="Search by VM" value={text} onChange={(vm) => setSearch({ vm })} />
+        <Select
+          label="Repository"
+          options={names}
+          value={repository}
+          onChange={(repository) => setSearch({ repository })}
+        />
+        <span class="push" />
+        {can('backup.run') && (
+          <Button icon="protected" onClick={() => verify(repository)}>
+            Verify repository
+          </Button>
+        )}
+      </div>
+      <Card>
+        <Loaded query={query}>
+          {(backups) => (
+            <Paged rows={backups.filter(matches).reverse()}>
+              {(rows) => <BackupTable rows={rows} onDeleted={onDeleted} />}
+            </Paged>
+          )}
+        </Loaded>
+      </Card>
+    </>
+  );
+}
+
+function deletion({ id, vm, at_ms, repository }: Backup, onDeleted: (id: string) => void) {
+  const open = (signal: AbortSignal) =>
+    stream<Schema<'BackupProgress'>>('DELETE', path`/backups/${id}?repository=${repository}`, { signal });
+  return confirmItem({
+    action: 'Delete',
+    subject: `backup ${id}`,
+    consequence: `${vm ? `${vm} can no longer be restored to ${dateTime(at_ms)}.` : 'The backup is deleted permanently.'} Other backups stay complete.`,
+    run: () => startWork(`Delete backup ${id}`, open, { then: () => onDeleted(id) }),
+  });
+}
+
+function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (id: string) => void }) {
+  const actions = (it: Backup) => (
+    <div class="row">
+      {can('backup.restore') && !it.problem && (
+        <Button small icon="restore" onClick={() => openDialog(<Restore backup={it} />)}>
+          Restore
+        </Button>
+      )}
+      <Menu
+        small
+        label={`Actions for backup ${it.id}`}
+        items={[
+          can('backup.run') &&
+            !it.problem && {
+              label: `Verify backups of ${it.vm}`,
+              icon: 'protected',
+              onSelect: () => verify(it.repository, it.vm),
+            },
+          can('backup.manage') && deletion(it, onDeleted),
+        ]}
+      />
+    </div>
+  );
+  return (
+    <Table
+      label="Backups"
+      rows={rows}
+      rowKey={(it) => it.id}
+      empty={
+        <Empty icon="backup" title="No backups here">
+          Back up a VM now, or add a policy that does so on a schedule.
+        </Empty>
+      }
+      columns={[
+        {
+          title: 'VM',
+          kind: 'text',
+          cell: (it) =>
+            it.problem ? (
+              <>
+                <Badge tone="error">Unreadable</Badge>
+                <small>{it.problem}</small>
+              </>
+            ) : (
+              <span class="strong">{it.vm}</span>
+            ),
+        },
+        { title: 'Time', cell: (it) => it.at_ms > 0 && dateTime(it.at_ms) },
+        { title: 'Consistency', cell: (it) => consistency(it.consistency, it.consistency_note) },
+        { title: 'Size', kind: 'number', cell: (it) => bytes(it.files.reduce((sum, file) => sum + file.bytes, 0)) },
+        { title: 'Added', kind: 'number', cell: (it) => bytes(it.stored_bytes) },
+        { title: 'Took', kind: 'number', cell: (it) => duration(it.duration_ms) },
+        { title: 'Policy', cell: (it) => it.policy },
+        { title: 'ID', cell: (it) => <span class="mono muted">{it.id}</span> },
+        { title: 'Actions', kind: 'actions', cell: actions },
+      ]}
+    />
+  );
+}

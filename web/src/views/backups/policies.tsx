@@ -1,0 +1,188 @@
+import { api, ok } from '../../api/client';
+import type { Schema } from '../../api/types';
+import { lines, MIB, plural, sentence, words } from '../../format';
+import { useQuery } from '../../state/query';
+import { can } from '../../state/session';
+import {
+  Badge,
+  Card,
+  Checkbox,
+  Empty,
+  FormDialog,
+  Loaded,
+  NumberField,
+  Table,
+  TextArea,
+  TextField,
+  Time,
+  useForm,
+} from '../../ui';
+import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
+import { NameField, ScheduleFields } from '../shared/fields';
+import { Links, vmLink } from '../shared/lists';
+import { RepositoryField, type SectionProps } from './actions';
+
+type Policy = Schema<'BackupPolicy'>;
+
+const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly'] as const;
+
+function retention({ keep }: Policy): string {
+  const kept = PERIODS.flatMap((period) =>
+    keep?.[period] ? `${keep[period]} ${period === 'last' ? 'newest' : period}` : [],
+  );
+  return kept.join(', ') || 'All';
+}
+
+export function Policies({ repositories }: SectionProps) {
+  const query = useQuery(() => ok(api.GET('/backup-policies')));
+  const add = (
+    <AddButton small allowed={can('backup.manage')} dialog={<EditPolicy repositories={repositories} />}>
+      Add policy
+    </AddButton>
+  );
+  const actions = (policy: Policy) =>
+    !can('backup.manage')
+      ? []
+      : [
+          dialogItem('Edit', 'edit', <EditPolicy repositories={repositories} policy={policy} />),
+          confirmItem({
+            action: 'Delete',
+            subject: `policy ${policy.name}`,
+            consequence: `It stops backing up ${plural(policy.covered.length, 'VM')}. The backups that it has taken stay, and are no longer pruned.`,
+            run: () => api.DELETE('/backup-policies/{name}', { params: { path: { name: policy.name } } }),
+          }),
+        ];
+  return (
+    <Card title="Policies" actions={add}>
+      <Loaded query={query}>
+        {({ policies }) => (
+          <Table
+            label="Policies"
+            rows={policies}
+            rowKey={(it) => it.name}
+            empty={
+              <Empty icon="clock" title="No policies">
+                A policy backs up VMs on a schedule, by name or by tag, and deletes old backups.
+              </Empty>
+            }
+            columns={[
+              { title: 'Name', cell: (it) => <span class="strong">{it.name}</span> },
+              {
+                title: 'Last run',
+                kind: 'text',
+                cell: (it) => <Run running={it.running} ms={it.last_run_ms} error={it.last_error} />,
+              },
+              {
+                title: 'Schedule',
+                cell: (it) => (
+                  <>
+                    <span class="mono">{it.schedule}</span>
+                    <small>
+                      Next <Time ms={it.next_run_ms} />
+                    </small>
+                  </>
+                ),
+              },
+              { title: 'Covers', kind: 'text', cell: (it) => <Links names={it.covered} href={vmLink} max={3} /> },
+              { title: 'Keeps', kind: 'text', cell: retention },
+              { title: 'Repository', cell: (it) => it.repository },
+              {
+                title: 'Verified',
+                kind: 'text',
+                cell: (it) => <Run running={it.verifying} ms={it.last_verify_ms} error={it.last_verify_error} />,
+              },
+              rowMenu((it: Policy) => it.name, actions),
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Run({ running, ms, error }: { running: boolean; ms: number; error: string }) {
+  if (running) return <Badge tone="busy">Running</Badge>;
+  if (!ms) return <Time ms={0} />;
+  return (
+    <>
+      <Badge tone={error ? 'error' : 'ok'}>
+        {error && 'Failed '}
+        <Time ms={ms} />
+      </Badge>
+      {error && <small>{sentence(error)}</small>}
+    </>
+  );
+}
+
+function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }) {
+  const { values, bind } = useForm({
+    name: policy?.name ?? '',
+    repository: policy?.repository ?? repositories[0]?.name ?? '',
+    vms: policy?.vms.join(', ') ?? '',
+    tags: policy?.tags.join('\n') ?? '',
+    schedule: policy?.schedule ?? '30 2 * * *',
+    time_zone: policy?.time_zone ?? Intl.DateTimeFormat().resolvedOptions().timeZone,
+    verify_schedule: policy?.verify_schedule ?? '@weekly',
+    together: policy?.together ?? false,
+    no_freeze: policy?.no_freeze ?? false,
+    mibPerS: (policy?.bytes_per_s ?? 0) / MIB,
+  });
+  const keep = useForm({
+    last: 0,
+    hourly: 0,
+    daily: 0,
+    weekly: 0,
+    monthly: 0,
+    ...(policy ? policy.keep : { daily: 7, weekly: 4 }),
+  });
+  const taken = useQuery(!policy && (() => ok(api.GET('/backup-policies')))).data?.policies.some(
+    (it) => it.name === values.name,
+  );
+  const { name, mibPerS, ...rest } = values;
+  const body = {
+    ...rest,
+    vms: words(rest.vms),
+    tags: lines(rest.tags),
+    keep: keep.values,
+    bytes_per_s: Math.round(mibPerS * MIB),
+  };
+  return (
+    <FormDialog
+      wide
+      title={policy ? `Edit policy ${name}` : 'Add a policy'}
+      action="Save"
+      disabled={taken}
+      onSubmit={() => api.PUT('/backup-policies/{name}', { params: { path: { name } }, body })}
+    >
+      <div class="fields">
+        <NameField fixed={!!policy} taken={taken} {...bind('name')} />
+        <RepositoryField repositories={repositories} {...bind('repository')} />
+      </div>
+      <div class="fields">
+        <TextArea label="VMs" rows={2} hint="Names, separated by commas" {...bind('vms')} />
+        <TextArea
+          label="And VMs with any of these tags"
+          rows={2}
+          hint="KEY or KEY=VALUE, one on each line"
+          {...bind('tags')}
+        />
+      </div>
+      <ScheduleFields label="Schedule" required schedule={bind('schedule')} zone={bind('time_zone')} />
+      <div class="fields">
+        {PERIODS.map((period) => (
+          <NumberField key={period} label={`Keep ${period}`} placeholder="None" {...keep.bind(period)} />
+        ))}
+      </div>
+      <p class="muted">
+        After each run, this policy's other backups are deleted permanently. If all five are empty, every backup is
+        kept.
+      </p>
+      <div class="fields">
+        <TextField label="Verify the repository" placeholder="Never" {...bind('verify_schedule')} />
+        <NumberField label="Bandwidth limit (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
+      </div>
+      <Checkbox label="Back up all its VMs at one instant" {...bind('together')} />
+      <Checkbox label="Do not freeze the guests' file systems" {...bind('no_freeze')} />
+    </FormDialog>
+  );
+}

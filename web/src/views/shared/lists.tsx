@@ -1,0 +1,58 @@
+import type { ComponentChildren } from 'preact';
+import { stream } from '../../api/stream';
+import { count } from '../../format';
+import { usePage } from '../../parts/paging';
+import { path } from '../../state/router';
+import { Page, Tag } from '../../ui';
+import './shared.css';
+
+const PAGE_ROWS = 100;
+
+/** All messages of an operation that streams a list. */
+export async function collect<Item>(route: string): Promise<Item[]> {
+  const items: Item[] = [];
+  for await (const item of stream<Item>('GET', route)) items.push(item);
+  return items;
+}
+
+/** Renders a long list one page at a time. */
+export function Paged<Row>({ rows, children }: { rows: Row[]; children: (rows: Row[]) => ComponentChildren }) {
+  const page = usePage(rows, PAGE_ROWS);
+  return (
+    <>
+      {children(page.rows)}
+      {page.pager}
+    </>
+  );
+}
+
+export function vmLink(name: string): string {
+  return path`/vms/${name}`;
+}
+
+/** Names as links, separated by commas. Those beyond `max` are only counted. */
+export function Links({ names, href, max = 4 }: { names: string[]; href: (name: string) => string; max?: number }) {
+  if (names.length === 0) return <span class="muted">–</span>;
+  return (
+    <span class="links">
+      {names.slice(0, max).map((name, index) => [
+        index > 0 && ', ',
+        <a key={name} href={href(name)}>
+          {name}
+        </a>,
+      ])}
+      {names.length > max && <span class="muted"> and {count(names.length - max)} more</span>}
+    </span>
+  );
+}
+
+export function Tags({ names, none = '–' }: { names: string[]; none?: string }) {
+  if (names.length === 0) return <span class="muted">{none}</span>;
+  return (
+    <>
+      {names.map((name) => (
+        <Tag key={name}>{name}</Tag>
+      ))}
+    </>
+  );
+}

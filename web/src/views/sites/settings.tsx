@@ -1,0 +1,111 @@
+import { useState } from 'preact/hooks';
+import { api } from '../../api/client';
+import type { Schema } from '../../api/types';
+import { MIB, words } from '../../format';
+import { navigate } from '../../state/router';
+import { Checkbox, Confirm, FormDialog, NumberField, SelectField, TextField, useForm } from '../../ui';
+import { NameField } from '../shared/fields';
+
+export type Replication = Schema<'Replication'>;
+
+function useSettings(old?: Schema<'ReplicationSettings'> | null) {
+  const { values, bind } = useForm({
+    rpoS: (old?.rpo_ms ?? 5000) / 1000,
+    mibPerS: (old?.bytes_per_s ?? 0) / MIB,
+    journalMin: (old?.journal_s ?? 3600) / 60,
+    freezeMin: (old?.freeze_interval_s ?? 0) / 60,
+  });
+  const fields = (
+    <>
+      <div class="fields">
+        <NumberField
+          label="RPO target (seconds)"
+          required
+          min={2}
+          max={86_400}
+          step="any"
+          hint="The most that a failover should lose"
+          {...bind('rpoS')}
+        />
+        <NumberField
+          label="Journal (minutes)"
+          required
+          step="any"
+          hint="How far back you can recover"
+          {...bind('journalMin')}
+        />
+      </div>
+      <div class="fields">
+        <NumberField label="Bandwidth limit (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
+        <NumberField
+          label="Freeze guests every (minutes)"
+          step="any"
+          placeholder="Never"
+          hint="For application-consistent points"
+          {...bind('freezeMin')}
+        />
+      </div>
+    </>
+  );
+  const settings = {
+    rpo_ms: Math.round(values.rpoS * 1000),
+    bytes_per_s: Math.round(values.mibPerS * MIB),
+    journal_s: Math.round(values.journalMin * 60),
+    freeze_interval_s: Math.round(values.freezeMin * 60),
+  };
+  return { fields, settings };
+}
+
+export function EnableReplication({ sites }: { sites: string[] }) {
+  const { values, bind } = useForm({ vms: '', group: '', site: sites[0] ?? '' });
+  const { fields, settings } = useSettings();
+  const vms = words(values.vms);
+  const body = { vms, site: values.site, group: vms.length > 1 ? values.group : '', settings };
+  return (
+    <FormDialog title="Replicate VMs" action="Replicate" onSubmit={() => api.POST('/replications', { body })}>
+      <TextField
+        label="VMs"
+        required
+        hint="Up to 32 names, separated by commas. Several VMs form a group that always recovers to one instant."
+        {...bind('vms')}
+      />
+      {vms.length > 1 && <NameField label="Name of the group" {...bind('group')} />}
+      <SelectField label="To site" options={sites} {...bind('site')} />
+      {fields}
+    </FormDialog>
+  );
+}
+
+export function EditReplication({ replication }: { replication: Replication }) {
+  const { fields, settings } = useSettings(replication.settings);
+  const save = () =>
+    api.PATCH('/replications/{name}', { params: { path: { name: replication.id } }, body: { settings } });
+  return (
+    <FormDialog title={`Edit the replication of ${replication.name}`} action="Save" onSubmit={save}>
+      {fields}
+    </FormDialog>
+  );
+}
+
+export function DisableReplication({ replication }: { replication: Replication }) {
+  const { name, site, role } = replication;
+  const [force, setForce] = useState(false);
+  const disable = () =>
+    api
+      .DELETE('/replications/{name}', { params: { path: { name: replication.id }, query: { force } } })
+      .then(() => navigate('/sites'));
+  return (
+    <Confirm title={`Disable the replication of ${name}?`} action="Disable" typed={name} onSubmit={disable}>
+      <p>
+        The replica {role === 'owner' ? `at ${site}` : 'at this site'} and its recovery points are deleted, so {name}{' '}
+        can no longer fail over. The VMs keep running.
+      </p>
+      <Checkbox
+        label={`Remove this site's part without ${site}`}
+        hint={`Needed if ${site} does not answer, or owns the VMs.`}
+        value={force}
+        onChange={setForce}
+      />
+    </Confirm>
+  );
+}

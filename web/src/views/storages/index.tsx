@@ -1,0 +1,202 @@
+import { useState } from 'preact/hooks';
+import { api, ok } from '../../api/client';
+import type { Schema } from '../../api/types';
+import { bytes, plural, sentence } from '../../format';
+import { useQuery } from '../../state/query';
+import { navigate, path, usePath } from '../../state/router';
+import { can, canAnywhere } from '../../state/session';
+import {
+  Badge,
+  Button,
+  Card,
+  Empty,
+  FormDialog,
+  Loaded,
+  Menu,
+  Meter,
+  NotFound,
+  openDialog,
+  Page,
+  Stat,
+  Table,
+  TextField,
+  useForm,
+} from '../../ui';
+import { AddButton, confirmItem, rowMenu } from '../shared/actions';
+import { NameField } from '../shared/fields';
+import { Disks, CreateDisk } from './disks';
+
+type Storage = Schema<'Storage'>;
+
+/** Listing makes every node check every storage, so it is not repeated at each change of the cluster. */
+const CHECK_MS = 15_000;
+
+export default function Storages() {
+  const [, name] = usePath();
+  const [edits, setEdits] = useState(0);
+  const edited = () => setEdits((old) => old + 1);
+  const query = useQuery(can('cluster.view') && (() => ok(api.GET('/storages'))), [edits], {
+    live: false,
+    everyMs: CHECK_MS,
+    keep: true,
+  });
+  if (name && !can('cluster.view')) return <NotFound />;
+  if (name) {
+    return (
+      <Loaded query={query}>
+        {({ storages }) => {
+          const storage = storages.find((it) => it.name === name);
+          return storage ? <Detail storage={storage} edited={edited} /> : <NotFound />;
+        }}
+      </Loaded>
+    );
+  }
+  const actions = (
+    <>
+      {can('storage.manage') && <Button onClick={() => openDialog(<AddStorage edited={edited} />)}>Add storage</Button>}
+      <AddButton allowed={canAnywhere('volume.manage')} dialog={<CreateDisk />}>
+        Create disk
+      </AddButton>
+    </>
+  );
+  return (
+    <Page title="Storage" description="Directories that all nodes share, and the disks on them." actions={actions}>
+      {can('cluster.view') && (
+        <Card title="Storages">
+          <Loaded query={query}>{({ storages }) => <List storages={storages} edited={edited} />}</Loaded>
+        </Card>
+      )}
+      <Disks />
+    </Page>
+  );
+}
+
+function List({ storages, edited }: { storages: Storage[]; edited: () => void }) {
+  return (
+    <Table
+      label="Storages"
+      rows={storages}
+      rowKey={(it) => it.name}
+      columns={[
+        {
+          title: 'Name',
+          cell: (it) => (
+            <a class="strong" href={path`/storages/${it.name}`}>
+              {it.name}
+            </a>
+          ),
+        },
+        { title: 'Status', cell: (it) => <Health storage={it} /> },
+        { title: 'Used', cell: (it) => it.total_bytes > 0 && <Space storage={it} /> },
+        { title: 'Provisioned', kind: 'number', cell: (it) => bytes(it.provisioned_bytes) },
+        { title: 'Path', kind: 'text', cell: (it) => <span class="mono">{it.path}</span> },
+        rowMenu(
+          (it: Storage) => it.name,
+          (it) => [removal(it, edited)],
+        ),
+      ]}
+    />
+  );
+}
+
+function Health({ storage: { checks, low_on_space } }: { storage: Storage }) {
+  const failed = checks.filter((it) => it.problem).length;
+  if (failed > 0) return <Badge tone="error">Fails on {plural(failed, 'node')}</Badge>;
+  if (low_on_space) return <Badge tone="warn">Low on space</Badge>;
+  return checks.length > 0 ? <Badge tone="ok">Healthy</Badge> : <Badge>No node is online</Badge>;
+}
+
+function Space({ storage: { name, total_bytes, free_bytes } }: { storage: Storage }) {
+  const used = total_bytes - free_bytes;
+  return (
+    <Meter
+      label={`Space used on ${name}`}
+      value={used}
+      max={total_bytes}
+      text={`${bytes(used)} of ${bytes(total_bytes)}`}
+    />
+  );
+}
+
+function removal({ name, path: directory }: Storage, edited: () => void) {
+  return (
+    can('storage.manage') &&
+    name !== 'default' &&
+    confirmItem({
+      action: 'Remove',
+      subject: `storage ${name}`,
+      consequence: `The cluster stops using ${directory}. No file is deleted. A storage that holds managed disks or images cannot be removed.`,
+      run: () =>
+        api
+          .DELETE('/storages/{name}', { params: { path: { name } } })
+          .then(edited)
+          .then(() => navigate('/storages')),
+    })
+  );
+}
+
+function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
+  const actions = (
+    <>
+      <AddButton allowed={can('volume.manage')} dialog={<CreateDisk storage={storage.name} />}>
+        Create disk
+      </AddButton>
+      <Menu label="More actions" items={[removal(storage, edited)]} />
+    </>
+  );
+  return (
+    <Page
+      title={storage.name}
+      parent={{ label: 'Storage', href: '/storages' }}
+      badge={<Health storage={storage} />}
+      description={<span class="mono">{storage.path}</span>}
+      actions={actions}
+    >
+      <div class="stats">
+        <Stat label="Free" value={bytes(storage.free_bytes)}>
+          <Space storage={storage} />
+        </Stat>
+        <Stat label="Provisioned" value={bytes(storage.provisioned_bytes)}>
+          Disks take space only as they are written
+        </Stat>
+      </div>
+      <Card title="Checks" description="Each online node tests that it sees this storage.">
+        <Table
+          label="Checks"
+          rows={storage.checks}
+          empty={<Empty icon="node" title="No node is online" />}
+          columns={[
+            { title: 'Node', cell: (it) => <a href={path`/nodes/${it.node}`}>{it.node}</a> },
+            {
+              title: 'Result',
+              cell: (it) => <Badge tone={it.problem ? 'error' : 'ok'}>{it.problem ? 'Failed' : 'Passed'}</Badge>,
+            },
+            { title: 'Problem', kind: 'text', cell: (it) => sentence(it.problem) },
+          ]}
+        />
+      </Card>
+      <Disks storage={storage.name} />
+    </Page>
+  );
+}
+
+function AddStorage({ edited }: { edited: () => void }) {
+  const { values, bind } = useForm({ name: '', path: '' });
+  return (
+    <FormDialog
+      title="Add a storage"
+      action="Add"
+      onSubmit={() => api.POST('/storages', { body: values }).then(edited)}
+    >
+      <NameField {...bind('name')} />
+      <TextField
+        label="Path"
+        required
+        pattern="/.*"
+        placeholder="/mnt/fast"
+        hint="A shared directory that is mounted at this path on every node. Each node checks it first."
+        {...bind('path')}
+      />
+    </FormDialog>
+  );
+}
