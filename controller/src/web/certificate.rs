@@ -1,6 +1,6 @@
 //! Keeps the web port's certificate current: the operator's own if it is usable, otherwise one from the cluster's CA.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -32,9 +32,8 @@ impl<'a> Certificates<'a> {
     }
 
     /// The best certificate that there is now.
-    pub fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
-        // The files may be on a slow file system.
-        let read = tokio::task::block_in_place(|| self.read_own());
+    pub async fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
+        let read = self.read_own().await;
         self.own_warning.check(read);
         if let Some((_, own)) = &self.own {
             return Some(Arc::clone(&own.config));
@@ -44,7 +43,7 @@ impl<'a> Certificates<'a> {
         self.issued.as_ref().map(|(_, issued)| Arc::clone(&issued.config))
     }
 
-    fn read_own(&mut self) -> anyhow::Result<()> {
+    async fn read_own(&mut self) -> anyhow::Result<()> {
         let (Some(chain), Some(key)) = (&self.config.certificate, &self.config.key) else {
             return Ok(());
         };
@@ -55,11 +54,12 @@ impl<'a> Certificates<'a> {
                 key.display()
             )
         };
-        let read = |path: &Path| {
-            let path = self.controller.data_dir.join(path);
-            read_text(&path).map_err(|error| unusable(format!("read {}: {error}", path.display())))
+        let paths = [chain, key].map(|path| self.controller.data_dir.join(path));
+        let read = |path: PathBuf| {
+            read_text(&path).map_err(|error| format!("read {}: {error}", path.display()))
         };
-        let texts = [read(chain)?, read(key)?];
+        let [chain_text, key_text] = tokio::task::spawn_blocking(move || paths.map(read)).await?;
+        let texts = [chain_text.map_err(unusable)?, key_text.map_err(unusable)?];
         if self.own.as_ref().is_none_or(|(old, _)| *old != texts) {
             let own = WebCertificate::from_pem(&texts[0], &texts[1]);
             self.own = Some((texts, own.map_err(|error| unusable(error.to_string()))?));

@@ -58,7 +58,7 @@ async fn serve(
     let mut certificates = Certificates::new(controller, config);
     let (mut warning, mut serving) = (Warning::default(), None::<Serving>);
     loop {
-        let tls = certificates.refresh();
+        let tls = certificates.refresh().await;
         match (&serving, tls) {
             (Some(serving), Some(tls)) => drop(serving.tls.send_replace(tls)),
             (None, Some(tls)) => {

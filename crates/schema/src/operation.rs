@@ -123,8 +123,7 @@ impl Operation {
     /// For a list in one reply that has no paging of its own: the field with its items.
     pub fn paged_field(&self) -> Option<FieldDescriptor> {
         let reply = self.method.output();
-        let unpaged = self.name().starts_with("List")
-            && self.http_method == "GET"
+        let unpaged = reply.name().starts_with("List")
             && !self.method.is_server_streaming()
             && reply.get_field_by_name("next_page_token").is_none();
         reply
@@ -134,7 +133,12 @@ impl Operation {
 
     /// For a list that the gateway pages and filters: the type of its items.
     pub fn paged_item(&self) -> Option<MessageDescriptor> {
-        match self.stream == "list" && self.http_method == "GET" {
+        self.list_item().filter(|_| self.http_method == "GET")
+    }
+
+    /// For a list to which the gateway adds `next_page_token`: the type of its items.
+    pub fn list_item(&self) -> Option<MessageDescriptor> {
+        match self.stream == "list" {
             true => Some(self.method.output()),
             false => self.paged_field()?.kind().as_message().cloned(),
         }

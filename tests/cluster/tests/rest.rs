@@ -194,7 +194,14 @@ async fn with_servers_schemathesis_finds_no_fault() -> Result<()> {
     command.arg("run").arg(format!("{}/api/v1/openapi.json", cluster.nodes()[0].web_url()));
     command.arg("--tls-verify").arg(cluster.ca_file());
     command.args(["--header", &format!("Authorization: Bearer {token}")]);
-    command.args(["--exclude-operation-id-regex", LEFT_OUT, "--checks", CHECKS]);
+    command.args([
+        "--exclude-operation-id-regex",
+        LEFT_OUT,
+        "--checks",
+        CHECKS,
+        "--rate-limit",
+        "90/s",
+    ]);
     command.args([
         "--phases",
         "coverage,fuzzing",

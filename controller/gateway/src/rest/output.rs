@@ -33,7 +33,8 @@ pub async fn collect(
         let reply = replies.last().await?;
         return work(reply.len(), move || {
             let json = page.of_reply(&field, reply)?;
-            Ok(Output { etag: Some(etag_of_bytes(&json)), json, ..Output::default() })
+            let etag = (op.http_method == "GET").then(|| etag_of_bytes(&json));
+            Ok(Output { etag, json, ..Output::default() })
         })
         .await;
     }

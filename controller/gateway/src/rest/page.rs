@@ -33,7 +33,7 @@ impl Page {
     pub fn take_from(op: &Operation, query: &mut Fields) -> Result<Option<Self>, ApiError> {
         let Some(item) = op.paged_item() else {
             // A second page of a POST would do the work again.
-            return Ok((op.stream == "list").then(|| Self::new(op.method.output(), usize::MAX)));
+            return Ok(op.list_item().map(|item| Self::new(item, usize::MAX)));
         };
         let mut page = Self::new(item, PAGE_SIZE_MAX);
         for (name, value) in std::mem::take(query) {

@@ -28,7 +28,7 @@ pub fn openapi() -> Value {
             service.name().to_owned(),
             json!({"name": service.name(), "description": about}),
         );
-        let path = &mut paths[format!("{API_PREFIX}{}", op.path)];
+        let path = &mut paths[format!("{API_PREFIX}{}", undotted(&op.path))];
         path[op.http_method.to_lowercase()] = describe(op, &mut schemas);
         if op.name() == "Upload" {
             path["post"] = raw_upload(op, &mut schemas);
@@ -107,6 +107,11 @@ fn raw_upload(op: &Operation, schemas: &mut Schemas) -> Value {
         "requestBody": {"required": true, "content": {"application/octet-stream": {"schema": responses::binary()}}},
         "responses": responses,
     })
+}
+
+/// Tools take a dot in the name of a path parameter for the access of a field.
+fn undotted(text: &str) -> String {
+    text.replace('.', "_")
 }
 
 /// The comment before a definition, as one line.

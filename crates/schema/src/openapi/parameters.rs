@@ -4,7 +4,7 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Value, json};
 
 use super::schemas::{Schemas, Use};
-use super::{comment, described};
+use super::{comment, described, undotted};
 use crate::{Operation, PAGE_SIZE_MAX, field_at};
 
 /// The parameters that the gateway adds to those of the RPCs.
@@ -43,7 +43,7 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     let mut all = Vec::new();
     for (name, field) in op.path_fields().filter_map(|name| Some((name, field_at(&request, name)?)))
     {
-        let mut parameter = parameter(name, "path", &field, schemas);
+        let mut parameter = parameter(&undotted(name), "path", &field, schemas);
         parameter["required"] = true.into();
         if field.kind() == Kind::String {
             parameter["schema"]["minLength"] = 1.into();
