@@ -21,6 +21,7 @@ import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { NameField, ScheduleFields } from '../shared/fields';
 import { Links, vmLink } from '../shared/lists';
 import { RepositoryField, type SectionProps } from './actions';
+import './policies.css';
 
 type Policy = Schema<'BackupPolicy'>;
 
@@ -168,7 +169,7 @@ function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }
         />
       </div>
       <ScheduleFields label="Schedule" required schedule={bind('schedule')} zone={bind('time_zone')} />
-      <div class="fields">
+      <div class="fields retention">
         {PERIODS.map((period) => (
           <NumberField key={period} label={`Keep ${period}`} placeholder="None" {...keep.bind(period)} />
         ))}

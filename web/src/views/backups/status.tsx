@@ -99,10 +99,10 @@ function StatusTable({ rows, repositories }: SectionProps & { rows: Row[] }) {
     can('backup.run') &&
       !!running &&
       confirmItem({
-        action: 'Cancel',
+        action: 'Discard',
         icon: 'close',
-        subject: `the backup of ${vm}`,
-        consequence: 'The backup that is running is discarded, for all VMs in it. Earlier backups stay.',
+        subject: `the running backup of ${vm}`,
+        consequence: 'The backup is cancelled, for all VMs in it. Earlier backups stay.',
         run: () => api.POST('/vms/{vm}/cancel-backup', { params: { path: { vm } }, body: {} }),
       }),
   ];

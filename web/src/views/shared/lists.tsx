@@ -3,7 +3,7 @@ import { stream } from '../../api/stream';
 import { count } from '../../format';
 import { usePage } from '../../parts/paging';
 import { path } from '../../state/router';
-import { Page, Tag } from '../../ui';
+import { Tag } from '../../ui';
 import './shared.css';
 
 const PAGE_ROWS = 100;

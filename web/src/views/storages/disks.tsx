@@ -5,7 +5,7 @@ import { stream } from '../../api/stream';
 import { bytes, GIB } from '../../format';
 import { setSearch, useSearch } from '../../state/router';
 import { can, poolsWith } from '../../state/session';
-import { startWork } from '../../state/work';
+import { startWork, type Progress } from '../../state/work';
 import {
   Card,
   Empty,
@@ -95,7 +95,7 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
   const { gib, ...rest } = values;
   const create = () =>
     startWork(`Create disk ${values.name}`, (signal) =>
-      stream('POST', '/disks', { body: { ...rest, bytes: toBytes(gib) }, signal }),
+      stream<Progress>('POST', '/disks', { body: { ...rest, bytes: toBytes(gib) }, signal }),
     );
   return (
     <FormDialog title="Create a disk" action="Create" onSubmit={create}>
