@@ -20,8 +20,10 @@ export async function send(request: Request): Promise<Response> {
   throw errorFromBody(body, `The controller answered with status ${response.status}.`);
 }
 
-/** The typed REST client. Its calls throw an `ApiError` if they fail. */
-export const api = createClient<paths>({ baseUrl: BASE, headers: CSRF, fetch: send });
+type Routes = { [Path in keyof paths as Path extends `${typeof BASE}${infer Rest}` ? Rest : never]: paths[Path] };
+
+/** The typed REST client, with paths below `/api/v1`. Its calls throw an `ApiError` if they fail. */
+export const api = createClient<Routes, 'application/json'>({ baseUrl: BASE, headers: CSRF, fetch: send });
 
 /** The body of a reply. */
 export async function ok<T>(call: Promise<{ data?: T }>): Promise<T> {

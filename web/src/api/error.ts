@@ -10,7 +10,7 @@ export class ApiError extends Error {
 
   /** Whether the cluster as a whole cannot answer. The banner reports this. */
   get outage(): boolean {
-    return ['unreachable', 'no_quorum', 'unavailable'].includes(this.code);
+    return this.code === 'unreachable' || this.code === 'no_quorum';
   }
 }
 
@@ -21,6 +21,9 @@ export function unreachable(): ApiError {
 /** Reads the API's error body. */
 export function errorFromBody(body: unknown, fallback = 'The request failed.'): ApiError {
   const error = (body as { error?: { code?: string; message?: string; remedy?: string } } | null)?.error;
+  if (error?.code === 'etag_mismatch') {
+    return new ApiError(error.code, 'This has changed since you opened it.', 'Close the dialog, and open it again.');
+  }
   return new ApiError(error?.code ?? 'unknown', error?.message ?? fallback, error?.remedy);
 }
 

@@ -1,8 +1,9 @@
 import { BASE, CSRF, send } from './client';
 import { ApiError, errorFromBody } from './error';
+import type { Schema } from './types';
 
 /** Yields the messages of a streaming operation. `path` is below `/api/v1`, with its values already encoded. */
-export async function* stream<T>(
+export async function* stream<T = Schema<'WorkProgress'>>(
   method: 'GET' | 'POST' | 'DELETE',
   path: string,
   { body, signal }: { body?: unknown; signal?: AbortSignal } = {},

@@ -34,23 +34,25 @@ export function useQuery<T>(
   useEffect(() => {
     if (!load) return;
     let active = true;
+    let postponed = false;
     const fetchSoon = coalesce(async () => {
       try {
         if (!active) return;
+        postponed = false;
         const data = await load();
         setState((old) => (active ? { key, data } : old));
       } catch (thrown) {
         const error = toApiError(thrown);
-        const passing = error.outage || error.code === 'rate_limited';
+        const passing = (postponed = error.outage || error.code === 'rate_limited');
         setState((old) => (active ? { key, error, data: passing && old.key === key ? old.data : undefined } : old));
       }
     });
     fetchSoon();
-    const unsubscribe = live ? changes.subscribe(fetchSoon) : undefined;
+    const unsubscribe = changes.subscribe(() => (live || postponed) && fetchSoon());
     const timer = everyMs ? setInterval(fetchSoon, everyMs) : undefined;
     return () => {
       active = false;
-      unsubscribe?.();
+      unsubscribe();
       clearInterval(timer);
     };
   }, [key]);
@@ -76,4 +78,16 @@ function coalesce(job: () => Promise<void>): () => void {
     wanted = true;
     if (!busy) void run();
   };
+}
+
+const TYPING_PAUSE_MS = 150;
+
+/** Follows a text once the user pauses in typing it. */
+export function useSettled(text: string): string {
+  const [settled, setSettled] = useState(text);
+  useEffect(() => {
+    const timer = setTimeout(() => setSettled(text), TYPING_PAUSE_MS);
+    return () => clearTimeout(timer);
+  }, [text]);
+  return settled;
 }

@@ -4,8 +4,8 @@ const address = createStore(location.pathname + location.search);
 const update = () => address.set(location.pathname + location.search);
 
 export function navigate(to: string, { replace = false } = {}): void {
-  if (replace) history.replaceState(null, '', to);
-  else history.pushState(null, '', to);
+  if (replace) history.replaceState(history.state, '', to);
+  else history.pushState('navigated', '', to);
   update();
 }
 

@@ -47,6 +47,8 @@ export interface MenuItem {
   label: string;
   icon?: IconName;
   danger?: boolean;
+  /** Makes it one of several choices. */
+  checked?: boolean;
   onSelect: () => void;
 }
 
@@ -110,7 +112,8 @@ export function Menu({ label, items, icon, ...look }: MenuProps) {
           <button
             key={item.label}
             type="button"
-            role="menuitem"
+            role={item.checked === undefined ? 'menuitem' : 'menuitemradio'}
+            aria-checked={item.checked}
             class={item.danger ? 'tone-error' : undefined}
             onClick={() => {
               close();
@@ -119,6 +122,7 @@ export function Menu({ label, items, icon, ...look }: MenuProps) {
           >
             {item.icon && <Icon name={item.icon} />}
             {item.label}
+            {item.checked && <Icon name="check" />}
           </button>
         ))}
       </div>

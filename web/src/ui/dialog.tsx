@@ -48,10 +48,15 @@ export function Modal({ title, wide, children }: DialogProps) {
     const dialog = ref.current;
     dialog?.showModal();
     dialog?.querySelector<HTMLElement>(':is(input, select, textarea):enabled')?.focus();
-    return () => dialog?.close();
+    dialog?.addEventListener('close', close);
+    return () => {
+      // One component may replace its dialog with another, which must stay open.
+      dialog?.removeEventListener('close', close);
+      dialog?.close();
+    };
   }, []);
   return (
-    <dialog ref={ref} class={wide ? 'wide' : undefined} aria-labelledby={id} onClose={close}>
+    <dialog ref={ref} class={wide ? 'wide' : undefined} aria-labelledby={id}>
       <div class="dialog-head">
         <h2 id={id}>{title}</h2>
         <Button kind="quiet" small icon="close" label="Close dialog" onClick={close} />

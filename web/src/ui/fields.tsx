@@ -77,6 +77,8 @@ interface TextProps extends FieldProps<string> {
 }
 
 export function TextField({ label, hint, onChange, type = 'text', ...input }: TextProps) {
+  // Preact's types accept each of these input types, but not their union.
+  const inputType = type as 'text';
   return (
     <Field label={label} hint={hint}>
       {(control) => (
@@ -85,7 +87,7 @@ export function TextField({ label, hint, onChange, type = 'text', ...input }: Te
           spellcheck={false}
           {...control}
           {...input}
-          type={type as 'text'}
+          type={inputType}
           onInput={(event) => onChange(event.currentTarget.value)}
         />
       )}

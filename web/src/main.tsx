@@ -1,0 +1,11 @@
+import { render } from 'preact';
+import './styles/tokens.css';
+import './styles/base.css';
+import './styles/controls.css';
+import './styles/content.css';
+import './styles/shell.css';
+import './styles/figures.css';
+import { App } from './shell/app';
+
+const root = document.getElementById('app');
+if (root) render(<App />, root);

@@ -1,0 +1,30 @@
+import type { Task, Vm } from '../api/types';
+import { sentence } from '../format';
+
+export function nameOf(vm: Vm): string {
+  return vm.spec?.name ?? vm.id;
+}
+
+const TASK_KINDS: Record<string, string> = {
+  shutdown: 'Shut down',
+  failover: 'Fail over',
+  settle: 'Clean up after',
+  discard: 'Discard the state of',
+  plug: 'Hotplug devices of',
+  'delete-checkpoint': 'Delete a checkpoint of',
+};
+
+export function taskTitle({ kind, vm_name }: Task): string {
+  return `${TASK_KINDS[kind] ?? sentence(kind)} ${vm_name}`;
+}
+
+/** What each kind of fence proof says about the previous runner. */
+export const PROOFS: Record<string, string> = {
+  released: 'The previous node released the VM.',
+  'handed-over': 'The previous node saved the VM and handed it over.',
+  rebooted: 'The previous node has rebooted.',
+  storage: 'The previous node no longer holds its lock on the shared storage.',
+  power: 'The fence device has powered the previous node off.',
+  watchdog: 'The watchdog of the previous node has reset it.',
+  operator: 'An operator confirmed that the previous node is off.',
+};

@@ -1,0 +1,68 @@
+import { api, ok } from '../api/client';
+import type { Task } from '../api/types';
+import { bytes, duration } from '../format';
+import { useQuery } from '../state/query';
+import { Empty, Table, Time } from '../ui';
+import { taskTitle } from './names';
+import { allPages, usePage } from './paging';
+import { Outcome, Route } from './states';
+
+/** The tasks that match `FIELD=VALUE` filters, the newest first. */
+export function useTasks(filter: string[]) {
+  const page = (page_token: string) => ok(api.GET('/tasks', { params: { query: { all: true, filter, page_token } } }));
+  const load = async () => (await allPages(page)).flatMap((it) => it.tasks).sort((a, b) => b.id - a.id);
+  return useQuery(load, filter, { keep: true });
+}
+
+/** How far a task is, or how it ended, in a few words. */
+export function taskProgress({ outcome, error, step, measures, fence_proof }: Task): string {
+  if (outcome === 'failed') return error;
+  if (outcome === 'running') {
+    const copied = measures.disk_bytes ?? measures.precopy_bytes;
+    return `Step: ${step}` + (copied ? `, ${bytes(copied)} copied` : '');
+  }
+  if (measures.outage_us !== undefined) return `Downtime ${duration(measures.outage_us / 1000)}`;
+  return fence_proof && fence_proof !== 'released' ? `Fence proof: ${fence_proof}` : '';
+}
+
+export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
+  const { rows, pager } = usePage(tasks, size);
+  return (
+    <>
+      <Table
+        label="Tasks"
+        rows={rows}
+        rowKey={(task) => task.id}
+        empty={
+          <Empty icon="task" title="No tasks">
+            Starts, migrations and failovers appear here, each with its timeline.
+          </Empty>
+        }
+        columns={[
+          {
+            title: 'Task',
+            cell: (task) => (
+              <a class="strong" href={`/tasks/${task.id}`}>
+                {taskTitle(task)}
+              </a>
+            ),
+          },
+          { title: 'Outcome', cell: (task) => <Outcome outcome={task.outcome} /> },
+          rows.some((task) => task.source || task.destination) && {
+            title: 'Nodes',
+            cell: (task) => <Route from={task.source} to={task.destination} />,
+          },
+          { title: 'Details', kind: 'text', cell: taskProgress },
+          { title: 'Requested by', cell: (task) => task.requested_by },
+          { title: 'Started', cell: (task) => <Time ms={task.created_at_ms} /> },
+          {
+            title: 'Took',
+            kind: 'number',
+            cell: (task) => task.ended_at_ms > 0 && duration(task.ended_at_ms - task.created_at_ms),
+          },
+        ]}
+      />
+      {pager}
+    </>
+  );
+}

@@ -1,0 +1,140 @@
+import { api, ok } from '../../api/client';
+import type { Node } from '../../api/types';
+import { plural, sentence } from '../../format';
+import { useQuery } from '../../state/query';
+import { can } from '../../state/session';
+import { act, toast } from '../../state/toasts';
+import {
+  Badge,
+  Confirm,
+  Dialog,
+  FormDialog,
+  Loaded,
+  Loading,
+  Notice,
+  openDialog,
+  Table,
+  TextField,
+  useForm,
+  type MenuItem,
+  type Tone,
+} from '../../ui';
+import { ForecastView, useForecast, WhatIf } from './forecast';
+
+const about = (node: Node) => ({ params: { path: { node: node.name } }, body: {} });
+
+export function nodeActions(node: Node): (MenuItem | false)[] {
+  const { name, phase } = node;
+  const maintains = can('node.maintain');
+  return [
+    phase === 'online' && {
+      label: 'What if it fails?',
+      icon: 'flask',
+      onSelect: () => openDialog(<WhatIf node={name} />),
+    },
+    maintains &&
+      phase === 'online' && { label: 'Drain…', icon: 'migrate', onSelect: () => openDialog(<Drain node={node} />) },
+    maintains &&
+      ['draining', 'maintenance'].includes(phase) && {
+        label: 'Resume',
+        icon: 'play',
+        onSelect: () => act(() => api.POST('/nodes/{node}/resume', about(node)), `${name} takes VMs again`),
+      },
+    maintains &&
+      node.quarantine_left_s > 0 && {
+        label: 'End quarantine',
+        icon: 'check',
+        onSelect: () => act(() => api.POST('/nodes/{node}/unquarantine', about(node)), `${name} takes VMs again`),
+      },
+    can('cluster.manage') && {
+      label: 'Set location…',
+      icon: 'edit',
+      onSelect: () => openDialog(<Labels node={node} />),
+    },
+    can('node.fence') &&
+      ['unknown', 'fencing'].includes(phase) && {
+        label: 'Confirm down…',
+        icon: 'power',
+        danger: true,
+        onSelect: () => openDialog(<ConfirmDown node={node} />),
+      },
+  ];
+}
+
+function Drain({ node }: { node: Node }) {
+  const forecast = useForecast({ drain: [node.name] });
+  const drain = async () => {
+    await api.POST('/nodes/{node}/drain', about(node));
+    toast(`Draining ${node.name}`);
+  };
+  return (
+    <FormDialog
+      wide
+      title={`Drain ${node.name}`}
+      action="Drain"
+      disabled={forecast.loading || !!forecast.data?.refused}
+      onSubmit={drain}
+    >
+      <p class="muted">Its VMs migrate away, and it gets no new ones until you resume it. This is what would happen:</p>
+      <Loaded query={forecast}>{(data) => <ForecastView forecast={data} />}</Loaded>
+    </FormDialog>
+  );
+}
+
+function ConfirmDown({ node }: { node: Node }) {
+  const forecast = useForecast({ nodes_down: [node.name] });
+  const confirm = () => api.POST('/nodes/{node}/confirm-down', { ...about(node), body: { confirm: node.name } });
+  return (
+    <Confirm wide title={`Confirm that ${node.name} is off`} action="Confirm down" typed={node.name} onSubmit={confirm}>
+      <Notice tone="warn" title={`Its ${plural(node.vms.length, 'VM')} will fail over without any other proof`}>
+        If the host is still running, two copies of a VM can write to the same disks and destroy their data. Check that
+        it has no power.
+      </Notice>
+      {forecast.data && <ForecastView forecast={forecast.data} />}
+    </Confirm>
+  );
+}
+
+function Labels({ node }: { node: Node }) {
+  const { values, bind } = useForm({ site: node.site, rack: node.rack });
+  const save = () => api.PATCH('/nodes/{node}', { ...about(node), body: values });
+  return (
+    <FormDialog title={`Location of ${node.name}`} action="Save" onSubmit={save}>
+      <p class="muted">The cluster uses these labels to plan for the loss of a whole site or rack.</p>
+      <div class="fields">
+        <TextField label="Site" {...bind('site')} />
+        <TextField label="Rack" {...bind('rack')} />
+      </div>
+    </FormDialog>
+  );
+}
+
+/** The worst first. */
+const VERDICTS: Record<string, Tone> = { failed: 'error', warning: 'warn', ok: 'ok', off: 'neutral' };
+
+export function Validation() {
+  const query = useQuery(() => ok(api.POST('/cluster/validate', { body: {} })), [], { live: false });
+  const rank = ({ verdict }: { verdict: string }) => Object.keys(VERDICTS).indexOf(verdict);
+  return (
+    <Dialog wide title="Validate the cluster">
+      {query.loading ? (
+        <Loading text="Testing what a failover relies on, node by node…" />
+      ) : (
+        <Loaded query={query}>
+          {({ items }) => (
+            <Table
+              label="Findings"
+              rows={items.toSorted((a, b) => rank(a) - rank(b))}
+              columns={[
+                { title: 'Result', cell: ({ verdict }) => <Badge tone={VERDICTS[verdict]}>{sentence(verdict)}</Badge> },
+                { title: 'Host', cell: (it) => it.node },
+                { title: 'Check', cell: (it) => it.check },
+                { title: 'Details', kind: 'text', cell: (it) => it.text },
+              ]}
+            />
+          )}
+        </Loaded>
+      )}
+    </Dialog>
+  );
+}

@@ -1,0 +1,141 @@
+import { api, ok } from '../../api/client';
+import type { Node, Schema } from '../../api/types';
+import { count, duration } from '../../format';
+import { MemoryMeter, VcpuMeter } from '../../parts/capacity';
+import { NodePhase } from '../../parts/states';
+import { useQuery } from '../../state/query';
+import { path, usePath } from '../../state/router';
+import { can } from '../../state/session';
+import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, Page, Table, Tag } from '../../ui';
+import { nodeActions, Validation } from './actions';
+import { NodePage, place } from './detail';
+import { WhatIf } from './forecast';
+
+/** The time since the last contact changes without a change in the cluster. */
+const REFRESH_MS = 10_000;
+
+export default function Nodes() {
+  const [, name] = usePath();
+  return name ? <NodePage key={name} name={name} /> : <NodeList />;
+}
+
+function NodeList() {
+  const query = useQuery(() => ok(api.GET('/nodes')));
+  const actions = (
+    <>
+      {can('node.maintain') && (
+        <Button icon="check" onClick={() => openDialog(<Validation />)}>
+          Validate cluster
+        </Button>
+      )}
+      <Button kind="primary" icon="flask" onClick={() => openDialog(<WhatIf />)}>
+        What if…
+      </Button>
+    </>
+  );
+  return (
+    <Page title="Nodes" description="The hosts that run VMs, and the controllers that decide." actions={actions}>
+      <Card>
+        <Loaded query={query}>{({ nodes }) => <NodeTable nodes={nodes} />}</Loaded>
+      </Card>
+      <Controllers />
+    </Page>
+  );
+}
+
+function NodeTable({ nodes }: { nodes: Node[] }) {
+  return (
+    <Table
+      label="Nodes"
+      rows={nodes}
+      rowKey={(node) => node.id}
+      empty={
+        <Empty icon="node" title="No nodes yet">
+          Add a host with <code>bell setup</code>.
+        </Empty>
+      }
+      columns={[
+        {
+          title: 'Node',
+          cell: ({ name }) => (
+            <a class="strong" href={path`/nodes/${name}`}>
+              {name}
+            </a>
+          ),
+        },
+        {
+          title: 'State',
+          cell: (node) => [
+            <NodePhase phase={node.phase} />,
+            ' ',
+            node.quarantine_left_s > 0 && <Badge tone="warn">Quarantined</Badge>,
+          ],
+        },
+        { title: 'Memory', cell: (node) => <MemoryMeter node={node} /> },
+        { title: 'vCPUs', cell: (node) => <VcpuMeter node={node} /> },
+        { title: 'VMs', kind: 'number', cell: (node) => count(node.vms.length) },
+        { title: 'Fence proofs', cell: (node) => <Proofs node={node} /> },
+        nodes.some(place) && { title: 'Location', cell: place },
+        {
+          title: 'Actions',
+          kind: 'actions',
+          cell: (node) => <Menu small label={`Actions for ${node.name}`} items={nodeActions(node)} />,
+        },
+      ]}
+    />
+  );
+}
+
+function Proofs({ node }: { node: Node }) {
+  const available = new Set(node.proofs.filter((it) => it.after_ms !== null).map((it) => it.proof));
+  if (available.size === 0) return <Badge tone="warn">None</Badge>;
+  return (
+    <>
+      {[...available].map((proof) => (
+        <Tag key={proof}>{proof}</Tag>
+      ))}
+    </>
+  );
+}
+
+function role({ leader, voter, silent }: Schema<'ControllerStatus'>) {
+  if (silent) return <Badge tone="error">Unreachable</Badge>;
+  if (leader)
+    return (
+      <Badge tone="info" icon="bell">
+        Leader
+      </Badge>
+    );
+  return voter ? <Badge tone="ok">Follower</Badge> : <Badge tone="busy">Catching up</Badge>;
+}
+
+function Controllers() {
+  const query = useQuery(() => ok(api.GET('/cluster')), [], { everyMs: REFRESH_MS });
+  return (
+    <Card title="Controllers" description="The cluster has a quorum while more than half of them are reachable.">
+      <Loaded query={query}>
+        {({ controllers }) => (
+          <Table
+            label="Controllers"
+            rows={controllers}
+            columns={[
+              { title: 'Controller', cell: (it) => <span class="strong">{it.member?.name}</span> },
+              { title: 'Role', cell: role },
+              { title: 'Address', cell: (it) => <span class="mono">{it.member?.address}</span> },
+              {
+                title: 'Last contact',
+                cell: (it) => !it.leader && it.heard_ms_ago !== null && `${duration(it.heard_ms_ago)} ago`,
+              },
+              { title: 'Release', cell: (it) => it.release },
+              controllers.some(place) && { title: 'Location', cell: place },
+              {
+                title: 'Console',
+                cell: ({ web_url }) => web_url.startsWith('https://') && <a href={web_url}>{web_url}</a>,
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}

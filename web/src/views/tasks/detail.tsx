@@ -1,0 +1,89 @@
+import { api, ok } from '../../api/client';
+import type { Task } from '../../api/types';
+import { bytes, dateTime, duration, plural, sentence } from '../../format';
+import { PROOFS, taskTitle } from '../../parts/names';
+import { Outcome, Route } from '../../parts/states';
+import { taskProgress } from '../../parts/tasks';
+import { now } from '../../state/live';
+import { useQuery } from '../../state/query';
+import { path } from '../../state/router';
+import { Button, Card, Facts, Loaded, Notice, Page, Stat } from '../../ui';
+import { Downtime, Timeline } from './timeline';
+
+export function TaskPage({ id }: { id: number }) {
+  const query = useQuery(() => ok(api.GET('/tasks/{id}/explanation', { params: { path: { id } } })), [id]);
+  const task = query.data?.task;
+  return (
+    <Page
+      title={task ? taskTitle(task) : `Task ${id}`}
+      parent={{ label: 'Tasks', href: '/tasks' }}
+      badge={task && <Outcome outcome={task.outcome} />}
+      description={task && `Task ${id}, requested by ${task.requested_by} on ${dateTime(task.created_at_ms)}`}
+      actions={
+        task &&
+        task.kind !== 'delete' && (
+          <Button icon="vm" href={path`/vms/${task.vm_name}`}>
+            Open VM
+          </Button>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {({ events }) =>
+          task && (
+            <>
+              {task.error && <Notice tone="error" title={sentence(task.error)} />}
+              <Figures task={task} />
+              <Downtime measures={task.measures} />
+              <Timeline task={task} events={events} />
+              <PreCopy measures={task.measures} />
+            </>
+          )
+        }
+      </Loaded>
+    </Page>
+  );
+}
+
+function Figures({ task }: { task: Task }) {
+  const { outage_us, predicted_outage_us } = task.measures;
+  const took = Math.max(0, (task.ended_at_ms || now()) - task.created_at_ms);
+  return (
+    <div class="stats">
+      {(task.source || task.destination) && (
+        <Stat label="Nodes" value={<Route from={task.source} to={task.destination} />} />
+      )}
+      <Stat label="Duration" value={duration(took)}>
+        {task.outcome === 'running' && taskProgress(task)}
+      </Stat>
+      {outage_us !== undefined && (
+        <Stat label="Downtime" value={duration(outage_us / 1000)}>
+          {!!predicted_outage_us && `${duration(predicted_outage_us / 1000)} was predicted`}
+        </Stat>
+      )}
+      {task.fence_proof && (
+        <Stat label="Fence proof" value={sentence(task.fence_proof.replace('-', ' '))}>
+          {PROOFS[task.fence_proof]}
+        </Stat>
+      )}
+    </div>
+  );
+}
+
+function PreCopy({ measures }: { measures: Task['measures'] }) {
+  const { precopy_rounds: rounds, precopy_bytes = 0, precopy_us = 0, slowed_percent } = measures;
+  if (!rounds) return null;
+  return (
+    <Card title="Pre-copy" description="Memory that was copied while the guest ran.">
+      <Facts
+        items={[
+          ['Copied', `${bytes(precopy_bytes)} in ${plural(rounds, 'round')}, in ${duration(precopy_us / 1000)}`],
+          ['Bandwidth', `${bytes(measures.bandwidth_bytes_per_s ?? 0)}/s`],
+          ['Dirty rate', `${bytes(measures.dirty_bytes_per_s ?? 0)}/s`],
+          ['Left for the pause', bytes(measures.residue_bytes ?? 0)],
+          !!slowed_percent && ['vCPUs throttled', `${slowed_percent} % of the time`],
+        ]}
+      />
+    </Card>
+  );
+}

@@ -1,0 +1,120 @@
+import type { ClusterEvent, Task } from '../../api/types';
+import { clock, duration } from '../../format';
+import { levelTone } from '../../parts/states';
+import { Card, Icon, type IconName, type Tone } from '../../ui';
+
+interface Moment {
+  at_ms: number;
+  text: string;
+  tone: Tone;
+  icon?: IconName;
+}
+
+/** The task's log and the events around it, in order. */
+function moments(task: Task, events: ClusterEvent[]): Moment[] {
+  const logged = task.log.map(({ at_ms, text }): Moment =>
+    text.startsWith('proof:')
+      ? { at_ms, text, tone: 'ok', icon: 'protected' }
+      : { at_ms, text, tone: 'neutral', icon: 'right' },
+  );
+  const around = events
+    .filter((event) => !task.log.some((line) => line.text === event.text))
+    .map(({ at_ms, text, level }): Moment => ({
+      at_ms,
+      text,
+      tone: level === 'info' ? 'neutral' : levelTone(level),
+      icon: level === 'info' ? 'info' : undefined,
+    }));
+  const causes = around.filter((moment) => moment.at_ms <= task.created_at_ms);
+  const effects = around.filter((moment) => moment.at_ms > task.created_at_ms);
+  const all = [...causes, ...logged, ...effects];
+  if (task.outcome === 'done') all.push({ at_ms: task.ended_at_ms, text: 'the task is done', tone: 'ok' });
+  if (task.outcome === 'failed') all.push({ at_ms: task.ended_at_ms, text: 'the task has failed', tone: 'error' });
+  return all.sort((a, b) => a.at_ms - b.at_ms);
+}
+
+function percent(part: number, whole: number): string {
+  return `${(part / Math.max(whole, 1)) * 100}%`;
+}
+
+/** Each line has a bar for the time since the line before it. All bars share one scale. */
+export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] }) {
+  const all = moments(task, events);
+  const first = all[0]?.at_ms ?? 0;
+  const span = (all.at(-1)?.at_ms ?? 0) - first;
+  return (
+    <Card
+      title="Timeline"
+      description="What led to the task, and each of its steps. Each bar is the time since the line above."
+    >
+      <ol class="timeline">
+        {all.map(({ at_ms, text, tone, icon }, index) => {
+          const previous = all[index - 1]?.at_ms ?? at_ms;
+          const offset = at_ms - task.created_at_ms;
+          return (
+            <li key={index}>
+              <time title={clock(at_ms)}>{(offset < 0 ? '−' : '+') + duration(Math.abs(offset))}</time>
+              <span class={`mark tone-${tone}`}>
+                <Icon name={icon ?? tone} />
+              </span>
+              <span>{text}</span>
+              <svg class={offset <= 0 ? 'tone-neutral' : 'tone-info'} aria-hidden="true">
+                <rect
+                  x={percent(previous - first, span)}
+                  width={percent(at_ms - previous, span)}
+                  y={4}
+                  height={8}
+                  rx={2}
+                />
+                <circle cx={percent(at_ms - first, span)} cy={8} r={2} />
+              </svg>
+              <small>{at_ms > previous && duration(at_ms - previous)}</small>
+            </li>
+          );
+        })}
+      </ol>
+    </Card>
+  );
+}
+
+/** The phases of the downtime, in order. Loading is not among them, because it happens during the commit. */
+const PHASES = [
+  ['stop_us', 'Stop vCPUs'],
+  ['save_us', 'Save memory'],
+  ['seal_us', 'Seal state file'],
+  ['keep_us', 'Keep disks'],
+  ['commit_us', 'Commit and load'],
+  ['lock_us', 'Take locks'],
+  ['resume_us', 'Resume'],
+] as const;
+
+export function Downtime({ measures }: { measures: Task['measures'] }) {
+  if (measures.outage_us === undefined) return null;
+  const phases: { label: string; us: number }[] = PHASES.filter(([key]) => key in measures).map(([key, label]) => ({
+    label,
+    us: measures[key] ?? 0,
+  }));
+  const sum = (parts: typeof phases) => parts.reduce((total, { us }) => total + us, 0);
+  if (measures.outage_us > sum(phases)) phases.push({ label: 'Messages', us: measures.outage_us - sum(phases) });
+  const total = sum(phases);
+  return (
+    <Card
+      title="Where the downtime went"
+      description={`The guest was paused for ${duration(measures.outage_us / 1000)}.`}
+    >
+      <svg class="phases" aria-hidden="true">
+        {phases.map(({ label, us }, index) => (
+          <rect key={label} x={percent(sum(phases.slice(0, index)), total)} width={percent(us, total)} height="100%" />
+        ))}
+      </svg>
+      <ol class="phase-names">
+        {phases.map(({ label, us }) => (
+          <li key={label}>
+            <small>{label}</small>
+            <strong>{duration(us / 1000)}</strong>
+          </li>
+        ))}
+      </ol>
+    </Card>
+  );
+}

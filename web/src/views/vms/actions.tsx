@@ -1,0 +1,152 @@
+import { useState } from 'preact/hooks';
+import { api, ok } from '../../api/client';
+import type { Vm } from '../../api/types';
+import { plural } from '../../format';
+import { nameOf } from '../../parts/names';
+import { navigate, path } from '../../state/router';
+import { can } from '../../state/session';
+import { act, toast } from '../../state/toasts';
+import { Checkbox, Confirm, openDialog, type IconName, type MenuItem } from '../../ui';
+import { Migrate } from './migrate';
+import { about, forEach, inState, isOff, isUp, subject } from './requests';
+
+export const BULK_PERMISSIONS = ['vm.power', 'vm.migrate', 'vm.delete'];
+const NAMES_SHOWN = 8;
+
+interface PowerAction {
+  label: string;
+  icon: IconName;
+  verb: 'start' | 'restore' | 'resume' | 'pause' | 'save' | 'shutdown' | 'stop' | 'discard';
+  applies: (vm: Vm) => boolean;
+  /** What is lost. An action with a consequence asks first. */
+  consequence?: string;
+  danger?: boolean;
+}
+
+const POWER: PowerAction[] = [
+  { label: 'Start', icon: 'play', verb: 'start', applies: isOff },
+  { label: 'Restore', icon: 'play', verb: 'restore', applies: inState('saved') },
+  { label: 'Resume', icon: 'play', verb: 'resume', applies: inState('paused') },
+  {
+    label: 'Pause',
+    icon: 'pause',
+    verb: 'pause',
+    applies: inState('running'),
+    consequence: 'The guest stops responding until you resume it. Its memory stays on its node.',
+  },
+  {
+    label: 'Save',
+    icon: 'download',
+    verb: 'save',
+    applies: isUp,
+    consequence: 'The guest stops responding until you restore it. Its memory is written to the shared storage.',
+  },
+  {
+    label: 'Shut down',
+    icon: 'power',
+    verb: 'shutdown',
+    applies: inState('running'),
+    consequence: 'The guest is asked to shut down, and stays off until you start it.',
+  },
+  {
+    label: 'Power off',
+    icon: 'power',
+    verb: 'stop',
+    applies: (vm) => vm.state !== 'saved' && (!isOff(vm) || vm.desired === 'running'),
+    consequence: 'This is like pulling the plug. Data that the guest has not written to disk will be lost.',
+    danger: true,
+  },
+  {
+    label: 'Discard state',
+    icon: 'trash',
+    verb: 'discard',
+    applies: inState('saved'),
+    consequence: 'The saved memory is deleted. Data that the guest had not written to disk will be lost.',
+    danger: true,
+  },
+];
+
+/** What the user may do with these VMs. Each action takes those of them that it applies to. */
+export function vmActions(all: Vm[]): (MenuItem | false)[] {
+  const those = (permission: string, applies: (vm: Vm) => boolean) =>
+    all.filter((vm) => can(permission, vm.pool) && applies(vm));
+  const movable = those('vm.migrate', isUp);
+  const deletable = those('vm.delete', (vm) => isOff(vm) || vm.state === 'saved');
+  return [
+    movable.length > 0 && { label: 'Migrate…', icon: 'migrate', onSelect: () => openDialog(<Migrate vms={movable} />) },
+    ...POWER.map((action) => powerItem(action, those('vm.power', action.applies))),
+    deletable.length > 0 && {
+      label: 'Delete…',
+      icon: 'trash',
+      danger: true,
+      onSelect: () => openDialog(<Delete vms={deletable} />),
+    },
+  ];
+}
+
+function powerItem({ label, icon, verb, consequence, danger = false }: PowerAction, vms: Vm[]): MenuItem | false {
+  if (vms.length === 0) return false;
+  const run = () => forEach(vms, (vm) => api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} }));
+  if (!consequence) return { label, icon, onSelect: () => act(run) };
+  const dialog = () => (
+    <Confirm title={`${label}: ${subject(vms)}`} action={label} danger={danger} onSubmit={run}>
+      <p>{consequence}</p>
+      <Names vms={vms} />
+    </Confirm>
+  );
+  return { label: `${label}…`, icon, danger, onSelect: () => openDialog(dialog()) };
+}
+
+function Names({ vms }: { vms: Vm[] }) {
+  if (vms.length < 2) return null;
+  const rest = vms.length - NAMES_SHOWN;
+  return (
+    <p class="muted">{vms.slice(0, NAMES_SHOWN).map(nameOf).join(', ') + (rest > 0 ? ` and ${rest} more` : '')}</p>
+  );
+}
+
+/** Deletes those of the named disks that no VM uses. */
+async function deleteUnused(names: string[]): Promise<void> {
+  for (const name of names) {
+    const { volumes } = await ok(
+      api.GET('/volumes', { params: { query: { kind: 'disk', filter: [`name=${name}`] } } }),
+    );
+    if (volumes[0]?.used_by.length !== 0) continue;
+    await api.DELETE('/volumes/{kind}/{name}', { params: { path: { kind: 'disk', name } } });
+  }
+}
+
+function Delete({ vms }: { vms: Vm[] }) {
+  const [withDisks, setWithDisks] = useState(false);
+  const disks = [...new Set(vms.flatMap((vm) => Object.values(vm.managed_disks)))];
+  const remove = async () => {
+    await forEach(vms, async (vm) => {
+      await api.DELETE('/vms/{vm}', about(vm));
+      if (`${location.pathname}/`.startsWith(path`/vms/${nameOf(vm)}/`)) navigate('/vms');
+      if (withDisks) await deleteUnused(Object.values(vm.managed_disks));
+    });
+    toast(`Deleted ${subject(vms)}`);
+  };
+  return (
+    <Confirm
+      title={`Delete ${subject(vms)}`}
+      action="Delete"
+      typed={withDisks ? subject(vms) : undefined}
+      onSubmit={remove}
+    >
+      <p>
+        The configuration, checkpoints and any saved memory are deleted permanently. Backups are kept
+        {withDisks ? '.' : ', and so are disks.'}
+      </p>
+      <Names vms={vms} />
+      {disks.length > 0 && vms.every((vm) => can('volume.manage', vm.pool)) && (
+        <Checkbox
+          label={`Also delete ${plural(disks.length, 'managed disk')} with all data`}
+          hint={`${disks.join(', ')}. A disk that another VM uses is kept.`}
+          value={withDisks}
+          onChange={setWithDisks}
+        />
+      )}
+    </Confirm>
+  );
+}

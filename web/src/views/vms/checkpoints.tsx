@@ -1,0 +1,137 @@
+import { api, ok } from '../../api/client';
+import { ApiError } from '../../api/error';
+import { stream } from '../../api/stream';
+import type { Schema, Vm } from '../../api/types';
+import { bytes, dateTime, sentence } from '../../format';
+import { nameOf } from '../../parts/names';
+import { path } from '../../state/router';
+import { can } from '../../state/session';
+import { startWork } from '../../state/work';
+import {
+  Badge,
+  Button,
+  Card,
+  Confirm,
+  Empty,
+  FormDialog,
+  Menu,
+  Notice,
+  openDialog,
+  Table,
+  TextField,
+  Time,
+  useForm,
+} from '../../ui';
+import { about, isOff, isUp } from './requests';
+
+type Checkpoint = Schema<'Checkpoint'>;
+
+export function Checkpoints({ vm }: { vm: Vm }) {
+  const allowed = can('vm.checkpoint', vm.pool);
+  const take = allowed && (isUp(vm) || isOff(vm)) && (
+    <Button small icon="plus" onClick={() => openDialog(<Take vm={vm} />)}>
+      Take checkpoint
+    </Button>
+  );
+  const menu = (checkpoint: Checkpoint) => (
+    <Menu
+      small
+      label={`Actions for ${checkpoint.name}`}
+      items={[
+        (isOff(vm) || can('vm.power', vm.pool)) && {
+          label: 'Revert…',
+          icon: 'restore',
+          onSelect: () => openDialog(<Revert {...{ vm, checkpoint }} />),
+        },
+        {
+          label: 'Delete…',
+          icon: 'trash',
+          danger: true,
+          onSelect: () => openDialog(<Delete {...{ vm, checkpoint }} />),
+        },
+      ]}
+    />
+  );
+  return (
+    <Card title="Checkpoints" actions={take}>
+      <Table
+        label="Checkpoints"
+        rows={vm.checkpoints.toReversed()}
+        rowKey={(it) => it.name}
+        empty={
+          <Empty icon="restore" title="No checkpoints">
+            A checkpoint is a moment that the VM can return to. It is on the same storage, so it is not a backup.
+          </Empty>
+        }
+        columns={[
+          { title: 'Name', cell: (it) => <span class="strong">{it.name}</span> },
+          {
+            title: 'State',
+            cell: (it) => <Badge tone={it.state === 'taken' ? 'ok' : 'busy'}>{sentence(it.state)}</Badge>,
+          },
+          { title: 'Contents', cell: (it) => (it.disks_only ? 'Disks' : 'Memory and disks') },
+          { title: 'Size', kind: 'number', cell: (it) => bytes(it.bytes) },
+          { title: 'Taken', cell: (it) => <Time ms={it.at_ms} never="Not yet" /> },
+          { title: 'By', cell: (it) => it.requested_by },
+          allowed && { title: 'Actions', kind: 'actions', cell: menu },
+        ]}
+      />
+    </Card>
+  );
+}
+
+function copyDisks(title: string, route: string, body = {}): Promise<void> {
+  return startWork(title, (signal) => stream('POST', route, { body, signal }));
+}
+
+function Take({ vm }: { vm: Vm }) {
+  const { values: body, bind } = useForm({ name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
+  const title = `Checkpoint ${nameOf(vm)}`;
+  const take = () =>
+    isOff(vm)
+      ? copyDisks(title, path`/vms/${vm.id}/disk-checkpoints`, body)
+      : api.POST('/vms/{vm}/checkpoints', { ...about(vm), body });
+  const hint = isOff(vm)
+    ? 'The VM is off, so only its disks are copied.'
+    : 'Its memory and disks are copied. The guest pauses briefly.';
+  return (
+    <FormDialog title={title} action="Take checkpoint" onSubmit={take}>
+      <TextField label="Name" hint={hint} required {...bind('name')} />
+    </FormDialog>
+  );
+}
+
+async function turnOff(vm: Vm): Promise<void> {
+  const verb = vm.state === 'saved' ? 'discard' : 'stop';
+  const { task: id } = await ok(api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} }));
+  if (!id) return;
+  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } } }));
+  if (error) throw new ApiError('failed_precondition', error);
+}
+
+function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }: { vm: Vm; checkpoint: Checkpoint }) {
+  const revert = async () => {
+    if (!isOff(vm)) await turnOff(vm);
+    if (disks_only) return copyDisks(`Revert ${nameOf(vm)}`, path`/vms/${vm.id}/disk-checkpoints/${name}/restore`);
+    await api.POST('/vms/{vm}/checkpoints/{name}/restore', { params: { path: { vm: vm.id, name } }, body: {} });
+  };
+  return (
+    <Confirm title={`Revert ${nameOf(vm)} to ${name}`} action="Revert" onSubmit={revert}>
+      <Notice tone="warn" title={`Everything that it wrote after ${dateTime(at_ms)} will be lost`}>
+        {!isOff(vm) && 'It is powered off first. '}
+        {disks_only ? 'It is left stopped.' : 'It then runs on from that moment.'}
+      </Notice>
+      {restore_changes.length > 0 && <p>Its hardware changes too: {restore_changes.join('; ')}.</p>}
+    </Confirm>
+  );
+}
+
+function Delete({ vm, checkpoint: { name, disks_only } }: { vm: Vm; checkpoint: Checkpoint }) {
+  const route = disks_only ? '/vms/{vm}/disk-checkpoints/{name}' : '/vms/{vm}/checkpoints/{name}';
+  const remove = () => api.DELETE(route, { params: { path: { vm: vm.id, name } } });
+  return (
+    <Confirm title={`Delete checkpoint ${name}`} action="Delete" onSubmit={remove}>
+      {`You will not be able to revert ${nameOf(vm)} to it.`}
+    </Confirm>
+  );
+}

@@ -1,0 +1,209 @@
+import { api } from '../../api/client';
+import { stream } from '../../api/stream';
+import type { Schema, Vm } from '../../api/types';
+import { bytes, GIB, lines, mib, toHex, words } from '../../format';
+import { nameOf } from '../../parts/names';
+import { navigate, path } from '../../state/router';
+import { can, canAnywhere } from '../../state/session';
+import { act } from '../../state/toasts';
+import { startWork } from '../../state/work';
+import {
+  Button,
+  Checkbox,
+  Dialog,
+  FormDialog,
+  Loaded,
+  Notice,
+  NumberField,
+  openDialog,
+  SelectField,
+  TextArea,
+  TextField,
+  useForm,
+} from '../../ui';
+import { nicOn, pick, poolsToCreateIn, useResources, VM_NAME, within, type Resources } from './resources';
+
+const TITLE = 'Create a VM';
+
+const BLANK = {
+  name: '',
+  description: '',
+  pool: '',
+  image: '',
+  network: 'default',
+  storage: '',
+  vcpus: 2,
+  memory_mib: 2048,
+  disk_gib: 0,
+  start: true,
+  user: '',
+  ssh_keys: '',
+  address: '',
+  gateway: '',
+  dns: '',
+  user_data: '',
+};
+
+type Values = typeof BLANK;
+type Bind = ReturnType<typeof useForm<Values>>['bind'];
+
+export function CreateVmButton({ label = 'Create VM' }: { label?: string }) {
+  if (!canAnywhere('vm.create')) return null;
+  return (
+    <Button kind="primary" icon="plus" onClick={() => openDialog(<Create />)}>
+      {label}
+    </Button>
+  );
+}
+
+function Create() {
+  const query = useResources();
+  if (query.data) return <CreateForm all={query.data} />;
+  return (
+    <Dialog wide title={TITLE}>
+      <Loaded query={query}>{() => null}</Loaded>
+    </Dialog>
+  );
+}
+
+function request(values: Values, { networks }: Resources): Schema<'ProvisionRequestInput'> {
+  const { name, description, pool, image, storage, vcpus, memory_mib, user, address, gateway, user_data } = values;
+  const spec = { name, vcpus, memory_mib, disks: [{}], nics: nicOn(networks, values.network) };
+  const ssh_keys = lines(values.ssh_keys);
+  return {
+    vm: { spec, pool },
+    new_disks: [{ image, storage, bytes: values.disk_gib * GIB }],
+    cloud_init: { user, ssh_keys, address, gateway, dns: words(values.dns), user_data: toHex(user_data) },
+    edit: { description },
+  };
+}
+
+/** Runs work that makes a VM. The VM's page opens afterwards, unless the user has gone elsewhere. */
+function make(title: string, route: string, body: object, name: string, start: boolean): Promise<void> {
+  const from = location.href;
+  const then = ({ vm_id }: Schema<'WorkProgress'>) => {
+    if (start) act(() => api.POST('/vms/{vm}/start', { params: { path: { vm: vm_id } }, body: {} }));
+    if (location.href === from) navigate(path`/vms/${name}`);
+  };
+  return startWork(title, (signal) => stream('POST', route, { body, signal }), { then });
+}
+
+function CreateForm({ all }: { all: Resources }) {
+  const { values: typed, bind } = useForm(BLANK);
+  const pools = poolsToCreateIn(all);
+  const pool = pick(typed.pool, pools);
+  const { images, networks, storages } = within(all, pool);
+  const networkNames = networks.map((it) => it.name);
+  const values = {
+    ...typed,
+    pool,
+    image: pick(
+      typed.image,
+      images.map((it) => it.name),
+    ),
+    network: pick(typed.network, [...networkNames, '']),
+    storage: pick(typed.storage, storages),
+    start: typed.start && can('vm.power', pool),
+  };
+  const choice = (key: 'pool' | 'image' | 'network' | 'storage') => ({ ...bind(key), value: values[key] });
+  const create = () => make(`Create ${values.name}`, '/provision', request(values, all), values.name, values.start);
+
+  return (
+    <FormDialog wide title={TITLE} action="Create" disabled={!values.image} onSubmit={create}>
+      {images.length === 0 && (
+        <Notice tone="warn" title={pool ? `Pool ${pool} has no image` : 'There is no image yet'}>
+          {pool ? 'An administrator can grant images to the pool.' : 'Upload one under Images first.'}
+        </Notice>
+      )}
+      <div class="fields">
+        <TextField label="Name" hint="Letters, digits and hyphens." {...VM_NAME} {...bind('name')} />
+        <SelectField
+          label="Image"
+          options={images.map((it) => [it.name, `${it.name} (${bytes(it.bytes)})`])}
+          {...choice('image')}
+        />
+        {pools.some(Boolean) && (
+          <SelectField
+            label="Pool"
+            hint={quotaLeft(all, pool)}
+            options={pools.map((it) => [it, it || 'No pool'])}
+            {...choice('pool')}
+          />
+        )}
+      </div>
+      <div class="fields">
+        <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
+        <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
+        <NumberField label="Disk (GiB)" placeholder="As the image" {...bind('disk_gib')} />
+      </div>
+      <div class="fields">
+        <SelectField label="Network" options={[...networkNames, ['', 'No network']]} {...choice('network')} />
+        <SelectField label="Storage" options={storages} {...choice('storage')} />
+        <TextField label="Description" placeholder="Optional" {...bind('description')} />
+      </div>
+      <CloudInit bind={bind} />
+      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
+    </FormDialog>
+  );
+}
+
+function quotaLeft(all: Resources, name: string): string | undefined {
+  const { quota, used } = all.pools.find((it) => it.name === name) ?? {};
+  if (!quota || !used) return undefined;
+  const left = (key: keyof typeof quota) => Math.max(0, quota[key] - used[key]);
+  const parts = [
+    quota.vms && `${left('vms')} VMs`,
+    quota.vcpus && `${left('vcpus')} vCPUs`,
+    quota.memory_mib && `${mib(left('memory_mib'))} memory`,
+    quota.disk_bytes && `${bytes(left('disk_bytes'))} disk`,
+  ].filter(Boolean);
+  return parts.length > 0 ? `Left: ${parts.join(', ')}` : undefined;
+}
+
+function CloudInit({ bind }: { bind: Bind }) {
+  return (
+    <>
+      <h3 class="divider">First boot, with cloud-init</h3>
+      <TextField label="User" placeholder="The image's default" {...bind('user')} />
+      <TextArea
+        label="SSH public keys"
+        rows={2}
+        placeholder="ssh-ed25519 AAAA…, one on each line"
+        {...bind('ssh_keys')}
+      />
+      <details>
+        <summary>Static address and user data</summary>
+        <div class="stack">
+          <div class="fields">
+            <TextField
+              label="Address"
+              placeholder="DHCP"
+              hint="With its prefix length. For bridges only."
+              {...bind('address')}
+            />
+            <TextField label="Gateway" {...bind('gateway')} />
+            <TextField label="DNS servers" {...bind('dns')} />
+          </div>
+          <TextArea label="User data" rows={5} placeholder="#cloud-config" {...bind('user_data')} />
+        </div>
+      </details>
+    </>
+  );
+}
+
+export function Clone({ vm }: { vm: Vm }) {
+  const { values, bind } = useForm({ name: `${nameOf(vm)}-copy`, start: false });
+  const { name, start } = values;
+  const clone = () => make(`Clone ${nameOf(vm)}`, path`/vms/${vm.id}/clone`, { name }, name, start);
+  return (
+    <FormDialog title={`Clone ${nameOf(vm)}`} action="Clone" onSubmit={clone}>
+      <TextField
+        label="Name"
+        hint="The copy gets its own disks, identity and MAC addresses."
+        {...VM_NAME}
+        {...bind('name')}
+      />
+      {can('vm.power', vm.pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
+    </FormDialog>
+  );
+}

@@ -1,0 +1,181 @@
+import { api, ok } from '../../api/client';
+import type { Schema, Vm } from '../../api/types';
+import { bytes, GIB } from '../../format';
+import { nameOf } from '../../parts/names';
+import { useQuery } from '../../state/query';
+import { can } from '../../state/session';
+import {
+  Button,
+  Card,
+  Confirm,
+  Empty,
+  FormDialog,
+  Loaded,
+  Menu,
+  NumberField,
+  openDialog,
+  SelectField,
+  Table,
+  TextField,
+  useForm,
+} from '../../ui';
+import { changeHardware, type Seen } from './requests';
+import { pick, useResources, volumes, within } from './resources';
+
+type Disk = Schema<'Disk'>;
+type Volume = Schema<'Volume'>;
+
+function diskName(vm: Vm, { path }: Disk): string {
+  return vm.managed_disks[path] ?? (path === vm.seed ? 'cloud-init seed' : path);
+}
+
+function limits({ mib_s, iops }: Disk): string {
+  return [mib_s && `${mib_s} MiB/s`, iops && `${iops} IOPS`].filter(Boolean).join(', ');
+}
+
+async function managedDisks(vm: Vm): Promise<Volume[]> {
+  const find = (name: string) =>
+    ok(api.GET('/volumes', { params: { query: { kind: 'disk', filter: [`name=${name}`] } } }));
+  return (await Promise.all(Object.values(vm.managed_disks).map(find))).flatMap((it) => it.volumes);
+}
+
+export function Disks({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const managed = useQuery(() => managedDisks(vm), [vm.managed_disks]).data;
+  const volume = (disk: Disk) => managed?.find((it) => it.path === disk.path);
+  const editable = can('vm.edit', vm.pool);
+  const add = editable && (
+    <Button small icon="plus" onClick={() => openDialog(<AddDisk seen={seen} />)}>
+      Add disk
+    </Button>
+  );
+  return (
+    <Card title="Disks" actions={add}>
+      <Table
+        label="Disks"
+        rows={vm.spec?.disks ?? []}
+        rowKey={(disk) => disk.path}
+        empty={<Empty icon="storage" title="No disks" />}
+        columns={[
+          { title: 'Disk', kind: 'text', cell: (disk) => <span class="strong">{diskName(vm, disk)}</span> },
+          { title: 'Size', kind: 'number', cell: (disk) => volume(disk) && bytes(volume(disk)?.bytes ?? 0) },
+          { title: 'Storage', cell: (disk) => volume(disk)?.storage },
+          { title: 'Access', cell: (disk) => (disk.read_only ? 'Read only' : 'Read and write') },
+          { title: 'Limits', cell: limits },
+          editable && {
+            title: 'Actions',
+            kind: 'actions',
+            cell: (disk) => <DiskMenu seen={seen} disk={disk} volume={volume(disk)} />,
+          },
+        ]}
+      />
+    </Card>
+  );
+}
+
+function DiskMenu({ seen, disk, volume }: { seen: Seen; disk: Disk; volume: Volume | undefined }) {
+  const name = diskName(seen.vm, disk);
+  const detach = () =>
+    openDialog(
+      <Confirm
+        title={`Detach ${name}`}
+        action="Detach"
+        onSubmit={() => changeHardware(seen, { remove_disks: [disk.path] })}
+      >
+        The guest loses this disk, so unmount it first. Its data is kept.
+      </Confirm>,
+    );
+  return (
+    <Menu
+      small
+      label={`Actions for ${name}`}
+      items={[
+        !!volume &&
+          can('volume.manage', seen.vm.pool) && {
+            label: 'Grow…',
+            onSelect: () => openDialog(<Grow volume={volume} />),
+          },
+        { label: 'Set limits…', onSelect: () => openDialog(<Limits seen={seen} disk={disk} />) },
+        { label: 'Detach…', danger: true, onSelect: detach },
+      ]}
+    />
+  );
+}
+
+function Grow({ volume: { name, bytes: size } }: { volume: Volume }) {
+  const least = Math.floor(size / GIB) + 1;
+  const { values, bind } = useForm({ gib: least });
+  const grow = () =>
+    api.POST('/disks/{name}/resize', { params: { path: { name } }, body: { bytes: values.gib * GIB } });
+  return (
+    <FormDialog title={`Grow ${name}`} action="Grow" onSubmit={grow}>
+      <NumberField
+        label="New size (GiB)"
+        hint={`It has ${bytes(size)} now. A disk cannot shrink again.`}
+        required
+        min={least}
+        {...bind('gib')}
+      />
+    </FormDialog>
+  );
+}
+
+function Limits({ seen, disk }: { seen: Seen; disk: Disk }) {
+  const { values, bind } = useForm({ mib_s: disk.mib_s, iops: disk.iops });
+  const save = () => changeHardware(seen, { set_disks: [{ ...disk, ...values }] });
+  return (
+    <FormDialog title={`Limits of ${diskName(seen.vm, disk)}`} action="Save" onSubmit={save}>
+      <div class="fields">
+        <NumberField label="Throughput (MiB/s)" placeholder="No limit" {...bind('mib_s')} />
+        <NumberField label="Requests per second" placeholder="No limit" {...bind('iops')} />
+      </div>
+    </FormDialog>
+  );
+}
+
+function AddDisk({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const resources = useResources().data;
+  const unused = useQuery(async () =>
+    (await volumes('disk')).filter((it) => it.used_by.length === 0 && it.pool === vm.pool),
+  );
+  const { values, set, bind } = useForm({ path: '', name: `${nameOf(vm)}-data`, gib: 10, storage: '' });
+  const storages = resources ? within(resources, vm.pool).storages : [];
+  const storage = pick(values.storage, storages);
+  const mayCreate = can('volume.manage', vm.pool);
+
+  const create = async () => {
+    const body = { name: values.name, bytes: values.gib * GIB, storage, pool: vm.pool };
+    const path = (await ok(api.POST('/disks', { body }))).volume?.path ?? '';
+    // If attaching fails, the next attempt uses this disk.
+    set({ path });
+    return path;
+  };
+  const add = async () =>
+    changeHardware(seen, { add_disks: [{ path: values.path || (await create()), format: 'raw' }] });
+  return (
+    <FormDialog title={`Add a disk to ${nameOf(vm)}`} action="Add" disabled={!values.path && !mayCreate} onSubmit={add}>
+      <Loaded query={unused}>
+        {(disks) => (
+          <SelectField
+            label="Disk"
+            options={[
+              ['', mayCreate ? 'A new, empty disk' : 'Choose a disk'],
+              ...disks.map((it) => [it.path, `${it.name} (${bytes(it.bytes)})`] as const),
+            ]}
+            {...bind('path')}
+          />
+        )}
+      </Loaded>
+      {!values.path && mayCreate && (
+        <>
+          <TextField label="Name" required {...bind('name')} />
+          <div class="fields">
+            <NumberField label="Size (GiB)" required min={1} {...bind('gib')} />
+            <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} />
+          </div>
+        </>
+      )}
+    </FormDialog>
+  );
+}

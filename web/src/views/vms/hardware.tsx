@@ -1,0 +1,173 @@
+import { api } from '../../api/client';
+import type { Schema } from '../../api/types';
+import { mib } from '../../format';
+import { nameOf } from '../../parts/names';
+import { can } from '../../state/session';
+import { act } from '../../state/toasts';
+import {
+  Badge,
+  Button,
+  Card,
+  Confirm,
+  Empty,
+  Facts,
+  FormDialog,
+  Loaded,
+  Menu,
+  Notice,
+  NumberField,
+  openDialog,
+  SelectField,
+  Table,
+  useForm,
+} from '../../ui';
+import { Disks } from './disks';
+import { about, changed, changeHardware, isOff, type Seen } from './requests';
+import { nicOn, pick, useResources, within } from './resources';
+
+const CPU_MODELS = ['common', 'host', 'x86-64-v2', 'x86-64-v3', 'x86-64-v4'];
+
+export function Hardware({ seen }: { seen: Seen }) {
+  const { spec, pool, next_changes } = seen.vm;
+  if (!spec) return null;
+  const edit = can('vm.edit', pool) && (
+    <Button small icon="edit" onClick={() => openDialog(<EditSize seen={seen} />)}>
+      Edit
+    </Button>
+  );
+  return (
+    <>
+      {next_changes.length > 0 && (
+        <Notice title="These changes take effect after its next stop">{next_changes.join('; ')}</Notice>
+      )}
+      <Card title="CPU and memory" actions={edit}>
+        <Facts
+          items={[
+            ['vCPUs', spec.vcpus],
+            ['CPU model', spec.cpu || 'common'],
+            ['Memory', mib(spec.memory_mib)],
+            spec.memory_target_mib > 0 && ['Balloon target', mib(spec.memory_target_mib)],
+            [
+              'Boots from',
+              spec.kernel ? <span class="mono">{`${spec.kernel} ${spec.cmdline}`}</span> : 'Its disks, by firmware',
+            ],
+          ]}
+        />
+      </Card>
+      <Disks seen={seen} />
+      <Nics seen={seen} />
+    </>
+  );
+}
+
+function EditSize({ seen }: { seen: Seen }) {
+  const spec = seen.vm.next_spec ?? seen.vm.spec;
+  const old = { vcpus: spec?.vcpus ?? 1, memory_mib: spec?.memory_mib ?? 0, cpu: spec?.cpu || 'common' };
+  const { values, bind } = useForm(old);
+  return (
+    <FormDialog
+      title={`CPU and memory of ${nameOf(seen.vm)}`}
+      action="Save"
+      onSubmit={() => changeHardware(seen, changed(old, values))}
+    >
+      <div class="fields">
+        <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
+        <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
+      </div>
+      <SelectField
+        label="CPU model"
+        hint="The VM can migrate only to nodes that have all features of its model."
+        options={CPU_MODELS}
+        {...bind('cpu')}
+      />
+      {!isOff(seen.vm) && <Notice>The change takes effect after the VM's next stop.</Notice>}
+    </FormDialog>
+  );
+}
+
+function Nics({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const editable = can('vm.edit', vm.pool);
+  const named = (nic: Schema<'Nic'>) => vm.networks.find((it) => it.mac === nic.mac);
+  const add = editable && (
+    <Button small icon="plus" onClick={() => openDialog(<AddNic seen={seen} />)}>
+      Add NIC
+    </Button>
+  );
+  return (
+    <Card title="NICs" actions={add}>
+      <Table
+        label="NICs"
+        rows={vm.spec?.nics ?? []}
+        rowKey={(nic) => nic.mac}
+        empty={<Empty icon="network" title="No NICs" />}
+        columns={[
+          {
+            title: 'Network',
+            cell: (nic) => <span class="strong">{named(nic)?.network || nic.bridge || nic.tap}</span>,
+          },
+          { title: 'MAC address', cell: (nic) => <span class="mono">{nic.mac}</span> },
+          { title: 'Address', cell: (nic) => named(nic)?.address },
+          { title: 'VLAN', cell: (nic) => nic.vlan > 0 && nic.vlan },
+          {
+            title: 'Link',
+            cell: (nic) => (nic.link === 'down' ? <Badge tone="warn">Down</Badge> : <Badge tone="ok">Up</Badge>),
+          },
+          editable && { title: 'Actions', kind: 'actions', cell: (nic) => <NicMenu seen={seen} nic={nic} /> },
+        ]}
+      />
+    </Card>
+  );
+}
+
+function NicMenu({ seen, nic: { mac, link } }: { seen: Seen; nic: Schema<'Nic'> }) {
+  const setLink = (up: boolean) => api.POST('/vms/{vm}/link', { ...about(seen.vm), body: { mac, up } });
+  const confirm = (action: string, consequence: string, run: () => Promise<unknown>) => () =>
+    openDialog(
+      <Confirm title={`${action} NIC ${mac}`} action={action} onSubmit={run}>
+        {consequence}
+      </Confirm>,
+    );
+  const disconnect = confirm('Disconnect', 'The guest sees the cable as unplugged until you connect it.', () =>
+    setLink(false),
+  );
+  const remove = confirm('Remove', 'The guest loses this NIC and its connections.', () =>
+    changeHardware(seen, { remove_nics: [mac] }),
+  );
+  return (
+    <Menu
+      small
+      label={`Actions for ${mac}`}
+      items={[
+        link === 'down'
+          ? { label: 'Connect', onSelect: () => act(() => setLink(true)) }
+          : { label: 'Disconnect…', onSelect: disconnect },
+        { label: 'Remove…', danger: true, onSelect: remove },
+      ]}
+    />
+  );
+}
+
+function AddNic({ seen }: { seen: Seen }) {
+  const query = useResources();
+  const { values, bind } = useForm({ network: '' });
+  const networks = query.data ? within(query.data, seen.vm.pool).networks : [];
+  const names = networks.map((it) => it.name);
+  const network = pick(values.network, names);
+  const add = () => changeHardware(seen, { add_nics: nicOn(networks, network) });
+  return (
+    <FormDialog title={`Add a NIC to ${nameOf(seen.vm)}`} action="Add" disabled={!network} onSubmit={add}>
+      <Loaded query={query}>
+        {() => (
+          <SelectField
+            label="Network"
+            hint={!network && 'This VM may use no network.'}
+            options={names}
+            {...bind('network')}
+            value={network}
+          />
+        )}
+      </Loaded>
+    </FormDialog>
+  );
+}

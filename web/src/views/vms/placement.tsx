@@ -1,0 +1,218 @@
+import { api, ok } from '../../api/client';
+import type { Node, Schema, Vm } from '../../api/types';
+import { duration, mib, sentence, words } from '../../format';
+import { nameOf } from '../../parts/names';
+import { NodeLink } from '../../parts/states';
+import { useQuery } from '../../state/query';
+import { can } from '../../state/session';
+import {
+  Badge,
+  Button,
+  Card,
+  CheckList,
+  Facts,
+  FormDialog,
+  Loaded,
+  NumberField,
+  openDialog,
+  SelectField,
+  Table,
+  TextField,
+  Time,
+  useForm,
+} from '../../ui';
+import { about, changed, unchanged, type Seen } from './requests';
+
+const RESTARTS = [
+  ['restart', 'Restart it'],
+  ['never', 'Leave it stopped'],
+] as const;
+const PRE_COPY = [
+  ['finish', 'Accept a longer downtime'],
+  ['slow-down', 'Throttle its vCPUs'],
+  ['give-up', 'Give up the migration'],
+  ['never', 'Never pre-copy'],
+] as const;
+const DOWNTIME_DEFAULT_MS = 50;
+
+export function useExplanation(vm: Vm) {
+  return useQuery(can('cluster.view') && (() => ok(api.GET('/vms/{vm}/explanation', about(vm)))), [vm.id]);
+}
+
+export function Placement({ seen }: { seen: Seen }) {
+  const explanation = useExplanation(seen.vm);
+  if (!can('cluster.view')) return <Rules seen={seen} />;
+  return (
+    <div class="columns">
+      <Card title={seen.vm.node ? `Why it is on ${seen.vm.node}` : 'Where it would start'}>
+        <Loaded query={explanation}>{(data) => <Why explanation={data} />}</Loaded>
+      </Card>
+      <Rules seen={seen} />
+    </div>
+  );
+}
+
+function Why({ explanation: { node, placed, next, nodes } }: { explanation: Schema<'VmExplanation'> }) {
+  const verdict = (it: Schema<'NodeVerdict'>) => {
+    if (it.node === node)
+      return (
+        <Badge tone="info" icon="vm">
+          Runs here
+        </Badge>
+      );
+    return it.could_take_it ? <Badge tone="ok">Eligible</Badge> : <Badge>Not eligible</Badge>;
+  };
+  return (
+    <>
+      <Facts
+        items={[
+          !!placed && ['Reason', placed.why],
+          !!placed && [
+            'Decided',
+            <>
+              <Time ms={placed.at_ms} />, in <a href={`/tasks/${placed.task}`}>task {placed.task}</a> ({placed.kind}, by{' '}
+              {placed.requested_by})
+            </>,
+          ],
+          ['Next node', next],
+        ]}
+      />
+      <Table
+        label="Eligible nodes"
+        rows={nodes}
+        columns={[
+          { title: 'Node', cell: (it) => <NodeLink name={it.node} /> },
+          { title: 'Verdict', cell: verdict },
+          {
+            title: 'Details',
+            kind: 'text',
+            cell: (it) => (it.could_take_it ? `${mib(it.memory_free_mib)} and ${it.vcpus_free} vCPUs free` : it.reason),
+          },
+        ]}
+      />
+    </>
+  );
+}
+
+/** A VM's rules as the form holds them. Nodes are IDs. */
+function rulesOf({ spec, rules }: Vm) {
+  const groups = Object.entries(rules?.anti_affinity ?? {});
+  const named = (strength: string) =>
+    groups
+      .filter(([, it]) => it === strength)
+      .map(([name]) => name)
+      .join(', ');
+  return {
+    restart: spec?.restart || 'restart',
+    priority: spec?.priority ?? 0,
+    possible: spec?.possible_owners.map(String) ?? [],
+    preferred: rules?.preferred_owners.map(String) ?? [],
+    failback: rules?.failback ?? 'never',
+    hard: named('hard'),
+    soft: named('soft'),
+    start_after: rules?.start_after.join(', ') ?? '',
+    times: rules?.restarts_max ?? 0,
+    period_s: rules?.restarts_period_s || 3600,
+    pre_copy: rules?.pre_copy ?? 'finish',
+    downtime_ms: rules?.downtime_ms ?? 0,
+  };
+}
+
+function Rules({ seen }: { seen: Seen }) {
+  const nodes = useQuery(can('cluster.view') && (() => ok(api.GET('/nodes'))), [], { live: false }).data?.nodes;
+  const names = (ids: string[]) => ids.map((id) => nodes?.find((it) => `${it.id}` === id)?.name ?? id).join(', ');
+  const rules = rulesOf(seen.vm);
+  const edit = can('vm.edit', seen.vm.pool) && (
+    <Button small icon="edit" onClick={() => openDialog(<EditRules seen={seen} nodes={nodes} />)}>
+      Edit
+    </Button>
+  );
+  return (
+    <Card title="Rules" actions={edit}>
+      <Facts
+        items={[
+          ['After a failure', RESTARTS.find(([key]) => key === rules.restart)?.[1]],
+          ['Restart priority', rules.priority],
+          ['Restart limit', rules.times ? `${rules.times} in ${duration(rules.period_s * 1000)}` : 'None'],
+          ['Starts after', rules.start_after],
+          !!nodes && ['Possible nodes', names(rules.possible) || 'All'],
+          !!nodes && ['Preferred nodes', names(rules.preferred)],
+          !!nodes && ['Failback', sentence(rules.failback)],
+          [
+            'Anti-affinity',
+            [rules.hard && `${rules.hard} (hard)`, rules.soft && `${rules.soft} (soft)`].filter(Boolean).join('; '),
+          ],
+          ['Target downtime', duration(rules.downtime_ms || DOWNTIME_DEFAULT_MS)],
+          ['If pre-copy lags', PRE_COPY.find(([key]) => key === rules.pre_copy)?.[1]],
+          ['Arbiter', sentence(seen.vm.arbiter)],
+        ]}
+      />
+    </Card>
+  );
+}
+
+/** Only what the user has changed, because some rules need further permissions. */
+function ruleChanges(old: ReturnType<typeof rulesOf>, values: typeof old): Schema<'VmChangesInput'> {
+  const { possible, preferred, hard, soft, start_after, times, period_s, ...plain } = changed(old, values);
+  const groups = (['soft', 'hard'] as const).flatMap((strength) =>
+    words(values[strength]).map((name) => [name, strength] as const),
+  );
+  return {
+    ...plain,
+    possible_owners: possible && { nodes: possible },
+    preferred_owners: preferred && { nodes: preferred },
+    anti_affinity: (hard ?? soft) === undefined ? null : { groups: Object.fromEntries(groups) },
+    start_after: start_after === undefined ? null : { vms: words(start_after) },
+    restart_limit: (times ?? period_s) === undefined ? null : { times: values.times, period_s: values.period_s },
+  };
+}
+
+function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
+  const old = rulesOf(seen.vm);
+  const { values, bind } = useForm(old);
+  const options = can('vm.migrate') && nodes?.map(({ id, name }) => [`${id}`, name] as const);
+  const save = () => api.PATCH('/vms/{vm}', { ...unchanged(seen), body: { changes: ruleChanges(old, values) } });
+  return (
+    <FormDialog wide title={`Rules of ${nameOf(seen.vm)}`} action="Save" onSubmit={save}>
+      <div class="fields">
+        <SelectField label="After a failure" options={RESTARTS} {...bind('restart')} />
+        <NumberField label="Restart priority" hint="Higher ones first." {...bind('priority')} />
+        <NumberField label="Restart limit" placeholder="None" max={100} {...bind('times')} />
+        <NumberField label="Within (seconds)" min={1} {...bind('period_s')} />
+      </div>
+      <TextField label="Starts after" hint="VMs that must be running first." {...bind('start_after')} />
+      <h3 class="divider">Placement</h3>
+      {options && (
+        <div class="fields">
+          <CheckList label="Possible nodes" hint="None means all." options={options} {...bind('possible')} />
+          <CheckList
+            label="Preferred nodes"
+            hint="In the order in which you tick them."
+            options={options}
+            {...bind('preferred')}
+          />
+          <TextField
+            label="Failback"
+            hint="never, immediately, or hours in UTC such as 22-6."
+            required
+            {...bind('failback')}
+          />
+        </div>
+      )}
+      <div class="fields">
+        <TextField label="Hard anti-affinity groups" hint="Never on a node with another member." {...bind('hard')} />
+        <TextField label="Soft anti-affinity groups" hint="Apart from other members if possible." {...bind('soft')} />
+      </div>
+      <h3 class="divider">Migration</h3>
+      <div class="fields">
+        <NumberField
+          label="Target downtime (ms)"
+          placeholder={`${DOWNTIME_DEFAULT_MS}`}
+          max={60_000}
+          {...bind('downtime_ms')}
+        />
+        <SelectField label="If pre-copy lags" options={PRE_COPY} {...bind('pre_copy')} />
+      </div>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,62 @@
+import { api } from '../../api/client';
+import { ApiError, toApiError } from '../../api/error';
+import type { Schema, Vm } from '../../api/types';
+import { plural } from '../../format';
+import { nameOf } from '../../parts/names';
+
+/** A VM as the user saw it. An edit with these headers fails if the VM has changed since. */
+export interface Seen {
+  vm: Vm;
+  headers: { 'If-Match': string };
+}
+
+export const inState =
+  (...states: string[]) =>
+  (vm: Vm) =>
+    states.includes(vm.state);
+export const isOff = inState('stopped', 'failed');
+export const isUp = inState('running', 'paused');
+
+/** By its ID, because another VM may have taken the name since the user chose this one. */
+export function about(vm: Vm) {
+  return { params: { path: { vm: vm.id } } };
+}
+
+export function subject(vms: Vm[]): string {
+  return vms.length === 1 && vms[0] ? nameOf(vms[0]) : plural(vms.length, 'VM');
+}
+
+/** Calls `run` for each VM in turn, and then reports all failures as one error. */
+export async function forEach(vms: Vm[], run: (vm: Vm) => Promise<unknown>): Promise<void> {
+  const failures: string[] = [];
+  for (const vm of vms) {
+    try {
+      await run(vm);
+    } catch (thrown) {
+      const error = toApiError(thrown);
+      if (vms.length === 1 || error.outage) throw error;
+      failures.push(`${nameOf(vm)}: ${error.message}.`);
+    }
+  }
+  if (failures.length === 0) return;
+  throw new ApiError(
+    'partly',
+    `This failed for ${failures.length} of ${subject(vms)}.`,
+    failures.slice(0, 3).join(' '),
+  );
+}
+
+export function unchanged({ vm, headers }: Seen) {
+  return { ...about(vm), headers };
+}
+
+/** The fields of `next` that differ from `old`. */
+export function changed<Values extends object>(old: Values, next: Values): Partial<Values> {
+  const differs = ([key, value]: [string, unknown]) =>
+    JSON.stringify(value) !== JSON.stringify(old[key as keyof Values]);
+  return Object.fromEntries(Object.entries(next).filter(differs)) as Partial<Values>;
+}
+
+export function changeHardware(seen: Seen, hardware: Schema<'HardwareChangesInput'>) {
+  return api.PATCH('/vms/{vm}', { ...unchanged(seen), body: { hardware } });
+}

@@ -1,0 +1,143 @@
+import { api, ok } from '../../api/client';
+import type { Schema, Vm } from '../../api/types';
+import { lines, mib, plural, sentence } from '../../format';
+import { nameOf } from '../../parts/names';
+import { NodeLink } from '../../parts/states';
+import { useQuery } from '../../state/query';
+import { navigate, path } from '../../state/router';
+import { can } from '../../state/session';
+import {
+  Badge,
+  Button,
+  Card,
+  Facts,
+  FormDialog,
+  openDialog,
+  SelectField,
+  TextArea,
+  TextField,
+  Time,
+  useForm,
+} from '../../ui';
+import { tagLinks } from './list';
+import { useExplanation } from './placement';
+import { about, changed, unchanged, type Seen } from './requests';
+import { VM_NAME } from './resources';
+
+export function Summary({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const edit = can('vm.edit', vm.pool) && (
+    <Button small icon="edit" onClick={() => openDialog(<EditProfile seen={seen} />)}>
+      Edit
+    </Button>
+  );
+  return (
+    <div class="columns">
+      <Card title="Details" actions={edit}>
+        <Facts
+          items={[
+            ['Size', `${plural(vm.spec?.vcpus ?? 0, 'vCPU')}, ${mib(vm.spec?.memory_mib ?? 0)}`],
+            ['Addresses', vm.addresses.length > 0 && <span class="mono">{vm.addresses.join(', ')}</span>],
+            ['Guest', <Guest vm={vm} />],
+            !!vm.pool && ['Pool', <a href={path`/vms?pool=${vm.pool}`}>{vm.pool}</a>],
+            ['Tags', tagLinks(vm)],
+            ['ID', <span class="mono">{vm.id}</span>],
+          ]}
+        />
+      </Card>
+      <Protection vm={vm} />
+    </div>
+  );
+}
+
+function Guest({ vm: { guest } }: { vm: Vm }) {
+  if (!guest || guest.heartbeat === 'none') return <span class="muted">No guest agent has answered</span>;
+  return (
+    <>
+      {[guest.hostname, guest.os].filter(Boolean).join(', ')}{' '}
+      {guest.heartbeat === 'ok' ? <Badge tone="ok">Agent answers</Badge> : <Badge tone="warn">Agent is silent</Badge>}
+    </>
+  );
+}
+
+function afterFailure(vm: Vm, explanation: Schema<'VmExplanation'> | undefined) {
+  if (vm.spec?.restart === 'never') return 'It stays stopped';
+  if (!explanation) return 'It restarts if another node can take it';
+  const hasSpare = explanation.nodes.some((it) => it.could_take_it && it.node !== vm.node);
+  return hasSpare ? 'It restarts on another node' : <Badge tone="warn">No other node could take it</Badge>;
+}
+
+function Protection({ vm }: { vm: Vm }) {
+  const explanation = useExplanation(vm).data;
+  return (
+    <Card title="Placement and protection">
+      <Facts
+        items={[
+          !!vm.node && ['Node', <NodeLink name={vm.node} />],
+          !!explanation?.placed && ['Why it is here', explanation.placed.why],
+          ['If its node fails', afterFailure(vm, explanation)],
+          !!explanation?.next && ['Next node', explanation.next],
+          [
+            'Last backup',
+            [<Time ms={vm.last_backup_ms} />, vm.last_backup_repository && `, to ${vm.last_backup_repository}`],
+          ],
+          !!vm.fence_proof && ['Last fence proof', sentence(vm.fence_proof)],
+        ]}
+      />
+    </Card>
+  );
+}
+
+function parseTags(text: string): Record<string, string> {
+  const pair = (line: string) => {
+    const [key = '', ...value] = line.split('=');
+    return [key.trim(), value.join('=').trim()] as const;
+  };
+  return Object.fromEntries(lines(text).map(pair));
+}
+
+export function EditProfile({ seen }: { seen: Seen }) {
+  const { vm } = seen;
+  const tags = Object.entries(vm.tags).map(([key, value]) => (value ? `${key}=${value}` : key));
+  const old = { name: nameOf(vm), description: vm.description, tags: tags.join('\n'), pool: vm.pool };
+  const { values, bind } = useForm(old);
+  const pools = useQuery(can('access.manage') && (() => ok(api.GET('/pools'))), [], { live: false }).data?.pools ?? [];
+
+  const save = async () => {
+    const { name, pool, ...profile } = changed(old, values);
+    const set_tags = parseTags(values.tags);
+    const remove_tags = Object.keys(vm.tags).filter((key) => !Object.hasOwn(set_tags, key));
+    // Only the first request can name the version that the user saw.
+    let target: ReturnType<typeof about> = unchanged(seen);
+    if (Object.keys(profile).length > 0) {
+      await api.PATCH('/vms/{vm}/profile', {
+        ...target,
+        body: { description: profile.description, set_tags, remove_tags },
+      });
+      target = about(vm);
+    }
+    if (pool !== undefined) {
+      await api.PUT('/vms/{vm}/pool', { ...target, body: { pool } });
+      target = about(vm);
+    }
+    if (name) {
+      await api.PATCH('/vms/{vm}', { ...target, body: { name } });
+      navigate(path`/vms/${name}`, { replace: true });
+    }
+  };
+  return (
+    <FormDialog title={`Edit ${old.name}`} action="Save" onSubmit={save}>
+      <TextField label="Name" {...VM_NAME} {...bind('name')} />
+      <TextArea label="Description" rows={2} {...bind('description')} />
+      <TextArea label="Tags" hint="KEY or KEY=VALUE, one on each line." {...bind('tags')} />
+      {pools.length > 0 && (
+        <SelectField
+          label="Pool"
+          hint="Whoever has a role on the pool gets it on this VM and its managed disks."
+          options={[['', 'No pool'], ...pools.map((it) => it.name)]}
+          {...bind('pool')}
+        />
+      )}
+    </FormDialog>
+  );
+}

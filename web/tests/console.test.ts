@@ -1,0 +1,324 @@
+// The tests share one cluster and one VM, and run in order.
+
+import assert from 'node:assert/strict';
+import { createHmac } from 'node:crypto';
+import { after, afterEach, test } from 'node:test';
+import type { Page, Request } from 'playwright-core';
+import {
+  button,
+  everyView,
+  field,
+  inaccessible,
+  launch,
+  logIn,
+  newTab,
+  problems,
+  rest,
+  settled,
+  submitLogin,
+  visit,
+} from './browser.js';
+import { bell, consoleUrl, control, eventually, NODES, setting, withProvider } from './cluster.js';
+
+const VM = 'browser-1';
+const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
+const PASSWORD = 'a password for tests';
+const FIRST_LOAD_BYTES_MAX = 300_000;
+
+const browser = await launch();
+const admin = await newTab(browser, 1);
+after(() => browser.close());
+afterEach(() => assert.deepEqual(problems.splice(0), []));
+
+/** node:test awaits the tests itself. */
+function step(name: string, run: () => Promise<void>): void {
+  void test(name, run);
+}
+
+const numberOf = (name: string) => Number(name.slice(1));
+const heading = (page: Page, name: string) => page.getByRole('heading', { level: 1, name, exact: true });
+const status = (page: Page, text: string) => page.locator('.page-title').getByText(text, { exact: true });
+const dialog = (page: Page) => page.getByRole('dialog');
+const others = (node: number) => NODES.filter((it) => it !== node) as [number, number];
+
+async function vmNode(page: Page): Promise<number> {
+  return numberOf((await rest<{ node: string }>(page, 'GET', `/vms/${VM}`)).node);
+}
+
+async function submit(page: Page, action: string): Promise<void> {
+  await button(dialog(page), action).click();
+  await dialog(page).waitFor({ state: 'detached' });
+}
+
+/** Types a command that the test guest answers with its own text, and waits for that answer. */
+async function talkToGuest(page: Page, rate: number): Promise<void> {
+  await eventually(async () => {
+    await page.locator('.xterm').click();
+    await page.keyboard.type(`rate verify_mib_s=${rate}\n`);
+    await page.locator('.xterm-rows').getByText(`rate verify_mib_s=${rate}`).first().waitFor({ timeout: 3000 });
+  });
+}
+
+/** Waits until all controllers answer, and returns the leader's node. */
+function healthy(page: Page): Promise<number> {
+  type Controller = { leader: boolean; silent: boolean; member: { name: string } };
+  return eventually(async () => {
+    const { controllers } = await rest<{ controllers: Controller[] }>(page, 'GET', '/cluster');
+    assert(!controllers.some((it) => it.silent), 'a controller is unreachable');
+    for (const node of NODES) assert((await page.request.get(`${consoleUrl(node)}/readyz`)).ok());
+    return numberOf(controllers.find((it) => it.leader)?.member.name ?? assert.fail('no leader'));
+  });
+}
+
+/** The code of RFC 6238 for a time step. */
+function totp(secret: string, step: number): string {
+  const bits = [...secret].map((it) => 'ABCDEFGHIJKLMNOPQRSTUVWXYZ234567'.indexOf(it).toString(2).padStart(5, '0'));
+  const key = Buffer.from(
+    bits
+      .join('')
+      .match(/.{8}/g)
+      ?.map((byte) => parseInt(byte, 2)) ?? [],
+  );
+  const mac = createHmac('sha1', key).update(step.toString(16).padStart(16, '0'), 'hex').digest();
+  return String((mac.readUInt32BE(mac.readUInt8(19) & 15) & 0x7fffffff) % 1e6).padStart(6, '0');
+}
+
+step('a login refuses a wrong password, and the first load is small', async () => {
+  const files: Request[] = [];
+  admin.on('requestfinished', (request) => request.resourceType() !== 'fetch' && files.push(request));
+  await admin.goto('/');
+  await submitLogin(admin, 'admin', 'not the password');
+  await admin.getByRole('alert').waitFor();
+  assert.deepEqual(await inaccessible(admin), []);
+  await submitLogin(admin, 'admin', setting('PASSWORD'));
+  await admin.getByText('Ready to fail over').waitFor();
+
+  const sizes = await Promise.all(files.map((request) => request.sizes()));
+  const total = sizes.reduce((sum, size) => sum + size.responseBodySize, 0);
+  assert(total > 10_000 && total <= FIRST_LOAD_BYTES_MAX, `the first load has ${total} bytes`);
+  assert.equal(await admin.evaluate(() => document.cookie), '');
+});
+
+step('a VM is created from an image, and markup in its description stays text', async () => {
+  await button(admin, 'Create VM').click();
+  await field(admin, 'Name').fill(VM);
+  await field(admin, 'Image').selectOption(setting('IMAGE'));
+  await field(admin, 'vCPUs').fill('1');
+  await field(admin, 'Memory (MiB)').fill('64');
+  await field(admin, 'Network').selectOption('');
+  await field(admin, 'Description').fill(MARKUP);
+  assert.deepEqual(await inaccessible(admin), []);
+  await submit(admin, 'Create');
+
+  await heading(admin, VM).waitFor();
+  await status(admin, 'Running').waitFor();
+  await admin.getByText(MARKUP, { exact: true }).waitFor();
+  assert.equal(await admin.locator('main img, main b').count(), 0);
+});
+
+step('the terminal takes input, and follows a migration that showed its plan first', async () => {
+  await visit(admin, `/vms/${VM}/console`);
+  await talkToGuest(admin, 1);
+
+  const [to] = others(await vmNode(admin));
+  await button(admin, 'Migrate…').click();
+  await field(admin, 'Destination').selectOption(`n${to}`);
+  await dialog(admin)
+    .locator('.route', { hasText: `n${to}` })
+    .waitFor();
+  await dialog(admin).getByText('Predicted downtime').waitFor();
+  assert.deepEqual(await inaccessible(admin), []);
+  await submit(admin, 'Migrate');
+  await admin.getByText(`Connected on n${to}`).waitFor();
+  await talkToGuest(admin, 2);
+
+  await admin
+    .getByRole('region', { name: 'Task panel' })
+    .getByRole('link', { name: `Migrate ${VM}` })
+    .click();
+  await status(admin, 'Done').waitFor();
+  await admin.getByText('Where the downtime went').waitFor();
+});
+
+step('views update live, and an edit does not overwrite a change that its user has not seen', async () => {
+  await visit(admin, `/vms/${VM}`);
+  await button(admin, 'Edit').click();
+  await field(admin, 'Tags').fill('tier=web');
+  await bell('vm', 'set', VM, '--description', 'Changed meanwhile');
+  await admin.locator('main').getByText('Changed meanwhile').waitFor();
+  await button(dialog(admin), 'Save').click();
+  await dialog(admin).getByText('This has changed since you opened it').waitFor();
+  await button(dialog(admin), 'Cancel').click();
+
+  await button(admin, 'Edit').click();
+  await field(admin, 'Tags').fill('tier=web');
+  await submit(admin, 'Save');
+  await admin.getByRole('link', { name: 'tier=web' }).waitFor();
+});
+
+step('the keyboard searches and navigates, and the address keeps the search', async () => {
+  await visit(admin, '/vms');
+  await admin.keyboard.press('/');
+  await admin.keyboard.type('no-such-vm');
+  await admin.getByText('No VM matches').waitFor();
+  await admin.reload();
+  await admin.getByText('No VM matches').waitFor();
+
+  await admin.keyboard.press('Control+k');
+  await dialog(admin).getByRole('combobox').fill(VM);
+  await admin.getByRole('option', { name: VM }).waitFor();
+  assert.deepEqual(await inaccessible(admin), []);
+  await admin.keyboard.press('Enter');
+  await heading(admin, VM).waitFor();
+});
+
+step('a drain shows its forecast before anything happens', async () => {
+  const node = await vmNode(admin);
+  await visit(admin, `/nodes/n${node}`);
+  await button(admin, 'Drain…').click();
+  await admin.getByRole('table', { name: 'Predicted moves' }).getByText(VM, { exact: true }).waitFor();
+  assert.deepEqual(await inaccessible(admin), []);
+  await submit(admin, 'Cancel');
+  assert.equal(await vmNode(admin), node);
+  await status(admin, 'Online').waitFor();
+});
+
+step('a viewer sees no forbidden action', async () => {
+  await rest(admin, 'POST', '/users', { name: 'watcher', password: PASSWORD, role: 'viewer' });
+  const page = await logIn(browser, 1, 'watcher', PASSWORD);
+  const forbidden =
+    /^(Create|Add|Edit|Delete|Remove|Migrate|Shut down|Power off|Drain|Take|Upload|Validate|Set |Console|Access|Audit)/;
+  for await (const path of everyView(page)) {
+    if (path.startsWith('/account')) continue;
+    const offered = await page.locator('main button, .tabs a, .sidebar a').allTextContents();
+    assert.deepEqual(
+      offered.filter((text) => forbidden.test(text)),
+      [],
+      path,
+    );
+  }
+  await visit(page, '/access');
+  await heading(page, 'Not found').waitFor();
+  await page.close();
+});
+
+step('a user of a pool sees only its VMs, and no nodes', async () => {
+  await rest(admin, 'PUT', '/pools/team', { images: [setting('IMAGE')] });
+  await rest(admin, 'POST', '/users', { name: 'tenant', password: PASSWORD, role: 'operator', pool: 'team' });
+  const page = await logIn(browser, 1, 'tenant', PASSWORD);
+  await visit(page, '/vms');
+  await page.getByText('No VMs yet').waitFor();
+  await rest(admin, 'PUT', `/vms/${VM}/pool`, { pool: 'team' });
+  await page.getByRole('link', { name: VM, exact: true }).waitFor();
+  // A view that asks for what this user may not see is refused, which counts as a problem.
+  for await (const path of everyView(page)) assert.equal(await page.locator('a[href^="/nodes"]').count(), 0, path);
+  await page.close();
+});
+
+step('a user with a second factor is asked for its code, and can log out', async () => {
+  await rest(admin, 'POST', '/users', { name: 'careful', password: PASSWORD, role: 'viewer' });
+  const page = await logIn(browser, 1, 'careful', PASSWORD);
+  const { secret } = await rest<{ secret: string }>(page, 'POST', '/session/totp', { password: PASSWORD });
+  const now = Math.floor(Date.now() / 30_000);
+  await rest(page, 'POST', '/session/totp/confirm', { code: totp(secret, now) });
+  await button(page, 'Log out').click();
+  await submitLogin(page, 'careful', PASSWORD);
+  // A code works only once.
+  await field(page, 'Code').fill(totp(secret, now + 1));
+  await button(page, 'Log in').click();
+  await heading(page, 'Overview').waitFor();
+  await page.close();
+});
+
+step('a login at an OpenID Connect provider returns to the view that was wanted', () =>
+  withProvider(`${consoleUrl(1)}/oidc/callback`, async (issuer) => {
+    await rest(admin, 'PUT', '/directories/sso', {
+      oidc: { issuer, client_id: 'bellwether', client_secret: 'client-secret' },
+    });
+    await rest(admin, 'POST', '/grants', { group: 'operators@sso', role: 'operator' });
+    const page = await newTab(browser, 1, issuer);
+    await page.goto(`/vms/${VM}`);
+    await button(page, 'Continue with sso').click();
+    await page.locator('[name=login]').fill('olga');
+    await page.locator('[name=password]').fill('sso-password');
+    await button(page, 'Sign in').click();
+    await heading(page, VM).waitFor();
+    await page.getByRole('link', { name: 'olga@sso' }).waitFor();
+    await page.close();
+  }),
+);
+
+step('no view has a serious accessibility violation, in light or dark', async () => {
+  const found = [];
+  const seen = [];
+  for await (const path of everyView(admin)) {
+    seen.push(path);
+    found.push(...(await inaccessible(admin)));
+  }
+  assert.deepEqual(found, []);
+  for (const path of [`/vms/${VM}/console`, '/nodes/n1/vms', '/audit', '/account']) assert(seen.includes(path), path);
+});
+
+step('the loss of a node is shown, with the failover and its timeline', async () => {
+  const lost = await vmNode(admin);
+  const page = await logIn(browser, others(lost)[0]);
+  await visit(page, `/vms/${VM}/console`);
+  await talkToGuest(page, 3);
+  await control('power-off', lost);
+  await page.getByText(new RegExp(`Connected on n[${others(lost).join('')}]`)).waitFor();
+  await talkToGuest(page, 4);
+
+  await visit(page, '/tasks?kind=failover');
+  await page
+    .locator('main')
+    .getByRole('link', { name: `Fail over ${VM}` })
+    .click();
+  await status(page, 'Done').waitFor();
+  await page.locator('.timeline').getByText('proof:').first().waitFor();
+  assert.deepEqual(await inaccessible(page), []);
+  await visit(page, '/');
+  await page.getByRole('heading', { name: /your attention/ }).waitFor();
+  await control('power-on', lost);
+  await healthy(page);
+  await page.close();
+});
+
+step('a session outlasts the leader, and a tab on the leader names the other controllers', async () => {
+  const leader = await healthy(admin);
+  const [follower] = others(leader);
+  const [onLeader, page] = [await logIn(browser, leader), await logIn(browser, follower)];
+  await visit(page, `/vms/${VM}`);
+  await control('kill-controller', leader);
+
+  const banner = onLeader.getByRole('region', { name: 'Connection' });
+  await banner.getByText('This controller is unreachable').waitFor();
+  await banner.getByRole('link', { name: new URL(consoleUrl(follower)).host }).waitFor();
+  await eventually(() => bell('vm', 'set', VM, '--description', 'Under a new leader'));
+  await page.getByText('Under a new leader').waitFor();
+  await button(page, 'Edit').click();
+  await field(page, 'Description').fill('Edited in the same session');
+  await submit(page, 'Save');
+
+  await control('start-controller', leader);
+  await banner.waitFor({ state: 'detached' });
+  await healthy(page);
+  await Promise.all([onLeader.close(), page.close()]);
+});
+
+step('the console says when there is no quorum, keeps its data, and recovers', async () => {
+  await visit(admin, '/vms');
+  const row = admin.getByRole('link', { name: VM, exact: true });
+  await row.waitFor();
+  for (const node of others(1)) await control('kill-controller', node);
+  const notice = admin.getByText('The cluster has no quorum', { exact: true });
+  await notice.waitFor();
+  assert(await row.isVisible());
+  assert.deepEqual(await inaccessible(admin), []);
+
+  await admin.reload();
+  await notice.waitFor();
+  for (const node of others(1)) await control('start-controller', node);
+  await row.waitFor();
+  await settled(admin);
+  assert.equal(await notice.count(), 0);
+});
