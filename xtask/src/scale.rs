@@ -53,7 +53,10 @@ const PROGRAM_PACKAGES: [&str; 4] =
 
 pub fn bench(args: &Args) -> Result<()> {
     let flags = [("json", args.json), ("quick", args.quick), ("keep", args.keep)];
-    let arguments = forwarded(&flags, &[("only", &args.only), ("grpc", &args.grpc), ("listing-vms", &args.listing_vms)]);
+    let arguments = forwarded(
+        &flags,
+        &[("only", &args.only), ("grpc", &args.grpc), ("listing-vms", &args.listing_vms)],
+    );
     let mut build = vec!["build", "--release", "--bins"];
     build.extend(PROGRAM_PACKAGES.iter().flat_map(|package| ["-p", package]));
     run(&mut cargo(&build))?;

@@ -40,7 +40,11 @@ pub async fn run(session: &Session<'_>, command: NetworkCommand) -> Result<(), F
     }
 }
 
-pub(super) async fn list(cluster: &Cluster, what: &str, name: &str) -> Result<Vec<v1::Network>, Failure> {
+pub(super) async fn list(
+    cluster: &Cluster,
+    what: &str,
+    name: &str,
+) -> Result<Vec<v1::Network>, Failure> {
     let request = v1::ListNetworksRequest { name: name.to_owned() };
     let call = async |mut client: Networks| client.list_networks(request.clone()).await;
     Ok(cluster.query(what, &Subject::Cluster, call).await?.networks)

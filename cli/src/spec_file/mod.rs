@@ -95,7 +95,11 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
 }
 
 /// The same from a file that has been read, and whose relative paths start at `directory`.
-pub fn draft_from(args: &CreateArgs, mut file: SpecFile, directory: &Path) -> Result<Draft, Failure> {
+pub fn draft_from(
+    args: &CreateArgs,
+    mut file: SpecFile,
+    directory: &Path,
+) -> Result<Draft, Failure> {
     let image_disk = image_disk(args, &file)?;
     let has_image = image_disk.is_some();
     let first_boot = file.cloud_init.under(&args.cloud_init, directory)?;

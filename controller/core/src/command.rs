@@ -10,19 +10,19 @@ use bellwether_types::{
 };
 
 use crate::access::AccessNews;
+use crate::audit::AuditChange;
+use crate::auth::AuthChange;
 use crate::backup::BackupChange;
 use crate::catalog::{CatalogChange, CopiedAt, Finished};
+use crate::directories::DirectoryChange;
 use crate::dr::DrChange;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
+use crate::notifications::NotificationChange;
+use crate::pools::PoolChange;
 use crate::profile::{Profile, ProfileChange};
 use crate::state::{Dirtying, Member};
 use crate::task::{StepEvent, TaskRequest};
-use crate::auth::AuthChange;
-use crate::directories::DirectoryChange;
-use crate::pools::PoolChange;
-use crate::audit::AuditChange;
-use crate::notifications::NotificationChange;
 use crate::topology::TopologyChange;
 
 /// One change, with the leader's clock in milliseconds since 1970.

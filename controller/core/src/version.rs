@@ -41,7 +41,11 @@ impl Change {
                 CATALOG
             }
             Self::Dr(_) => DR,
-            Self::Auth(_) | Self::Directory(_) | Self::Pool(_) | Self::Audit(_) | Self::Notification(_) => ACCESS,
+            Self::Auth(_)
+            | Self::Directory(_)
+            | Self::Pool(_)
+            | Self::Audit(_)
+            | Self::Notification(_) => ACCESS,
             _ => FIRST,
         }
     }

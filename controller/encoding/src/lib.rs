@@ -12,12 +12,12 @@
 
 #[macro_use]
 mod convert;
+mod audit;
 mod auth;
 mod directories;
-mod pools;
-mod audit;
-mod notifications;
 mod dr;
+mod notifications;
+mod pools;
 mod postcard;
 mod state;
 mod tables;

@@ -38,8 +38,10 @@ mod tests {
         let settings = TargetSettings { channel: Channel::Mail(mail), ca_pem: "ca".into(), filter };
         let delivery =
             Delivery { cursor: 7, dropped: 2, warned_at: Some(0), ..Delivery::default() };
-        let all =
-            Notifications { targets: [("ops".to_owned(), Target { settings, delivery })].into(), lost_controllers: [2].into() };
+        let all = Notifications {
+            targets: [("ops".to_owned(), Target { settings, delivery })].into(),
+            lost_controllers: [2].into(),
+        };
         let wire: pb::Notifications = all.to_wire();
         assert_eq!(Notifications::from_wire(wire).unwrap(), all);
     }

@@ -27,7 +27,6 @@ use tonic::Status;
 use tonic::service::Routes;
 
 pub use self::authenticate::authenticate;
-pub use self::login::open_session;
 pub use self::roles::grants_of;
 use crate::api::serve::serve;
 use crate::controller::Controller;

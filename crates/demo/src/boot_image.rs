@@ -10,7 +10,8 @@ const IMAGE_BYTES: usize = 4 << 20;
 const GUEST_BYTES_MAX: usize = 0x7_0000;
 const LOAD_ADDRESS: usize = 0x10_0000;
 /// The journal is off, because it would overwrite the loader.
-const CMDLINE: &str = "tick_ms=100 tick_quiet_ms=5000 journal_ms=0 dirty_mib_s=1 verify_mib_s=0 agent=1";
+const CMDLINE: &str =
+    "tick_ms=100 tick_quiet_ms=5000 journal_ms=0 dirty_mib_s=1 verify_mib_s=0 agent=1";
 
 /// Offsets in sector 0, which lies at 0x7c00.
 const AT_PACKET: usize = 0x100;
@@ -63,10 +64,12 @@ pub fn build(elf: &[u8]) -> Result<Vec<u8>> {
         let at = number(header + 0x18, 8)?.checked_sub(LOAD_ADDRESS);
         let at = at.context("the guest does not begin at 1 MiB")?;
         ensure!(at + len <= GUEST_BYTES_MAX, "the guest is too large for its boot sector");
-        let contents = elf.get(offset..offset + len).context("the guest's ELF file is truncated")?;
+        let contents =
+            elf.get(offset..offset + len).context("the guest's ELF file is truncated")?;
         image[SECTOR + at..][..len].copy_from_slice(contents);
     }
-    let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
+    let words =
+        |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let cmdline = 0x7c00 + AT_CMDLINE as u64;
     let parts: [(usize, &[u8]); 8] = [
         (0, LOADER),

@@ -29,7 +29,8 @@ impl Cluster {
     /// Creates an API token, and returns its secret.
     pub async fn token(&self, name: &str, role: &str) -> Result<String> {
         self.wait_for_web().await?;
-        let request = v1::CreateTokenRequest { name: name.into(), role: role.into(), ..Default::default() };
+        let request =
+            v1::CreateTokenRequest { name: name.into(), role: role.into(), ..Default::default() };
         let call = |channel| {
             let request = request.clone();
             async move { UsersClient::new(channel).create_token(request).await }
@@ -40,7 +41,8 @@ impl Cluster {
     /// Creates a local user, and returns their generated password.
     pub async fn user(&self, name: &str, role: &str) -> Result<String> {
         self.wait_for_web().await?;
-        let request = v1::CreateUserRequest { name: name.into(), role: role.into(), ..Default::default() };
+        let request =
+            v1::CreateUserRequest { name: name.into(), role: role.into(), ..Default::default() };
         let call = |channel| {
             let request = request.clone();
             async move { UsersClient::new(channel).create_user(request).await }

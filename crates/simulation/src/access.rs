@@ -7,7 +7,9 @@ use bellwether_core::auth::{
     Secret, directory_of,
 };
 use bellwether_core::command::Change;
-use bellwether_core::directories::{Directory, DirectoryChange, LdapSettings, ServerSecret, Source};
+use bellwether_core::directories::{
+    Directory, DirectoryChange, LdapSettings, ServerSecret, Source,
+};
 use bellwether_core::notifications::{
     Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
 };
@@ -33,8 +35,12 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
     match rng.below(24) {
         0 | 1 => {
             let (vms, memory_mib) = (rng.below(3), 64 * rng.below(4));
-            let quota = Amounts { vms, vcpus: 0, memory_mib, disk_bytes: VOLUME_BYTES * rng.below(3) };
-            pool("set-pool", PoolChange::Set { name: POOL.into(), pool: Pool { quota, ..Pool::default() } })
+            let quota =
+                Amounts { vms, vcpus: 0, memory_mib, disk_bytes: VOLUME_BYTES * rng.below(3) };
+            pool(
+                "set-pool",
+                PoolChange::Set { name: POOL.into(), pool: Pool { quota, ..Pool::default() } },
+            )
         }
         2 => pool("delete-pool", PoolChange::Delete { name: POOL.into() }),
         3..=5 => {
@@ -50,7 +56,10 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             let (urls, base_dn) = (vec!["ldaps://corp.example".into()], "dc=example".into());
             let source = Source::Ldap(LdapSettings { urls, base_dn, ..LdapSettings::default() });
             let settings = Directory { source, ca_pem: String::new() };
-            directory("set-directory", DirectoryChange::Set { name: DIRECTORY.into(), directory: settings })
+            directory(
+                "set-directory",
+                DirectoryChange::Set { name: DIRECTORY.into(), directory: settings },
+            )
         }
         8 => directory("delete-directory", DirectoryChange::Delete { name: DIRECTORY.into() }),
         9 | 10 => {
@@ -68,7 +77,10 @@ fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
     if state.notifications.targets.contains_key(TARGET) {
         // A late report of a deposed leader may name an old event.
         let cursor = rng.below(state.next_event);
-        return ("deliver", Change::Notification(NotificationChange::Delivered { name, cursor, dropped: 0 }));
+        return (
+            "deliver",
+            Change::Notification(NotificationChange::Delivered { name, cursor, dropped: 0 }),
+        );
     }
     let url = ServerSecret { value: "https://chat.example/hook".into() };
     let (nodes, vms, pools, text) = Default::default();
@@ -108,8 +120,12 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
         }
         8 => {
             let salt = state.auth.users.get(USER)?.password.salt.clone();
-            let (proof, method) = (Some(PasswordProof { salt, totp_step: None }), LoginMethod::Local);
-            ("login", AuthChange::OpenSession { key, user: name, method, groups: Vec::new(), proof })
+            let (proof, method) =
+                (Some(PasswordProof { salt, totp_step: None }), LoginMethod::Local);
+            (
+                "login",
+                AuthChange::OpenSession { key, user: name, method, groups: Vec::new(), proof },
+            )
         }
         9 => {
             let (user, groups) = (format!("{USER}@{DIRECTORY}"), vec![GROUP.to_owned()]);

@@ -14,10 +14,10 @@ pub mod rest;
 pub mod stalls;
 pub mod torture;
 
+pub use bellwether_demo::servers::{Server, tool};
 pub use bellwether_demo::{
     Cluster, Guest, Options, StorageKind, Watch, admin, bell, binaries, clock, cluster, failpoints,
     guest, journal, lines, net, node, options, process, sites, storage, vmm, wait, wait_for, wan,
     watch,
 };
-pub use bellwether_demo::servers::{Server, tool};
 pub use cases::Cases;

@@ -44,7 +44,10 @@ impl Rest {
     pub fn new(cluster: &Cluster, node: usize) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(cluster.ca_file())?)?;
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = ClientConfig::builder_with_provider(bellwether_pki::provider())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         Ok(Self { address: cluster.nodes()[node - 1].web(), tls, headers: Vec::new() })
     }
 

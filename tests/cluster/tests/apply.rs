@@ -59,8 +59,9 @@ state = "absent"
 "#;
 
 fn titles(result: &Value) -> Vec<String> {
-    let title = |it: &Value| ["action", "name"].map(|key| it[key].as_str().unwrap()).join(" ");
-    result["changes"].as_array().unwrap().iter().map(title).collect()
+    let title =
+        |it: &Value| ["action", "name"].map(|key| it[key].as_str().unwrap_or("?")).join(" ");
+    result["changes"].as_array().into_iter().flatten().map(title).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -156,7 +156,8 @@ impl Receiver {
     async fn start(cluster: &Cluster) -> Result<Self> {
         let certificate = CertificateDer::from_pem_file(cluster.root().join("server.pem"))?;
         let key = PrivateKeyDer::from_pem_file(cluster.root().join("server-key.pem"))?;
-        let config = ServerConfig::builder()
+        let config = ServerConfig::builder_with_provider(bellwether_pki::provider())
+            .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key)?;
         let (tls, receiver) = (TlsAcceptor::from(Arc::new(config)), Self::default());

@@ -50,9 +50,18 @@ const CONTROLLER: Package = Package {
             "/usr/lib/sysusers.d/bellwether-controller.conf",
         ),
         (Source::File("deploy/config/controller.toml"), "/etc/bellwether/controller.toml"),
-        (Source::File("deploy/prometheus/bellwether.rules.yml"), "/usr/share/bellwether/prometheus/bellwether.rules.yml"),
-        (Source::File("deploy/prometheus/prometheus.yml"), "/usr/share/bellwether/prometheus/prometheus.yml"),
-        (Source::File("deploy/grafana/bellwether.json"), "/usr/share/bellwether/grafana/bellwether.json"),
+        (
+            Source::File("deploy/prometheus/bellwether.rules.yml"),
+            "/usr/share/bellwether/prometheus/bellwether.rules.yml",
+        ),
+        (
+            Source::File("deploy/prometheus/prometheus.yml"),
+            "/usr/share/bellwether/prometheus/prometheus.yml",
+        ),
+        (
+            Source::File("deploy/grafana/bellwether.json"),
+            "/usr/share/bellwether/grafana/bellwether.json",
+        ),
     ],
     directories: &["/var/lib/bellwether"],
 };

@@ -116,7 +116,9 @@ impl Devices {
             None => arg.spec.path.as_os_str() == disk.path.as_str(),
         };
         let is_next = |arg: &DiskArg, disk: &v1::Disk| {
-            matches!(arg.source, DiskSource::New(_)) && arg.name().is_none() && volume(disk).is_some()
+            matches!(arg.source, DiskSource::New(_))
+                && arg.name().is_none()
+                && volume(disk).is_some()
         };
         let existing = is.disks.iter().filter(|disk| disk.path != vm.seed).collect();
         let (partners, left) = pair_up(&draft.disks, existing, &[&is_named, &is_next]);
@@ -136,8 +138,14 @@ impl Devices {
                 && new.bytes != 0
             {
                 if new.bytes < volume.bytes {
-                    return Err(Failure::new(Exit::Conflict, format!("disk {} cannot shrink", volume.name))
-                        .remedy(format!("give it a size of at least {}M", volume.bytes.div_ceil(1 << 20))));
+                    return Err(Failure::new(
+                        Exit::Conflict,
+                        format!("disk {} cannot shrink", volume.name),
+                    )
+                    .remedy(format!(
+                        "give it a size of at least {}M",
+                        volume.bytes.div_ceil(1 << 20)
+                    )));
                 }
                 let grown = differences.of(&format!("{prefix}bytes"), volume.bytes, new.bytes);
                 let name = volume.name.clone();
@@ -160,7 +168,9 @@ impl Devices {
         }
         self.descriptions.push(match &arg.source {
             DiskSource::Path => format!("attach disk {}", arg.spec.path.display()),
-            DiskSource::Existing(name) => format!("attach disk {}", known.volume("disk", name)?.name),
+            DiskSource::Existing(name) => {
+                format!("attach disk {}", known.volume("disk", name)?.name)
+            }
             DiskSource::New(new) if new.image.is_empty() => {
                 format!("add an empty disk of {} MiB", new.bytes >> 20)
             }
@@ -172,7 +182,12 @@ impl Devices {
         Ok(())
     }
 
-    fn compare_nics(&mut self, draft: &Draft, is: &v1::VmSpec, known: &Known<'_>) -> Result<(), Failure> {
+    fn compare_nics(
+        &mut self,
+        draft: &Draft,
+        is: &v1::VmSpec,
+        known: &Known<'_>,
+    ) -> Result<(), Failure> {
         let mut args = draft.nics.clone();
         if draft.wants_default_nic && known.network("default").is_ok() {
             let spec = NicSpec::on(NicArg::UNRESOLVED_BRIDGE);
@@ -191,10 +206,12 @@ impl Devices {
         type Wanted = (NicArg, v1::Nic);
         let same_mac = |(_, new): &Wanted, old: &v1::Nic| new.mac == old.mac;
         let same_place = |(_, new): &Wanted, old: &v1::Nic| {
-            new.mac.is_empty() && (&new.bridge, new.vlan, &new.tap) == (&old.bridge, old.vlan, &old.tap)
+            new.mac.is_empty()
+                && (&new.bridge, new.vlan, &new.tap) == (&old.bridge, old.vlan, &old.tap)
         };
         let any = |(_, new): &Wanted, _: &v1::Nic| new.mac.is_empty();
-        let (partners, left) = pair_up(&wanted, is.nics.iter().collect(), &[&same_mac, &same_place, &any]);
+        let (partners, left) =
+            pair_up(&wanted, is.nics.iter().collect(), &[&same_mac, &same_place, &any]);
         for ((arg, nic), partner) in wanted.into_iter().zip(partners) {
             let Some(old) = partner else {
                 let place = arg.network.clone().unwrap_or(nic.bridge + &nic.tap);

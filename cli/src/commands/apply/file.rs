@@ -115,7 +115,10 @@ fn in_start_order<T>(mut waiting: Vec<(Draft, T)>) -> Result<Vec<(Draft, T)>, Fa
 
 #[cfg(test)]
 pub(super) fn from_text(text: &str) -> Result<Wanted, Failure> {
-    check(bellwether_input::from_toml(text).map_err(|it| Failure::usage(it.to_string()))?, Path::new(""))
+    check(
+        bellwether_input::from_toml(text).map_err(|it| Failure::usage(it.to_string()))?,
+        Path::new(""),
+    )
 }
 
 #[cfg(test)]

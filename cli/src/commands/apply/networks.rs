@@ -51,7 +51,8 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     }
     let invalid = |reason: String| about("network", name, Failure::usage(reason));
     let request = request(entry).map_err(invalid)?;
-    let rules = entry.firewall.iter().map(|rule| rule.parse::<FirewallRule>().map(|it| it.to_string()));
+    let rules =
+        entry.firewall.iter().map(|rule| rule.parse::<FirewallRule>().map(|it| it.to_string()));
     let rules = rules.collect::<Result<_, _>>().map_err(|error| invalid(error.to_string()))?;
 
     let mut steps = Vec::new();
@@ -148,7 +149,12 @@ mod tests {
             kind: "nat".into(),
             subnet: "10.1.0.0/24".into(),
             mtu: 1450,
-            forwards: vec![forward(&ForwardEntry { port: 80, vm: "a".into(), to_port: None, udp: false })],
+            forwards: vec![forward(&ForwardEntry {
+                port: 80,
+                vm: "a".into(),
+                to_port: None,
+                udp: false,
+            })],
             ..Default::default()
         };
         let wanted = from_text(&format!("[[networks]]\nname = \"lan\"\n{keys}"))?;
@@ -160,7 +166,10 @@ mod tests {
         assert!(steps("forwards = [{ port = 80, vm = \"a\" }]").unwrap().is_empty());
         assert_eq!(
             steps("forwards = [{ port = 80, vm = \"b\", to_port = 8080 }]").unwrap(),
-            ["stop forwarding tcp port 80 to port 80 of a", "forward tcp port 80 to port 8080 of b"]
+            [
+                "stop forwarding tcp port 80 to port 80 of a",
+                "forward tcp port 80 to port 8080 of b"
+            ]
         );
         let refused = steps("subnet = \"10.2.0.0/24\"").unwrap_err();
         assert_eq!(refused.details, ["subnet: 10.1.0.0/24 -> 10.2.0.0/24"]);

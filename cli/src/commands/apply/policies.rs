@@ -69,7 +69,8 @@ fn step(entry: &PolicyEntry, existing: Option<&v1::BackupPolicy>) -> Result<Opti
     let Keep { last, hourly, daily, weekly, monthly } = entry.keep;
     let wanted = v1::BackupPolicy {
         name: entry.name.clone(),
-        repository: if entry.repository.is_empty() { &is.repository } else { &entry.repository }.clone(),
+        repository: if entry.repository.is_empty() { &is.repository } else { &entry.repository }
+            .clone(),
         vms: entry.vms.iter().cloned().collect(),
         tags: entry.tags.iter().map(|tag| parse::tag_filter(tag)).collect::<Result<_, _>>()?,
         schedule: entry.schedule.clone(),

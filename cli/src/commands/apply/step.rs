@@ -136,8 +136,12 @@ impl Step {
                 devices.prepare(session, cluster, &name, &mut hardware).await?;
                 if changes != v1::VmChanges::default() || hardware != Default::default() {
                     let (changes, hardware) = (Some(changes), Some(hardware));
-                    let request =
-                        v1::SetVmRequest { vm: name.clone(), changes, hardware, name: String::new() };
+                    let request = v1::SetVmRequest {
+                        vm: name.clone(),
+                        changes,
+                        hardware,
+                        name: String::new(),
+                    };
                     task = call!(Client, set_vm, request).task;
                 }
             }
@@ -148,7 +152,9 @@ impl Step {
                     _ => call!(Client, start_vm, request).task,
                 };
             }
-            Work::ShutDownVm => task = call!(Client, shutdown_vm, v1::StopVmRequest { vm: name }).task,
+            Work::ShutDownVm => {
+                task = call!(Client, shutdown_vm, v1::StopVmRequest { vm: name }).task
+            }
             Work::DeleteVm => {
                 call!(Client, delete_vm, v1::VmRequest { vm: name });
             }
@@ -172,7 +178,9 @@ impl Differences {
     where
         T: PartialEq + Display,
     {
-        self.shown_as(key, is, wanted, |list| Vec::from_iter(list.iter().map(T::to_string)).join(", "))
+        self.shown_as(key, is, wanted, |list| {
+            Vec::from_iter(list.iter().map(T::to_string)).join(", ")
+        })
     }
 
     pub fn shown_as<T: PartialEq>(

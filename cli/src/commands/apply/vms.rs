@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bellwether_proto::v1;
-use bellwether_types::{Failback, PreCopy};
+use bellwether_types::{Arbiter, Failback, PreCopy};
 
 use super::devices::{Devices, Known};
 use super::file::{Presence, Wanted, about};
@@ -97,9 +97,10 @@ fn change(
     let is = vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default();
     let devices = Devices::compare(draft, &vm, &is, known)?;
     let wanted = v1::VmSpec::from(&draft.spec);
-    let arbiter = draft.arbiter.unwrap_or_default().to_string();
+    let arbiter = draft.arbiter.unwrap_or(Arbiter::Storage).to_string();
     // A pending change of the arbiter shows only in its description.
-    let is_pending = vm.next_changes.iter().any(|it| it.starts_with("arbiter") && it.ends_with(&arbiter));
+    let is_pending =
+        vm.next_changes.iter().any(|it| it.starts_with("arbiter") && it.ends_with(&arbiter));
     let has_arbiter = if is_pending { arbiter.clone() } else { vm.arbiter.clone() };
     let count = |all: &Vec<String>| format!("{} strings", all.len());
     let hardware = v1::HardwareChanges {
@@ -119,10 +120,16 @@ fn change(
     owners.sort_unstable();
     owners.dedup();
     let changes = v1::VmChanges {
-        possible_owners: found.of_lists("possible_owners", is.possible_owners, owners).map(node_list),
+        possible_owners: found
+            .of_lists("possible_owners", is.possible_owners, owners)
+            .map(node_list),
         priority: found.of("priority", is.priority, wanted.priority),
         restart: found.of("restart", is.restart, wanted.restart).unwrap_or_default(),
-        memory_target_mib: found.of("memory_target_mib", is.memory_target_mib, wanted.memory_target_mib),
+        memory_target_mib: found.of(
+            "memory_target_mib",
+            is.memory_target_mib,
+            wanted.memory_target_mib,
+        ),
         ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
     };
     let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
@@ -159,7 +166,9 @@ fn rules(
     let failback = or(wanted.failback, Failback::default().to_string());
     let pre_copy = or(wanted.pre_copy, PreCopy::default().as_str().into());
     Ok(v1::VmChanges {
-        preferred_owners: found.of_lists("preferred_owners", is.preferred_owners, preferred).map(node_list),
+        preferred_owners: found
+            .of_lists("preferred_owners", is.preferred_owners, preferred)
+            .map(node_list),
         failback: found.of("failback", is.failback, failback).unwrap_or_default(),
         anti_affinity: found
             .shown_as("anti_affinity", is.anti_affinity, groups, pairs)
@@ -175,12 +184,19 @@ fn rules(
 }
 
 fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v1::EditVmRequest {
-    let remove_tags = vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
+    let remove_tags =
+        vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
     let heartbeat_s = wanted.heartbeat_restart_s.unwrap_or(0);
     v1::EditVmRequest {
         remove_tags,
-        set_tags: found.shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs).unwrap_or_default(),
-        description: found.of("description", vm.description.clone(), wanted.description.unwrap_or_default()),
+        set_tags: found
+            .shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs)
+            .unwrap_or_default(),
+        description: found.of(
+            "description",
+            vm.description.clone(),
+            wanted.description.unwrap_or_default(),
+        ),
         heartbeat_restart_s: found.of("heartbeat_restart", vm.heartbeat_restart_s, heartbeat_s),
         ..Default::default()
     }

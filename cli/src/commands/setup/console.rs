@@ -25,11 +25,15 @@ pub struct Console {
 pub async fn prepare(cluster: &Cluster, controller: u64, is_new: bool) -> Result<Console, Failure> {
     let url = url(cluster, controller).await?;
     let call = async |mut client: Users| client.list_users(v1::ListUsersRequest {}).await;
-    if !is_new || !cluster.query("list the users", &Subject::Cluster, call).await?.users.is_empty() {
+    if !is_new || !cluster.query("list the users", &Subject::Cluster, call).await?.users.is_empty()
+    {
         return Ok(Console { url, password: None });
     }
-    let request =
-        v1::CreateUserRequest { name: ADMIN_NAME.into(), role: "admin".into(), ..Default::default() };
+    let request = v1::CreateUserRequest {
+        name: ADMIN_NAME.into(),
+        role: "admin".into(),
+        ..Default::default()
+    };
     let call = async |mut client: Users| client.create_user(request.clone()).await;
     let created = cluster.change("create the first user", &Subject::Cluster, call).await?;
     Ok(Console { url, password: Some(created.password) })
@@ -39,7 +43,8 @@ async fn url(cluster: &Cluster, controller: u64) -> Result<Option<String>, Failu
     let deadline = Instant::now() + REPORT_TIMEOUT;
     loop {
         let all = cluster_status(cluster).await?.controllers.into_iter();
-        let mut own = all.filter(|it| it.member.as_ref().is_some_and(|member| member.id == controller));
+        let mut own =
+            all.filter(|it| it.member.as_ref().is_some_and(|member| member.id == controller));
         match own.next().map(|it| it.web_url).filter(|url| !url.is_empty()) {
             None if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
             url => return Ok(url),
@@ -53,7 +58,9 @@ impl Console {
         let url = self.url.as_deref().unwrap_or("not served; the controller's log says why");
         let login = match &self.password {
             Some(password) => format!("{ADMIN_NAME}, password {password} (shown only now)"),
-            None => format!("see `{bell}user list`; `{bell}user password NAME` sets a new password"),
+            None => {
+                format!("see `{bell}user list`; `{bell}user password NAME` sets a new password")
+            }
         };
         format!("  web console    {url}\n  login          {login}\n")
     }

@@ -17,7 +17,6 @@ use super::run::{Interrupt, Run};
 use super::services::Services;
 use super::ticket::{self, CONTROLLERS_WANTED, Ticket};
 use crate::args::JoinArgs;
-use crate::client::Client;
 use crate::commands::Session;
 use crate::commands::cluster::member_failure;
 use crate::exit::{Exit, Failure};
@@ -154,7 +153,11 @@ async fn wait_for_controller(run: &mut Run<'_>, controller: &MemberConfig) -> Re
     let tls = client_config(&files).map_err(|error| unusable(error.to_string()))?;
     run.wait(Controller, async || {
         let server = ServerIdentity::Controller(controller.id.0);
-        let mut client = Client::new(connect_channel(controller.api_addr(), tls.clone(), server));
+        let mut client = v1::admin_client::AdminClient::new(connect_channel(
+            controller.api_addr(),
+            tls.clone(),
+            server,
+        ));
         // Only a leader with a quorum gets as far as noticing that the caller is no administrator.
         match client.get_cluster_status(v1::ClusterStatusRequest {}).await {
             Err(status) if status.code() != Code::PermissionDenied => {

@@ -1,17 +1,17 @@
 //! The deterministic application of commands to the state.
 
-mod auth;
-mod directories;
-mod pools;
 mod audit;
-mod notifications;
+mod auth;
 mod backups;
 mod checkpoint;
 mod choose;
+mod directories;
 mod dr;
 mod members;
 mod networks;
+mod notifications;
 mod plug;
+mod pools;
 mod profile;
 mod quarantine;
 mod removal;

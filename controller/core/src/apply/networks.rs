@@ -146,7 +146,8 @@ impl State {
         let of = |Ports { api, raft, join, agent }| [api, raft, join, agent];
         let controllers = self.controllers.values().flat_map(|member| of(member.ports));
         let agents = self.nodes.values().map(|node| node.agent_port);
-        let web = self.auth.web_urls.values().filter_map(|url| url.rsplit(':').next()?.parse().ok());
+        let web =
+            self.auth.web_urls.values().filter_map(|url| url.rsplit(':').next()?.parse().ok());
         let mut used = controllers.chain(agents).chain(web).chain(SSH_NFS_AND_WEB);
         match is_udp {
             true => port == VXLAN,

@@ -46,7 +46,9 @@ impl State {
         };
         let lost = &mut self.notifications.lost_controllers;
         let (level, text) = match is_reachable {
-            true if lost.remove(&id) => (Level::Info, format!("controller {name} is reachable again")),
+            true if lost.remove(&id) => {
+                (Level::Info, format!("controller {name} is reachable again"))
+            }
             false if lost.insert(id) => (
                 Level::Warn,
                 format!("controller {name} is unreachable; bring it back before another fails"),

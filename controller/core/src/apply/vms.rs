@@ -374,7 +374,8 @@ impl State {
         };
         task.say(at, &text);
         self.tasks.insert(id, task);
-        let is_failover = request.kind == TaskKind::Failover && self.version >= crate::version::ACCESS;
+        let is_failover =
+            request.kind == TaskKind::Failover && self.version >= crate::version::ACCESS;
         let level = if is_failover { Level::Warn } else { Level::Info };
         self.event(at, level, About::task(request.vm, id), text);
         id

@@ -224,7 +224,9 @@ impl Search {
 
 /// The states that each node has reported, sorted by VM and epoch.
 #[derive(Default)]
-struct Reports(BTreeMap<NodeId, Vec<((VmId, Epoch), VmState)>>);
+struct Reports(BTreeMap<NodeId, Vec<Reported>>);
+
+type Reported = ((VmId, Epoch), VmState);
 
 impl Reports {
     fn of(controller: &Controller) -> Self {

@@ -209,8 +209,8 @@ function Forwards({ network }: { network: Network }) {
       subject: `the forward of port ${port}`,
       consequence: `Clients can no longer reach ${vm} through ${protocol.toUpperCase()} port ${port} of the nodes.`,
       run: () =>
-        api.DELETE('/networks/{network}/forwards/{forward.protocol}/{forward.port}', {
-          params: { path: { network: network.name, 'forward.protocol': protocol, 'forward.port': port } },
+        api.DELETE('/networks/{network}/forwards/{forward_protocol}/{forward_port}', {
+          params: { path: { network: network.name, forward_protocol: protocol, forward_port: port } },
         }),
     });
   return (

@@ -74,7 +74,7 @@ impl State {
             }
         }
         self.check_files(new)?;
-        self.check_quota(new)
+        self.check_site_quota(new)
     }
 
     fn check_replicable(&self, id: VmId) -> Result<(), Rejection> {
@@ -128,7 +128,7 @@ impl State {
     }
 
     /// A replica that does not grow is accepted even above a quota that was lowered.
-    fn check_quota(&self, new: &Replication) -> Result<(), Rejection> {
+    fn check_site_quota(&self, new: &Replication) -> Result<(), Rejection> {
         let site = self.paired(new.peer)?;
         let before = self.dr.replications.get(&new.id).map_or(0, |old| self.used_bytes(old));
         let after = self.used_bytes(new);
@@ -196,7 +196,7 @@ impl Update<'_> {
         };
         (replication.name, replication.settings, replication.is_paused) =
             (name, settings, is_paused);
-        self.state.check_quota(replication)?;
+        self.state.check_site_quota(replication)?;
         info(text)
     }
 
@@ -237,7 +237,7 @@ impl Update<'_> {
         }
         self.replace_files(vms)?;
         self.state.check_files(&self.replication)?;
-        self.state.check_quota(&self.replication)?;
+        self.state.check_site_quota(&self.replication)?;
         Ok(None)
     }
 
