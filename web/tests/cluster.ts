@@ -1,6 +1,6 @@
 // The cluster under test. Whoever starts it describes it in the environment:
 //
-// BELLWETHER_URLS      the consoles of the nodes n1, n2 and n3, separated by commas
+// BELLWETHER_URLS      the consoles of the node1, node2 and node3, separated by commas
 // BELLWETHER_PASSWORD  the password of the user `admin`
 // BELLWETHER_IMAGE     an image of the test guest that boots with 64 MiB
 // BELLWETHER_BELL      the program `bell`, whose configuration is in the environment too
@@ -26,7 +26,7 @@ export function setting(name: string): string {
 
 export function consoleUrl(node: number): string {
   const url = setting('URLS').split(',')[node - 1];
-  assert(url, `BELLWETHER_URLS has no console for n${node}`);
+  assert(url, `BELLWETHER_URLS has no console for node${node}`);
   return new URL(url).origin;
 }
 

@@ -35,7 +35,7 @@ function step(name: string, run: () => Promise<void>): void {
   void test(name, run);
 }
 
-const numberOf = (name: string) => Number(name.slice(1));
+const numberOf = (name: string) => Number(name.slice(4));
 const heading = (page: Page, name: string) => page.getByRole('heading', { level: 1, name, exact: true });
 const status = (page: Page, text: string) => page.locator('.page-title').getByText(text, { exact: true });
 const dialog = (page: Page) => page.getByRole('dialog');
@@ -122,14 +122,14 @@ step('the terminal takes input, and follows a migration that showed its plan fir
 
   const [to] = others(await vmNode(admin));
   await button(admin, 'Migrate…').click();
-  await field(admin, 'Destination').selectOption(`n${to}`);
+  await field(admin, 'Destination').selectOption(`node${to}`);
   await dialog(admin)
-    .locator('.route', { hasText: `n${to}` })
+    .locator('.route', { hasText: `node${to}` })
     .waitFor();
   await dialog(admin).getByText('Predicted downtime').waitFor();
   assert.deepEqual(await inaccessible(admin), []);
   await submit(admin, 'Migrate');
-  await admin.getByText(`Connected on n${to}`).waitFor();
+  await admin.getByText(`Connected on node${to}`).waitFor();
   await talkToGuest(admin, 2);
 
   await admin
@@ -174,7 +174,7 @@ step('the keyboard searches and navigates, and the address keeps the search', as
 
 step('a drain shows its forecast before anything happens', async () => {
   const node = await vmNode(admin);
-  await visit(admin, `/nodes/n${node}`);
+  await visit(admin, `/nodes/node${node}`);
   await button(admin, 'Drain…').click();
   await admin.getByRole('table', { name: 'Predicted moves' }).getByText(VM, { exact: true }).waitFor();
   assert.deepEqual(await inaccessible(admin), []);
@@ -256,7 +256,8 @@ step('no view has a serious accessibility violation, in light or dark', async ()
     found.push(...(await inaccessible(admin)));
   }
   assert.deepEqual(found, []);
-  for (const path of [`/vms/${VM}/console`, '/nodes/n1/vms', '/audit', '/account']) assert(seen.includes(path), path);
+  for (const path of [`/vms/${VM}/console`, '/nodes/node1/vms', '/audit', '/account'])
+    assert(seen.includes(path), path);
 });
 
 step('the loss of a node is shown, with the failover and its timeline', async () => {
@@ -265,7 +266,7 @@ step('the loss of a node is shown, with the failover and its timeline', async ()
   await visit(page, `/vms/${VM}/console`);
   await talkToGuest(page, 3);
   await control('power-off', lost);
-  await page.getByText(new RegExp(`Connected on n[${others(lost).join('')}]`)).waitFor();
+  await page.getByText(new RegExp(`Connected on node[${others(lost).join('')}]`)).waitFor();
   await talkToGuest(page, 4);
 
   await visit(page, '/tasks?kind=failover');

@@ -18,7 +18,7 @@ async fn with_servers_the_console_works_in_chromium() -> Result<()> {
     let listener = UnixListener::bind(&control)?;
     let urls: Vec<String> = cluster.nodes().iter().map(|node| node.web_url()).collect();
     let mut npm = Command::new("npm")
-        .args(["run", &std::env::var("BELLWETHER_WEB_SCRIPT").unwrap_or("test".into())])
+        .args(["run", "test"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web"))
         .env("BELLWETHER_URLS", urls.join(","))
         .env("BELLWETHER_PASSWORD", cluster.user("admin", "admin").await?)
