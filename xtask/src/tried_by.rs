@@ -33,7 +33,7 @@ fn what_the_failure_model_names_exists() {
 }
 
 fn gather(path: &Path, source: &mut String) {
-    if path.is_dir() && !path.ends_with("target") {
+    if path.is_dir() && !path.ends_with("target") && !path.ends_with("node_modules") {
         let entries = fs::read_dir(path).unwrap();
         entries.for_each(|entry| gather(&entry.unwrap().path(), source));
     } else if path.extension().is_some_and(|extension| extension == "rs") {

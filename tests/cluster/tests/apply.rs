@@ -107,5 +107,12 @@ async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
     std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
     bell.text(&["apply", "-f", &file, "--yes"]).await?;
     bell.refused(&["vm", "show", "db"], 3, &[]).await?;
+
+    std::fs::write(&file, "[[vms]]\nname = \"web\"\nstate = \"absent\"\n")?;
+    bell.text(&["apply", "-f", &file, "--yes"]).await?;
+    let again = "[[vms]]\nname = \"new\"\nmemory = 64\ndisks = [{ size = 8, name = \"web-data\" }]";
+    std::fs::write(&file, again)?;
+    bell.text(&apply).await?;
+    assert!(cluster.admin().vm("new").await?.managed_disks.into_values().eq(["web-data"]));
     cluster.finish()
 }

@@ -1,7 +1,7 @@
 //! Matches the disks and NICs of the file with those that a VM has.
 
 use bellwether_proto::v1;
-use bellwether_types::NicSpec;
+use bellwether_types::{Mac, NicSpec};
 
 use super::step::Differences;
 use crate::client::{Cluster, Storages};
@@ -59,7 +59,7 @@ fn missing(kind: &str, name: &str) -> Failure {
 #[derive(Default)]
 pub struct Devices {
     pub descriptions: Vec<String>,
-    add_disks: Vec<DiskArg>,
+    pub add_disks: Vec<DiskArg>,
     set_disks: Vec<v1::Disk>,
     grow_disks: Vec<v1::ResizeVolumeRequest>,
     remove_disks: Vec<String>,
@@ -92,7 +92,7 @@ impl Devices {
         is: &v1::VmSpec,
         known: &Known<'_>,
     ) -> Result<Self, Failure> {
-        let mut devices = Self::default();
+        let (mut devices, is) = (Self::default(), &spelled_out(vm, is));
         devices.compare_disks(draft, vm, is, known)?;
         devices.compare_nics(draft, is, known)?;
         Ok(devices)
@@ -129,6 +129,9 @@ impl Devices {
             };
             let mut wanted = arg.at(disk.path.clone());
             wanted.slot = wanted.slot.or(disk.slot);
+            if wanted.serial.is_empty() {
+                wanted.serial.clone_from(&disk.serial);
+            }
             let mut differences = Differences::default();
             let prefix = format!("disk {}: ", label(disk));
             if differences.of_messages(&prefix, disk, &wanted) {
@@ -232,13 +235,14 @@ impl Devices {
         Ok(())
     }
 
-    /// Creates and grows managed disks, and adds the rest to the request.
+    /// Creates and grows managed disks, and adds the rest to the request. `created` gets the names of the new disks.
     pub async fn prepare(
         self,
         session: &Session<'_>,
         cluster: &Cluster,
         vm: &str,
         hardware: &mut v1::HardwareChanges,
+        created: &mut Vec<String>,
     ) -> Result<(), Failure> {
         for request in self.grow_disks {
             let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
@@ -251,6 +255,7 @@ impl Devices {
             };
             let volume = vm::create_disk_for(session, cluster, vm, new).await?;
             hardware.add_disks.push(arg.at(volume.path));
+            created.push(volume.name);
         }
         for arg in &self.add_nics {
             hardware.add_nics.push(resolve::nic(cluster, arg).await?);
@@ -265,7 +270,22 @@ impl Devices {
     }
 }
 
-/// A NIC keeps the address and the slot that the cluster gave it.
+/// The API leaves out slots and MAC addresses that follow from a device's position.
+fn spelled_out(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::VmSpec {
+    let mut spec = spec.clone();
+    for (index, disk) in (0..).zip(&mut spec.disks) {
+        disk.slot.get_or_insert(index);
+    }
+    for (index, nic) in (0_u8..).zip(&mut spec.nics) {
+        nic.slot.get_or_insert(index.into());
+        if let (true, Ok(id)) = (nic.mac.is_empty(), vm.id.parse()) {
+            nic.mac = Mac::of(id, index).to_string();
+        }
+    }
+    spec
+}
+
+/// A NIC keeps the address and the slot that the cluster gave it, and the state of its link.
 fn in_place_of(new: v1::Nic, old: &v1::Nic) -> v1::Nic {
-    v1::Nic { mac: old.mac.clone(), slot: new.slot.or(old.slot), ..new }
+    v1::Nic { mac: old.mac.clone(), slot: new.slot.or(old.slot), link: old.link.clone(), ..new }
 }

@@ -53,7 +53,7 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     let request = request(entry).map_err(invalid)?;
     let rules =
         entry.firewall.iter().map(|rule| rule.parse::<FirewallRule>().map(|it| it.to_string()));
-    let rules = rules.collect::<Result<_, _>>().map_err(|error| invalid(error.to_string()))?;
+    let rules = rules.collect::<Result<Vec<_>, _>>().map_err(|error| invalid(error.to_string()))?;
 
     let mut steps = Vec::new();
     match existing {
@@ -64,10 +64,11 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
         }
     }
     let existing = existing.cloned().unwrap_or_default();
+    let drops_a_rule = existing.firewall.iter().any(|rule| !rules.contains(rule));
     let mut differences = Differences::default();
     let show = |rules: &Vec<String>| rules.join("; ");
     if let Some(rules) = differences.shown_as("firewall", existing.firewall, rules, show) {
-        steps.push(step("change", Work::SetFirewall(rules)).with(differences.0));
+        steps.push(step("change", Work::SetFirewall(rules)).with(differences.0).disruptive_if(drops_a_rule));
     }
     let wanted: Vec<_> = entry.forwards.iter().map(forward).collect();
     let describe = |verb: &str, it: &v1::PortForward| {
@@ -75,7 +76,7 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     };
     for old in existing.forwards.iter().filter(|it| !wanted.contains(it)) {
         let details = describe("stop forwarding", old);
-        steps.push(step("change", Work::RemoveForward(old.clone())).with(details));
+        steps.push(step("change", Work::RemoveForward(old.clone())).with(details).disruptive_if(true));
     }
     for new in wanted.iter().filter(|it| !existing.forwards.contains(it)) {
         steps.push(step("change", Work::AddForward(new.clone())).with(describe("forward", new)));

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::devices::Devices;
 use crate::client::{Backups, Client, Cluster, Machines, Networks};
 use crate::commands::{Session, check_tasks, vm};
-use crate::exit::{Failure, Subject};
+use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use crate::spec_file::Draft;
 
@@ -67,6 +67,10 @@ impl Step {
 
     pub fn with(self, details: impl IntoIterator<Item = String>) -> Self {
         Self { details: details.into_iter().collect(), ..self }
+    }
+
+    pub fn disruptive_if(self, is_disruptive: bool) -> Self {
+        Self { is_disruptive, ..self }
     }
 
     pub fn title(&self) -> String {
@@ -133,17 +137,26 @@ impl Step {
                 if edit != v1::EditVmRequest::default() {
                     call!(Machines, edit_vm, v1::EditVmRequest { vm: name.clone(), ..edit });
                 }
-                devices.prepare(session, cluster, &name, &mut hardware).await?;
-                if changes != v1::VmChanges::default() || hardware != Default::default() {
-                    let (changes, hardware) = (Some(changes), Some(hardware));
-                    let request = v1::SetVmRequest {
-                        vm: name.clone(),
-                        changes,
-                        hardware,
-                        name: String::new(),
-                    };
-                    task = call!(Client, set_vm, request).task;
+                let mut created = Vec::new();
+                let changed: Result<u64, Failure> = async {
+                    devices.prepare(session, cluster, &name, &mut hardware, &mut created).await?;
+                    if changes == v1::VmChanges::default() && hardware == Default::default() {
+                        return Ok(0);
+                    }
+                    let (vm, changes, hardware) = (name.clone(), Some(changes), Some(hardware));
+                    let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
+                    Ok(call!(Client, set_vm, request).task)
                 }
+                .await;
+                // With an unknown outcome, the VM may be about to get the disks.
+                if changed.as_ref().is_err_and(|failure| failure.exit != Exit::Unknown) {
+                    for disk in created {
+                        if vm::resolve::delete_disk(cluster, &disk).await.is_err() {
+                            session.output.warning(&format!("The unused disk {disk} is left."));
+                        }
+                    }
+                }
+                task = changed?;
             }
             Work::StartVm => {
                 let request = v1::StartVmRequest { vm: name.clone(), node: String::new() };

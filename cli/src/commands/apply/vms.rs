@@ -32,16 +32,29 @@ pub async fn plan(
         let planned = plan_one(draft, *state, existing, &nodes, &known);
         steps.extend(planned.map_err(|failure| about("VM", &draft.spec.name, failure))?);
     }
+    let mut absent = Vec::new();
     for name in &wanted.absent_vms {
-        if let Some(existing) = find(cluster, name).await? {
-            if existing.desired == "running" {
-                steps.push(Step::new("shut down", "VM", name, Work::ShutDownVm));
-            }
-            let details = ["its disks are kept".to_owned()];
-            steps.push(Step::new("delete", "VM", name, Work::DeleteVm).with(details));
-        }
+        absent.extend(find(cluster, name).await?.map(|vm| (name, vm)));
+    }
+    // A VM cannot be deleted while another starts after it.
+    while !absent.is_empty() {
+        let is_needed = |name: &String| {
+            absent.iter().flat_map(|(_, vm)| &vm.rules).any(|rules| rules.start_after.contains(name))
+        };
+        let (name, vm) = absent.remove(absent.iter().position(|it| !is_needed(it.0)).unwrap_or(0));
+        steps.extend(deletion(name, &vm)?);
     }
     Ok(steps)
+}
+
+fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
+    if !vm.checkpoints.is_empty() {
+        return Err(Failure::new(Exit::Conflict, format!("VM {name} has checkpoints"))
+            .remedy(format!("delete them first; see `bell vm checkpoint list {name}`")));
+    }
+    let stop = (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
+    let delete = Step::new("delete", "VM", name, Work::DeleteVm).with(["its disks are kept".into()]);
+    Ok(stop.into_iter().chain([delete]).collect())
 }
 
 async fn find(cluster: &Cluster, name: &str) -> Result<Option<v1::Vm>, Failure> {
@@ -73,7 +86,8 @@ fn plan_one(
     let own = if is_new {
         let size = format!("{} vCPUs, {} MiB", draft.spec.vcpus, draft.spec.memory_mib);
         let details = [size].into_iter().chain(change.devices.descriptions);
-        Some(step("create", Work::CreateVm(draft.clone().into())).with(details))
+        let draft = Draft { disks: change.devices.add_disks, ..draft.clone() };
+        Some(step("create", Work::CreateVm(draft.into())).with(details))
     } else {
         let Differences(mut details) = differences;
         details.extend(change.devices.descriptions.clone());
@@ -82,7 +96,7 @@ fn plan_one(
         }
         let is_disruptive = change.devices.removes_any();
         let changed = step("change", Work::ChangeVm(change.into())).with(details);
-        Some(Step { is_disruptive, ..changed }).filter(|step| !step.details.is_empty())
+        Some(changed.disruptive_if(is_disruptive)).filter(|step| !step.details.is_empty())
     };
     Ok(own.into_iter().chain(power).collect())
 }
