@@ -1,16 +1,17 @@
 //! Pools: sets of VMs and managed disks with a quota, on which roles can be granted.
 //!
 //! A VM names its pool in its profile, and a volume in its record. A volume follows the VMs that use it: when all
-//! of them are in one pool, or in none, so is the volume.
+//! of them are in one pool, or in none, so is the volume. A VM that has a disk only in a checkpoint does not count.
 //!
 //! The index keeps what each pool uses. `apply` refuses a command that would make this grow beyond the quota, so
 //! concurrent requests cannot exceed it together. A pool that is above a lowered quota keeps what it has.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use bellwether_types::VmId;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
+use bellwether_types::{VmId, VmSpec};
 
 use crate::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
 use crate::command::Rejection;
@@ -154,6 +155,11 @@ impl Vm {
         let disk_bytes = taken.fold(self.profile.checkpoint_reserve_bytes, u64::saturating_add);
         Amounts { vms: 1, vcpus: vcpus.into(), memory_mib, disk_bytes }
     }
+
+    /// Whether it has this disk now or after its pending changes. Checkpoints do not count.
+    fn has_disk_at(&self, path: &Path) -> bool {
+        self.all_disks().any(|disk| disk.path == path)
+    }
 }
 
 impl Volume {
@@ -215,11 +221,30 @@ impl State {
         let (pool, files) = (&vm.profile.pool, vm.referenced_files().into_iter());
         let volumes = files.filter_map(|path| self.catalog.volumes.get_key_value(path.to_str()?));
         let joins = |(path, volume): &(&String, &Volume)| {
+            let counts =
+                |user: &Vm| volume.kind != VolumeKind::Disk || user.has_disk_at(Path::new(path));
+            let agrees =
+                |user: &Vm| user.id == vm.id || user.profile.pool == *pool || !counts(user);
             volume.kind != VolumeKind::Image
                 && volume.pool != *pool
-                && self.users_of(path).all(|user| user.id == vm.id || user.profile.pool == *pool)
+                && counts(vm)
+                && self.users_of(path).all(agrees)
         };
         volumes.filter(joins).collect()
+    }
+
+    /// Refuses a checkpoint's specification that would give a VM back a disk from outside its pool.
+    pub(crate) fn check_disks_in_pool(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Rejection> {
+        let returning = spec.disks.iter().filter(|disk| !vm.has_disk_at(&disk.path));
+        let mut volumes = returning.filter_map(|disk| self.volume_at(&disk.path));
+        match volumes.find(|it| it.kind == VolumeKind::Disk && it.pool != vm.profile.pool) {
+            None => Ok(()),
+            Some(volume) => Err(Rejection::conflict(format!(
+                "the checkpoint has the disk {0}, which is no longer in the same pool as VM {1}; have an \
+                 administrator add it again with `bell vm disk add {1}`",
+                volume.name, vm.spec.name
+            ))),
+        }
     }
 }
 

@@ -84,6 +84,7 @@ impl State {
         self.check_restorable(&before, name)?;
         let spec = before.spec_of(&taken.spec);
         self.check_fits_somewhere(&spec)?;
+        self.check_disks_in_pool(&before, &spec)?;
         self.check_disks_free(&spec)?;
         before.check_stays_quarantined(&spec)?;
         let (id, because) = (before.id, format!("checkpoint {name}, requested by {}", request.by));

@@ -119,6 +119,28 @@ fn a_checkpoint_needs_room_and_so_does_the_memory_that_its_restore_brings_back()
 }
 
 #[test]
+fn a_checkpoint_neither_keeps_a_disk_in_its_pool_nor_takes_it_back() {
+    let (mut model, web) = pooled(Amounts::default());
+    let data = disk(&mut model, "data", MIB);
+    let add = || HardwareChange::AddDisk(DiskSpec::raw(data.as_str()));
+    let remove = || HardwareChange::RemoveDisk(data.as_str().into());
+    assert_eq!(change(&mut model, web, add()), Outcome::Done);
+    run(&mut model, web, TaskKind::Start);
+    assert!(matches!(checkpoint(&mut model, web, TaskKind::Checkpoint), Outcome::Task(_)));
+    model.settle(4);
+    run(&mut model, web, TaskKind::Stop);
+    assert_eq!(change(&mut model, web, remove()), Outcome::Done);
+
+    model.apply(Change::Pool(PoolChange::Set { name: "other".into(), pool: Pool::default() }));
+    let db = model.create("db");
+    assert_eq!(assign(&mut model, db, "other"), Outcome::Done);
+    assert_eq!(change(&mut model, db, add()), Outcome::Done);
+    assert_eq!(change(&mut model, db, remove()), Outcome::Done);
+    assert_refused(checkpoint(&mut model, web, TaskKind::Restore), "no longer in the same pool");
+    assert_eq!(model.state.catalog.volumes[&data].pool, "other");
+}
+
+#[test]
 fn history_stays_with_its_pool_until_the_pool_is_deleted() {
     let (mut model, web) = pooled(Amounts::default());
     let delete = || Change::Pool(PoolChange::Delete { name: "dev".into() });
