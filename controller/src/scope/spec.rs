@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bellwether_core::auth::Permission;
 use bellwether_core::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
-use bellwether_core::{State, Vm, all_nics, hardware};
+use bellwether_core::{HardwareChange, State, Vm, all_nics, hardware};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::{Arbiter, DiskFormat, DiskSpec, Mac, NicSpec, Spoofing};
@@ -22,6 +22,24 @@ impl Scope {
         self.check_files(state, before.as_ref(), after)?;
         self.check_nics(state, before.as_ref(), after)?;
         self.check_rules(state, before.as_ref(), after)
+    }
+
+    /// A clone is made without its source's pending changes, so it would keep what an administrator has removed.
+    pub fn check_clone_source(&self, source: &Vm) -> Result<(), Status> {
+        use HardwareChange as To;
+        let is_pending = source.changes.iter().any(|change| {
+            matches!(change, To::AddDisk(_) | To::SetDisk(_) | To::RemoveDisk(_))
+                || matches!(change, To::AddNic(_) | To::SetNic(_) | To::RemoveNic(_))
+                || matches!(change, To::Kernel(_) | To::Initrd(_))
+        });
+        match is_pending && !self.may_use_host_paths() {
+            false => Ok(()),
+            true => Err(Status::failed_precondition(format!(
+                "VM {0} has a pending change to its disks, NICs, kernel or initrd; apply it first with \
+                 `bell vm shutdown {0}`",
+                source.spec.name
+            ))),
+        }
     }
 
     pub fn may_use_host_paths(&self) -> bool {

@@ -175,6 +175,16 @@ fn a_hosts_file_is_not_made_writable_nor_kept_against_its_removal() {
 }
 
 #[test]
+fn a_clone_does_not_keep_a_file_whose_removal_is_pending() {
+    let scope = operator(None, Permission::VmEdit);
+    let with = |change| Vm { changes: vec![change], ..vm(1, "web", "dev") };
+    let removing = with(HardwareChange::RemoveDisk("/srv/file".into()));
+    assert!(scope.check_clone_source(&removing).is_err());
+    assert!(Scope::unlimited().check_clone_source(&removing).is_ok());
+    assert!(scope.check_clone_source(&with(HardwareChange::Vcpus(2))).is_ok());
+}
+
+#[test]
 fn texts_name_no_node_and_no_vm_of_another_pool() {
     let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
     let reasons = vec![("n1".to_owned(), Reason::Apart { group: "theirs".into() })];

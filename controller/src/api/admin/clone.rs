@@ -67,6 +67,7 @@ impl AdminApi {
         request: &v1::CloneRequest,
     ) -> Result<(), Status> {
         let (state, pool) = (self.controller.state(), &clone.profile.pool);
+        self.scope.check_clone_source(source)?;
         self.scope.check_nics(&state, None, clone)?;
         self.scope.check_cloud_init(request.network.as_ref())?;
         if !request.storage.is_empty() {
