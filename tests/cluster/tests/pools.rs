@@ -8,6 +8,7 @@ use bellwether_cluster_tests::bell::Bell;
 use bellwether_cluster_tests::rest::{Reply, Rest};
 use bellwether_cluster_tests::{Cluster, Options, wait_for};
 use bellwether_proto::v1;
+use bellwether_proto::v1::admin_client::AdminClient;
 use bellwether_proto::v1::users_client::UsersClient;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
@@ -184,6 +185,7 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     run(user, "vm clone web copy").await?;
     refused(user, "vm checkpoint create web", CONFLICT, "quota").await?;
     refused(user, "disk resize copy-0 --size 61M", CONFLICT, "quota").await?;
+    resize_by_another_spelling(&cluster, &created["vm"]).await?;
     refused(user, "disk delete theirs --yes", NOT_FOUND, "no disk").await?;
     refused(user, "image delete guest --yes", FORBIDDEN, "volume.manage").await?;
     run(user, "vm disk add web size=20M").await?;
@@ -194,4 +196,18 @@ async fn a_pools_operator_runs_a_vm_from_an_image_within_the_quota() -> Result<(
     run(admin, "pool delete dev --yes").await?;
     refused(user, "vm list", FORBIDDEN, "").await?;
     cluster.finish()
+}
+
+/// The quota also holds for a path with a doubled slash.
+async fn resize_by_another_spelling(cluster: &Cluster, vm: &Value) -> Result<()> {
+    let path = vm["spec"]["disks"][0]["path"].as_str().context("no disk")?.replace('/', "//");
+    let disk = Some(v1::DiskSize { path, bytes: 200 << 20 });
+    let request = v1::ResizeDiskRequest { vm: "web".into(), disk };
+    let resize = |channel| {
+        let request = request.clone();
+        async move { AdminClient::new(channel).resize_disk(request).await }
+    };
+    let reply = format!("{:?}", cluster.admin().ask_over(resize).await);
+    ensure!(reply.contains("quota of pool dev"), "{reply}");
+    Ok(())
 }

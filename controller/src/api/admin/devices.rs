@@ -41,7 +41,12 @@ impl AdminApi {
         request: v1::ResizeDiskRequest,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
+        let mut disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
+        // A volume, and so its quota, is found by the exact text of its path, which `Path` does not compare.
+        if self.controller.state().volume_at(Path::new(&disk.path)).is_none() {
+            let known = vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path));
+            disk.path = known.map_or(disk.path, |known| known.path.display().to_string());
+        }
         self.scope.check_resize(&self.controller.state(), &vm, Path::new(&disk.path))?;
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
         match (&vm.place, vm.task) {
