@@ -27,6 +27,7 @@ impl Scope {
     pub fn censor_vm(&self, state: &State, mut vm: v1::Vm) -> v1::Vm {
         if !self.has(Permission::VmEdit, &vm.pool) {
             vm.values.clear();
+            vm.guest.iter_mut().for_each(|guest| guest.values.clear());
             vm.spec.iter_mut().chain(&mut vm.next_spec).for_each(|spec| spec.oem_strings.clear());
             for checkpoint in &mut vm.checkpoints {
                 checkpoint.restore_changes.retain(|line| !line.starts_with("OEM strings"));

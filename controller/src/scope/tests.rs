@@ -185,6 +185,16 @@ fn a_clone_does_not_keep_a_file_whose_removal_is_pending() {
 }
 
 #[test]
+fn only_an_editor_sees_the_values_that_a_guest_reports() {
+    let values = [("key".to_owned(), "secret".to_owned())].into();
+    let guest = Some(v1::GuestInfo { values, ..Default::default() });
+    let vm = v1::Vm { pool: "dev".into(), guest, ..Default::default() };
+    let shown = |scope: Scope| scope.censor_vm(&cluster(), vm.clone()).guest.unwrap().values.len();
+    let viewer = Scope { rights: Arc::new(Rights::default()), permission: Permission::VmView };
+    assert_eq!((shown(viewer), shown(operator(Some("dev"), Permission::VmView))), (0, 1));
+}
+
+#[test]
 fn texts_name_no_node_and_no_vm_of_another_pool() {
     let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
     let reasons = vec![("n1".to_owned(), Reason::Apart { group: "theirs".into() })];
