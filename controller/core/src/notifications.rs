@@ -145,7 +145,7 @@ impl Target {
     /// The events that wait for this target, the oldest first.
     pub fn waiting<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Event> {
         let first = state.events.partition_point(|event| event.seq <= self.delivery.cursor);
-        state.events.range(first..).filter(move |event| self.settings.filter.matches(event, state))
+        state.events.range(first..).filter(move |event| self.settings.filter.matches(event))
     }
 }
 
@@ -191,14 +191,13 @@ impl Channel {
 }
 
 impl EventFilter {
-    /// A VM counts for the pool that it is in now.
-    pub fn matches(&self, event: &Event, state: &State) -> bool {
-        let is_in_pool =
-            |vm: &str| state.find_vm(vm).is_some_and(|vm| self.pools.contains(&vm.profile.pool));
+    /// An event counts for the pool that its VM or disk was in when it happened.
+    pub fn matches(&self, event: &Event) -> bool {
         let is_about = || {
             self.lists().iter().all(|(_, names)| names.is_empty())
                 || event.node.as_ref().is_some_and(|node| self.nodes.contains(node))
-                || event.vm.as_ref().is_some_and(|vm| self.vms.contains(vm) || is_in_pool(vm))
+                || event.vm.as_ref().is_some_and(|vm| self.vms.contains(vm))
+                || (!event.pool.is_empty() && self.pools.contains(&event.pool))
         };
         event.level as u8 >= self.level as u8
             && is_about()

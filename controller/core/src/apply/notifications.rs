@@ -94,13 +94,11 @@ impl State {
     /// Removes the oldest event from the log, and counts it for the targets that it still waited for.
     pub(super) fn drop_oldest_event(&mut self) {
         let Some(event) = self.events.pop_front() else { return };
-        let mut targets = std::mem::take(&mut self.notifications.targets);
-        for Target { settings, delivery } in targets.values_mut() {
-            if event.seq > delivery.cursor && settings.filter.matches(&event, self) {
+        for Target { settings, delivery } in self.notifications.targets.values_mut() {
+            if event.seq > delivery.cursor && settings.filter.matches(&event) {
                 delivery.dropped += 1;
             }
         }
-        self.notifications.targets = targets;
     }
 }
 
@@ -153,6 +151,15 @@ mod tests {
         state.event(1, Level::Warn, About::node("n1"), "found");
         state.event(1, Level::Error, About::node("n1"), "Lost 3");
         assert_eq!(waiting(&state), ["Lost 3"]);
+    }
+
+    #[test]
+    fn a_pool_matches_events_that_name_no_existing_vm() {
+        let mut state = State::default();
+        set(&mut state, EventFilter { pools: vec!["dev".into()], ..filter(Level::Info) });
+        state.done_in(1, "dev", "ours".into()).unwrap();
+        state.done_in(1, "other", "theirs".into()).unwrap();
+        assert_eq!(waiting(&state), ["ours"]);
     }
 
     #[test]
