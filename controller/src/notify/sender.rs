@@ -13,9 +13,10 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::command::Change;
 use bellwether_core::notifications::{Channel, NotificationChange, TargetSettings};
+use bellwether_core::state::EVENTS_MAX;
 use bellwether_outbound::{Error, Notice, mail, webhook};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::convert;
 use crate::api::view;
@@ -80,12 +81,26 @@ async fn run(controller: Arc<Controller>, name: String, settings: TargetSettings
     let is_mail = matches!(settings.channel, Channel::Mail(_));
     loop {
         wait_for_events(&controller, &name).await;
-        sleep(GATHER_TIME).await;
+        pause(&controller, &name, GATHER_TIME).await;
         let count = deliver(&controller, &name, &settings).await;
         if is_mail && count < BATCH_EVENTS_MAX {
-            sleep(MAIL_INTERVAL).await;
+            pause(&controller, &name, MAIL_INTERVAL).await;
         }
     }
+}
+
+/// Waits for `time`, or until a waiting event is in danger of leaving the log.
+async fn pause(controller: &Controller, name: &str, time: Duration) {
+    let end = Instant::now() + time;
+    while Instant::now() < end && !is_urgent(&controller.state(), name) {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether the oldest waiting event is in the older half of a full log.
+fn is_urgent(state: &State, name: &str) -> bool {
+    let oldest = state.notifications.targets.get(name).and_then(|it| it.waiting(state).next());
+    oldest.is_some_and(|event| state.next_event.saturating_sub(event.seq) > EVENTS_MAX as u64 / 2)
 }
 
 async fn wait_for_events(controller: &Controller, name: &str) {
@@ -149,5 +164,38 @@ pub async fn send(settings: &TargetSettings, notice: &Notice) -> Result<(), Erro
             webhook::send(&convert::webhook(it), &settings.ca_pem, notice).await
         }
         Channel::Mail(it) => mail::send(&convert::mail(it), &settings.ca_pem, notice).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::notifications::{Delivery, EventFilter, Target, WebhookSettings};
+    use bellwether_core::state::{Event, Level};
+
+    use super::*;
+
+    #[test]
+    fn an_event_is_urgent_once_half_of_the_log_is_newer() {
+        let (mut state, level, text) = (State::default(), Level::Warn, String::new);
+        let filter = EventFilter { level, nodes: vec![], vms: vec![], pools: vec![], text: text() };
+        let channel = Channel::Webhook(WebhookSettings::default());
+        let settings = TargetSettings { channel, ca_pem: text(), filter };
+        let target = Target { settings, delivery: Delivery::default() };
+        state.notifications.targets.insert("chat".into(), target);
+        let event = Event {
+            seq: 1,
+            at: 0,
+            level,
+            vm: None,
+            node: None,
+            task: None,
+            text: text(),
+            pool: text(),
+        };
+        state.events.push_back(event);
+        for (newer, expected) in [(0, false), (EVENTS_MAX as u64 / 2, true)] {
+            state.next_event = 2 + newer;
+            assert_eq!(is_urgent(&state, "chat"), expected);
+        }
     }
 }
