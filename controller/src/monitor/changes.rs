@@ -108,7 +108,8 @@ impl Watcher {
         let seen = new.filter(|event| scope::sees_event(&self.caller, state, event));
         let count_max = if self.after.is_some() { usize::MAX } else { FIRST_EVENTS };
         let viewer = Scope::viewing(&self.caller);
-        let describe = |event: &Event| viewer.censor_event(state, view::event(event));
+        let censor = viewer.censoring(state);
+        let describe = |event: &Event| censor.event(view::event(event));
         let mut events: Vec<_> = seen.take(count_max).map(describe).collect();
         events.reverse();
         events
@@ -123,6 +124,7 @@ impl Watcher {
             running.iter().rev().copied().chain(ended).take(TASKS_MAX).collect();
         shown.sort_by_key(|task| std::cmp::Reverse(task.id));
         let (progress, viewer) = (self.controller.watch_progress(), Scope::viewing(&self.caller));
+        let censor = viewer.censoring(state);
         let describe = |task: &Task| {
             let mut described = v1::Task { log: Vec::new(), ..view::task(state, task) };
             if let Some(measures) =
@@ -130,7 +132,7 @@ impl Watcher {
             {
                 described.measures.extend(measures.clone());
             }
-            viewer.censor_task(state, described)
+            censor.task(described)
         };
         (shown.into_iter().map(describe).collect(), running.len() as u64)
     }

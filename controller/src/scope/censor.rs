@@ -2,6 +2,9 @@
 //!
 //! Reasons, logs and events are stored as finished sentences, so names are found in their text.
 
+use std::cell::OnceCell;
+use std::collections::HashSet;
+
 use bellwether_core::State;
 use bellwether_core::auth::Permission;
 use bellwether_proto::v1;
@@ -46,20 +49,8 @@ impl Scope {
         vm
     }
 
-    pub fn censor_task(&self, state: &State, mut task: v1::Task) -> v1::Task {
-        for text in task.log.iter_mut().map(|line| &mut line.text).chain([&mut task.error]) {
-            *text = self.censor(state, text, &task.vm_name);
-        }
-        if !self.sees_nodes() {
-            (task.source, task.destination) = (String::new(), String::new());
-        }
-        task
-    }
-
-    pub fn censor_event(&self, state: &State, event: v1::Event) -> v1::Event {
-        let text = self.censor(state, &event.text, &event.vm);
-        let node = if self.sees_nodes() { event.node } else { String::new() };
-        v1::Event { text, node, ..event }
+    pub fn censoring<'a>(&'a self, state: &'a State) -> Censor<'a> {
+        Censor { scope: self, state, nodes: OnceCell::new() }
     }
 
     pub fn censor_error(&self, state: &State, status: Status) -> Status {
@@ -75,12 +66,47 @@ impl Scope {
         Status::with_metadata(status.code(), text, status.metadata().clone())
     }
 
-    /// `subject` is the name that the text's own VM had, which another VM may have by now.
+    /// [`Censor::text`] for a single text.
     pub fn censor(&self, state: &State, text: &str, subject: &str) -> String {
-        if self.sees("") {
+        self.censoring(state).text(text, subject)
+    }
+
+    fn hides_vm(&self, state: &State, name: &str) -> bool {
+        state.find_vm(name).is_some_and(|vm| !self.sees(&vm.profile.pool))
+    }
+}
+
+/// Censors any number of texts for one caller.
+pub struct Censor<'a> {
+    scope: &'a Scope,
+    state: &'a State,
+    /// The names of the nodes, gathered when they are first needed.
+    nodes: OnceCell<HashSet<&'a str>>,
+}
+
+impl Censor<'_> {
+    pub fn task(&self, mut task: v1::Task) -> v1::Task {
+        for text in task.log.iter_mut().map(|line| &mut line.text).chain([&mut task.error]) {
+            *text = self.text(text, &task.vm_name);
+        }
+        if !self.scope.sees_nodes() {
+            (task.source, task.destination) = (String::new(), String::new());
+        }
+        task
+    }
+
+    pub fn event(&self, event: v1::Event) -> v1::Event {
+        let text = self.text(&event.text, &event.vm);
+        let node = if self.scope.sees_nodes() { event.node } else { String::new() };
+        v1::Event { text, node, ..event }
+    }
+
+    /// `subject` is the name that the text's own VM had, which another VM may have by now.
+    pub fn text(&self, text: &str, subject: &str) -> String {
+        if self.scope.sees("") {
             return text.to_owned();
         }
-        let mut rest = if self.sees_nodes() { text } else { without_placement(text) };
+        let mut rest = if self.scope.sees_nodes() { text } else { without_placement(text) };
         let (mut shown, mut is_in_list) = (String::new(), false);
         let is_in_name = |it: char| it.is_ascii_alphanumeric() || it == '-';
         while let Some(start) = rest.find(is_in_name) {
@@ -90,8 +116,8 @@ impl Scope {
             shown.push_str(gap);
             is_in_list = (is_in_list && gap == ", ") || shown.ends_with(LIST_OF_VMS);
             let is_hidden = match is_in_list || BEFORE_VM.iter().any(|it| shown.ends_with(it)) {
-                true => word != subject && self.hides_vm(state, word),
-                false => !self.sees_nodes() && state.nodes.values().any(|node| node.name == word),
+                true => word != subject && self.scope.hides_vm(self.state, word),
+                false => self.hides_node(word),
             };
             shown.push_str(if is_hidden { HIDDEN } else { word });
             rest = after;
@@ -99,8 +125,10 @@ impl Scope {
         shown + rest
     }
 
-    fn hides_vm(&self, state: &State, name: &str) -> bool {
-        state.find_vm(name).is_some_and(|vm| !self.sees(&vm.profile.pool))
+    fn hides_node(&self, name: &str) -> bool {
+        let state = self.state;
+        let names = move || state.nodes.values().map(|node| node.name.as_str()).collect();
+        !self.scope.sees_nodes() && self.nodes.get_or_init(names).contains(name)
     }
 }
 

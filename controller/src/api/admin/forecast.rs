@@ -10,7 +10,7 @@ use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use tonic::Status;
 
-use super::tasks::seen_event;
+use super::tasks::seen_events;
 use super::{AdminApi, cluster};
 use crate::api::{refusal, view};
 
@@ -105,7 +105,7 @@ impl AdminApi {
         let task = Some(self.censor_task(self.task(id)?));
         let state = self.controller.state();
         let related = explain::events_of(&state, self.scope.find_task(&state, id)?);
-        let events = related.filter_map(|event| seen_event(&self.scope, &state, event)).collect();
+        let events = seen_events(&self.scope, &state, related);
         Ok(v1::TaskExplanation { task, events })
     }
 }

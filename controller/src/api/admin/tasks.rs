@@ -30,7 +30,8 @@ impl AdminApi {
         let state = self.controller.state();
         let wanted = |task: &&Task| (all || task.outcome.is_none()) && self.scope.sees(&task.pool);
         let tasks = state.tasks.values().filter(wanted).map(|task| view::task(&state, task));
-        let tasks = tasks.map(|task| self.scope.censor_task(&state, task)).collect();
+        let censor = self.scope.censoring(&state);
+        let tasks = tasks.map(|task| censor.task(task)).collect();
         Ok(v1::ListTasksReply { tasks })
     }
 
@@ -39,7 +40,7 @@ impl AdminApi {
     }
 
     pub(super) fn censor_task(&self, task: v1::Task) -> v1::Task {
-        self.scope.censor_task(&self.controller.state(), task)
+        self.scope.censoring(&self.controller.state()).task(task)
     }
 
     /// A task that the caller sees. It is not censored yet.
@@ -83,7 +84,11 @@ impl AdminApi {
                     after = event.seq;
                     return Some((Ok(event), (scope, after, states, batch)));
                 }
-                let newer = events_after(&scope, &states.borrow_and_update().state, after);
+                let newer = {
+                    // No new state can be published while the watch is borrowed.
+                    let state = Arc::clone(&states.borrow_and_update().state);
+                    seen_events(&scope, &state, state.events.iter().filter(|it| it.seq > after))
+                };
                 let empty = newer.is_empty();
                 batch = newer.into_iter();
                 if !empty {
@@ -166,14 +171,14 @@ fn with_progress(mut task: v1::Task, all: &BTreeMap<TaskId, Measures>) -> v1::Ta
     task
 }
 
-fn events_after(scope: &Scope, state: &State, after: u64) -> Vec<v1::Event> {
-    let newer = state.events.iter().filter(|event| event.seq > after);
-    newer.filter_map(|event| seen_event(scope, state, event)).collect()
-}
-
-/// An event as the caller sees it, if they do.
-pub(super) fn seen_event(scope: &Scope, state: &State, event: &Event) -> Option<v1::Event> {
-    scope.sees(&event.pool).then(|| scope.censor_event(state, view::event(event)))
+/// Those of the events that the caller sees, as they see them.
+pub(super) fn seen_events<'a>(
+    scope: &Scope,
+    state: &State,
+    events: impl Iterator<Item = &'a Event>,
+) -> Vec<v1::Event> {
+    let (censor, seen) = (scope.censoring(state), events.filter(|event| scope.sees(&event.pool)));
+    seen.map(|event| censor.event(view::event(event))).collect()
 }
 
 #[cfg(test)]
