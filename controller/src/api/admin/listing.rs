@@ -27,7 +27,7 @@ const CHUNK_VMS: usize = 512;
 
 /// Limit the CPUs that listings take. Complete lists wait apart, so that no page waits for one.
 pub(super) static PAGES: Semaphore = Semaphore::const_new(2);
-static COMPLETE_LISTS: Semaphore = Semaphore::const_new(1);
+pub(super) static COMPLETE_LISTS: Semaphore = Semaphore::const_new(1);
 
 impl AdminApi {
     pub(super) async fn list_vms(&self, _: v1::ListVmsRequest) -> Result<v1::ListVmsReply, Status> {

@@ -12,6 +12,7 @@ use bellwether_types::VmSpec;
 use bellwether_types::size::describe;
 use tonic::Status;
 
+use super::listing::COMPLETE_LISTS;
 use super::work::{self, NewVolumes, Progress, Work};
 use super::{AdminApi, outcome_unknown};
 use crate::api::{commit, refusal};
@@ -62,13 +63,20 @@ impl AdminApi {
         &self,
         request: v1::ListVolumesRequest,
     ) -> Result<v1::ListVolumesReply, Status> {
-        let (kind, state) = (kind_of(&request.kind)?, self.controller.state());
-        let of_kind = state.catalog.volumes.iter().filter(|(_, volume)| volume.kind == kind);
-        let seen = of_kind.filter(|(_, volume)| self.scope.sees_volume(&state, volume));
-        let mut volumes: Vec<_> =
-            seen.map(|(path, volume)| view(&self.scope, &state, path, volume)).collect();
-        volumes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(v1::ListVolumesReply { volumes })
+        let kind = kind_of(&request.kind)?;
+        self.listing(&COMPLETE_LISTS, move |api| {
+            let paths = Vec::from_iter(api.controller.state().catalog.volumes.keys().cloned());
+            let describe = |path: String| {
+                let state = api.controller.state();
+                let volume = state.catalog.volumes.get(&path)?;
+                let is_listed = volume.kind == kind && api.scope.sees_volume(&state, volume);
+                is_listed.then(|| view(&api.scope, &state, &path, volume))
+            };
+            let mut volumes: Vec<_> = paths.into_iter().filter_map(describe).collect();
+            volumes.sort_by(|a, b| a.name.cmp(&b.name));
+            v1::ListVolumesReply { volumes }
+        })
+        .await
     }
 
     pub(super) async fn create_disk(&self, mut disk: v1::NewDisk) -> Result<Work, Status> {

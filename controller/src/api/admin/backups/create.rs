@@ -3,13 +3,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bellwether_core::Vm;
 use bellwether_core::backup::{GROUP_MAX, Restoring};
+use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use tonic::Status;
 
 use super::{AdminApi, Reports, relay};
+use crate::api::admin::listing::COMPLETE_LISTS;
 use crate::backup::create::{self, Plan};
 use crate::backup::mover::Access;
 use crate::backup::{Running, while_leading};
@@ -104,23 +105,31 @@ impl AdminApi {
         &self,
         _: v1::BackupStatusRequest,
     ) -> Result<v1::BackupStatus, Status> {
-        let state = self.controller.state();
-        let status = |vm: &Vm| {
-            let (last, profile) = (vm.last_backup(), &vm.profile);
-            let policies = state.backups.policies.iter().filter(|(_, it)| it.settings.covers(vm));
-            let backup = self.controller.backups.backup_of(vm.id).map(|it| it.progress.latest());
-            let restore = profile.restoring.as_ref().map(|mark| self.restore_progress(vm, mark));
-            v1::VmBackupStatus {
-                vm: vm.spec.name.clone(),
-                last_at_ms: last.map_or(0, |(_, backup)| backup.at),
-                repository: last.map(|(name, _)| name.clone()).unwrap_or_default(),
-                consistency: last.map(|(_, it)| it.consistency.clone()).unwrap_or_default(),
-                last_error: profile.backup_error.clone().unwrap_or_default(),
-                policies: policies.map(|(name, _)| name.clone()).collect(),
-                running: backup.or(restore),
-            }
-        };
-        Ok(v1::BackupStatus { vms: state.vms_after("").map(status).collect() })
+        self.listing(&COMPLETE_LISTS, |api| {
+            let mut vms = Vec::new();
+            api.scan(|state, chunk| {
+                vms.extend(chunk.iter().map(|vm| api.vm_backup_status(state, vm)))
+            });
+            vms.sort_by(|a: &v1::VmBackupStatus, b| a.vm.cmp(&b.vm));
+            v1::BackupStatus { vms }
+        })
+        .await
+    }
+
+    fn vm_backup_status(&self, state: &State, vm: &Vm) -> v1::VmBackupStatus {
+        let (last, profile) = (vm.last_backup(), &vm.profile);
+        let policies = state.backups.policies.iter().filter(|(_, it)| it.settings.covers(vm));
+        let backup = self.controller.backups.backup_of(vm.id).map(|it| it.progress.latest());
+        let restore = profile.restoring.as_ref().map(|mark| self.restore_progress(vm, mark));
+        v1::VmBackupStatus {
+            vm: vm.spec.name.clone(),
+            last_at_ms: last.map_or(0, |(_, backup)| backup.at),
+            repository: last.map(|(name, _)| name.clone()).unwrap_or_default(),
+            consistency: last.map(|(_, it)| it.consistency.clone()).unwrap_or_default(),
+            last_error: profile.backup_error.clone().unwrap_or_default(),
+            policies: policies.map(|(name, _)| name.clone()).collect(),
+            running: backup.or(restore),
+        }
     }
 
     /// How far an instant restore is, or what it waits for.

@@ -1,11 +1,11 @@
 //! RPCs that set, list and delete backup policies. The leader runs them in `lead/policies.rs`.
 
-use bellwether_core::State;
 use bellwether_core::backup::{BackupChange, Policy, PolicyJob, PolicySettings};
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::AdminApi;
+use crate::api::admin::listing::COMPLETE_LISTS;
 use crate::backup::mover::Access;
 use crate::backup::{self, repository, schedule};
 use crate::clock::wall_ms;
@@ -42,7 +42,9 @@ impl AdminApi {
         .await?;
         let state = self.controller.state();
         let deleted = || Status::aborted(format!("backup policy {name} was deleted meanwhile"));
-        Ok(view(&state, &name, state.backups.policies.get(&name).ok_or_else(deleted)?))
+        let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
+        let covered = state.vms_after("").filter(|vm| policy.settings.covers(vm));
+        Ok(view(&name, policy, covered.map(|vm| vm.spec.name.clone()).collect()))
     }
 
     /// The name of a VM. A new one must exist, so that a misspelling does not leave a VM unprotected.
@@ -58,9 +60,23 @@ impl AdminApi {
         &self,
         _: v1::ListBackupPoliciesRequest,
     ) -> Result<v1::ListBackupPoliciesReply, Status> {
-        let state = self.controller.state();
-        let policies = state.backups.policies.iter().map(|(name, it)| view(&state, name, it));
-        Ok(v1::ListBackupPoliciesReply { policies: policies.collect() })
+        self.listing(&COMPLETE_LISTS, |api| {
+            let all = api.controller.state().backups.policies.clone();
+            let policies = all.iter().map(|(name, it)| view(name, it, api.covered_by(it)));
+            v1::ListBackupPoliciesReply { policies: policies.collect() }
+        })
+        .await
+    }
+
+    /// The names of the VMs that a policy covers, in order.
+    fn covered_by(&self, policy: &Policy) -> Vec<String> {
+        let mut names = Vec::<String>::new();
+        self.scan(|_, chunk| {
+            let covered = chunk.iter().filter(|vm| policy.settings.covers(vm));
+            names.extend(covered.map(|vm| vm.spec.name.clone()));
+        });
+        names.sort_unstable();
+        names
     }
 
     pub(super) async fn delete_backup_policy(
@@ -72,9 +88,8 @@ impl AdminApi {
     }
 }
 
-fn view(state: &State, name: &str, policy: &Policy) -> v1::BackupPolicy {
+fn view(name: &str, policy: &Policy, covered: Vec<String>) -> v1::BackupPolicy {
     let Policy { settings, backups, verifications } = policy.clone();
-    let covered = state.vms_after("").filter(|vm| policy.settings.covers(vm));
     v1::BackupPolicy {
         name: name.into(),
         repository: settings.repository,
@@ -94,6 +109,6 @@ fn view(state: &State, name: &str, policy: &Policy) -> v1::BackupPolicy {
         last_verify_error: verifications.last_error.unwrap_or_default(),
         running: backups.is_running,
         verifying: verifications.is_running,
-        covered: covered.map(|vm| vm.spec.name.clone()).collect(),
+        covered,
     }
 }
