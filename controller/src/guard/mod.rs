@@ -31,6 +31,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codegen::Bytes;
 use tonic::service::Routes;
 use tower::{Layer, Service};
 
@@ -112,19 +113,30 @@ impl Guard {
         let operation = operation.ok_or_else(|| Status::unimplemented(""))?;
         let is_public = operation.permission == rights::PUBLIC;
         let caller = self.authenticate(&request, is_public);
-        let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
-        let permitted = rights::check(&caller, operation);
+        caller.inspect_err(|status| self.record_stranger(&request, status))?;
 
         // The message is read even if the permission is missing, so that the refusal can name its target.
-        let (mut parts, body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let bytes_max = if is_public { PUBLIC_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
-        let read = wire::first_message(body, bytes_max).await;
-        let first = read.as_ref().map(|(first, _)| first.clone()).unwrap_or_default();
-        parts.extensions.insert(caller.clone());
+        let read = match operation.method.is_client_streaming() {
+            true => wire::first_message(body, bytes_max).await,
+            false => wire::only_message(body, bytes_max).await,
+        };
+        let (first, body, read) = match read {
+            Ok((first, body)) => (first, body, Ok(())),
+            Err(status) => (Bytes::new(), Body::empty(), Err(status)),
+        };
+        let mut request = Request::from_parts(parts, body);
+
+        // The credential may have been revoked while the client was sending.
+        let caller = self.authenticate(&request, is_public);
+        let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
+        request.extensions_mut().insert(caller.clone());
         let call =
             Call { controller: self.controller, routes: self.routes, operation, caller, first };
-        permitted.map_err(|status| call.refuse(status))?;
-        call.run(Request::from_parts(parts, read?.1)).await
+        rights::check(&call.caller, operation).map_err(|status| call.refuse(status))?;
+        read?;
+        call.run(request).await
     }
 
     /// A public RPC ignores the credential, so that an expired session does not prevent a login.

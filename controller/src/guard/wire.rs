@@ -6,6 +6,7 @@ use futures::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::service::Routes;
@@ -70,6 +71,25 @@ pub async fn first_message(mut body: Body, bytes_max: usize) -> Result<(Bytes, B
     })??;
     let first = read.slice(PREFIX_LEN..end);
     Ok((first, body_of(stream::iter([Ok(Frame::data(read))]).chain(BodyStream::new(body)))))
+}
+
+/// Reads a request to its end, which is when tonic calls a handler that takes one message. Returns the first message,
+/// and a body that has only that.
+pub async fn only_message(body: Body, bytes_max: usize) -> Result<(Bytes, Body), Status> {
+    let deadline = Instant::now() + FIRST_MESSAGE_TIMEOUT;
+    let (first, mut rest) = first_message(body, bytes_max).await?;
+    let to_the_end = async {
+        while rest.frame().await.transpose()?.is_some() {
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok::<(), Status>(())
+    };
+    tokio::time::timeout_at(deadline, to_the_end).await.map_err(|_| {
+        let seconds = FIRST_MESSAGE_TIMEOUT.as_secs();
+        Status::invalid_argument(format!("the request did not end within {seconds} s"))
+    })??;
+    let body = request_body(&first);
+    Ok((first, body))
 }
 
 /// Returns what it has read, and where the first message ends in that.
@@ -176,6 +196,15 @@ mod tests {
         let delivered = body.collect().await.unwrap().to_bytes();
         assert_eq!(delivered, both);
         assert_eq!(last_message(delivered).unwrap(), "second");
+    }
+
+    #[tokio::test]
+    async fn a_single_message_is_passed_on_alone_and_only_after_the_end() {
+        let both = [framed(b"first!"), framed(b"second")].concat();
+        let (_, body) = only_message(in_pieces(&both), 6).await.unwrap();
+        assert_eq!(body.collect().await.unwrap().to_bytes(), framed(b"first!"));
+        let open = stream::iter([Ok(Frame::data(framed(b"first!")))]).chain(stream::pending());
+        assert!(futures::FutureExt::now_or_never(only_message(body_of(open), 6)).is_none());
     }
 
     #[tokio::test]
