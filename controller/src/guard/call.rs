@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::idempotency::{self, Claim, Lookup};
 use super::record::{self, Started};
-use super::{Caller, login, precondition, rights, wire};
+use super::{Caller, budget, login, precondition, rights, wire};
 use crate::controller::Controller;
 use crate::{audit, scope};
 
@@ -49,6 +49,7 @@ impl Call {
         if operation.permission == rights::PUBLIC {
             return to_the_end(login::run(self, request)).await;
         }
+        budget::admit(&self).map_err(|status| self.refuse(status))?;
         let message = self.message()?;
         let claim = match idempotency::look_up(&self, request.headers(), &message) {
             Ok(Lookup::Replay(response)) => return Ok(response),

@@ -10,6 +10,7 @@
 //!
 //! The key comes before the scope, because the first request may have deleted the VM that its repeat names.
 
+mod budget;
 mod call;
 mod caller;
 mod idempotency;
@@ -44,9 +45,10 @@ use crate::{audit, identity};
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// What the requests that are under way hold.
+/// What the requests that are under way hold, and what their callers have used up.
 #[derive(Default)]
 pub struct Locks {
+    budgets: budget::Budgets,
     keys: idempotency::Running,
     resources: precondition::Resources,
 }

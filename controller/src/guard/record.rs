@@ -3,18 +3,18 @@
 use bellwether_core::audit::KeyChange;
 use bellwether_member::CallFailure;
 use bellwether_types::audit::{DONE, Entry, FAILED, REFUSED, STARTED, UNKNOWN};
-use bellwether_types::text::shorten;
+use bellwether_types::text::{escape, shorten};
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use super::Caller;
 use super::call::Call;
 use super::idempotency::Claim;
+use super::{Caller, budget};
 use crate::audit;
 use crate::controller::Controller;
 
 pub const NAME_CHARS_MAX: usize = 128;
-const REQUEST_CHARS_MAX: usize = 2048;
+const REQUEST_BYTES_MAX: usize = 2048;
 pub const ERROR_CHARS_MAX: usize = 512;
 
 /// The fields that name the target of a request whose path names none, in order of preference.
@@ -55,8 +55,20 @@ pub fn describe(call: &Call) -> Entry {
         }
         path => path,
     };
-    let request = shorten(&request.to_string(), REQUEST_CHARS_MAX);
+    let request = shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX);
     Entry { target: shorten(&target, NAME_CHARS_MAX), request, ..entry }
+}
+
+/// Like [`shorten`], but counts the bytes of the escaped text, of which one character can take six.
+fn shorten_to_bytes(text: &str, bytes_max: usize) -> String {
+    let text = escape(text);
+    if text.len() <= bytes_max {
+        return text;
+    }
+    let is_boundary = |at: &usize| text.is_char_boundary(*at);
+    let head = (0..=bytes_max / 2).rfind(is_boundary).unwrap_or(0);
+    let tail = (text.len() - bytes_max / 2..text.len()).find(is_boundary).unwrap_or(text.len());
+    format!("{}[... {} bytes ...]{}", &text[..head], tail - head, &text[tail..])
 }
 
 pub fn refused(entry: Entry, reason: &str) -> Entry {
@@ -131,6 +143,9 @@ impl Started {
             error: shorten(status.message(), ERROR_CHARS_MAX),
             ..self.outcome.take()?
         };
+        if outcome != DONE && !is_not_started(status) {
+            budget::note_failure(&self.call);
+        }
         let key = self.claim.as_ref().and_then(|claim| match outcome {
             _ if is_not_started(status) => Some(claim.freed()),
             UNKNOWN => None,
@@ -167,5 +182,12 @@ mod tests {
         assert_eq!(outcome_of(&Status::unavailable("the node is gone")), UNKNOWN);
         assert_eq!(outcome_of(&bellwether_member::not_started("no leader")), FAILED);
         assert_eq!(outcome_of(&Status::not_found("no such VM")), FAILED);
+    }
+
+    #[test]
+    fn a_request_is_shortened_by_its_bytes() {
+        assert_eq!(shorten_to_bytes("€€€€", 12), "€€€€");
+        assert_eq!(shorten_to_bytes("€€€€", 8), "€[... 6 bytes ...]€");
+        assert_eq!(shorten_to_bytes("\u{7f}\u{7f}", 4), "\\u[... 8 bytes ...]7f");
     }
 }

@@ -12,7 +12,7 @@ use crate::{identity, scope};
 
 /// The two words that `Operation::permission` can have besides the name of a permission.
 pub const PUBLIC: &str = "public";
-const SELF: &str = "self";
+pub const SELF: &str = "self";
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -28,6 +28,7 @@ use tonic::service::Routes;
 
 pub use self::authenticate::authenticate;
 pub use self::roles::grants_of;
+pub use self::throttle::rate_limited;
 use crate::api::serve::serve;
 use crate::controller::Controller;
 

@@ -41,6 +41,7 @@ async fn the_audit_log_and_idempotency_keys_survive_the_leader() -> Result<()> {
     let secrets = [PASSWORD, WRONG_PASSWORD, &token, &session];
     cases.run("the chain", chain(&cluster, &before, &secrets)).await;
     cases.run("a follower's files", files(&cluster, follower, &before)).await;
+    cases.run("a flood of changes", flood(&stranger.with_token(&session))).await;
     cases.finish()?;
     cluster.finish()
 }
@@ -143,6 +144,15 @@ async fn chain(cluster: &Cluster, before: &str, secrets: &[&str]) -> Result<()> 
     let kept: Vec<_> = export.lines().filter(|line| !line.contains("\"eve\"")).collect();
     std::fs::write(&path, kept.join("\n"))?;
     bell.refused(&["audit", "verify", file], 1, &["missing"]).await.map(drop)
+}
+
+/// Every user may try to revoke a token, and each try is recorded.
+async fn flood(viewer: &Rest) -> Result<()> {
+    let tries = (0..60).map(|_| viewer.send("DELETE", "/api/v1/tokens/missing", None));
+    let replies = try_join_all(tries).await?;
+    let count = |status| replies.iter().filter(|reply| reply.status == status).count();
+    ensure!(count(404) >= 30 && count(429) > 0, "{replies:?}");
+    expect(viewer.send("DELETE", "/api/v1/session", None).await?, 200).map(drop)
 }
 
 async fn files(cluster: &Cluster, node: usize, before: &str) -> Result<()> {

@@ -1,0 +1,118 @@
+//! Limits the changes that any user can make, so that nobody can push older entries out of the audit log with them.
+//! The token buckets are in the leader's memory; a new leader starts with full ones.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::auth::Permission;
+use tonic::Status;
+
+use super::call::Call;
+use super::{CallerKind, rights};
+use crate::identity::rate_limited;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Budget {
+    /// Changes with the permission `self`.
+    OwnAccount,
+    Failures,
+}
+
+impl Budget {
+    /// The burst that is allowed, and the time after which one more is.
+    const fn burst_and_refill_ms(self) -> (u64, u64) {
+        match self {
+            Self::OwnAccount => (30, 2000),
+            Self::Failures => (2000, 1000),
+        }
+    }
+}
+
+type Key = (Budget, String);
+
+/// When each bucket will be full again. One that is not listed is full.
+#[derive(Default)]
+pub struct Budgets(Mutex<HashMap<Key, u64>>);
+
+impl Budgets {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Key, u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn check(&self, key: &Key, now_ms: u64) -> Result<(), Status> {
+        let (burst, refill_ms) = key.0.burst_and_refill_ms();
+        let full_at_ms = self.lock().get(key).copied().unwrap_or(0);
+        let cause = match key.0 {
+            Budget::OwnAccount => "too many changes of tokens and of the own account",
+            Budget::Failures => "too many changes have failed",
+        };
+        match full_at_ms.saturating_sub(now_ms + (burst - 1) * refill_ms) {
+            0 => Ok(()),
+            wait_ms => Err(rate_limited(cause, Duration::from_millis(wait_ms))),
+        }
+    }
+
+    fn charge(&self, key: Key, now_ms: u64) {
+        let (mut buckets, refill_ms) = (self.lock(), key.0.burst_and_refill_ms().1);
+        buckets.retain(|_, full_at_ms| *full_at_ms > now_ms);
+        *buckets.entry(key).or_insert(now_ms) += refill_ms;
+    }
+}
+
+/// Refuses a change whose caller has used up a budget.
+pub fn admit(call: &Call) -> Result<(), Status> {
+    let Call { controller, operation, caller, .. } = call;
+    let has_session = !matches!(caller.kind, CallerKind::Token | CallerKind::Certificate);
+    // It ends the session, so it cannot be repeated.
+    if has_session && operation.method.name() == "Logout" {
+        return Ok(());
+    }
+    let (budgets, now_ms) = (&controller.guard.budgets, controller.clock.now_ms());
+    if !caller.rights.has(Permission::AccessManage) {
+        budgets.check(&(Budget::Failures, account(call)), now_ms)?;
+    }
+    if operation.permission == rights::SELF {
+        let key = (Budget::OwnAccount, account(call));
+        budgets.check(&key, now_ms)?;
+        budgets.charge(key, now_ms);
+    }
+    Ok(())
+}
+
+pub fn note_failure(call: &Call) {
+    let Call { controller, operation, caller, .. } = call;
+    if !operation.read_only && !caller.rights.has(Permission::AccessManage) {
+        let key = (Budget::Failures, account(call));
+        controller.guard.budgets.charge(key, controller.clock.now_ms());
+    }
+}
+
+/// A user's tokens share the user's budgets, because a new token would otherwise bring new ones.
+fn account(call: &Call) -> String {
+    let (state, caller) = (call.controller.state(), &call.caller);
+    let token = caller.name.strip_prefix("token:").and_then(|name| state.auth.token_named(name));
+    match token.and_then(|(_, token)| token.owner.as_ref()) {
+        Some(owner) => format!("{} {owner}", CallerKind::Local.as_str()),
+        None => format!("{} {}", caller.kind.as_str(), caller.name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_caller_has_a_burst_and_then_a_rate() {
+        let budgets = Budgets::default();
+        let allowed = |name: &str, now_ms| {
+            let key = (Budget::OwnAccount, name.to_owned());
+            let admitted = (0..100).take_while(|_| budgets.check(&key, now_ms).is_ok());
+            admitted.fold(0, |count, _| {
+                budgets.charge(key.clone(), now_ms);
+                count + 1
+            })
+        };
+        assert_eq!([allowed("ann", 0), allowed("bob", 0), allowed("ann", 10_000)], [30, 30, 5]);
+    }
+}
