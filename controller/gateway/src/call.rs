@@ -100,16 +100,18 @@ impl Replies {
 /// Passes on a gRPC request, as `bell` sends with a token. The cookie does not count here.
 pub async fn pass_through(
     gateway: &Gateway,
-    Head { parts, address }: Head,
+    head: Head,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
+    let is_known = !session::uses_cookie(&head) && gateway.knows(session::secret(&head));
+    let Head { parts, address } = head;
     let op = operation(parts.uri.path()).filter(|_| parts.method == http::Method::POST);
     let text =
         "this port does not serve that call; check that `bell` is not newer than the controllers";
     let op = op.ok_or_else(|| ApiError::new(ErrorCode::Unimplemented, text))?;
     let mut request = Request::new(match op.method.is_client_streaming() {
         true => body,
-        false => Body::new(Full::new(read_body(body, GRPC_REQUEST_LEN_MAX).await?)),
+        false => Body::new(Full::new(read_body(body, GRPC_REQUEST_LEN_MAX, is_known).await?)),
     });
     *request.method_mut() = parts.method;
     *request.uri_mut() = PathAndQuery::from_static(&op.grpc_path).into();

@@ -83,6 +83,7 @@ impl ApiError {
     pub fn into_status(self) -> Status {
         let code = match self.code {
             ErrorCode::RateLimited | ErrorCode::TooLarge => Code::ResourceExhausted,
+            ErrorCode::Unauthenticated => Code::Unauthenticated,
             ErrorCode::Unimplemented => Code::Unimplemented,
             _ => Code::InvalidArgument,
         };

@@ -53,6 +53,9 @@ pub trait Local: Send + Sync {
     /// Whether it follows a leader, or is one that a quorum follows.
     fn has_leader(&self) -> bool;
 
+    /// Whether this is the secret of a valid session or token. A follower learns of a new one a moment late.
+    fn knows(&self, secret: &str) -> bool;
+
     /// Its own metrics, if the holder of the secret may see them.
     fn metrics(&self, secret: Option<&str>, address: IpAddr) -> Result<String, Status>;
 }
@@ -96,6 +99,10 @@ impl Gateway {
         };
         reply::add_security_headers(response.headers_mut());
         response
+    }
+
+    fn knows(&self, secret: Option<&str>) -> bool {
+        secret.is_some_and(|secret| self.local.knows(secret))
     }
 
     async fn admit(

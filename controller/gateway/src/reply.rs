@@ -11,11 +11,13 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IntoHeaderName, VARY};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::error::ApiError;
 use crate::request::Head;
+use crate::runtime::THREADS;
 
 pub const JSON: &str = "application/json";
 /// Smaller bodies are not worth compressing.
@@ -112,10 +114,17 @@ pub async fn work<T: Send + 'static>(
     len: usize,
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    match len <= INLINE_LEN_MAX {
-        true => work(),
-        false => tokio::task::spawn_blocking(work).await.map_err(internal)?,
+    // Work waits here, where it ends with its request. The queue of those threads would keep it.
+    static FREE_THREADS: Semaphore = Semaphore::const_new(THREADS);
+    if len <= INLINE_LEN_MAX {
+        return work();
     }
+    let permit = FREE_THREADS.acquire().await.map_err(internal)?;
+    let done = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    done.await.map_err(internal)?
 }
 
 pub fn internal(error: impl std::fmt::Display) -> ApiError {

@@ -4,18 +4,20 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bellwether_schema::ErrorCode;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::Method;
 use http::header::{ACCEPT, ACCEPT_ENCODING, AsHeaderName, HeaderName, IF_NONE_MATCH};
 use http::request::Parts;
 use http_body::Body as _;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use tonic::body::Body;
 
 use crate::error::ApiError;
 
 /// The time for a whole body, and for each part of an upload.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest body or message of a caller whom this controller does not know. The leader decides about smaller ones.
+pub const STRANGER_LEN_MAX: usize = 32 << 10;
 
 /// A request without its body.
 pub struct Head {
@@ -77,19 +79,38 @@ impl Head {
     }
 }
 
-/// Reads a whole body, within the limits of size and time.
-pub async fn read_body(body: Body, len_max: usize) -> Result<Bytes, ApiError> {
-    let too_large =
-        || ApiError::new(ErrorCode::TooLarge, format!("the body is larger than {len_max} bytes"));
-    if body.size_hint().lower() > len_max as u64 {
-        return Err(too_large());
-    }
-    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, len_max).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(too_large()),
-        Ok(Err(_)) => Err(broken_body()),
-        Err(_) => Err(too_slow()),
-    }
+/// Reads a whole body, within the limits of size and time. Only a known caller's may be large.
+pub async fn read_body(mut body: Body, len_max: usize, is_known: bool) -> Result<Bytes, ApiError> {
+    let check = |len: u64| {
+        if !is_known && len > STRANGER_LEN_MAX as u64 {
+            return Err(large_from_stranger());
+        }
+        if len > len_max as u64 {
+            let text = format!("the body is larger than {len_max} bytes");
+            return Err(ApiError::new(ErrorCode::TooLarge, text));
+        }
+        Ok(())
+    };
+    check(body.size_hint().lower())?;
+    let read = async {
+        // A copy, because each small frame would keep a whole buffer of the connection.
+        let mut bytes = BytesMut::new();
+        while let Some(frame) = body.frame().await {
+            let data = frame.map_err(|_| broken_body())?.into_data().unwrap_or_default();
+            check((bytes.len() + data.len()) as u64)?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok::<_, ApiError>(bytes.freeze())
+    };
+    tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| too_slow())?
+}
+
+pub fn large_from_stranger() -> ApiError {
+    let text = format!(
+        "a request of more than {STRANGER_LEN_MAX} bytes needs a token or session that this controller knows; \
+         log in, or try again if the token is new"
+    );
+    ApiError::new(ErrorCode::Unauthenticated, text)
 }
 
 pub fn broken_body() -> ApiError {

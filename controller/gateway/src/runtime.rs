@@ -17,7 +17,7 @@ use tower::ServiceExt;
 
 use crate::{Api, Gateway};
 
-const THREADS: usize = 2;
+pub const THREADS: usize = 2;
 
 /// A runtime that may be dropped in a task of another one. That ends its tasks.
 pub struct WebRuntime(Option<Runtime>);

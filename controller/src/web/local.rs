@@ -1,6 +1,6 @@
 //! What this controller answers without asking the leader.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +29,11 @@ impl Local for LocalAnswers {
                 || status.heard_ago.get(*id).is_some_and(|ago| *ago < SILENCE_MAX)
         };
         status.voters.keys().filter(follows).count() * 2 > status.voters.len()
+    }
+
+    fn knows(&self, secret: &str) -> bool {
+        let (credential, nowhere) = (Credential::Bearer(secret.into()), Ipv4Addr::UNSPECIFIED);
+        identity::authenticate(&self.0, credential, nowhere.into()).is_ok()
     }
 
     fn metrics(&self, secret: Option<&str>, address: IpAddr) -> Result<String, Status> {

@@ -6,7 +6,7 @@ use tonic::body::Body;
 
 use crate::error::ApiError;
 use crate::request::{Head, read_body};
-use crate::{Gateway, reply};
+use crate::{Gateway, reply, session};
 
 /// Dotted names of fields, with their values as text.
 pub type Fields = Vec<(String, String)>;
@@ -43,7 +43,8 @@ pub async fn read(
     body: Body,
     fields: &Fields,
 ) -> Result<DynamicMessage, ApiError> {
-    let body = read_body(body, gateway.limits.body_bytes.get() as usize).await?;
+    let is_known = gateway.knows(session::secret(head));
+    let body = read_body(body, gateway.limits.body_bytes.get() as usize, is_known).await?;
     let mut message = DynamicMessage::new(op.method.input());
     if !body.is_empty() {
         if op.has_request_body() && !head.names(CONTENT_TYPE, reply::JSON) {

@@ -46,7 +46,8 @@ pub async fn answer(
     let page = Page::take_from(op, &mut query)?;
     let fields = input::fields(op, query, path_values)?;
     if op.method.is_client_streaming() {
-        return socket::accept(call, op, head, fields, slot);
+        let is_known = gateway.knows(session::secret(&head));
+        return socket::accept(call, op, head, fields, slot, is_known);
     }
     let request = input::read(gateway, op, &head, body, &fields).await?;
     let wants_cookie = op.permission == "public" && input::is_true(&request, "cookie");

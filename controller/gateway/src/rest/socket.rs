@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::error::CapacityError;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
@@ -33,7 +34,7 @@ use crate::call::Call;
 use crate::error::ApiError;
 use crate::limits::Slot;
 use crate::reply;
-use crate::request::{BODY_TIMEOUT, Head, too_slow};
+use crate::request::{BODY_TIMEOUT, Head, STRANGER_LEN_MAX, large_from_stranger, too_slow};
 
 /// From RFC 6455, section 1.3.
 const ACCEPT_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -50,6 +51,7 @@ pub fn accept(
     mut head: Head,
     fields: Fields,
     slot: Arc<Slot>,
+    is_known: bool,
 ) -> Result<Response<Body>, ApiError> {
     let from_url = input::merge(DynamicMessage::new(op.method.input()), &fields)?;
     let upgrade = head.parts.extensions.remove::<OnUpgrade>();
@@ -65,7 +67,7 @@ pub fn accept(
     tokio::spawn(async move {
         let _slot = slot;
         if let Ok(upgraded) = upgrade.await {
-            let limit = Some(MESSAGE_LEN_MAX);
+            let limit = Some(if is_known { MESSAGE_LEN_MAX } else { STRANGER_LEN_MAX });
             let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
             let socket =
                 Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config));
@@ -139,6 +141,10 @@ async fn read(
             Some(Ok(Message::Binary(_))) => {
                 Err(ApiError::invalid("the frame is binary; send JSON in text frames"))
             }
+            Some(Err(Error::Capacity(CapacityError::MessageTooLong {
+                max_size: STRANGER_LEN_MAX,
+                ..
+            }))) => Err(large_from_stranger()),
             Some(Err(Error::Capacity(_))) => Err(ApiError::new(
                 ErrorCode::TooLarge,
                 format!("the message is larger than {MESSAGE_LEN_MAX} bytes"),

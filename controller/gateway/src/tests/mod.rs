@@ -56,6 +56,10 @@ impl Local for Controller {
         self.has_leader
     }
 
+    fn knows(&self, secret: &str) -> bool {
+        secret == "known"
+    }
+
     fn metrics(&self, secret: Option<&str>, _: IpAddr) -> Result<String, Status> {
         secret.map(|_| "own 1\n".into()).ok_or_else(|| Status::unauthenticated("no token"))
     }

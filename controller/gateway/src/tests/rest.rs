@@ -55,7 +55,7 @@ async fn a_request_is_made_of_path_query_and_body_and_a_task_gives_202() {
 #[tokio::test]
 async fn wrong_requests_never_reach_the_service() {
     let it = fixture(done);
-    let (large, deep) = (" ".repeat((1 << 20) + 1), "[".repeat(100_000));
+    let deep = "[".repeat(30_000);
     for (line, body, expected) in [
         ("GET /api/v1/nothing", "", (404, "not_found")),
         ("POST /api/v1/vms//start", "", (404, "not_found")),
@@ -71,7 +71,6 @@ async fn wrong_requests_never_reach_the_service() {
         ("POST /api/v1/vms?start=true", "", (400, "invalid_argument")),
         ("POST /api/v1/vms", "{", (400, "invalid_argument")),
         ("POST /api/v1/vms", &deep, (400, "invalid_argument")),
-        ("POST /api/v1/vms", &large, (413, "too_large")),
         ("GET /api/v1/vms/a/console", "", (426, "upgrade_required")),
         ("POST /healthz", "", (405, "method_not_allowed")),
     ] {
@@ -177,6 +176,27 @@ async fn a_cookie_works_only_from_the_consoles_origin() {
     assert_eq!(it.seen().headers["authorization"], "Bearer bws_1");
     let logout = it.send("DELETE /api/v1/session", &[cookie, csrf, own]).await;
     assert!(logout.header("set-cookie").ends_with("Max-Age=0"));
+}
+
+#[tokio::test]
+async fn only_a_known_caller_may_send_a_large_body() {
+    let it = fixture(done);
+    let send = async |line: &str, kind: &str, secret: &str, len: usize| {
+        let headers = [("content-type", kind), ("authorization", secret)];
+        it.ask(request(line, &headers, " ".repeat(len - 2) + "{}")).await
+    };
+    for (secret, len, status) in [
+        ("Bearer new", 32 << 10, 200),
+        ("Bearer new", (32 << 10) + 1, 401),
+        ("Bearer known", 1 << 20, 200),
+        ("Bearer known", (1 << 20) + 1, 413),
+    ] {
+        let answer = send("PUT /api/v1/pools/a", "application/json", secret, len).await;
+        assert_eq!(answer.status, status, "{secret} {len}");
+    }
+    let line = "POST /bellwether.v1.Admin/ListVms";
+    let answer = send(line, "application/grpc", "Bearer new", 1 << 20).await;
+    assert_eq!(answer.header("grpc-status"), "16");
 }
 
 #[tokio::test]
