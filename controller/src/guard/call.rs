@@ -13,9 +13,13 @@ use tonic::{Code, Status};
 
 use super::idempotency::{self, Claim, Lookup};
 use super::record::{self, Started};
-use super::{Caller, budget, login, precondition, rights, wire};
+use super::{Caller, budget, encoded, login, precondition, rights, wire};
 use crate::controller::Controller;
 use crate::{audit, scope};
+
+/// The largest message that is decoded in full: of a request that runs, and of any other.
+pub const DECODED_BYTES_MAX: usize = 512 << 10;
+pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 
 type Reply = Result<Response<Body>, Status>;
 
@@ -50,8 +54,8 @@ impl Call {
             return to_the_end(login::run(self, request)).await;
         }
         budget::admit(&self).map_err(|status| self.refuse(status))?;
-        let message = self.message()?;
-        let claim = match idempotency::look_up(&self, request.headers(), &message) {
+        let message = self.message(REFUSED_BYTES_MAX)?;
+        let claim = match idempotency::look_up(&self, request.headers()) {
             Ok(Lookup::Replay(response)) => return Ok(response),
             Ok(Lookup::Run(claim)) => claim,
             Err(status) => return Err(self.refuse(status)),
@@ -118,16 +122,24 @@ impl Call {
         checked.map_err(|status| self.refuse(status))
     }
 
-    pub fn message(&self) -> Result<DynamicMessage, Status> {
-        let decoded = DynamicMessage::decode(self.operation.method.input(), self.first.clone());
-        decoded.map_err(|error| {
-            Status::invalid_argument(format!("cannot decode the request: {error}"))
-        })
+    /// The first message. One of more than `bytes_max` lacks its lists and maps.
+    pub fn message(&self, bytes_max: usize) -> Result<DynamicMessage, Status> {
+        let input = self.operation.method.input();
+        let decoded = match self.first.len() <= bytes_max {
+            true => DynamicMessage::decode(input, self.first.clone()),
+            false => encoded::outline(input, &self.first),
+        };
+        decoded.map_err(undecodable)
     }
 
     /// Records a refusal, and returns it.
     pub fn refuse(&self, status: Status) -> Status {
-        audit::refusal(&self.controller, record::refused(record::describe(self), status.message()));
+        let entry = record::describe(self, REFUSED_BYTES_MAX);
+        audit::refusal(&self.controller, record::refused(entry, status.message()));
         status
     }
+}
+
+pub fn undecodable(error: prost::DecodeError) -> Status {
+    Status::invalid_argument(format!("cannot decode the request: {error}"))
 }

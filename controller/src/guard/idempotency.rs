@@ -16,15 +16,14 @@ use bellwether_schema::REPLAYED_HEADER;
 use bellwether_types::audit::Hash;
 use bellwether_types::text::shorten;
 use http::{HeaderMap, HeaderValue, Response};
-use prost_reflect::DynamicMessage;
 use sha2::{Digest, Sha256};
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use super::call::Call;
+use super::call::{Call, undecodable};
 use super::record::ERROR_CHARS_MAX;
-use super::wire;
+use super::{encoded, wire};
 use crate::controller::Controller;
 
 const HEADER: &str = "idempotency-key";
@@ -83,11 +82,7 @@ impl Claim {
     }
 }
 
-pub fn look_up(
-    call: &Call,
-    headers: &HeaderMap,
-    message: &DynamicMessage,
-) -> Result<Lookup, Status> {
+pub fn look_up(call: &Call, headers: &HeaderMap) -> Result<Lookup, Status> {
     let Some(text) = headers.get(HEADER) else { return Ok(Lookup::Run(None)) };
     if !(1..=KEY_LEN_MAX).contains(&text.len()) {
         return Err(Status::invalid_argument(format!(
@@ -98,7 +93,7 @@ pub fn look_up(
     crate::api::require_access(controller)?;
     let caller = format!("{} {}", call.caller.kind.as_str(), call.caller.name);
     let id = hash(&[caller.as_bytes(), text.as_bytes()]);
-    let (request, at_ms) = (fingerprint(call, text.as_bytes(), message), controller.clock.now_ms());
+    let (request, at_ms) = (fingerprint(call, text.as_bytes())?, controller.clock.now_ms());
 
     // Under the lock, so that the first request cannot end between the two looks.
     let mut running = controller.guard.keys.ids();
@@ -143,13 +138,12 @@ fn replay(answer: KeyAnswer) -> Response<Body> {
     response
 }
 
-/// Identifies a request. The encoded form would not do, because the order of its maps varies. A request may hold a
-/// password, so the hash includes secrets that are not in Raft.
-fn fingerprint(call: &Call, key: &[u8], message: &DynamicMessage) -> Hash {
-    let mut request = bellwether_schema::dynamic_to_json(message);
-    request.sort_all_objects();
+/// Identifies a request. It may hold a password, so the hash includes secrets that are not in Raft.
+fn fingerprint(call: &Call, key: &[u8]) -> Result<Hash, Status> {
+    let request = encoded::canonical(&call.operation.method.input(), &call.first);
+    let request = request.map_err(undecodable)?;
     let secret = call.controller.state_key().unwrap_or_default();
-    hash(&[&secret, key, call.operation.grpc_path.as_bytes(), request.to_string().as_bytes()])
+    Ok(hash(&[&secret, key, call.operation.grpc_path.as_bytes(), request.as_slice()]))
 }
 
 fn hash(parts: &[&[u8]]) -> Hash {

@@ -8,7 +8,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::call::Call;
+use super::call::{Call, REFUSED_BYTES_MAX};
 use super::record::{self, NAME_CHARS_MAX};
 use super::wire;
 use crate::audit;
@@ -38,7 +38,7 @@ pub async fn run(call: Call, request: Request<Body>) -> Result<Response<Body>, S
 }
 
 fn given_name(call: &Call) -> String {
-    let Ok(message) = call.message() else { return String::new() };
+    let Ok(message) = call.message(REFUSED_BYTES_MAX) else { return String::new() };
     let user = message.get_field_by_name("user");
     shorten(
         user.as_deref().and_then(prost_reflect::Value::as_str).unwrap_or_default(),

@@ -13,6 +13,7 @@
 mod budget;
 mod call;
 mod caller;
+mod encoded;
 mod idempotency;
 mod login;
 mod precondition;
@@ -41,8 +42,10 @@ use crate::controller::Controller;
 use crate::forward::Origin;
 use crate::{audit, identity};
 
-/// The longest first message of a caller who has logged in, which is also tonic's limit, and of one who has not.
+/// The longest first message of a caller with a certificate, which is also tonic's limit.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// That of one with a token or a session. An upload may begin with a header and 1 MiB of data.
+const BEARER_MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
 const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
 
 /// What the requests that are under way hold, and what their callers have used up.
@@ -115,11 +118,15 @@ impl Guard {
         let operation = operation.ok_or_else(|| Status::unimplemented(""))?;
         let is_public = operation.permission == rights::PUBLIC;
         let caller = self.authenticate(&request, is_public);
-        caller.inspect_err(|status| self.record_stranger(&request, status))?;
+        let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
+        let bytes_max = match caller.credential {
+            Credential::Certificate(_) => MESSAGE_BYTES_MAX,
+            Credential::Bearer(_) => BEARER_MESSAGE_BYTES_MAX,
+            Credential::Anonymous => PUBLIC_MESSAGE_BYTES_MAX,
+        };
 
         // The message is read even if the permission is missing, so that the refusal can name its target.
         let (parts, body) = request.into_parts();
-        let bytes_max = if is_public { PUBLIC_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         let read = match operation.method.is_client_streaming() {
             true => wire::first_message(body, bytes_max).await,
             false => wire::only_message(body, bytes_max).await,

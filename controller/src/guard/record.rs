@@ -7,7 +7,7 @@ use bellwether_types::text::{escape, shorten};
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use super::call::Call;
+use super::call::{Call, DECODED_BYTES_MAX};
 use super::idempotency::Claim;
 use super::{Caller, budget};
 use crate::audit;
@@ -43,10 +43,10 @@ pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
     }
 }
 
-/// An entry without the outcome.
-pub fn describe(call: &Call) -> Entry {
+/// An entry without the outcome. It has only the size of a request of more than `bytes_max`.
+pub fn describe(call: &Call, bytes_max: usize) -> Entry {
     let entry = entry(&call.controller, &call.caller, call.operation.method.name());
-    let Ok(message) = call.message() else { return entry };
+    let Ok(message) = call.message(bytes_max) else { return entry };
     let request = bellwether_schema::redacted(&message);
     let target = match call.operation.path_values(&message).join("/") {
         none if none.is_empty() => {
@@ -55,7 +55,10 @@ pub fn describe(call: &Call) -> Entry {
         }
         path => path,
     };
-    let request = shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX);
+    let request = match call.first.len() {
+        len if len > bytes_max => format!("[{len} bytes]"),
+        _ => shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX),
+    };
     Entry { target: shorten(&target, NAME_CHARS_MAX), request, ..entry }
 }
 
@@ -104,7 +107,7 @@ impl Started {
         if !audit::is_kept(&call.controller) {
             return Ok(Self { call, outcome: None, claim, has_run: false });
         }
-        let entry = Entry { outcome: STARTED.into(), ..describe(&call) };
+        let entry = Entry { outcome: STARTED.into(), ..describe(&call, DECODED_BYTES_MAX) };
         let key = claim.as_ref().map(Claim::pending);
         let committed = audit::commit(&call.controller, entry.clone(), key).await;
         if committed.is_err() && claim.is_some() {
