@@ -2,6 +2,7 @@
 
 use bellwether_core::audit::KeyChange;
 use bellwether_member::CallFailure;
+use bellwether_schema::hide_url_password;
 use bellwether_types::audit::{DONE, Entry, FAILED, REFUSED, STARTED, UNKNOWN};
 use bellwether_types::text::{escape, shorten};
 use tonic::codegen::Bytes;
@@ -59,7 +60,7 @@ pub fn describe(call: &Call, bytes_max: usize) -> Entry {
         len if len > bytes_max => format!("[{len} bytes]"),
         _ => shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX),
     };
-    Entry { target: shorten(&target, NAME_CHARS_MAX), request, ..entry }
+    Entry { target: shorten(&hide_url_password(&target), NAME_CHARS_MAX), request, ..entry }
 }
 
 /// Like [`shorten`], but counts the bytes of the escaped text, of which one character can take six.
@@ -75,7 +76,11 @@ fn shorten_to_bytes(text: &str, bytes_max: usize) -> String {
 }
 
 pub fn refused(entry: Entry, reason: &str) -> Entry {
-    Entry { outcome: REFUSED.into(), error: shorten(reason, ERROR_CHARS_MAX), ..entry }
+    Entry {
+        outcome: REFUSED.into(),
+        error: shorten(&hide_url_password(reason), ERROR_CHARS_MAX),
+        ..entry
+    }
 }
 
 fn is_not_started(status: &Status) -> bool {
@@ -143,7 +148,7 @@ impl Started {
         let entry = Entry {
             at_ms: self.call.controller.clock.now_ms(),
             outcome: outcome.into(),
-            error: shorten(status.message(), ERROR_CHARS_MAX),
+            error: shorten(&hide_url_password(status.message()), ERROR_CHARS_MAX),
             ..self.outcome.take()?
         };
         if outcome != DONE && !is_not_started(status) {

@@ -1,6 +1,7 @@
 //! Messages to JSON: field names as in the `.proto` files, every field present, 64-bit integers as numbers, bytes
 //! in hexadecimal, and null for what is unset.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::LazyLock;
 
@@ -42,6 +43,15 @@ pub fn dynamic_to_json(message: &DynamicMessage) -> serde_json::Value {
 /// The JSON form for logs: only the fields that are set, with secrets and bytes hidden.
 pub fn redacted(message: &DynamicMessage) -> serde_json::Value {
     to_value(Shown(message, Form::Redacted))
+}
+
+/// Hides what lies between the first `://` and the last `@`, where a URL has its user and password.
+pub fn hide_url_password(text: &str) -> Cow<'_, str> {
+    let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
+    match rest.rsplit_once('@') {
+        Some((_, host)) => format!("{scheme}://{HIDDEN}@{host}").into(),
+        None => text.into(),
+    }
 }
 
 fn to_value(value: impl Serialize) -> serde_json::Value {
@@ -117,6 +127,9 @@ impl Serialize for Shown<&Value> {
             Value::U64(value) => value.serialize(out),
             Value::F32(value) => value.serialize(out),
             Value::F64(value) => value.serialize(out),
+            Value::String(value) if form == Form::Redacted => {
+                hide_url_password(value).serialize(out)
+            }
             Value::String(value) => value.serialize(out),
             Value::Bytes(bytes) => hex(bytes).serialize(out),
             Value::Message(message) => Shown(message, form).serialize(out),
@@ -124,20 +137,21 @@ impl Serialize for Shown<&Value> {
             // Sorted, so that equal messages have equal ETags.
             Value::Map(entries) => entries
                 .iter()
-                .map(|(key, value)| (key_text(key), Shown(value, form)))
+                .map(|(key, value)| (key_text(key, form), Shown(value, form)))
                 .collect::<BTreeMap<_, _>>()
                 .serialize(out),
         }
     }
 }
 
-fn key_text(key: &MapKey) -> String {
+fn key_text(key: &MapKey, form: Form) -> String {
     match key {
         MapKey::Bool(key) => key.to_string(),
         MapKey::I32(key) => key.to_string(),
         MapKey::I64(key) => key.to_string(),
         MapKey::U32(key) => key.to_string(),
         MapKey::U64(key) => key.to_string(),
+        MapKey::String(key) if form == Form::Redacted => hide_url_password(key).into_owned(),
         MapKey::String(key) => key.clone(),
     }
 }

@@ -168,6 +168,8 @@ fn redaction_hides_secrets_and_bytes_at_any_depth() {
     assert_eq!(redacted(&directory.unwrap()), expected);
     let frame = message("DataFrame", json!({"data": "00"})).unwrap();
     assert_eq!(redacted(&frame), json!({"data": "[hidden]"}));
+    let urls = message("FindVmsRequest", json!({"tags": ["s3://a:p@/ss@host/x", "a@b://c"]}));
+    assert_eq!(redacted(&urls.unwrap()), json!({"tags": ["s3://[hidden]@host/x", "a@b://c"]}));
 }
 
 #[test]
