@@ -87,9 +87,11 @@ impl Call {
         if self.operation.audited || !self.operation.read_only {
             started.insert(to_the_end(Started::commit(self.clone(), claim)).await?).run();
         }
+        let is_cut_off = started.as_ref().map(Started::is_cut_off).unwrap_or_default();
         if self.operation.method.is_client_streaming() {
+            let lost = rights::lost(self.clone(), Arc::clone(&is_cut_off));
             // A client that does not read the response must not be able to go on sending.
-            request = request.map(|body| wire::until(body, rights::lost(self.clone()).map(Err)));
+            request = request.map(|body| wire::until(body, lost.map(Err)));
         }
         let mut response = wire::send(self.routes.clone(), request).await;
         if let Some(status) = Status::from_header_map(response.headers()) {
@@ -101,7 +103,7 @@ impl Call {
             return Ok(response);
         }
         if self.operation.method.is_server_streaming() {
-            let lost = rights::lost(self).map(|status| Ok(wire::trailers(&status)));
+            let lost = rights::lost(self, is_cut_off).map(|status| Ok(wire::trailers(&status)));
             response = response.map(|body| wire::until(body, lost));
         }
         Ok(match started {

@@ -1,5 +1,8 @@
 //! The audit entries of one request.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bellwether_core::audit::KeyChange;
 use bellwether_member::CallFailure;
 use bellwether_schema::hide_url_password;
@@ -104,13 +107,20 @@ pub struct Started {
     outcome: Option<Entry>,
     claim: Option<Claim>,
     has_run: bool,
+    is_cut_off: Arc<AtomicBool>,
 }
 
 impl Started {
     /// Commits the entry together with the idempotency key. If that fails, the request must not run.
     pub async fn commit(call: Call, claim: Option<Claim>) -> Result<Self, Status> {
         if !audit::is_kept(&call.controller) {
-            return Ok(Self { call, outcome: None, claim, has_run: false });
+            return Ok(Self {
+                call,
+                outcome: None,
+                claim,
+                has_run: false,
+                is_cut_off: Arc::default(),
+            });
         }
         let entry = Entry { outcome: STARTED.into(), ..describe(&call, DECODED_BYTES_MAX) };
         let key = claim.as_ref().map(Claim::pending);
@@ -120,12 +130,17 @@ impl Started {
             audit::defer(&call.controller, None, claim.as_ref().map(Claim::freed));
         }
         let outcome = Entry { outcome_of: committed?, request: String::new(), ..entry };
-        Ok(Self { call, outcome: Some(outcome), claim, has_run: false })
+        Ok(Self { call, outcome: Some(outcome), claim, has_run: false, is_cut_off: Arc::default() })
     }
 
     /// Notes that the handler is about to be called.
     pub fn run(&mut self) {
         self.has_run = true;
+    }
+
+    /// The flag to set when the stream is ended because its caller has lost the right to it.
+    pub fn is_cut_off(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_cut_off)
     }
 
     /// Records the outcome. With an idempotency key it waits for the commit, so that a client that has the reply can
@@ -144,7 +159,12 @@ impl Started {
         status: &Status,
         reply: Option<Bytes>,
     ) -> Option<(Entry, Option<KeyChange>)> {
-        let outcome = outcome_of(status);
+        let outcome = match self.is_cut_off.load(Ordering::Relaxed) {
+            // The status looks like a refusal, but the request has run until now.
+            true if self.call.operation.read_only => DONE,
+            true if status.code() != Code::Ok => UNKNOWN,
+            _ => outcome_of(status),
+        };
         let entry = Entry {
             at_ms: self.call.controller.clock.now_ms(),
             outcome: outcome.into(),

@@ -1,5 +1,7 @@
 //! Whether a caller has the permission for an RPC, at its start and while its stream is open.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bellwether_core::auth::{Permission, Rights};
@@ -37,11 +39,12 @@ pub fn check(caller: &Caller, operation: &Operation) -> Result<(), Status> {
     )))
 }
 
-/// Waits until the caller of an open stream may no longer use it, and says why.
-pub async fn lost(call: Call) -> Status {
+/// Waits until the caller of an open stream may no longer use it, sets `is_cut_off`, and says why.
+pub async fn lost(call: Call, is_cut_off: Arc<AtomicBool>) -> Status {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         if let Err(status) = recheck(&call) {
+            is_cut_off.store(true, Ordering::Relaxed);
             return status;
         }
     }
