@@ -67,6 +67,8 @@ pub struct Gateway {
     limits: Limits,
     /// The console's origin behind a proxy, which the `Host` header may not show.
     public_url: Option<String>,
+    /// The peers whose `X-Forwarded-For` is believed.
+    trusted_proxies: Vec<IpAddr>,
     rates: Rates,
     requests: Slots,
 }
@@ -77,20 +79,32 @@ impl Gateway {
         local: impl Local + 'static,
         limits: Limits,
         public_url: Option<String>,
+        trusted_proxies: Vec<IpAddr>,
     ) -> Arc<Self> {
         let rates = Rates::new(&limits);
         let requests = Slots::new(limits.requests, limits.requests_per_address);
-        Arc::new(Self { api, local: Box::new(local), limits, public_url, rates, requests })
+        Arc::new(Self {
+            api,
+            local: Box::new(local),
+            limits,
+            public_url,
+            trusted_proxies,
+            rates,
+            requests,
+        })
     }
 
-    /// Answers one request of the client at `address`.
+    /// Answers one request of the client or proxy at `address`.
     pub async fn handle(
         self: Arc<Self>,
         request: Request<Body>,
         address: IpAddr,
     ) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let head = Head { parts, address };
+        let mut head = Head { parts, address };
+        if self.trusted_proxies.iter().any(|proxy| proxy.to_canonical() == address) {
+            head.address = head.forwarded_for().unwrap_or(address);
+        }
         let is_grpc = head.header(CONTENT_TYPE).starts_with("application/grpc");
         let mut response = match self.admit(head, body, is_grpc).await {
             Ok(response) => response,

@@ -1,6 +1,6 @@
 //! Reading a request.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bellwether_schema::ErrorCode;
@@ -51,6 +51,13 @@ impl Head {
             parts.next().is_some_and(|first| first.eq_ignore_ascii_case(wanted))
                 && parts.filter_map(|part| part.strip_prefix("q=")).all(|q| q.parse() != Ok(0.0))
         })
+    }
+
+    /// The last entry of `X-Forwarded-For`, which the nearest proxy has added. The client may have written the others.
+    pub fn forwarded_for(&self) -> Option<IpAddr> {
+        let last = self.list(HeaderName::from_static("x-forwarded-for"), ',').last()?;
+        let with_port = || last.parse::<SocketAddr>().ok().map(|it| it.ip());
+        last.parse::<IpAddr>().ok().or_else(with_port).map(|it| it.to_canonical())
     }
 
     pub fn wants_events(&self) -> bool {

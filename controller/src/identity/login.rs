@@ -129,10 +129,11 @@ impl IdentityApi {
         caller: Caller,
     ) -> Result<v1::LoginReply, Status> {
         let controller = &self.controller;
-        let attempt =
-            controller.logins.throttle.begin(None, caller.address, controller.clock.now_ms())?;
-        let person = directory::finish_oidc(controller, &request).await?;
-        attempt.refund();
+        // Only failures count. Nothing can be guessed here, and other people may share the address.
+        let person = directory::finish_oidc(controller, &request).await.map_err(|status| {
+            let now_ms = controller.clock.now_ms();
+            controller.logins.throttle.begin(None, caller.address, now_ms).err().unwrap_or(status)
+        })?;
         open_session(controller, &person.name, CallerKind::Oidc, person.groups).await
     }
 }

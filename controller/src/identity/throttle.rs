@@ -1,8 +1,8 @@
 //! Limits failed logins with token buckets: by user and address, by address, and by user.
 //!
 //! An attempt is charged before it is checked and refunded if it was right, so parallel and cancelled attempts count.
-//! The bucket of a user does not apply at addresses from which that user has logged in, so strangers cannot lock them
-//! out. The buckets are in the leader's memory; a new leader starts with full ones.
+//! At an address from which a user has logged in, only the bucket of that pair applies, so strangers elsewhere cannot
+//! lock them out. The buckets are in the leader's memory; a new leader starts with full ones.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -63,8 +63,9 @@ impl Throttle {
         let mut keys = vec![Key::Address(address)];
         if let Some(user) = user {
             let pair = Key::Pair(user.to_owned(), address);
-            if !buckets.familiar.contains(&pair) {
-                keys.push(Key::User(user.to_owned()));
+            match buckets.familiar.contains(&pair) {
+                true => keys.clear(),
+                false => keys.push(Key::User(user.to_owned())),
             }
             keys.push(pair);
         }
@@ -184,6 +185,15 @@ mod tests {
         let allowed = (1..100).filter(|it| throttle.begin(Some("admin"), host(*it), 0).is_ok());
         assert_eq!(allowed.count(), 50);
         assert!(throttle.begin(Some("admin"), host(0), 0).is_ok());
+    }
+
+    #[test]
+    fn failures_of_others_at_a_shared_address_do_not_lock_a_user_out() {
+        let throttle = Throttle::default();
+        throttle.begin(Some("ada"), host(0), 0).unwrap().succeed();
+        while throttle.begin(None, host(0), 0).is_ok() {}
+        assert!(throttle.begin(Some("bob"), host(0), 0).is_err());
+        assert!(throttle.begin(Some("ada"), host(0), 0).is_ok());
     }
 
     #[test]

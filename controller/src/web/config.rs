@@ -21,6 +21,8 @@ pub struct WebConfig {
     pub listen: Option<IpAddr>,
     /// The URL that users are told, such as that of a proxy.
     pub url: Option<String>,
+    /// The proxies whose `X-Forwarded-For` is believed.
+    pub trusted_proxies: Vec<IpAddr>,
     /// Further names and addresses for the certificate from the cluster's CA.
     pub names: Vec<String>,
     /// The operator's own certificate and key. Relative paths begin at the data directory.
@@ -36,6 +38,7 @@ impl Default for WebConfig {
             port: DEFAULT_PORT,
             listen: None,
             url: None,
+            trusted_proxies: Vec::new(),
             names: Vec::new(),
             certificate: None,
             key: None,

@@ -54,7 +54,8 @@ async fn serve(
     let listen = SocketAddr::new(config.listen.unwrap_or(address), config.port.get());
     let api = at_home(api, Handle::current());
     let local = LocalAnswers(Arc::clone(controller));
-    let gateway = Gateway::new(api, local, config.limits.clone(), config.url.clone());
+    let proxies = config.trusted_proxies.clone();
+    let gateway = Gateway::new(api, local, config.limits.clone(), config.url.clone(), proxies);
     let mut certificates = Certificates::new(controller, config);
     let (mut warning, mut serving) = (Warning::default(), None::<Serving>);
     loop {

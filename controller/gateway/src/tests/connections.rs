@@ -113,3 +113,13 @@ async fn rates_are_limited_for_each_address_and_each_credential() {
     let refused = it.send("GET /healthz", &[]).await;
     assert_eq!((refused.error(), refused.header("retry-after")), ((429, "rate_limited"), "1"));
 }
+
+/// The fixture's service checks that each request comes from `CLIENT`.
+#[tokio::test]
+async fn only_a_trusted_proxy_can_name_the_client() {
+    let it = fixture(done);
+    for (peer, named) in [(PROXY, "127.0.0.9, 127.0.0.1"), (CLIENT, "127.0.0.9")] {
+        let request = request("GET /api/v1/cluster", &[("x-forwarded-for", named)], "");
+        assert_eq!(Arc::clone(&it.gateway).handle(request, peer).await.status(), 200);
+    }
+}

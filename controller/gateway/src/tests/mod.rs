@@ -23,6 +23,7 @@ use crate::call::Raw;
 use crate::{Api, Gateway, Limits, Local, WebClient};
 
 const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+const PROXY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
 const HOST: &str = "console.test:7443";
 
 type Script = BoxStream<'static, Result<Bytes, Status>>;
@@ -94,7 +95,10 @@ fn fixture_with(
         async move { Ok(Grpc::new(Raw).streaming(service, request).await) }
     }));
     let api = crate::at_home(api, tokio::runtime::Handle::current());
-    Fixture { gateway: Gateway::new(api, Controller { has_leader }, limits, None), seen }
+    Fixture {
+        gateway: Gateway::new(api, Controller { has_leader }, limits, None, vec![PROXY]),
+        seen,
+    }
 }
 
 struct Scripted {
