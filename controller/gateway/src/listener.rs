@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,11 +22,14 @@ use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
 
 use crate::limits::{Slot, Slots};
-use crate::{Gateway, holding};
+use crate::request::Head;
+use crate::{Gateway, holding, session};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection without a request for this long is closed. That includes the time for a request's headers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A connection without a valid secret is closed at this age, because its client may never read the responses.
+const STRANGER_AGE_MAX: Duration = Duration::from_secs(90);
 const HEADER_LEN_MAX: u32 = 32 * 1024;
 const STREAMS_PER_CONNECTION_MAX: u32 = 100;
 /// How long to leave the listener alone after an error, such as a lack of file descriptors.
@@ -78,10 +81,16 @@ impl Gateway {
         // Each request holds a receiver until its response has been sent.
         let activity = watch::Sender::new(());
         let requests = activity.clone();
+        let visitor = Arc::new(Visitor { gateway: Arc::clone(&self), login: Mutex::default() });
+        let noted = Arc::clone(&visitor);
         let service = service_fn(move |request: http::Request<Incoming>| {
+            let (parts, body) = request.into_parts();
+            let head = Head { parts, address };
+            noted.note(session::secret(&head));
+            let request = http::Request::from_parts(head.parts, Body::new(body));
             requests.send_replace(());
             let active = requests.subscribe();
-            let response = Arc::clone(&self).handle(request.map(Body::new), address);
+            let response = Arc::clone(&self).handle(request, address);
             async move { Ok::<_, Infallible>(response.await.map(|body| holding(body, active))) }
         });
         let builder = builder();
@@ -90,11 +99,46 @@ impl Gateway {
         tokio::select! {
             _ = connection.as_mut() => return,
             () = idle(&activity) => connection.as_mut().graceful_shutdown(),
+            () = visitor.still_unknown(STRANGER_AGE_MAX) => connection.as_mut().graceful_shutdown(),
         }
         // A request may have been on its way, or the end of a response may still be in a buffer.
         tokio::select! {
             _ = connection => {}
             () = idle(&activity) => {}
+            () = visitor.still_unknown(IDLE_TIMEOUT) => {}
+        }
+    }
+}
+
+/// Whether a connection has ever carried a valid secret.
+struct Visitor {
+    gateway: Arc<Gateway>,
+    login: Mutex<Login>,
+}
+
+#[derive(Default)]
+struct Login {
+    is_known: bool,
+    /// The latest one. It is checked again, because it may have been too new for this controller.
+    secret: Option<String>,
+}
+
+impl Visitor {
+    /// Takes the secret of a request, and returns whether the client is known.
+    fn note(&self, secret: Option<&str>) -> bool {
+        let mut login = self.login.lock().unwrap_or_else(PoisonError::into_inner);
+        if !login.is_known {
+            login.secret = secret.map(str::to_owned).or(login.secret.take());
+            login.is_known = self.gateway.knows(login.secret.as_deref());
+        }
+        login.is_known
+    }
+
+    /// Returns after this time, unless the client is known by then.
+    async fn still_unknown(&self, time: Duration) {
+        sleep(time).await;
+        if self.note(None) {
+            std::future::pending::<()>().await;
         }
     }
 }

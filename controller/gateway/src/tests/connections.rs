@@ -88,11 +88,21 @@ async fn a_client_that_stalls_is_cut_off() {
 #[tokio::test(start_paused = true)]
 async fn an_event_stream_keeps_its_connection() {
     let it = fixture(|_| stream::pending().boxed());
-    let mut client = connect(&it, "GET /api/v1/changes HTTP/1.1\r\n\r\n").await;
+    let first = "GET /api/v1/changes HTTP/1.1\r\nAuthorization: Bearer known\r\n\r\n";
+    let mut client = connect(&it, first).await;
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(300) {
         client.read_u8().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_who_never_reads_is_cut_off() {
+    let it = fixture(|_| stream::pending().boxed());
+    let (mut client, server) = tokio::io::duplex(64);
+    client.write_all(b"GET /api/v1/changes HTTP/1.1\r\n\r\n").await.unwrap();
+    let served = Arc::clone(&it.gateway).serve_connection(server, CLIENT);
+    tokio::time::timeout(Duration::from_secs(121), served).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
