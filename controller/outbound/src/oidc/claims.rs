@@ -26,9 +26,10 @@ pub fn identity(settings: &OidcSettings, sources: &[Value]) -> Result<Identity> 
             "the provider sent no claim `{user_claim}`; check the scopes and the user claim of the directory"
         )));
     };
-    let is_unverified = source.get("email_verified").is_some_and(|it| it.as_bool() != Some(true));
-    if user_claim == "email" && is_unverified {
-        return Err(Error::Refused("the provider has not verified the mail address".into()));
+    if user_claim == "email" && !is_verified(source) {
+        return Err(Error::Refused(
+            "the provider has not verified the mail address; verify it there, or use the user claim `sub`".into(),
+        ));
     }
     let groups = match sources.iter().find_map(|it| find(it, groups_claim)) {
         Some(Value::Array(groups)) => {
@@ -38,6 +39,10 @@ pub fn identity(settings: &OidcSettings, sources: &[Value]) -> Result<Identity> 
         _ => Vec::new(),
     };
     Ok(Identity { name: name.to_owned(), groups })
+}
+
+fn is_verified(claims: &Value) -> bool {
+    claims.get("email_verified").and_then(Value::as_bool) == Some(true)
 }
 
 fn names(settings: &OidcSettings) -> [&str; 2] {
@@ -75,5 +80,6 @@ mod tests {
             identity(&settings, &[json!({ "email": "a@example.com", "email_verified": verified })])
         };
         assert!(with(true).is_ok() && with(false).is_err());
+        assert!(identity(&settings, &[json!({ "email": "a@example.com" })]).is_err());
     }
 }
