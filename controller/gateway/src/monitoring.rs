@@ -1,10 +1,13 @@
 //! `/healthz`, `/readyz` and `/metrics`.
 
+use std::time::Duration;
+
 use bellwether_proto::v1::MetricsText;
 use bellwether_schema::{ErrorCode, operation};
 use bytes::Bytes;
 use http::Response;
 use prost::Message;
+use tokio::time::timeout;
 use tonic::body::Body;
 
 use crate::call::Call;
@@ -13,6 +16,7 @@ use crate::request::Head;
 use crate::{Gateway, reply, session};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn answer(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiError> {
     head.require_get()?;
@@ -33,6 +37,11 @@ async fn metrics(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiEr
         None => false,
     };
     let own = gateway.local.metrics(session::secret(head), head.address);
+    if own.is_err() && gateway.local.has_leader() {
+        // The leader refuses it too, and records that in the audit log.
+        let _refused =
+            timeout(REFUSAL_TIMEOUT, cluster_call(gateway, head).send(Bytes::new())).await;
+    }
     let mut text = own.map_err(|status| ApiError::of(&status, true))?;
     if !only_own && gateway.local.has_leader() {
         let own_len = text.len();
@@ -46,13 +55,17 @@ async fn metrics(gateway: &Gateway, head: &Head) -> Result<Response<Body>, ApiEr
     reply::compressed(head, OPEN_METRICS, text.into()).await
 }
 
+fn cluster_call(gateway: &Gateway, head: &Head) -> Call {
+    let op = operation("/bellwether.v1.Monitoring/GetMetrics").expect("monitor.proto has it");
+    Call::new(gateway, op, head)
+}
+
 async fn add_cluster_metrics(
     gateway: &Gateway,
     head: &Head,
     text: &mut String,
 ) -> Result<(), ApiError> {
-    let op = operation("/bellwether.v1.Monitoring/GetMetrics").expect("monitor.proto has it");
-    let mut parts = Call::new(gateway, op, head).send(Bytes::new()).await?;
+    let mut parts = cluster_call(gateway, head).send(Bytes::new()).await?;
     while let Some(part) = parts.next().await? {
         text.push_str(&MetricsText::decode(part)?.text);
     }

@@ -225,7 +225,9 @@ async fn health_and_metrics_work_without_a_leader() {
     let it = fixture(script);
     assert_eq!(it.send("GET /metrics", &token).await.body, "own 1\ncluster 1\n# EOF\n");
     assert_eq!(it.send("GET /metrics?only=controller", &token).await.body, "own 1\n# EOF\n");
+    let it = fixture(script);
     assert_eq!(it.send("GET /metrics", &[]).await.error(), (401, "unauthenticated"));
+    assert_eq!(it.seen().rpc, "GetMetrics", "the leader must see the refusal");
     assert_eq!(it.send("GET /readyz", &[]).await.status, 200);
     let it = fixture_with(Limits::default(), false, script);
     assert_eq!(it.send("GET /metrics", &token).await.body, "own 1\n# EOF\n");
