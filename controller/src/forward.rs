@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
+use bellwether_core::version;
 use bellwether_member::{ELECTION_PATIENCE, not_started};
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1::{
@@ -99,6 +100,9 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
     let forwarded = origin::establish(controller, request)?;
     let usage = usage(request);
     let route = find_leader(controller, forwarded, usage).await?;
+    if matches!(route, Route::To(_)) && request.extensions().get::<ConnectInfo>().is_none() {
+        check_web_forwarding(controller)?;
+    }
     if usage != Use::Leases && matches!(route, Route::Here) {
         let now_ms = controller.clock.now_ms();
         let is_recent =
@@ -109,6 +113,19 @@ async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Rout
         }
     }
     Ok(route)
+}
+
+/// A leader of the first release does not understand a forwarded web request. Only the leader knows which controllers
+/// keep the version low.
+fn check_web_forwarding(controller: &Controller) -> Result<(), Status> {
+    let (current, needed) = (controller.state().version, version::ACCESS);
+    match current >= needed {
+        true => Ok(()),
+        false => Err(Status::failed_precondition(format!(
+            "this request needs cluster version {needed}, and the cluster has {current}; upgrade all controllers, \
+             and use an administrator certificate until then"
+        ))),
+    }
 }
 
 fn usage(request: &Request<Body>) -> Use {
