@@ -17,7 +17,7 @@ use super::{Caller, budget, encoded, login, precondition, rights, wire};
 use crate::controller::Controller;
 use crate::{audit, scope};
 
-/// The largest message that is decoded in full: of a request that runs, and of any other.
+/// The largest message that is decoded in full: for a `started` entry, and for a refusal or anything else.
 pub const DECODED_BYTES_MAX: usize = 512 << 10;
 pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 
