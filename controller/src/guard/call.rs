@@ -13,9 +13,13 @@ use tonic::{Code, Status};
 
 use super::idempotency::{self, Claim, Lookup};
 use super::record::{self, Started};
-use super::{Caller, login, precondition, rights, wire};
+use super::{Caller, budget, encoded, login, precondition, rights, wire};
 use crate::controller::Controller;
 use crate::{audit, scope};
+
+/// The largest message that is decoded in full: for a `started` entry, and for a refusal or anything else.
+pub const DECODED_BYTES_MAX: usize = 512 << 10;
+pub const REFUSED_BYTES_MAX: usize = 32 << 10;
 
 type Reply = Result<Response<Body>, Status>;
 
@@ -49,8 +53,9 @@ impl Call {
         if operation.permission == rights::PUBLIC {
             return to_the_end(login::run(self, request)).await;
         }
-        let message = self.message()?;
-        let claim = match idempotency::look_up(&self, request.headers(), &message) {
+        budget::admit(&self).map_err(|status| self.refuse(status))?;
+        let message = self.message(REFUSED_BYTES_MAX)?;
+        let claim = match idempotency::look_up(&self, request.headers()) {
             Ok(Lookup::Replay(response)) => return Ok(response),
             Ok(Lookup::Run(claim)) => claim,
             Err(status) => return Err(self.refuse(status)),
@@ -82,9 +87,11 @@ impl Call {
         if self.operation.audited || !self.operation.read_only {
             started.insert(to_the_end(Started::commit(self.clone(), claim)).await?).run();
         }
+        let is_cut_off = started.as_ref().map(Started::is_cut_off).unwrap_or_default();
         if self.operation.method.is_client_streaming() {
+            let lost = rights::lost(self.clone(), Arc::clone(&is_cut_off));
             // A client that does not read the response must not be able to go on sending.
-            request = request.map(|body| wire::until(body, rights::lost(self.clone()).map(Err)));
+            request = request.map(|body| wire::until(body, lost.map(Err)));
         }
         let mut response = wire::send(self.routes.clone(), request).await;
         if let Some(status) = Status::from_header_map(response.headers()) {
@@ -96,7 +103,7 @@ impl Call {
             return Ok(response);
         }
         if self.operation.method.is_server_streaming() {
-            let lost = rights::lost(self).map(|status| Ok(wire::trailers(&status)));
+            let lost = rights::lost(self, is_cut_off).map(|status| Ok(wire::trailers(&status)));
             response = response.map(|body| wire::until(body, lost));
         }
         Ok(match started {
@@ -117,16 +124,24 @@ impl Call {
         checked.map_err(|status| self.refuse(status))
     }
 
-    pub fn message(&self) -> Result<DynamicMessage, Status> {
-        let decoded = DynamicMessage::decode(self.operation.method.input(), self.first.clone());
-        decoded.map_err(|error| {
-            Status::invalid_argument(format!("cannot decode the request: {error}"))
-        })
+    /// The first message. One of more than `bytes_max` lacks its lists and maps.
+    pub fn message(&self, bytes_max: usize) -> Result<DynamicMessage, Status> {
+        let input = self.operation.method.input();
+        let decoded = match self.first.len() <= bytes_max {
+            true => DynamicMessage::decode(input, self.first.clone()),
+            false => encoded::outline(input, &self.first),
+        };
+        decoded.map_err(undecodable)
     }
 
     /// Records a refusal, and returns it.
     pub fn refuse(&self, status: Status) -> Status {
-        audit::refusal(&self.controller, record::refused(record::describe(self), status.message()));
+        let entry = record::describe(self, REFUSED_BYTES_MAX);
+        audit::refusal(&self.controller, record::refused(entry, status.message()));
         status
     }
+}
+
+pub fn undecodable(error: prost::DecodeError) -> Status {
+    Status::invalid_argument(format!("cannot decode the request: {error}"))
 }

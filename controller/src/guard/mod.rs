@@ -10,8 +10,10 @@
 //!
 //! The key comes before the scope, because the first request may have deleted the VM that its repeat names.
 
+mod budget;
 mod call;
 mod caller;
+mod encoded;
 mod idempotency;
 mod login;
 mod precondition;
@@ -31,6 +33,7 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
+use tonic::codegen::Bytes;
 use tonic::service::Routes;
 use tower::{Layer, Service};
 
@@ -39,13 +42,16 @@ use crate::controller::Controller;
 use crate::forward::Origin;
 use crate::{audit, identity};
 
-/// The longest first message of a caller who has logged in, which is also tonic's limit, and of one who has not.
+/// The longest first message of a caller with a certificate, which is also tonic's limit.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// That of one with a token or a session. An upload may begin with a header and 1 MiB of data.
+const BEARER_MESSAGE_BYTES_MAX: usize = (1 << 20) + 4096;
 const PUBLIC_MESSAGE_BYTES_MAX: usize = 32 << 10;
 
-/// What the requests that are under way hold.
+/// What the requests that are under way hold, and what their callers have used up.
 #[derive(Default)]
 pub struct Locks {
+    budgets: budget::Budgets,
     keys: idempotency::Running,
     resources: precondition::Resources,
 }
@@ -113,18 +119,33 @@ impl Guard {
         let is_public = operation.permission == rights::PUBLIC;
         let caller = self.authenticate(&request, is_public);
         let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
-        let permitted = rights::check(&caller, operation);
+        let bytes_max = match caller.credential {
+            Credential::Certificate(_) => MESSAGE_BYTES_MAX,
+            Credential::Bearer(_) => BEARER_MESSAGE_BYTES_MAX,
+            Credential::Anonymous => PUBLIC_MESSAGE_BYTES_MAX,
+        };
 
         // The message is read even if the permission is missing, so that the refusal can name its target.
-        let (mut parts, body) = request.into_parts();
-        let bytes_max = if is_public { PUBLIC_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
-        let read = wire::first_message(body, bytes_max).await;
-        let first = read.as_ref().map(|(first, _)| first.clone()).unwrap_or_default();
-        parts.extensions.insert(caller.clone());
+        let (parts, body) = request.into_parts();
+        let read = match operation.method.is_client_streaming() {
+            true => wire::first_message(body, bytes_max).await,
+            false => wire::only_message(body, bytes_max).await,
+        };
+        let (first, body, read) = match read {
+            Ok((first, body)) => (first, body, Ok(())),
+            Err(status) => (Bytes::new(), Body::empty(), Err(status)),
+        };
+        let mut request = Request::from_parts(parts, body);
+
+        // The credential may have been revoked while the client was sending.
+        let caller = self.authenticate(&request, is_public);
+        let caller = caller.inspect_err(|status| self.record_stranger(&request, status))?;
+        request.extensions_mut().insert(caller.clone());
         let call =
             Call { controller: self.controller, routes: self.routes, operation, caller, first };
-        permitted.map_err(|status| call.refuse(status))?;
-        call.run(Request::from_parts(parts, read?.1)).await
+        rights::check(&call.caller, operation).map_err(|status| call.refuse(status))?;
+        read?;
+        call.run(request).await
     }
 
     /// A public RPC ignores the credential, so that an expired session does not prevent a login.

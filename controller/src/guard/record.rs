@@ -1,20 +1,24 @@
 //! The audit entries of one request.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bellwether_core::audit::KeyChange;
 use bellwether_member::CallFailure;
+use bellwether_schema::hide_url_password;
 use bellwether_types::audit::{DONE, Entry, FAILED, REFUSED, STARTED, UNKNOWN};
-use bellwether_types::text::shorten;
+use bellwether_types::text::{escape, shorten};
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
-use super::Caller;
-use super::call::Call;
+use super::call::{Call, DECODED_BYTES_MAX};
 use super::idempotency::Claim;
+use super::{Caller, budget};
 use crate::audit;
 use crate::controller::Controller;
 
 pub const NAME_CHARS_MAX: usize = 128;
-const REQUEST_CHARS_MAX: usize = 2048;
+const REQUEST_BYTES_MAX: usize = 2048;
 pub const ERROR_CHARS_MAX: usize = 512;
 
 /// The fields that name the target of a request whose path names none, in order of preference.
@@ -43,10 +47,10 @@ pub fn entry(controller: &Controller, caller: &Caller, action: &str) -> Entry {
     }
 }
 
-/// An entry without the outcome.
-pub fn describe(call: &Call) -> Entry {
+/// An entry without the outcome. It has only the size of a request of more than `bytes_max`.
+pub fn describe(call: &Call, bytes_max: usize) -> Entry {
     let entry = entry(&call.controller, &call.caller, call.operation.method.name());
-    let Ok(message) = call.message() else { return entry };
+    let Ok(message) = call.message(bytes_max) else { return entry };
     let request = bellwether_schema::redacted(&message);
     let target = match call.operation.path_values(&message).join("/") {
         none if none.is_empty() => {
@@ -55,12 +59,31 @@ pub fn describe(call: &Call) -> Entry {
         }
         path => path,
     };
-    let request = shorten(&request.to_string(), REQUEST_CHARS_MAX);
-    Entry { target: shorten(&target, NAME_CHARS_MAX), request, ..entry }
+    let request = match call.first.len() {
+        len if len > bytes_max => format!("[{len} bytes]"),
+        _ => shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX),
+    };
+    Entry { target: shorten(&hide_url_password(&target), NAME_CHARS_MAX), request, ..entry }
+}
+
+/// Like [`shorten`], but counts the bytes of the escaped text, of which one character can take six.
+fn shorten_to_bytes(text: &str, bytes_max: usize) -> String {
+    let text = escape(text);
+    if text.len() <= bytes_max {
+        return text;
+    }
+    let is_boundary = |at: &usize| text.is_char_boundary(*at);
+    let head = (0..=bytes_max / 2).rfind(is_boundary).unwrap_or(0);
+    let tail = (text.len() - bytes_max / 2..text.len()).find(is_boundary).unwrap_or(text.len());
+    format!("{}[... {} bytes ...]{}", &text[..head], tail - head, &text[tail..])
 }
 
 pub fn refused(entry: Entry, reason: &str) -> Entry {
-    Entry { outcome: REFUSED.into(), error: shorten(reason, ERROR_CHARS_MAX), ..entry }
+    Entry {
+        outcome: REFUSED.into(),
+        error: shorten(&hide_url_password(reason), ERROR_CHARS_MAX),
+        ..entry
+    }
 }
 
 fn is_not_started(status: &Status) -> bool {
@@ -84,15 +107,22 @@ pub struct Started {
     outcome: Option<Entry>,
     claim: Option<Claim>,
     has_run: bool,
+    is_cut_off: Arc<AtomicBool>,
 }
 
 impl Started {
     /// Commits the entry together with the idempotency key. If that fails, the request must not run.
     pub async fn commit(call: Call, claim: Option<Claim>) -> Result<Self, Status> {
         if !audit::is_kept(&call.controller) {
-            return Ok(Self { call, outcome: None, claim, has_run: false });
+            return Ok(Self {
+                call,
+                outcome: None,
+                claim,
+                has_run: false,
+                is_cut_off: Arc::default(),
+            });
         }
-        let entry = Entry { outcome: STARTED.into(), ..describe(&call) };
+        let entry = Entry { outcome: STARTED.into(), ..describe(&call, DECODED_BYTES_MAX) };
         let key = claim.as_ref().map(Claim::pending);
         let committed = audit::commit(&call.controller, entry.clone(), key).await;
         if committed.is_err() && claim.is_some() {
@@ -100,12 +130,17 @@ impl Started {
             audit::defer(&call.controller, None, claim.as_ref().map(Claim::freed));
         }
         let outcome = Entry { outcome_of: committed?, request: String::new(), ..entry };
-        Ok(Self { call, outcome: Some(outcome), claim, has_run: false })
+        Ok(Self { call, outcome: Some(outcome), claim, has_run: false, is_cut_off: Arc::default() })
     }
 
     /// Notes that the handler is about to be called.
     pub fn run(&mut self) {
         self.has_run = true;
+    }
+
+    /// The flag to set when the stream is ended because its caller has lost the right to it.
+    pub fn is_cut_off(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_cut_off)
     }
 
     /// Records the outcome. With an idempotency key it waits for the commit, so that a client that has the reply can
@@ -124,13 +159,21 @@ impl Started {
         status: &Status,
         reply: Option<Bytes>,
     ) -> Option<(Entry, Option<KeyChange>)> {
-        let outcome = outcome_of(status);
+        let outcome = match self.is_cut_off.load(Ordering::Relaxed) {
+            // The status looks like a refusal, but the request has run until now.
+            true if self.call.operation.read_only => DONE,
+            true if status.code() != Code::Ok => UNKNOWN,
+            _ => outcome_of(status),
+        };
         let entry = Entry {
             at_ms: self.call.controller.clock.now_ms(),
             outcome: outcome.into(),
-            error: shorten(status.message(), ERROR_CHARS_MAX),
+            error: shorten(&hide_url_password(status.message()), ERROR_CHARS_MAX),
             ..self.outcome.take()?
         };
+        if outcome != DONE && !is_not_started(status) {
+            budget::note_failure(&self.call);
+        }
         let key = self.claim.as_ref().and_then(|claim| match outcome {
             _ if is_not_started(status) => Some(claim.freed()),
             UNKNOWN => None,
@@ -167,5 +210,12 @@ mod tests {
         assert_eq!(outcome_of(&Status::unavailable("the node is gone")), UNKNOWN);
         assert_eq!(outcome_of(&bellwether_member::not_started("no leader")), FAILED);
         assert_eq!(outcome_of(&Status::not_found("no such VM")), FAILED);
+    }
+
+    #[test]
+    fn a_request_is_shortened_by_its_bytes() {
+        assert_eq!(shorten_to_bytes("€€€€", 12), "€€€€");
+        assert_eq!(shorten_to_bytes("€€€€", 8), "€[... 6 bytes ...]€");
+        assert_eq!(shorten_to_bytes("\u{7f}\u{7f}", 4), "\\u[... 8 bytes ...]7f");
     }
 }

@@ -88,11 +88,21 @@ async fn a_client_that_stalls_is_cut_off() {
 #[tokio::test(start_paused = true)]
 async fn an_event_stream_keeps_its_connection() {
     let it = fixture(|_| stream::pending().boxed());
-    let mut client = connect(&it, "GET /api/v1/changes HTTP/1.1\r\n\r\n").await;
+    let first = "GET /api/v1/changes HTTP/1.1\r\nAuthorization: Bearer known\r\n\r\n";
+    let mut client = connect(&it, first).await;
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(300) {
         client.read_u8().await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stranger_who_never_reads_is_cut_off() {
+    let it = fixture(|_| stream::pending().boxed());
+    let (mut client, server) = tokio::io::duplex(64);
+    client.write_all(b"GET /api/v1/changes HTTP/1.1\r\n\r\n").await.unwrap();
+    let served = Arc::clone(&it.gateway).serve_connection(server, CLIENT);
+    tokio::time::timeout(Duration::from_secs(121), served).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,4 +122,14 @@ async fn rates_are_limited_for_each_address_and_each_credential() {
     it.send("GET /healthz", &[]).await;
     let refused = it.send("GET /healthz", &[]).await;
     assert_eq!((refused.error(), refused.header("retry-after")), ((429, "rate_limited"), "1"));
+}
+
+/// The fixture's service checks that each request comes from `CLIENT`.
+#[tokio::test]
+async fn only_a_trusted_proxy_can_name_the_client() {
+    let it = fixture(done);
+    for (peer, named) in [(PROXY, "127.0.0.9, 127.0.0.1"), (CLIENT, "127.0.0.9")] {
+        let request = request("GET /api/v1/cluster", &[("x-forwarded-for", named)], "");
+        assert_eq!(Arc::clone(&it.gateway).handle(request, peer).await.status(), 200);
+    }
 }

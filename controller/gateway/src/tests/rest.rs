@@ -55,7 +55,7 @@ async fn a_request_is_made_of_path_query_and_body_and_a_task_gives_202() {
 #[tokio::test]
 async fn wrong_requests_never_reach_the_service() {
     let it = fixture(done);
-    let (large, deep) = (" ".repeat((1 << 20) + 1), "[".repeat(100_000));
+    let deep = "[".repeat(30_000);
     for (line, body, expected) in [
         ("GET /api/v1/nothing", "", (404, "not_found")),
         ("POST /api/v1/vms//start", "", (404, "not_found")),
@@ -71,7 +71,6 @@ async fn wrong_requests_never_reach_the_service() {
         ("POST /api/v1/vms?start=true", "", (400, "invalid_argument")),
         ("POST /api/v1/vms", "{", (400, "invalid_argument")),
         ("POST /api/v1/vms", &deep, (400, "invalid_argument")),
-        ("POST /api/v1/vms", &large, (413, "too_large")),
         ("GET /api/v1/vms/a/console", "", (426, "upgrade_required")),
         ("POST /healthz", "", (405, "method_not_allowed")),
     ] {
@@ -180,6 +179,27 @@ async fn a_cookie_works_only_from_the_consoles_origin() {
 }
 
 #[tokio::test]
+async fn only_a_known_caller_may_send_a_large_body() {
+    let it = fixture(done);
+    let send = async |line: &str, kind: &str, secret: &str, len: usize| {
+        let headers = [("content-type", kind), ("authorization", secret)];
+        it.ask(request(line, &headers, " ".repeat(len - 2) + "{}")).await
+    };
+    for (secret, len, status) in [
+        ("Bearer new", 32 << 10, 200),
+        ("Bearer new", (32 << 10) + 1, 401),
+        ("Bearer known", 1 << 20, 200),
+        ("Bearer known", (1 << 20) + 1, 413),
+    ] {
+        let answer = send("PUT /api/v1/pools/a", "application/json", secret, len).await;
+        assert_eq!(answer.status, status, "{secret} {len}");
+    }
+    let line = "POST /bellwether.v1.Admin/ListVms";
+    let answer = send(line, "application/grpc", "Bearer new", 1 << 20).await;
+    assert_eq!(answer.header("grpc-status"), "16");
+}
+
+#[tokio::test]
 async fn grpc_reaches_only_the_public_api_and_carries_no_internal_headers() {
     let it = fixture(done);
     let headers = [
@@ -205,7 +225,9 @@ async fn health_and_metrics_work_without_a_leader() {
     let it = fixture(script);
     assert_eq!(it.send("GET /metrics", &token).await.body, "own 1\ncluster 1\n# EOF\n");
     assert_eq!(it.send("GET /metrics?only=controller", &token).await.body, "own 1\n# EOF\n");
+    let it = fixture(script);
     assert_eq!(it.send("GET /metrics", &[]).await.error(), (401, "unauthenticated"));
+    assert_eq!(it.seen().rpc, "GetMetrics", "the leader must see the refusal");
     assert_eq!(it.send("GET /readyz", &[]).await.status, 200);
     let it = fixture_with(Limits::default(), false, script);
     assert_eq!(it.send("GET /metrics", &token).await.body, "own 1\n# EOF\n");
