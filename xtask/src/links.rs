@@ -36,7 +36,19 @@ fn anchors(page: &Path) -> Vec<String> {
 #[test]
 fn every_link_leads_to_a_page_and_a_heading() {
     let mut find = Command::new("find");
-    find.arg(root()).args(["-name", "target", "-prune", "-o", "-name", "node_modules", "-prune", "-o", "-name", "*.md", "-print"]);
+    find.arg(root()).args([
+        "-name",
+        "target",
+        "-prune",
+        "-o",
+        "-name",
+        "node_modules",
+        "-prune",
+        "-o",
+        "-name",
+        "*.md",
+        "-print",
+    ]);
     let mut broken = Vec::new();
     for page in output(&mut find).unwrap().lines() {
         for Link { file, anchor } in of(Path::new(page)) {

@@ -64,7 +64,15 @@ pub struct Test {
 /// All such tests of the workspace.
 pub fn tests() -> Result<Vec<Test>> {
     let mut grep = Command::new("grep");
-    grep.args(["-rlF", "--include=*.rs", "--exclude-dir=target", "--exclude-dir=node_modules", "--exclude-dir=xtask", MARK, "."]);
+    grep.args([
+        "-rlF",
+        "--include=*.rs",
+        "--exclude-dir=target",
+        "--exclude-dir=node_modules",
+        "--exclude-dir=xtask",
+        MARK,
+        ".",
+    ]);
     let mut tests = Vec::new();
     for file in output(grep.current_dir(root()))?.lines() {
         let source =

@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: usize = 2048;
 pub const ERROR_CHARS_MAX: usize = 512;
 
 /// The fields that name the target of a request whose path names none, in order of preference.
-const TARGET_FIELDS: [&str; 9] = [
+const TARGET_FIELDS: [&str; 12] = [
     "/name",
     "/spec/name",
     "/vm/spec/name",
@@ -31,7 +31,10 @@ const TARGET_FIELDS: [&str; 9] = [
     "/user",
     "/group",
     "/network",
+    "/choice/vm",
     "/choice/id",
+    "/vms/0",
+    "/point/name",
 ];
 
 /// An entry without the request and the outcome.

@@ -19,7 +19,6 @@ tags = { tier = "web", old = "" }
 restarts = "3/10m"
 preferred_owners = ["node1"]
 disks = [{ size = "8M", name = "web-data" }]
-nics = [{ network = "office" }]
 
 [[vms]]
 name = "db"
@@ -42,7 +41,6 @@ memory = "96M"
 disk_size = "32M"
 tags = { tier = "shop" }
 disks = [{ name = "web-data", iops = 100 }, { size = "4M" }]
-nics = []
 
 [[vms]]
 name = "db"
@@ -76,7 +74,10 @@ async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
     bell.text(&["backup", "repo", "add", "nas", "--path", &repository, "--key-file", &key]).await?;
     let apply = ["apply", "-f", &file];
 
-    std::fs::write(&file, FIRST.replace("network = \"office\"", "network = \"ofice\""))?;
+    std::fs::write(
+        &file,
+        FIRST.replace("restarts =", "nics = [{ network = \"ofice\" }]\nrestarts ="),
+    )?;
     bell.refused(&apply, 3, &["VM web", "no network `ofice`"]).await?;
     std::fs::write(&file, FIRST)?;
     let planned = bell.json(&["apply", "-f", &file, "--dry-run"]).await?;
@@ -96,7 +97,7 @@ async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
     let web = cluster.admin().vm("web").await?;
     let (spec, rules) = (web.spec.unwrap(), web.rules.unwrap());
     assert_eq!(web.tags, [("tier".into(), "shop".into())].into());
-    assert_eq!((spec.memory_mib, spec.nics.len(), rules.restarts_max), (96, 0, 0));
+    assert_eq!((spec.memory_mib, rules.restarts_max), (96, 0));
     assert!(rules.start_after.is_empty() && rules.preferred_owners.is_empty());
     assert_eq!(spec.disks.iter().filter(|disk| disk.iops == 100).count(), 1);
     assert_eq!(spec.disks.iter().filter(|disk| disk.path != web.seed).count(), 3);

@@ -72,7 +72,7 @@ async fn revision_follows_changes_only(cluster: &Cluster, rest: &Rest, token: &s
         Ok((before.revision == last.revision).then_some(()))
     })
     .await?;
-    let spare = format!("n{}", cluster.other_than(&[cluster.home_of("web").await?])?);
+    let spare = format!("node{}", cluster.other_than(&[cluster.home_of("web").await?])?);
     cluster.bell().text(&["node", "drain", &spare]).await?;
     wait_for("a new revision with an event", SOON, async || {
         let change = stream.message().await?.context(ENDED)?;
@@ -122,7 +122,7 @@ async fn metrics_charts_and_the_overview_follow_a_guest_across_a_migration() -> 
     })
     .await?;
     exceeds(&rest, WRITTEN, web, written).await?;
-    let usage = rest.get("/api/v1/nodes/n1/usage").await?.json;
+    let usage = rest.get("/api/v1/nodes/node1/usage").await?.json;
     ensure!(usage["samples"][0]["memory_bytes"].as_u64() > Some(0), "{usage}");
     ensure!(rest.get("/api/v1/nodes/n9/usage").await?.status == 404);
 
@@ -215,8 +215,9 @@ async fn with_servers_prometheus_evaluates_the_dashboard_and_fires_the_node_down
     cluster.migrate("web", lost).await?;
     drop(watch);
     cluster.node(lost).power_off();
-    let alert =
-        format!(r#"ALERTS{{alertname="BellwetherNodeDown", alertstate="firing", node="n{lost}"}}"#);
+    let alert = format!(
+        r#"ALERTS{{alertname="BellwetherNodeDown", alertstate="firing", node="node{lost}"}}"#
+    );
     returns(address, &alert, "1").await?;
     returns(address, r#"ALERTS{alertname="BellwetherNodeDown"}"#, "1").await?;
     returns(address, r#"max(bellwether_failovers_total{outcome="done"})"#, "1").await?;

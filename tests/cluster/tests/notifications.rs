@@ -80,6 +80,7 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
         !about_node.is_empty() && about_node.iter().all(|it| it["node"] == name),
         "{about_node:?}"
     );
+    receiver.gets("/chat", &format!("controller node{leader} is unreachable")).await?;
     bell(&cluster, "notify remove flaky").await?;
     bell_fails(&cluster, "notify test flaky", "no notification target").await?;
     cluster.finish()

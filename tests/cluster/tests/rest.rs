@@ -81,7 +81,7 @@ async fn a_script_manages_a_vm() -> Result<()> {
     // Any JSON will do as the contents of a disk.
     let contents = json!("contents");
     let disk = body(rest.post("/api/v1/upload?kind=disk&name=raw", contents.clone()).await?, 200)?;
-    let attach = json!({"hardware": {"add_disks": [{"path": disk["path"]}]}});
+    let attach = json!({"hardware": {"add_disks": [{"path": disk["path"], "format": "raw"}]}});
     body(rest.send("PATCH", "/api/v1/vms/db", Some(attach)).await?, 200)?;
     let path = disk["path"].as_str().unwrap_or_default();
     let download = rest.get(&format!("/api/v1/vms/db/disk-data?path={path}")).await?;

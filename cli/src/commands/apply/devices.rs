@@ -69,12 +69,14 @@ pub struct Devices {
     remove_nics: Vec<String>,
 }
 
+type Rule<'a, W, E> = &'a dyn Fn(&W, &E) -> bool;
+
 /// Gives each wanted item the first free existing one that a rule accepts, trying the rules in order. Also returns
 /// the existing ones that are left.
 fn pair_up<'a, W, E>(
     wanted: &[W],
     mut free: Vec<&'a E>,
-    rules: &[&dyn Fn(&W, &E) -> bool],
+    rules: &[Rule<'_, W, E>],
 ) -> (Vec<Option<&'a E>>, Vec<&'a E>) {
     let mut partners = vec![None; wanted.len()];
     for rule in rules {
@@ -288,4 +290,36 @@ fn spelled_out(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::VmSpec {
 /// A NIC keeps the address and the slot that the cluster gave it, and the state of its link.
 fn in_place_of(new: v1::Nic, old: &v1::Nic) -> v1::Nic {
     v1::Nic { mac: old.mac.clone(), slot: new.slot.or(old.slot), link: old.link.clone(), ..new }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::from_text;
+    use super::*;
+
+    /// The changes to a VM that has default MAC addresses on the networks `a` and `b`.
+    fn changes(nics: &str) -> Vec<String> {
+        let network = |name: &str| v1::Network {
+            name: name.into(),
+            bridge: name.into(),
+            ..Default::default()
+        };
+        let networks = ["a", "b", "c"].map(network);
+        let known = Known { networks: &networks, ..Known::default() };
+        let nics_now = ["a", "b"].map(|bridge| v1::Nic::from(&NicSpec::on(bridge))).into();
+        let is = v1::VmSpec { nics: nics_now, ..Default::default() };
+        let vm = v1::Vm { id: "00000000-0000-7000-8000-000000000009".into(), ..Default::default() };
+        let wanted = from_text(&format!("[[vms]]\nname = \"web\"\nmemory = 64\nnics = [{nics}]"));
+        Devices::compare(&wanted.unwrap().vms[0].0, &vm, &is, &known).unwrap().descriptions
+    }
+
+    #[test]
+    fn a_nic_is_recognised_by_its_network_before_its_position() {
+        assert!(changes(r#"{ network = "b" }, { network = "a" }"#).is_empty());
+        assert_eq!(changes(r#"{ network = "b" }"#), ["remove NIC 02:00:00:00:09:00"]);
+        assert_eq!(
+            changes(r#"{ network = "c" }, { network = "a", mbit_s = 10 }"#),
+            ["NIC 02:00:00:00:09:01: bridge: b -> c", "NIC 02:00:00:00:09:00: mbit_s: 0 -> 10"]
+        );
+    }
 }

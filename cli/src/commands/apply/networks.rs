@@ -68,7 +68,11 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     let mut differences = Differences::default();
     let show = |rules: &Vec<String>| rules.join("; ");
     if let Some(rules) = differences.shown_as("firewall", existing.firewall, rules, show) {
-        steps.push(step("change", Work::SetFirewall(rules)).with(differences.0).disruptive_if(drops_a_rule));
+        steps.push(
+            step("change", Work::SetFirewall(rules))
+                .with(differences.0)
+                .disruptive_if(drops_a_rule),
+        );
     }
     let wanted: Vec<_> = entry.forwards.iter().map(forward).collect();
     let describe = |verb: &str, it: &v1::PortForward| {
@@ -76,7 +80,9 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     };
     for old in existing.forwards.iter().filter(|it| !wanted.contains(it)) {
         let details = describe("stop forwarding", old);
-        steps.push(step("change", Work::RemoveForward(old.clone())).with(details).disruptive_if(true));
+        steps.push(
+            step("change", Work::RemoveForward(old.clone())).with(details).disruptive_if(true),
+        );
     }
     for new in wanted.iter().filter(|it| !existing.forwards.contains(it)) {
         steps.push(step("change", Work::AddForward(new.clone())).with(describe("forward", new)));

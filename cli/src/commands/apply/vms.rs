@@ -39,7 +39,10 @@ pub async fn plan(
     // A VM cannot be deleted while another starts after it.
     while !absent.is_empty() {
         let is_needed = |name: &String| {
-            absent.iter().flat_map(|(_, vm)| &vm.rules).any(|rules| rules.start_after.contains(name))
+            absent
+                .iter()
+                .flat_map(|(_, vm)| &vm.rules)
+                .any(|rules| rules.start_after.contains(name))
         };
         let (name, vm) = absent.remove(absent.iter().position(|it| !is_needed(it.0)).unwrap_or(0));
         steps.extend(deletion(name, &vm)?);
@@ -52,8 +55,10 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
         return Err(Failure::new(Exit::Conflict, format!("VM {name} has checkpoints"))
             .remedy(format!("delete them first; see `bell vm checkpoint list {name}`")));
     }
-    let stop = (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
-    let delete = Step::new("delete", "VM", name, Work::DeleteVm).with(["its disks are kept".into()]);
+    let stop =
+        (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
+    let delete =
+        Step::new("delete", "VM", name, Work::DeleteVm).with(["its disks are kept".into()]);
     Ok(stop.into_iter().chain([delete]).collect())
 }
 
