@@ -173,13 +173,16 @@ function Remove-BwVM {
     Deletes VMs. It asks first, unless -Confirm:$false is given.
     .PARAMETER DeleteDisks
     Also deletes the managed disks that no other VM uses. Otherwise they are kept.
+    .PARAMETER DeleteCheckpoints
+    Deletes their checkpoints first. Otherwise a VM that has any is refused.
     .EXAMPLE
     Get-BwVM test-* | Remove-BwVM -DeleteDisks -WhatIf
     #>
     [CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
-        [switch] $DeleteDisks
+        [switch] $DeleteDisks,
+        [switch] $DeleteCheckpoints
     )
     process {
         Invoke-ForEach $PSCmdlet VM $VM {
@@ -188,12 +191,24 @@ function Remove-BwVM {
             if ($current.RestoringBackup -and -not $DeleteDisks) {
                 throw (Get-Failure failed_precondition "cannot keep the disks of VM $($current.Name): their restore is not complete" 'wait for the restore, or add -DeleteDisks')
             }
+            # The cluster would refuse this too, but only after the checkpoints are gone.
+            if ($current.Checkpoints -and $current.State -notin 'stopped', 'failed', 'saved') {
+                throw (Get-Failure failed_precondition "VM $($current.Name) is $($current.State)" 'stop it with Stop-BwVM first')
+            }
+            if ($current.Checkpoints -and -not $DeleteCheckpoints) {
+                throw (Get-Failure failed_precondition "VM $($current.Name) has checkpoints: $($current.Checkpoints.Name -join ', ')" 'add -DeleteCheckpoints')
+            }
             $disks = @(if ($DeleteDisks) {
                     Get-Paged /volumes volumes @{ kind = 'disk' } |
                         Where-Object { $current.ManagedDisks.Contains($_.path) -and -not ($_.used_by -cne $current.Name) } | ForEach-Object { $_.name }
                 })
-            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($disks ? " and the disks $($disks -join ', ')" : '')
+            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($current.Checkpoints ? ', its checkpoints' : '') +
+                ($disks ? " and the disks $($disks -join ', ')" : '')
             if (-not $PSCmdlet.ShouldProcess($current.Name, $what)) { return }
+            foreach ($checkpoint in $current.Checkpoints) {
+                $route = $checkpoint.DisksOnly ? '/disk-checkpoints/{0}' : '/checkpoints/{0}'
+                Invoke-VMRequest $current (Format-Path $route $checkpoint.Name) -Method DELETE
+            }
             Invoke-VMRequest $current '' -Method DELETE
             foreach ($disk in $disks) { $null = Invoke-Api DELETE (Format-Path '/volumes/disk/{0}' $disk) }
         }

@@ -72,9 +72,9 @@ Test-Case 'objects, wildcards, filters and pages' {
     Assert-Equal (Get-BwVM nothing-*) ''
     Assert-Equal (Get-BwVM web-1 -State stopped) ''
     Assert-Equal (Get-BwVM web-1 -State running).PSObject.TypeNames[0] Bellwether.VM
-    Assert-Match (Get-BwVM web-1 | Out-String -Width 120) 'web-1\s+running\s+n\d\s+1\s+64'
+    Assert-Match (Get-BwVM web-1 | Out-String -Width 120) 'web-1\s+running\s+node\d\s+1\s+64'
     Assert-Equal (Invoke-BwApi /vms -Query @{ page_size = 1 } -List vms).spec.name 'web-1 web-2'
-    Assert-Equal (Get-BwNode n*).Name 'n1 n2'
+    Assert-Equal (Get-BwNode n*).Name 'node1 node2'
     Assert-Equal (Get-BwCluster).VMsRunning 2
     Assert-Equal @(Get-BwReplication).Count 0
 }
@@ -88,8 +88,8 @@ Test-Case 'a name stays a name, and one failure does not stop the rest' {
 
 Test-Case '-WhatIf shows the plan and changes nothing' {
     $before, $tasks = (Get-BwVM web-1), @(Get-BwTask -All).Count
-    Assert-Match (Get-HostText { $before | Move-BwVM -WhatIf }) "Migrate web-1 from $($before.Node) to n\d.*downtime"
-    Assert-Match (Get-HostText { Suspend-BwNode $before.Node -Drain -WhatIf }) 'web-1 migrates to n\d'
+    Assert-Match (Get-HostText { $before | Move-BwVM -WhatIf }) "Migrate web-1 from $($before.Node) to node\d.*downtime"
+    Assert-Match (Get-HostText { Suspend-BwNode $before.Node -Drain -WhatIf }) 'web-1 migrates to node\d'
     foreach ($verb in 'Start', 'Stop', 'Restart', 'Suspend', 'Resume', 'Save', 'Checkpoint', 'Backup', 'Remove') { & "$verb-BwVM" web-1 -WhatIf }
     Set-BwVM web-1 -NewName other -WhatIf
     New-BwVM other -Image $Image -WhatIf
@@ -101,21 +101,21 @@ Test-Case '-WhatIf shows the plan and changes nothing' {
 }
 
 Test-Case 'a pipeline empties a node' {
-    $tasks = @(Get-BwVM | Where-Object Node -NE n1 | Move-BwVM -Node n1 -NoWait | Wait-BwTask)
+    $tasks = @(Get-BwVM | Where-Object Node -NE node1 | Move-BwVM -Node node1 -NoWait | Wait-BwTask)
     Assert-Equal ($tasks | Where-Object Outcome -NE done) ''
-    Assert-Equal (Get-BwVM -Node n1).Name 'web-1 web-2'
-    Get-BwVM | Where-Object Node -eq n1 | Move-BwVM
-    Assert-Equal (Get-BwVM).Node 'n2 n2'
+    Assert-Equal (Get-BwVM -Node node1).Name 'web-1 web-2'
+    Get-BwVM | Where-Object Node -eq node1 | Move-BwVM
+    Assert-Equal (Get-BwVM).Node 'node2 node2'
     $task = Get-BwTask -All -VMName web-2 | Sort-Object Id | Select-Object -Last 1
-    Assert-Equal ($task.Kind, $task.Destination, ($task.Ended -is [datetime])) 'migrate n2 True'
+    Assert-Equal ($task.Kind, $task.Destination, ($task.Ended -is [datetime])) 'migrate node2 True'
     Assert-Equal (Get-BwEvent -VMName web-2 -Last 1).VM web-2
 }
 
 Test-Case 'drain and resume' {
-    Assert-Failure failed_precondition { Suspend-BwNode n2 }
-    Assert-Equal (Get-BwNode n2 | Suspend-BwNode -Drain -PassThru -TimeoutSec 120).Phase maintenance
-    Assert-Equal (Get-BwVM).Node 'n1 n1'
-    Assert-Equal (Resume-BwNode n2 -PassThru).Phase online
+    Assert-Failure failed_precondition { Suspend-BwNode node2 }
+    Assert-Equal (Get-BwNode node2 | Suspend-BwNode -Drain -PassThru -TimeoutSec 120).Phase maintenance
+    Assert-Equal (Get-BwVM).Node 'node1 node1'
+    Assert-Equal (Resume-BwNode node2 -PassThru).Phase online
 }
 
 Test-Case 'pause, save, checkpoint and backup' {
@@ -124,6 +124,8 @@ Test-Case 'pause, save, checkpoint and backup' {
     Assert-Equal (Save-BwVM web-1 -PassThru).State saved
     Assert-Equal (Start-BwVM web-1 -PassThru).State running
     Assert-Equal (Checkpoint-BwVM web-1 first -PassThru).Checkpoints.Name first
+    Assert-Failure failed_precondition { Remove-BwVM web-1 -DeleteCheckpoints -Confirm:$false }
+    Assert-Equal (Get-BwVM web-1).Checkpoints.Name first
     $backup = Backup-BwVM web-2
     Assert-Equal $backup.VM web-2
     Assert-Equal (Get-BwVM web-2 | Get-BwBackup).Id $backup.Id
@@ -139,7 +141,8 @@ Test-Case 'the life of a VM' {
     $vm = $vm | Set-BwVM -NewName app-2 -Memory 128MB -Description 'a "b" & ü' -RemoveTag tier -PassThru
     Assert-Equal ($vm.Name, $vm.MemoryMiB, $vm.Description, $vm.Tags.Count) 'app-2 128 a "b" & ü 0'
     Assert-Equal ($vm | Checkpoint-BwVM -PassThru).Checkpoints.DisksOnly $true
-    $vm | Remove-BwVM -DeleteDisks -Confirm:$false
+    Assert-Failure failed_precondition { $vm | Remove-BwVM -DeleteDisks -Confirm:$false }
+    $vm | Remove-BwVM -DeleteDisks -DeleteCheckpoints -Confirm:$false
     Assert-Equal (Get-BwVM app*) ''
     Assert-Equal (Invoke-BwApi /volumes -Query @{ kind = 'disk' } -List volumes | Where-Object name -Like app*) ''
 }
