@@ -12,7 +12,7 @@ export const rejections = createStore(0);
 /** Like `fetch`, but every failure is thrown as an `ApiError`. */
 export async function send(request: Request): Promise<Response> {
   const response = await fetch(request).catch((error: unknown) => {
-    throw request.signal.aborted ? error : unreachable();
+    throw request.signal.aborted ? error : unreachable(request.method);
   });
   if (response.ok) return response;
   const body: unknown = await response.json().catch(() => null);

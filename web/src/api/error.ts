@@ -14,8 +14,12 @@ export class ApiError extends Error {
   }
 }
 
-export function unreachable(): ApiError {
-  return new ApiError('unreachable', 'This controller does not answer.', 'Wait, or use another controller.');
+export function unreachable(method = 'GET'): ApiError {
+  const remedy =
+    method === 'GET'
+      ? 'Wait, or use another controller.'
+      : 'The request may have taken effect; check before you repeat it.';
+  return new ApiError('unreachable', 'This controller does not answer.', remedy);
 }
 
 /** Reads the API's error body. */

@@ -1,17 +1,23 @@
 import { api, ok } from '../api/client';
 import type { Task } from '../api/types';
 import { bytes, duration } from '../format';
+import { recentTasks } from '../state/live';
 import { useQuery } from '../state/query';
+import { useStore } from '../state/store';
 import { Empty, Table, Time } from '../ui';
 import { taskTitle } from './names';
 import { allPages, usePage } from './paging';
 import { Outcome, Route } from './states';
 
+/** A task's progress changes without a change in the cluster. */
+export const PROGRESS_MS = 2000;
+
 /** The tasks that match `FIELD=VALUE` filters, the newest first. */
 export function useTasks(filter: string[]) {
+  const { running } = useStore(recentTasks);
   const page = (page_token: string) => ok(api.GET('/tasks', { params: { query: { all: true, filter, page_token } } }));
   const load = async () => (await allPages(page)).flatMap((it) => it.tasks).sort((a, b) => b.id - a.id);
-  return useQuery(load, filter, { keep: true });
+  return useQuery(load, filter, { keep: true, everyMs: running ? PROGRESS_MS : undefined });
 }
 
 /** How far a task is, or how it ended, in a few words. */

@@ -55,7 +55,7 @@ export function useQuery<T>(
       unsubscribe();
       clearInterval(timer);
     };
-  }, [key]);
+  }, [key, everyMs]);
 
   if (state.key === key) return { data: state.data, error: state.error, loading: false };
   return { data: keep ? state.data : undefined, error: undefined, loading: !!load };

@@ -36,7 +36,7 @@ const OUTCOMES: Record<string, Tone> = {
   started: 'neutral',
   unknown: 'warn',
 };
-const TEXT_FILTERS = { user: 'User', action: 'Action, such as StopVm', target: 'Target' };
+const TEXT_FILTERS = { user: 'User', action: 'Action', target: 'Target' };
 
 export default function Audit() {
   const search = useSearch();
@@ -62,7 +62,7 @@ export default function Audit() {
         </Button>
       }
     >
-      <div class="toolbar">
+      <div class="toolbar compact">
         {Object.entries(TEXT_FILTERS).map(([name, label]) => (
           <input
             key={name}
@@ -155,6 +155,8 @@ function Outcome({ entry }: { entry: Entry }) {
 function EntryTable({ entries }: { entries: Entry[] }) {
   const only = (name: 'user' | 'action' | 'target') => (it: Entry) =>
     it[name] && <a href={`/audit?${new URLSearchParams({ [name]: it[name] })}`}>{it[name]}</a>;
+  // A gap stands for entries that the leader does not have. It has only a reason.
+  const isGap = (it: Entry) => it.action === 'Gap';
   return (
     <Table
       label="Audit log"
@@ -166,24 +168,25 @@ function EntryTable({ entries }: { entries: Entry[] }) {
         </Empty>
       }
       columns={[
-        { title: 'Time', cell: (it) => dateTime(it.at_ms) },
+        { title: 'Time', cell: (it) => !isGap(it) && dateTime(it.at_ms) },
         { title: 'User', kind: 'text', cell: only('user') },
-        { title: 'Action', cell: only('action') },
-        { title: 'Target', kind: 'text', cell: only('target') },
+        { title: 'Action', cell: (it) => (isGap(it) ? 'Missing entries' : only('action')(it)) },
+        { title: 'Target', kind: 'text', cell: (it) => (isGap(it) ? sentence(it.error) : only('target')(it)) },
         { title: 'Outcome', cell: (it) => <Outcome entry={it} /> },
         { title: 'From', cell: (it) => <span class="mono muted">{it.address}</span> },
         {
           title: 'Details',
           kind: 'actions',
-          cell: (it) => (
-            <Button
-              small
-              kind="quiet"
-              icon="right"
-              label={`Details of entry ${it.seq}`}
-              onClick={() => openDialog(<Details entry={it} />)}
-            />
-          ),
+          cell: (it) =>
+            !isGap(it) && (
+              <Button
+                small
+                kind="quiet"
+                icon="right"
+                label={`Details of entry ${it.seq}`}
+                onClick={() => openDialog(<Details entry={it} />)}
+              />
+            ),
         },
       ]}
     />

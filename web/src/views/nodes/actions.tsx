@@ -126,7 +126,12 @@ export function Validation() {
               label="Findings"
               rows={items.toSorted((a, b) => rank(a) - rank(b))}
               columns={[
-                { title: 'Result', cell: ({ verdict }) => <Badge tone={VERDICTS[verdict]}>{sentence(verdict)}</Badge> },
+                {
+                  title: 'Result',
+                  cell: ({ verdict }) => (
+                    <Badge tone={VERDICTS[verdict]}>{verdict === 'ok' ? 'OK' : sentence(verdict)}</Badge>
+                  ),
+                },
                 { title: 'Host', cell: (it) => it.node },
                 { title: 'Check', cell: (it) => it.check },
                 { title: 'Details', kind: 'text', cell: (it) => it.text },

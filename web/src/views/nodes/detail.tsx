@@ -11,6 +11,9 @@ import { Badge, Button, Card, Facts, Loaded, Notice, Page, Stat, Table, Tabs } f
 import { VmBrowser } from '../vms/list';
 import { nodeActions } from './actions';
 
+/** The time since the last contact changes without a change in the cluster. */
+export const REFRESH_MS = 10_000;
+
 export function place({ site, rack }: { site: string; rack: string }): string {
   return [site, rack].filter(Boolean).join(' / ');
 }
@@ -18,7 +21,7 @@ export function place({ site, rack }: { site: string; rack: string }): string {
 export function NodePage({ name }: { name: string }) {
   const [, , tab] = usePath();
   const params = { path: { node: name } };
-  const query = useQuery(() => ok(api.GET('/nodes/{node}', { params })), [name]);
+  const query = useQuery(() => ok(api.GET('/nodes/{node}', { params })), [name], { everyMs: REFRESH_MS });
   const base = path`/nodes/${name}`;
   const actions = (query.data ? nodeActions(query.data) : []).filter((item) => item !== false);
   return (

@@ -8,11 +8,8 @@ import { path, usePath } from '../../state/router';
 import { can } from '../../state/session';
 import { Badge, Button, Card, Empty, Loaded, Menu, openDialog, Page, Table, Tag } from '../../ui';
 import { nodeActions, Validation } from './actions';
-import { NodePage, place } from './detail';
+import { NodePage, place, REFRESH_MS } from './detail';
 import { WhatIf } from './forecast';
-
-/** The time since the last contact changes without a change in the cluster. */
-const REFRESH_MS = 10_000;
 
 export default function Nodes() {
   const [, name] = usePath();
@@ -20,7 +17,7 @@ export default function Nodes() {
 }
 
 function NodeList() {
-  const query = useQuery(() => ok(api.GET('/nodes')));
+  const query = useQuery(() => ok(api.GET('/nodes')), [], { everyMs: REFRESH_MS });
   const actions = (
     <>
       {can('node.maintain') && (

@@ -47,19 +47,23 @@ function verdict(summary: Summary): [Tone, IconName, string, string] {
   const { attention, vms_total, vms_wanted, vms_failover_ready, vms_backed_up } = summary;
   const urgent = attention.filter((item) => item.level !== 'info');
   const exposed = vms_wanted - vms_failover_ready;
+  const lagging = summary.vms_replicated - summary.vms_within_rpo;
   const detail =
     (exposed > 0
       ? `${plural(exposed, 'VM')} would not restart after a node failure. `
       : vms_wanted > 0
         ? 'Every running VM would restart on another node if its own failed. '
-        : '') + (vms_backed_up < vms_total ? `No recent backup for ${plural(vms_total - vms_backed_up, 'VM')}.` : '');
+        : '') +
+    (vms_backed_up < vms_total ? `No recent backup for ${plural(vms_total - vms_backed_up, 'VM')}. ` : '') +
+    (lagging > 0 ? `${plural(lagging, 'replicated VM is', 'replicated VMs are')} not within the RPO.` : '');
   if (urgent[0]) {
     const tone = levelTone(urgent[0].level);
     return [tone, tone, `${plural(urgent.length, 'thing needs', 'things need')} your attention`, detail];
   }
   if (vms_total === 0)
     return ['info', 'shield', 'Ready for the first VM', 'Upload an image, then create a VM from it.'];
-  if (exposed > 0 || vms_backed_up < vms_total) return ['info', 'shield', 'Healthy, but not fully protected', detail];
+  if (exposed > 0 || lagging > 0 || vms_backed_up < vms_total)
+    return ['info', 'shield', 'Healthy, but not fully protected', detail];
   return ['ok', 'protected', 'Everything is protected', `${detail}Every VM has a recent backup.`];
 }
 

@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { path } from '../../state/router';
 import { session } from '../../state/session';
-import { Checkbox, Confirm, FormDialog, Notice, useForm } from '../../ui';
+import { Checkbox, Confirm, FormDialog, useForm } from '../../ui';
 import { GateField, KeepField, Preview, recover, useDryRun } from '../plans/run-parts';
 import type { Replication } from './settings';
 
@@ -69,11 +69,10 @@ export function Failover({ replication, number = 0 }: Props) {
       onSubmit={() => recover(`Fail over ${name}`, route, { point, no_start: values.no_start })}
     >
       <Preview query={preview.query} />
-      <Notice tone="warn">
+      <p>
         The VMs will lack whatever they wrote after these points, and the journal's other points are discarded. If{' '}
-        {site} is only cut off, they run at both sites until it learns of this. If both sites are up, a switchover loses
-        nothing.
-      </Notice>
+        {site} is only cut off, they run at both sites until it learns of this.
+      </p>
       {!number && <Checkbox label="Use the newest point for which the guests were frozen" {...bind('frozen')} />}
       <Checkbox label="Leave the VMs stopped" {...bind('no_start')} />
     </Confirm>

@@ -3,7 +3,7 @@ import type { Task } from '../../api/types';
 import { bytes, dateTime, duration, plural, sentence } from '../../format';
 import { PROOFS, taskTitle } from '../../parts/names';
 import { Outcome, Route } from '../../parts/states';
-import { taskProgress } from '../../parts/tasks';
+import { PROGRESS_MS, taskProgress } from '../../parts/tasks';
 import { now } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
@@ -11,7 +11,9 @@ import { Button, Card, Facts, Loaded, Notice, Page, Stat } from '../../ui';
 import { Downtime, Timeline } from './timeline';
 
 export function TaskPage({ id }: { id: number }) {
-  const query = useQuery(() => ok(api.GET('/tasks/{id}/explanation', { params: { path: { id } } })), [id]);
+  const query = useQuery(() => ok(api.GET('/tasks/{id}/explanation', { params: { path: { id } } })), [id], {
+    everyMs: PROGRESS_MS,
+  });
   const task = query.data?.task;
   return (
     <Page

@@ -37,10 +37,10 @@ function percent(part: number, whole: number): string {
   return `${(part / Math.max(whole, 1)) * 100}%`;
 }
 
-/** Each line has a bar for the time since the line before it. All bars share one scale. */
+/** Each step has a bar for the time since the line before it. Earlier events have none: they would dwarf the steps. */
 export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] }) {
   const all = moments(task, events);
-  const first = all[0]?.at_ms ?? 0;
+  const first = task.created_at_ms;
   const span = (all.at(-1)?.at_ms ?? 0) - first;
   return (
     <Card
@@ -49,8 +49,8 @@ export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] 
     >
       <ol class="timeline">
         {all.map(({ at_ms, text, tone, icon }, index) => {
-          const previous = all[index - 1]?.at_ms ?? at_ms;
-          const offset = at_ms - task.created_at_ms;
+          const previous = Math.max(first, all[index - 1]?.at_ms ?? at_ms);
+          const offset = at_ms - first;
           return (
             <li key={index}>
               <time title={clock(at_ms)}>{(offset < 0 ? '−' : '+') + duration(Math.abs(offset))}</time>
@@ -58,15 +58,17 @@ export function Timeline({ task, events }: { task: Task; events: ClusterEvent[] 
                 <Icon name={icon ?? tone} />
               </span>
               <span>{text}</span>
-              <svg class={offset <= 0 ? 'tone-neutral' : 'tone-info'} aria-hidden="true">
-                <rect
-                  x={percent(previous - first, span)}
-                  width={percent(at_ms - previous, span)}
-                  y={4}
-                  height={8}
-                  rx={2}
-                />
-                <circle cx={percent(at_ms - first, span)} cy={8} r={2} />
+              <svg class="tone-info" aria-hidden="true">
+                {at_ms > previous && (
+                  <rect
+                    x={percent(previous - first, span)}
+                    width={percent(at_ms - previous, span)}
+                    y={4}
+                    height={8}
+                    rx={2}
+                  />
+                )}
+                {offset >= 0 && <circle cx={percent(offset, span)} cy={8} r={2} />}
               </svg>
               <small>{at_ms > previous && duration(at_ms - previous)}</small>
             </li>

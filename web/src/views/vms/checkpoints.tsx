@@ -1,5 +1,4 @@
 import { api, ok } from '../../api/client';
-import { ApiError } from '../../api/error';
 import { stream } from '../../api/stream';
 import type { Schema, Vm } from '../../api/types';
 import { bytes, dateTime, sentence } from '../../format';
@@ -22,7 +21,7 @@ import {
   Time,
   useForm,
 } from '../../ui';
-import { about, isOff, isUp } from './requests';
+import { about, deleteCheckpoint, finished, isOff, isUp } from './requests';
 
 type Checkpoint = Schema<'Checkpoint'>;
 
@@ -103,10 +102,7 @@ function Take({ vm }: { vm: Vm }) {
 
 async function turnOff(vm: Vm): Promise<void> {
   const verb = vm.state === 'saved' ? 'discard' : 'stop';
-  const { task: id } = await ok(api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} }));
-  if (!id) return;
-  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } } }));
-  if (error) throw new ApiError('failed_precondition', error);
+  await finished(ok(api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body: {} })));
 }
 
 function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }: { vm: Vm; checkpoint: Checkpoint }) {
@@ -126,9 +122,9 @@ function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }
   );
 }
 
-function Delete({ vm, checkpoint: { name, disks_only } }: { vm: Vm; checkpoint: Checkpoint }) {
-  const route = disks_only ? '/vms/{vm}/disk-checkpoints/{name}' : '/vms/{vm}/checkpoints/{name}';
-  const remove = () => api.DELETE(route, { params: { path: { vm: vm.id, name } } });
+function Delete({ vm, checkpoint }: { vm: Vm; checkpoint: Checkpoint }) {
+  const { name } = checkpoint;
+  const remove = () => deleteCheckpoint(vm, checkpoint);
   return (
     <Confirm title={`Delete checkpoint ${name}`} action="Delete" onSubmit={remove}>
       {`You will not be able to revert ${nameOf(vm)} to it.`}

@@ -68,7 +68,7 @@ function Create() {
 
 function request(values: Values, { networks }: Resources): Schema<'ProvisionRequestInput'> {
   const { name, description, pool, image, storage, vcpus, memory_mib, user, address, gateway, user_data } = values;
-  const spec = { name, vcpus, memory_mib, disks: [{}], nics: nicOn(networks, values.network) };
+  const spec = { name, vcpus, memory_mib, disks: [{ format: 'raw' }], nics: nicOn(networks, values.network) };
   const ssh_keys = lines(values.ssh_keys);
   return {
     vm: { spec, pool },

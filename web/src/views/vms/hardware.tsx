@@ -1,6 +1,6 @@
 import { api } from '../../api/client';
-import type { Schema } from '../../api/types';
-import { mib } from '../../format';
+import type { Schema, Vm } from '../../api/types';
+import { mib, toHex } from '../../format';
 import { nameOf } from '../../parts/names';
 import { can } from '../../state/session';
 import { act } from '../../state/toasts';
@@ -85,6 +85,12 @@ function EditSize({ seen }: { seen: Seen }) {
   );
 }
 
+/** The API leaves out a default MAC address: 02, the last four bytes of the VM's ID, and the NIC's index. */
+function nicsOf({ id, spec }: Vm): Schema<'Nic'>[] {
+  const byDefault = (index: number) => `02${id.slice(-8)}${toHex(Uint8Array.of(index))}`.replace(/..(?!$)/g, '$&:');
+  return spec?.nics.map((nic, index) => ({ ...nic, mac: nic.mac || byDefault(index) })) ?? [];
+}
+
 function Nics({ seen }: { seen: Seen }) {
   const { vm } = seen;
   const editable = can('vm.edit', vm.pool);
@@ -98,7 +104,7 @@ function Nics({ seen }: { seen: Seen }) {
     <Card title="NICs" actions={add}>
       <Table
         label="NICs"
-        rows={vm.spec?.nics ?? []}
+        rows={nicsOf(vm)}
         rowKey={(nic) => nic.mac}
         empty={<Empty icon="network" title="No NICs" />}
         columns={[

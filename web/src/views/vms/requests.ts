@@ -1,4 +1,4 @@
-import { api } from '../../api/client';
+import { api, ok } from '../../api/client';
 import { ApiError, toApiError } from '../../api/error';
 import type { Schema, Vm } from '../../api/types';
 import { plural } from '../../format';
@@ -55,6 +55,20 @@ export function changed<Values extends object>(old: Values, next: Values): Parti
   const differs = ([key, value]: [string, unknown]) =>
     JSON.stringify(value) !== JSON.stringify(old[key as keyof Values]);
   return Object.fromEntries(Object.entries(next).filter(differs)) as Partial<Values>;
+}
+
+/** Waits for the task that a reply names, if it names one. */
+export async function finished(reply: Promise<{ task: number }>): Promise<void> {
+  const { task: id } = await reply;
+  if (!id) return;
+  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } } }));
+  if (error) throw new ApiError('failed_precondition', error);
+}
+
+export async function deleteCheckpoint(vm: Vm, { name, disks_only }: Vm['checkpoints'][number]): Promise<void> {
+  const params = { path: { vm: vm.id, name } };
+  if (disks_only) await api.DELETE('/vms/{vm}/disk-checkpoints/{name}', { params });
+  else await finished(ok(api.DELETE('/vms/{vm}/checkpoints/{name}', { params })));
 }
 
 export function changeHardware(seen: Seen, hardware: Schema<'HardwareChangesInput'>) {

@@ -76,7 +76,6 @@ function Protection({ vm }: { vm: Vm }) {
           !!vm.node && ['Node', <NodeLink name={vm.node} />],
           !!explanation?.placed && ['Why it is here', explanation.placed.why],
           ['If its node fails', afterFailure(vm, explanation)],
-          !!explanation?.next && ['Next node', explanation.next],
           [
             'Last backup',
             [<Time ms={vm.last_backup_ms} />, vm.last_backup_repository && `, to ${vm.last_backup_repository}`],
