@@ -171,11 +171,18 @@ pub async fn set_witness(
         return Err(Status::failed_precondition(text));
     }
     commit_mode(controller, &own, automatic).await?;
-    let Err(status) = tell_peer(controller, &own, automatic).await else { return Ok(()) };
-    if status.code() == Code::FailedPrecondition && own.automatic.is_none() {
-        commit_mode(controller, &own, None).await?;
-        return Err(status);
-    }
+    let status = match tell_peer(controller, &own, automatic).await {
+        // The witness votes only against an owner that has claimed its generation, so that cannot wait for a renewal.
+        Ok(()) => match ask(controller, witness, vec![claim(&own, own.generation, false)]).await {
+            Ok(_) => return Ok(()),
+            Err(status) => status,
+        },
+        Err(status) if status.code() == Code::FailedPrecondition && own.automatic.is_none() => {
+            commit_mode(controller, &own, None).await?;
+            return Err(status);
+        }
+        Err(status) => status,
+    };
     let text = format!("{}; failover may still be manual, so repeat the command", status.message());
     Err(Status::new(status.code(), text))
 }
