@@ -104,6 +104,7 @@ impl Failure {
             "" => status.code().description(),
             message => message,
         };
+        let said = said.strip_prefix(&format!("cannot {what}: ")).unwrap_or(said);
         let is_rate_limited =
             status.metadata().get(CODE_HEADER).is_some_and(|it| it == "rate_limited");
         match exit {

@@ -99,7 +99,8 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         capability::REPLICATION,
     ];
     capabilities.extend(services.map(String::from));
-    capabilities.extend(networks::is_supported().then(|| capability::NETWORKS.into()));
+    let has_networks = config.manage_networks && networks::is_supported();
+    capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
         .with_capabilities(capabilities);

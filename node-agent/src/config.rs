@@ -29,6 +29,8 @@ pub struct AgentConfig {
     pub memory_mib: Option<u64>,
     /// vCPUs allowed per host CPU.
     pub vcpu_overcommit: u32,
+    /// Whether it may set up managed networks and firewalls on this host.
+    pub manage_networks: bool,
     /// Where the boot id is read. Several nodes on one kernel each need a file of their own.
     pub boot_id_path: PathBuf,
     /// Between two renewals. Default: a sixth of the lease, so that one lost
@@ -52,6 +54,7 @@ impl Default for AgentConfig {
             memory_reserve_mib: 512,
             memory_mib: None,
             vcpu_overcommit: 4,
+            manage_networks: true,
             boot_id_path: "/proc/sys/kernel/random/boot_id".into(),
             renew_interval_ms: None,
             status_interval_ms: 250,

@@ -173,6 +173,10 @@ impl Guard {
             (caller.name, caller.kind) = (holder.name.clone(), CallerKind::Certificate);
         }
         let action = request.uri().path().rsplit('/').next().unwrap_or_default();
+        // This is how the login page finds out that nobody is logged in.
+        if action == "GetSession" && origin.credential == Credential::Anonymous {
+            return;
+        }
         let entry = record::entry(&self.controller, &caller, action);
         audit::refusal(&self.controller, record::refused(entry, status.message()));
     }

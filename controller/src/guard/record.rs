@@ -62,11 +62,26 @@ pub fn describe(call: &Call, bytes_max: usize) -> Entry {
         }
         path => path,
     };
+    let mut target = with_names(&call.controller, &target);
+    if request["dry_run"] == true {
+        target += " (dry run)";
+    }
     let request = match call.first.len() {
         len if len > bytes_max => format!("[{len} bytes]"),
         _ => shorten_to_bytes(&request.to_string(), REQUEST_BYTES_MAX),
     };
     Entry { target: shorten(&hide_url_password(&target), NAME_CHARS_MAX), request, ..entry }
+}
+
+/// Replaces the ID of a VM or a replication, by which clients address them, with its name.
+fn with_names(controller: &Controller, target: &str) -> String {
+    let state = controller.state();
+    let first = target.split('/').next().unwrap_or_default();
+    let name = match state.find_vm(first) {
+        Some(vm) => Some(&vm.spec.name),
+        None => state.dr.replications.get(first).map(|replication| &replication.name),
+    };
+    name.map_or_else(|| target.to_owned(), |name| target.replacen(first, name, 1))
 }
 
 /// Like [`shorten`], but counts the bytes of the escaped text, of which one character can take six.

@@ -83,6 +83,7 @@ impl Cluster {
                 .agent
                 .iter()
                 .map(|(key, value)| format!("{key} = {value}\n"))
+                .chain([format!("manage_networks = {}\n", options.manage_networks)])
                 .collect(),
             clock_library: match options.wall_clocks {
                 true => Some(clock::build_library(&root)?),

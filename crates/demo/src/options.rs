@@ -33,6 +33,8 @@ pub struct Options {
     pub timing: Vec<(&'static str, u64)>,
     /// Lines of each node's `agent.toml`.
     pub agent: Vec<(&'static str, u64)>,
+    /// Let agents set up networks. Those of one kernel would undo each other's work.
+    pub manage_networks: bool,
 }
 
 impl Options {
@@ -54,6 +56,7 @@ impl Default for Options {
             wall_clocks: false,
             timing: Vec::new(),
             agent: Vec::new(),
+            manage_networks: true,
         }
     }
 }

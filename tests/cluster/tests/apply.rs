@@ -108,6 +108,9 @@ async fn a_file_is_applied_once_and_its_edits_follow() -> anyhow::Result<()> {
     std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
     bell.text(&["apply", "-f", &file, "--yes"]).await?;
     bell.refused(&["vm", "show", "db"], 3, &[]).await?;
+    bell.text(&["vm", "set", &web.id, "--priority", "7"]).await?;
+    let audited = bell.json(&["audit", "list", "--limit", "1"]).await?;
+    assert_eq!([&audited[0]["action"], &audited[0]["target"]], ["SetVm", "web"]);
 
     std::fs::write(&file, "[[vms]]\nname = \"web\"\nstate = \"absent\"\n")?;
     bell.text(&["apply", "-f", &file, "--yes"]).await?;

@@ -309,7 +309,9 @@ mod tests {
         let nics_now = ["a", "b"].map(|bridge| v1::Nic::from(&NicSpec::on(bridge))).into();
         let is = v1::VmSpec { nics: nics_now, ..Default::default() };
         let vm = v1::Vm { id: "00000000-0000-7000-8000-000000000009".into(), ..Default::default() };
-        let wanted = from_text(&format!("[[vms]]\nname = \"web\"\nmemory = 64\nnics = [{nics}]"));
+        let wanted = from_text(&format!(
+            "[[vms]]\nname = \"web\"\nmemory = 64\nkernel = \"/k\"\nnics = [{nics}]"
+        ));
         Devices::compare(&wanted.unwrap().vms[0].0, &vm, &is, &known).unwrap().descriptions
     }
 

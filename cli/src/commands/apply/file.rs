@@ -78,7 +78,10 @@ fn check(file: File, directory: &Path) -> Result<Wanted, Failure> {
 
 /// Says which entry a failure is about.
 pub fn about(kind: &str, name: &str, mut failure: Failure) -> Failure {
-    failure.message = format!("{kind} {name}: {}", failure.message);
+    let prefix = format!("{kind} {name}: ");
+    if !failure.message.starts_with(&prefix) {
+        failure.message.insert_str(0, &prefix);
+    }
     failure
 }
 

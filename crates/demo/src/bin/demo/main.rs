@@ -96,7 +96,7 @@ async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
         return Ok(None);
     }
     report.step("Start three nodes, each with a controller and an agent, connected by mutual TLS");
-    let cluster = Cluster::start(Options::default()).await?;
+    let cluster = Cluster::start(Options { manage_networks: false, ..Options::default() }).await?;
     report.say(&format!("cluster directory: {}", cluster.root().display()));
     let cluster = steps::all(cluster, report).await?;
     if cli.keep {
