@@ -25,7 +25,9 @@ try {
         !!document.querySelector(selector) && !document.querySelector('.loading') && performance.now();
       times.push(Number(await (await page.waitForFunction(isShown, data)).jsonValue()));
       bytes = await page.evaluate(() =>
-        performance.getEntries().reduce((sum, it) => sum + (it instanceof PerformanceResourceTiming ? it.transferSize : 0), 0),
+        performance
+          .getEntries()
+          .reduce((sum, it) => sum + (it instanceof PerformanceResourceTiming ? it.transferSize : 0), 0),
       );
       await page.close();
     }

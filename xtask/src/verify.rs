@@ -58,7 +58,7 @@ enum Scope {
     NoVms,
 }
 
-/// What only `--full` runs, as a filter of cargo-nextest. Each test takes about a minute of CI's time, and those that
+/// What only `--full` runs, as a filter of cargo-nextest. Each test takes up to a minute of CI's time, and those that
 /// compute all the while starve the clusters beside them.
 const SLOW_TESTS: &str = "\
     (package(bellwether-model) & binary(standard) & test(/^(handover|lease|moves)$/)) \
@@ -66,6 +66,14 @@ const SLOW_TESTS: &str = "\
     | test(threads_change_nothing_but_the_time) \
     | test(pre_copy::kill_anybody_while_rounds_are_written) \
     | test(migration_faults::kill_the_leader_at_every_step) \
+    | test(migration_faults::kill_with_an_order_half_done) \
+    | test(migration_faults::kill_the_source_agent_at_every_step) \
+    | test(migration_faults::kill_the_destination_agent_at_every_step) \
+    | test(pre_copy::rules_say_whether_and_how) \
+    | test(graceful::everyday_work_disturbs_no_guest) \
+    | test(change_places::vms_change_places_and_a_node_is_emptied) \
+    | test(backup::a_point_is_consistent_and_says_how_far) \
+    | test(backup_faults::a_backup_can_be_disturbed_and_damage_is_found) \
     | test(torture::half_a_minute_of_torture)";
 
 /// In the names of the tests that need the programs of `cargo xtask setup --servers`.
