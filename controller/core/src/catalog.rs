@@ -244,7 +244,7 @@ impl State {
 
 impl Vm {
     /// Every file that must not be deleted while this VM exists.
-    pub(crate) fn referenced_files(&self) -> BTreeSet<&Path> {
+    pub fn referenced_files(&self) -> BTreeSet<&Path> {
         let taken = self.checkpoints.iter().filter_map(|checkpoint| checkpoint.taken.as_ref());
         let specs = taken.clone().map(|taken| &taken.spec).chain(&self.untouched);
         let kernels = specs.chain([&self.spec]).flat_map(boot_files);

@@ -141,7 +141,7 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
                 owner: Some(name),
                 ceiling: Permission::ALL.iter().map(|it| it.name().to_owned()).collect(),
                 created_at_ms: 0,
-                expires_ms: u64::MAX,
+                expires_ms: state.events.back()?.at + 60_000,
             };
             ("token", AuthChange::CreateToken { key, token })
         }
@@ -161,7 +161,7 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     }
     for (name, pool) in &after.pools.all {
         let Amounts { vms, vcpus, memory_mib, disk_bytes } = pool.quota;
-        let amounts = used(before, name).into_iter().zip(used(after, name));
+        let amounts = used(before, name, true).into_iter().zip(used(after, name, false));
         let mut amounts = amounts.zip([vms, vcpus, memory_mib, disk_bytes]);
         if amounts.any(|((was, is), limit)| limit != 0 && is > was.max(limit)) {
             return Err(format!("pool {name} has grown beyond its quota"));
@@ -174,15 +174,21 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     }
 }
 
-/// Counted from the VMs and volumes, not from the index that `apply` relies on.
-fn used(state: &State, pool: &str) -> [u64; 4] {
-    let specs = || state.vms.values().filter(|vm| vm.profile.pool == pool).map(|vm| &vm.spec);
-    let volumes = state.catalog.volumes.values().filter(|volume| volume.pool == pool);
+/// Counted from the VMs and volumes, not from the index that `apply` relies on. `with_shared` adds the volumes that
+/// the pool's VMs have but that still count elsewhere.
+fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
+    let vms = || state.vms.values().filter(|vm| vm.profile.pool == pool);
+    let specs = || vms().map(|vm| &vm.spec);
+    let is_held = |path: &str| {
+        vms().any(|vm| vm.referenced_files().into_iter().any(|it| it.as_os_str() == path))
+    };
+    let volumes = state.catalog.volumes.iter();
+    let volumes = volumes.filter(|(path, it)| it.pool == pool || (with_shared && is_held(path)));
     [
         specs().count() as u64,
         specs().map(|spec| u64::from(spec.vcpus)).sum(),
         specs().map(|spec| spec.memory_mib).sum(),
-        volumes.map(|volume| volume.bytes).sum(),
+        volumes.map(|(_, volume)| volume.bytes).sum(),
     ]
 }
 

@@ -56,6 +56,9 @@ impl State {
             self.reindex(id, task);
             self.delete_unused(volumes);
             self.settle_pool(id, share);
+            if !matches!(outcome, Outcome::Rejected(_)) {
+                self.move_volumes_to_pool(id);
+            }
         }
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome

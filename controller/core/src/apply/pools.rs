@@ -121,6 +121,17 @@ impl State {
         growth.into_iter().try_for_each(|(pool, growth)| self.check_quota(pool, growth))
     }
 
+    /// Checks a pool's quota for those of these volumes that it does not count yet.
+    pub(super) fn check_joining_quota(
+        &self,
+        pool: &str,
+        sizes: &Finished,
+    ) -> Result<(), Rejection> {
+        let joins = |path: &str| self.catalog.volumes.get(path).is_some_and(|it| it.pool != pool);
+        let bytes = sizes.iter().filter(|(path, _)| joins(path)).map(|(_, bytes)| *bytes);
+        self.check_quota(pool, Amounts::disk(bytes.fold(0, u64::saturating_add)))
+    }
+
     /// Logs an event that is about no VM or node, and that the users of a pool see.
     pub(super) fn done_in(&mut self, at: u64, pool: &str, text: String) -> Applied {
         let outcome = self.done(at, text);
@@ -163,6 +174,11 @@ impl State {
         if let Some((pool, share)) = self.pool_share(id) {
             self.index.pools.add(&pool, share);
         }
+    }
+
+    /// Lets a VM's volumes follow it. One that it shared with a VM of another pool follows with the next change after
+    /// that has ended, whatever the quota: the VM has it already.
+    pub(super) fn move_volumes_to_pool(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id).filter(|_| !self.pools.all.is_empty()) else { return };
         let pool = vm.profile.pool.clone();
         let paths = self.volumes_joining(vm).into_iter().map(|(path, _)| path.clone());

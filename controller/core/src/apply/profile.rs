@@ -103,6 +103,7 @@ impl State {
             ProfileChange::AddCheckpoint { checkpoint, epoch, volumes } => {
                 self.check_disk_checkpoint(vm, &checkpoint.name, epoch)?;
                 self.check_unfinished(&volumes)?;
+                self.check_joining_quota(&vm.profile.pool, &volumes)?;
                 let text = format!("checkpoint {} of VM {name} was created", checkpoint.name);
                 profile.checkpoints.push(DiskCheckpoint { at, ..checkpoint });
                 finished = volumes;
