@@ -90,7 +90,7 @@ impl Call {
         let is_cut_off = started.as_ref().map(Started::is_cut_off).unwrap_or_default();
         if self.operation.method.is_client_streaming() {
             let lost = rights::lost(self.clone(), Arc::clone(&is_cut_off));
-            // A client that does not read the response must not be able to go on sending.
+            // A client that does not read the response must not be able to keep sending.
             request = request.map(|body| wire::until(body, lost.map(Err)));
         }
         let mut response = wire::send(self.routes.clone(), request).await;

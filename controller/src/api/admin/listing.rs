@@ -1,6 +1,6 @@
 //! Lists VMs without holding up commits or lease renewals.
 //!
-//! A listing runs off the async workers. It takes the state anew for each chunk of VMs, because a commit has to copy
+//! A listing runs off the async workers. It takes the state again for each chunk of VMs, because a commit has to copy
 //! a state that a reader still holds, and it locks the agents' reports only to copy from them.
 
 use std::collections::{BTreeMap, BinaryHeap};
