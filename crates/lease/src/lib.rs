@@ -24,6 +24,7 @@
 
 mod judge;
 mod page;
+pub mod promise;
 
 pub use judge::{Arbiter, Grant, Verdict, grant, judge};
 

@@ -13,6 +13,7 @@ pub mod ids;
 pub mod member;
 pub mod network;
 pub mod nic;
+pub mod promise;
 pub mod rules;
 pub mod size;
 pub mod spec;
@@ -27,6 +28,7 @@ pub use disk::{
 pub use ids::{BootId, ClusterId, Epoch, Id, NodeId, TaskId, VmId};
 pub use member::{MemberRole, Ports};
 pub use nic::{LinkState, Mac, MacError, NicOptions, NicSpec, Spoofing};
+pub use promise::PausePromise;
 pub use rules::{
     ClusterPatch, ClusterSettings, Failback, PreCopy, RestartLimit, RuleError, Strength, VmPatch,
     VmRules,

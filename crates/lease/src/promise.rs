@@ -1,0 +1,158 @@
+//! The rules for a runner that its storage can shut out, and for the node that shuts it out. Pure.
+//!
+//! The storage does not tell such a runner that it has been replaced, so the runner pauses its guest unless it has
+//! a lease or has recently written its claim. Losing only the network, or only the storage, pauses nothing.
+//!
+//! ```text
+//! lease        ------------------------| deadline
+//! claim write               |--- pause_ms ---------|
+//!                         start        |<-beyond ->|
+//! guest        ------------------------------------| paused
+//! ```
+//!
+//! Times are CLOCK_BOOTTIME nanoseconds. A lease deadline of 0 means that there has been no lease.
+
+use bellwether_types::PausePromise;
+
+use crate::LeaseView;
+
+const NS_PER_MS: u64 = 1_000_000;
+/// The longest time between two writes of a claim.
+const RENEWAL_PERIOD_MS_MAX: u32 = 1000;
+
+/// The lease deadline that a page gives the runner of `epoch`, or 0.
+pub fn lease_deadline_ns(epoch: u64, page: Option<LeaseView>) -> u64 {
+    page.filter(|view| view.epoch == epoch).map_or(0, |view| view.deadline_ns)
+}
+
+/// The guest may run only before this time. `written_ns` is the start of the last successful write to the claim.
+pub fn run_until_ns(pause_ms: u32, lease_deadline_ns: u64, written_ns: u64) -> u64 {
+    lease_deadline_ns.max(written_ns.saturating_add(ns(pause_ms)))
+}
+
+/// What a write to the claim that starts at `begun_ns` records. A `pause_ms` of 0 promises nothing.
+pub fn promise(pause_ms: u32, lease_deadline_ns: u64, begun_ns: u64) -> Option<PausePromise> {
+    let beyond_ns = run_until_ns(pause_ms, lease_deadline_ns, begun_ns) - lease_deadline_ns;
+    let beyond_lease_ms = match lease_deadline_ns {
+        0 => u32::MAX,
+        _ => u32::try_from(beyond_ns.div_ceil(NS_PER_MS)).unwrap_or(u32::MAX),
+    };
+    (pause_ms != 0).then_some(PausePromise { pause_ms, beyond_lease_ms })
+}
+
+/// How long a runner with a promise waits between two writes of its claim. It writes more often when its lease is
+/// not being renewed, because only the writes keep its guest running then.
+pub fn renewal_period_ms(pause_ms: u32, lease_deadline_ns: u64, now_ns: u64) -> u32 {
+    let is_renewed = lease_deadline_ns.saturating_sub(now_ns) >= ns(pause_ms);
+    (pause_ms / if is_renewed { 2 } else { 4 }).clamp(1, RENEWAL_PERIOD_MS_MAX)
+}
+
+/// What the reads of a claim show about its holder.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Holder {
+    /// Read again after [`QuietWatch::interval_ms`].
+    Undecided,
+    /// It has written the claim, and must not be shut out.
+    Writing,
+    /// It has written nothing for its `pause_ms`, although the storage answered all that time.
+    Quiet,
+}
+
+/// Tells a holder that has stopped writing its claim from a storage that has stalled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuietWatch {
+    pause_ms: u32,
+    serial: u64,
+    /// Since when the storage has answered promptly.
+    since_ns: u64,
+    /// When the last read ended.
+    read_ns: u64,
+}
+
+impl QuietWatch {
+    /// Starts with a read that ended at `now_ns` and showed `serial` and a promise of `pause_ms`.
+    pub fn new(pause_ms: u32, serial: u64, now_ns: u64) -> Self {
+        Self { pause_ms, serial, since_ns: now_ns, read_ns: now_ns }
+    }
+
+    /// The time to wait between two reads.
+    pub fn interval_ms(&self) -> u32 {
+        (self.pause_ms / 20).max(1)
+    }
+
+    /// Takes a read that ended at `now_ns`. A late one restarts the count: whether the storage or this host was
+    /// slow, the holder may have been unable to write meanwhile.
+    pub fn see(&mut self, serial: u64, now_ns: u64) -> Holder {
+        if serial != self.serial {
+            return Holder::Writing;
+        }
+        if now_ns.saturating_sub(self.read_ns) > ns(self.pause_ms) / 2 {
+            self.since_ns = now_ns;
+        }
+        self.read_ns = now_ns;
+        match now_ns.saturating_sub(self.since_ns) >= ns(self.pause_ms) {
+            true => Holder::Quiet,
+            false => Holder::Undecided,
+        }
+    }
+}
+
+fn ns(ms: u32) -> u64 {
+    u64::from(ms) * NS_PER_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn either_a_lease_or_a_write_lets_the_guest_run() {
+        assert_eq!(run_until_ns(2000, ns(9000), ns(1000)), ns(9000));
+        assert_eq!(run_until_ns(2000, ns(9000), ns(8000)), ns(10_000));
+        let page = Some(LeaseView { epoch: 7, deadline_ns: 5 });
+        assert_eq!([6, 7, 8].map(|epoch| lease_deadline_ns(epoch, page)), [0, 5, 0]);
+    }
+
+    #[test]
+    fn a_write_records_how_far_it_reaches_beyond_the_lease() {
+        let beyond = |deadline_ns, begun_ns| {
+            promise(2000, deadline_ns, begun_ns).map(|it| it.beyond_lease_ms)
+        };
+        assert_eq!(beyond(ns(9000), ns(6000)), Some(0));
+        assert_eq!(beyond(ns(9000), ns(8000) + 1), Some(1001));
+        assert_eq!(beyond(0, ns(8000)), Some(u32::MAX));
+        assert_eq!(promise(0, ns(9000), ns(8000)), None);
+    }
+
+    #[test]
+    fn a_runner_without_lease_renewals_writes_more_often() {
+        assert_eq!(renewal_period_ms(2000, ns(9000), ns(6500)), 1000);
+        assert_eq!(renewal_period_ms(2000, ns(9000), ns(7500)), 500);
+        assert_eq!(renewal_period_ms(8000, 0, ns(7500)), 1000);
+    }
+
+    /// Reads every 100 ms from `from_ms` on, and returns when the holder first counts as quiet.
+    fn quiet_at_ms(watch: &mut QuietWatch, from_ms: u32) -> Option<u32> {
+        (from_ms..100_000).step_by(100).find(|ms| watch.see(5, ns(*ms)) == Holder::Quiet)
+    }
+
+    #[test]
+    fn a_holder_is_quiet_after_its_pause_and_a_stall_restarts_the_count() {
+        assert_eq!(quiet_at_ms(&mut QuietWatch::new(2000, 5, 0), 100), Some(2000));
+        assert_eq!(quiet_at_ms(&mut QuietWatch::new(2000, 5, 0), 60_000), Some(62_000));
+        assert_eq!(QuietWatch::new(2000, 5, 0).see(6, ns(60_000)), Holder::Writing);
+    }
+
+    proptest! {
+        #[test]
+        fn the_guest_stops_within_what_was_recorded(
+            pause_ms in 1u32..100_000, deadline_ns in 1u64..1 << 50, begun_ns in 0u64..1 << 50,
+        ) {
+            let recorded = promise(pause_ms, deadline_ns, begun_ns).unwrap();
+            let until_ns = run_until_ns(pause_ms, deadline_ns, begun_ns);
+            prop_assert!(until_ns <= deadline_ns + ns(recorded.beyond_lease_ms));
+        }
+    }
+}
