@@ -5,7 +5,9 @@
 //! | ext4, xfs, btrfs, tmpfs, ... | all processes of this kernel, the only one that can mount it | local |
 //! | NFSv4, mounted hard, with its locks at the server | all clients | NFSv4 |
 //! | NFSv4 with soft, nolock, local_lock, nocto; NFSv3 and older | | refused |
-//! | FUSE, CIFS, 9p, cluster file systems | not verified | unproven: use leases |
+//! | CephFS, by the kernel or ceph-fuse | all clients | CephFS |
+//! | CephFS with osd_request_timeout or ino32, or without recover_session=clean | | refused |
+//! | other FUSE, CIFS, 9p, cluster file systems | not verified | unproven: use leases |
 
 use std::fs::File;
 use std::io;
@@ -19,6 +21,8 @@ pub enum StorageClass {
     Local,
     /// The server enforces locks among all its clients, and revokes those of a lost one.
     NfsV4,
+    /// The metadata servers enforce locks among all clients. Evicting a client frees its locks.
+    CephFs,
     /// Locks may hold on this host only: other hosts must be kept away by leases.
     Unproven { fs_type: String },
 }
@@ -37,6 +41,8 @@ pub enum MountProblem {
     OldNfs { version: String },
     #[error("it is mounted with {option:?}, {why}; mount it without that option")]
     BadOption { option: String, why: &'static str },
+    #[error("it is mounted without {option:?}, {why}; mount it with that option")]
+    MissingOption { option: &'static str, why: &'static str },
     #[error(
         "the nfs module recovers lost locks (nfs.recover_lost_locks=1), so a VMM could write after \
          another has taken over; set it to 0"
@@ -116,6 +122,12 @@ pub fn classify(mountinfo: &str, mount: u64, magic: u64) -> Result<StorageClass,
     if nfs {
         return check_nfs(fs_type, &options).map(|()| StorageClass::NfsV4);
     }
+    match fs_type {
+        "ceph" => return check_ceph(&options).map(|()| StorageClass::CephFs),
+        // Its settings are in ceph.conf, and do not show in the mount table.
+        "fuse.ceph-fuse" => return Ok(StorageClass::CephFs),
+        _ => {}
+    }
     if LOCAL.contains(&fs_type) {
         return Ok(StorageClass::Local);
     }
@@ -160,6 +172,24 @@ fn check_nfs(fs_type: &str, options: &[&str]) -> Result<(), MountProblem> {
             _ => continue,
         };
         return Err(MountProblem::BadOption { option: (*option).to_owned(), why });
+    }
+    Ok(())
+}
+
+fn check_ceph(options: &[&str]) -> Result<(), MountProblem> {
+    for option in options {
+        let why = match option.split('=').next() {
+            Some("osd_request_timeout") => "so writes fail when Ceph is slow",
+            Some("ino32") => "so different files can have the same inode number",
+            _ => continue,
+        };
+        return Err(MountProblem::BadOption { option: (*option).to_owned(), why });
+    }
+    // Descriptors from before the eviction stay dead with this option, so it lets no old writer in.
+    let option = "recover_session=clean";
+    if !options.contains(&option) {
+        let why = "so this host cannot use it again after an eviction";
+        return Err(MountProblem::MissingOption { option, why });
     }
     Ok(())
 }
@@ -217,6 +247,21 @@ mod tests {
             let problem = nfs("nfs4", &NFS4.replace(from, to)).unwrap_err();
             assert!(matches!(problem, MountProblem::BadOption { .. }), "{to}: {problem}");
         }
+    }
+
+    #[test]
+    fn cephfs_must_recover_from_an_eviction_and_never_time_out() {
+        let good = "rw,name=bellwether,secret=<hidden>,acl,recover_session=clean";
+        let kernel = |options: &str| classify(&table("ceph", options), 361, 0x00c3_6400);
+        assert_eq!(kernel(good), Ok(StorageClass::CephFs));
+        for bad in ["osd_request_timeout=30", "ino32"] {
+            let problem = kernel(&format!("{good},{bad}")).unwrap_err();
+            assert!(matches!(problem, MountProblem::BadOption { .. }), "{bad}: {problem}");
+        }
+        let problem = kernel("rw,name=bellwether,acl").unwrap_err().to_string();
+        assert!(problem.contains("without \"recover_session=clean\""), "{problem}");
+        let fuse = classify(&table("fuse.ceph-fuse", "rw,user_id=0"), 361, 0x6573_5546);
+        assert_eq!(fuse, Ok(StorageClass::CephFs));
     }
 
     #[test]
