@@ -81,7 +81,7 @@ impl Agent for Host {
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answered<v1::PrepareReply> {
         let About { vm, epoch } = self.about(request.into_inner().order).await?;
         self.post(vm, epoch, VmState::Starting);
-        Ok(Response::new(v1::PrepareReply { prepare_us: 0 }))
+        Ok(Response::new(v1::PrepareReply::default()))
     }
 
     async fn take_over(
@@ -239,6 +239,27 @@ impl Agent for Host {
     }
 
     async fn look_at_trial(&self, _: Request<v1::TrialRequest>) -> Answered<v1::TrialSight> {
+        absent("storage")
+    }
+
+    async fn begin_owner_probe(
+        &self,
+        _: Request<v1::OwnerProbeRequest>,
+    ) -> Answered<v1::BeginOwnerProbeReply> {
+        absent("storage")
+    }
+
+    async fn change_probe_owner(
+        &self,
+        _: Request<v1::OwnerProbeRequest>,
+    ) -> Answered<v1::ChangeProbeOwnerReply> {
+        absent("storage")
+    }
+
+    async fn end_owner_probe(
+        &self,
+        _: Request<v1::EndOwnerProbeRequest>,
+    ) -> Answered<v1::StorageFencing> {
         absent("storage")
     }
 }
