@@ -8,14 +8,12 @@
 //! Each VMM has files of its own, so a host that was cut off cannot disturb its successor's log.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Entry, Open, refresh_name};
 use bellwether_types::VmId;
-
-use crate::identity::refresh_name;
 
 /// A file is rotated when it has reached this size.
 const FILE_BYTES: u64 = 128 << 10;
@@ -48,19 +46,19 @@ fn files(directory: &Path, epoch: u64, kind: ConsoleKind) -> [PathBuf; 2] {
 /// Appends output. The file is closed each time, which makes an NFS client send it to the server.
 pub fn append(directory: &Path, epoch: u64, kind: ConsoleKind, output: &[u8]) -> io::Result<()> {
     let [current, rotated] = files(directory, epoch, kind);
-    match fs::metadata(&current) {
-        Ok(found) if found.len() >= FILE_BYTES => fs::rename(&current, rotated)?,
+    match fs::stat(&current) {
+        Ok(found) if found.bytes >= FILE_BYTES => fs::rename(&current, rotated)?,
         Ok(_) => {}
         Err(_) => prepare(directory, epoch)?,
     }
     // A console can show passwords.
-    File::options().append(true).create(true).mode(0o600).open(current)?.write_all(output)
+    fs::open(current, Open::write().append().create(0o600))?.write_all(output)
 }
 
 /// Creates the directories below the storage, and removes the oldest logs.
 fn prepare(directory: &Path, epoch: u64) -> io::Result<()> {
     for path in [directory.parent(), Some(directory)].into_iter().flatten() {
-        match DirBuilder::new().mode(0o700).create(path) {
+        match fs::create_dir(path, 0o700) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -77,8 +75,8 @@ fn prepare(directory: &Path, epoch: u64) -> io::Result<()> {
 
 fn epochs(directory: &Path) -> io::Result<BTreeSet<u64>> {
     let epoch_of =
-        |entry: fs::DirEntry| entry.file_name().to_str()?.split('.').next()?.parse().ok();
-    or_absent(fs::read_dir(directory).map(|all| all.flatten().filter_map(epoch_of).collect()))
+        |entry: Entry| entry.name.to_str()?.split('.').next()?.parse().ok();
+    or_absent(fs::read_dir(directory).map(|all| all.into_iter().filter_map(epoch_of).collect()))
 }
 
 /// The recent output under each epoch that has some, oldest first.
@@ -89,7 +87,7 @@ pub fn read(directory: &Path, kind: ConsoleKind) -> io::Result<Vec<(u64, Vec<u8>
         let mut output = Vec::new();
         for path in files(directory, epoch, kind).iter().rev() {
             let read = |file: File| file.take(READ_BYTES_MAX as u64).read_to_end(&mut output);
-            or_absent(File::open(path).and_then(read))?;
+            or_absent(fs::open(path, Open::read()).and_then(read))?;
         }
         output.drain(..output.len().saturating_sub(left));
         left -= output.len();

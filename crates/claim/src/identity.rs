@@ -5,13 +5,14 @@
 //! from the server (`AT_STATX_FORCE_SYNC`).
 
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags, statx};
+pub use bellwether_broker::fs::refresh_name;
+use bellwether_broker::fs::{self, Kind, Open, Stat};
+use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
 use rustix::io::Errno;
 
 /// The suffix of the file beside a state file that lists the disk versions accepted for it.
@@ -29,10 +30,10 @@ pub struct LocalId {
 impl LocalId {
     /// Follows symbolic links.
     pub fn at(path: &Path) -> io::Result<Self> {
-        let found = fs::metadata(path)?;
-        Ok(match found.file_type().is_block_device() {
-            true => Self { device: found.rdev(), inode: 0 },
-            false => Self { device: found.dev(), inode: found.ino() },
+        let found = fs::stat(path)?;
+        Ok(match found.kind {
+            Kind::BlockDevice => Self { device: found.rdev, inode: 0 },
+            _ => Self { device: found.device, inode: found.inode },
         })
     }
 }
@@ -62,21 +63,18 @@ impl DiskVersion {
 
     /// The version of the file that the path names now.
     pub fn at(path: &Path) -> io::Result<Option<Self>> {
-        refresh_name(path);
-        // Opening anything else, such as a FIFO, could block.
-        match fs::metadata(path)?.is_file() {
-            true => Self::of(&File::open(path)?),
-            false => Ok(None),
-        }
+        let found = fs::fresh_stat(path)?;
+        let Stat { inode, bytes, modified_s, modified_ns, .. } = found;
+        Ok(found.is_file().then_some(Self { inode, bytes, modified_s, modified_ns }))
     }
 
     /// Records durably that the memory in `state_file` may resume on this version of a disk.
     pub fn accept_for(&self, state_file: &Path) -> io::Result<()> {
-        let mut list = File::options().append(true).create(true).open(accepted_path(state_file))?;
+        let mut list = fs::open(accepted_path(state_file), Open::write().append().create(0o666))?;
         // The leading line break ends a line that a crash cut short.
         list.write_all(format!("\n{self}\n").as_bytes())?;
         list.sync_all()?;
-        File::open(state_file.parent().unwrap_or(Path::new("/")))?.sync_all()
+        fs::sync_dir(state_file.parent().unwrap_or(Path::new("/")))
     }
 
     /// Whether [`Self::accept_for`] was called with this version and state file, on any host.
@@ -119,18 +117,18 @@ impl Naming {
     pub fn of(path: &Path, file: &File) -> io::Result<Self> {
         let open = match stat_open(file, StatxFlags::empty()) {
             Ok(open) if !is_regular(&open) => return Ok(Self::SameFile),
-            Ok(open) => Some(open),
+            Ok(open) => Some(Stat::from(open)),
             // The NFS server has deleted it.
             Err(Errno::STALE) => None,
             Err(error) => return Err(error.into()),
         };
-        refresh_name(path);
-        let id = |it: &Statx| (it.stx_dev_major, it.stx_dev_minor, it.stx_ino);
-        match statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::INO) {
+        let id = |it: &Stat| (it.device, it.inode);
+        let is_absent = |kind| matches!(kind, ErrorKind::NotFound | ErrorKind::NotADirectory);
+        match fs::fresh_stat(path) {
             Ok(named) if open.as_ref().map(id) == Some(id(&named)) => Ok(Self::SameFile),
             Ok(_) => Ok(Self::OtherFile),
-            Err(Errno::NOENT | Errno::NOTDIR) => Ok(Self::Nothing),
-            Err(error) => Err(error.into()),
+            Err(error) if is_absent(error.kind()) => Ok(Self::Nothing),
+            Err(error) => Err(error),
         }
     }
 }
@@ -144,19 +142,9 @@ fn is_regular(found: &Statx) -> bool {
     FileType::from_raw_mode(found.stx_mode.into()) == FileType::RegularFile
 }
 
-/// Makes an NFS client notice that another host has created, removed or replaced the file: the client
-/// trusts a cached name until it sees that the directory has changed.
-pub fn refresh_name(path: &Path) {
-    let target = fs::canonicalize(path).ok().filter(|target| target != path);
-    for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent)
-    {
-        // The lookup that follows reports any error.
-        let _refreshed = statx(CWD, directory, AtFlags::STATX_FORCE_SYNC, StatxFlags::CTIME);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
     use std::time::SystemTime;
 

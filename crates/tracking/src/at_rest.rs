@@ -1,9 +1,10 @@
 //! The tracking of a VM that is not running.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use bellwether_broker::fs;
 use bellwether_claim::{Claim, claim_path};
 use bellwether_types::VmId;
 
@@ -41,7 +42,7 @@ pub fn begin_at_rest(
     token: &str,
 ) -> io::Result<()> {
     let claim = claim_path(storage, vm);
-    fs::create_dir_all(claim.parent().unwrap_or(storage))?;
+    fs::create_dir_all(claim.parent().unwrap_or(storage), 0o777)?;
     let (files, version) = (Files::new(&claim, slot), Version::of(file)?);
     if version.is_none() {
         return files.remove();
@@ -79,10 +80,10 @@ pub fn grow_at_rest<T, E>(
 /// Removes the tracking files of a VM that is being deleted.
 pub fn remove_files(storage: &Path, vm: VmId) -> io::Result<()> {
     let (claim, prefix) = (claim_path(storage, vm), format!("{vm}.disk-"));
-    for entry in fs::read_dir(claim.parent().unwrap_or(storage))? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            remove_file(&entry.path())?;
+    let directory = claim.parent().unwrap_or(storage);
+    for entry in fs::read_dir(directory)? {
+        if entry.name.to_string_lossy().starts_with(&prefix) {
+            remove_file(&directory.join(entry.name))?;
         }
     }
     Ok(())

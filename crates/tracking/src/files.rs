@@ -1,11 +1,11 @@
 //! The names and the framing of the two tracking files: magic, length, postcard, and a checksum.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_claim::identity::refresh_name;
+use bellwether_broker::fs::{self, Open, refresh_name};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
@@ -30,7 +30,7 @@ impl Files {
 
     /// The files in a directory that are about this disk.
     pub fn of_disk(directory: &Path, disk: &Path) -> impl Iterator<Item = Self> {
-        let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
+        let paths = fs::read_dir(directory).unwrap_or_default().into_iter().map(|it| directory.join(it.name));
         paths
             .filter(|path| path.extension().is_some_and(|it| it == "marks"))
             .filter(move |path| read::<Marks>(path).is_ok_and(|marks| marks.disk == disk))
@@ -44,7 +44,7 @@ impl Files {
 
     /// Overwrites the marks in place, which takes one flush. A torn write fails its checksum.
     pub fn write_marks(&self, marks: &Marks) -> io::Result<()> {
-        let file = File::options().write(true).create(true).truncate(false).open(&self.marks)?;
+        let file = fs::open(&self.marks, Open::write().create(0o666))?;
         file.write_all_at(&frame(marks)?, 0)?;
         file.sync_data()
     }
@@ -52,7 +52,7 @@ impl Files {
     /// Replaces the bits atomically.
     pub fn write_bits(&self, bits: &Bits) -> io::Result<()> {
         let staged = self.bits.with_extension(format!("bits.{}", bits.serial.0));
-        let written = File::create(&staged).and_then(|file| {
+        let written = create_file(&staged).and_then(|file| {
             file.write_all_at(&frame(bits)?, 0)?;
             file.sync_data()?;
             fs::rename(&staged, &self.bits)
@@ -75,7 +75,11 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 }
 
 pub fn sync_directory(of: &Path) -> io::Result<()> {
-    File::open(of.parent().unwrap_or(Path::new("/")))?.sync_all()
+    fs::sync_dir(of.parent().unwrap_or(Path::new("/")))
+}
+
+pub fn create_file(path: &Path) -> io::Result<File> {
+    fs::open(path, Open::write().create(0o666).truncate())
 }
 
 fn frame(record: &impl Serialize) -> io::Result<Vec<u8>> {

@@ -4,16 +4,15 @@
 //! durable, and the guest uses a block only once its cleared bit is durable. Bits are never set again, so a torn
 //! write of the map is harmless. Without the file the disk is complete.
 
-use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_claim::identity::refresh_name;
+use bellwether_broker::fs::{self, Open, refresh_name};
 
 use crate::Bitmap;
-use crate::files::{remove_file, sync_directory};
+use crate::files::{create_file, remove_file, sync_directory};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
@@ -49,7 +48,7 @@ pub fn create(
         blocks.set(&(range.start..range.end.min(disk_bytes)));
     }
     let sizes = [disk_bytes, blocks.bytes()].map(u64::to_le_bytes).concat();
-    let file = File::create(map_path(disk))?;
+    let file = create_file(&map_path(disk))?;
     file.write_all_at(&[&MAGIC[..], &sizes, &blocks.to_bytes(disk_bytes)].concat(), 0)?;
     file.sync_all()?;
     sync_directory(disk)
@@ -64,7 +63,7 @@ pub fn take_over(disk: &Path) -> io::Result<()> {
     let (path, staged) = (map_path(disk), staged_path(disk));
     let map = fs::read(&path)?;
     remove_file(&staged)?;
-    let file = File::create_new(&staged)?;
+    let file = fs::open(&staged, Open::write().create_new(0o666))?;
     file.write_all_at(&map, 0)?;
     file.sync_all()?;
     fs::rename(&staged, &path)?;
@@ -118,7 +117,7 @@ impl Map {
 
 /// Records durably that the disk has the blocks at these offsets. The caller holds the disk's write lock.
 pub fn record_filled(disk: &Path, offsets: &[u64]) -> io::Result<()> {
-    let file = File::options().read(true).write(true).open(map_path(disk))?;
+    let file = fs::open(map_path(disk), Open::read_write())?;
     for block in offsets.iter().map(|offset| offset / BLOCK_BYTES) {
         let (at, mut byte) = (HEADER_BYTES as u64 + block / 8, [0]);
         file.read_exact_at(&mut byte, at)?;

@@ -1,0 +1,116 @@
+//! The jailed side of the broker. Each call has a channel to itself, so a hung file delays no other call.
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::Service;
+use crate::server::CHANNELS_MAX;
+use crate::wire::{self, WireError};
+
+static CLIENT: OnceLock<Client> = OnceLock::new();
+
+/// What a jailer tells its child, once the child is in its cgroup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    pub uid: u32,
+    /// The child's PID outside its PID namespace.
+    pub host_pid: u32,
+    /// Whether its grants name a runner.
+    pub is_runner: bool,
+}
+
+struct Client {
+    confinement: Confinement,
+    pool: Mutex<Pool>,
+    returned: Condvar,
+}
+
+struct Pool {
+    /// The inherited socket, on which the jailer hands out channels.
+    root: UnixStream,
+    idle: Vec<UnixStream>,
+    opened: usize,
+}
+
+/// Connects to the jailer, if one started this process. Call it first in `main`.
+pub fn connect_from_env() -> io::Result<Option<Confinement>> {
+    if let Some(client) = CLIENT.get() {
+        return Ok(Some(client.confinement));
+    }
+    let Some(root) = crate::inherited_socket()? else { return Ok(None) };
+    let (confinement, _) = wire::receive(&root).map_err(lost)?;
+    let pool = Mutex::new(Pool { root, idle: Vec::new(), opened: 0 });
+    CLIENT.get_or_init(|| Client { confinement, pool, returned: Condvar::new() });
+    Ok(Some(confinement))
+}
+
+/// Whether this process has a jailer.
+pub fn is_jailed() -> bool {
+    CLIENT.get().is_some()
+}
+
+/// Whether this process is a jailed VMM, whose jailer holds its claim.
+pub fn is_runner() -> bool {
+    CLIENT.get().is_some_and(|client| client.confinement.is_runner)
+}
+
+/// This process's PID as the agent sees it.
+pub fn host_pid() -> u32 {
+    CLIENT.get().map_or_else(std::process::id, |client| client.confinement.host_pid)
+}
+
+/// Sends a request to the jailer and waits for its reply.
+pub fn call<Request: Serialize, Reply: DeserializeOwned>(
+    service: Service,
+    request: &Request,
+    fds: &[BorrowedFd],
+) -> io::Result<(Reply, Vec<OwnedFd>)> {
+    let client = CLIENT.get().ok_or_else(|| io::Error::other("this process has no jailer"))?;
+    let request = wire::encode(&(service, request))?;
+    if request.len() > wire::REQUEST_BYTES_MAX {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request is too long"));
+    }
+    let channel = client.take().map_err(lost)?;
+    let exchanged = wire::send_bytes(&channel, &request, fds)
+        .and_then(|()| wire::receive_bytes(&channel, usize::MAX));
+    client.give_back(exchanged.is_ok().then_some(channel));
+    let (reply, fds) = exchanged.map_err(lost)?;
+    Ok((wire::decode::<Result<Reply, WireError>>(&reply)??, fds))
+}
+
+impl Client {
+    fn take(&self) -> io::Result<UnixStream> {
+        let pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_exhausted = |pool: &mut Pool| pool.idle.is_empty() && pool.opened >= CHANNELS_MAX / 2;
+        let waited = self.returned.wait_while(pool, is_exhausted);
+        let mut pool = waited.unwrap_or_else(PoisonError::into_inner);
+        if let Some(channel) = pool.idle.pop() {
+            return Ok(channel);
+        }
+        wire::send(&pool.root, &(), &[])?;
+        let (outcome, mut fds) = wire::receive::<Result<(), WireError>>(&pool.root)?;
+        outcome?;
+        let channel = fds.pop().ok_or_else(|| io::Error::other("too many open files"))?;
+        pool.opened += 1;
+        Ok(channel.into())
+    }
+
+    /// A channel that failed is not used again.
+    fn give_back(&self, channel: Option<UnixStream>) {
+        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        match channel {
+            Some(channel) => pool.idle.push(channel),
+            None => pool.opened -= 1,
+        }
+        self.returned.notify_one();
+    }
+}
+
+fn lost(error: io::Error) -> io::Error {
+    io::Error::other(format!("cannot reach the jailer: {error}"))
+}

@@ -1,0 +1,190 @@
+//! File access that works inside and outside a jail.
+//!
+//! Without a jailer these functions do what their namesakes in `std::fs` do. With one, the jailer does it, if the
+//! grants allow it. A directory is never opened, because its descriptor would lead out of the jail.
+
+mod operation;
+mod service;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use rustix::fs::FallocateFlags;
+
+use self::operation::{OnFile, OnPath, Outcome, Request};
+pub use self::service::FileService;
+pub use self::values::{Entry, Kind, Open, Space, Stat};
+use crate::{Service, call, is_jailed};
+
+pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
+    descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
+}
+
+pub fn connect(path: impl AsRef<Path>) -> io::Result<UnixStream> {
+    descriptor(on_path(path, OnPath::Connect)?).map(UnixStream::from)
+}
+
+pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open(path, Open::read())?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    io::read_to_string(open(path, Open::read())?)
+}
+
+pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
+    on_path(path, OnPath::RemoveFile).map(drop)
+}
+
+pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
+    on_path(path, OnPath::RemoveDir).map(drop)
+}
+
+pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
+    on_path(path, OnPath::RemoveDirAll).map(drop)
+}
+
+pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    on_path(from, OnPath::Rename(to.as_ref().into())).map(drop)
+}
+
+pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+    on_path(from, OnPath::HardLink(to.as_ref().into())).map(drop)
+}
+
+/// A jailed process may also create the directories that lead to a writable grant.
+pub fn create_dir(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
+    on_path(path, OnPath::CreateDir(mode)).map(drop)
+}
+
+pub fn create_dir_all(path: impl AsRef<Path>, mode: u32) -> io::Result<()> {
+    let path = path.as_ref();
+    let create = || match create_dir(path, mode) {
+        Err(_) if stat(path).is_ok_and(|it| it.is_dir()) => Ok(()),
+        created => created,
+    };
+    match (create(), path.parent()) {
+        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => {
+            create_dir_all(parent, mode).and_then(|()| create())
+        }
+        (created, _) => created,
+    }
+}
+
+/// In a directory that only leads to grants, a jailed process sees just the granted entries.
+pub fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<Entry>> {
+    match on_path(path, OnPath::ReadDir)?.0 {
+        Outcome::Entries(entries) => Ok(entries),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Makes the entries of a directory durable.
+pub fn sync_dir(path: impl AsRef<Path>) -> io::Result<()> {
+    on_path(path, OnPath::SyncDir).map(drop)
+}
+
+/// Follows symbolic links, and may be answered from an NFS client's cache.
+pub fn stat(path: impl AsRef<Path>) -> io::Result<Stat> {
+    stat_with(path, OnPath::Stat)
+}
+
+/// Like [`stat`], but asks the server, also about the path's directory.
+pub fn fresh_stat(path: impl AsRef<Path>) -> io::Result<Stat> {
+    stat_with(path, OnPath::FreshStat)
+}
+
+/// Makes an NFS client notice that another host has created, replaced or removed this name.
+pub fn refresh_name(path: impl AsRef<Path>) {
+    let _the_next_lookup_fails_too = on_path(path, OnPath::RefreshName);
+}
+
+pub fn exists(path: impl AsRef<Path>) -> io::Result<bool> {
+    match stat(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// The size and type of the file system that holds a path.
+pub fn space(path: impl AsRef<Path>) -> io::Result<Space> {
+    match on_path(path, OnPath::Space)?.0 {
+        Outcome::Space(space) => Ok(space),
+        _ => Err(unexpected()),
+    }
+}
+
+pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64) -> io::Result<()> {
+    on_files(OnFile::Fallocate { mode: mode.bits(), offset, bytes }, &[file.as_fd()]).map(drop)
+}
+
+/// The offset of the next data, or ENXIO if only a hole follows.
+pub fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
+    on_files(OnFile::SeekData(offset), &[file.as_fd()])
+}
+
+/// The offset of the next hole, or of the end of the file.
+pub fn seek_hole(file: impl AsFd, offset: u64) -> io::Result<u64> {
+    on_files(OnFile::SeekHole(offset), &[file.as_fd()])
+}
+
+/// One `copy_file_range`; returns how many bytes it copied.
+pub fn copy_range(
+    from: impl AsFd,
+    from_offset: u64,
+    to: impl AsFd,
+    to_offset: u64,
+    bytes: u64,
+) -> io::Result<u64> {
+    on_files(OnFile::Copy { from_offset, to_offset, bytes }, &[to.as_fd(), from.as_fd()])
+}
+
+/// Makes `to` share all blocks of `from` (FICLONE).
+pub fn clone_file(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
+    on_files(OnFile::Clone, &[to.as_fd(), from.as_fd()]).map(drop)
+}
+
+fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Vec<OwnedFd>)> {
+    match is_jailed() {
+        true => call(Service::Files, &Request::OnPath(path.as_ref().into(), operation), &[]),
+        false => operation.run(path.as_ref()),
+    }
+}
+
+/// An NFS client sends these operations with the credentials of their caller, not of the file's opener. The server
+/// refuses those of a jailed process, so the jailer repeats the operation.
+fn on_files(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
+    match operation.run(files) {
+        Err(error) if is_jailed() && error.kind() == ErrorKind::PermissionDenied => {
+            match call(Service::Files, &Request::OnFile(operation), files)?.0 {
+                Outcome::Number(number) => Ok(number),
+                _ => Err(unexpected()),
+            }
+        }
+        outcome => outcome,
+    }
+}
+
+fn stat_with(path: impl AsRef<Path>, operation: OnPath) -> io::Result<Stat> {
+    match on_path(path, operation)?.0 {
+        Outcome::Stat(stat) => Ok(stat),
+        _ => Err(unexpected()),
+    }
+}
+
+fn descriptor((_, mut fds): (Outcome, Vec<OwnedFd>)) -> io::Result<OwnedFd> {
+    // The kernel drops a descriptor for which the receiver has no room.
+    fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
+}
+
+fn unexpected() -> io::Error {
+    io::Error::other("unexpected reply from the jailer")
+}

@@ -1,0 +1,134 @@
+//! The file operations themselves, as an unjailed process or a jailer runs them.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, FallocateFlags, SeekFrom, StatxFlags, statx};
+use serde::{Deserialize, Serialize};
+
+use super::values::{Entry, Open, Space, Stat};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    OnPath(PathBuf, OnPath),
+    OnFile(OnFile),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum OnPath {
+    Open(Open),
+    Connect,
+    RemoveFile,
+    RemoveDir,
+    RemoveDirAll,
+    Rename(PathBuf),
+    HardLink(PathBuf),
+    CreateDir(u32),
+    ReadDir,
+    SyncDir,
+    Stat,
+    FreshStat,
+    RefreshName,
+    Space,
+}
+
+/// An operation on an open file. A copy's source follows its destination.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum OnFile {
+    Fallocate { mode: u32, offset: u64, bytes: u64 },
+    SeekData(u64),
+    SeekHole(u64),
+    Copy { from_offset: u64, to_offset: u64, bytes: u64 },
+    Clone,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    Done,
+    Number(u64),
+    Entries(Vec<Entry>),
+    Stat(Stat),
+    Space(Space),
+}
+
+impl OnPath {
+    pub(super) fn run(&self, path: &Path) -> io::Result<(Outcome, Vec<OwnedFd>)> {
+        let opened = |fd| Ok((Outcome::Done, vec![fd]));
+        let found = |outcome| Ok((outcome, Vec::new()));
+        match self {
+            Self::Open(how) => return opened(how.options().open(path)?.into()),
+            Self::Connect => return opened(UnixStream::connect(path)?.into()),
+            Self::ReadDir => return found(Outcome::Entries(entries(path)?)),
+            Self::Space => return found(Outcome::Space(space(path)?)),
+            Self::Stat => return found(stat(path, AtFlags::empty())?),
+            Self::FreshStat => {
+                refresh_name(path);
+                return found(stat(path, AtFlags::STATX_FORCE_SYNC)?);
+            }
+            Self::RefreshName => refresh_name(path),
+            Self::RemoveFile => fs::remove_file(path)?,
+            Self::RemoveDir => fs::remove_dir(path)?,
+            Self::RemoveDirAll => fs::remove_dir_all(path)?,
+            Self::Rename(to) => fs::rename(path, to)?,
+            Self::HardLink(to) => fs::hard_link(path, to)?,
+            Self::CreateDir(mode) => DirBuilder::new().mode(mode & 0o777).create(path)?,
+            Self::SyncDir => {
+                File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path)?.sync_all()?;
+            }
+        }
+        found(Outcome::Done)
+    }
+}
+
+impl OnFile {
+    pub(super) fn run(self, files: &[BorrowedFd]) -> io::Result<u64> {
+        Ok(match (self, files) {
+            (Self::Fallocate { mode, offset, bytes }, [file]) => {
+                rustix::fs::fallocate(file, FallocateFlags::from_bits_retain(mode), offset, bytes)?;
+                0
+            }
+            (Self::SeekData(offset), [file]) => rustix::fs::seek(file, SeekFrom::Data(offset))?,
+            (Self::SeekHole(offset), [file]) => rustix::fs::seek(file, SeekFrom::Hole(offset))?,
+            (Self::Copy { mut from_offset, mut to_offset, bytes }, [to, from]) => {
+                let (from_offset, to_offset) = (Some(&mut from_offset), Some(&mut to_offset));
+                rustix::fs::copy_file_range(from, from_offset, to, to_offset, bytes as usize)? as u64
+            }
+            (Self::Clone, [to, from]) => {
+                rustix::fs::ioctl_ficlone(to, from)?;
+                0
+            }
+            _ => return Err(io::ErrorKind::InvalidInput.into()),
+        })
+    }
+}
+
+fn entries(path: &Path) -> io::Result<Vec<Entry>> {
+    let entry = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        Ok(Entry { name: entry.file_name(), is_dir: entry.file_type().is_ok_and(|it| it.is_dir()) })
+    };
+    fs::read_dir(path)?.map(entry).collect()
+}
+
+fn stat(path: &Path, flags: AtFlags) -> io::Result<Outcome> {
+    Ok(Outcome::Stat(Stat::from(statx(CWD, path, flags, StatxFlags::BASIC_STATS)?)))
+}
+
+fn space(path: &Path) -> io::Result<Space> {
+    let found = rustix::fs::statfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize as u64);
+    let (total_bytes, available_bytes) = (bytes(found.f_blocks), bytes(found.f_bavail));
+    Ok(Space { total_bytes, available_bytes, magic: found.f_type as u64 })
+}
+
+/// An NFS client trusts a cached name until it sees that the directory has changed. A link has two directories.
+fn refresh_name(path: &Path) {
+    let target = fs::canonicalize(path).ok().filter(|target| target != path);
+    for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent) {
+        let _refreshed = statx(CWD, directory, AtFlags::STATX_FORCE_SYNC, StatxFlags::CTIME);
+    }
+}

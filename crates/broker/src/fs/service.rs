@@ -1,0 +1,160 @@
+//! Decides which file operations a jailer runs for its child.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
+
+use super::operation::{OnFile, OnPath, Outcome, Request};
+use super::values::Open;
+use crate::{FileGrant, Grants, Serve, refused, with_fsuid};
+
+const OPEN_FLAGS: i32 = libc::O_DIRECT
+    | libc::O_DSYNC
+    | libc::O_SYNC
+    | libc::O_NONBLOCK
+    | libc::O_NOFOLLOW
+    | libc::O_CLOEXEC;
+
+type Answer = io::Result<(Outcome, Vec<OwnedFd>)>;
+type IdentityOf = dyn Fn(&File) -> Option<u32> + Send + Sync;
+
+/// The server half of [`crate::fs`].
+pub struct FileService {
+    identity_of: Box<IdentityOf>,
+}
+
+impl FileService {
+    /// `identity_of` gives the uid under which a file was opened, if that was not the jailer's.
+    pub fn new(identity_of: impl Fn(&File) -> Option<u32> + Send + Sync + 'static) -> Self {
+        Self { identity_of: Box::new(identity_of) }
+    }
+
+    /// The kernel checks that the descriptors were opened for this. The opener's uid keeps a fenced disk fenced.
+    fn on_files(&self, operation: OnFile, fds: Vec<OwnedFd>) -> Answer {
+        let files: Vec<File> = fds.into_iter().map(File::from).collect();
+        if !files.iter().all(|file| file.metadata().is_ok_and(|it| it.is_file())) {
+            return Err(refused("this operation on anything but a regular file"));
+        }
+        let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+        let number = match files.first().and_then(&self.identity_of) {
+            Some(uid) => with_fsuid(uid, || operation.run(&borrowed)),
+            None => operation.run(&borrowed),
+        };
+        Ok((Outcome::Number(number?), Vec::new()))
+    }
+}
+
+impl Serve for FileService {
+    type Request = Request;
+    type Reply = Outcome;
+
+    fn serve(&self, grants: &Grants, request: Request, fds: Vec<OwnedFd>) -> Answer {
+        match request {
+            Request::OnPath(path, operation) => on_path(grants, &path, &operation),
+            Request::OnFile(operation) => self.on_files(operation, fds),
+        }
+    }
+}
+
+fn on_path(grants: &Grants, path: &Path, operation: &OnPath) -> Answer {
+    let leads_to = |granted: &Path| path.is_absolute() && granted.starts_with(path);
+    let leads_to_grant = || {
+        let disks = grants.disks.iter().map(|disk| disk.path.as_path());
+        let claim = grants.runner.iter().map(|runner| runner.claim.as_path());
+        grants.files.iter().map(|file| file.path.as_path()).chain(disks).chain(claim).any(leads_to)
+    };
+    match operation {
+        OnPath::Open(how) => open(grants, path, *how),
+        OnPath::Connect if grants.sockets.iter().any(|it| it == path) => operation.run(path),
+        OnPath::Connect => Err(refused(format_args!("connecting to `{}`", path.display()))),
+        OnPath::RemoveFile | OnPath::RemoveDir | OnPath::RemoveDirAll => {
+            operation.run(&movable(grants, path)?.path)
+        }
+        OnPath::Rename(to) | OnPath::HardLink(to) => {
+            let (from, to) = (movable(grants, path)?, movable(grants, to)?);
+            let is_rename = matches!(operation, OnPath::Rename(_));
+            let operation = if is_rename { OnPath::Rename } else { OnPath::HardLink };
+            operation(to.path.clone()).run(&from.path)
+        }
+        OnPath::CreateDir(_) if grants.files.iter().any(|it| it.writable && leads_to(&it.path)) => {
+            operation.run(path)
+        }
+        OnPath::CreateDir(_) => operation.run(&resolve(grants, path, true)?.path),
+        OnPath::ReadDir if covering(grants, path, false).is_none() && leads_to_grant() => {
+            let (mut outcome, fds) = operation.run(path)?;
+            if let Outcome::Entries(entries) = &mut outcome {
+                entries.retain(|it| covering(grants, &path.join(&it.name), false).is_some());
+            }
+            Ok((outcome, fds))
+        }
+        OnPath::ReadDir
+        | OnPath::SyncDir
+        | OnPath::Stat
+        | OnPath::FreshStat
+        | OnPath::RefreshName
+        | OnPath::Space => match leads_to_grant() {
+            true => operation.run(path),
+            false => operation.run(&resolve(grants, path, false)?.path),
+        },
+    }
+}
+
+fn open(grants: &Grants, path: &Path, how: Open) -> Answer {
+    if how.flags & !OPEN_FLAGS != 0 {
+        return Err(refused(format_args!("the open flags {:#o}", how.flags)));
+    }
+    let resolved = resolve(grants, path, how.changes_the_file())?;
+    let no_link = if resolved.directory.is_some() { libc::O_NOFOLLOW } else { 0 };
+    let (outcome, fds) = OnPath::Open(how.flags(no_link | libc::O_NOCTTY)).run(&resolved.path)?;
+    for fd in &fds {
+        if FileType::from_raw_mode(fstat(fd)?.st_mode) == FileType::Directory {
+            return Err(rustix::io::Errno::ISDIR.into());
+        }
+    }
+    Ok((outcome, fds))
+}
+
+/// A granted path, in a form that no symbolic link can redirect.
+struct Resolved {
+    /// The open directory that `path` goes through; none if the agent named the whole path.
+    directory: Option<OwnedFd>,
+    path: PathBuf,
+}
+
+fn covering<'a>(grants: &'a Grants, path: &'a Path, writes: bool) -> Option<(&'a Path, &'a Path)> {
+    let split = |grant: &'a FileGrant| grant.split(path).filter(|_| grant.writable || !writes);
+    // Only the lock service touches a runner's claim, whatever else is granted.
+    let is_claim = grants.runner.as_ref().is_some_and(|runner| runner.claim == path);
+    let splits = grants.files.iter().filter_map(split).filter(|_| !is_claim);
+    splits.min_by_key(|(_, rest)| rest.as_os_str().len())
+}
+
+fn resolve(grants: &Grants, path: &Path, writes: bool) -> io::Result<Resolved> {
+    let verb = if writes { "writing" } else { "reading" };
+    let (base, rest) = covering(grants, path, writes)
+        .ok_or_else(|| refused(format_args!("{verb} `{}`", path.display())))?;
+    let (Some(between), Some(name)) = (rest.parent(), rest.file_name()) else {
+        return Ok(Resolved { directory: None, path: base.into() });
+    };
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let mut directory = rustix::fs::open(base, flags, Mode::empty())?;
+    if !between.as_os_str().is_empty() {
+        directory = openat2(&directory, between, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    }
+    let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
+    Ok(Resolved { directory: Some(directory), path })
+}
+
+/// Resolves a name that is to be removed, replaced or linked. A device such as /dev/kvm is writable, but stays.
+fn movable(grants: &Grants, path: &Path) -> io::Result<Resolved> {
+    let resolved = resolve(grants, path, true)?;
+    match std::fs::symlink_metadata(&resolved.path) {
+        Ok(found) if !found.is_file() && !found.is_dir() => {
+            Err(refused(format_args!("moving or removing `{}`", path.display())))
+        }
+        _ => Ok(resolved),
+    }
+}

@@ -1,0 +1,116 @@
+//! What a jailed process may ask for. The agent writes the grants, and the jailer enforces them.
+//!
+//! A jailer outlives its agent, so it may read what a later release wrote: add keys, and never rename one.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Component, Path, PathBuf};
+
+use bellwether_types::{BootId, NodeId, VmId};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Grants {
+    /// Set for a VMM.
+    pub runner: Option<RunnerGrant>,
+    /// The VMs whose state files it may decrypt.
+    pub keys_of: Vec<VmId>,
+    /// Opened only together with their locks.
+    pub disks: Vec<DiskGrant>,
+    pub files: Vec<FileGrant>,
+    /// The Unix sockets to which it may connect.
+    pub sockets: Vec<PathBuf>,
+    pub nics: Vec<NicGrant>,
+}
+
+/// The runner that a VMM may be.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunnerGrant {
+    pub vm_id: VmId,
+    pub node: NodeId,
+    pub boot_id: BootId,
+    pub claim: PathBuf,
+    /// The highest epoch under which it may take the claim.
+    pub epoch_max: u64,
+    pub lease_page: PathBuf,
+    /// The roots of the storages that passed the ownership probe.
+    pub by_owner: Vec<PathBuf>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskGrant {
+    pub path: PathBuf,
+    pub read_only: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NicGrant {
+    pub bridge: String,
+    pub tap: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileGrant {
+    pub path: PathBuf,
+    pub reach: Reach,
+    /// It may also create, write, link, rename and remove regular files and directories.
+    pub writable: bool,
+}
+
+/// Which paths a grant covers. Symbolic links are followed only in the granted path itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reach {
+    File,
+    /// The entries of the path's directory whose names begin with its name, and everything below them.
+    Prefix,
+    /// The directory and everything below it.
+    Tree,
+}
+
+impl FileGrant {
+    pub fn read(path: impl Into<PathBuf>, reach: Reach) -> Self {
+        Self { path: path.into(), reach, writable: false }
+    }
+
+    pub fn write(path: impl Into<PathBuf>, reach: Reach) -> Self {
+        Self { path: path.into(), reach, writable: true }
+    }
+
+    /// Splits a covered path into the part that the agent named and the part that the jailed process chose.
+    pub(crate) fn split<'a>(&'a self, path: &'a Path) -> Option<(&'a Path, &'a Path)> {
+        let base = match self.reach {
+            Reach::File | Reach::Tree => self.path.as_path(),
+            Reach::Prefix => self.path.parent()?,
+        };
+        let rest = path.strip_prefix(base).ok()?;
+        let starts_with = |prefix: &OsStr| rest.as_os_str().as_bytes().starts_with(prefix.as_bytes());
+        let is_covered = match self.reach {
+            Reach::File => rest.as_os_str().is_empty(),
+            Reach::Prefix => self.path.file_name().is_some_and(starts_with),
+            Reach::Tree => true,
+        };
+        let stays_below = rest.components().all(|it| matches!(it, Component::Normal(_)));
+        (is_covered && stays_below).then_some((base, rest))
+    }
+}
+
+impl Grants {
+    /// Replaces the file atomically.
+    pub fn save(&self, path: &Path) -> io::Result<()> {
+        let staged = path.with_added_extension("new");
+        let mut options = File::options();
+        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&staged)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        std::fs::rename(staged, path)
+    }
+
+    pub fn load(path: &Path) -> io::Result<Self> {
+        // Not the original kind: a caller would take NotFound to be about the file that it asked for.
+        let unreadable = |error| io::Error::other(format!("read `{}`: {error}", path.display()));
+        Ok(serde_json::from_slice(&std::fs::read(path).map_err(unreadable)?)?)
+    }
+}

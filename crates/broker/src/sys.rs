@@ -1,0 +1,59 @@
+//! The few steps that safe Rust does not offer.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::io::{FdFlags, fcntl_setfd};
+
+/// Holds the number of the inherited socket.
+const VARIABLE: &str = "BELLWETHER_BROKER_FD";
+
+/// Lets the process that `command` starts, and no other, inherit a socket. Dropping the command closes this end.
+pub fn pass_socket(command: &mut Command, socket: UnixStream) {
+    command.env(VARIABLE, socket.as_raw_fd().to_string());
+    // SAFETY: the closure makes one system call, which is async-signal-safe, and does not allocate.
+    unsafe { command.pre_exec(move || Ok(fcntl_setfd(&socket, FdFlags::empty())?)) };
+}
+
+/// Takes the socket that the parent gave to [`pass_socket`]. Call it before this process opens any file.
+pub fn inherited_socket() -> io::Result<Option<UnixStream>> {
+    static TAKEN: AtomicBool = AtomicBool::new(false);
+    let Some(text) = std::env::var_os(VARIABLE) else { return Ok(None) };
+    let number = text.to_str().and_then(|it| it.parse::<RawFd>().ok()).filter(|it| *it > 2);
+    // SAFETY: F_SETFD takes an integer, and fails if the descriptor is not open.
+    let is_open = |fd: &RawFd| unsafe { libc::fcntl(*fd, libc::F_SETFD, libc::FD_CLOEXEC) } == 0;
+    match number.filter(is_open) {
+        Some(fd) if !TAKEN.swap(true, Ordering::SeqCst) => {
+            // SAFETY: the descriptor is open, was inherited for this purpose, and is taken only once.
+            Ok(Some(unsafe { UnixStream::from_raw_fd(fd) }))
+        }
+        _ => Err(io::Error::other(format!("{VARIABLE} names no inherited socket; unset it"))),
+    }
+}
+
+/// Runs `work` on this thread with another uid and gid for file access. An NFS client sends these credentials with
+/// every later read and write of a file that `work` opens.
+pub fn with_fsuid<T>(uid: u32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    struct Restore((u32, u32));
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            swap_fs_ids(self.0);
+        }
+    }
+    let _restore = Restore(swap_fs_ids((uid, uid)));
+    // These calls report no errors, but return the current IDs if they are given invalid ones.
+    if swap_fs_ids((u32::MAX, u32::MAX)) != (uid, uid) {
+        return Err(io::Error::other(format!("cannot access files as uid {uid}: this needs root")));
+    }
+    work()
+}
+
+fn swap_fs_ids((uid, gid): (u32, u32)) -> (u32, u32) {
+    // SAFETY: both calls take an integer, and affect only the calling thread.
+    unsafe { (libc::setfsuid(uid).cast_unsigned(), libc::setfsgid(gid).cast_unsigned()) }
+}

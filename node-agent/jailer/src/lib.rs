@@ -1,0 +1,74 @@
+//! The jailer: the privileged parent of one VMM or data mover.
+//!
+//! It is the agent's executable, started with a hidden subcommand, and it outlives the agent as a VMM does. It starts
+//! its child in a new PID namespace and a cgroup, and then serves the child's [broker](bellwether_broker) requests. It
+//! holds what the child must not have: the cluster's key for state files, the claim, and root's privileges.
+//!
+//! The jailer exits as soon as its child has, and the child is killed if the jailer dies.
+#![forbid(unsafe_code)]
+
+mod process;
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use bellwether_broker::{pass_socket, wire};
+use bellwether_jail::Group;
+pub use process::main;
+use serde::{Deserialize, Serialize};
+
+/// The agent's hidden subcommand that calls [`main`].
+pub const SUBCOMMAND: &str = "jailer";
+/// A jailer starts its child within milliseconds, unless the host is overloaded.
+const START_MAX: Duration = Duration::from_secs(60);
+
+/// What a jailer is to start. It travels through a socket, so the key appears in no file or command line.
+#[derive(Serialize, Deserialize)]
+pub struct Plan {
+    pub program: PathBuf,
+    pub arguments: Vec<OsString>,
+    /// The file with the child's grants.
+    pub grants: PathBuf,
+    /// The cluster's key for state files; empty for none.
+    pub state_key: Vec<u8>,
+    pub group: Option<Group>,
+    /// Keeps signals for the agent's session or terminal away from both processes.
+    pub own_session: bool,
+}
+
+pub struct Spawned {
+    /// It exits with its child's status.
+    pub jailer: Child,
+    /// The child's PID.
+    pub pid: u32,
+}
+
+/// Starts a jailer, and waits until it has started its child. The child inherits what `configure` sets.
+pub fn spawn(
+    agent_exe: impl AsRef<Path>,
+    plan: &Plan,
+    configure: impl FnOnce(&mut Command),
+) -> io::Result<Spawned> {
+    let (ours, theirs) = UnixStream::pair()?;
+    ours.set_read_timeout(Some(START_MAX))?;
+    let mut command = Command::new(agent_exe.as_ref());
+    configure(command.arg(SUBCOMMAND));
+    pass_socket(&mut command, theirs);
+    let mut jailer = command.spawn()?;
+    drop(command);
+    let reply = wire::send(&ours, plan, &[])
+        .and_then(|()| wire::receive::<Result<u32, String>>(&ours))
+        .map_err(|error| format!("the jailer did not start: {error}"));
+    match reply.and_then(|(started, _)| started) {
+        Ok(pid) => Ok(Spawned { jailer, pid }),
+        Err(reason) => {
+            jailer.kill()?;
+            jailer.wait()?;
+            Err(io::Error::other(reason))
+        }
+    }
+}

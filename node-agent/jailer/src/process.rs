@@ -1,0 +1,97 @@
+//! The jailer's process.
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+
+use bellwether_broker::fs::FileService;
+use bellwether_broker::{Confinement, Grants, Server, Service, inherited_socket, pass_socket, wire};
+use bellwether_claim::LockService;
+use bellwether_lease::PageService;
+use bellwether_statefile::KeyService;
+use bellwether_tap::TapService;
+use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
+
+use crate::Plan;
+
+/// A jailed process has this uid plus its jailer's PID, which no other jailer on the host has. The range is one that
+/// systemd leaves unassigned.
+const UID_BASE: u32 = 0x7000_0000;
+
+/// Runs the plan that [`crate::spawn`] sends.
+#[allow(clippy::print_stderr, reason = "standard error is the child's log")]
+pub fn main() -> ! {
+    let agent = inherited_socket().and_then(|socket| {
+        socket.ok_or_else(|| io::Error::other("only the agent can start this subcommand"))
+    });
+    let ended = agent.and_then(|agent| run(&agent).inspect_err(|error| report(&agent, Err(error))));
+    // No destructor runs: the kernel releases the locks, as it does for a VMM that is killed.
+    match ended {
+        Ok(status) => exit_like(status),
+        Err(error) => {
+            eprintln!("bellwether-agent: jailer: {error}");
+            std::process::exit(1)
+        }
+    }
+}
+
+fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
+    let (plan, _) = wire::receive::<Plan>(agent)?;
+    if plan.own_session {
+        setsid()?;
+    }
+    let is_runner = Grants::load(&plan.grants)?.runner.is_some();
+    let (ours, theirs) = UnixStream::pair()?;
+    let (server, root) = (Arc::new(server(&plan, is_runner)?), ours.try_clone()?);
+    thread::Builder::new().name("broker".into()).spawn(move || server.run(&root))?;
+    let mut command = Command::new(&plan.program);
+    pass_socket(command.args(&plan.arguments), theirs);
+    let failure = Mutex::new(None);
+    let admit = |host_pid| {
+        let uid = UID_BASE + std::process::id();
+        // The child waits for this message, so it does nothing outside its cgroup.
+        let admitted = (plan.group.as_ref().map_or(Ok(()), |group| group.add(host_pid)))
+            .and_then(|()| wire::send(&ours, &Confinement { uid, host_pid, is_runner }, &[]));
+        match admitted {
+            Ok(()) => report(agent, Ok(host_pid)),
+            Err(error) => {
+                *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                let pid = Pid::from_raw(host_pid.cast_signed());
+                let _has_exited = pid.map(|pid| kill_process(pid, Signal::KILL));
+            }
+        }
+    };
+    let status = bellwether_jail::spawn_in_pid_namespace(command, admit);
+    let _swept_by_the_agent = plan.group.as_ref().map(bellwether_jail::Group::remove);
+    match failure.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        Some(error) => Err(io::Error::other(format!("add the process to its cgroup: {error}"))),
+        None => status,
+    }
+}
+
+fn server(plan: &Plan, is_runner: bool) -> io::Result<Server> {
+    // Claim renewals pass through these threads, so they get the priority of the VMM's own.
+    let prepare_thread: fn() = if is_runner { bellwether_schedule::be_prompt } else { || () };
+    let locks = Arc::new(LockService::default());
+    let opener = Arc::clone(&locks);
+    let server = Server::new(plan.grants.clone(), prepare_thread)
+        .with(Service::Files, Arc::new(FileService::new(move |file| opener.identity_of(file))))
+        .with(Service::Locks, locks)
+        .with(Service::Taps, Arc::new(TapService))
+        .with(Service::Lease, Arc::new(PageService::default()));
+    Ok(server.with(Service::Keys, Arc::new(KeyService::new(&plan.state_key)?)))
+}
+
+fn report(agent: &UnixStream, started: Result<u32, &io::Error>) {
+    let _the_next_agent_adopts_it = wire::send(agent, &started.map_err(ToString::to_string), &[]);
+}
+
+fn exit_like(status: ExitStatus) -> ! {
+    if status.signal() == Some(Signal::KILL.as_raw()) {
+        let _exits_below = kill_process(getpid(), Signal::KILL);
+    }
+    std::process::exit(status.code().or(status.signal().map(|it| 128 + it)).unwrap_or(1))
+}
