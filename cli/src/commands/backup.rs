@@ -8,7 +8,7 @@
 //! ```
 
 mod export;
-mod policy;
+pub(super) mod policy;
 mod reader;
 mod repository;
 mod secrets;

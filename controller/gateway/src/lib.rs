@@ -14,6 +14,7 @@ mod error;
 mod limits;
 mod listener;
 mod monitoring;
+mod rate;
 mod reply;
 mod request;
 mod rest;
@@ -35,6 +36,7 @@ use tower::util::BoxCloneSyncService;
 
 use error::ApiError;
 pub use limits::Limits;
+pub use rate::{Rate, client_of};
 use limits::{Rates, Slots};
 use request::Head;
 pub use runtime::{WebRuntime, at_home};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
+use crate::rate::{Rate, client_of};
 
 /// The most clients and credentials whose rates are tracked at one time.
 const BUCKETS_MAX: usize = 100_000;
@@ -49,14 +50,6 @@ impl Default for Limits {
     }
 }
 
-/// An IPv6 client has a whole /64 to choose addresses from.
-fn client_of(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => address,
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
-    }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Key {
     Address(IpAddr),
@@ -67,15 +60,16 @@ enum Key {
 /// Token buckets. Each is kept as the time at which it is full again.
 pub struct Rates {
     per_s: NonZeroU32,
-    interval: Duration,
-    depth: Duration,
+    rate: Rate,
+    begun: Instant,
     hasher: RandomState,
     buckets: Mutex<Buckets>,
 }
 
+#[derive(Default)]
 struct Buckets {
-    full_at: HashMap<Key, Instant>,
-    swept_at: Instant,
+    full_at: HashMap<Key, Duration>,
+    swept_at: Duration,
 }
 
 impl Rates {
@@ -83,16 +77,16 @@ impl Rates {
         let interval = Duration::from_secs(1) / limits.requests_per_s.get();
         Self {
             per_s: limits.requests_per_s,
-            interval,
-            depth: interval * limits.burst.get(),
+            rate: Rate::new(limits.burst.get(), interval),
+            begun: Instant::now(),
             hasher: RandomState::new(),
-            buckets: Mutex::new(Buckets { full_at: HashMap::new(), swept_at: Instant::now() }),
+            buckets: Mutex::default(),
         }
     }
 
     /// Counts a request, unless it is one too many. The next one is then allowed within a second.
     pub fn take(&self, address: IpAddr, secret: Option<&str>) -> Result<(), ApiError> {
-        let now = Instant::now();
+        let now = self.begun.elapsed();
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         if now >= buckets.swept_at + SWEEP_INTERVAL {
             buckets.full_at.retain(|_, full_at| *full_at > now);
@@ -102,7 +96,7 @@ impl Rates {
         let keys = [Some(Key::Address(client_of(address))), credential];
         for key in keys.iter().flatten() {
             let has_room = match buckets.full_at.get(key) {
-                Some(full_at) => *full_at + self.interval <= now + self.depth,
+                Some(full_at) => self.rate.wait(*full_at, now).is_zero(),
                 None => buckets.full_at.len() < BUCKETS_MAX,
             };
             if !has_room {
@@ -112,8 +106,7 @@ impl Rates {
             }
         }
         for key in keys.into_iter().flatten() {
-            let full_at = buckets.full_at.entry(key).or_insert(now);
-            *full_at = now.max(*full_at) + self.interval;
+            self.rate.charge(buckets.full_at.entry(key).or_default(), now);
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::auth::Permission;
+use bellwether_gateway::Rate;
 use tonic::Status;
 
 use super::call::Call;
@@ -20,11 +21,10 @@ enum Budget {
 }
 
 impl Budget {
-    /// The burst that is allowed, and the time after which one more is.
-    const fn burst_and_refill_ms(self) -> (u64, u64) {
+    const fn rate(self) -> Rate {
         match self {
-            Self::OwnAccount => (30, 2000),
-            Self::Failures => (2000, 1000),
+            Self::OwnAccount => Rate::new(30, Duration::from_secs(2)),
+            Self::Failures => Rate::new(2000, Duration::from_secs(1)),
         }
     }
 }
@@ -33,30 +33,29 @@ type Key = (Budget, String);
 
 /// When each bucket will be full again. One that is not listed is full.
 #[derive(Default)]
-pub struct Budgets(Mutex<HashMap<Key, u64>>);
+pub struct Budgets(Mutex<HashMap<Key, Duration>>);
 
 impl Budgets {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, u64>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Duration>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn check(&self, key: &Key, now_ms: u64) -> Result<(), Status> {
-        let (burst, refill_ms) = key.0.burst_and_refill_ms();
-        let full_at_ms = self.lock().get(key).copied().unwrap_or(0);
+        let full_at = self.lock().get(key).copied().unwrap_or_default();
         let cause = match key.0 {
             Budget::OwnAccount => "too many changes of tokens and of the own account",
             Budget::Failures => "too many changes have failed",
         };
-        match full_at_ms.saturating_sub(now_ms + (burst - 1) * refill_ms) {
-            0 => Ok(()),
-            wait_ms => Err(rate_limited(cause, Duration::from_millis(wait_ms))),
+        match key.0.rate().wait(full_at, Duration::from_millis(now_ms)) {
+            Duration::ZERO => Ok(()),
+            wait => Err(rate_limited(cause, wait)),
         }
     }
 
     fn charge(&self, key: Key, now_ms: u64) {
-        let (mut buckets, refill_ms) = (self.lock(), key.0.burst_and_refill_ms().1);
-        buckets.retain(|_, full_at_ms| *full_at_ms > now_ms);
-        *buckets.entry(key).or_insert(now_ms) += refill_ms;
+        let (mut buckets, rate, now) = (self.lock(), key.0.rate(), Duration::from_millis(now_ms));
+        buckets.retain(|_, full_at| *full_at > now);
+        rate.charge(buckets.entry(key).or_default(), now);
     }
 }
 

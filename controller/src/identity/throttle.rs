@@ -5,10 +5,11 @@
 //! lock them out. The buckets are in the leader's memory; a new leader starts with full ones.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bellwether_gateway::{Rate, client_of};
 use bellwether_schema::CODE_HEADER;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -24,12 +25,12 @@ enum Key {
 }
 
 impl Key {
-    /// The burst of failures that is allowed, and the time after which one more is.
-    const fn burst_and_refill_ms(&self) -> (u64, u64) {
+    /// The failures that are allowed.
+    const fn rate(&self) -> Rate {
         match self {
-            Self::Pair(..) => (5, 60_000),
-            Self::Address(_) => (30, 10_000),
-            Self::User(_) => (50, 20_000),
+            Self::Pair(..) => Rate::new(5, Duration::from_secs(60)),
+            Self::Address(_) => Rate::new(30, Duration::from_secs(10)),
+            Self::User(_) => Rate::new(50, Duration::from_secs(20)),
         }
     }
 }
@@ -40,7 +41,7 @@ pub struct Throttle(Mutex<Buckets>);
 #[derive(Default)]
 struct Buckets {
     /// When each bucket will be full again. One that is not listed is full.
-    full_at_ms: HashMap<Key, u64>,
+    full_at: HashMap<Key, Duration>,
     /// The pairs that have logged in, the latest last.
     familiar: VecDeque<Key>,
 }
@@ -59,7 +60,8 @@ impl Throttle {
         address: IpAddr,
         now_ms: u64,
     ) -> Result<Attempt<'_>, Status> {
-        let (mut buckets, address) = (self.lock(), network_of(address));
+        let (mut buckets, address) = (self.lock(), client_of(address));
+        let now = Duration::from_millis(now_ms);
         let mut keys = vec![Key::Address(address)];
         if let Some(user) = user {
             let pair = Key::Pair(user.to_owned(), address);
@@ -69,14 +71,13 @@ impl Throttle {
             }
             keys.push(pair);
         }
-        let wait_ms = keys.iter().map(|key| buckets.wait_ms(key, now_ms)).max().unwrap_or(0);
-        if wait_ms > 0 {
-            return Err(rate_limited("too many failed attempts", Duration::from_millis(wait_ms)));
+        let wait = keys.iter().map(|key| buckets.wait(key, now)).max().unwrap_or_default();
+        if !wait.is_zero() {
+            return Err(rate_limited("too many failed attempts", wait));
         }
-        buckets.make_room(keys.len(), now_ms);
+        buckets.make_room(keys.len(), now);
         for key in &keys {
-            let full_at_ms = buckets.full_at_ms.entry(key.clone()).or_default();
-            *full_at_ms = now_ms.max(*full_at_ms) + key.burst_and_refill_ms().1;
+            key.rate().charge(buckets.full_at.entry(key.clone()).or_default(), now);
         }
         Ok(Attempt { throttle: self, keys })
     }
@@ -87,19 +88,18 @@ impl Throttle {
 }
 
 impl Buckets {
-    fn wait_ms(&self, key: &Key, now_ms: u64) -> u64 {
-        let (burst, refill_ms) = key.burst_and_refill_ms();
-        self.full_at_ms.get(key).map_or(0, |at| at.saturating_sub(now_ms + (burst - 1) * refill_ms))
+    fn wait(&self, key: &Key, now: Duration) -> Duration {
+        key.rate().wait(self.full_at.get(key).copied().unwrap_or_default(), now)
     }
 
     /// Forgets the fullest buckets first, so that a flood of new names does not refill one that is under attack.
-    fn make_room(&mut self, wanted: usize, now_ms: u64) {
-        if self.full_at_ms.len() + wanted <= BUCKETS_MAX {
+    fn make_room(&mut self, wanted: usize, now: Duration) {
+        if self.full_at.len() + wanted <= BUCKETS_MAX {
             return;
         }
-        let mut times: Vec<u64> = self.full_at_ms.values().copied().collect();
-        let cutoff_ms = now_ms.max(*times.select_nth_unstable(BUCKETS_MAX / 4).1);
-        self.full_at_ms.retain(|_, at| *at > cutoff_ms);
+        let mut times: Vec<Duration> = self.full_at.values().copied().collect();
+        let cutoff = now.max(*times.select_nth_unstable(BUCKETS_MAX / 4).1);
+        self.full_at.retain(|_, at| *at > cutoff);
     }
 }
 
@@ -108,8 +108,8 @@ impl Attempt<'_> {
     pub fn refund(self) {
         let mut buckets = self.throttle.lock();
         for key in &self.keys {
-            if let Some(at) = buckets.full_at_ms.get_mut(key) {
-                *at = at.saturating_sub(key.burst_and_refill_ms().1);
+            if let Some(at) = buckets.full_at.get_mut(key) {
+                *at = at.saturating_sub(key.rate().refill);
             }
         }
     }
@@ -128,14 +128,6 @@ impl Attempt<'_> {
     }
 }
 
-/// One IPv6 host can use any address of its /64.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        v4 => v4,
-    }
-}
-
 pub fn rate_limited(cause: &str, wait: Duration) -> Status {
     let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
     let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));
@@ -146,7 +138,7 @@ pub fn rate_limited(cause: &str, wait: Duration) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
 
@@ -203,7 +195,7 @@ mod tests {
         for number in 1..10_000 {
             assert!(throttle.begin(Some(&number.to_string()), host(number), 0).is_ok());
         }
-        assert!(throttle.lock().full_at_ms.len() <= BUCKETS_MAX);
+        assert!(throttle.lock().full_at.len() <= BUCKETS_MAX);
         assert!(throttle.begin(Some("ada"), host(0), 0).is_err());
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use bellwether_types::audit::hex;
 use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_proto::v1::{
     AskAgentRequest, ConsoleInput, Devices, PauseRequest, PlugRequest, PreCopyProgress,
@@ -310,8 +311,4 @@ fn print_saved(reply: &SaveReply, pre_copy: Option<&PreCopyProgress>) -> Result<
 fn print_json(value: &serde_json::Value) -> Result<()> {
     writeln!(std::io::stdout(), "{value:#}")?;
     Ok(())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -5,6 +5,7 @@ use bellwether_types::{Mac, NicSpec};
 
 use super::step::Differences;
 use crate::client::{Cluster, Storages};
+use crate::commands::disk::volume::{self, Kind};
 use crate::commands::vm::resolve;
 use crate::commands::{Session, vm};
 use crate::exit::{Exit, Failure, Subject};
@@ -28,10 +29,8 @@ impl<'a> Known<'a> {
         needs_volumes: bool,
     ) -> Result<Self, Failure> {
         let mut volumes = Vec::new();
-        for kind in ["disk", "image"].into_iter().filter(|_| needs_volumes) {
-            let request = v1::ListVolumesRequest { kind: kind.into() };
-            let call = async |mut client: Storages| client.list_volumes(request.clone()).await;
-            volumes.extend(cluster.query("list the disks", &Subject::Cluster, call).await?.volumes);
+        for kind in [Kind::Disk, Kind::Image].into_iter().filter(|_| needs_volumes) {
+            volumes.extend(volume::all(cluster, kind).await?);
         }
         Ok(Self { networks, planned, volumes })
     }

@@ -7,8 +7,9 @@ use serde::Deserialize;
 
 use super::file::{Presence, about};
 use super::step::{Differences, Step, Work};
-use crate::client::{Backups, Cluster};
-use crate::exit::{Failure, Subject};
+use crate::client::Cluster;
+use crate::commands::backup::policy;
+use crate::exit::Failure;
 use crate::parse;
 
 const KIND: &str = "backup policy";
@@ -44,10 +45,7 @@ pub async fn plan(cluster: &Cluster, entries: &[PolicyEntry]) -> Result<Vec<Step
     if entries.is_empty() {
         return Ok(Vec::new());
     }
-    let call = async |mut client: Backups| {
-        client.list_backup_policies(v1::ListBackupPoliciesRequest {}).await
-    };
-    let existing = cluster.query("list the policies", &Subject::Backup, call).await?.policies;
+    let existing = policy::all(cluster).await?;
     let mut steps = Vec::new();
     for entry in entries {
         let existing = existing.iter().find(|policy| policy.name == entry.name);

@@ -12,6 +12,15 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use crate::spec_file::Draft;
 
+/// Makes one change. `$on` is the cluster, what the change is called, and its subject.
+macro_rules! call {
+    ($on:expr, $client:ty, $rpc:ident, $request:expr) => {{
+        let ((cluster, what, subject), request) = ($on, $request);
+        let call = async |mut client: $client| client.$rpc(request.clone()).await;
+        cluster.change(what, subject, call).await?
+    }};
+}
+
 pub struct Step {
     pub verb: &'static str,
     pub kind: &'static str,
@@ -100,80 +109,88 @@ impl Step {
             "VM" => Subject::Vm(name.clone()),
             _ => Subject::Cluster,
         };
-        macro_rules! call {
-            ($client:ty, $rpc:ident, $request:expr) => {{
-                let request = $request;
-                let call = async |mut client: $client| client.$rpc(request.clone()).await;
-                cluster.change(&what, &subject, call).await?
-            }};
-        }
+        let on = (cluster, what.as_str(), &subject);
         let forward = |it| v1::PortForwardRequest { network: name.clone(), forward: Some(it) };
         let mut task = 0;
         match self.work {
             Work::CreateNetwork(request) => {
-                let network = call!(Networks, create_network, request);
+                let network = call!(on, Networks, create_network, request);
                 network.problems.iter().for_each(|problem| session.output.warning(problem));
             }
             Work::SetFirewall(rules) => {
                 let request = v1::SetFirewallRequest { network: name, rules, ..Default::default() };
-                call!(Networks, set_firewall, request);
+                call!(on, Networks, set_firewall, request);
             }
-            Work::AddForward(it) => drop(call!(Networks, add_port_forward, forward(it))),
-            Work::RemoveForward(it) => drop(call!(Networks, remove_port_forward, forward(it))),
+            Work::AddForward(it) => drop(call!(on, Networks, add_port_forward, forward(it))),
+            Work::RemoveForward(it) => drop(call!(on, Networks, remove_port_forward, forward(it))),
             Work::DeleteNetwork => {
-                call!(Networks, delete_network, v1::NetworkRequest { name });
+                call!(on, Networks, delete_network, v1::NetworkRequest { name });
             }
-            Work::SetPolicy(policy) => drop(call!(Backups, set_backup_policy, *policy)),
+            Work::SetPolicy(policy) => drop(call!(on, Backups, set_backup_policy, *policy)),
             Work::DeletePolicy => {
-                call!(Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
+                call!(on, Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
             }
             Work::CreateVm(draft) => drop(vm::provision(session, cluster, *draft).await?),
             Work::ChangeVm(change) => {
-                let VmChange { edit, changes, mut hardware, devices, pool } = *change;
-                if let Some(pool) = pool {
-                    let request = v1::AssignPoolRequest { vm: name.clone(), pool };
-                    call!(crate::client::Pools, assign_pool, request);
-                }
-                if edit != v1::EditVmRequest::default() {
-                    call!(Machines, edit_vm, v1::EditVmRequest { vm: name.clone(), ..edit });
-                }
-                let mut created = Vec::new();
-                let changed: Result<u64, Failure> = async {
-                    devices.prepare(session, cluster, &name, &mut hardware, &mut created).await?;
-                    if changes == v1::VmChanges::default() && hardware == Default::default() {
-                        return Ok(0);
-                    }
-                    let (vm, changes, hardware) = (name.clone(), Some(changes), Some(hardware));
-                    let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
-                    Ok(call!(Client, set_vm, request).task)
-                }
-                .await;
-                // With an unknown outcome, the VM may be about to get the disks.
-                if changed.as_ref().is_err_and(|failure| failure.exit != Exit::Unknown) {
-                    for disk in created {
-                        if vm::resolve::delete_disk(cluster, &disk).await.is_err() {
-                            session.output.warning(&format!("The unused disk {disk} is left."));
-                        }
-                    }
-                }
-                task = changed?;
+                task = change.carry_out(session, cluster, &what, name).await?
             }
             Work::StartVm => {
                 let request = v1::StartVmRequest { vm: name.clone(), node: String::new() };
                 task = match vm::get(cluster, &name).await?.state.as_str() {
-                    "saved" => call!(Client, restore_vm, request).task,
-                    _ => call!(Client, start_vm, request).task,
+                    "saved" => call!(on, Client, restore_vm, request).task,
+                    _ => call!(on, Client, start_vm, request).task,
                 };
             }
             Work::ShutDownVm => {
-                task = call!(Client, shutdown_vm, v1::StopVmRequest { vm: name }).task
+                task = call!(on, Client, shutdown_vm, v1::StopVmRequest { vm: name }).task
             }
             Work::DeleteVm => {
-                call!(Client, delete_vm, v1::VmRequest { vm: name });
+                call!(on, Client, delete_vm, v1::VmRequest { vm: name });
             }
         }
         let tasks = Vec::from_iter((task != 0).then_some(task));
         check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())
+    }
+}
+
+impl VmChange {
+    /// Returns the task that completes the change, or 0.
+    async fn carry_out(
+        self,
+        session: &Session<'_>,
+        cluster: &Cluster,
+        what: &str,
+        name: String,
+    ) -> Result<u64, Failure> {
+        let on = (cluster, what, &Subject::Vm(name.clone()));
+        let VmChange { edit, changes, mut hardware, devices, pool } = self;
+        if let Some(pool) = pool {
+            let request = v1::AssignPoolRequest { vm: name.clone(), pool };
+            call!(on, crate::client::Pools, assign_pool, request);
+        }
+        if edit != v1::EditVmRequest::default() {
+            call!(on, Machines, edit_vm, v1::EditVmRequest { vm: name.clone(), ..edit });
+        }
+        let mut created = Vec::new();
+        let changed: Result<u64, Failure> = async {
+            devices.prepare(session, cluster, &name, &mut hardware, &mut created).await?;
+            if changes == v1::VmChanges::default() && hardware == Default::default() {
+                return Ok(0);
+            }
+            let (vm, changes, hardware) = (name.clone(), Some(changes), Some(hardware));
+            let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
+            Ok(call!(on, Client, set_vm, request).task)
+        }
+        .await;
+        // With an unknown outcome, the VM may be about to get the disks.
+        if changed.as_ref().is_err_and(|failure| failure.exit != Exit::Unknown) {
+            for disk in created {
+                if vm::resolve::delete_disk(cluster, &disk).await.is_err() {
+                    session.output.warning(&format!("The unused disk {disk} is left."));
+                }
+            }
+        }
+        changed
     }
 }
 

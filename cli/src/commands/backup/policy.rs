@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::time_zone;
 use crate::args::{BackupPolicyArgs, BackupPolicyCommand};
-use crate::client::Backups;
+use crate::client::{Backups, Cluster};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, backup as view, escape};
@@ -17,14 +17,14 @@ pub async fn run(session: &Session<'_>, command: BackupPolicyCommand) -> Result<
     match command {
         BackupPolicyCommand::Set(args) => set(session, *args).await,
         BackupPolicyCommand::List => {
-            let all = all(session).await?;
+            let all = all(&session.cluster()?).await?;
             let empty = "no policies yet; see `bell backup policy set --help`";
             session.output.table(&all.to_json(), &view::policies(&all), empty)
         }
         BackupPolicyCommand::Show { name } => {
             let missing =
                 Failure::new(Exit::NotFound, format!("there is no policy `{}`", excerpt(&name)));
-            let found = all(session).await?.into_iter().find(|policy| policy.name == name);
+            let found = all(&session.cluster()?).await?.into_iter().find(|policy| policy.name == name);
             show(session, &found.ok_or(missing.remedy(LIST))?)
         }
         BackupPolicyCommand::Delete { name } => {
@@ -41,11 +41,11 @@ pub async fn run(session: &Session<'_>, command: BackupPolicyCommand) -> Result<
     }
 }
 
-async fn all(session: &Session<'_>) -> Result<Vec<v1::BackupPolicy>, Failure> {
+pub async fn all(cluster: &Cluster) -> Result<Vec<v1::BackupPolicy>, Failure> {
     let call = async |mut client: Backups| {
         client.list_backup_policies(v1::ListBackupPoliciesRequest {}).await
     };
-    Ok(session.cluster()?.query("list the policies", &Subject::Backup, call).await?.policies)
+    Ok(cluster.query("list the policies", &Subject::Backup, call).await?.policies)
 }
 
 async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failure> {

@@ -7,6 +7,7 @@ use bellwether_types::text::excerpt;
 use super::get_to;
 use crate::client::{Cluster, Networks, Storages};
 use crate::commands::{Session, node};
+use crate::commands::disk::volume;
 use crate::exit::{Exit, Failure, Subject};
 use crate::parse::{DiskArg, DiskSource, NicArg};
 use crate::spec_file::{Draft, owner_numbers};
@@ -74,9 +75,7 @@ pub async fn disk_path(cluster: &Cluster, vm: &str, disk: String) -> Result<Stri
 }
 
 pub async fn managed_disks(cluster: &Cluster) -> Result<Vec<v1::Volume>, Failure> {
-    let request = v1::ListVolumesRequest { kind: DISK_KIND.into() };
-    let call = async |mut client: Storages| client.list_volumes(request.clone()).await;
-    Ok(cluster.query("list the managed disks", &Subject::Cluster, call).await?.volumes)
+    volume::all(cluster, volume::Kind::Disk).await
 }
 
 pub async fn delete_disk(cluster: &Cluster, name: &str) -> Result<(), Failure> {
