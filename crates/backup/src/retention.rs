@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 
-use crate::{Error, Manifest, Result};
+use crate::{Error, Manifest, Result, host};
 
 /// Which backups of a VM are kept: the newest `last`, and the newest of each of the last so many hours, days, weeks
 /// and months that have one. If all are zero, every backup is kept.
@@ -76,7 +76,7 @@ pub fn time_zone(name: &str) -> Result<TimeZone> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
     }
-    TimeZone::get(name).map_err(|_| {
+    host::time_zone(name).ok_or_else(|| {
         Error::invalid(format!(
             "unknown time zone {name:?}. Use a name such as Europe/Berlin, and install tzdata"
         ))

@@ -14,12 +14,11 @@
 //! be paused for any time. Heartbeats only decide when to fence, and fencing a live writer only costs its backup.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use crate::host::{self, pid_namespace};
 use crate::keys::random;
 use crate::names::{ABORTED, BACKUPS, BackupId, FENCED, HEARTBEATS, WRITERS};
 use crate::repository::Found;
@@ -40,7 +39,8 @@ impl Session {
         let id = u64::from_le_bytes(random()?);
         let mut session =
             Self { id, repository: repository.clone(), heartbeat: None, is_in_doubt: false };
-        let process = format!("{} {}", pid_namespace().unwrap_or_default(), std::process::id());
+        let pid = bellwether_broker::host_pid();
+        let process = format!("{} {pid}", pid_namespace().unwrap_or_default());
         repository.put_sealed(&WRITERS.object(id), process.as_bytes())?;
         let ((stop, stopped), repository) = (mpsc::channel(), repository.clone());
         let thread = spawn("backup-heartbeat", move || {
@@ -139,13 +139,6 @@ fn has_exited(repository: &Repository, id: BackupId) -> Result<bool> {
         return Ok(false);
     };
     Ok(String::from_utf8_lossy(&process).rsplit_once(' ').is_some_and(|(namespace, pid)| {
-        pid_namespace().is_some_and(|ours| ours == namespace)
-            && !Path::new("/proc").join(pid).exists()
+        pid_namespace().is_some_and(|ours| ours == namespace) && host::has_exited(pid)
     }))
-}
-
-/// Identifies the scope in which this process's ID is valid, across hosts and reboots.
-fn pid_namespace() -> Option<String> {
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(format!("{} {}", boot.trim(), fs::read_link("/proc/self/ns/pid").ok()?.display()))
 }

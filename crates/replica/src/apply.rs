@@ -1,13 +1,11 @@
 //! Applies a committed point, and keeps the journal within its limits and the free space.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use bellwether_claim::identity::refresh_name;
+use bellwether_broker::fs;
 use bellwether_volume::{Context, VolumeError, if_found, require_space, sync_parent};
 
 use crate::disk::{Disk, unlink};
@@ -93,11 +91,11 @@ impl Receiver {
         let directory = self.store.directory.clone();
         directory.target(&format!("{JOURNAL}/0"))?.create_directories()?;
         let newest = self.store.record.newest.as_ref().map_or(0, |it| it.number);
-        refresh_name(&point_path(&directory, newest));
+        fs::refresh_name(point_path(&directory, newest));
         for number in (self.store.record.oldest..newest).rev() {
             let path = point_path(&directory, number);
-            match if_found(fs::metadata(&path).context("look up", &path))? {
-                Some(found) => self.note_point(number, found.len()),
+            match if_found(fs::stat(&path).context("look up", &path))? {
+                Some(found) => self.note_point(number, found.bytes),
                 None if self.store.record.is_pending(number + 1) => {}
                 None => {
                     self.drop_before(number + 1)?;
@@ -212,5 +210,5 @@ impl Receiver {
 }
 
 fn device(path: &Path) -> Result<u64> {
-    Ok(fs::metadata(path).context("look up", path)?.dev())
+    Ok(fs::stat(path).context("look up", path)?.device)
 }

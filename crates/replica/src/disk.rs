@@ -1,19 +1,20 @@
 //! An open file or block device, which reads as zeros beyond its end.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::{DiskLock, open_undelegated};
 use bellwether_proto::v1;
 use bellwether_volume::{
     Context, Source, Target, if_found, lock_until, marker, next_extent, sync_parent,
 };
-use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
+use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, seek};
 
 use crate::error::{Error, Result};
 use crate::wire::{Changes, DATA_BYTES_MAX};
@@ -82,9 +83,12 @@ impl Disk {
         if is_new {
             target.create_directories()?;
         }
-        let mut options = File::options();
-        options.read(true).write(true).create(is_new).mode(0o600);
-        let file = open_undelegated(path, &options, 0).context("open", path)?;
+        let how = match (is_new, is_shared) {
+            (true, _) => Open::read_write().create(0o600),
+            (false, true) => Open::read(),
+            (false, false) => Open::read_write(),
+        };
+        let file = open_undelegated(path, how).context("open", path)?;
         if is_new {
             sync_parent(path)?;
         }
@@ -154,7 +158,7 @@ impl Disk {
     pub fn zero(&self, range: Range<u64>) -> Result<()> {
         let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if range.is_empty()
-            || fallocate(&self.file, punch, range.start, range.end - range.start).is_ok()
+            || fs::fallocate(&self.file, punch, range.start, range.end - range.start).is_ok()
         {
             return Ok(());
         }

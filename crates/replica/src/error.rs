@@ -26,6 +26,14 @@ pub enum Error {
     Volume(VolumeError),
 }
 
+impl Error {
+    /// Whether the jailer has refused a file. Unlike a refusal by a file system, that has no error number.
+    pub(crate) fn is_not_granted(&self) -> bool {
+        matches!(self, Self::Volume(VolumeError::Io { source, .. })
+            if source.kind() == ErrorKind::PermissionDenied && source.raw_os_error().is_none())
+    }
+}
+
 impl From<VolumeError> for Error {
     fn from(error: VolumeError) -> Self {
         Self::Volume(match error {

@@ -1,10 +1,9 @@
 //! The frames of which all of a replica's own files consist. The crate's documentation has their layout.
 
-use std::fs::{self, File};
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::open_undelegated;
 use bellwether_volume::{Context, sync_parent};
 use prost::Message;
@@ -134,9 +133,8 @@ impl Writer {
     /// The directory must exist.
     pub fn create(path: &Path) -> Result<Self> {
         let part = path.with_added_extension("part");
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let file = open_undelegated(&part, &options, 0).context("create", &part)?;
+        let how = Open::write().create(0o600).truncate();
+        let file = open_undelegated(&part, how).context("create", &part)?;
         Ok(Self { part: Disk::new(file, &part)?, bytes: 0 })
     }
 

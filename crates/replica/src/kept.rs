@@ -1,8 +1,8 @@
 //! Points of the kind `unreplicated`. They are outside the record, so that one can be deleted beside a receiver.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs;
 use bellwether_proto::v1;
 use bellwether_volume::{Context, Report, if_found, sync_parent};
 
@@ -31,7 +31,7 @@ pub fn create(directory: &Directory, mut point: Point, report: Report) -> Result
         let copy = v1::FileRef { storage: Some(storage), path: path.display().to_string() };
         let source = Some(Path::new(path_of(file)));
         if let Err(error) = bellwether_volume::create(&target(Some(&copy))?, source, 0, report) {
-            point.copies.values().for_each(|made| drop(std::fs::remove_file(&made.path)));
+            point.copies.values().for_each(|made| drop(fs::remove_file(&made.path)));
             return Err(error.into());
         }
         point.copies.insert(key_of(vm, file), copy);

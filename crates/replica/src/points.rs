@@ -1,8 +1,6 @@
 //! Lists and selects recovery points, without a lock.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-
+use bellwether_broker::fs;
 use bellwether_proto::v1;
 
 use crate::error::{Error, Result};
@@ -10,9 +8,6 @@ use crate::journal::point_path;
 use crate::record::{CONSISTENCIES, Point, Record, rank};
 use crate::store::Directory;
 use crate::{frame, kept};
-
-/// The unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The points of a replica at one moment.
 pub struct Points {
@@ -108,12 +103,10 @@ fn lowest_rank(point: &Point) -> usize {
 }
 
 fn summary(directory: &Directory, point: &Point) -> v1::RecoveryPoint {
-    let copies = point.copies.values().filter_map(|copy| fs::metadata(&copy.path).ok());
+    let copies = point.copies.values().filter_map(|copy| fs::stat(&copy.path).ok());
     let (kind, bytes) = match point.copies.is_empty() {
-        true => {
-            ("journal", fs::metadata(point_path(directory, point.number)).map_or(0, |it| it.len()))
-        }
-        false => ("unreplicated", copies.map(|it| it.blocks() * STAT_BLOCK_BYTES).sum()),
+        true => ("journal", fs::stat(point_path(directory, point.number)).map_or(0, |it| it.bytes)),
+        false => ("unreplicated", copies.map(|it| it.allocated_bytes).sum()),
     };
     v1::RecoveryPoint {
         number: point.number,

@@ -218,7 +218,17 @@ impl Record {
         let paths: Vec<String> = self.files.keys().cloned().collect();
         for path in paths {
             let Some(state) = self.files.get(&path).filter(|it| !it.is_original) else { continue };
-            let (then, now) = (state.version, Version::at(&path)?);
+            let is_needed = self.is_newest(state.last_point) && !self.is_final;
+            let (then, now) = match Version::at(&path) {
+                // The leader no longer counts it among the replica's files, for example after its points expired.
+                Err(error) if error.is_not_granted() && !is_needed => {
+                    self.distrust(&path, None, true);
+                    self.files.remove(&path);
+                    found = true;
+                    continue;
+                }
+                now => (state.version, now?),
+            };
             let is_exact = !state.is_open && self.pending.is_none();
             if then == now || (!is_exact && then.map(|it| it.inode) == now.map(|it| it.inode)) {
                 continue;

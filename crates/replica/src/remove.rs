@@ -1,9 +1,9 @@
 //! Deletes a replica, a kept point, or a journal that is out of date.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use bellwether_broker::fs;
 use bellwether_proto::v1;
 use bellwether_volume::{Context, if_found};
 

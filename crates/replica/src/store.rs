@@ -1,12 +1,11 @@
 //! A replica's directory: how its record is read, and the locks under which it is written.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bellwether_claim::identity::refresh_name;
+use bellwether_broker::fs;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
@@ -21,6 +20,7 @@ use crate::record::{Record, files_of, path_of};
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 pub const RECORDS: [&str; 2] = ["record.0", "record.1"];
 pub const STAGING: &str = "staging";
+/// The file that a copy locks.
 pub const READERS: &str = "readers";
 const READ_ATTEMPTS_MAX: usize = 100;
 
@@ -32,6 +32,11 @@ pub struct Directory {
     pub path: PathBuf,
 }
 
+/// A replication's directory on a storage.
+pub fn directory(storage: &Path, id: &str) -> Result<PathBuf> {
+    Directory::new(storage, id).map(|it| it.path)
+}
+
 pub fn parse_vm(id: &str) -> Result<VmId> {
     let vm = id.parse().ok().filter(|vm: &VmId| vm.to_string() == id);
     vm.ok_or_else(|| Error::Invalid(format!("`{}` is not a VM's ID", excerpt(id))))
@@ -39,16 +44,14 @@ pub fn parse_vm(id: &str) -> Result<VmId> {
 
 /// The files in a directory whose names begin with a number, each with the rest of its name.
 pub fn numbered(directory: &Path) -> Result<Vec<(u64, String, PathBuf)>> {
-    refresh_name(&directory.join("0"));
+    fs::refresh_name(directory.join("0"));
     let mut found = Vec::new();
     let entries = if_found(fs::read_dir(directory).context("list", directory))?;
     for entry in entries.into_iter().flatten() {
-        let entry = entry.context("list", directory)?;
-        let name = entry.file_name();
-        let parts = name.to_str().and_then(|name| name.split_once('.'));
+        let parts = entry.name.to_str().and_then(|name| name.split_once('.'));
         if let Some((Ok(number), rest)) = parts.map(|(number, rest)| (number.parse::<u64>(), rest))
         {
-            found.push((number, rest.to_owned(), entry.path()));
+            found.push((number, rest.to_owned(), directory.join(&entry.name)));
         }
     }
     found.sort();
@@ -164,8 +167,10 @@ impl Store {
         let states = self.record.files.iter().filter(|(_, state)| !state.is_original);
         let files: Vec<_> = states.map(|(path, it)| (path.clone(), it.file.clone())).collect();
         for (path, file) in files {
-            if Disk::peek(Path::new(&path))?.is_some() {
-                self.disk(file.as_ref())?;
+            match Disk::peek(Path::new(&path)) {
+                Ok(Some(_)) => drop(self.disk(file.as_ref())?),
+                Err(error) if !error.is_not_granted() => return Err(error),
+                _ => {}
             }
         }
         self.record.note_foreign_changes()

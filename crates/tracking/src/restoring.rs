@@ -71,7 +71,7 @@ pub fn take_over(disk: &Path) -> io::Result<()> {
 }
 
 /// No longer than the map's name, which is known to fit.
-fn staged_path(disk: &Path) -> PathBuf {
+pub fn staged_path(disk: &Path) -> PathBuf {
     disk.with_added_extension("new-map")
 }
 

@@ -1,12 +1,13 @@
 //! Changes to existing disk files, under the lock that VMMs take.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bellwether_claim::identity::{Naming, refresh_name};
+use bellwether_broker::fs;
+use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_tracking::{grow_at_rest, restoring};
 use bellwether_types::size::describe;
@@ -40,8 +41,8 @@ pub fn lock_until(file: &File, path: &Path, read_only: bool, until: Instant) -> 
 
 /// Opens a regular file and takes its write lock.
 pub(crate) fn open_locked(path: &Path) -> Result<(File, DiskLock)> {
-    refresh_name(path);
-    if !fs::metadata(path).context("open", path)?.is_file() {
+    fs::refresh_name(path);
+    if !fs::stat(path).context("open", path)?.is_file() {
         return Err(VolumeError::Refused(format!(
             "`{}` is not a regular file; block devices and directories cannot be resized, replaced or \
              removed",
@@ -139,7 +140,7 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
         fs::rename(from, to).context("replace", to)?;
         return sync_parent(to);
     };
-    let to = fs::canonicalize(to).context("look up", to)?;
+    let to = std::fs::canonicalize(to).context("look up", to)?;
     let old = disk.metadata().context("read the owner of", &to)?;
     set_owner(&new, &old).context("set the owner of", from)?;
     new.set_permissions(old.permissions()).context("set the mode of", from)?;

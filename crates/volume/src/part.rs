@@ -1,9 +1,10 @@
 //! A new file under its temporary name.
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::{File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, open_undelegated};
 use rustix::fs::OFlags;
@@ -15,7 +16,8 @@ use crate::writer::Writer;
 
 pub(crate) const FILE_MODE: u32 = 0o600;
 
-pub(crate) fn part_path(path: &Path) -> PathBuf {
+/// The name under which a new file is written.
+pub fn part_path(path: &Path) -> PathBuf {
     path.with_added_extension("part")
 }
 
@@ -36,14 +38,16 @@ impl Part {
         if_found(open_locked(&destination))?;
         target.create_directories()?;
         let path = part_path(&destination);
-        let mut options = File::options();
-        options.read(true).write(true).create(true).mode(FILE_MODE);
         let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
-        let file = open_undelegated(&path, &options, no_follow).context("create", &path)?;
+        let how = Open::read_write().create(FILE_MODE).flags(no_follow);
+        let file = open_undelegated(&path, how).context("create", &path)?;
         let part = Self { _lock: lock(&file, &path, false)?, file, path, destination };
         part.writer().set_len(0)?;
-        let mode = Permissions::from_mode(FILE_MODE);
-        part.file.set_permissions(mode).context("set the mode of", &part.path)?;
+        // A jailed process does not own the file, and so may not set its mode.
+        if !bellwether_broker::is_jailed() {
+            let mode = Permissions::from_mode(FILE_MODE);
+            part.file.set_permissions(mode).context("set the mode of", &part.path)?;
+        }
         Ok(part)
     }
 

@@ -1,12 +1,12 @@
 //! Reads the data of a file or block device, and skips its holes.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Kind};
 use bellwether_claim::DiskLock;
-use bellwether_claim::identity::refresh_name;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -26,10 +26,9 @@ pub struct Source {
 impl Source {
     /// Takes no lock.
     pub fn open(path: &Path) -> Result<Self> {
-        refresh_name(path);
+        fs::refresh_name(path);
         // Opening anything else, such as a FIFO, could block.
-        let kind = fs::metadata(path).context("open", path)?.file_type();
-        if !kind.is_file() && !kind.is_block_device() {
+        if !matches!(fs::stat(path).context("open", path)?.kind, Kind::File | Kind::BlockDevice) {
             let path = path.display();
             return Err(VolumeError::Refused(format!("`{path}` is not a file or block device")));
         }
@@ -94,13 +93,13 @@ impl Source {
 
 /// The first range of data in `within`. The path is for messages only.
 pub fn next_extent(file: &File, path: &Path, within: Range<u64>) -> Result<Option<Range<u64>>> {
-    let extent = seek(file, SeekFrom::Data(within.start))
-        .and_then(|start| Ok(start..seek(file, SeekFrom::Hole(start))?));
-    let extent = match extent {
-        Err(Errno::NXIO) => return Ok(None),
+    let extent =
+        fs::seek_data(file, within.start).and_then(|start| Ok(start..fs::seek_hole(file, start)?));
+    let extent = match extent.as_ref().err().and_then(Errno::from_io_error) {
+        Some(Errno::NXIO) => return Ok(None),
         // Block devices do not know their holes.
-        Err(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
-        extent => extent.context("find the data in", path)?,
+        Some(Errno::INVAL | Errno::OPNOTSUPP) => within.clone(),
+        _ => extent.context("find the data in", path)?,
     };
     // A running VM can discard the data between the two seeks, which leaves the range empty.
     let end = extent.end.max(extent.start + 1).min(within.end);

@@ -14,11 +14,8 @@ pub struct Space {
 
 /// The space on the file system that holds `path`.
 pub fn space(path: &Path) -> Result<Space> {
-    let found = rustix::fs::statvfs(path).context("read the free space of", path)?;
-    Ok(Space {
-        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-    })
+    let found = bellwether_broker::fs::space(path).context("read the free space of", path)?;
+    Ok(Space { total_bytes: found.total_bytes, free_bytes: found.available_bytes })
 }
 
 /// Refuses work that would fill the storage, and so stall the VMs on it, before it fails anyway.

@@ -1,10 +1,9 @@
 //! The path of a file, checked against its storage.
 
-use std::fs::{DirBuilder, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
+use bellwether_broker::fs;
 use bellwether_types::text::excerpt;
 
 use crate::error::{Context, Result, VolumeError};
@@ -53,7 +52,7 @@ impl Target {
     pub fn create_directories(&self) -> Result<()> {
         let between = parent(&self.path).ancestors().take_while(|it| *it != self.storage());
         for directory in between.collect::<Vec<_>>().into_iter().rev() {
-            match DirBuilder::new().mode(DIRECTORY_MODE).create(directory) {
+            match fs::create_dir(directory, DIRECTORY_MODE) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 created => created.context("create the directory", directory)?,
             }
@@ -76,5 +75,5 @@ pub(crate) fn parent(path: &Path) -> &Path {
 /// Makes the creation, renaming or removal of `path` durable.
 pub fn sync_parent(path: &Path) -> Result<()> {
     let directory = parent(path);
-    File::open(directory).and_then(|it| it.sync_all()).context("flush", directory)
+    fs::sync_dir(directory).context("flush", directory)
 }

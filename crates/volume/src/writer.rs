@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use rustix::fs::{copy_file_range, ioctl_ficlone};
+use bellwether_broker::fs;
 
 use crate::error::{Context, Result};
 use crate::source::Source;
@@ -59,7 +59,7 @@ impl<'a> Writer<'a> {
 
     /// Shares all blocks with the source. If the storage cannot, the result is false and the file is empty.
     pub(crate) fn reflink(&self, source: &Source) -> Result<bool> {
-        match ioctl_ficlone(self.file, &source.file) {
+        match fs::clone_file(&source.file, self.file) {
             Ok(()) => Ok(true),
             Err(_) => self.set_len(0).map(|()| false),
         }
@@ -71,10 +71,9 @@ impl<'a> Writer<'a> {
     pub(crate) fn offload(&mut self, source: &Source, range: Range<u64>) -> Result<u64> {
         let mut offset = range.start;
         while offset < range.end {
-            let (mut from, mut to, bytes) = (offset, offset, (range.end - offset) as usize);
-            match copy_file_range(&source.file, Some(&mut from), self.file, Some(&mut to), bytes) {
+            match fs::copy_range(&source.file, offset, self.file, offset, range.end - offset) {
                 Ok(0) | Err(_) => break,
-                Ok(copied) => offset += copied as u64,
+                Ok(copied) => offset += copied,
             }
         }
         self.wrote(offset - range.start)?;

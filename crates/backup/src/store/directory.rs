@@ -4,13 +4,14 @@
 //! unmounted target. Here a folder is created only beside the repository's config, and the root never.
 
 use std::fmt;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, ErrorKind as Io, Read, Seek, SeekFrom, Write};
 use std::num::NonZero;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
+use bellwether_broker::fs::{self, Open};
 use bytes::Bytes;
 use rustix::fs::{Advice, fadvise};
 
@@ -27,7 +28,7 @@ pub struct Directory {
 
 impl Directory {
     pub fn new(root: &Path) -> Result<Self> {
-        let problem = match fs::metadata(root) {
+        let problem = match fs::stat(root) {
             Ok(found) if found.is_dir() => return Ok(Self { root: root.to_owned() }),
             Ok(_) => Error::invalid(format!("{} is not a directory", root.display())),
             Err(error) if error.kind() == Io::NotFound => Error::new(
@@ -40,7 +41,7 @@ impl Directory {
     }
 
     fn is_mounted(&self) -> bool {
-        CONFIGS.iter().any(|name| self.root.join(name).exists())
+        CONFIGS.iter().any(|name| fs::stat(self.root.join(name)).is_ok())
     }
 
     /// Tells a missing object from a missing repository.
@@ -57,32 +58,31 @@ impl Directory {
     }
 
     fn ensure_folder(&self, folder: &Path) -> io::Result<()> {
-        if folder == self.root || folder.is_dir() {
+        if folder == self.root || fs::stat(folder).is_ok_and(|it| it.is_dir()) {
             return Ok(());
         }
-        match DirBuilder::new().mode(0o770).create(folder) {
+        match fs::create_dir(folder, 0o770) {
             Err(error) if error.kind() != Io::AlreadyExists => Err(error),
-            _ => sync(&self.root),
+            _ => fs::sync_dir(&self.root),
         }
     }
 
     fn write(&self, temporary: &Path, path: &Path, data: &[u8]) -> io::Result<()> {
         self.ensure_folder(self.folder_of(temporary))?;
         self.ensure_folder(self.folder_of(path))?;
-        let mut options = OpenOptions::new();
-        let mut file = options.write(true).create_new(true).mode(0o660).open(temporary)?;
+        let mut file = fs::open(temporary, Open::write().create_new(0o660))?;
         file.write_all(data)?;
         file.sync_all()?;
         uncache(&file, 0..data.len() as u64);
         fs::rename(temporary, path)?;
-        sync(self.folder_of(path))
+        fs::sync_dir(self.folder_of(path))
     }
 
     fn read(&self, path: &Path, range: Option<Range<u64>>) -> io::Result<Bytes> {
-        let mut file = File::open(path).or_else(|_| {
-            // An NFS client remembers that a name was absent. Opening the folder makes it ask the server again.
-            File::open(self.folder_of(path))?;
-            File::open(path)
+        let mut file = fs::open(path, Open::read()).or_else(|_| {
+            // An NFS client remembers that a name was absent.
+            fs::refresh_name(path);
+            fs::open(path, Open::read())
         })?;
         let range = match range {
             Some(range) => range,
@@ -131,8 +131,8 @@ impl Store for Directory {
 
     fn list(&self, folder: &str) -> Result<Vec<Object>> {
         let path = self.root.join(folder);
-        // Opening the root refreshes an NFS client's view of which folders exist.
-        match File::open(&self.root).and_then(|_| files_in(&path)) {
+        fs::refresh_name(&path);
+        match files_in(&path) {
             Ok(objects) => Ok(objects),
             Err(error) if error.kind() == Io::NotFound => self.require_mounted().map(|()| vec![]),
             Err(error) => Err(failure("list", &path, &error)),
@@ -141,7 +141,7 @@ impl Store for Directory {
 
     fn delete(&self, name: &str) -> Result<()> {
         let path = self.root.join(name);
-        match fs::remove_file(&path).and_then(|()| sync(self.folder_of(&path))) {
+        match fs::remove_file(&path).and_then(|()| fs::sync_dir(self.folder_of(&path))) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == Io::NotFound => self.require_mounted(),
             Err(error) => Err(failure("delete", &path, &error)),
@@ -151,12 +151,13 @@ impl Store for Directory {
     fn is_empty(&self) -> Result<bool> {
         let failed = |error| failure("list", &self.root, &error);
         for entry in fs::read_dir(&self.root).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
             let is_ours = |file: &Object| file.name.ends_with(".config");
-            let is_ignored = match entry.file_name().to_str() {
+            let is_ignored = match entry.name.to_str() {
                 Some("lost+found") => true,
                 // An interrupted creation leaves this.
-                Some(TEMPORARY) => files_in(&entry.path()).is_ok_and(|it| it.iter().all(is_ours)),
+                Some(TEMPORARY) => {
+                    files_in(&self.root.join(TEMPORARY)).is_ok_and(|it| it.iter().all(is_ours))
+                }
                 _ => false,
             };
             if !is_ignored {
@@ -173,17 +174,15 @@ impl fmt::Display for Directory {
     }
 }
 
-fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
-}
-
 fn files_in(folder: &Path) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
     for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        match (entry.file_name().into_string(), entry.metadata()) {
+        let found = fs::stat(folder.join(&entry.name));
+        match (entry.name.into_string(), found) {
             (Ok(name), Ok(file)) if !file.is_dir() => {
-                objects.push(Object { name, bytes: file.len(), modified: file.modified()? });
+                let since_epoch = Duration::new(file.modified_s.max(0) as u64, file.modified_ns);
+                let modified = SystemTime::UNIX_EPOCH + since_epoch;
+                objects.push(Object { name, bytes: file.bytes, modified });
             }
             (_, Err(error))
                 if !matches!(error.kind(), Io::NotFound | Io::StaleNetworkFileHandle) =>

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
+pub use self::s3::port as s3_port;
 use crate::Result;
 
 /// No read returns more, whatever the target holds.

@@ -223,6 +223,12 @@ fn parse<'a>(url: &'a str, region: &str) -> Option<(String, &'a str, Path)> {
     is_name(bucket).then_some((endpoint, bucket, Path::parse(prefix).ok()?))
 }
 
+/// The TCP port of the server in an [`S3Location::url`]; `None` if that is invalid.
+pub fn port(url: &str) -> Option<u16> {
+    let endpoint: http::Uri = parse(url, "any")?.0.parse().ok()?;
+    endpoint.port_u16().or(Some(if endpoint.scheme_str() == Some("http") { 80 } else { 443 }))
+}
+
 fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn StdError + 'static)> {
     std::iter::successors(Some(error as &(dyn StdError + 'static)), |&error| error.source())
 }

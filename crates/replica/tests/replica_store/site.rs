@@ -69,7 +69,12 @@ impl Site {
 
     pub fn replica(&self) -> Option<v1::ReplicaRef> {
         let storage = self.file("").storage;
-        Some(v1::ReplicaRef { id: ID.into(), storage, generation: self.generation })
+        Some(v1::ReplicaRef {
+            id: ID.into(),
+            storage,
+            generation: self.generation,
+            ..<_>::default()
+        })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

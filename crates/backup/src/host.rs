@@ -1,0 +1,45 @@
+//! What a repository needs from its host's own files. A jailed process has none, so it calls [`preload`] before it
+//! enters the jail.
+
+use std::sync::OnceLock;
+
+use jiff::tz::TimeZone;
+
+/// The list of the host's processes. A prune reads it to see which writers have exited.
+pub const PROCESSES: &str = "/proc";
+
+static PRELOADED: OnceLock<Preloaded> = OnceLock::new();
+
+struct Preloaded {
+    pid_namespace: Option<String>,
+    time_zone: Option<(String, TimeZone)>,
+}
+
+/// Reads one time zone. `pid_namespace` is the result of [`pid_namespace`] outside the jail. Only the first call has an
+/// effect.
+pub fn preload(pid_namespace: Option<String>, zone_name: Option<String>) {
+    let time_zone = zone_name.and_then(|name| time_zone(&name).map(|zone| (name, zone)));
+    PRELOADED.get_or_init(|| Preloaded { pid_namespace, time_zone });
+}
+
+/// Identifies the scope in which the IDs in [`PROCESSES`] are valid, across hosts and reboots.
+pub fn pid_namespace() -> Option<String> {
+    if let Some(preloaded) = PRELOADED.get() {
+        return preloaded.pid_namespace.clone();
+    }
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {}", boot.trim(), std::fs::read_link("/proc/self/ns/pid").ok()?.display()))
+}
+
+/// False if that cannot be found out.
+pub(crate) fn has_exited(pid: &str) -> bool {
+    let processes = bellwether_broker::fs::read_dir(PROCESSES);
+    processes.is_ok_and(|all| all.iter().all(|entry| entry.name != pid))
+}
+
+pub(crate) fn time_zone(name: &str) -> Option<TimeZone> {
+    match PRELOADED.get().and_then(|it| it.time_zone.as_ref()) {
+        Some((known, zone)) if known == name => Some(zone.clone()),
+        _ => TimeZone::get(name).ok(),
+    }
+}
