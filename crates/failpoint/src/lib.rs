@@ -73,6 +73,14 @@ pub fn active() -> bool {
     false
 }
 
+/// The directories that the points use, which a jailed process must be granted.
+pub fn directories() -> Vec<std::path::PathBuf> {
+    #[cfg(debug_assertions)]
+    return point::directories();
+    #[cfg(not(debug_assertions))]
+    Vec::new()
+}
+
 /// What [`failpoint!`] calls.
 #[inline(always)]
 pub fn hit(name: &str) {

@@ -1,9 +1,10 @@
 //! What happens when a process reaches a point. Debug builds only.
 
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use bellwether_broker::fs::{self, Open};
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::spec::{Action, Point, Spec, parse};
@@ -22,12 +23,19 @@ pub(crate) fn active() -> bool {
     !matches!(spec(), Spec::Listed(points) if points.is_empty())
 }
 
+pub(crate) fn directories() -> Vec<PathBuf> {
+    match spec() {
+        Spec::Listed(points) => points.iter().filter_map(Point::directory).collect(),
+        Spec::Directory(dir) => vec![dir.clone()],
+    }
+}
+
 /// Whether anything is due at this point; asked before a thread is spent on it.
 fn is_armed(name: &str) -> bool {
     match spec() {
         Spec::Listed(points) => points.iter().any(|point| point.name == name),
         Spec::Directory(dir) => {
-            ["hold", "kill", "error"].iter().any(|kind| file(dir, name, kind).exists())
+            ["hold", "kill", "error"].iter().any(|kind| fs::stat(file(dir, name, kind)).is_ok())
         }
     }
 }
@@ -76,14 +84,14 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
 
 /// A process can be held first and then killed, or told to fail, when it is let go.
 fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), String> {
-    if file(dir, name, "hold").exists() {
+    if fs::stat(file(dir, name, "hold")).is_ok() {
         hold_here(dir, name, ("hold", Until::Gone), cancel);
     }
     // Only one process can take the file away: a kill is for the first that comes by.
-    if std::fs::remove_file(file(dir, name, "kill")).is_ok() {
+    if fs::remove_file(file(dir, name, "kill")).is_ok() {
         kill_self();
     }
-    match std::fs::read_to_string(file(dir, name, "error")) {
+    match fs::read_to_string(file(dir, name, "error")) {
         Ok(text) => Err(text),
         Err(_) => Ok(()),
     }
@@ -125,17 +133,18 @@ fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
 
 /// Writes the `.reached` file under another name first: who sees it can read the whole id.
 fn announce(dir: &Path, name: &str) -> io::Result<()> {
-    let pid = getpid().as_raw_nonzero();
+    let pid = bellwether_broker::host_pid();
     let tmp = dir.join(format!(".{name}.{pid}.tmp"));
-    std::fs::write(&tmp, pid.to_string())?;
-    std::fs::rename(&tmp, dir.join(format!("{name}.reached")))
+    fs::open(&tmp, Open::write().create(0o666).truncate())?
+        .write_all(pid.to_string().as_bytes())?;
+    fs::rename(&tmp, dir.join(format!("{name}.reached")))
 }
 
 fn kill_self() -> ! {
     // Like a power cut: no destructor, no flush, no exit handler.
     let _ = kill_process(getpid(), Signal::KILL);
-    // The signal is delivered before the call returns; this is for the compiler.
-    std::process::abort()
+    // Only a jailed process gets here: the first process of a PID namespace cannot kill itself.
+    std::process::exit(128 + Signal::KILL.as_raw())
 }
 
 fn refuse_error(name: &str) -> ! {

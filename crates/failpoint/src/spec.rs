@@ -21,6 +21,15 @@ pub(crate) struct Point {
 }
 
 impl Point {
+    /// The directory in which it holds.
+    #[cfg(debug_assertions)]
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        match &self.action {
+            Action::Hold(dir) => Some(dir.clone()),
+            Action::Kill | Action::Error(_) => None,
+        }
+    }
+
     /// Counts one hit, and gives the action if it is due.
     pub(crate) fn fire(&self) -> Option<&Action> {
         let hit = self.hits.fetch_add(1, Ordering::Relaxed) + 1;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bellwether_broker::fs;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 use rustix::io::Errno;
@@ -14,6 +15,8 @@ use rustix::io::Errno;
 /// Between two looks without any event: some file systems report none, and a cancelled wait ends
 /// no later than this.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A jailed process cannot watch a directory.
+const JAILED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Lets the waiter know that nobody waits for it any more.
 #[derive(Clone, Default)]
@@ -70,22 +73,15 @@ pub(crate) fn wait_for_file(
     timeout: Option<Duration>,
     cancel: &Cancel,
 ) -> io::Result<Waited> {
-    let events = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
     // The watch comes before the first look: a change between the two makes an event.
-    let interest = inotify::WatchFlags::CREATE
-        | inotify::WatchFlags::MOVED_TO
-        | inotify::WatchFlags::DELETE
-        | inotify::WatchFlags::MOVED_FROM
-        | inotify::WatchFlags::DELETE_SELF;
-    match inotify::add_watch(&events, dir, interest) {
-        Ok(_) => {}
+    let events = match (!bellwether_broker::is_jailed()).then(|| watch(dir)).transpose() {
         Err(Errno::NOENT) => return Ok(Waited::DirectoryGone),
-        Err(error) => return Err(error.into()),
-    }
+        events => events?,
+    };
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     loop {
-        let exists = dir.join(name).try_exists()?;
-        if !exists && !dir.try_exists()? {
+        let exists = fs::exists(dir.join(name))?;
+        if !exists && !fs::exists(dir)? {
             return Ok(Waited::DirectoryGone);
         }
         if exists == (until == Until::Exists) {
@@ -98,8 +94,22 @@ pub(crate) fn wait_for_file(
         if left == Some(Duration::ZERO) {
             return Ok(Waited::TimedOut);
         }
-        poll_events(&events, left.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL))?;
+        match &events {
+            Some(events) => poll_events(events, left.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL))?,
+            None => std::thread::park_timeout(JAILED_POLL_INTERVAL),
+        }
     }
+}
+
+fn watch(dir: &Path) -> Result<rustix::fd::OwnedFd, Errno> {
+    let events = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)?;
+    let interest = inotify::WatchFlags::CREATE
+        | inotify::WatchFlags::MOVED_TO
+        | inotify::WatchFlags::DELETE
+        | inotify::WatchFlags::MOVED_FROM
+        | inotify::WatchFlags::DELETE_SELF;
+    inotify::add_watch(&events, dir, interest)?;
+    Ok(events)
 }
 
 /// Waits for events or for the time, and empties the queue: the caller looks at the directory.
