@@ -3,21 +3,19 @@
 //! A mover is a process of its own, so that its memory, its computation and a repository that hangs cannot delay
 //! the node's lease. Its secrets reach it only through the pipe. It ends when the agent does.
 
-use std::io;
-use std::process::Stdio;
-use std::sync::Arc;
-use std::time::Duration;
+mod launch;
+mod relay;
 
-use bellwether_mover::{pipe, process};
+use std::io;
+use std::sync::Arc;
+
 use bellwether_proto::v1::host_backups_server::HostBackups;
-use bellwether_proto::v1::{self, mover_input, mover_job, mover_output};
-use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::timeout;
+use bellwether_proto::v1::{self, mover_input, mover_job};
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::relay::Mover;
 use crate::files::FilesService;
 use crate::node::Node;
 use crate::{guests, wire};
@@ -30,8 +28,6 @@ const FEEDERS_MAX: usize = 64;
 /// Each replicated VM has a sender, and each replica a receiver, for as long as the link is up.
 const REPLICATORS_MAX: usize = 512;
 const QUEUED_OUTPUTS_MAX: usize = 2;
-/// A mover normally ends by itself before this.
-const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
 
 type Outputs = mpsc::Sender<Result<v1::MoverOutput, Status>>;
 
@@ -61,6 +57,7 @@ impl HostBackups for BackupsService {
 
 impl BackupsService {
     pub fn new(node: Arc<Node>, files: FilesService) -> Self {
+        launch::sweep(&node);
         let limit = |permits| Arc::new(Semaphore::new(permits));
         let (movers, feeders) = (limit(MOVERS_MAX), limit(FEEDERS_MAX));
         Self { node, files, movers, feeders, replicators: limit(REPLICATORS_MAX) }
@@ -69,13 +66,18 @@ impl BackupsService {
     async fn serve(self, mut inputs: Streaming<v1::MoverInput>, outputs: Outputs) {
         let mut mover = None;
         let work = async {
-            let job = self.admit(&mut inputs).await?;
-            mover.insert(self.start(&job)?).relay(job, inputs, &outputs).await
+            let job = tokio::select! {
+                job = self.admit(&mut inputs) => job?,
+                () = outputs.closed() => return Ok(()),
+            };
+            // The start is never cancelled, so that every process is reaped.
+            let mover = mover.insert(self.start(job).await?);
+            tokio::select! {
+                outcome = mover.relay(inputs, &outputs, &self.files) => outcome,
+                () = outputs.closed() => Ok(()),
+            }
         };
-        let outcome = tokio::select! {
-            outcome = work => outcome,
-            () = outputs.closed() => Ok(()),
-        };
+        let outcome: Result<(), Status> = work.await;
         let report = async move {
             if let Err(status) = outcome {
                 let _caller_is_gone = outputs.send(Err(status)).await;
@@ -92,6 +94,15 @@ impl BackupsService {
         };
         for storage in storages(&job) {
             self.files.require_mounted(storage).await?;
+        }
+        if let Some(mover_job::Kind::Backup(backup)) = &job.kind {
+            let (own, backup) = (self.node.own_files.clone(), backup.clone());
+            let checked = tokio::task::spawn_blocking(move || {
+                let mut files = backup.sources.iter().filter_map(|source| source.file.as_ref());
+                files
+                    .try_for_each(|it| own.check("file", it.path.as_ref(), backup.storage.as_ref()))
+            });
+            checked.await.map_err(io::Error::from)?.map_err(Status::failed_precondition)?;
         }
         let runner = match &job.kind {
             Some(mover_job::Kind::Backup(backup)) => backup.runner.clone(),
@@ -118,7 +129,7 @@ impl BackupsService {
         }
     }
 
-    fn start(&self, job: &v1::MoverJob) -> Result<Mover, Status> {
+    async fn start(&self, mut job: v1::MoverJob) -> Result<Mover, Status> {
         let node = self.node.name.clone();
         let limit = match &job.kind {
             Some(mover_job::Kind::Feed(_)) => &self.feeders,
@@ -130,13 +141,15 @@ impl BackupsService {
                 "node {node} runs too many data movers; try again when some have ended"
             ))
         })?;
-        let mut command = Command::new(&self.node.launcher.shim);
-        command.arg0("bellwether-agent").arg(process::SUBCOMMAND);
-        let child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map_err(|error| {
-                Status::resource_exhausted(format!("start a data mover on node {node}: {error}"))
-            })?;
-        Ok(Mover { child, node, _permit: permit })
+        let here = Arc::clone(&self.node);
+        let launched = tokio::task::spawn_blocking(move || {
+            launch::launch(&here, &mut job).map(|launched| (job, launched))
+        });
+        let launched = launched.await.map_err(io::Error::from).flatten();
+        let (job, (process, grants)) = launched.map_err(|error| {
+            Status::resource_exhausted(format!("start a data mover on node {node}: {error}"))
+        })?;
+        Ok(Mover { job, process, grants, node, _permit: permit })
     }
 }
 
@@ -169,93 +182,4 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
     storages.sort_by(|a, b| a.path.cmp(&b.path));
     storages.dedup();
     storages
-}
-
-struct Mover {
-    child: Child,
-    node: String,
-    /// Held until the process is gone, which on a hung mount may be long after it was killed.
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Mover {
-    /// Relays both ways until the job has ended. Dropping the future closes the mover's input.
-    async fn relay(
-        &mut self,
-        job: v1::MoverJob,
-        inputs: Streaming<v1::MoverInput>,
-        outputs: &Outputs,
-    ) -> Result<(), Status> {
-        let (Some(stdin), Some(stdout)) = (self.child.stdin.take(), self.child.stdout.take())
-        else {
-            return Err(Status::internal("the data mover has no pipes"));
-        };
-        let forward = async {
-            // Whatever is wrong with the mover shows in its output.
-            let _ = relay_inputs(job, inputs, stdin).await;
-            std::future::pending().await
-        };
-        let ended = tokio::select! {
-            ended = relay_outputs(stdout, outputs) => ended,
-            never = forward => never,
-        };
-        match ended {
-            Ok(outcome) => outcome,
-            Err(error) => Err(self.describe_death(&error).await),
-        }
-    }
-
-    async fn describe_death(&mut self, error: &io::Error) -> Status {
-        let reason = match timeout(KILL_AFTER, self.child.wait()).await {
-            Ok(Ok(status)) => status.to_string(),
-            _ => error.to_string(),
-        };
-        tracing::warn!(reason, "a data mover ended before its job");
-        Status::aborted(format!(
-            "the data mover on node {} ended before its job ({reason}); if this recurs, see the log of \
-             that node's agent",
-            self.node
-        ))
-    }
-
-    async fn end(mut self) {
-        if timeout(KILL_AFTER, self.child.wait()).await.is_err()
-            && let Err(error) = self.child.kill().await
-        {
-            tracing::warn!(%error, "cannot kill a data mover");
-        }
-    }
-}
-
-async fn relay_inputs(
-    job: v1::MoverJob,
-    mut inputs: Streaming<v1::MoverInput>,
-    mut stdin: ChildStdin,
-) -> io::Result<()> {
-    let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) });
-    while let Some(input) = next {
-        stdin.write_all(&pipe::encode(&input)).await?;
-        next = inputs.message().await.unwrap_or(None);
-    }
-    Ok(())
-}
-
-/// Returns the job's outcome, or an error if the pipe ends before it.
-async fn relay_outputs(
-    mut stdout: ChildStdout,
-    outputs: &Outputs,
-) -> io::Result<Result<(), Status>> {
-    loop {
-        let output: v1::MoverOutput = pipe::read(&mut stdout).await?;
-        let is_last = match &output.kind {
-            Some(mover_output::Kind::Failure(failure)) => {
-                return Ok(Err(Status::new(failure.code.into(), &failure.message)));
-            }
-            Some(mover_output::Kind::Progress(progress)) => progress.done,
-            _ => false,
-        };
-        if outputs.send(Ok(output)).await.is_err() || is_last {
-            return Ok(Ok(()));
-        }
-    }
 }

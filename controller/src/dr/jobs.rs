@@ -8,13 +8,26 @@ use tonic::{Code, Status};
 
 use crate::api::refusal;
 use crate::backup::mover::{self, Job, Mover};
+use crate::backup::record;
 use crate::controller::Controller;
 use crate::files::{NODES_TRIED_MAX, storage_ref};
 
 pub fn replica_ref(state: &State, replication: &Replication) -> Result<v1::ReplicaRef, Status> {
     let storage = state.storage(bellwether_core::catalog::DEFAULT_STORAGE).map_err(refusal)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
-    Ok(v1::ReplicaRef { id, storage: Some(storage_ref(&storage)), generation })
+    let storages = state.storages().into_values();
+    let files = replication.vms.values().flat_map(|vm| vm.files.values());
+    let kept = replication.vms.keys().filter_map(|id| state.vms.get(id));
+    let originals = kept.flat_map(|vm| record::sources(state, vm)).filter(|it| it.slot.is_none());
+    Ok(v1::ReplicaRef {
+        id,
+        storage: Some(storage_ref(&storage)),
+        generation,
+        vm_ids: replication.vms.keys().map(ToString::to_string).collect(),
+        storage_paths: storages.map(|it| it.path.display().to_string()).collect(),
+        file_paths: files.map(|it| it.path.clone()).collect(),
+        original_paths: originals.filter_map(|it| Some(it.file?.path)).collect(),
+    })
 }
 
 /// The cluster's key for state files.

@@ -17,7 +17,7 @@ use prost::Message;
 use tonic::Status;
 
 use self::at_rest::AtRest;
-pub use self::at_rest::is_unchanged;
+pub use self::at_rest::{is_unchanged, original_path};
 use self::file::{File, Upload, Uploader};
 use crate::catalog::Catalog;
 use crate::failure::{Result, cancelled, pass};

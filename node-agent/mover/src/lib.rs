@@ -10,6 +10,7 @@ mod backup;
 mod catalog;
 mod failure;
 mod feed;
+pub mod grants;
 mod link;
 mod memory;
 pub mod pipe;
@@ -19,6 +20,7 @@ mod read;
 mod replica;
 mod restore;
 mod send;
+mod settings;
 mod vmm;
 
 use std::sync::Arc;
@@ -30,9 +32,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tonic::Status;
 
+pub use self::backup::{is_unchanged, original_path};
 pub use self::failure::volume_status;
 use self::failure::{Result, cancelled};
 use self::link::{Inputs, Link, Meter, on_thread};
+pub use self::settings::Settings;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cancelled job may take to leave the repository in order.

@@ -69,7 +69,7 @@ impl<'a> Point<'a> {
     }
 
     pub fn open(&mut self, slot: u32) -> Result<Client<UnixStream>> {
-        let opened = UnixStream::connect(&self.nbd_socket).and_then(|stream| {
+        let opened = bellwether_broker::fs::connect(&self.nbd_socket).and_then(|stream| {
             stream.set_read_timeout(Some(READ_MAX))?;
             Client::connect(stream, &format!("disk-{slot}"))
         });

@@ -2,18 +2,18 @@
 //!
 //! The pipes have threads of their own, so that the process ends with its input whatever the job waits for.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::thread;
 use std::time::Duration;
 
-use bellwether_proto::v1::{self, mover_input, mover_job, mover_output};
+use bellwether_proto::v1::{self, mover_input, mover_output};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use tokio::sync::mpsc;
 
-use crate::pipe;
+use crate::{Settings, pipe};
 
 /// The agent's hidden subcommand.
 pub const SUBCOMMAND: &str = "mover";
@@ -21,19 +21,15 @@ pub const SUBCOMMAND: &str = "mover";
 pub const GRACE: Duration = Duration::from_secs(2);
 
 const QUEUED_MESSAGES_MAX: usize = 4;
-/// For jobs that no guest waits for. The kernel derives the I/O priority from it.
-const BACKGROUND_NICE: i32 = 5;
-/// The agent's protection is inherited, but a host that lacks memory should lose a mover before a VM.
-const OOM_SCORE: &str = "500";
 
 /// Runs the job. Its failure is an output; an error here means that there was no job to run.
-pub fn main() -> io::Result<()> {
+pub fn main(settings: Settings) -> io::Result<()> {
+    settings.apply()?;
     let v1::MoverInput { kind: Some(mover_input::Kind::Job(job)) } =
         pipe::read_blocking(&mut io::stdin())?
     else {
         return Err(io::Error::other("the first input of a mover must be its job"));
     };
-    give_way(&job);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (input_sender, inputs) = mpsc::channel(QUEUED_MESSAGES_MAX);
@@ -54,15 +50,6 @@ pub fn main() -> io::Result<()> {
     // Threads may still wait for a hung mount.
     runtime.shutdown_background();
     writer.join().map_err(|_| io::Error::other("the output thread failed"))
-}
-
-/// Threads inherit the priority, so this comes before any is started. Failing changes only who is served first.
-fn give_way(job: &v1::MoverJob) {
-    use mover_job::Kind::{Backup, Prune, Verify};
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
-    if matches!(job.kind, Some(Backup(_) | Prune(_) | Verify(_))) {
-        let _ = rustix::process::nice(BACKGROUND_NICE);
-    }
 }
 
 fn read_inputs(inputs: &mpsc::Sender<v1::MoverInput>) {

@@ -10,7 +10,6 @@ use futures::{StreamExt, TryStreamExt};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::backup::is_unchanged;
 use crate::catalog::Catalog;
 use crate::failure::Result;
 use crate::link::{Inputs, Link, on_thread};
@@ -32,10 +31,12 @@ pub fn run(
         readers.insert(file.name.as_str(), Arc::new(catalog.repository.reader(file)?));
     }
     let (view, specification) = (Some(catalog.view(&backup)), backup.specification.clone());
-    let unchanged = backup.files.iter().filter(|it| job.check_originals && is_unchanged(it));
-    let unchanged_files = unchanged.map(|file| file.name.clone()).collect();
-    let first =
-        v1::BackupData { backup: view, specification, notes, unchanged_files, ..<_>::default() };
+    if job.check_originals {
+        let versions = backup.files.iter().map(|it| (it.name.clone(), it.version.clone()));
+        let originals = v1::BackupOriginals { versions: versions.collect() };
+        link.send(mover_output::Kind::Originals(originals))?;
+    }
+    let first = v1::BackupData { backup: view, specification, notes, ..<_>::default() };
     link.send(mover_output::Kind::Data(first))?;
 
     let serve = async |input: v1::MoverInput| -> Result<v1::BackupData> {

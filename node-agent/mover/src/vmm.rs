@@ -1,10 +1,14 @@
 //! The connection to a VMM's `Capture` service.
 
 use std::error::Error as _;
+use std::io;
 
 use bellwether_proto::v1::capture_client::CaptureClient;
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
+use tower::service_fn;
 
 use crate::failure::{Failure, Result};
 
@@ -12,9 +16,17 @@ use crate::failure::{Failure, Result};
 const REPLY_BYTES_MAX: usize = 128 << 20;
 
 pub async fn connect(socket: &str) -> Result<CaptureClient<Channel>> {
-    let endpoint = Endpoint::from_shared(format!("unix://{socket}")).map_err(lost)?;
-    let channel = endpoint.connect().await.map_err(lost)?;
+    let socket = socket.to_owned();
+    let connector = service_fn(move |_uri| open(socket.clone()));
+    let endpoint = Endpoint::from_static("http://vmm.internal");
+    let channel = endpoint.connect_with_connector(connector).await.map_err(lost)?;
     Ok(CaptureClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
+}
+
+async fn open(socket: String) -> io::Result<TokioIo<UnixStream>> {
+    let stream = tokio::task::spawn_blocking(|| bellwether_broker::fs::connect(socket)).await??;
+    stream.set_nonblocking(true)?;
+    UnixStream::from_std(stream).map(TokioIo::new)
 }
 
 pub async fn written_bytes(socket: &str) -> Result<u64> {

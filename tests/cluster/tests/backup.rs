@@ -50,6 +50,21 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     site.finish().await
 }
 
+/// The mover of a backup is jailed if the agent is root, and gives way to guests in any case.
+fn mover_is_confined(site: &Site) -> Result<()> {
+    let mut movers = site.movers();
+    movers.retain(|mover| mover.arguments.iter().any(|it| it == "--background"));
+    ensure!(!movers.is_empty(), "no mover runs");
+    for mover in &movers {
+        let score = fs::read_to_string(format!("/proc/{}/oom_score_adj", mover.pid))?;
+        ensure!(score.trim() == "500", "its OOM score is {score}");
+        if crate::jail::is_root() {
+            crate::jail::is_jailed(mover, "1024")?;
+        }
+    }
+    Ok(())
+}
+
 /// The guest overwrites a third of its disk between the point and the upload.
 async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     ensure!(site.status("web").await?["last_at_ms"].as_u64().unwrap_or(0) == 0);
@@ -59,6 +74,7 @@ async fn first_backup(site: &Site, web: &Subject) -> Result<()> {
     let (expected, acknowledged) = (web.read()?, web.watch.acknowledged());
     frozen.let_go();
     let running = reach(&uploading, running).await?;
+    mover_is_confined(site)?;
     web.change(site, 33).await?;
     web.writes().await?;
     uploading.let_go();

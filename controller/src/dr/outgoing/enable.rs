@@ -40,8 +40,12 @@ pub async fn enable(
     let (name, subjects) = members(&controller.state(), &request)?;
     let storage = controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
     let id = Uuid::now_v7().to_string();
-    let replica =
-        v1::ReplicaRef { id: id.clone(), storage: Some(storage_ref(&storage)), generation: 1 };
+    let replica = v1::ReplicaRef {
+        id: id.clone(),
+        storage: Some(storage_ref(&storage)),
+        generation: 1,
+        ..<_>::default()
+    };
     let (described, written_bytes_per_s) = measure(controller, &replica, &subjects).await?;
 
     let member = |subject: &Subject| {

@@ -3,6 +3,7 @@
 //! This belongs to the stream, because a receiver keeps a state file only for as long as its stream lasts, and because
 //! a switchover that has stopped the VMs continues without its client.
 
+use bellwether_core::catalog::DEFAULT_STORAGE;
 use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, Place, State, TaskKind, Vm};
@@ -20,7 +21,7 @@ use super::status::capacity;
 use super::stream::{Stream, input};
 use super::switch::{Stage, Switch};
 use super::switching;
-use crate::api::commit;
+use crate::api::{commit, refusal};
 use crate::backup::mover::{Job, Mover};
 use crate::dr::{jobs, until};
 
@@ -69,7 +70,9 @@ async fn hand_over(
         stop_with_the_others(stream, switch, vm, TaskKind::Shutdown).await?;
     } else if !switch.cold && vm.place != Place::Stopped {
         let state_key = jobs::state_key(&stream.controller)?;
-        let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key });
+        let storage = stream.controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
+        let storage = storage.path.display().to_string();
+        let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key, storage });
         let mut mover = subject.start(&stream.controller, job).await?;
         switch.update(vm.id, |member| member.memory_bytes = vm.spec.memory_mib << 20);
         let sealing = seal(stream, switch, vm, pre_copy_bytes_per_s);

@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use bellwether_backup::BackupFile;
 use bellwether_claim::identity::DiskVersion;
 use bellwether_proto::v1;
 use bellwether_tracking::{Doubt, changes_at_rest};
@@ -62,13 +61,15 @@ impl AtRest {
     }
 }
 
-/// Whether a read-only file is still at its path, as it was backed up.
-pub fn is_unchanged(file: &BackupFile) -> bool {
-    let now = file.version.split_once(" path=").and_then(|(_, path)| {
-        let source = Source::open(Path::new(path)).ok()?;
-        Some(describe(version(&source).ok()??, 0, &source.path))
-    });
-    now.is_some_and(|now| now == file.version)
+/// Whether a read-only file is still at its path, with the version that a backup has recorded. It reads no data.
+pub fn is_unchanged(recorded: &str) -> bool {
+    let now = |path| Some(describe(DiskVersion::at(path).ok()??, 0, path));
+    original_path(recorded).and_then(now).is_some_and(|now| now == recorded)
+}
+
+/// The path in a recorded version.
+pub fn original_path(recorded: &str) -> Option<&Path> {
+    recorded.split_once(" path=").map(|(_, path)| Path::new(path))
 }
 
 fn describe(version: DiskVersion, epoch: u64, path: &Path) -> String {

@@ -1,11 +1,12 @@
 //! Receives state files. They have temporary names until the final point, so a broken stream leaves nothing.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::{DiskVersion, accepted_path};
 use bellwether_proto::v1;
 use bellwether_replica::wire::FILE_BYTES_MAX;
@@ -13,6 +14,7 @@ use bellwether_statefile::{Expect, FileKey, Known, StateFile, adopt};
 use bellwether_types::{Epoch, VmId};
 use tonic::{Code, Status};
 
+use super::{incoming_prefix, state_directory};
 use crate::failure::{Failure, Result, parse_vm};
 
 /// The largest consistency group.
@@ -21,7 +23,7 @@ const FILES_MAX: usize = 32;
 /// The state files of one stream. The caller holds the replica's lock.
 pub struct Incoming {
     directory: PathBuf,
-    replication: String,
+    prefix: String,
     state_key: Vec<u8>,
     parts: BTreeMap<VmId, Part>,
 }
@@ -35,16 +37,12 @@ struct Part {
 impl Incoming {
     /// `storage` is the default storage. This removes what an earlier stream of the replication has left.
     pub fn new(storage: &Path, replication: &str, state_key: &[u8]) -> Self {
-        let (directory, state_key) = (storage.join("state"), state_key.to_vec());
-        let incoming =
-            Self { directory, replication: replication.into(), state_key, parts: BTreeMap::new() };
-        let names = fs::read_dir(&incoming.directory).into_iter().flatten().flatten();
-        for left in
-            names.filter(|it| it.file_name().to_string_lossy().starts_with(&incoming.prefix()))
-        {
-            let _overwritten_if_needed = fs::remove_file(left.path());
+        let (directory, prefix) = (state_directory(storage), incoming_prefix(replication));
+        let entries = fs::read_dir(&directory).into_iter().flatten();
+        for left in entries.filter(|it| it.name.to_string_lossy().starts_with(&prefix)) {
+            let _overwritten_if_needed = fs::remove_file(directory.join(left.name));
         }
-        incoming
+        Self { directory, prefix, state_key: state_key.to_vec(), parts: BTreeMap::new() }
     }
 
     /// For a `memory` frame.
@@ -83,7 +81,7 @@ impl Incoming {
         let key = super::state_key(&self.state_key)?;
         // This also marks the file, so that no VMM opens the paths in it.
         let file_key = sealed.key.as_slice().try_into().map_err(|_| incomplete())?;
-        adopt(&part.file, &FileKey(file_key), &key).map_err(failed(&part.path))?;
+        adopt(&part.file, vm, &FileKey(file_key), &key).map_err(failed(&part.path))?;
         part.file.sync_data().map_err(failed(&part.path))?;
         let expect = Expect { vm_id: vm, epoch: Epoch(described.epoch), generation: None, hash };
         let opened = StateFile::open_knowing(&part.path, &expect, Some(&key), Known::default())?;
@@ -94,27 +92,23 @@ impl Incoming {
             let versions = disks.iter().map(|disk| DiskVersion::at(disk));
             let versions: Vec<_> = versions.collect::<io::Result<_>>()?;
             let list: String = versions.iter().flatten().map(|it| format!("{it}\n")).collect();
-            let accepted = File::create(accepted_path(&path))?;
+            let accepted = fs::open(accepted_path(&path), Open::write().create(0o666).truncate())?;
             accepted.write_all_at(list.as_bytes(), 0)?;
             fs::rename(&part.path, &path)?;
             accepted.sync_data()?;
-            File::open(&self.directory)?.sync_all()
+            fs::sync_dir(&self.directory)
         };
         publish().map_err(failed(&path))?;
         Ok(Some(v1::StateFile { path: path.display().to_string(), ..described.clone() }))
     }
 
-    fn prefix(&self) -> String {
-        format!("incoming.{}.", self.replication)
-    }
-
     fn part(&mut self, vm_id: &str) -> Result<&mut Part> {
         let vm = parse_vm(vm_id)?;
         if !self.parts.contains_key(&vm) && self.parts.len() < FILES_MAX {
-            let path = self.directory.join(format!("{}{vm}", self.prefix()));
-            let mut options = File::options();
-            options.read(true).write(true).create(true).truncate(true).mode(0o600);
-            let file = fs::create_dir_all(&self.directory).and_then(|()| options.open(&path));
+            let path = self.directory.join(format!("{}{vm}", self.prefix));
+            let how = Open::read_write().create(0o600).truncate();
+            let file =
+                fs::create_dir_all(&self.directory, 0o777).and_then(|()| fs::open(&path, how));
             let file = file.map_err(failed(&path))?;
             self.parts.insert(vm, Part { path, file, sealed: None });
         }

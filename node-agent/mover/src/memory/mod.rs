@@ -3,15 +3,31 @@
 mod incoming;
 mod mirror;
 
+use std::path::{Path, PathBuf};
+
+use bellwether_statefile::StateKey;
 pub use incoming::Incoming;
 pub use mirror::run as mirror;
 use tonic::Status;
 
 use crate::failure::{Failure, Result};
 
-fn state_key(bytes: &[u8]) -> Result<bellwether_statefile::StateKey> {
+pub fn state_directory(storage: &Path) -> PathBuf {
+    storage.join("state")
+}
+
+/// How the names of a replication's incomplete state files begin.
+pub fn incoming_prefix(replication: &str) -> String {
+    format!("incoming.{replication}.")
+}
+
+/// A jailed mover's job has no key: its jailer derives those of single files.
+fn state_key(bytes: &[u8]) -> Result<StateKey> {
+    if bellwether_broker::is_jailed() {
+        return Ok(StateKey::brokered());
+    }
     let key = bytes.try_into().map_err(|_| Status::invalid_argument("a key has 32 bytes"))?;
-    Ok(bellwether_statefile::StateKey::new(key))
+    Ok(StateKey::new(key))
 }
 
 impl From<bellwether_statefile::StateFileError> for Failure {

@@ -3,6 +3,7 @@
 
 mod backup;
 mod catalog;
+mod grants;
 mod restore;
 
 use std::fmt::Debug;

@@ -1,0 +1,238 @@
+//! What a jailed mover may reach. It follows from the job and the leader's later inputs, and never from a repository,
+//! a replica's record, the other site or a VMM.
+
+use std::path::{Path, PathBuf};
+
+use bellwether_broker::{FileGrant, Grants, Reach};
+use bellwether_claim::claim_path;
+use bellwether_proto::v1::mover_job::Kind;
+use bellwether_proto::v1::replica_frame::Kind as Frame;
+use bellwether_proto::v1::{self, mover_input};
+use bellwether_tracking::restoring::{map_path, staged_path};
+use bellwether_types::VmId;
+use bellwether_volume::marker::MARKER_FILE;
+
+use crate::memory::{incoming_prefix, state_directory};
+
+/// Beside a VMM's API socket: one NBD socket for each point that it can have at once.
+const NBD_EXTENSIONS: [&str; 4] = ["nbd", "nb1", "nb2", "nb3"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
+use Access::{Read, Write};
+
+/// The grants with which a job begins. An invalid part of it gets none; the mover then reports what is wrong.
+pub fn of_job(job: &v1::MoverJob) -> Grants {
+    let mut grants = Grants::default();
+    let mut to = Builder(&mut grants);
+    let repository = job.location.as_ref().map_or("", |it| it.path.as_str());
+    let Some(kind) = &job.kind else { return grants };
+    match kind {
+        // A verification repairs the config, and condemns damaged packs.
+        Kind::Open(_) | Kind::Verify(_) => to.add(repository, Reach::Tree, Write),
+        Kind::List(_) | Kind::Read(_) => to.add(repository, Reach::Tree, Read),
+        Kind::Prune(prune) if prune.dry_run => to.add(repository, Reach::Tree, Read),
+        Kind::Prune(_) => {
+            to.add(repository, Reach::Tree, Write);
+            to.add(bellwether_backup::host::PROCESSES, Reach::File, Read);
+        }
+        Kind::Backup(backup) => {
+            to.add(repository, Reach::Tree, Write);
+            to.backup(backup);
+            to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
+        }
+        Kind::Restore(restore) => {
+            to.add(repository, Reach::Tree, Read);
+            restore.targets.iter().for_each(|it| to.file(path_of(it.file.as_ref()), Write));
+        }
+        Kind::Feed(_) => {
+            to.add(repository, Reach::Tree, Read);
+            to.vmm(&job.vmm_socket, &[]);
+        }
+        Kind::Mirror(mirror) => to.state_files(&mirror.storage, &mirror.vm_id, Read),
+        Kind::Send(send) => {
+            let replica = send.replica.clone().unwrap_or_default();
+            // It deletes the journal that was left when this site became the owner.
+            to.directories(&replica, Write);
+            to.tracking(storage_of(&replica), &send.vm_id, Read);
+            to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
+        }
+        _ => to.replica_job(kind),
+    }
+    grants
+}
+
+/// Adds what an input needs, and returns whether anything was lacking. The leader sets the paths in these frames.
+pub fn extend(grants: &mut Grants, job: &v1::MoverJob, input: &v1::MoverInput) -> bool {
+    let Some(mover_input::Kind::Frame(frame)) = &input.kind else { return false };
+    let count = |grants: &Grants| grants.files.len() + grants.keys_of.len();
+    let (before, mut to) = (count(grants), Builder(grants));
+    match (&job.kind, &frame.kind) {
+        (Some(Kind::Send(_)), Some(Frame::Cut(cut))) => {
+            cut.sources.iter().for_each(|it| to.file(path_of(it.file.as_ref()), Read));
+        }
+        (
+            Some(Kind::Receive(v1::ReceiveJob { replica: Some(replica), .. })),
+            Some(Frame::Begin(point)),
+        ) => to.point(replica, point),
+        _ => {}
+    }
+    count(grants) != before
+}
+
+struct Builder<'a>(&'a mut Grants);
+
+impl Builder<'_> {
+    fn backup(&mut self, job: &v1::BackupJob) {
+        for source in &job.sources {
+            let path = path_of(source.file.as_ref());
+            match job.runner.is_some() && source.slot.is_some() {
+                // The VMM reads the disk.
+                true => self.add(map_path(Path::new(path)), Reach::File, Read),
+                false => self.file(path, Read),
+            }
+        }
+        if job.runner.is_none() {
+            self.tracking(&job.storage, &job.vm_id, Read);
+        }
+    }
+
+    fn replica_job(&mut self, kind: &Kind) {
+        match kind {
+            Kind::Points(v1::PointsJob { replica: Some(replica), .. }) => {
+                self.replica(replica, Read);
+            }
+            Kind::Receive(v1::ReceiveJob { replica: Some(replica), .. }) => {
+                self.replica(replica, Write);
+                let state = state_directory(Path::new(storage_of(replica)));
+                self.add(state.join(incoming_prefix(&replica.id)), Reach::Prefix, Write);
+            }
+            Kind::CopyPoint(v1::CopyPointJob { replica: Some(replica), targets, .. }) => {
+                self.replica(replica, Read);
+                if let Some(directory) = directory(storage_of(replica), replica) {
+                    self.add(directory.join(bellwether_replica::READERS), Reach::File, Write);
+                }
+                targets.values().for_each(|target| self.file(&target.path, Write));
+            }
+            Kind::Promote(v1::PromoteJob { replica: Some(replica), .. }) => self.handover(replica),
+            Kind::Demote(v1::DemoteJob { replica: Some(replica), point, .. }) => {
+                self.handover(replica);
+                for file in point.iter().flat_map(|it| &it.vms).flat_map(|vm| &vm.files) {
+                    let access = if file.slot.is_some() { Write } else { Read };
+                    self.file(path_of(file.file.as_ref()), access);
+                    self.file(&file.original, Read);
+                }
+            }
+            Kind::RemoveReplica(v1::RemoveReplicaJob { replica: Some(replica), files, .. }) => {
+                self.directories(replica, Write);
+                files.iter().for_each(|file| self.file(&file.path, Write));
+            }
+            _ => {}
+        }
+    }
+
+    fn point(&mut self, replica: &v1::ReplicaRef, point: &v1::ReplicaPoint) {
+        for vm in &point.vms {
+            for file in &vm.files {
+                // The storage may be newer than the job.
+                if let Some(storage) = file.file.as_ref().and_then(|it| it.storage.as_ref()) {
+                    self.directory(&storage.path, replica, Write);
+                }
+                self.file(path_of(file.file.as_ref()), Write);
+                self.file(&file.original, Read);
+            }
+            // Only the final point of a switchover prepares the VMs to run here.
+            if point.attempt != 0 {
+                self.tracking(storage_of(replica), &vm.vm_id, Write);
+                self.state_files(storage_of(replica), &vm.vm_id, Write);
+            }
+        }
+    }
+
+    /// For a job that turns a replica into disks, or disks into a replica.
+    fn handover(&mut self, replica: &v1::ReplicaRef) {
+        self.replica(replica, Write);
+        replica.vm_ids.iter().for_each(|vm| self.tracking(storage_of(replica), vm, Write));
+    }
+
+    fn replica(&mut self, replica: &v1::ReplicaRef, access: Access) {
+        self.directories(replica, access);
+        replica.file_paths.iter().for_each(|path| self.file(path, access));
+        replica.original_paths.iter().for_each(|path| self.file(path, Read));
+    }
+
+    fn directories(&mut self, replica: &v1::ReplicaRef, access: Access) {
+        self.directory(storage_of(replica), replica, access);
+        replica.storage_paths.iter().for_each(|storage| self.directory(storage, replica, access));
+    }
+
+    fn directory(&mut self, storage: &str, replica: &v1::ReplicaRef, access: Access) {
+        if let Some(directory) = directory(storage, replica) {
+            self.add(directory, Reach::Tree, access);
+            self.add(Path::new(storage).join(MARKER_FILE), Reach::File, Read);
+        }
+    }
+
+    /// A disk, kernel or initrd, with its temporary name and the map of an instant restore.
+    fn file(&mut self, path: &str, access: Access) {
+        let path = Path::new(path);
+        self.add(path, Reach::File, access);
+        self.add(map_path(path), Reach::File, access);
+        if access == Write {
+            self.add(bellwether_volume::part_path(path), Reach::File, Write);
+            self.add(staged_path(path), Reach::File, Write);
+        }
+    }
+
+    /// A VM's tracking files. They are valid only for the epoch in its claim, which no mover writes.
+    fn tracking(&mut self, storage: &str, vm: &str, access: Access) {
+        let Ok(vm) = vm.parse::<VmId>() else { return };
+        let claim = claim_path(Path::new(storage), vm);
+        self.add(claim.with_extension("disk-"), Reach::Prefix, access);
+        self.add(claim, Reach::File, Read);
+    }
+
+    fn state_files(&mut self, storage: &str, vm: &str, access: Access) {
+        let Ok(vm) = vm.parse::<VmId>() else { return };
+        self.add(state_directory(Path::new(storage)).join(format!("{vm}.")), Reach::Prefix, access);
+        if !self.0.keys_of.contains(&vm) {
+            self.0.keys_of.push(vm);
+        }
+    }
+
+    fn vmm(&mut self, socket: &str, extensions: &[&str]) {
+        if !socket.is_empty() {
+            let others = extensions.iter().map(|it| Path::new(socket).with_extension(it));
+            self.0.sockets = std::iter::once(PathBuf::from(socket)).chain(others).collect();
+        }
+    }
+
+    /// Leaves out what is granted already, so that the jailer has less to read for each request.
+    fn add(&mut self, path: impl Into<PathBuf>, reach: Reach, access: Access) {
+        let new = FileGrant { path: path.into(), reach, writable: access == Write };
+        let covers = |old: &FileGrant| {
+            let is_below = old.reach == Reach::Tree && new.path.starts_with(&old.path);
+            (is_below || (old.reach == reach && old.path == new.path))
+                && (old.writable || !new.writable)
+        };
+        if new.path.is_absolute() && !self.0.files.iter().any(covers) {
+            self.0.files.push(new);
+        }
+    }
+}
+
+fn directory(storage: &str, replica: &v1::ReplicaRef) -> Option<PathBuf> {
+    bellwether_replica::directory(Path::new(storage), &replica.id).ok()
+}
+
+fn storage_of(replica: &v1::ReplicaRef) -> &str {
+    replica.storage.as_ref().map_or("", |it| it.path.as_str())
+}
+
+fn path_of(file: Option<&v1::FileRef>) -> &str {
+    file.map_or("", |it| it.path.as_str())
+}

@@ -1,0 +1,96 @@
+//! What a mover does before it reads its job: it lowers its priority, and enters the jail.
+//!
+//! The agent derives these settings from the job and passes them as arguments, so none of them may be secret.
+
+use std::ffi::OsString;
+use std::io;
+
+use bellwether_backup::host;
+use bellwether_jail::{Cpu, Limits, Profile};
+use bellwether_proto::v1::{self, mover_job::Kind};
+
+/// For jobs that no guest waits for. The kernel derives the I/O priority from it.
+const BACKGROUND_NICE: i32 = 5;
+/// A nice value counts only within a cgroup. These weights have the same effect between cgroups.
+const BACKGROUND_WEIGHT: u32 = 33;
+const USUAL_WEIGHT: u32 = 100;
+/// The agent's protection is inherited, but a host that lacks memory should lose a mover before a VM.
+const OOM_SCORE: &str = "500";
+/// More than the largest point of a replica needs, with its page cache.
+const MEMORY_BYTES: u64 = 4 << 30;
+/// An instant restore has the most threads: several for each of its concurrent reads.
+const TASKS_MAX: u32 = 1024;
+
+/// The arguments of a mover.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct Settings {
+    /// Give way to other work.
+    #[arg(long)]
+    pub background: bool,
+    /// The TCP port of the S3 server. Without it, a jailed mover has no network.
+    #[arg(long)]
+    pub port: Option<u16>,
+    /// The time zone of a prune.
+    #[arg(long)]
+    pub time_zone: Option<String>,
+    /// The name of the agent's PID namespace.
+    #[arg(long)]
+    pub pid_namespace: Option<String>,
+}
+
+impl Settings {
+    pub fn of_job(job: &v1::MoverJob) -> Self {
+        let time_zone = match &job.kind {
+            Some(Kind::Prune(prune)) => Some(prune.time_zone.clone()).filter(|it| !it.is_empty()),
+            _ => None,
+        };
+        Self {
+            background: matches!(
+                job.kind,
+                Some(Kind::Backup(_) | Kind::Prune(_) | Kind::Verify(_))
+            ),
+            port: job.location.as_ref().and_then(|it| bellwether_backup::s3_port(&it.s3_url)),
+            time_zone,
+            pid_namespace: host::pid_namespace(),
+        }
+    }
+
+    /// The command line, from the subcommand on.
+    pub fn arguments(&self) -> Vec<OsString> {
+        let arguments = [
+            Some(crate::process::SUBCOMMAND.to_owned()),
+            self.background.then(|| "--background".to_owned()),
+            self.port.map(|port| format!("--port={port}")),
+            self.time_zone.as_ref().map(|name| format!("--time-zone={name}")),
+            self.pid_namespace.as_ref().map(|name| format!("--pid-namespace={name}")),
+        ];
+        arguments.into_iter().flatten().map(OsString::from).collect()
+    }
+
+    /// The limits of the job's cgroup. A repository's index grows with its data, so it may take half of a large host.
+    pub fn limits(&self, job: &v1::MoverJob, host_memory_bytes: u64) -> Limits {
+        let for_index = if job.location.is_some() { host_memory_bytes / 2 } else { 0 };
+        let weight = if self.background { BACKGROUND_WEIGHT } else { USUAL_WEIGHT };
+        Limits {
+            memory_bytes: MEMORY_BYTES.max(for_index),
+            tasks: TASKS_MAX,
+            cpu: Cpu { weight, limit_percent: None },
+        }
+    }
+
+    /// The process must have only one thread, and later threads inherit the result.
+    pub(crate) fn apply(self) -> io::Result<()> {
+        let confinement = bellwether_broker::connect_from_env()?;
+        // Failing changes only who is served first.
+        let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
+        if self.background {
+            let _ = rustix::process::nice(BACKGROUND_NICE);
+        }
+        let Some(confinement) = confinement else { return Ok(()) };
+        host::preload(self.pid_namespace, self.time_zone);
+        let entered = bellwether_jail::enter(&confinement, Profile::Mover { network: self.port });
+        let protection = entered.map_err(io::Error::other)?;
+        tracing::debug!(%protection, "the data mover has entered its jail");
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! Passes the messages of one call to a data mover and back, until the mover is gone.
+
+use std::io;
+use std::time::Duration;
+
+use bellwether_mover::{is_unchanged, original_path, pipe, process};
+use bellwether_proto::v1::{self, mover_input, mover_job, mover_output};
+use bellwether_types::DISKS_MAX;
+use tokio::io::AsyncWriteExt;
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+use super::Outputs;
+use super::launch::{GrantsFile, Launched};
+use crate::files::FilesService;
+
+/// A mover normally ends by itself before this.
+const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
+/// The disks, a kernel and an initrd.
+const ORIGINALS_MAX: usize = DISKS_MAX + 2;
+
+pub struct Mover {
+    pub job: v1::MoverJob,
+    pub process: Launched,
+    /// None without a jail.
+    pub grants: Option<GrantsFile>,
+    pub node: String,
+    /// Held until the process is gone, which on a hung mount may be long after it was killed.
+    pub _permit: OwnedSemaphorePermit,
+}
+
+impl Mover {
+    /// Relays both ways until the job has ended. Dropping the future closes the mover's input.
+    pub async fn relay(
+        &mut self,
+        inputs: Streaming<v1::MoverInput>,
+        outputs: &Outputs,
+        files: &FilesService,
+    ) -> Result<(), Status> {
+        let (stdin, stdout) = (self.process.take_pipes())
+            .map_err(|error| Status::internal(format!("connect to the data mover: {error}")))?;
+        let checks_originals =
+            matches!(&self.job.kind, Some(mover_job::Kind::Read(read)) if read.check_originals);
+        let forward = async {
+            match relay_inputs(&self.job, self.grants.as_mut(), inputs, stdin).await {
+                Ok(()) => std::future::pending().await,
+                Err(error) => Status::aborted(format!(
+                    "cannot give the data mover on node {} access to a file: {error}",
+                    self.node
+                )),
+            }
+        };
+        let ended = tokio::select! {
+            ended = relay_outputs(stdout, outputs, checks_originals.then_some(files)) => ended,
+            status = forward => Ok(Err(status)),
+        };
+        match ended {
+            Ok(outcome) => outcome,
+            Err(error) => Err(self.describe_death(&error).await),
+        }
+    }
+
+    async fn describe_death(&mut self, error: &io::Error) -> Status {
+        let reason = match timeout(KILL_AFTER, self.process.wait()).await {
+            Ok(Ok(status)) => status.to_string(),
+            _ => error.to_string(),
+        };
+        tracing::warn!(reason, "a data mover ended before its job");
+        Status::aborted(format!(
+            "the data mover on node {} ended before its job ({reason}); if this recurs, see the log of \
+             that node's agent",
+            self.node
+        ))
+    }
+
+    pub async fn end(mut self) {
+        if timeout(KILL_AFTER, self.process.wait()).await.is_err()
+            && let Err(error) = self.process.kill().await
+        {
+            tracing::warn!(%error, "cannot kill a data mover");
+        }
+    }
+}
+
+/// Fails only if the grants cannot be written. Whatever is wrong with the mover shows in its output.
+async fn relay_inputs(
+    job: &v1::MoverJob,
+    mut grants: Option<&mut GrantsFile>,
+    mut inputs: Streaming<v1::MoverInput>,
+    mut stdin: ChildStdin,
+) -> io::Result<()> {
+    let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
+    while let Some(input) = next {
+        if let Some(grants) = &mut grants {
+            grants.extend(job, &input).await?;
+        }
+        if stdin.write_all(&pipe::encode(&input)).await.is_err() {
+            break;
+        }
+        next = inputs.message().await.unwrap_or(None);
+    }
+    Ok(())
+}
+
+/// Returns the job's outcome, or an error if the pipe ends before it. With `files`, it looks up the originals once.
+async fn relay_outputs(
+    mut stdout: ChildStdout,
+    outputs: &Outputs,
+    mut files: Option<&FilesService>,
+) -> io::Result<Result<(), Status>> {
+    let mut unchanged = Vec::new();
+    loop {
+        let mut output: v1::MoverOutput = pipe::read(&mut stdout).await?;
+        let mut is_last = false;
+        match &mut output.kind {
+            Some(mover_output::Kind::Failure(failure)) => {
+                return Ok(Err(Status::new(failure.code.into(), &failure.message)));
+            }
+            Some(mover_output::Kind::Originals(originals)) => {
+                if let Some(files) = files.take() {
+                    unchanged = unchanged_files(files, std::mem::take(originals)).await;
+                }
+                continue;
+            }
+            Some(mover_output::Kind::Data(data)) => {
+                data.unchanged_files = std::mem::take(&mut unchanged);
+            }
+            Some(mover_output::Kind::Progress(progress)) => is_last = progress.done,
+            _ => {}
+        }
+        if outputs.send(Ok(output)).await.is_err() || is_last {
+            return Ok(Ok(()));
+        }
+    }
+}
+
+/// A file on a storage that does not answer counts as changed.
+async fn unchanged_files(files: &FilesService, originals: v1::BackupOriginals) -> Vec<String> {
+    let mut checks = Vec::new();
+    for (name, version) in originals.versions.into_iter().take(ORIGINALS_MAX) {
+        checks.push(async move {
+            let path = original_path(&version)?.to_owned();
+            files.check(path, move |_| Ok(is_unchanged(&version))).await.ok()?.then_some(name)
+        });
+    }
+    futures::future::join_all(checks).await.into_iter().flatten().collect()
+}
