@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-use bellwether_types::{BootId, NodeId, VmId};
+use bellwether_types::{BootId, Mac, NicSpec, NodeId, VmId};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,10 +47,24 @@ pub struct DiskGrant {
     pub read_only: bool,
 }
 
+/// The host's side of a NIC. A VMM gets a tap only with exactly these settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicGrant {
     pub bridge: String,
+    /// An existing tap, in place of a bridge.
     pub tap: String,
+    /// It names the new tap, and the firewall's rules go by that name.
+    pub mac: Option<Mac>,
+    pub vlan: u16,
+    pub isolated: bool,
+}
+
+impl NicGrant {
+    /// The NIC must have its MAC address ([`NicSpec::named_at`]).
+    pub fn of(nic: &NicSpec) -> Self {
+        let (bridge, tap) = (nic.bridge.clone(), nic.options.tap.clone());
+        Self { bridge, tap, mac: nic.mac, vlan: nic.options.vlan, isolated: nic.options.isolated }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

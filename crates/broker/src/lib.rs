@@ -10,6 +10,7 @@
 mod client;
 pub mod fs;
 mod grants;
+pub mod host;
 mod server;
 mod sys;
 mod vmm_files;
@@ -29,4 +30,5 @@ pub enum Service {
     Taps,
     Keys,
     Lease,
+    Host,
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use bellwether_broker::fs::FileService;
+use bellwether_broker::host::HostService;
 use bellwether_broker::{Confinement, Grants, Server, Service, inherited_socket, pass_socket, wire};
 use bellwether_claim::LockService;
 use bellwether_lease::PageService;
@@ -80,6 +81,7 @@ fn server(plan: &Plan, is_runner: bool) -> io::Result<Server> {
     let server = Server::new(plan.grants.clone(), prepare_thread)
         .with(Service::Files, Arc::new(FileService::new(move |file| opener.identity_of(file))))
         .with(Service::Locks, locks)
+        .with(Service::Host, Arc::new(HostService))
         .with(Service::Taps, Arc::new(TapService))
         .with(Service::Lease, Arc::new(PageService::default()));
     Ok(server.with(Service::Keys, Arc::new(KeyService::new(&plan.state_key)?)))

@@ -1,0 +1,163 @@
+//! What a VMM needs of its host besides files: the Unix sockets beside its API socket, and the sector size of a disk.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{major, minor};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
+use serde::{Deserialize, Serialize};
+
+use crate::{Grants, Serve, Service, call, is_jailed, refused};
+
+/// The NBD sockets of a VMM's points.
+const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
+/// A port follows: programs listen there for the guest's vsock connections.
+const VSOCK_PREFIX: &str = "vsock.sock_";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    Listen(PathBuf),
+    Connect(PathBuf),
+    SectorBytes,
+}
+
+/// Has the jailer bind the socket of a point, in place of a stale one. The listener does not block.
+pub fn listen(path: &Path) -> io::Result<UnixListener> {
+    socket(&Request::Listen(path.into())).map(UnixListener::from)
+}
+
+/// Connects to a listener for vsock connections, without waiting for it. The stream does not block.
+pub fn connect(path: &Path) -> io::Result<UnixStream> {
+    let connected =
+        if is_jailed() { socket(&Request::Connect(path.into())) } else { connect_here(path) };
+    connected.map(UnixStream::from)
+}
+
+/// The sector size of the block device that is, or that holds, this file. Network file systems and
+/// others without a single device have none.
+///
+/// `STATX_DIOALIGN` would not do: it needs Linux 6.1, and later kernels report a preferred
+/// alignment in it for files that also accept single sectors.
+pub fn sector_bytes(file: &File) -> Option<u64> {
+    match is_jailed() {
+        true => {
+            call::<_, Option<u64>>(Service::Host, &Request::SectorBytes, &[file.as_fd()]).ok()?.0
+        }
+        false => sector_bytes_here(file),
+    }
+}
+
+fn socket(request: &Request) -> io::Result<OwnedFd> {
+    let (_, mut fds) = call::<_, Option<u64>>(Service::Host, request, &[])?;
+    fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
+}
+
+/// The server half of this module.
+pub struct HostService;
+
+impl Serve for HostService {
+    type Request = Request;
+    type Reply = Option<u64>;
+
+    fn serve(
+        &self,
+        grants: &Grants,
+        request: Request,
+        mut fds: Vec<OwnedFd>,
+    ) -> io::Result<(Option<u64>, Vec<OwnedFd>)> {
+        let is_point = |name: &str| POINT_SOCKETS.contains(&name);
+        let is_port = |name: &str| {
+            name.strip_prefix(VSOCK_PREFIX).is_some_and(|it| it.parse::<u32>().is_ok())
+        };
+        let socket = match request {
+            Request::Listen(path) if name_at_home(grants, &path).is_some_and(is_point) => {
+                listen_here(&path)?
+            }
+            Request::Connect(path) if name_at_home(grants, &path).is_some_and(is_port) => {
+                connect_here(&path)?
+            }
+            Request::Listen(path) | Request::Connect(path) => {
+                return Err(refused(format_args!("the socket `{}`", path.display())));
+            }
+            Request::SectorBytes => {
+                return Ok((fds.pop().and_then(|fd| sector_bytes_here(&fd.into())), Vec::new()));
+            }
+        };
+        Ok((None, vec![socket]))
+    }
+}
+
+/// The name of a path in the runner's own directory, which also holds its lease page.
+fn name_at_home<'a>(grants: &Grants, path: &'a Path) -> Option<&'a str> {
+    let home = grants.runner.as_ref()?.lease_page.parent()?;
+    path.strip_prefix(home).ok()?.to_str()
+}
+
+fn listen_here(path: &Path) -> io::Result<OwnedFd> {
+    let _usually_absent = fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    listener.set_nonblocking(true)?;
+    Ok(listener.into())
+}
+
+fn connect_here(path: &Path) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
+    Ok(socket)
+}
+
+fn sector_bytes_here(file: &File) -> Option<u64> {
+    let metadata = file.metadata().ok()?;
+    let is_device = metadata.file_type().is_block_device();
+    let device = if is_device { metadata.rdev() } else { metadata.dev() };
+    let directory = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    // A partition uses the queue of its disk.
+    ["queue", "../queue"].into_iter().find_map(|queue| {
+        let text = fs::read_to_string(format!("{directory}/{queue}/logical_block_size"));
+        text.ok()?.trim().parse().ok()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::{BootId, NodeId, VmId};
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::RunnerGrant;
+
+    #[test]
+    fn a_runner_reaches_only_the_sockets_of_its_points_and_its_guest() {
+        let home = tempfile::tempdir().unwrap();
+        let at = |name: &str| home.path().join(name);
+        let runner = RunnerGrant {
+            vm_id: VmId::from_uuid(Uuid::nil()),
+            node: NodeId(1),
+            boot_id: BootId::from_uuid(Uuid::nil()),
+            claim: at("claim"),
+            epoch_max: 1,
+            lease_page: at("lease"),
+            by_owner: Vec::new(),
+        };
+        let grants = Grants { runner: Some(runner), ..Grants::default() };
+        let ask = |request| HostService.serve(&grants, request, Vec::new()).map_err(|it| it.kind());
+
+        ask(Request::Listen(at("api.nbd"))).unwrap();
+        let _in_place_of_the_stale_one = ask(Request::Listen(at("api.nbd"))).unwrap();
+        UnixStream::connect(at("api.nbd")).unwrap();
+        let _listeners =
+            ["vsock.sock_52", "api.sock"].map(|it| UnixListener::bind(at(it)).unwrap());
+        assert_eq!(ask(Request::Connect(at("vsock.sock_52"))).unwrap().1.len(), 1);
+        for name in ["api.sock", "lease", "below/api.nbd", "vsock.sock_52/../api.sock"] {
+            for request in [Request::Listen(at(name)), Request::Connect(at(name))] {
+                assert_eq!(ask(request).unwrap_err(), io::ErrorKind::PermissionDenied, "{name}");
+            }
+        }
+    }
+}

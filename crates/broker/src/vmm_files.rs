@@ -1,0 +1,79 @@
+//! The files that a jailed VMM needs.
+
+use std::path::{Path, PathBuf};
+
+use bellwether_types::{BIOS_PATHS, VmId};
+
+use crate::{DiskGrant, FileGrant, Reach};
+
+/// The grants for the VMM of `vm`. `home` is the directory of its socket, and `boot_files` are its kernel and initrd.
+///
+/// No device is among them: the VMM opens /dev/kvm and its userfaultfds before it enters the jail. Its sockets in
+/// `home` need no grant either ([`crate::host`]).
+pub fn vmm_files(
+    storage: &Path,
+    home: &Path,
+    vm: VmId,
+    disks: &[DiskGrant],
+    boot_files: &[PathBuf],
+) -> Vec<FileGrant> {
+    let mut files = vec![
+        // State files, their lists of accepted disks, checkpoints, and the scratch files of points.
+        FileGrant::write(storage.join("state").join(format!("{vm}.")), Reach::Prefix),
+        // The tracking files, which are beside the claim.
+        FileGrant::write(storage.join("claims").join(format!("{vm}.disk-")), Reach::Prefix),
+        FileGrant::write(storage.join("logs").join(vm.to_string()), Reach::Tree),
+        FileGrant::write(home.join("exit.json"), Reach::File),
+        FileGrant::write(home.join("exit.json.tmp"), Reach::File),
+        FileGrant::read(home.join("lease"), Reach::File),
+    ];
+    let boot_files = boot_files.iter().map(PathBuf::as_path).chain(BIOS_PATHS.map(Path::new));
+    files.extend(boot_files.map(|path| FileGrant::read(path, Reach::File)));
+    for disk in disks {
+        // The map of a disk that is being restored, and its next version.
+        files.extend(["restoring", "new-map"].map(|extension| FileGrant {
+            path: disk.path.with_added_extension(extension),
+            reach: Reach::File,
+            writable: !disk.read_only,
+        }));
+    }
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vmm_gets_its_own_files_and_no_others() {
+        let [vm, other] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
+        let disk = |path: &str, read_only| DiskGrant { path: path.into(), read_only };
+        let disks = [disk("/d/own.raw", false), disk("/d/shared.iso", true)];
+        let files = vmm_files(Path::new("/s"), Path::new("/h"), vm, &disks, &["/k".into()]);
+        let writable = |path: &str| {
+            let covering = files.iter().filter(|grant| grant.split(Path::new(path)).is_some());
+            covering.map(|grant| grant.writable).max()
+        };
+        for path in [
+            format!("/s/state/{vm}.3.1.state").as_str(),
+            &format!("/s/state/{vm}.checkpoint.7/disk-0.raw"),
+            &format!("/s/claims/{vm}.disk-0.marks"),
+            &format!("/s/logs/{vm}/3.serial"),
+            "/d/own.raw.restoring",
+            "/h/exit.json",
+        ] {
+            assert_eq!(writable(path), Some(true), "{path}");
+        }
+        for path in ["/k", BIOS_PATHS[0], "/h/lease", "/d/shared.iso.restoring"] {
+            assert_eq!(writable(path), Some(false), "{path}");
+        }
+        for path in [
+            format!("/s/claims/{vm}.claim").as_str(),
+            &format!("/s/state/{other}.3.1.state"),
+            "/d/own.raw",
+            "/h/grants.json",
+        ] {
+            assert_eq!(writable(path), None, "{path}");
+        }
+    }
+}
