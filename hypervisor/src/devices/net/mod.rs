@@ -8,13 +8,11 @@
 mod announce;
 mod limits;
 mod pairs;
-mod port;
 mod saved;
-mod tap;
 
+pub use bellwether_tap::{Tap, TapError};
 pub use pairs::{PAIRS_MAX, queues_of};
 pub use saved::NetV3;
-pub use tap::{Tap, TapError};
 
 use std::io;
 use std::ops::Range;
@@ -23,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bellwether_tap::{HEADER_BYTES, TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6};
 use bellwether_types::{LinkState, Mac, NicOptions, Spoofing};
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
@@ -37,7 +36,6 @@ use crate::gate::Gate;
 use announce::Announce;
 use limits::Limits;
 use pairs::Ends;
-use tap::{HEADER_BYTES, TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6};
 
 /// The queues of the first pair, and that for control of a card that has no other pair, or whose driver knows
 /// of several.
@@ -173,8 +171,8 @@ impl Net {
     pub fn connect(&self) {
         let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
         let up = self.has_link.load(Ordering::SeqCst) && self.gate.is_open();
-        let connected = self.tap().set_up(up);
-        self.announce.set_awaits_port(up && !self.tap().is_forwarding());
+        let connected = self.tap().set_link(up);
+        self.announce.set_awaits_port(up && matches!(connected, Ok(false)));
         drop(connecting);
         self.link.notify_config();
         if let Err(error) = connected {

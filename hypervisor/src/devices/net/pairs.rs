@@ -15,11 +15,11 @@ use std::sync::{Arc, OnceLock};
 
 use vmm_sys_util::eventfd::EventFd;
 
-use super::tap::Tap;
+use super::Tap;
 use crate::devices::virtio::engine::{Engine, EngineV1};
 
 /// The CPUs of a large guest share them.
-pub const PAIRS_MAX: usize = 4;
+pub const PAIRS_MAX: usize = bellwether_tap::ENDS_MAX;
 
 /// How many queues a NIC with so many pairs has.
 pub const fn queues_of(pairs: usize) -> usize {

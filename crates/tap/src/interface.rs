@@ -1,0 +1,102 @@
+//! Reads and changes the host's network interfaces by name (`netdevice(7)`).
+
+use std::io;
+
+use libc::{c_int, c_ulong, ifreq};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use vmm_sys_util::ioctl::ioctl_with_mut_ref;
+
+/// Makes an interface a port of a bridge (linux/sockios.h).
+const SIOCBRADDIF: c_ulong = 0x89a2;
+
+/// The highest unicast address. A bridge without an address of its own takes the lowest one of its
+/// ports, so a tap with this one never replaces that of the host's NIC.
+const PORT_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
+/// Guests assume Ethernet's MTU even on a bridge with a smaller one, unless DHCP tells them otherwise, and a larger
+/// tap does not raise its bridge's MTU. The most is that of the tun driver.
+const MTU_MIN: c_int = 1_500;
+const MTU_MAX: c_int = 65_521;
+/// `BR_STATE_FORWARDING` and `BR_KERNEL_STP`
+const BR_STATE_FORWARDING: u16 = 3;
+const KERNEL_STP: u16 = 1;
+
+pub fn index_of(name: &str) -> io::Result<c_int> {
+    let answer = ask(libc::SIOCGIFINDEX as _, named(name))?;
+    // SAFETY: the call has set this member of the union.
+    Ok(unsafe { answer.ifr_ifru.ifru_ifindex })
+}
+
+pub fn set_port_mac(name: &str) -> io::Result<()> {
+    let mut address = libc::sockaddr { sa_family: libc::ARPHRD_ETHER, sa_data: [0; 14] };
+    address.sa_data[..6].copy_from_slice(&PORT_MAC.map(|byte| byte as libc::c_char));
+    let mut request = named(name);
+    request.ifr_ifru.ifru_hwaddr = address;
+    ask(libc::SIOCSIFHWADDR as _, request).map(drop)
+}
+
+/// A bridge takes the smallest MTU of its ports, and drops frames that exceed a port's.
+pub fn copy_mtu(bridge: &str, name: &str) -> io::Result<()> {
+    let answer = ask(libc::SIOCGIFMTU as _, named(bridge))?;
+    // SAFETY: the call has set this member of the union.
+    let mtu = unsafe { answer.ifr_ifru.ifru_mtu };
+    let mut request = named(name);
+    request.ifr_ifru.ifru_mtu = mtu.clamp(MTU_MIN, MTU_MAX);
+    ask(libc::SIOCSIFMTU as _, request).map(drop)
+}
+
+pub fn join(bridge: &str, port: c_int) -> io::Result<()> {
+    let mut request = named(bridge);
+    request.ifr_ifru.ifru_ifindex = port;
+    ask(SIOCBRADDIF, request).map(drop)
+}
+
+pub fn set_up(name: &str, up: bool) -> io::Result<()> {
+    let mut request = ask(libc::SIOCGIFFLAGS as _, named(name))?;
+    let bit = libc::IFF_UP as libc::c_short;
+    // SAFETY: the call has set this member of the union.
+    let flags = unsafe { request.ifr_ifru.ifru_flags };
+    request.ifr_ifru.ifru_flags = if up { flags | bit } else { flags & !bit };
+    ask(libc::SIOCSIFFLAGS as _, request).map(drop)
+}
+
+pub fn is_forwarding(name: &str) -> bool {
+    setting(name, "brport/state").is_none_or(|state| state == BR_STATE_FORWARDING)
+}
+
+pub fn runs_stp(bridge: &str) -> bool {
+    setting(bridge, "bridge/stp_state") == Some(KERNEL_STP)
+}
+
+/// Makes a request whose argument is one `ifreq`. Any socket will do for that.
+fn ask(operation: c_ulong, mut request: ifreq) -> io::Result<ifreq> {
+    let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
+    // SAFETY: for each operation of this module, the kernel reads and writes at most one ifreq.
+    check(unsafe { ioctl_with_mut_ref(&socket, operation, &mut request) })?;
+    Ok(request)
+}
+
+/// A number that a bridge shows of itself or of one of its ports.
+pub fn setting(interface: &str, name: &str) -> Option<u16> {
+    let path = format!("/sys/class/net/{interface}/{name}");
+    std::fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+pub fn check(result: c_int) -> io::Result<()> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+/// A request about the interface with this name, which is at most 15 bytes long.
+pub fn named(name: &str) -> ifreq {
+    // SAFETY: all zeros are a valid ifreq.
+    let mut request: ifreq = unsafe { std::mem::zeroed() };
+    let bytes = name.bytes().take(libc::IFNAMSIZ - 1);
+    for (to, from) in request.ifr_name.iter_mut().zip(bytes) {
+        *to = from as libc::c_char;
+    }
+    request
+}
+
+pub fn name_of(request: &ifreq) -> String {
+    let bytes = request.ifr_name.iter().take_while(|byte| **byte != 0);
+    bytes.map(|&byte| char::from(byte as u8)).collect()
+}

@@ -1,0 +1,85 @@
+//! The tap device: the host side of a NIC, attached to a Linux bridge.
+//!
+//! Its name holds the NIC's MAC address, by which the node's firewall rules find it, and one more digit, so that the
+//! source and destination VMMs of one VM can coexist. The interface is removed when the process exits. It stays down
+//! until the guest runs, because a bridge floods every port that is up and the guest should not receive traffic from
+//! before its start.
+//!
+//! A jailed VMM sees none of the host's interfaces. Its jailer creates the tap and sets the link ([`TapService`]).
+//! Packets, queues and offloads need only the tap's descriptor.
+
+mod interface;
+mod port;
+mod service;
+mod tap;
+
+pub use service::TapService;
+pub use tap::Tap;
+
+use std::io;
+
+use bellwether_types::Mac;
+
+/// Packets of a guest begin with a `virtio_net_hdr_v1`.
+pub const HEADER_BYTES: usize = 12;
+/// A tap has at most this many queues.
+pub const ENDS_MAX: usize = 4;
+
+/// What the host may leave undone in packets for the guest.
+pub const TUN_F_CSUM: u32 = 1;
+pub const TUN_F_TSO4: u32 = 2;
+pub const TUN_F_TSO6: u32 = 4;
+
+/// Why a NIC has no end on the host.
+#[derive(Debug, thiserror::Error)]
+pub enum TapError {
+    #[error("open a tap device: {0}; this needs the tun module and CAP_NET_ADMIN")]
+    Make(#[source] io::Error),
+    #[error(
+        "this host has no bridge `{0}`; create it (`ip link add {0} type bridge`) with the same \
+         name on every node that may run the VM"
+    )]
+    NoBridge(String),
+    #[error("this host has no tap `{0}`; create it (`ip tuntap add {0} mode tap`)")]
+    NoTap(String),
+    #[error("tap `{0}` is in use by another VM or program")]
+    InUse(String),
+    #[error("this host already has ten taps for MAC address {0}; give each NIC its own address")]
+    NoName(Mac),
+    #[error("interface `{0}` is not a single-queue tap device")]
+    Kind(String),
+    #[error(
+        "bridge `{0}` has VLAN filtering disabled; enable it (`ip link set {0} type bridge vlan_filtering 1`)"
+    )]
+    NoVlans(String),
+    #[error(
+        "this host's kernel does not support bridge port isolation; use Linux 4.18 or later, or \
+         remove `isolated` from the NIC"
+    )]
+    NoIsolation,
+    #[error("attach tap {tap} to `{bridge}`: {source}; check that it is a Linux bridge")]
+    Plug { tap: String, bridge: String, source: io::Error },
+    #[error("tap {tap}: {what}: {source}")]
+    Call { tap: String, what: &'static str, source: io::Error },
+    /// One of the others, or a refusal, as the jailer has reported it.
+    #[error(transparent)]
+    Jailer(io::Error),
+}
+
+impl TapError {
+    /// `NotFound` if the host lacks the bridge or tap, and `AlreadyExists` if what it has does not suit the NIC.
+    pub fn kind(&self) -> io::ErrorKind {
+        match self {
+            Self::NoBridge(_) | Self::NoTap(_) => io::ErrorKind::NotFound,
+            Self::InUse(_)
+            | Self::NoName(_)
+            | Self::Kind(_)
+            | Self::NoVlans(_)
+            | Self::NoIsolation => io::ErrorKind::AlreadyExists,
+            Self::Make(source)
+            | Self::Plug { source, .. }
+            | Self::Call { source, .. }
+            | Self::Jailer(source) => source.kind(),
+        }
+    }
+}

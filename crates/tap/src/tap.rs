@@ -1,0 +1,243 @@
+//! Creates taps, and sends and receives their packets.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+
+use bellwether_broker::is_jailed;
+use bellwether_types::network::tap_prefix;
+use bellwether_types::{Mac, NicSpec};
+use libc::{c_int, c_uint};
+use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref, ioctl_with_val};
+use vmm_sys_util::{ioctl_ior_nr, ioctl_iow_nr};
+
+use crate::interface::{self, check, index_of, name_of, named, setting};
+use crate::port::{isolate, set_vlan};
+use crate::{HEADER_BYTES, TapError, service};
+
+const DEVICE: &str = "/dev/net/tun";
+
+const TUNTAP: c_uint = b'T' as c_uint;
+ioctl_iow_nr!(TUNSETIFF, TUNTAP, 202, c_int);
+ioctl_iow_nr!(TUNSETOFFLOAD, TUNTAP, 208, c_uint);
+ioctl_ior_nr!(TUNGETIFF, TUNTAP, 210, c_uint);
+ioctl_iow_nr!(TUNSETVNETHDRSZ, TUNTAP, 216, c_int);
+ioctl_iow_nr!(TUNSETQUEUE, TUNTAP, 217, c_int);
+
+/// One end of a tap: the only one, or one of several that share its packets.
+pub struct Tap {
+    pub(crate) file: File,
+    pub(crate) name: String,
+}
+
+impl Tap {
+    /// The host's ends of a NIC, as it is asked for. A tap that somebody has made has one.
+    pub fn of(nic: &NicSpec, ends: usize) -> Result<Vec<Self>, TapError> {
+        let (taps, runs_stp) = match is_jailed() {
+            true => service::open(nic, ends).map_err(TapError::Jailer)?,
+            false => Self::open_here(nic, ends)?,
+        };
+        if runs_stp {
+            let bridge = nic.bridge.as_str();
+            tracing::warn!(
+                bridge,
+                "the bridge runs STP, which blocks this NIC for twice the forward delay (30 s by \
+                 default) after each start and migration; turn it off with `ip link set {bridge} \
+                 type bridge stp_state 0`"
+            );
+        }
+        Ok(taps)
+    }
+
+    /// The same in this process. Also returns whether the bridge runs STP.
+    pub(crate) fn open_here(nic: &NicSpec, ends: usize) -> Result<(Vec<Self>, bool), TapError> {
+        let taps = match nic.options.tap.as_str() {
+            "" if ends > 1 => Self::plug_several(nic, ends)?,
+            "" => vec![Self::plug_as(&nic.bridge, nic.options.vlan, nic.mac, 0)?],
+            tap => vec![Self::take(tap)?],
+        };
+        if nic.options.isolated {
+            taps[0].isolate()?;
+        }
+        Ok((taps, nic.options.tap.is_empty() && interface::runs_stp(&nic.bridge)))
+    }
+
+    /// Makes a tap and plugs it into `bridge`, there in a VLAN if it is not 0; it stays down.
+    pub fn plug(bridge: &str, vlan: u16) -> Result<Self, TapError> {
+        Self::plug_as(bridge, vlan, None, 0)
+    }
+
+    /// The same with several ends, of which the first one is in use.
+    fn plug_several(nic: &NicSpec, ends: usize) -> Result<Vec<Self>, TapError> {
+        let first = Self::plug_as(&nic.bridge, nic.options.vlan, nic.mac, libc::IFF_MULTI_QUEUE)?;
+        let mut taps = vec![first];
+        while taps.len() < ends {
+            let next = Self::open(taps[0].name(), libc::IFF_MULTI_QUEUE);
+            let next = next.map_err(TapError::Make)?;
+            next.set_in_use(false)?;
+            taps.push(next);
+        }
+        Ok(taps)
+    }
+
+    fn plug_as(bridge: &str, vlan: u16, mac: Option<Mac>, flags: c_int) -> Result<Self, TapError> {
+        if index_of(bridge).is_err() {
+            return Err(TapError::NoBridge(bridge.to_owned()));
+        }
+        if vlan != 0 && setting(bridge, "bridge/vlan_filtering") != Some(1) {
+            return Err(TapError::NoVlans(bridge.to_owned()));
+        }
+        let tap = Self::create(mac, flags)?;
+        interface::set_port_mac(&tap.name).map_err(tap.failed("set its MAC address"))?;
+        interface::copy_mtu(bridge, &tap.name).map_err(tap.failed("set its MTU"))?;
+        let port = index_of(&tap.name).map_err(tap.failed("find its index"))?;
+        interface::join(bridge, port).map_err(|source| TapError::Plug {
+            tap: tap.name.clone(),
+            bridge: bridge.to_owned(),
+            source,
+        })?;
+        if vlan != 0 {
+            let default = setting(bridge, "bridge/default_pvid").unwrap_or(0);
+            set_vlan(port, vlan, default).map_err(tap.failed("set its VLAN"))?;
+        }
+        Ok(tap)
+    }
+
+    /// Creates a tap under the first free name for this address. Without one, the kernel chooses a name.
+    fn create(mac: Option<Mac>, flags: c_int) -> Result<Self, TapError> {
+        let Some(mac) = mac else {
+            return Self::open("bw%d", flags).map_err(TapError::Make);
+        };
+        for digit in 0..10 {
+            let name = format!("{}{digit}", tap_prefix(mac));
+            // Without this flag, a second VMM would add its queues to the first one's tap.
+            match Self::open(&name, flags | libc::IFF_TUN_EXCL) {
+                Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {}
+                result => return result.map_err(TapError::Make),
+            }
+        }
+        Err(TapError::NoName(mac))
+    }
+
+    /// Takes a tap that somebody has made.
+    pub fn take(name: &str) -> Result<Self, TapError> {
+        // The kernel would make one that is not there.
+        if index_of(name).is_err() {
+            return Err(TapError::NoTap(name.to_owned()));
+        }
+        Self::open(name, 0).map_err(|error| match error.raw_os_error() {
+            Some(libc::EBUSY) => TapError::InUse(name.to_owned()),
+            Some(libc::EINVAL) => TapError::Kind(name.to_owned()),
+            _ => TapError::Make(error),
+        })
+    }
+
+    fn open(name: &str, flags: c_int) -> io::Result<Self> {
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
+            .open(DEVICE)?;
+        let mut request = named(name);
+        request.ifr_ifru.ifru_flags =
+            (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as libc::c_short;
+        // SAFETY: the kernel reads and writes exactly one ifreq.
+        check(unsafe { ioctl_with_mut_ref(&file, TUNSETIFF(), &mut request) })?;
+        let size = HEADER_BYTES as c_int;
+        // SAFETY: the kernel reads exactly one int.
+        check(unsafe { ioctl_with_ref(&file, TUNSETVNETHDRSZ(), &size) })?;
+        Ok(Self { file, name: name_of(&request) })
+    }
+
+    /// The tap behind a descriptor that another process has sent. The kernel supplies the name, so that process
+    /// can name only a tap that it holds.
+    pub(crate) fn identify(file: File) -> io::Result<Self> {
+        let found = file.metadata()?;
+        if !found.file_type().is_char_device() || found.rdev() != std::fs::metadata(DEVICE)?.rdev()
+        {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the descriptor is not a tap"));
+        }
+        let mut request = named("");
+        // SAFETY: the file is the tun device, which writes exactly one ifreq.
+        check(unsafe { ioctl_with_mut_ref(&file, TUNGETIFF(), &mut request) })?;
+        Ok(Self { file, name: name_of(&request) })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn failed(&self, what: &'static str) -> impl Fn(io::Error) -> TapError {
+        move |source| TapError::Call { tap: self.name.clone(), what, source }
+    }
+
+    /// False while its bridge drops its frames, as STP does at first. True without a bridge.
+    pub fn is_forwarding(&self) -> bool {
+        match is_jailed() {
+            true => service::link(self, None).unwrap_or(true),
+            false => interface::is_forwarding(&self.name),
+        }
+    }
+
+    /// Has the bridge carry nothing between this port and others that are isolated.
+    fn isolate(&self) -> Result<(), TapError> {
+        // A kernel that does not know the flag takes the request all the same.
+        if setting(&self.name, "brport/isolated").is_none() {
+            return Err(TapError::NoIsolation);
+        }
+        let port = index_of(&self.name).map_err(self.failed("find its index"))?;
+        isolate(port).map_err(self.failed("isolate its port"))
+    }
+
+    /// Connects the cable, or pulls it.
+    pub fn set_up(&self, up: bool) -> Result<(), TapError> {
+        self.set_link(up).map(drop)
+    }
+
+    /// The same, and returns [`Self::is_forwarding`]. A guest that resumes waits for one call to the jailer.
+    pub fn set_link(&self, up: bool) -> Result<bool, TapError> {
+        let outcome = match is_jailed() {
+            true => service::link(self, Some(up)),
+            false => interface::set_up(&self.name, up).map(|()| self.is_forwarding()),
+        };
+        outcome.map_err(self.failed("set its link state"))
+    }
+
+    /// Whether this end gets packets, of a tap with several.
+    pub fn set_in_use(&self, is_used: bool) -> Result<(), TapError> {
+        let flags = if is_used { libc::IFF_ATTACH_QUEUE } else { libc::IFF_DETACH_QUEUE };
+        let mut request = named("");
+        request.ifr_ifru.ifru_flags = flags as libc::c_short;
+        // SAFETY: the kernel reads exactly one ifreq.
+        check(unsafe { ioctl_with_ref(&self.file, TUNSETQUEUE(), &request) })
+            .map_err(self.failed("attach or detach a queue"))
+    }
+
+    /// Says what the guest completes by itself.
+    pub fn set_offloads(&self, offloads: u32) -> Result<(), TapError> {
+        // SAFETY: the argument is a number.
+        check(unsafe { ioctl_with_val(&self.file, TUNSETOFFLOAD(), offloads.into()) })
+            .map_err(self.failed("set its offloads"))
+    }
+
+    /// One packet with its header; `None` if there is none.
+    pub fn receive(&self, packet: &mut [u8]) -> io::Result<Option<usize>> {
+        match (&self.file).read(packet) {
+            Ok(count) => Ok(Some(count)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends one packet with its header. What the host does not take is lost, as on a cable.
+    pub fn send(&self, packet: &[u8]) -> io::Result<()> {
+        (&self.file).write(packet).map(drop)
+    }
+}
+
+impl AsFd for Tap {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
