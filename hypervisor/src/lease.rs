@@ -146,7 +146,10 @@ impl LeaseGuard {
             );
         } else {
             let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
-            self.tell(false);
+            if !self.tell(false) {
+                // The fencer would take a running guest for a paused one.
+                return;
+            }
             self.gate.release(reason);
             tracing::info!(epoch, ?reason, deadline_ns = self.deadline_ns(), "lease pause lifted");
         }
@@ -164,13 +167,16 @@ impl LeaseGuard {
         }
     }
 
-    fn tell(&self, held: bool) {
+    /// Returns false if the page still says the opposite.
+    fn tell(&self, held: bool) -> bool {
         let Some(page) = self.page.as_ref().filter(|_| self.arbiter == Arbiter::Lease) else {
-            return;
+            return true;
         };
-        if let Err(error) = page.set_held(held) {
+        let told = page.set_held(held);
+        if let Err(error) = &told {
             tracing::error!(%error, held, "cannot report the guest's state to the fencer; it may kill this VMM");
         }
+        told.is_ok()
     }
 
     fn wake(&self) {

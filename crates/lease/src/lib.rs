@@ -17,7 +17,8 @@
 //! no valid slot is corrupt, which a reader must treat as an expired lease.
 //!
 //! Only the VMM writes *held*. The fencer reads it, and kills a VMM that keeps running after its deadline. It must
-//! be accurate at all times: set after the guest has stopped, and cleared before it resumes.
+//! be accurate at all times: set after the guest has stopped, and cleared before it resumes. A jailed VMM cannot
+//! write the page, so its jailer writes *held* for it ([`PageService`]).
 //!
 //! Epoch 0 with deadline 0 is the page before the first grant. Deadlines are CLOCK_BOOTTIME
 //! nanoseconds, so they mean nothing after a reboot: keep the file where a reboot removes it.
@@ -25,14 +26,19 @@
 mod judge;
 mod page;
 pub mod promise;
+mod service;
 
 pub use judge::{Arbiter, Grant, Verdict, grant, judge};
+pub use service::PageService;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+
+use bellwether_broker::fs::Open;
+use bellwether_broker::is_jailed;
 
 use page::MappedPage;
 pub use page::{PAGE_BYTES, parse};
@@ -91,12 +97,17 @@ impl LeasePage {
         Self::map(path, true)
     }
 
+    /// Maps an existing page for a VMM that calls [`Self::set_held`].
+    pub fn open_for_runner(path: &Path) -> Result<Self, LeaseError> {
+        Self::map(path, !is_jailed())
+    }
+
     fn map(path: &Path, writable: bool) -> Result<Self, LeaseError> {
         let failed = |operation| {
             move |source| LeaseError::Io { operation, path: path.to_path_buf(), source }
         };
-        let file =
-            OpenOptions::new().read(true).write(writable).open(path).map_err(failed("open"))?;
+        let how = if writable { Open::read_write() } else { Open::read() };
+        let file = bellwether_broker::fs::open(path, how).map_err(failed("open"))?;
         let bytes = file.metadata().map_err(failed("examine"))?.len();
         if bytes != PAGE_BYTES as u64 {
             return Err(LeaseError::Corrupt { path: path.to_path_buf() });
@@ -120,16 +131,19 @@ impl LeasePage {
     }
 
     /// Says for the fencer whether the guest is held. For the VMM, whose page must have been opened
-    /// with [`Self::open_for_grants`].
+    /// with [`Self::open_for_runner`].
     pub fn set_held(&self, held: bool) -> Result<(), LeaseError> {
-        match self.page.set_held(held) {
+        let written = match self.page.set_held(held) {
             true => Ok(()),
-            false => Err(LeaseError::Io {
-                operation: "write",
-                path: self.path.clone(),
-                source: io::ErrorKind::PermissionDenied.into(),
-            }),
-        }
+            false if !is_jailed() => Err(io::ErrorKind::PermissionDenied.into()),
+            false if self.page.is_held() == held => Ok(()),
+            false => service::set_held(held),
+        };
+        written.map_err(|source| LeaseError::Io {
+            operation: "write",
+            path: self.path.clone(),
+            source,
+        })
     }
 
     /// Grants `epoch` leave until `deadline_ns`. Within an epoch the deadline never moves backwards:

@@ -84,6 +84,10 @@ impl MappedPage {
         self.writable
     }
 
+    pub fn is_held(&self) -> bool {
+        self.words()[HELD].load(Ordering::SeqCst) != 0
+    }
+
     fn newest(&self) -> Option<(usize, Slot)> {
         newest(|index| u64::from_le(self.words()[index].load(Ordering::Acquire)))
     }
