@@ -15,15 +15,23 @@
 use std::fmt;
 use std::io;
 
+use bellwether_types::VmId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::error::FormatError;
 use crate::header::Identity;
+use crate::keys::{self, ClusterKey, Derivation, Salted};
 
 /// The key of a cluster, from which those of its state files come. It is never on the storage.
 #[derive(Clone, PartialEq, Eq)]
-pub struct StateKey([u8; 32]);
+pub struct StateKey(Holder);
+
+#[derive(Clone, PartialEq, Eq)]
+enum Holder {
+    ThisProcess(ClusterKey),
+    Jailer,
+}
 
 /// What a header says of the key that its file needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,36 +53,59 @@ pub(crate) struct Cipher(LessSafeKey);
 
 impl StateKey {
     pub fn new(key: [u8; 32]) -> Self {
-        Self(key)
+        Self(Holder::ThisProcess(ClusterKey(key)))
     }
 
-    /// Hides or reveals the key of another cluster's file. A salt is used for one key only.
-    pub(crate) fn mask(&self, salt: &[u8; 16], key: &[u8; 32]) -> [u8; 32] {
-        let mut hasher = blake3::Hasher::new_derive_key("Bellwether 2026-12-26 adopted state file");
-        let pad = hasher.update(&self.0).update(salt).finalize();
-        std::array::from_fn(|at| key[at] ^ pad.as_bytes()[at])
+    /// The key that this process's jailer holds.
+    pub fn brokered() -> Self {
+        Self(Holder::Jailer)
     }
 
-    pub(crate) fn id(&self) -> [u8; 8] {
-        let name =
-            blake3::derive_key("Bellwether 2026-12-17 name of a key of state files", &self.0);
-        std::array::from_fn(|at| name[at])
+    /// The same, if there is a jailer and it has a key.
+    pub fn brokered_if_any() -> io::Result<Option<Self>> {
+        match bellwether_broker::is_jailed() {
+            true => Ok(keys::id_of_jailer()?.map(|_| Self::brokered())),
+            false => Ok(None),
+        }
+    }
+
+    pub(crate) fn id(&self) -> io::Result<[u8; 8]> {
+        match &self.0 {
+            Holder::ThisProcess(key) => Ok(key.id()),
+            Holder::Jailer => keys::id_of_jailer()?.ok_or_else(keys::no_key),
+        }
+    }
+
+    pub(crate) fn derive(&self, vm: VmId, derivation: Derivation) -> io::Result<Salted> {
+        match &self.0 {
+            Holder::ThisProcess(key) => key.derive(vm, derivation),
+            Holder::Jailer => keys::derive_in_jailer(vm, derivation),
+        }
     }
 }
 
 impl fmt::Debug for StateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StateKey({:016x})", u64::from_be_bytes(self.id()))
+        match &self.0 {
+            Holder::ThisProcess(key) => {
+                write!(f, "StateKey({:016x})", u64::from_be_bytes(key.id()))
+            }
+            Holder::Jailer => f.write_str("StateKey(brokered)"),
+        }
     }
+}
+
+pub(crate) fn random() -> io::Result<[u8; 16]> {
+    let mut salt = [0; 16];
+    let none = |_| io::Error::other("cannot read the host's random number generator");
+    SystemRandom::new().fill(&mut salt).map_err(none)?;
+    Ok(salt)
 }
 
 impl Encryption {
     /// For a new file.
     pub(crate) fn fresh(key: &StateKey) -> io::Result<Self> {
-        let mut salt = [0; 16];
-        let none = |_| io::Error::other("cannot read the host's random number generator");
-        SystemRandom::new().fill(&mut salt).map_err(none)?;
-        Ok(Self { key_id: key.id(), salt })
+        Ok(Self { key_id: key.id()?, salt: random()? })
     }
 
     pub(crate) fn cipher(
@@ -92,15 +123,15 @@ impl Encryption {
         identity: &Identity,
     ) -> Result<FileKey, FormatError> {
         let key = key.ok_or(FormatError::NoKey)?;
-        if key.id() != self.key_id {
+        let unavailable = |error: io::Error| FormatError::KeyUnavailable(error.to_string());
+        let id = key.id().map_err(unavailable)?;
+        if id != self.key_id {
             let text = |id| format!("{:016x}", u64::from_be_bytes(id));
-            return Err(FormatError::OtherKey { found: text(self.key_id), ours: text(key.id()) });
+            return Err(FormatError::OtherKey { found: text(self.key_id), ours: text(id) });
         }
-        let mut hasher =
-            blake3::Hasher::new_derive_key("Bellwether 2026-12-17 key of a state file");
-        hasher.update(&key.0).update(&self.salt).update(identity.vm_id.uuid().as_bytes());
-        hasher.update(&identity.epoch.0.to_le_bytes()).update(&identity.generation.to_le_bytes());
-        Ok(FileKey(hasher.finalize().into()))
+        let Identity { vm_id, epoch, generation } = *identity;
+        let file = Derivation::File { salt: self.salt, epoch: epoch.0, generation };
+        Ok(FileKey(key.derive(vm_id, file).map_err(unavailable)?.1))
     }
 }
 
@@ -140,7 +171,7 @@ fn nonce(place: u64) -> Nonce {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{Epoch, VmId};
+    use bellwether_types::Epoch;
 
     use super::*;
 

@@ -91,6 +91,8 @@ pub enum FormatError {
          that cluster's key"
     )]
     NoKey,
+    #[error("is encrypted, and its key is unavailable: {0}")]
+    KeyUnavailable(String),
     #[error("is {found} bytes long instead of {expected}: truncated or extended; use another copy")]
     WrongLength { found: u64, expected: u64 },
     #[error("has the hash {found}, expected {expected}: it is not the file that was sealed")]

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 0 | 8 | magic `BWADOPT\n` |
 //! | 8 | 8 | the name of the adopting cluster's key |
-//! | 16 | 16 | a random salt |
+//! | 16 | 16 | a salt: 8 random bytes, and a keyed hash of them and the VM's ID |
 //! | 32 | 32 | the file's key, XORed with a hash of the cluster's key and that salt |
 
 use std::fs::File;
@@ -16,12 +16,16 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use bellwether_broker::fs;
+use bellwether_types::VmId;
+
 use crate::buffer::AlignedBuf;
 use crate::chunk::PAGE_SIZE;
 use crate::cipher::{Cipher, Encryption, FileKey, StateKey};
 use crate::error::{FormatError, StateFileError, invalid};
 use crate::header::{Header, SLOT};
 use crate::io::DirectFile;
+use crate::keys::Derivation;
 use crate::layout::Layout;
 use crate::reader;
 use crate::segment::{SEGMENT_PAGES_MAX, SegmentRef};
@@ -52,8 +56,8 @@ impl Export {
 
     /// Whether this is the file that the path names now.
     pub fn is_at(&self, path: &Path) -> bool {
-        let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|it| it.ino());
-        inode(path.metadata()).is_some_and(|it| Some(it) == inode(self.file.buffered().metadata()))
+        let open = self.file.buffered().metadata().ok().map(|open| open.ino());
+        fs::stat(path).is_ok_and(|named| Some(named.inode) == open)
     }
 
     /// `None` if the file is not encrypted.
@@ -81,20 +85,21 @@ impl Export {
 }
 
 /// Lets the cluster with `key` open a sealed file of another cluster. The caller flushes the file.
-pub fn adopt(file: &File, file_key: &FileKey, key: &StateKey) -> io::Result<()> {
-    let Encryption { key_id, salt } = Encryption::fresh(key)?;
-    let mut slot = [&MAGIC[..], &key_id, &salt, &key.mask(&salt, &file_key.0)].concat();
+pub fn adopt(file: &File, vm: VmId, file_key: &FileKey, key: &StateKey) -> io::Result<()> {
+    let (salt, masked) = key.derive(vm, Derivation::Mask(file_key.0))?;
+    let mut slot = [&MAGIC[..], &key.id()?, &salt, &masked].concat();
     slot.resize(SLOT, 0);
     file.write_all_at(&slot, 0)
 }
 
 /// The cipher of a file that this cluster has adopted.
-pub(crate) fn adopted(file: &DirectFile, key: &StateKey) -> Option<Cipher> {
+pub(crate) fn adopted(file: &DirectFile, vm: VmId, key: &StateKey) -> Option<Cipher> {
     let mut slot = [0; 64];
     file.read_exact_at("reading the header", &mut slot, 0).ok()?;
-    let rest = slot.strip_prefix(MAGIC)?.strip_prefix(&key.id())?;
+    let rest = slot.strip_prefix(MAGIC)?.strip_prefix(&key.id().ok()?)?;
     let (salt, masked) = rest.split_first_chunk()?;
-    FileKey(key.mask(salt, masked.first_chunk()?)).cipher().ok()
+    let (_, file_key) = key.derive(vm, Derivation::Unmask((*salt, *masked.first_chunk()?))).ok()?;
+    FileKey(file_key).cipher().ok()
 }
 
 /// Whether the file has come from another cluster. A slot that cannot be read counts as that.

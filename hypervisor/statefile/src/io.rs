@@ -1,11 +1,12 @@
 //! Positional reads and writes, with direct I/O where the storage supports it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use bellwether_broker::fs::{self, Open};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -28,13 +29,9 @@ pub(crate) struct DirectFile {
 impl DirectFile {
     /// Takes an open file and tries to open it again for direct access.
     pub(crate) fn new(path: &Path, buffered: File, write: bool) -> Self {
-        let direct = OpenOptions::new()
-            .read(!write)
-            .write(write)
-            .custom_flags((OFlags::DIRECT | OFlags::NOFOLLOW).bits() as i32)
-            .open(path)
-            .ok()
-            .filter(|direct| same_file(direct, &buffered));
+        let how = if write { Open::write() } else { Open::read() };
+        let how = how.flags((OFlags::DIRECT | OFlags::NOFOLLOW).bits() as i32);
+        let direct = fs::open(path, how).ok().filter(|direct| same_file(direct, &buffered));
         let refused = AtomicBool::new(direct.is_none());
         Self { path: path.to_owned(), buffered, direct, refused, requests: AtomicU64::new(0) }
     }
@@ -45,7 +42,7 @@ impl DirectFile {
 
     /// Whether its path still leads to it.
     pub(crate) fn is_at_its_path(&self) -> bool {
-        File::open(&self.path).is_ok_and(|there| same_file(&there, &self.buffered))
+        fs::open(&self.path, Open::read()).is_ok_and(|there| same_file(&there, &self.buffered))
     }
 
     pub(crate) fn buffered(&self) -> &File {
@@ -170,7 +167,7 @@ mod tests {
     #[test]
     fn a_full_device_is_an_error_with_operation_and_path() {
         let path = Path::new("/dev/full");
-        let file = OpenOptions::new().write(true).open(path).unwrap();
+        let file = fs::open(path, Open::write()).unwrap();
         let file = DirectFile::new(path, file, true);
         let error = file.write_all_at("write memory", &[1; 4096], 0).unwrap_err();
         assert_eq!(

@@ -43,6 +43,7 @@ mod error;
 pub mod export;
 pub mod header;
 mod io;
+mod keys;
 mod layout;
 mod packed;
 mod reader;
@@ -63,6 +64,7 @@ pub use export::{Export, adopt};
 pub use header::{
     FORMAT_ENCRYPTED, FORMAT_FIXED, FORMAT_PACKED, FORMAT_ROUNDS, FORMAT_VERSION, Header, Identity,
 };
+pub use keys::KeyService;
 pub use layout::{ChunkPlace, Layout, LayoutError, MemoryRegion, REGIONS_MAX};
 pub use reader::{ChunkFailure, Expect, Inspection, Known, StateFile};
 pub use room::Room;

@@ -1,11 +1,10 @@
 //! Opens and reads a state file. Every byte is verified before it is returned.
 
 use std::collections::BTreeSet;
-use std::fs::OpenOptions;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_types::{Epoch, VmId};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
@@ -109,7 +108,8 @@ impl StateFile {
         check_identity(&header, length, &hash, expect).map_err(invalid(path))?;
         let layout =
             Layout::new(&header.regions).map_err(FormatError::from).map_err(invalid(path))?;
-        let adopted = |error| key.and_then(|key| adopted(&file, key)).map(Some).ok_or(error);
+        let adopted =
+            |error| key.and_then(|key| adopted(&file, expect.vm_id, key)).map(Some).ok_or(error);
         let cipher = cipher(&header, key).or_else(adopted).map_err(invalid(path))?;
         let table = read_section_table(&file, &header)?;
         let tags = table.tags.as_ref().map(table_of);
@@ -358,8 +358,7 @@ pub(crate) fn read_fixed(
 pub(crate) fn open(path: &Path) -> Result<DirectFile, StateFileError> {
     // A name that leads elsewhere, or a device or a pipe under it, is not what was sealed here.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
-    let file = file.map_err(io_error("opening", path))?;
+    let file = fs::open(path, Open::read().flags(flags)).map_err(io_error("opening", path))?;
     let metadata = file.metadata().map_err(io_error("examination", path))?;
     match metadata.is_file() {
         true => Ok(DirectFile::new(path, file, false)),

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// State files leave a tenth of the storage free for disks, up to `RESERVE_BYTES_MAX`.
@@ -22,22 +23,38 @@ pub struct Room {
 }
 
 impl Room {
-    /// The reserve of the file system that holds this file or directory.
+    /// The reserve of the file system that holds this file.
     pub fn of(file: &File) -> Self {
         let size =
             rustix::fs::fstatvfs(file).map_or(0, |fs| fs.f_blocks.saturating_mul(fs.f_frsize));
-        Self { kept: (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX), unseen: AtomicU64::new(0) }
+        Self::of_size(size)
+    }
+
+    fn of_size(bytes: u64) -> Self {
+        Self { kept: (bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX), unseen: AtomicU64::new(0) }
+    }
+
+    /// Fails if `bytes` more in this directory would use reserved space.
+    pub fn check(directory: &Path, bytes: u64) -> io::Result<()> {
+        let space = bellwether_broker::fs::space(directory)?;
+        Self::of_size(space.total_bytes).take_of(bytes, || Ok(space.available_bytes))
     }
 
     /// Fails if `bytes` more would use reserved space.
     pub fn take(&self, file: &File, bytes: u64) -> io::Result<()> {
+        self.take_of(bytes, || {
+            let left = rustix::fs::fstatvfs(file)?;
+            Ok(left.f_bavail.saturating_mul(left.f_frsize))
+        })
+    }
+
+    fn take_of(&self, bytes: u64, left: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
         let unseen = self.unseen.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if self.kept == 0 || unseen < self.kept / CHECKS_PER_RESERVE {
             return Ok(());
         }
         self.unseen.store(0, Ordering::Relaxed);
-        let left = rustix::fs::fstatvfs(file)?;
-        let left = left.f_bavail.saturating_mul(left.f_frsize);
+        let left = left()?;
         match left < self.kept.saturating_add(bytes) {
             false => Ok(()),
             true => Err(io::Error::new(

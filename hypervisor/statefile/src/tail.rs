@@ -55,7 +55,7 @@ impl TailFile {
     pub fn is_replaced(&self) -> bool {
         // NFS tells nothing about a file that another host has removed.
         let open = self.file.buffered().metadata().ok().map(|open| open.ino());
-        self.path().metadata().is_ok_and(|named| Some(named.ino()) != open)
+        bellwether_broker::fs::stat(self.path()).is_ok_and(|named| Some(named.inode) != open)
     }
 
     pub fn header(&self) -> &Header {

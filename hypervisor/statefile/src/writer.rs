@@ -16,12 +16,11 @@
 //! rounds.
 
 use std::cell::RefCell;
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use bellwether_broker::fs::{self, Open};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::buffer::AlignedBuf;
@@ -165,16 +164,16 @@ impl StateFileWriter {
         let encryption =
             key.map(Encryption::fresh).transpose().map_err(io_error("creation", &path))?;
         let cipher = encryption.map(|encryption| encryption.cipher(key, &identity)).transpose();
-        let mut create = OpenOptions::new();
+        let cipher = cipher.map_err(invalid(&path))?;
         // Guest memory holds secrets: nobody else may read it.
-        create.read(true).write(true).create_new(true).mode(0o600);
-        let file = create.open(&path).map_err(io_error("creation", &path))?;
+        let file = fs::open(&path, Open::read_write().create_new(0o600));
+        let file = file.map_err(io_error("creation", &path))?;
         let mut entries = Vec::new();
         entries.resize_with(layout.chunk_count() as usize, EntryCell::default);
         // From here on the drop of the writer removes the file.
         let writer = Self {
             header: Header { encryption, ..Header::unsealed(version, identity, regions, &layout) },
-            cipher: cipher.map_err(invalid(&path))?,
+            cipher,
             tail: AtomicU64::new(layout.data_end()),
             segments: Mutex::default(),
             fixed: None,
@@ -191,9 +190,7 @@ impl StateFileWriter {
         writer.put("writing the header", &writer.header.encode(), 0)?;
         let buffered = writer.file.buffered();
         buffered.set_len(writer.layout.data_end()).map_err(io_error("extension", &path))?;
-        File::open(directory)
-            .and_then(|directory| directory.sync_all())
-            .map_err(io_error("fsync of the directory", &path))?;
+        fs::sync_dir(directory).map_err(io_error("fsync of the directory", &path))?;
         Ok(writer)
     }
 
@@ -376,7 +373,7 @@ impl Drop for StateFileWriter {
         // Its name may be that of another attempt by now.
         if !self.sealed && self.file.is_at_its_path() {
             // What cannot be removed is unsealed all the same: no reader accepts it.
-            let _removed = std::fs::remove_file(self.file.path());
+            let _removed = fs::remove_file(self.file.path());
         }
     }
 }

@@ -177,9 +177,10 @@ fn another_cluster_adopts_a_file_with_its_key_alone() {
     let file = OpenOptions::new().write(true).open(&sealed.path).unwrap();
 
     assert!(!open(&sealed, Some(&key())).unwrap().is_adopted());
-    adopt(&file, &FileKey([0; 32]), &theirs).unwrap();
+    let vm = expect(&sealed).vm_id;
+    adopt(&file, vm, &FileKey([0; 32]), &theirs).unwrap();
     assert!(open(&sealed, Some(&theirs)).is_err());
-    adopt(&file, &file_key, &theirs).unwrap();
+    adopt(&file, vm, &file_key, &theirs).unwrap();
     assert!(read_all(&open(&sealed, Some(&theirs)).unwrap()).unwrap() == memories);
     assert!(open(&sealed, Some(&theirs)).unwrap().is_adopted());
     assert!(open(&sealed, Some(&StateKey::new([9; 32]))).is_err());
