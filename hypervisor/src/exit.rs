@@ -1,11 +1,10 @@
 //! Records why the VMM exited, in a file next to its socket. The file is written atomically.
 
-use std::fs;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use bellwether_broker::fs::{self, Open};
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
@@ -85,7 +84,7 @@ pub fn record(reason: &str) {
         reason: reason.to_owned(),
         time_unix_ms: clock::wall_ns() / 1_000_000,
         boottime_ns: clock::boottime_ns(),
-        pid: std::process::id(),
+        pid: bellwether_broker::host_pid(),
         ..last
     };
     if let Err(error) = write(&recorder.path, &record) {
@@ -96,12 +95,7 @@ pub fn record(reason: &str) {
 fn write(path: &Path, record: &ExitRecord) -> std::io::Result<()> {
     let mut partial = path.as_os_str().to_owned();
     partial.push(".tmp");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&partial)?;
+    let mut file = fs::open(&partial, Open::write().create(0o600).truncate())?;
     file.write_all(&serde_json::to_vec(record)?)?;
     fs::rename(&partial, path)
 }

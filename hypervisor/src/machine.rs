@@ -8,6 +8,7 @@ use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
 use bellwether_memory::{GuestRam, RamError};
@@ -354,7 +355,7 @@ fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> 
     let file = match output {
         SerialOutput::RingOnly => None,
         SerialOutput::File(path) => {
-            let file = File::options().create(true).append(true).open(path);
+            let file = fs::open(path, Open::write().append().create(0o666));
             let file =
                 file.map_err(|source| MachineError::SerialFile { path: path.clone(), source })?;
             Some(OutputFile { file, unbuffered: false })

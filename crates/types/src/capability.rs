@@ -13,8 +13,11 @@ pub const STATE_DISK_FILES: &str = "state:disk-files";
 /// The VMM serves `Capture`, and knows that a disk which is being restored lacks blocks.
 pub const CAPTURE: &str = "capture";
 
+/// The VMM enters the jail when a jailer starts it.
+pub const JAIL: &str = "jail";
+
 /// The capabilities of the VMM of this release.
-pub const OF_VMM: &[&str] = &[STATE_DISK_FILES, CAPTURE];
+pub const OF_VMM: &[&str] = &[STATE_DISK_FILES, CAPTURE, JAIL];
 
 /// The agent manages files on storages: it serves `HostFiles`.
 pub const VOLUMES: &str = "volumes";
@@ -26,3 +29,5 @@ pub const GUEST_SERVICES: &str = "guest-services";
 pub const BACKUPS: &str = "backups";
 /// The data movers of the agent send and receive replicas.
 pub const REPLICATION: &str = "replication";
+/// The agent probes NFS storages for fencing by ownership, and shuts out failed runners.
+pub const OWNER_FENCING: &str = "owner-fencing";

@@ -3,8 +3,8 @@
 //! One huge page is faster to allocate, map into the guest, copy from and free than 512 small pages. They are only
 //! an optimisation: where none is available, the same bytes go into small pages.
 
-use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{LazyLock, Once};
 
 use bellwether_statefile::{CHUNK_SIZE, ChunkEntry, ChunkPlace, GROUP_CHUNKS, PAGE_SIZE};
 
@@ -38,9 +38,12 @@ pub fn probe_huge_pages() -> Result<(), HugePageError> {
     GuestRam::new(HUGE_PAGE)?.make_huge(0, 0).map_err(HugePageError::Refused)
 }
 
-/// `MADV_COLLAPSE` ignores the host's policy, so we read it ourselves.
-fn are_enabled() -> bool {
-    std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
+/// `MADV_COLLAPSE` ignores the host's policy, so we read it ourselves, once.
+pub(crate) fn are_enabled() -> bool {
+    static ARE_ENABLED: LazyLock<bool> = LazyLock::new(|| {
+        std::fs::read_to_string(POLICY).is_ok_and(|policy| !policy.contains("[never]"))
+    });
+    *ARE_ENABLED
 }
 
 /// Which stretches of one guest's memory have been given a huge page, or were refused one.

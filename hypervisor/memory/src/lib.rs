@@ -55,3 +55,10 @@ pub use restore::{
 };
 pub use save::{SaveError, SaveOptions, SaveStats, save_memory};
 pub use userfault::Userfaultfd;
+
+/// Does what needs the host's files or a capability, for a process that is about to lose both. After an error,
+/// restores load all memory before the guest starts.
+pub fn prepare_for_jail() -> std::io::Result<()> {
+    huge::are_enabled();
+    Userfaultfd::reserve()
+}

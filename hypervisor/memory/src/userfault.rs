@@ -6,6 +6,7 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::{Mutex, PoisonError};
 
 use linux_raw_sys::general as sys;
 use linux_raw_sys::ioctl;
@@ -15,6 +16,11 @@ const USERFAULTFD_IOC_NEW: libc::c_ulong = 0xAA00;
 /// How often a page is offered again that the kernel cannot take at the moment.
 const RETRIES_MAX: u32 = 10_000;
 const PAGE: usize = 4096;
+/// A restore takes one descriptor, and a second if its first registration fails. This is enough for two.
+const RESERVED_MAX: usize = 4;
+
+/// Descriptors that were opened while the process had the right to.
+static RESERVED: Mutex<Vec<Userfaultfd>> = Mutex::new(Vec::new());
 
 /// An initialised userfaultfd that can serve missing pages of shared memory.
 #[derive(Debug)]
@@ -39,8 +45,21 @@ impl AsFd for Userfaultfd {
 }
 
 impl Userfaultfd {
-    /// Opens and initialises one. A jailed VMM does this before it enters the jail.
+    /// Opens and initialises one, or takes one that was reserved.
     pub fn open() -> io::Result<Self> {
+        let reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        reserved.map_or_else(Self::open_new, Ok)
+    }
+
+    /// Opens descriptors for later calls of [`Self::open`]. Before Linux 6.1 there is no device that a jailer could
+    /// pass on, and a descriptor serves only the process that opened it.
+    pub(crate) fn reserve() -> io::Result<()> {
+        let opened = (0..RESERVED_MAX).map(|_| Self::open_new()).collect::<io::Result<_>>()?;
+        *RESERVED.lock().unwrap_or_else(PoisonError::into_inner) = opened;
+        Ok(())
+    }
+
+    fn open_new() -> io::Result<Self> {
         // A kernel before 5.14 refuses a feature that it does not know, and the descriptor with it.
         Self::with(true).or_else(|_| Self::with(false))
     }

@@ -57,6 +57,10 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         CLAIM_LEASE_MS_MIN.. => Some(Duration::from_millis(request.claim_lease_ms)),
         short => return Err(invalid("claim_lease_ms", &short.to_string())),
     };
+    let state_key = match bytes_32("state_key", &request.state_key)? {
+        Some(key) => Some(StateKey::new(key)),
+        None => StateKey::brokered_if_any().map_err(|error| Status::internal(error.to_string()))?,
+    };
     Ok(CreateConfig {
         vm_id,
         spec: VmSpec::try_from(spec)?,
@@ -69,7 +73,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         lease_path: path(request.lease_path),
         serial: path(request.serial_path).map_or(SerialOutput::RingOnly, SerialOutput::File),
         console_log: path(request.console_log_directory),
-        state_key: bytes_32("state_key", &request.state_key)?.map(StateKey::new),
+        state_key,
         processor: request.processor.map(Processor::try_from).transpose()?,
         fill_bytes_per_s_max: Some(request.fill_bytes_per_s_max).filter(|rate| *rate > 0),
     })
@@ -118,7 +122,7 @@ pub fn to_status(view: &View) -> v1::VmmStatus {
         memory_loaded_bytes,
         memory_total_bytes,
         vcpu_exits: view.machine.as_ref().map_or(0, |machine| machine.vcpus.exits()),
-        pid: std::process::id(),
+        pid: bellwether_broker::host_pid(),
         sealed: view.sealed.as_ref().map(|sealed| v1::SealedState {
             file: Some((&sealed.file).into()),
             timings: Some(to_timings(sealed)),

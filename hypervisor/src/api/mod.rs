@@ -12,6 +12,7 @@ mod service;
 mod socket;
 mod usage;
 
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -45,9 +46,19 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Puts the socket in its place; inside a tokio runtime.
-    pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let listener = tokio::net::UnixListener::from_std(socket::bind(path)?);
+    /// Puts the socket of a point in its place; inside a tokio runtime.
+    fn bind(path: &Path) -> Result<Self, SocketError> {
+        let failed = |source| SocketError::Io { operation: "bind", path: path.into(), source };
+        let socket = match bellwether_broker::is_jailed() {
+            true => bellwether_broker::host::listen(path).map_err(failed)?,
+            false => socket::bind(path)?,
+        };
+        Self::new(socket, path)
+    }
+
+    /// Takes a socket that is bound to `path`; inside a tokio runtime.
+    pub fn new(socket: UnixListener, path: &Path) -> Result<Self, SocketError> {
+        let listener = tokio::net::UnixListener::from_std(socket);
         let failed = |source| SocketError::Io { operation: "serve", path: path.into(), source };
         Ok(Self { listener: listener.map_err(failed)?, path: SocketFile(path.to_path_buf()) })
     }

@@ -30,7 +30,7 @@ pub fn bind(path: &Path) -> Result<UnixListener, SocketError> {
     }
     check_free(path)?;
     let mut partial = path.as_os_str().to_owned();
-    partial.push(format!(".{}", std::process::id()));
+    partial.push(format!(".{}", bellwether_broker::host_pid()));
     let partial = PathBuf::from(partial);
     let _stale = fs::remove_file(&partial);
     let listener = UnixListener::bind(&partial).map_err(failed("bind"))?;
@@ -53,8 +53,11 @@ fn check_free(path: &Path) -> Result<(), SocketError> {
     }
 }
 
+/// The sockets of a jailed VMM stay until the agent removes their directory.
 pub fn remove(path: &Path) {
-    if let Err(error) = fs::remove_file(path) {
+    if !bellwether_broker::is_jailed()
+        && let Err(error) = fs::remove_file(path)
+    {
         tracing::debug!(path = %path.display(), %error, "cannot remove the socket");
     }
 }

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::stat;
 use bellwether_types::{BIOS_PATHS, VmId};
 use vm_memory::{Bytes, GuestAddress};
 
@@ -48,7 +49,8 @@ pub fn load(memory: &GuestMemory, given: Option<&Path>) -> Result<(), BootError>
 }
 
 fn installed() -> Result<PathBuf, BootError> {
-    let found = BIOS_PATHS.iter().map(PathBuf::from).find(|path| path.is_file());
+    let found =
+        BIOS_PATHS.iter().map(PathBuf::from).find(|path| stat(path).is_ok_and(|it| it.is_file()));
     found.ok_or(BootError::NoFirmware)
 }
 

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Open};
 use vm_memory::{Bytes, GuestAddress};
 
 use super::BootError;
@@ -27,7 +28,7 @@ impl Source {
     /// `what` is the file's name in errors: kernel or initrd.
     pub fn open(what: &'static str, path: &Path) -> Result<Self, BootError> {
         let failed = |source| BootError::Open { what, path: path.to_path_buf(), source };
-        let file = File::open(path).map_err(failed)?;
+        let file = fs::open(path, Open::read()).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
         Ok(Self { what, path: path.to_path_buf(), file, bytes })
     }

@@ -2,15 +2,16 @@
 //!
 //! Data that already matches is not written, so repeating a revert after a crash is cheap.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::DiskVersion;
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Doubt;
-use rustix::fs::{FallocateFlags, fallocate, ioctl_ficlone};
+use rustix::fs::FallocateFlags;
 
 use super::beside::{Beside, Copied, Pace};
 use super::{about, disk_path};
@@ -38,7 +39,7 @@ impl BringingBack {
         for unit in &disks {
             let disk = unit.device.disk();
             let path = disk_path(directory, disk.index());
-            let file = File::open(&path).map_err(about(&path))?;
+            let file = fs::open(&path, Open::read()).map_err(about(&path))?;
             // Before any disk is written: one that is too small would leave the others half of then.
             if disk.is_device() {
                 set_length(disk, &file)?;
@@ -75,8 +76,8 @@ impl BringingBack {
 
 /// A disk of then that the machine does not have would miss its guest.
 fn check_number(directory: &Path, disks: usize) -> io::Result<()> {
-    let is_disk = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("disk-");
-    let kept = fs::read_dir(directory)?.filter_map(Result::ok).filter(is_disk).count();
+    let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
+    let kept = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
     match kept == disks {
         true => Ok(()),
         false => Err(io::Error::new(
@@ -99,7 +100,7 @@ fn set_length(disk: &Disk, then: &File) -> io::Result<u64> {
 fn bring_back(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
     let bytes = set_length(disk, file)?;
     // All at once, where the file system can.
-    if ioctl_ficlone(disk.file(), file).is_err() {
+    if fs::clone_file(file, disk.file()).is_err() {
         copy_back(disk, file, bytes, pace)?;
     }
     Ok(disk.sync()?)
@@ -131,7 +132,7 @@ fn copy_back(disk: &Disk, file: &File, bytes: u64, pace: &Pace) -> io::Result<()
 /// What was a hole becomes one again, where the file system can.
 fn write(disk: &Disk, bytes: &[u8], offset: u64) -> io::Result<()> {
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    if is_zero(bytes) && fallocate(disk.file(), hole, offset, bytes.len() as u64).is_ok() {
+    if is_zero(bytes) && fs::fallocate(disk.file(), hole, offset, bytes.len() as u64).is_ok() {
         return Ok(());
     }
     disk.file().write_all_at(bytes, offset)
@@ -143,5 +144,5 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(about(to)(error)),
         _ => {}
     }
-    File::open(to.parent().unwrap_or(Path::new("/")))?.sync_all()
+    fs::sync_dir(to.parent().unwrap_or(Path::new("/")))
 }

@@ -1,11 +1,11 @@
 //! Takes a checkpoint: creates the disk copies, and fills them in the background after the guest resumes.
 
-use std::fs::{File, remove_dir, remove_file};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bellwether_broker::fs::{Open, open, remove_dir, remove_file, sync_dir};
 use bellwether_statefile::Room;
 
 use super::beside::{Beside, Copied, Pace};
@@ -26,8 +26,7 @@ fn allocated(disk: &Disk) -> u64 {
 pub fn check_room(machine: &Machine, directory: &Path) -> io::Result<()> {
     let disks: u64 =
         machine.writable_disks().iter().map(|unit| allocated(unit.device.disk())).sum();
-    let directory = File::open(directory).map_err(about(directory))?;
-    Room::of(&directory).take(&directory, disks + machine.ram.size())
+    Room::check(directory, disks + machine.ram.size()).map_err(about(directory))
 }
 
 /// The files for a machine's disks. Unless they are complete, dropping this removes them, and with them
@@ -51,10 +50,8 @@ impl Copies {
                 return Err(io::Error::other(DiskError::Restoring { path }));
             }
             // A late repetition of an order must not begin again where a checkpoint is complete.
-            let mut options = File::options();
-            let options = options.read(true).write(true).create_new(true);
             let path = disk_path(&this.directory, disk.index());
-            let file = options.open(&path).map_err(about(&path))?;
+            let file = open(&path, Open::read_write().create_new(0o666)).map_err(about(&path))?;
             let old = OldContent::new(file, disk.sectors() * SECTOR_BYTES)?;
             this.disks.push((unit, Arc::new(old)));
         }
@@ -79,7 +76,7 @@ impl Copies {
             bytes += old.complete(disk.file(), |bytes| pace.take(bytes))?;
             disk.keep_old(None);
         }
-        File::open(&self.directory)?.sync_all()?;
+        sync_dir(&self.directory)?;
         self.is_complete = true;
         Ok(bytes)
     }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,7 @@ use uuid::Uuid;
 
 use super::args::{MachineArgs, RunArgs, ServeArgs};
 use super::disk::absolute;
-use super::key;
+use super::{confine, key};
 use crate::api::{self, Listener};
 use crate::devices::vsock::Listener as VsockListener;
 use crate::driver::{Command, CreateConfig, Driver, Handle, Reply};
@@ -131,17 +132,23 @@ where
     F: FnOnce(Handle) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
+    // First, because a jailer has yet to put this process into its cgroup.
+    let confinement = bellwether_broker::connect_from_env().context("connect to the jailer")?;
     let socket = socket.as_deref().map(std::path::absolute).transpose().context("--api-socket")?;
     if let Some(path) = exit_path(socket.as_deref(), exit_file)? {
         exit::install(&path);
     }
     kick::install_handler().context("install the signal handler for vCPUs")?;
     be_prompt();
+    let api =
+        socket.as_deref().map(|path| api::bind(path).map(|bound| (bound, path))).transpose()?;
+    let vsock_listener = socket.as_deref().and_then(bind_vsock);
+    confine::enter(confinement)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start the asynchronous runtime")?;
-    let reason = runtime.block_on(supervise(socket.as_deref(), script))?;
+    let reason = runtime.block_on(supervise(api, vsock_listener, script))?;
     // The end of a process gives all its memory back, and other guests go before that.
     be_ordinary();
     // Threads that wait for storage or memory that never comes must not keep the process.
@@ -156,13 +163,16 @@ fn exit_path(socket: Option<&Path>, given: Option<PathBuf>) -> Result<Option<Pat
     }
 }
 
-async fn supervise<F, Fut>(socket: Option<&Path>, script: F) -> Result<String>
+async fn supervise<F, Fut>(
+    api: Option<(UnixListener, &Path)>,
+    vsock_listener: Option<VsockListener>,
+    script: F,
+) -> Result<String>
 where
     F: FnOnce(Handle) -> Fut,
     Fut: Future<Output = Result<()>>,
 {
-    let listener = socket.map(Listener::bind).transpose()?;
-    let vsock_listener = socket.and_then(bind_vsock);
+    let listener = api.map(|(bound, path)| Listener::new(bound, path)).transpose()?;
     let vsock_path = vsock_listener.as_ref().map(|vsock_listener| vsock_listener.path.clone());
     let (driver, commands, handle) = Driver::new(vsock_listener);
     let (ended, mut end) = oneshot::channel();

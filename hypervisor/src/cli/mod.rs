@@ -2,6 +2,7 @@
 
 mod args;
 mod client;
+mod confine;
 mod disk;
 mod host;
 mod key;

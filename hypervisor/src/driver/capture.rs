@@ -14,9 +14,10 @@ use crate::point::{Pause, Point, PointError, PointOptions};
 impl Driver {
     pub(crate) fn cut(&mut self, options: PointOptions) -> Result<(Point, Pause), PointError> {
         let is_running = |it: &&Arc<Machine>| self.phase == Phase::Running && it.gate.owns_disks();
-        let machine = self.machine.as_ref().filter(is_running);
-        let machine = machine.ok_or(PointError::Aborted("the VM is not running on this node"))?;
-        let (point, pause) = Point::cut(machine, options)?;
+        let running = self.machine.as_ref().filter(is_running).zip(self.claimant.as_ref());
+        let (machine, claimant) =
+            running.ok_or(PointError::Aborted("the VM is not running on this node"))?;
+        let (point, pause) = Point::cut(machine, claimant.vm_id, options)?;
         self.points.retain(|it| it.strong_count() > 0);
         self.points.push(Arc::downgrade(&point.budget));
         Ok((point, pause))

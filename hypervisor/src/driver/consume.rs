@@ -3,13 +3,14 @@
 //! Freeing several gigabytes at once blocks all writers on the file system for a third of a second, just after the
 //! guest has resumed. The file is therefore truncated in steps before it is deleted.
 
-use std::fs::{File, remove_file};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use bellwether_broker::fs::{Open, open, remove_file};
 use bellwether_claim::identity::accepted_path;
 use bellwether_memory::{RateLimit, StopSignal};
 
@@ -48,7 +49,7 @@ impl Drop for Consumption {
 }
 
 fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
+    let file = open(path, Open::write())?;
     // A checkpoint has the same file under its own name, and keeps what is in it.
     if file.metadata()?.nlink() == 1 {
         let rate = RateLimit::new(BYTES_PER_S);

@@ -79,7 +79,7 @@ fn check_disk_named(machine: &Machine, disk: &Disk) -> Result<(), DiskFileError>
 
 fn rescue_steps(vm: &str, disk: &Disk) -> String {
     let path = shell_word(disk.path());
-    let (pid, fd) = (std::process::id(), disk.file().as_raw_fd());
+    let (pid, fd) = (bellwether_broker::host_pid(), disk.file().as_raw_fd());
     let copy = format!("`/proc/{pid}/exe rescue-disk --pid {pid} --fd {fd} --to {path}`");
     match vm {
         STANDALONE_NAME => {

@@ -11,7 +11,6 @@ use bellwether_statefile::StateFileError;
 use super::disk_files::DiskFileError;
 use crate::boot::BootError;
 use crate::devices::block::DiskError;
-use crate::devices::net::TapError;
 use crate::kvm::KvmError;
 use crate::lifecycle::Refused;
 use crate::locks::LockError;
@@ -168,17 +167,7 @@ fn machine_kind(error: &MachineError) -> Kind {
         MachineError::Disk(
             DiskError::Absent { .. } | DiskError::Shrink { .. } | DiskError::Short { .. },
         ) => Kind::Precondition,
-        MachineError::Tap(TapError::NoBridge(_) | TapError::NoTap(_)) => Kind::NotFound,
-        MachineError::Tap(
-            TapError::InUse(_)
-            | TapError::NoName(_)
-            | TapError::Kind(_)
-            | TapError::NoVlans(_)
-            | TapError::NoIsolation,
-        ) => Kind::Precondition,
-        MachineError::Tap(
-            TapError::Make(source) | TapError::Plug { source, .. } | TapError::Call { source, .. },
-        ) => io_kind(source),
+        MachineError::Tap(error) => io_kind(&error.kind().into()),
         MachineError::NoMac => Kind::Internal,
         MachineError::SlotTaken { .. } => Kind::Precondition,
         MachineError::Disk(_) | MachineError::Boot(_) | MachineError::Ram(_) => Kind::Invalid,

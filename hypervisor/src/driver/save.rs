@@ -122,7 +122,7 @@ impl Driver {
 /// Without a pre-copy the seal takes long enough for a disk file to be deleted meanwhile.
 fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmError> {
     let Err(error) = check_named(machine) else { return Ok(saved) };
-    if let Err(error) = std::fs::remove_file(&saved.file.path) {
+    if let Err(error) = bellwether_broker::fs::remove_file(&saved.file.path) {
         tracing::warn!(path = %saved.file.path.display(), %error, "cannot remove the unused state file");
     }
     Err(error.into())

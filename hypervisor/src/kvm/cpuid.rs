@@ -38,7 +38,7 @@ const LEAF7_ECX_OSPKE: u32 = 1 << 4;
 impl Vm {
     /// The most that this host can show to vCPU `id` out of `count`; see [`for_boot`].
     pub fn guest_cpuid(&self, id: u8, count: u8) -> Result<Vec<kvm_cpuid_entry2>, KvmError> {
-        offered(&self.kvm, &self.caps, id, count)
+        offered(self.kvm, &self.caps, id, count)
     }
 }
 

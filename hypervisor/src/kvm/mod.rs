@@ -30,6 +30,9 @@ pub use vcpu::{GuestBus, GuestEnd, RunOutcome, Vcpu};
 pub use vm::Vm;
 
 use std::io;
+use std::sync::LazyLock;
+
+use kvm_ioctls::Kvm;
 
 /// A KVM operation that failed, and on what.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +61,12 @@ pub enum KvmError {
     LogInUse,
     #[error("too many {what}: {count}")]
     TooMany { what: &'static str, count: usize },
+}
+
+/// `/dev/kvm`, which is opened at the first call. A jailed VMM makes that call before it enters the jail.
+pub(crate) fn device() -> Result<&'static Kvm, KvmError> {
+    static DEVICE: LazyLock<Result<Kvm, kvm_ioctls::Error>> = LazyLock::new(Kvm::new);
+    DEVICE.as_ref().map_err(|source| KvmError::Open((*source).into()))
 }
 
 /// Names the operation of a failed call.

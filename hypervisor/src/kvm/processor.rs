@@ -17,11 +17,11 @@ const ADDRESS_BITS: u32 = 36;
 
 /// Asks KVM, for whoever has no VM.
 pub fn probe() -> Result<Processor, KvmError> {
-    let kvm = Kvm::new().map_err(|source| KvmError::Open(source.into()))?;
-    let caps = Capabilities::probe(&kvm)?;
-    let vm = create_vm(&kvm)?;
+    let kvm = super::device()?;
+    let caps = Capabilities::probe(kvm)?;
+    let vm = create_vm(kvm)?;
     let vcpu = vm.create_vcpu(0).map_err(call("create a vCPU"))?;
-    of_host(&kvm, &caps, &vcpu)
+    of_host(kvm, &caps, &vcpu)
 }
 
 /// Only a vCPU tells the pace of the counter.
@@ -45,7 +45,7 @@ fn promises(kvm: &Kvm) -> u64 {
 impl Vm {
     /// The same for a VM's own use, by a vCPU into which nothing was restored.
     pub fn processor(&self, fresh: &Vcpu) -> Result<Processor, KvmError> {
-        of_host(&self.kvm, &self.caps, &fresh.fd)
+        of_host(self.kvm, &self.caps, &fresh.fd)
     }
 }
 

@@ -16,7 +16,7 @@ const IDENTITY_MAP_ADDRESS: u64 = 0xfffb_c000;
 
 /// One virtual machine with its interrupt chips and memory.
 pub struct Vm {
-    pub(super) kvm: Kvm,
+    pub(super) kvm: &'static Kvm,
     pub(super) fd: Arc<VmFd>,
     pub caps: Capabilities,
     pub irq: Arc<IrqRouter>,
@@ -30,9 +30,9 @@ pub struct Vm {
 impl Vm {
     /// Builds a VM with its memory and interrupt chips, without vCPUs.
     pub fn new(ram: &Arc<GuestRam>) -> Result<Self, KvmError> {
-        let kvm = Kvm::new().map_err(|source| KvmError::Open(source.into()))?;
-        let caps = Capabilities::probe(&kvm)?;
-        let fd = Arc::new(create_vm(&kvm)?);
+        let kvm = super::device()?;
+        let caps = Capabilities::probe(kvm)?;
+        let fd = Arc::new(create_vm(kvm)?);
         fd.set_identity_map_address(IDENTITY_MAP_ADDRESS).map_err(call("set the identity map"))?;
         fd.set_tss_address(TSS_ADDRESS).map_err(call("set the TSS address"))?;
         fd.create_irq_chip().map_err(call("create the interrupt controllers"))?;

@@ -15,19 +15,22 @@ pub use nbd::serve_nbd;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bellwether_broker::fs::{self, Open};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::{BLOCK_BYTES, Bitmap, Cut};
-use rustix::fs::{SeekFrom, seek};
+use bellwether_types::VmId;
 
 use crate::clock;
 use crate::devices::block::{Block, Disk, Preserved, data_from};
 use crate::gate::{Gate, Hold};
 use crate::machine::Machine;
+use crate::nonce::fresh_nonce;
 use crate::units::Unit;
 
 /// A guest whose storage needs longer for its outstanding requests is resumed without a point.
@@ -84,12 +87,16 @@ impl Drop for Pause {
 
 impl Point {
     /// Runs on the driver's thread, so that the machine's disks do not change meanwhile.
-    pub fn cut(machine: &Machine, options: PointOptions) -> Result<(Self, Pause), PointError> {
+    pub fn cut(
+        machine: &Machine,
+        vm: VmId,
+        options: PointOptions,
+    ) -> Result<(Self, Pause), PointError> {
         let units = machine.writable_disks();
         let bytes: u64 = units.iter().map(|unit| unit.device.disk().bytes()).sum();
         let bytes_max = options.scratch_bytes_max.unwrap_or((bytes / 4).max(SCRATCH_BYTES_MIN));
         let budget = Arc::new(Budget::new(bytes_max));
-        let prepare = |unit: &Arc<Unit<Block>>| prepare(unit.device.disk(), &options, &budget);
+        let prepare = |unit: &Arc<Unit<Block>>| prepare(unit.device.disk(), vm, &options, &budget);
         let preserved: Vec<_> = units.iter().map(prepare).collect::<Result<_, _>>()?;
 
         let gate = Arc::clone(&machine.gate);
@@ -162,6 +169,7 @@ impl Point {
 /// Does the I/O that a cut needs while the guest still runs.
 fn prepare(
     disk: &Disk,
+    vm: VmId,
     options: &PointOptions,
     budget: &Arc<Budget>,
 ) -> Result<Arc<Preserved>, PointError> {
@@ -171,11 +179,19 @@ fn prepare(
     }
     disk.tracker().prepare(disk.file());
     let directory = &options.scratch_directory;
-    let preserved = tempfile::tempfile_in(directory)
+    let preserved = scratch_file(directory, vm)
         .and_then(|scratch| Preserved::new(disk.bytes(), scratch, Arc::clone(budget)));
     preserved.map(Arc::new).map_err(|error| {
         PointError::Failed(format!("create a scratch file in {}: {error}", directory.display()))
     })
+}
+
+/// A file that has a name only for a moment. A jailed VMM may create names that begin with its VM's ID.
+fn scratch_file(directory: &Path, vm: VmId) -> io::Result<File> {
+    let path = directory.join(format!("{vm}.scratch.{:016x}", fresh_nonce()));
+    let file = fs::open(&path, Open::read_write().create_new(0o600))?;
+    fs::remove_file(&path)?;
+    Ok(file)
 }
 
 impl PointDisk {
@@ -221,5 +237,5 @@ impl PointDisk {
 /// The first range at or after `offset` that may have data.
 fn next_extent(file: &File, offset: u64) -> Range<u64> {
     let Some(start) = data_from(file, offset) else { return u64::MAX..u64::MAX };
-    start..seek(file, SeekFrom::Hole(start)).map_or(u64::MAX, |end| end.max(start + 1))
+    start..fs::seek_hole(file, start).map_or(u64::MAX, |end| end.max(start + 1))
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs;
 use bellwether_claim::identity::DiskVersion;
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +82,7 @@ impl DiskFilesV1 {
             return Ok(None);
         }
         // Each host may have its own copy of a read-only image outside the shared storage.
-        if disk.is_read_only() && disk.file().metadata()?.dev() != state_file.metadata()?.dev() {
+        if disk.is_read_only() && disk.file().metadata()?.dev() != fs::stat(state_file)?.device {
             return Ok(None);
         }
         Ok(Some(if now.inode == saved.inode { DiskChange::Written } else { DiskChange::Replaced }))

@@ -254,7 +254,7 @@ impl Machine {
 /// and the creation then fails on it.
 fn remove_unsealed(path: &Path) {
     let sealed = StateFile::inspect(path).map_or(true, |inspection| inspection.header.sealed);
-    if !sealed && std::fs::remove_file(path).is_ok() {
+    if !sealed && bellwether_broker::fs::remove_file(path).is_ok() {
         tracing::info!(path = %path.display(), "removed an unsealed state file of an earlier attempt");
     }
 }

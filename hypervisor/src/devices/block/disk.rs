@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
+use bellwether_broker::host::sector_bytes;
+use bellwether_broker::is_jailed;
 use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
 use bellwether_types::{Discard, DiskFormat, DiskSpec};
-use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, major, minor, statfs};
+use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
 use super::filling::Filling;
 use super::old::{OldContent, data_from};
@@ -122,16 +124,12 @@ impl Disk {
     pub fn open(index: usize, spec: &DiskSpec, caching: Caching) -> Result<Self, DiskError> {
         let path = spec.path.clone();
         let access = if spec.read_only { "reading" } else { "reading and writing" };
-        let is_nfs = statfs(&path).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
+        let failed = |source| DiskError::Open { path: spec.path.clone(), access, source };
+        let for_syncs = DiskLock::open(&path, spec.read_only, 0).map_err(failed)?;
+        let is_nfs = fstatfs(&for_syncs).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
         let caching = if is_nfs { Caching::None } else { caching };
         let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
-        let file = DiskLock::open(&path, spec.read_only, flags)
-            .map_err(|source| DiskError::Open { path: path.clone(), access, source })?;
-        let for_syncs = open_again(&file, spec.read_only).map_err(|source| DiskError::Open {
-            path: path.clone(),
-            access,
-            source,
-        })?;
+        let file = open_again(&for_syncs, spec, flags).map_err(failed)?;
         let image = match spec.format {
             DiskFormat::Raw => None,
             DiskFormat::Qcow2 => Some(open_image(&file, &path)?),
@@ -146,11 +144,7 @@ impl Disk {
         if !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(DiskError::Size { path, bytes });
         }
-        let filling = Filling::open(&path).map_err(|source| DiskError::Open {
-            path: path.clone(),
-            access,
-            source,
-        })?;
+        let filling = Filling::open(&path).map_err(failed)?;
         if spec.read_only && filling.is_active() {
             return Err(DiskError::Restoring { path });
         }
@@ -179,7 +173,7 @@ impl Disk {
     /// The disk is not locked yet, so this cannot probe with a write. Where the checks here miss
     /// the limit, the ring falls back at the first refused request.
     pub fn bypass_cache(&self) -> io::Result<()> {
-        if let Some(bytes) = logical_block_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
+        if let Some(bytes) = sector_bytes(&self.file).filter(|it| *it > SECTOR_BYTES) {
             return Err(io::Error::other(format!("its storage has sectors of {bytes} bytes")));
         }
         let flags = fcntl_getfl(&self.file)?;
@@ -409,27 +403,21 @@ impl Disk {
     }
 }
 
-/// The sector size of the block device that is, or that holds, this file. Network file systems and
-/// others without a single device have none.
-///
-/// `STATX_DIOALIGN` would not do: it needs Linux 6.1, and later kernels report a preferred
-/// alignment in it for files that also accept single sectors.
-fn logical_block_bytes(file: &File) -> Option<u64> {
-    let metadata = file.metadata().ok()?;
-    let is_device = metadata.file_type().is_block_device();
-    let device = if is_device { metadata.rdev() } else { metadata.dev() };
-    let directory = format!("/sys/dev/block/{}:{}", major(device), minor(device));
-    // A partition uses the queue of its disk.
-    ["queue", "../queue"].into_iter().find_map(|queue| {
-        let text = std::fs::read_to_string(format!("{directory}/{queue}/logical_block_size"));
-        text.ok()?.trim().parse().ok()
-    })
-}
-
 /// The same file, and not what its path may name by now.
-fn open_again(file: &File, read_only: bool) -> io::Result<File> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    DiskLock::open(Path::new(&path), read_only, 0)
+fn open_again(file: &File, spec: &DiskSpec, flags: i32) -> io::Result<File> {
+    if !is_jailed() {
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        return DiskLock::open(Path::new(&path), spec.read_only, flags);
+    }
+    // The jail has no /proc, and the jailer opens only granted paths.
+    let again = DiskLock::open(&spec.path, spec.read_only, flags)?;
+    let id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
+    match id(file)? == id(&again)? {
+        true => Ok(again),
+        false => {
+            Err(io::Error::other("the file was replaced while it was being opened; try again"))
+        }
+    }
 }
 
 /// All I/O of an image goes through the disk's own open file, which has the lock.

@@ -20,6 +20,7 @@ mod old;
 mod preserved;
 mod request;
 mod ring;
+mod rings;
 mod saved;
 mod submit;
 mod worker;
@@ -29,7 +30,7 @@ pub use fault::DiskFaults;
 pub use old::{OldContent, data_from, is_zero};
 pub use preserved::Preserved;
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
-pub use ring::probe_io_uring;
+pub use rings::{probe_io_uring, reserve_rings};
 pub use saved::BlockV2;
 
 use std::collections::VecDeque;

@@ -17,9 +17,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
+use bellwether_broker::fs::{clone_file, seek_data};
 use bellwether_statefile::{AlignedBuf, Room};
-use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
-use rustix::io::Errno;
 
 /// What is copied at once: a first write to a block waits for it.
 const BLOCK: u64 = 128 << 10;
@@ -62,7 +61,7 @@ impl OldContent {
     /// This is the instant. If the file system can clone the disk, all of it is there now, and nobody has to
     /// ask before a change.
     pub fn try_clone_now(&self, disk: &File) -> bool {
-        let is_cloned = ioctl_ficlone(&self.to, disk).is_ok();
+        let is_cloned = clone_file(disk, &self.to).is_ok();
         self.is_cloned.store(is_cloned, Ordering::SeqCst);
         is_cloned
     }
@@ -145,9 +144,9 @@ impl OldContent {
 
 /// Where the next byte of a file is that does not lie in a hole; none if there is none.
 pub fn data_from(file: &File, offset: u64) -> Option<u64> {
-    match seek(file, SeekFrom::Data(offset)) {
+    match seek_data(file, offset) {
         Ok(data) => Some(data),
-        Err(Errno::NXIO) => None,
+        Err(error) if error.raw_os_error() == Some(libc::ENXIO) => None,
         // A device, or a file system that does not tell.
         Err(_) => Some(offset),
     }

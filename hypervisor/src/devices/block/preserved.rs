@@ -11,9 +11,10 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bellwether_broker::fs::fallocate;
 use bellwether_statefile::{AlignedBuf, Room};
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::FallocateFlags;
 
 use super::is_zero;
 use crate::point::Budget;

@@ -6,26 +6,26 @@
 #![allow(unsafe_code)]
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use io_uring::{IoUring, Probe, opcode, squeue, types};
+use io_uring::{IoUring, opcode, squeue, types};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::time::Timespec;
 use vmm_sys_util::eventfd::EventFd;
 
-use super::submit::{Done, Io, REQUESTS_MAX, Submission};
+use super::rings::{self, SLOTS};
+use super::submit::{Done, Io, Submission, allocate};
 use crate::kvm::kick::borrow_event;
 
-/// Each request waits for one submission at most, and one sync serves several.
-const SLOTS: usize = REQUESTS_MAX + 1;
 /// What the kernel has no memory for is offered again after this.
 const SUBMIT_RETRY_DELAY: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// One disk's ring.
 pub struct Ring {
-    ring: IoUring,
+    ring: ManuallyDrop<IoUring>,
     /// The disk's open file. It is not registered with the ring: the kernel lets go of registered files
     /// some time after their process has ended, and with them of the disk's lock.
     file: File,
@@ -37,29 +37,12 @@ pub struct Ring {
     is_direct: bool,
 }
 
-/// Whether this process can get an io_uring with all operations that disks use.
-pub fn probe_io_uring() -> io::Result<()> {
-    open_ring().map(drop)
-}
-
-fn open_ring() -> io::Result<IoUring> {
-    let ring = IoUring::new(SLOTS.next_power_of_two() as u32)?;
-    let mut known = Probe::new();
-    ring.submitter().register_probe(&mut known)?;
-    let needed =
-        [opcode::Read::CODE, opcode::Write::CODE, opcode::Fallocate::CODE, opcode::Fsync::CODE];
-    match needed.iter().all(|code| known.is_supported(*code)) {
-        true => Ok(ring),
-        false => Err(ErrorKind::Unsupported.into()),
-    }
-}
-
 impl Ring {
     /// A ring for an open file, or why the kernel gives none.
     pub fn new(file: &File) -> io::Result<Self> {
-        let ring = open_ring()?;
         let slots = (0..SLOTS).map(|_| None).collect();
         let (file, free) = (file.try_clone()?, (0..SLOTS).collect());
+        let ring = ManuallyDrop::new(rings::take()?);
         Ok(Self { ring, file, slots, free, was_direct: [false; SLOTS], is_direct: true })
     }
 
@@ -106,6 +89,14 @@ impl Ring {
             let is_transfer = matches!(submission, Submission::One(_, Io::Read(_) | Io::Write(_)));
             if result == -libc::EINVAL && is_transfer && self.was_direct[slot] {
                 refused.push(submission);
+                continue;
+            }
+            // NFS checks the credentials of the process for this one, and not those of the open file.
+            if result == -libc::EACCES
+                && let Submission::One(_, Io::Allocate { how, range }) = &submission
+            {
+                let outcome = allocate(&self.file, *how, range);
+                into.push((submission, outcome));
                 continue;
             }
             let moved = usize::try_from(result);
@@ -159,6 +150,8 @@ impl Drop for Ring {
                 self.wait(None);
             }
         }
+        // SAFETY: the field is not used again.
+        rings::give_back(unsafe { ManuallyDrop::take(&mut self.ring) });
     }
 }
 

@@ -7,13 +7,15 @@
 //!
 //! A request takes the same steps on both ([`super::execute`]); only the concurrency differs.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use bellwether_broker::fs::fallocate;
 use bellwether_statefile::AlignedBuf;
 use bellwether_types::DiskCache;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::FallocateFlags;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::disk::Disk;
@@ -132,12 +134,14 @@ fn call(disk: &Disk, submission: &mut Submission) -> io::Result<usize> {
             disk.read_at(part.bytes_mut(), offset)
         }
         Submission::One(_, Io::Write(part)) => file.write_at(part.bytes(), part.offset),
-        Submission::One(_, Io::Allocate { how, range }) => {
-            fallocate(file, *how, range.start, range.end - range.start)?;
-            Ok(0)
-        }
+        Submission::One(_, Io::Allocate { how, range }) => allocate(file, *how, range),
         Submission::Sync(_) => file.sync_data().map(|()| 0),
     }
+}
+
+/// Moves no bytes, and so returns 0.
+pub fn allocate(file: &File, how: FallocateFlags, range: &Range<u64>) -> io::Result<usize> {
+    fallocate(file, how, range.start, range.end - range.start).map(|()| 0)
 }
 
 /// Buffers between guest memory and the disk. They are used again, because each page of a fresh one

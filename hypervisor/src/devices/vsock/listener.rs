@@ -8,12 +8,10 @@
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use rustix::net::{
-    AddressFamily, RecvFlags, SocketAddrUnix, SocketFlags, SocketType, connect, recv, socket_with,
-};
+use rustix::net::{RecvFlags, recv};
 
 /// `CONNECT`, a blank, the largest port, and the end of the line.
 const LINE_BYTES_MAX: usize = 8 + 10 + 1;
@@ -36,11 +34,7 @@ impl Listener {
     pub fn reach(&self, port: u32) -> io::Result<UnixStream> {
         let mut path = self.path.as_os_str().to_owned();
         path.push(format!("_{port}"));
-        let address = SocketAddrUnix::new(path.as_encoded_bytes())?;
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-        connect(&socket, &address)?;
-        Ok(UnixStream::from(socket))
+        bellwether_broker::host::connect(Path::new(&path))
     }
 }
 

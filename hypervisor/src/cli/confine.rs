@@ -1,0 +1,30 @@
+//! Enters the jail, after taking everything from the host that the jailer cannot pass on later.
+
+use anyhow::{Context, Result};
+use bellwether_broker::Confinement;
+use bellwether_jail::Profile;
+
+use crate::devices::block::reserve_rings;
+
+/// The process must have one thread. Without a jailer, this only logs what is lacking.
+pub fn enter(confinement: Option<Confinement>) -> Result<()> {
+    let Some(confinement) = confinement else {
+        tracing::info!(
+            "not jailed: this VMM keeps its user's files, network and privileges, and has no seccomp \
+             filter or resource limits"
+        );
+        return Ok(());
+    };
+    // Create reports this error, with its remedy.
+    let _opened = crate::kvm::device();
+    if let Err(error) = bellwether_memory::prepare_for_jail() {
+        tracing::warn!(%error, "userfaultfd is unavailable; a restore will load all memory first");
+    }
+    if let Err(error) = reserve_rings() {
+        tracing::warn!(%error, "io_uring is unavailable; disks will use the host's page cache");
+    }
+    let protection =
+        bellwether_jail::enter(&confinement, Profile::Vmm).context("enter the jail")?;
+    tracing::info!(%protection, "jailed");
+    Ok(())
+}
