@@ -20,7 +20,7 @@ pub struct Prerequisite {
     probe: &'static str,
 }
 
-static PREREQUISITES: [Prerequisite; 7] = [
+static PREREQUISITES: [Prerequisite; 9] = [
     Prerequisite { name: "the right to mount", probe: "unshare --mount mount -t tmpfs tmpfs /tmp" },
     Prerequisite { name: "root and loop devices", probe: "test -w \"$(losetup --find)\"" },
     Prerequisite {
@@ -38,6 +38,11 @@ static PREREQUISITES: [Prerequisite; 7] = [
         probe: "PATH=$PATH:/usr/sbin unshare --net sh -ec 'ip link add vx0 type vxlan id 1 dstport 4789; \
                 nft add table bridge probe; dnsmasq --version; busybox udhcpc --help; ping -V'",
     },
+    Prerequisite {
+        name: "root and namespaces",
+        probe: "unshare --mount --net --pid --fork setpriv --reuid 1879048193 true",
+    },
+    Prerequisite { name: "root and cgroup v1", probe: "test -w /sys/fs/cgroup/pids/tasks" },
     Prerequisite { name: "the package fence-agents", probe: "test -x /usr/sbin/fence_dummy" },
     Prerequisite {
         name: "the S3 server MinIO",

@@ -15,7 +15,7 @@ use std::ffi::{c_int, c_long};
 use std::io;
 
 /// Below the fencer's default of 50, and below the kernel's threads for interrupts.
-const PROMPT_PRIORITY: u8 = 10;
+pub const PROMPT_PRIORITY: u8 = 10;
 
 /// The shortest slice that the kernel gives (`sched_setattr(2)`, `sched_runtime`).
 const SLICE_NS: u64 = 100_000;

@@ -1,0 +1,122 @@
+//! Finds the cgroup in which this process may create groups.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use super::{Directories, PROCS, create_directory, write};
+
+/// Under v2, a cgroup cannot have both processes and children with limits. Its processes go to this child.
+const LEAF: &str = "main";
+const MOVE_ATTEMPTS: usize = 8;
+
+/// Moves a process that has no group of its own, such as a jailer, into the guests' cgroup or its leaf.
+pub fn join_guests_group(guests_group: &Path, pid: u32) -> io::Result<()> {
+    let leaf = guests_group.join(LEAF);
+    write(if leaf.exists() { &leaf } else { guests_group }, PROCS, pid)
+}
+
+pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
+    let unusable = |error: io::Error| format!("cannot prepare a cgroup: {error}");
+    if let Some(directory) = guests_group.filter(|directory| has_controllers(directory)) {
+        return delegated(directory).map_err(unusable);
+    }
+    let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(unusable)?;
+    let mounts = fs::read("/proc/self/mountinfo").map_err(unusable)?;
+    let mounts = String::from_utf8_lossy(&mounts);
+    let own = |controller: &str| own_directory(&cgroups, &mounts, controller);
+    if let (Some(memory), Some(pids)) = (own("memory"), own("pids")) {
+        let directories = Directories { is_v2: false, memory, pids, cpu: own("cpu") };
+        for directory in directories.all() {
+            rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)
+                .map_err(|error| format!("cannot write to `{}`: {error}", directory.display()))?;
+        }
+        return Ok(directories);
+    }
+    // Only the root, which has no `cgroup.type`, is exempt from the rule about processes.
+    match own("").filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
+        Some(root) => enable_controllers(&root).map_err(unusable),
+        None => Err("the agent has no cgroup with the memory and pids controllers; start \
+                     bellwether-guests.service, or name a delegated cgroup with --guests-group"
+            .into()),
+    }
+}
+
+fn has_controllers(directory: &Path) -> bool {
+    let offered = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
+    ["memory", "pids"].iter().all(|name| offered.split_whitespace().any(|it| it == *name))
+}
+
+/// The processes to move are the unit's sleeping one, and VMMs that an earlier release started.
+fn delegated(directory: &Path) -> io::Result<Directories> {
+    let leaf = directory.join(LEAF);
+    create_directory(&leaf)?;
+    for _ in 0..MOVE_ATTEMPTS {
+        let processes = fs::read_to_string(directory.join(PROCS))?;
+        if processes.is_empty() {
+            break;
+        }
+        for pid in processes.lines() {
+            let _has_exited = write(&leaf, PROCS, pid);
+        }
+    }
+    enable_controllers(directory)
+}
+
+fn enable_controllers(directory: &Path) -> io::Result<Directories> {
+    write(directory, "cgroup.subtree_control", "+memory +pids")?;
+    let has_cpu = write(directory, "cgroup.subtree_control", "+cpu").is_ok();
+    let path = || directory.to_owned();
+    Ok(Directories { is_v2: true, memory: path(), pids: path(), cpu: has_cpu.then(path) })
+}
+
+/// This process's cgroup in the v1 hierarchy of `controller`, or in the v2 hierarchy if that is empty.
+fn own_directory(cgroups: &str, mounts: &str, controller: &str) -> Option<PathBuf> {
+    let names = |list: &str| list.split(',').any(|name| name == controller);
+    let own = cgroups.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        names(controllers).then_some(Path::new(path))
+    })?;
+    mounts.lines().find_map(|line| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
+        let (root, mount_point) = (mount.nth(3)?, mount.next()?);
+        let is_wanted = match file_system.next()? {
+            "cgroup" => names(file_system.nth(1)?),
+            kind => kind == "cgroup2" && controller.is_empty(),
+        };
+        let below = own.strip_prefix(root).ok().filter(|_| is_wanted)?;
+        Some(Path::new(mount_point).join(below))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_cgroups_are_found_below_their_mounts() {
+        let cgroups = "4:memory:/box/agent\n2:cpu,cpuacct:/\n0::/system.slice\n";
+        let mounts = "30 1 0:3 / /sys/fs/cgroup/cpuset rw - cgroup cgroup rw,cpuset\n\
+                      31 1 0:4 / /sys/fs/cgroup/cpu,cpuacct rw shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
+                      32 1 0:5 /box /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
+                      33 1 0:6 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
+        let own = |controller: &str| own_directory(cgroups, mounts, controller);
+        assert_eq!(own("memory"), Some("/sys/fs/cgroup/memory/agent".into()));
+        assert_eq!(own("cpu"), Some("/sys/fs/cgroup/cpu,cpuacct".into()));
+        assert_eq!(own(""), Some("/sys/fs/cgroup/unified/system.slice".into()));
+        assert_eq!(own("pids"), None);
+    }
+
+    #[test]
+    fn processes_join_the_leaf_once_it_exists() {
+        let guests = tempfile::tempdir().unwrap();
+        let (guests, leaf) = (guests.path(), guests.path().join(LEAF));
+        fs::write(guests.join(PROCS), "").unwrap();
+        join_guests_group(guests, 7).unwrap();
+        fs::create_dir(&leaf).unwrap();
+        fs::write(leaf.join(PROCS), "").unwrap();
+        join_guests_group(guests, 8).unwrap();
+        let members = [guests, &leaf].map(|it| fs::read_to_string(it.join(PROCS)).unwrap());
+        assert_eq!(members, ["7", "8"]);
+    }
+}

@@ -1,0 +1,244 @@
+//! A cgroup for each jailed process, under cgroup v2 or v1 (`cgroups(7)`).
+//!
+//! Groups are named `bellwether-NAME`, and are created in a cgroup that already belongs to the agent, so its
+//! limits keep applying. Several agents may share that parent. A sweep removes only groups that are empty and
+//! unlocked, and the creator holds a `flock` on a group's directories until it drops the [`Group`].
+
+mod cpu;
+mod find;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use cpu::Cpu;
+pub use find::join_guests_group;
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &str = "bellwether-";
+const PROCS: &str = "cgroup.procs";
+/// The kernel's PID_MAX_LIMIT.
+const TASKS_MAX: u32 = 1 << 22;
+const CREATE_ATTEMPTS: usize = 8;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// Includes the page cache, which the kernel reclaims first.
+    pub memory_bytes: u64,
+    /// Includes the kernel's workers for io_uring and KVM.
+    pub tasks: u32,
+    pub cpu: Cpu,
+}
+
+/// One cgroup's directory for each controller. Under v2 they are the same.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Directories {
+    is_v2: bool,
+    memory: PathBuf,
+    pids: PathBuf,
+    cpu: Option<PathBuf>,
+}
+
+impl Directories {
+    fn all(&self) -> Vec<&Path> {
+        let mut all = vec![self.memory.as_path(), self.pids.as_path()];
+        all.extend(self.cpu.as_deref());
+        all.sort();
+        all.dedup();
+        all
+    }
+}
+
+/// The cgroup in which an agent creates groups.
+#[derive(Clone, Debug)]
+pub struct Groups(Directories);
+
+impl Groups {
+    /// Finds and prepares it, or says why there is none. Also sweeps it.
+    ///
+    /// Under v2 it is `guests_group`, whose own processes move to a leaf: see [`join_guests_group`].
+    pub fn find(guests_group: Option<&Path>) -> Result<Self, String> {
+        let groups = Self(find::parent(guests_group)?);
+        groups.sweep();
+        Ok(groups)
+    }
+
+    /// The name must be unique on this machine, also among agents. An empty group of that name is reused.
+    pub fn create(&self, name: &str, limits: &Limits) -> io::Result<Group> {
+        let mut group = self.open(name);
+        let Directories { is_v2, memory, pids, cpu } = &group.directories;
+        let mut locks = vec![create_locked(memory)?, create_locked(pids)?];
+        if !fs::read(pids.join(PROCS))?.is_empty() {
+            let text = format!("the cgroup `{}` is in use by another process", pids.display());
+            return Err(io::Error::new(ErrorKind::AlreadyExists, text));
+        }
+        let memory_file = if *is_v2 { "memory.max" } else { "memory.limit_in_bytes" };
+        write(memory, memory_file, limits.memory_bytes)?;
+        write(pids, "pids.max", limits.tasks.min(TASKS_MAX))?;
+        // A weight that the host cannot apply is no reason not to start.
+        if cpu.is_some() || limits.cpu.limit_percent.is_some() {
+            locks.extend(cpu::set(&group.directories, limits.cpu)?);
+        }
+        group._locks = Arc::new(locks);
+        Ok(group)
+    }
+
+    /// The group of this name, which need not exist.
+    pub fn open(&self, name: &str) -> Group {
+        let name = format!("{PREFIX}{}", name.replace('/', "-"));
+        let Directories { is_v2, memory, pids, cpu } = &self.0;
+        let directories = Directories {
+            is_v2: *is_v2,
+            memory: memory.join(&name),
+            pids: pids.join(&name),
+            cpu: cpu.as_ref().map(|cpu| cpu.join(&name)),
+        };
+        Group { directories, _locks: Arc::default() }
+    }
+
+    /// Removes the groups that killed jailers left behind.
+    pub fn sweep(&self) {
+        let entries = self.0.all().into_iter().flat_map(fs::read_dir).flatten().flatten();
+        for path in entries.map(|entry| entry.path()).filter(|path| is_ours(path)) {
+            let Ok(directory) = File::open(&path) else { continue };
+            if directory.try_lock().is_ok() {
+                let _has_processes = fs::remove_dir(&path);
+            }
+        }
+    }
+}
+
+/// Units such as `bellwether-agent.service` are not.
+fn is_ours(path: &Path) -> bool {
+    let is_unit =
+        path.extension().is_some_and(|it| it == "service" || it == "slice" || it == "scope");
+    !is_unit
+        && path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+}
+
+/// The cgroup of one jailed process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Group {
+    directories: Directories,
+    #[serde(skip)]
+    _locks: Arc<Vec<File>>,
+}
+
+impl Group {
+    /// Moves a process here. It must not have real-time threads yet.
+    pub fn add(&self, pid: u32) -> io::Result<()> {
+        let Directories { memory, pids, .. } = &self.directories;
+        // A separate cpu group may be absent: see `cpu::set`.
+        let is_used = |path: &&Path| *path == memory || *path == pids || path.exists();
+        self.directories
+            .all()
+            .into_iter()
+            .filter(is_used)
+            .try_for_each(|path| write(path, PROCS, pid))
+    }
+
+    /// Takes effect at once.
+    pub fn set_cpu(&self, cpu: Cpu) -> io::Result<()> {
+        cpu::set(&self.directories, cpu).map(drop)
+    }
+
+    /// Fails while the group has a process.
+    pub fn remove(&self) -> io::Result<()> {
+        self.directories.all().into_iter().try_for_each(|path| match fs::remove_dir(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(about("remove", path, &error)),
+            _ => Ok(()),
+        })
+    }
+}
+
+/// Creates a group's directory, and keeps sweeps away from it until the result is dropped.
+fn create_locked(path: &Path) -> io::Result<File> {
+    for _ in 0..CREATE_ATTEMPTS {
+        create_directory(path)?;
+        let Ok(directory) = File::open(path) else { continue };
+        directory.lock_shared()?;
+        // A sweep may have come before the lock.
+        if path.exists() {
+            return Ok(directory);
+        }
+    }
+    Err(io::Error::other(format!("something keeps removing the cgroup `{}`", path.display())))
+}
+
+fn create_directory(path: &Path) -> io::Result<()> {
+    match fs::create_dir(path) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+            Err(about("create", path, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The kernel takes each value in one write, and only the kernel creates these files.
+fn write(directory: &Path, file: &str, value: impl ToString) -> io::Result<()> {
+    let path = directory.join(file);
+    let opened = File::options().write(true).open(&path);
+    opened
+        .and_then(|mut file| file.write_all(value.to_string().as_bytes()))
+        .map_err(|error| about("write", &path, &error))
+}
+
+fn about(operation: &str, path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{operation} `{}`: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    const LIMITS: Limits =
+        Limits { memory_bytes: 64 << 20, tasks: 9, cpu: Cpu { weight: 100, limit_percent: None } };
+
+    fn read(directory: &Path, file: &str) -> String {
+        fs::read_to_string(directory.join(file)).unwrap().trim().to_owned()
+    }
+
+    #[test]
+    fn the_cgroups_of_units_are_never_swept() {
+        assert!(is_ours(Path::new("/cpu/bellwether-n1-web.3")));
+        assert!(!is_ours(Path::new("/cpu/bellwether-guests.service")));
+        assert!(!is_ours(Path::new("/cpu/main")));
+    }
+
+    #[test]
+    #[ignore = "needs root and cgroup v1"]
+    fn a_group_limits_its_process_and_is_swept_only_when_abandoned() {
+        let (groups, name) = (Groups::find(None).unwrap(), format!("test-{}", std::process::id()));
+        // Started first, so that it never has a copy of the locks.
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let created = groups.create(&name, &LIMITS).unwrap();
+        groups.sweep();
+        created.add(child.id()).unwrap();
+        drop(created);
+        groups.sweep();
+
+        let group = groups.open(&name);
+        let Directories { memory, pids, cpu, .. } = &group.directories;
+        assert_eq!(read(memory, "memory.limit_in_bytes"), LIMITS.memory_bytes.to_string());
+        assert_eq!(read(pids, "pids.max"), "9");
+        assert_eq!(groups.create(&name, &LIMITS).unwrap_err().kind(), ErrorKind::AlreadyExists);
+
+        group.set_cpu(Cpu { weight: 200, limit_percent: Some(50) }).unwrap();
+        let cpu = cpu.as_ref().unwrap();
+        let values = ["cpu.shares", "cpu.cfs_quota_us", PROCS].map(|file| read(cpu, file));
+        assert_eq!(values, ["2048", "50000", child.id().to_string().as_str()]);
+        group.set_cpu(LIMITS.cpu).unwrap();
+        assert_eq!(read(cpu, "cpu.cfs_quota_us"), "-1");
+
+        child.wait().unwrap();
+        // The kernel takes a process out of its cgroup shortly after its exit.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        while group.directories.all().iter().any(|path| path.exists()) {
+            assert!(std::time::Instant::now() < deadline, "the group was not swept");
+            groups.sweep();
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Finds out whether this process can jail its children.
+
+use std::{fs, thread};
+
+use rustix::thread::{CapabilitySet, capabilities};
+
+use crate::{Profile, root, seccomp};
+
+/// The first uid of a jailed process, and the end of those of processes and disk owners.
+const UIDS: (u64, u64) = (0x7000_0000, 0x7FFE_0000);
+
+const NEEDED: [(CapabilitySet, &str); 6] = [
+    (CapabilitySet::SYS_ADMIN, "CAP_SYS_ADMIN"),
+    (CapabilitySet::SETUID, "CAP_SETUID"),
+    (CapabilitySet::SETGID, "CAP_SETGID"),
+    (CapabilitySet::SETPCAP, "CAP_SETPCAP"),
+    (CapabilitySet::KILL, "CAP_KILL"),
+    (CapabilitySet::DAC_OVERRIDE, "CAP_DAC_OVERRIDE"),
+];
+
+/// Whether children of this process can enter the jail, or why not. A short-lived thread tries the namespaces
+/// and the filter, so the process itself does not change.
+pub fn check_host() -> Result<(), String> {
+    if !rustix::process::geteuid().is_root() {
+        return Err("the agent does not run as root".into());
+    }
+    let held = capabilities(None).map_err(|error| format!("cannot read capabilities: {error}"))?;
+    if let Some((_, name)) = NEEDED.iter().find(|(needed, _)| !held.effective.contains(*needed)) {
+        return Err(format!("the agent lacks {name}"));
+    }
+    for path in ["/proc/self/uid_map", "/proc/self/gid_map"] {
+        // A kernel without user namespaces has no such file.
+        if fs::read_to_string(path).is_ok_and(|map| !maps_our_ids(&map)) {
+            return Err("the agent runs in a user namespace that lacks the jail's uids".into());
+        }
+    }
+    let probe = thread::Builder::new()
+        .spawn(|| root::isolate(Profile::Vmm).and_then(|()| seccomp::install(Profile::Vmm)))
+        .map_err(|error| format!("cannot start a thread: {error}"))?;
+    let outcome = probe.join().map_err(|_| "the test of the jail panicked".to_owned())?;
+    outcome.map(drop).map_err(|error| format!("cannot {}: {}", error.step, error.cause))
+}
+
+/// Each line has the first ID inside, the first ID outside and a count (`user_namespaces(7)`).
+fn maps_our_ids(map: &str) -> bool {
+    map.lines().any(|line| {
+        let numbers: Vec<u64> = line.split_whitespace().filter_map(|n| n.parse().ok()).collect();
+        matches!(numbers[..], [first, _, count] if first <= UIDS.0 && first + count >= UIDS.1)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_with_few_uids_cannot_jail() {
+        assert!(maps_our_ids("         0          0 4294967295\n"));
+        assert!(!maps_our_ids("0 1000 1\n1 100000 65536\n"));
+    }
+}

@@ -1,0 +1,65 @@
+//! Confines a VMM or a data mover ([ADR 0045](../../../docs/dev/adr/0045-the-jail.md)).
+//!
+//! | process | calls | for |
+//! |---|---|---|
+//! | agent | [`check_host`], [`Groups`] | a cgroup with limits |
+//! | jailer | [`spawn_in_pid_namespace`], [`Group::add`] | a PID namespace |
+//! | VMM or mover | [`enter()`] | the other namespaces, an empty root, a uid, Landlock and seccomp |
+//!
+//! # Finding a refused system call
+//!
+//! A call that the filter does not list fails with EPERM, which `strace -f -Z -p PID` shows. In a debug build,
+//! `BELLWETHER_SECCOMP=log` in the agent's environment allows such calls instead, and the kernel logs the number of
+//! each (`dmesg | grep type=1326`, or the audit log). The lists are in `seccomp/allowed.rs`.
+
+mod cgroup;
+mod enter;
+mod host;
+mod landlock;
+mod privileges;
+mod root;
+mod seccomp;
+mod spawn;
+
+use std::io;
+
+pub use cgroup::{Cpu, Group, Groups, Limits, join_guests_group};
+pub use enter::{Protection, enter};
+pub use host::check_host;
+pub use spawn::spawn_in_pid_namespace;
+
+/// What a jailed process needs besides its descriptors and the broker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Profile {
+    /// KVM, userfaultfd, taps, real-time threads, and the listening sockets and io_urings that it already has.
+    Vmm,
+    Mover {
+        /// The TCP port of its server. With one, it stays in the host's network and can resolve names.
+        network: Option<u16>,
+    },
+}
+
+impl Profile {
+    fn port(self) -> Option<u16> {
+        match self {
+            Self::Vmm => None,
+            Self::Mover { network } => network,
+        }
+    }
+}
+
+/// A step of [`enter()`] failed. The process is partly confined and must exit.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot enter the jail: {step}: {cause}; run the agent as root outside a container, or set \
+     `jail = false` in agent.toml"
+)]
+pub struct JailError {
+    step: &'static str,
+    cause: io::Error,
+}
+
+/// Names the step that an error belongs to.
+fn during<E: Into<io::Error>>(step: &'static str) -> impl FnOnce(E) -> JailError {
+    move |cause| JailError { step, cause: cause.into() }
+}

@@ -1,0 +1,99 @@
+//! New namespaces, and a root directory without the host's files.
+
+use std::fs::{self, File};
+use std::path::{Component, Path, PathBuf};
+use std::{env, io};
+
+use rustix::fs::Mode;
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change,
+    mount_remount, unmount,
+};
+use rustix::process::{chdir, pivot_root, umask};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+use crate::{JailError, Profile, during};
+
+/// Where the new root is assembled. Every host has this directory, and nothing in it is needed.
+const STAGE: &str = "/proc";
+
+const INERT: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
+const READ_ONLY: MountFlags = INERT.union(MountFlags::BIND).union(MountFlags::RDONLY);
+
+/// What the resolver reads, the CA certificates of the common distributions, and the targets of their links.
+const NETWORK_FILES: [&str; 12] = [
+    "/etc/hosts",
+    "/etc/resolv.conf",
+    "/etc/gai.conf",
+    "/etc/ssl/certs",
+    "/etc/ssl/cert.pem",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ca-certificates/extracted",
+    "/etc/pki/tls/certs",
+    "/etc/pki/ca-trust/extracted",
+    "/usr/share/ca-certificates",
+    "/usr/local/share/ca-certificates",
+    "/var/lib/ca-certificates",
+];
+
+/// Moves the calling thread into new namespaces with a read-only root.
+pub fn isolate(profile: Profile) -> Result<(), JailError> {
+    let has_network = profile.port().is_some();
+    let mut namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
+    namespaces.set(UnshareFlags::NEWNET, !has_network);
+    // SAFETY: the flags do not include FILES, so all threads keep seeing the same descriptors.
+    unsafe { unshare_unsafe(namespaces) }.map_err(during("create namespaces"))?;
+
+    // Without this, the mounts below would propagate to the host.
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
+        .map_err(during("make the mounts private"))?;
+    mount("jail", STAGE, "tmpfs", INERT, c"mode=755,size=64k").map_err(during("mount a tmpfs"))?;
+    if has_network {
+        let mask = umask(Mode::WGRP | Mode::WOTH);
+        let added = add_network_files();
+        umask(mask);
+        added.map_err(during("bind the resolver's files and the CA certificates"))?;
+    }
+    pivot().map_err(during("change the root directory"))
+}
+
+/// The old root ends up on top of the new one, and is then detached (`pivot_root(2)`, NOTES).
+fn pivot() -> rustix::io::Result<()> {
+    chdir(STAGE)?;
+    pivot_root(".", ".")?;
+    unmount(".", UnmountFlags::DETACH)?;
+    chdir("/")?;
+    mount_remount("/", READ_ONLY, "")
+}
+
+fn add_network_files() -> io::Result<()> {
+    // The host's own file may name modules that cannot be loaded here.
+    fs::create_dir(staged(Path::new("/etc")))?;
+    fs::write(staged(Path::new("/etc/nsswitch.conf")), "hosts: files dns\n")?;
+
+    let mut paths = NETWORK_FILES.map(PathBuf::from).to_vec();
+    paths.extend(env::var_os("SSL_CERT_FILE").map(PathBuf::from));
+    paths.extend(env::var_os("SSL_CERT_DIR").iter().flat_map(env::split_paths));
+    paths.retain(|path| path.is_absolute() && path.exists());
+    paths.retain(|path| path.components().all(|part| part != Component::ParentDir));
+    // A directory brings along what is in it.
+    paths.sort();
+    paths.dedup_by(|later, earlier| later.starts_with(earlier));
+    paths.iter().try_for_each(|path| bind(path))
+}
+
+fn bind(source: &Path) -> io::Result<()> {
+    let target = staged(source);
+    if source.is_dir() {
+        fs::create_dir_all(&target)?;
+    } else {
+        target.parent().map_or(Ok(()), fs::create_dir_all)?;
+        File::create(&target)?;
+    }
+    mount_bind(source, &target)?;
+    Ok(mount_remount(&target, READ_ONLY, "")?)
+}
+
+fn staged(path: &Path) -> PathBuf {
+    Path::new(STAGE).join(path.strip_prefix("/").unwrap_or(path))
+}

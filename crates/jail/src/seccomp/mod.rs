@@ -1,0 +1,130 @@
+//! Compiles and installs the system call filter (`seccomp(2)`).
+
+mod allowed;
+mod ioctls;
+
+use std::collections::BTreeMap;
+use std::io;
+
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule, TargetArch,
+};
+
+use crate::{JailError, Profile, during};
+
+/// A condition on the low 32 bits of an argument, which is all that the kernel reads of those that we check.
+#[derive(Clone, Copy)]
+struct Argument {
+    index: u8,
+    mask: u32,
+    value: u32,
+}
+
+/// The allowed calls. A call has alternatives, each with conditions that must all hold; without any it is
+/// always allowed.
+#[derive(Default)]
+struct AllowList(BTreeMap<i64, Vec<Vec<Argument>>>);
+
+impl AllowList {
+    fn always(&mut self, calls: &[i64]) {
+        self.0.extend(calls.iter().map(|call| (*call, Vec::new())));
+    }
+
+    fn when(&mut self, call: i64, conditions: &[Argument]) {
+        self.0.entry(call).or_default().push(conditions.to_vec());
+    }
+
+    fn compile(
+        self,
+        listed: SeccompAction,
+        other: SeccompAction,
+    ) -> Result<BpfProgram, BackendError> {
+        let mut rules = BTreeMap::new();
+        for (call, alternatives) in self.0 {
+            rules.insert(call, alternatives.into_iter().map(rule).collect::<Result<Vec<_>, _>>()?);
+        }
+        SeccompFilter::new(rules, other, listed, TargetArch::x86_64)?.try_into()
+    }
+}
+
+fn rule(conditions: Vec<Argument>) -> Result<SeccompRule, BackendError> {
+    let conditions = conditions.into_iter().map(|Argument { index, mask, value }| {
+        let operator = SeccompCmpOp::MaskedEq(mask.into());
+        SeccompCondition::new(index, SeccompCmpArgLen::Dword, operator, value.into())
+    });
+    SeccompRule::new(conditions.collect::<Result<_, _>>()?)
+}
+
+/// Filters the calling thread and those that it starts. Returns false if refusals are only logged.
+pub fn install(profile: Profile) -> Result<bool, JailError> {
+    let only_logs = cfg!(debug_assertions)
+        && std::env::var_os("BELLWETHER_SECCOMP").is_some_and(|value| value == "log");
+    let refusal = if only_logs { SeccompAction::Log } else { fail_with(libc::EPERM) };
+
+    // A filter cannot read the flags of `clone3`. ENOSYS makes the C library use `clone`.
+    let mut clone3 = AllowList::default();
+    clone3.always(&[libc::SYS_clone3]);
+    apply(clone3.compile(fail_with(libc::ENOSYS), SeccompAction::Allow))
+        .and_then(|()| apply(allowed::calls(profile).compile(SeccompAction::Allow, refusal)))
+        .map_err(during("install the seccomp filter"))?;
+    Ok(!only_logs)
+}
+
+fn fail_with(errno: i32) -> SeccompAction {
+    SeccompAction::Errno(errno.unsigned_abs())
+}
+
+fn apply(program: Result<BpfProgram, BackendError>) -> io::Result<()> {
+    seccompiler::apply_filter(&program.map_err(io::Error::other)?).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::net::{TcpListener, UdpSocket};
+    use std::os::unix::net::{UnixDatagram, UnixStream};
+    use std::process::Command;
+    use std::thread;
+
+    use super::*;
+
+    /// The filter needs no privilege, and ends with the thread.
+    fn filtered(profile: Profile, body: impl FnOnce() + Send + 'static) {
+        let thread = thread::spawn(move || {
+            assert!(install(profile).unwrap());
+            body();
+        });
+        thread.join().unwrap();
+    }
+
+    #[track_caller]
+    fn assert_refused<T>(outcome: io::Result<T>) {
+        assert_eq!(outcome.err().and_then(|error| error.raw_os_error()), Some(libc::EPERM));
+    }
+
+    #[test]
+    fn a_filtered_process_starts_threads_but_opens_and_runs_nothing() {
+        for profile in [Profile::Vmm, Profile::Mover { network: None }] {
+            filtered(profile, || {
+                let (stream, _peer) = UnixStream::pair().unwrap();
+                stream.set_nonblocking(true).unwrap();
+                assert_refused(thread::spawn(|| File::open("/dev/null")).join().unwrap());
+                assert_refused(UdpSocket::bind("127.0.0.1:0"));
+                assert_refused(rustix::fs::ioctl_blksszget(&stream).map_err(io::Error::from));
+                assert!(Command::new("true").status().is_err());
+            });
+        }
+    }
+
+    #[test]
+    fn a_mover_with_network_neither_listens_nor_reaches_unix_sockets() {
+        filtered(Profile::Mover { network: Some(443) }, || {
+            File::open("/dev/null").unwrap();
+            assert_refused(File::options().write(true).open("/dev/null"));
+            assert_refused(TcpListener::bind("127.0.0.1:0"));
+            assert_refused(UnixDatagram::unbound());
+            assert_refused(UnixDatagram::pair());
+        });
+    }
+}

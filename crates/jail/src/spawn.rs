@@ -1,0 +1,36 @@
+//! Starts a process as PID 1 of a new PID namespace.
+
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitStatus};
+use std::sync::mpsc;
+use std::{io, thread};
+
+use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+/// Runs `command` to its end. `on_spawn` gets the child's PID as this process sees it, on the calling thread.
+/// `command` is dropped first, with the descriptors that it holds. The child is killed if this process dies.
+///
+/// As PID 1, the child ignores signals for which it has no handler, except SIGKILL and SIGSTOP from outside.
+pub fn spawn_in_pid_namespace(
+    mut command: Command,
+    on_spawn: impl FnOnce(u32),
+) -> io::Result<ExitStatus> {
+    // SAFETY: the closure makes one system call, and neither allocates nor locks.
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
+    let (sender, pid) = mpsc::sync_channel(1);
+    // A thread of its own, because it cannot start threads after `unshare`. It also waits, because the
+    // parent-death signal is sent when the spawning thread ends.
+    let parent = thread::Builder::new().name("parent".into()).spawn(move || {
+        // SAFETY: the flags do not include FILES, so all threads keep seeing the same descriptors.
+        unsafe { unshare_unsafe(UnshareFlags::NEWPID) }?;
+        let mut child = command.spawn()?;
+        drop(command);
+        let _caller_is_gone = sender.send(child.id());
+        child.wait()
+    })?;
+    if let Ok(pid) = pid.recv() {
+        on_spawn(pid);
+    }
+    parent.join().map_err(|_| io::Error::other("the thread that waits for the child panicked"))?
+}
