@@ -121,8 +121,14 @@ fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     if let Some(balloon) = &vm.balloon {
         sheet.add("Ballooned", ballooned(balloon)).add("Free in guest", free_in_guest(balloon));
     }
+    sheet.add("vCPUs", spec.vcpus.to_string());
+    if vm.cpu_weight > 0 {
+        sheet.add("CPU weight", vm.cpu_weight.to_string());
+    }
+    if vm.cpu_limit_percent > 0 {
+        sheet.add("CPU limit", format!("{}% of one host CPU", vm.cpu_limit_percent));
+    }
     sheet
-        .add("vCPUs", spec.vcpus.to_string())
         .add("CPU model", spec.cpu.clone())
         .add("Kernel", spec.kernel.clone())
         .add("Initrd", spec.initrd.clone())

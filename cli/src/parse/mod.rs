@@ -131,6 +131,30 @@ pub fn heartbeat_s(text: &str) -> Result<u32, String> {
     whole.ok_or_else(|| format!("`{}` is not a whole number of seconds", excerpt(text)))
 }
 
+/// A CPU weight, or `default`, which is returned as 0. The cluster checks the range.
+pub fn cpu_weight(text: &str) -> Result<u32, String> {
+    if text == "default" {
+        return Ok(0);
+    }
+    text.parse().ok().filter(|weight| *weight > 0).ok_or_else(|| {
+        format!("`{}` is not a CPU weight; use 1 to 10000, or default", excerpt(text))
+    })
+}
+
+/// A CPU limit in percent, or `off`, which is returned as 0. A bare number is refused: it could mean CPUs.
+pub fn cpu_limit(text: &str) -> Result<u32, String> {
+    if text == "off" {
+        return Ok(0);
+    }
+    let percent = text.strip_suffix('%').and_then(|number| number.parse().ok());
+    percent.filter(|percent| *percent > 0).ok_or_else(|| {
+        let text = excerpt(text);
+        format!(
+            "`{text}` is not a CPU limit; use a percentage of one host CPU, such as 150%, or off"
+        )
+    })
+}
+
 /// The address of a NIC. Without its prefix length, the guest could reach no neighbour.
 pub fn interface_address(text: &str) -> Result<Cidr, String> {
     text.parse().ok().filter(|_| text.contains('/')).ok_or_else(|| {

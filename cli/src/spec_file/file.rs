@@ -56,6 +56,9 @@ pub struct SpecFile {
     pub tags: BTreeMap<String, String>,
     pub description: Option<String>,
     pub heartbeat_restart: Option<String>,
+    pub cpu_weight: Option<NumberOrText>,
+    /// Like on the command line: `150%`.
+    pub cpu_limit: Option<NumberOrText>,
     /// Only for `bell apply`.
     pub state: Option<VmState>,
 }

@@ -210,10 +210,15 @@ fn disks(
 fn edit(args: &CreateArgs, file: &SpecFile) -> Result<Option<v1::EditVmRequest>, Failure> {
     let given = args.profile.request();
     let heartbeat_s = word(file.heartbeat_restart.as_deref(), parse::heartbeat_s)?;
+    let text = |value: &Option<NumberOrText>| value.as_ref().map(NumberOrText::word);
+    let cpu_weight = word(text(&file.cpu_weight).as_deref(), parse::cpu_weight)?;
+    let cpu_limit = word(text(&file.cpu_limit).as_deref(), parse::cpu_limit)?;
     let edit = v1::EditVmRequest {
         set_tags: file.tags.clone().into_iter().chain(given.set_tags).collect(),
         description: given.description.or(file.description.clone()),
         heartbeat_restart_s: given.heartbeat_restart_s.or(heartbeat_s),
+        cpu_weight: given.cpu_weight.or(cpu_weight),
+        cpu_limit_percent: given.cpu_limit_percent.or(cpu_limit),
         ..v1::EditVmRequest::default()
     };
     Ok(Some(edit).filter(|edit| *edit != v1::EditVmRequest::default()))

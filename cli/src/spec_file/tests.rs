@@ -109,6 +109,7 @@ fn a_file_with_managed_disks_and_networks_equals_the_options() {
     std::fs::write(&script, "#!/bin/sh\n").unwrap();
     let text = "name = 'web'\nimage = 'debian'\ndisk_size = '20G'\nstorage = 'fast'\n\
         tags = { tier = 'web' }\ndescription = 'Shop'\nheartbeat_restart = '1m'\n\
+        cpu_weight = 200\ncpu_limit = '150%'\n\
         disks = [{ size = '1G', storage = 'slow', serial = 'DATA' }, { name = 'old', read_only = true }]\n\
         nics = [{ network = 'lan', mbit_s = 10 }]\n\
         [cloud_init]\nuser = 'ops'\nuser_data_file = 'boot.sh'\naddress = '192.0.2.9/24'\ndns = ['192.0.2.1']\n";
@@ -117,7 +118,7 @@ fn a_file_with_managed_disks_and_networks_equals_the_options() {
         "bell vm create web --image debian --disk-size 20G --storage fast --tag tier=web \
          --description Shop --heartbeat-restart 60s --disk size=1G,storage=slow,serial=DATA \
          --disk name=old,readonly --nic network=lan,mbit-s=10 --user ops --user-data {} \
-         --address 192.0.2.9/24 --dns 192.0.2.1",
+         --address 192.0.2.9/24 --dns 192.0.2.1 --cpu-weight 200 --cpu-limit 150%",
         script.display()
     );
     let from_file = draft(&create(&format!("bell vm create -f {}", path.display()))).unwrap();

@@ -466,7 +466,7 @@ impl Vm {
     }
 
     /// Whether there is such a change.
-    pub(crate) fn has_to_plug(&self) -> bool {
+    pub fn has_to_plug(&self) -> bool {
         self.changes.iter().any(|change| change.is_pluggable(self))
     }
 

@@ -1,5 +1,5 @@
-//! What the cluster knows of a VM besides its hardware and placement rules: tags, guest services, network
-//! addresses, firewall rules, backups, and checkpoints that were taken while it was stopped.
+//! What the cluster knows of a VM besides its hardware and placement rules: tags, guest services, CPU weight and
+//! limit, network addresses, firewall rules, backups, and checkpoints that were taken while it was stopped.
 
 use core::net::Ipv4Addr;
 use std::collections::BTreeMap;
@@ -18,6 +18,11 @@ const KEY_LEN_MAX: usize = 63;
 const TEXT_LEN_MAX: usize = 1_024;
 /// Shorter than this, a busy guest would be restarted.
 const HEARTBEAT_RESTART_S_MIN: u32 = 15;
+/// The kernel's limit.
+const CPU_WEIGHT_MAX: u32 = 10_000;
+/// The limit also applies to the VMM's own threads, which must keep answering the agent.
+const CPU_LIMIT_PERCENT_MIN: u32 = 10;
+const CPU_LIMIT_PERCENT_MAX: u32 = 100_000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Profile {
@@ -48,6 +53,10 @@ pub struct Profile {
     pub pool: String,
     /// What the checkpoint that is being taken counts against the pool's quota, until its size is known.
     pub checkpoint_reserve_bytes: u64,
+    /// Its share of a busy node's CPU time, relative to other VMs; 0 for the default, which is 100.
+    pub cpu_weight: u32,
+    /// The most CPU time that it gets, in percent of one host CPU; 0 for no limit.
+    pub cpu_limit_percent: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,7 +82,7 @@ pub struct DiskCheckpoint {
     pub copies: BTreeMap<String, String>,
 }
 
-/// Changes to the parts of a profile that are free text.
+/// Changes to the parts of a profile that depend on nothing else in the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Edit {
     pub set_tags: BTreeMap<String, String>,
@@ -82,6 +91,8 @@ pub struct Edit {
     pub set_values: BTreeMap<String, String>,
     pub remove_values: Vec<String>,
     pub heartbeat_restart_s: Option<u32>,
+    pub cpu_weight: Option<u32>,
+    pub cpu_limit_percent: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -133,7 +144,26 @@ impl Profile {
                 "the heartbeat timeout must be at least {HEARTBEAT_RESTART_S_MIN} s, or a busy guest would be restarted"
             )));
         }
+        next.cpu_weight = edit.cpu_weight.unwrap_or(next.cpu_weight);
+        next.cpu_limit_percent = edit.cpu_limit_percent.unwrap_or(next.cpu_limit_percent);
+        next.check_cpu()?;
         Ok(next)
+    }
+
+    fn check_cpu(&self) -> Result<(), Rejection> {
+        let Self { cpu_weight: weight, cpu_limit_percent: limit, .. } = *self;
+        if weight > CPU_WEIGHT_MAX {
+            return Err(Rejection::invalid(format!(
+                "the CPU weight {weight} is out of range; use 1 to {CPU_WEIGHT_MAX}"
+            )));
+        }
+        if limit != 0 && !(CPU_LIMIT_PERCENT_MIN..=CPU_LIMIT_PERCENT_MAX).contains(&limit) {
+            return Err(Rejection::invalid(format!(
+                "the CPU limit {limit}% is out of range; use {CPU_LIMIT_PERCENT_MIN}% to \
+                 {CPU_LIMIT_PERCENT_MAX}% of one host CPU"
+            )));
+        }
+        Ok(())
     }
 
     /// Whether it has the tag `KEY` or `KEY=VALUE`.

@@ -170,12 +170,15 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
+    cpu_weight, cpu_limit_percent,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
 message!(Quarantine => Quarantine { allow });
 message!(DiskCheckpoint => DiskCheckpoint { name, at, by, copies });
-message!(Edit => Edit { set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s });
+message!(Edit => Edit {
+    set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s, cpu_weight, cpu_limit_percent,
+});
 oneof!(ProfileChange => ProfileChange in profile_change {
     Edit(edit),
     NoteHeartbeat { lost },
@@ -338,4 +341,5 @@ oneof!(StepEvent => StepEvent in step_event {
     SealedFor { file, term, measures },
     Adopted,
     HeldUnresumed { file },
+    ShutOut,
 });

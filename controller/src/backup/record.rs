@@ -65,6 +65,8 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         description: profile.description.clone(),
         values: profile.values.clone(),
         heartbeat_restart_s: profile.heartbeat_restart_s,
+        cpu_weight: profile.cpu_weight,
+        cpu_limit_percent: profile.cpu_limit_percent,
         networks: nics.map(|(mac, _)| view::nic_network(vm, mac)).collect(),
         disks: disks.collect(),
         cluster_id: cluster_id(state),
@@ -111,6 +113,8 @@ pub fn revive(
         description: Some(record.description.clone()),
         set_values: record.values.clone(),
         heartbeat_restart_s: Some(record.heartbeat_restart_s),
+        cpu_weight: Some(record.cpu_weight),
+        cpu_limit_percent: Some(record.cpu_limit_percent),
         ..Edit::default()
     };
     let mut profile = Profile::default().edited(edit).map_err(refusal)?;
@@ -218,6 +222,7 @@ mod tests {
         vm.rules.restart_limit = Some(RestartLimit { times: 2, period_s: 60 });
         let mac = Mac::of(vm.id, 0);
         vm.profile.tags = [("tier".into(), "web".into())].into();
+        (vm.profile.cpu_weight, vm.profile.cpu_limit_percent) = (200, 150);
         vm.profile.attachments = vec![Attachment { mac, network: "lan".into(), address: None }];
         vm.profile.firewalls = vec![(mac, vec!["in,drop".parse().unwrap()])];
         vm

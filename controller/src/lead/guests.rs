@@ -1,5 +1,5 @@
-//! Sends each running VM its guest settings, collects what the guests report, and logs lost heartbeats and
-//! overdue thaws.
+//! Sends each running VM its guest settings and its CPU weight and limit, collects what the guests report, and logs
+//! lost heartbeats and overdue thaws.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,17 +30,27 @@ pub async fn keep(controller: Arc<Controller>) {
     loop {
         jobs.run(nodes_with_guests(&controller), |node| {
             let controller = Arc::clone(&controller);
-            async move {
-                if let Err(status) = sync(&controller, node).await {
-                    tracing::debug!(
-                        node_id = node.0,
-                        error = status.message(),
-                        "cannot query guests"
-                    );
-                }
-            }
+            async move { try_sync(&controller, node, None).await }
         });
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Sends one VM its settings ahead of the next round, which makes up for a failure.
+pub async fn sync_now(controller: &Controller, id: VmId) {
+    let node = controller.state().vms.get(&id).and_then(|vm| Some(vm.place.runner()?.node));
+    if let Some(node) = node {
+        try_sync(controller, node, Some(id)).await;
+    }
+}
+
+pub(super) fn cpu_share(vm: &Vm) -> v1::CpuShare {
+    v1::CpuShare { weight: vm.profile.cpu_weight, limit_percent: vm.profile.cpu_limit_percent }
+}
+
+async fn try_sync(controller: &Controller, node: NodeId, only: Option<VmId>) {
+    if let Err(status) = sync(controller, node, only).await {
+        tracing::debug!(node_id = node.0, error = status.message(), "cannot query guests");
     }
 }
 
@@ -54,17 +64,20 @@ fn nodes_with_guests(controller: &Controller) -> Vec<NodeId> {
     nodes.filter(|node| state.vms_of(*node).next().is_some()).collect()
 }
 
-async fn sync(controller: &Controller, id: NodeId) -> Result<(), Status> {
+async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result<(), Status> {
     let (channel, guests) = {
         let state = controller.state();
         let Some(node) = state.nodes.get(&id) else { return Ok(()) };
-        let guests: Vec<_> = state.vms_of(id).filter_map(settings).collect();
+        let vms = state.vms_of(id).filter(|vm| only.is_none_or(|only| only == vm.id));
+        let guests: Vec<_> = vms.filter_map(settings).collect();
         (controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?, guests)
     };
     let mut client = HostGuestsClient::new(channel);
     for batch in guests.chunks(VMS_PER_CALL) {
-        let request =
-            v1::SyncGuestsRequest { guests: batch.iter().map(|it| it.2.clone()).collect() };
+        let request = v1::SyncGuestsRequest {
+            guests: batch.iter().map(|(_, _, settings, _)| settings.clone()).collect(),
+            cpu: batch.iter().map(|(vm, _, _, cpu)| (vm.to_string(), *cpu)).collect(),
+        };
         let reply = client.sync_guests(within(TIMEOUT, request)).await?.into_inner();
         for change in note(controller, batch, reply.guests) {
             commit(controller, change).await?;
@@ -73,7 +86,7 @@ async fn sync(controller: &Controller, id: NodeId) -> Result<(), Status> {
     Ok(())
 }
 
-type Asked = (VmId, Epoch, v1::GuestSettings);
+type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
 
 fn settings(vm: &Vm) -> Option<Asked> {
     let settings = v1::GuestSettings {
@@ -81,7 +94,7 @@ fn settings(vm: &Vm) -> Option<Asked> {
         values: vm.profile.values.clone(),
         heartbeat_restart_s: vm.profile.heartbeat_restart_s,
     };
-    Some((vm.id, vm.place.runner()?.epoch, settings))
+    Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
 }
 
 /// Keeps the answers, and returns the commands for what is new of heartbeats and thaws.
@@ -91,7 +104,7 @@ fn note(
     mut answers: BTreeMap<String, v1::GuestInfo>,
 ) -> Vec<Change> {
     let (state, mut changes) = (controller.state(), Vec::new());
-    for (id, epoch, settings) in asked {
+    for (id, epoch, settings, _) in asked {
         let Some((vm, info)) = state.vms.get(id).zip(answers.remove(&settings.vm_id)) else {
             continue;
         };

@@ -29,10 +29,10 @@ pub enum VmCommand {
     /// A specification file accepts the keys name, image, disk_size, storage, memory, memory_target_mib, vcpus,
     /// kernel, initrd, cmdline, possible_owners, priority, restart, cpu, oem_strings, preferred_owners, failback,
     /// anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
-    /// cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks (each with size,
-    /// storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops, burst_ms, slot)
-    /// and nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot). Options on the command
-    /// line override the file.
+    /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
+    /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
+    /// burst_ms, slot) and nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot). Options on
+    /// the command line override the file.
     #[command(after_help = "Examples:\n  \
         bell vm create web --image debian --disk-size 20G --ssh-key ~/.ssh/id_ed25519.pub --start\n  \
         bell vm create db --image debian --memory 4G --disk size=100G,storage=fast \\\n      \

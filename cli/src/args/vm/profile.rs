@@ -1,4 +1,4 @@
-//! Options for a VM's tags, description and guest services.
+//! Options for a VM's tags, description, guest services, and CPU weight and limit.
 
 use bellwether_proto::v1;
 use clap::Args;
@@ -6,6 +6,7 @@ use clap::Args;
 use crate::parse;
 
 const HEADING: &str = "Tags and guest services";
+const CPU_HEADING: &str = "CPU time";
 
 /// What both `create` and `set` accept.
 #[derive(Args, Debug, Default)]
@@ -22,6 +23,15 @@ pub struct VmProfileArgs {
     /// This needs qemu-guest-agent in the guest. A guest whose agent has never answered is not restarted.
     #[arg(long, value_name = "TIME", value_parser = parse::heartbeat_s)]
     pub heartbeat_restart: Option<u32>,
+    /// The VM's share of a busy node's CPU time, relative to other VMs: 1 to 10000, or `default` (100)
+    #[arg(long, value_name = "WEIGHT", value_parser = parse::cpu_weight, help_heading = CPU_HEADING)]
+    pub cpu_weight: Option<u32>,
+    /// The most CPU time that the VM gets, in percent of one host CPU, such as 150% (at least 10%), or `off`
+    ///
+    /// The limit includes the VMM's own work for devices and migrations. Weight and limit apply to a running VM
+    /// immediately. They have no effect on a node whose jail is off; see `bell node show`.
+    #[arg(long, value_name = "PERCENT", value_parser = parse::cpu_limit, help_heading = CPU_HEADING)]
+    pub cpu_limit: Option<u32>,
 }
 
 impl VmProfileArgs {
@@ -31,6 +41,8 @@ impl VmProfileArgs {
             set_tags: self.tags.iter().cloned().collect(),
             description: self.description.clone(),
             heartbeat_restart_s: self.heartbeat_restart,
+            cpu_weight: self.cpu_weight,
+            cpu_limit_percent: self.cpu_limit,
             ..v1::EditVmRequest::default()
         }
     }

@@ -206,6 +206,7 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
     let remove_tags =
         vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
     let heartbeat_s = wanted.heartbeat_restart_s.unwrap_or(0);
+    let cpu_limit = wanted.cpu_limit_percent.unwrap_or(0);
     v1::EditVmRequest {
         remove_tags,
         set_tags: found
@@ -217,6 +218,8 @@ fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v
             wanted.description.unwrap_or_default(),
         ),
         heartbeat_restart_s: found.of("heartbeat_restart", vm.heartbeat_restart_s, heartbeat_s),
+        cpu_weight: found.of("cpu_weight", vm.cpu_weight, wanted.cpu_weight.unwrap_or(0)),
+        cpu_limit_percent: found.of("cpu_limit", vm.cpu_limit_percent, cpu_limit),
         ..Default::default()
     }
 }

@@ -140,6 +140,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     let rules = vm.rules.clone().unwrap_or_default();
     let restarts = format!("{}/{}s", rules.restarts_max, rules.restarts_period_s);
     let heartbeat = format!("{}s", vm.heartbeat_restart_s);
+    let cpu_limit = format!("{}%", vm.cpu_limit_percent);
     for (key, value) in [
         ("anti_affinity", json!(rules.anti_affinity)),
         ("start_after", json!(rules.start_after)),
@@ -149,6 +150,8 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         ("arbiter", json!(vm.arbiter)),
         ("description", json!(vm.description)),
         ("heartbeat_restart", json!((vm.heartbeat_restart_s > 0).then_some(heartbeat))),
+        ("cpu_weight", json!(vm.cpu_weight)),
+        ("cpu_limit", json!((vm.cpu_limit_percent > 0).then_some(cpu_limit))),
     ] {
         file[key] = value;
     }

@@ -1,6 +1,7 @@
 //! The JSON form of a VM and its parts.
 
 use bellwether_proto::v1;
+use bellwether_types::audit::hex;
 use serde_json::{Value, json};
 
 use super::ToJson;
@@ -41,6 +42,8 @@ impl ToJson for v1::Vm {
             last_backup_repository,
             restoring_backup,
             pool,
+            cpu_weight,
+            cpu_limit_percent,
         } = self;
         json!({
             "id": id, "spec": spec.to_json(), "desired": desired, "state": state,
@@ -55,7 +58,7 @@ impl ToJson for v1::Vm {
             "quarantined": quarantined, "quarantine_allow": quarantine_allow,
             "managed_disks": managed_disks, "seed": seed, "last_backup_ms": last_backup_ms,
             "last_backup_repository": last_backup_repository, "restoring_backup": restoring_backup,
-            "pool": pool,
+            "pool": pool, "cpu_weight": cpu_weight, "cpu_limit_percent": cpu_limit_percent,
         })
     }
 }
@@ -193,8 +196,4 @@ impl ToJson for v1::StateFile {
         let Self { path, hash, epoch, bytes } = self;
         json!({ "path": path, "hash": hex(hash), "epoch": epoch, "bytes": bytes })
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -262,6 +262,18 @@ fn a_nearly_full_storage_is_reported_once() {
 }
 
 #[test]
+fn cpu_weight_and_limit_have_a_range_and_outlast_other_edits() {
+    let edited = |cpu_weight, cpu_limit_percent| {
+        Profile::default().edited(Edit { cpu_weight, cpu_limit_percent, ..Edit::default() })
+    };
+    let kept = edited(Some(10_000), Some(10)).unwrap().edited(Edit::default()).unwrap();
+    assert_eq!((kept.cpu_weight, kept.cpu_limit_percent), (10_000, 10));
+    assert_eq!(edited(Some(0), Some(0)).unwrap(), Profile::default());
+    assert!(edited(Some(10_001), None).is_err());
+    assert!(edited(None, Some(9)).is_err() && edited(None, Some(100_001)).is_err());
+}
+
+#[test]
 fn tags_and_values_are_single_lines_with_plain_keys() {
     let tag = |key: &str, value: &str| Edit {
         set_tags: [(key.into(), value.into())].into(),

@@ -99,6 +99,8 @@ impl AdminApi {
             description: old.description.clone(),
             values: old.values.clone(),
             heartbeat_restart_s: old.heartbeat_restart_s,
+            cpu_weight: old.cpu_weight,
+            cpu_limit_percent: old.cpu_limit_percent,
             firewalls: firewalls.filter(|(_, rules)| !rules.is_empty()).collect(),
             quarantine: old.quarantine.clone(),
             pool: old.pool.clone(),

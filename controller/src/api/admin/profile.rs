@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::AdminApi;
 use crate::api::view;
+use crate::lead::guests;
 
 pub(super) fn edit(request: v1::EditVmRequest) -> Edit {
     let v1::EditVmRequest {
@@ -17,15 +18,30 @@ pub(super) fn edit(request: v1::EditVmRequest) -> Edit {
         set_values,
         remove_values,
         heartbeat_restart_s,
+        cpu_weight,
+        cpu_limit_percent,
         ..
     } = request;
-    Edit { set_tags, remove_tags, description, set_values, remove_values, heartbeat_restart_s }
+    Edit {
+        set_tags,
+        remove_tags,
+        description,
+        set_values,
+        remove_values,
+        heartbeat_restart_s,
+        cpu_weight,
+        cpu_limit_percent,
+    }
 }
 
 impl AdminApi {
     pub(super) async fn edit_vm(&self, request: v1::EditVmRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
+        let changes_cpu = request.cpu_weight.or(request.cpu_limit_percent).is_some();
         self.change_profile(&vm, ProfileChange::Edit(edit(request))).await?;
+        if changes_cpu {
+            guests::sync_now(&self.controller, vm.id).await;
+        }
         self.vm_reply(&vm, 0)
     }
 
@@ -60,6 +76,8 @@ impl AdminApi {
             last_backup_repository: last_backup.map(|(name, _)| name.clone()).unwrap_or_default(),
             restoring_backup: profile.restoring.iter().map(|it| it.backup.as_str()).collect(),
             pool: profile.pool.clone(),
+            cpu_weight: profile.cpu_weight,
+            cpu_limit_percent: profile.cpu_limit_percent,
             ..view::vm(state, vm, report.as_ref())
         };
         shown.checkpoints.extend(profile.checkpoints.iter().map(|it| checkpoint(state, vm, it)));

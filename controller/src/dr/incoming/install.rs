@@ -81,11 +81,17 @@ pub(super) fn build(
         tracing::info!(vm_id = %id, note = note.as_str(), "a VM arrives with changes");
     }
     // A kept VM also has what no description carries, such as its checkpoints and its quarantine.
-    let Profile { tags, description, values, heartbeat_restart_s, attachments, firewalls, .. } =
-        profile;
-    let kept = state.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default();
-    let profile =
-        Profile { tags, description, values, heartbeat_restart_s, attachments, firewalls, ..kept };
+    let profile = Profile {
+        tags: profile.tags,
+        description: profile.description,
+        values: profile.values,
+        heartbeat_restart_s: profile.heartbeat_restart_s,
+        cpu_weight: profile.cpu_weight,
+        cpu_limit_percent: profile.cpu_limit_percent,
+        attachments: profile.attachments,
+        firewalls: profile.firewalls,
+        ..state.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default()
+    };
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let volumes = volumes(&layout, sent, &spec.name)?;
     let memory = memory(sent)?;

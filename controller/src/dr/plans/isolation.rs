@@ -98,6 +98,8 @@ pub fn bare_copy(state: &State, original: &Vm, id: VmId, test: &str) -> Vm {
         description: original.profile.description.clone(),
         values: original.profile.values.clone(),
         heartbeat_restart_s: original.profile.heartbeat_restart_s,
+        cpu_weight: original.profile.cpu_weight,
+        cpu_limit_percent: original.profile.cpu_limit_percent,
         ..Profile::default()
     };
     Vm { profile, ..Vm::new(id, spec, rules, 0) }
