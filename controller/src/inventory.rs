@@ -1,5 +1,5 @@
-//! What only the leader knows about guests, networks and unfinished volumes. None of it is replicated: a new leader
-//! asks the nodes again, and cleans up after the old one's requests.
+//! What only the leader knows about guests, networks, jails and unfinished volumes. None of it is replicated: a new
+//! leader asks the nodes again, and cleans up after the old one's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,6 +14,8 @@ pub struct Known {
     pub guests: BTreeMap<VmId, (Epoch, v1::GuestInfo)>,
     /// Each node's last answer to a network configuration.
     pub networks: BTreeMap<NodeId, v1::NetworkStatus>,
+    /// What each node last reported about its jail.
+    pub jails: BTreeMap<NodeId, String>,
     held: BTreeSet<String>,
 }
 

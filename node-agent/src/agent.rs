@@ -30,9 +30,12 @@ use crate::files::FilesService;
 use crate::guests::GuestsService;
 use crate::guests_group::GuestsGroup;
 use crate::heartbeat::HeartbeatTask;
+use crate::jail::Jail;
 use crate::launch::Launcher;
 use crate::networks::{self, NetworksService};
 use crate::node::Node;
+use crate::own_files::OwnFiles;
+use crate::owner_fencing::OwnerFencing;
 use crate::registry::Registry;
 use crate::renewal::Renewal;
 use crate::runtime_dir::RuntimeDir;
@@ -51,7 +54,8 @@ const NETWORK_CONFIG_BYTES_MAX: usize = 64 << 20;
 /// Runs the agent of a data directory until it receives SIGTERM or SIGINT. The VMs keep running afterwards.
 pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let (member, files) = load_member(data_dir)?;
-    let node = Arc::new(make_node(&member, &config)?);
+    let mut capabilities = capacity::capabilities(&config.find_vmm()?).await;
+    let node = Arc::new(make_node(&member, &config, data_dir, &capabilities)?);
     let capacity =
         capacity::capacity(&config).context("read this host's memory size and CPU count")?;
     // Before anything is served or told: what is answered must include what was left here.
@@ -89,9 +93,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let handover_after = Duration::from_millis(config.handover_after_ms);
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let heartbeat = HeartbeatTask::new(Arc::clone(&node), registry, handover_after);
-    let vmm = &node.launcher.vmm;
-    let (processor, mut capabilities) =
-        tokio::join!(capacity::processor(vmm), capacity::capabilities(vmm));
+    let processor = capacity::processor(&node.launcher.vmm).await;
     let services = [
         capability::VOLUMES,
         capability::GUEST_SERVICES,
@@ -99,6 +101,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         capability::REPLICATION,
     ];
     capabilities.extend(services.map(String::from));
+    capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
     let has_networks = config.manage_networks && networks::is_supported();
     capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
@@ -140,12 +143,19 @@ fn load_member(data_dir: &Path) -> anyhow::Result<(MemberConfig, IdentityFiles)>
     Ok((member, files))
 }
 
-fn make_node(member: &MemberConfig, config: &AgentConfig) -> anyhow::Result<Node> {
+fn make_node(
+    member: &MemberConfig,
+    config: &AgentConfig,
+    data_dir: &Path,
+    vmm_capabilities: &[String],
+) -> anyhow::Result<Node> {
     let boot_id: BootId = config.boot_id()?;
     let runtime = Arc::new(RuntimeDir::open(&config.runtime_dir)?);
     let terms = Terms::open(Arc::clone(&runtime), member.cluster_id)?;
     let launcher = Launcher::new(config.find_vmm()?);
     let fencing = Fencing::new(&config.runtime_dir);
+    let jail = Jail::detect(config, vmm_capabilities).logged();
+    let owner_fencing = OwnerFencing::open(data_dir, config.owner_fencing, jail.is_on());
     Ok(Node {
         id: member.id,
         name: member.name.clone(),
@@ -154,9 +164,12 @@ fn make_node(member: &MemberConfig, config: &AgentConfig) -> anyhow::Result<Node
         runtime,
         terms,
         launcher,
+        jail,
+        own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),
         session: NodeSession::new(boot_id),
         fencing,
+        owner_fencing,
         status_cache: StatusCache::default(),
         status_interval: Duration::from_millis(config.status_interval_ms),
         patience: config.patience,

@@ -51,9 +51,12 @@ pub enum Command {
         #[arg(last = true, required = true)]
         command: Vec<OsString>,
     },
+    /// Start a VMM or a data mover in a jail, and serve its requests (the agent uses this).
+    #[command(name = bellwether_jailer::SUBCOMMAND, hide = true)]
+    Jailer,
     /// Run one backup job, given on standard input (the agent uses this to start data movers).
     #[command(name = bellwether_mover::process::SUBCOMMAND, hide = true)]
-    Mover,
+    Mover(bellwether_mover::Settings),
 }
 
 #[derive(Debug, Args)]
@@ -83,7 +86,7 @@ pub struct RunArgs {
     /// Configuration file (TOML). All settings are optional: `vmm`, `runtime_dir` (/run/bellwether),
     /// `memory_reserve_mib` (512), `memory_mib`, `vcpu_overcommit` (4), `boot_id_path`, `renew_interval_ms` (a
     /// sixth of the lease), `status_interval_ms` (250), `patience` (timeout multiplier, 1), `handover_after_ms`
-    /// (30000). Default: `agent.toml` in the data directory, if it exists.
+    /// (30000), `jail` (true). Default: `agent.toml` in the data directory, if it exists.
     #[arg(long)]
     pub config: Option<PathBuf>,
     /// The cgroup for VMM processes, as a directory under /sys/fs/cgroup, so that they survive when the agent's

@@ -29,6 +29,10 @@ pub struct AgentConfig {
     pub memory_mib: Option<u64>,
     /// vCPUs allowed per host CPU.
     pub vcpu_overcommit: u32,
+    /// Whether VMMs and data movers are jailed, if this host can do that.
+    pub jail: bool,
+    /// Whether failover on NFS changes the owner of a VM's files, where the server has passed the probe.
+    pub owner_fencing: bool,
     /// Whether it may set up managed networks and firewalls on this host.
     pub manage_networks: bool,
     /// Where the boot id is read. Several nodes on one kernel each need a file of their own.
@@ -54,6 +58,8 @@ impl Default for AgentConfig {
             memory_reserve_mib: 512,
             memory_mib: None,
             vcpu_overcommit: 4,
+            jail: true,
+            owner_fencing: true,
             manage_networks: true,
             boot_id_path: "/proc/sys/kernel/random/boot_id".into(),
             renew_interval_ms: None,

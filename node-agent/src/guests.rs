@@ -1,24 +1,28 @@
 //! The `HostGuests` service, which passes the guest services' settings to the VMMs and collects their reports.
+//! It also applies each VM's CPU weight and limit to its cgroup.
 //!
 //! Each call has its own connection to a VMM and bypasses the VM's owner task, so it never delays a migration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
 use bellwether_proto::v1::guest_client::GuestClient;
 use bellwether_proto::v1::host_guests_server::HostGuests;
-use bellwether_proto::v1::{GuestInfo, GuestSettings, SyncGuestsReply, SyncGuestsRequest};
+use bellwether_proto::v1::{
+    CpuShare, GuestInfo, GuestSettings, SyncGuestsReply, SyncGuestsRequest,
+};
 use bellwether_types::{Epoch, VmId};
 use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
+use crate::node::Node;
 use crate::registry::Registry;
 use crate::runtime_dir::RuntimeDir;
-use crate::vmm;
+use crate::{jail, vmm};
 
 /// For all VMMs together.
 const SYNC_MAX: Duration = Duration::from_secs(2);
@@ -29,11 +33,15 @@ const VALUES_BYTES_MAX: usize = 2 << 20;
 
 pub struct GuestsService {
     registry: Arc<Registry>,
+    applied: Arc<Mutex<Applied>>,
 }
+
+/// What was last written to the cgroup of each incarnation. Each write restarts the kernel's accounting period.
+type Applied = BTreeMap<(VmId, Epoch), CpuShare>;
 
 impl GuestsService {
     pub fn new(registry: Arc<Registry>) -> Self {
-        Self { registry }
+        Self { registry, applied: Arc::default() }
     }
 }
 
@@ -44,8 +52,13 @@ impl HostGuests for GuestsService {
         request: Request<SyncGuestsRequest>,
     ) -> Result<Response<SyncGuestsReply>, Status> {
         let deadline = Instant::now() + SYNC_MAX;
-        let (runtime, guests) = (Arc::clone(&self.registry.node().runtime), request.into_inner());
-        let found = tokio::task::spawn_blocking(move || find_sockets(&runtime, guests.guests));
+        let SyncGuestsRequest { guests, cpu } = request.into_inner();
+        let (registry, applied) = (Arc::clone(&self.registry), Arc::clone(&self.applied));
+        let found = tokio::task::spawn_blocking(move || {
+            let mut applied = applied.lock().unwrap_or_else(PoisonError::into_inner);
+            apply_cpu(registry.node(), &cpu, &mut applied)?;
+            find_sockets(&registry.node().runtime, guests)
+        });
         let found = found.await.map_err(io::Error::from).flatten();
         let found =
             found.map_err(|error| Status::unavailable(format!("list the VMMs: {error}")))?;
@@ -55,6 +68,34 @@ impl HostGuests for GuestsService {
         limit_values(&mut guests);
         Ok(Response::new(SyncGuestsReply { guests }))
     }
+}
+
+fn apply_cpu(
+    node: &Node,
+    wanted: &BTreeMap<String, CpuShare>,
+    applied: &mut Applied,
+) -> io::Result<()> {
+    let homes = newest_homes(&node.runtime.homes())?;
+    applied.retain(|(vm, epoch), _| homes.get(vm) == Some(epoch));
+    for (vm, epoch) in homes {
+        let Some(&share) = wanted.get(&vm.to_string()) else { continue };
+        if applied.get(&(vm, epoch)) == Some(&share) {
+            continue;
+        }
+        let home = node.runtime.home(vm, epoch);
+        let Some(group) = node.jail.group(&home, node.boot_id) else { continue };
+        match group.set_cpu(jail::cpu(share)) {
+            Ok(()) => {
+                applied.insert((vm, epoch), share);
+            }
+            // The VMM is about to start, or has exited.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(vm_id = %vm, %error, "cannot set the CPU weight and limit")
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Pairs the settings with the socket of each VM's newest incarnation. VMs that are not here are left out.

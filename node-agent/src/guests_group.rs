@@ -4,10 +4,9 @@
 //! its cgroup. `KillMode=process` prevents that only while systemd knows the unit, so not after `systemctl mask`.
 //! VMMs are therefore moved to the cgroup of a separate unit, which stays active until the host shuts down.
 
-use std::fs::OpenOptions;
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use crate::jail;
 use crate::process::Process;
 
 /// Where VMMs are moved to; without a directory they stay where their agent is.
@@ -22,10 +21,20 @@ impl GuestsGroup {
 
     /// Moves a VMM there with all its threads. A VMM that has to stay runs as well as any other: it
     /// is only less safe from whoever ends the agent's unit, and the log says so.
+    ///
+    /// Of a jailed VMM it moves the jailer, and leaves the VMM in the cgroup that has its limits.
     pub fn take_in(&self, process: &Process) {
+        if let Some(jailer) = process.jailer() {
+            self.add(jailer.pid());
+        }
+        if !has_own_group(process.pid()) {
+            self.add(process.pid());
+        }
+    }
+
+    fn add(&self, pid: u32) {
         let Some(directory) = &self.0 else { return };
-        let pid = process.pid();
-        if let Err(error) = add(&directory.join("cgroup.procs"), pid) {
+        if let Err(error) = bellwether_jail::join_guests_group(directory, pid) {
             tracing::warn!(
                 pid, %error, group = %directory.display(),
                 "cannot move the VMM out of the agent's cgroup; systemd will kill it if it stops the \
@@ -36,9 +45,10 @@ impl GuestsGroup {
     }
 }
 
-/// In the file system of control groups the file is there, or the group is not: it is never created.
-fn add(members: &Path, pid: u32) -> io::Result<()> {
-    OpenOptions::new().write(true).open(members)?.write_all(pid.to_string().as_bytes())
+/// Whether the process is in a VMM's cgroup of the v2 hierarchy, where it can be in only one.
+fn has_own_group(pid: u32) -> bool {
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    groups.lines().filter(|line| line.starts_with("0::")).any(jail::is_vmm_group)
 }
 
 #[cfg(test)]

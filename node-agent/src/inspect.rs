@@ -10,6 +10,7 @@ use bellwether_image::Qcow2;
 use bellwether_types::text::shell_word;
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat, DiskSpec, NicSpec, VmSpec};
 
+use crate::own_files::OwnFiles;
 use crate::storage;
 
 const SECTOR_BYTES: u64 = 512;
@@ -19,8 +20,17 @@ const LINUX_MAGIC: [u8; 4] = *b"HdrS";
 const LINUX_MAGIC_AT: u64 = 0x202;
 
 /// Everything that is wrong, each as a sentence for the administrator.
-pub fn problems(spec: &VmSpec, storage_root: &Path, cluster: ClusterId) -> Vec<String> {
-    let mut problems = Vec::new();
+pub fn problems(
+    spec: &VmSpec,
+    storage_root: &Path,
+    cluster: ClusterId,
+    own: &OwnFiles,
+) -> Vec<String> {
+    let mut problems = own.problems(spec, storage_root);
+    if !problems.is_empty() {
+        // The other checks open the files, and their messages would tell something about them.
+        return problems;
+    }
     let ours = storage::check_root(storage_root)
         .and_then(|()| storage::require_owner(storage_root, cluster));
     if let Err(error) = ours {

@@ -2,17 +2,22 @@
 //!
 //! The VMM runs in its own session, so signals to the agent's session or terminal do not reach it. `setsid` must be
 //! called in the new process, which safe Rust cannot do between fork and exec. The agent therefore starts its own
-//! executable with a hidden subcommand, which calls `setsid` and then executes the VMM under the same PID.
+//! executable with a hidden subcommand, which calls `setsid` and then executes the VMM under the same PID. A jailed
+//! VMM is started by a jailer instead, which is another hidden subcommand.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::runtime_dir::Home;
+use bellwether_jail::Group;
+use bellwether_jailer::Plan;
+
+use crate::process::Process;
+use crate::runtime_dir::{Home, read_tail};
 
 /// The hidden subcommand.
 pub const SHIM: &str = "exec-vmm";
@@ -34,26 +39,52 @@ impl Launcher {
         Self { shim: "/proc/self/exe".into(), vmm }
     }
 
-    /// Starts an empty VMM in its directory, and gives its process number.
+    /// Starts an empty VMM in its directory, without a jail.
     #[allow(clippy::zombie_processes, reason = "the owner of the VM reaps it through its pidfd")]
-    pub fn spawn(&self, home: &Home) -> io::Result<u32> {
-        let log = open_log(&home.log())?;
-        let child = Command::new(&self.shim)
-            .arg(SHIM)
-            .arg("--")
-            .arg(&self.vmm)
-            .arg("serve")
-            .arg("--api-socket")
-            .arg(home.socket())
-            .arg("--exit-file")
-            .arg(home.exit_file())
-            .current_dir(home.dir())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        Ok(child.id())
+    pub fn spawn(&self, home: &Home) -> io::Result<Process> {
+        let mut command = Command::new(&self.shim);
+        command.arg(SHIM).arg("--").arg(&self.vmm).args(arguments(home));
+        in_home(home)?(&mut command);
+        Process::open(command.spawn()?.id())
     }
+
+    /// The same in a jail, whose grants must be in the directory already.
+    pub async fn spawn_jailed(
+        &self,
+        home: &Home,
+        state_key: Vec<u8>,
+        group: Option<Group>,
+    ) -> io::Result<Process> {
+        let (program, arguments, grants) = (self.vmm.clone(), arguments(home), home.grants());
+        let plan = Plan { program, arguments, grants, state_key, group, own_session: true };
+        let (agent, configure) = (self.shim.clone(), in_home(home)?);
+        let spawn = move || bellwether_jailer::spawn(&agent, &plan, configure);
+        let spawned = tokio::task::spawn_blocking(spawn).await??;
+        let jailer = Process::open(spawned.jailer.id())?;
+        // The jailer reaps its child, so the number may have been reused already.
+        let is_its = |vmm: &Process| vmm.find_jailer().is_some_and(|it| it.pid() == jailer.pid());
+        let vmm = Process::open(spawned.pid).ok().filter(is_its);
+        Ok(match vmm {
+            Some(vmm) => vmm.with_jailer(Some(jailer)),
+            // It has exited, which the caller finds out when it connects.
+            None => jailer,
+        })
+    }
+}
+
+fn arguments(home: &Home) -> Vec<OsString> {
+    let (socket, exit_file) = (home.socket().into(), home.exit_file().into());
+    vec!["serve".into(), "--api-socket".into(), socket, "--exit-file".into(), exit_file]
+}
+
+/// What gives a command its name, its directory and its log.
+fn in_home(home: &Home) -> io::Result<impl FnOnce(&mut Command) + Send + use<>> {
+    let (directory, errors) = (home.dir().to_owned(), open_log(&home.log())?);
+    let output = errors.try_clone()?;
+    Ok(move |command: &mut Command| {
+        command.arg0("bellwether-agent").current_dir(directory);
+        command.stdin(Stdio::null()).stdout(output).stderr(errors);
+    })
 }
 
 /// Becomes the VMM; answers only if that fails.
@@ -79,14 +110,16 @@ pub fn bound_log(home: &Home) -> io::Result<()> {
     if std::fs::metadata(&path)?.len() <= LOG_BYTES_MAX {
         return Ok(());
     }
-    std::fs::copy(&path, path.with_extension("log.1"))?;
+    let mut older = open_log(&path.with_extension("log.1"))?;
+    older.set_len(0)?;
+    older.write_all(&read_tail(&path, 2 * LOG_BYTES_MAX)?)?;
     OpenOptions::new().write(true).open(&path)?.set_len(0)
 }
 
 /// How the log ends: it is removed with what is left of a VMM that did not come up.
 pub fn last_words(home: &Home) -> String {
     const LINES: usize = 3;
-    let log = std::fs::read(home.log()).unwrap_or_default();
+    let log = read_tail(&home.log(), LOG_BYTES_MAX).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
     let mut lines: Vec<&str> = log.lines().rev().filter(|it| !it.is_empty()).take(LINES).collect();
     lines.reverse();
@@ -95,8 +128,6 @@ pub fn last_words(home: &Home) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
     use crate::runtime_dir::RuntimeDir;
     use bellwether_types::{Epoch, VmId};

@@ -13,8 +13,9 @@
 //! - [`renewal`], [`session`], [`status_cache`]: registration, lease, grants and observations.
 //! - [`fencing`]: the fencer's watchdog guarantee, and the grants that allow it to pet the watchdog.
 //! - [`launch`], [`process`], [`guests_group`], [`runtime_dir`], [`vmm`]: processes that outlive the agent.
+//! - [`jail`], [`own_files`]: whether VMMs are jailed, their limits, and the files that no VM may have.
 //! - [`heartbeat`]: the storage heartbeat, and handover when this node is isolated from the controllers.
-//! - [`storage`], [`inspect`]: the shared storage.
+//! - [`storage`], [`inspect`], [`owner_fencing`]: the shared storage, and how it fences this node.
 //! - `backups`: starts the data movers, and relays their messages.
 //!
 //! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the
@@ -36,10 +37,13 @@ mod guests;
 pub mod guests_group;
 pub mod heartbeat;
 pub mod inspect;
+pub mod jail;
 pub mod launch;
 mod networks;
 pub mod node;
+pub mod own_files;
 pub mod owner;
+pub mod owner_fencing;
 pub mod process;
 pub mod registry;
 pub mod renewal;

@@ -24,10 +24,11 @@ fn main() -> ExitCode {
     match Cli::parse().command {
         // This process is about to be a VMM: it must be nothing else before.
         Command::ExecVmm { command } => report(Err(launch::become_vmm(&command).into())),
+        Command::Jailer => bellwether_jailer::main(),
         // A mover has a runtime of its own, whose threads are not prompt.
-        Command::Mover => {
+        Command::Mover(settings) => {
             set_up();
-            report(bellwether_mover::process::main().context("run a data mover"))
+            report(bellwether_mover::process::main(settings).context("run a data mover"))
         }
         other => report(start(other)),
     }
@@ -74,7 +75,7 @@ fn carry_out(runtime: &Runtime, command: Command) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Run(args) => runtime.block_on(run(args)),
-        Command::ExecVmm { .. } | Command::Mover => Ok(()),
+        Command::ExecVmm { .. } | Command::Jailer | Command::Mover(_) => Ok(()),
     }
 }
 

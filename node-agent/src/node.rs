@@ -7,7 +7,10 @@ use bellwether_types::{BootId, ClusterId, NodeId};
 
 use crate::fencing::Fencing;
 use crate::guests_group::GuestsGroup;
+use crate::jail::Jail;
 use crate::launch::Launcher;
+use crate::own_files::OwnFiles;
+use crate::owner_fencing::OwnerFencing;
 use crate::runtime_dir::RuntimeDir;
 use crate::session::NodeSession;
 use crate::status_cache::StatusCache;
@@ -23,9 +26,12 @@ pub struct Node {
     pub runtime: Arc<RuntimeDir>,
     pub terms: Terms,
     pub launcher: Launcher,
+    pub jail: Jail,
+    pub own_files: OwnFiles,
     pub guests: GuestsGroup,
     pub session: NodeSession,
     pub fencing: Fencing,
+    pub owner_fencing: OwnerFencing,
     pub status_cache: StatusCache,
     pub status_interval: Duration,
     /// See `agent.toml`.

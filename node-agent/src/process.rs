@@ -3,22 +3,30 @@
 //! A process is held by a pidfd, which is opened *before* its identity is checked, so PID reuse cannot confuse it
 //! with another process. A pidfd reports the exit of any process, child or not. Children are reaped here; those
 //! that an earlier agent left are reaped by init.
+//!
+//! A jailed VMM is the child of its jailer, which holds its claim. It has exited only when both have.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::OnceLock;
+use std::time::Duration;
 
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, timeout_at};
 
 /// The most processes that one scan looks at.
 const SCAN_MAX: usize = 4_194_304;
 /// Of `/proc/<pid>/stat`.
 pub(crate) const START_TIME_FIELD: usize = 22;
+const PARENT_FIELD: usize = 4;
+/// How long a jailer may take after its child's exit to release the claim and the reservations, before it is killed.
+const JAILER_EXIT_MAX: Duration = Duration::from_secs(5);
 
 /// A process that is held by a pidfd.
 #[derive(Debug)]
@@ -26,6 +34,9 @@ pub struct Process {
     pid: Pid,
     fd: AsyncFd<OwnedFd>,
     start_ticks: u64,
+    jailer: Option<Box<Self>>,
+    /// When its own exit was first seen.
+    exited_at: OnceLock<Instant>,
 }
 
 impl Process {
@@ -35,7 +46,28 @@ impl Process {
         let pid = pid.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
         let fd = pidfd_open(pid, PidfdFlags::NONBLOCK)?;
         let start_ticks = start_ticks(pid)?;
-        Ok(Self { pid, fd: watched(fd)?, start_ticks })
+        Ok(Self { pid, fd: watched(fd)?, start_ticks, jailer: None, exited_at: OnceLock::new() })
+    }
+
+    pub fn with_jailer(self, jailer: Option<Self>) -> Self {
+        Self { jailer: jailer.map(Box::new), ..self }
+    }
+
+    pub fn jailer(&self) -> Option<&Self> {
+        self.jailer.as_deref()
+    }
+
+    /// Whether it lives and has root's uid.
+    pub fn is_root(&self) -> bool {
+        let status = std::fs::read(format!("/proc/{}/status", self.pid())).unwrap_or_default();
+        status.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"Uid:\t0\t"))
+    }
+
+    /// Takes hold of its parent, if that is a jailer.
+    pub fn find_jailer(&self) -> Option<Self> {
+        let parent = || u32::try_from(stat_field(&read_stat(self.pid).ok()?, PARENT_FIELD)?).ok();
+        let jailer = Self::open(parent()?).ok()?;
+        (parent() == Some(jailer.pid()) && is_jailer(jailer.pid())).then_some(jailer)
     }
 
     pub fn pid(&self) -> u32 {
@@ -47,7 +79,7 @@ impl Process {
         self.start_ticks
     }
 
-    /// SIGKILL. That it is gone already is success.
+    /// SIGKILL. That it is gone already is success. Its jailer exits by itself, and so keeps the claim until then.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(self.fd.get_ref().as_fd(), Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -58,7 +90,23 @@ impl Process {
     /// Waits until the process has ended, and reaps it if it is ours. By then the kernel has closed
     /// its files: its locks are gone and its writes are with the kernel or nowhere.
     pub async fn exited(&self) -> io::Result<()> {
-        let _ready = self.fd.readable().await?;
+        self.exited_alone().await?;
+        let Some(jailer) = self.jailer() else { return Ok(()) };
+        // Callers cancel this wait and begin it again.
+        let deadline = *self.exited_at.get_or_init(Instant::now) + JAILER_EXIT_MAX;
+        if timeout_at(deadline, jailer.exited_alone()).await.is_err() {
+            jailer.kill()?;
+        }
+        jailer.exited_alone().await
+    }
+
+    /// Waits until this process has ended, and leaves it to its [`std::process::Child`] to reap it.
+    pub async fn ended(&self) -> io::Result<()> {
+        self.fd.readable().await.map(drop)
+    }
+
+    async fn exited_alone(&self) -> io::Result<()> {
+        self.ended().await?;
         self.reap()
     }
 
@@ -87,17 +135,30 @@ pub(crate) fn stat_field(stat: &str, number: usize) -> Option<u64> {
     behind.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()
 }
 
+fn read_stat(pid: Pid) -> io::Result<String> {
+    // A process chooses its own name, which need not be UTF-8.
+    let stat = std::fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero()))?;
+    Ok(String::from_utf8_lossy(&stat).into_owned())
+}
+
 fn start_ticks(pid: Pid) -> io::Result<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))?;
-    stat_field(&stat, START_TIME_FIELD).ok_or_else(|| {
+    stat_field(&read_stat(pid)?, START_TIME_FIELD).ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidData, "the process's stat file has no start time")
     })
 }
 
+fn arguments(pid: u32) -> Vec<Vec<u8>> {
+    let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    cmdline.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect()
+}
+
+pub fn is_jailer(pid: u32) -> bool {
+    arguments(pid).get(1).is_some_and(|it| it == bellwether_jailer::SUBCOMMAND.as_bytes())
+}
+
 /// Whether the process was started to serve on this socket.
 pub fn serves_socket(pid: u32, socket: &Path) -> bool {
-    let Ok(cmdline) = std::fs::read(format!("/proc/{pid}/cmdline")) else { return false };
-    cmdline.split(|byte| *byte == 0).any(|argument| argument == socket.as_os_str().as_bytes())
+    arguments(pid).iter().any(|argument| argument == socket.as_os_str().as_bytes())
 }
 
 /// All processes that were started to serve on this socket. An agent that died between the start
@@ -132,6 +193,22 @@ mod tests {
         assert_eq!(Process::open(pid).unwrap_err().raw_os_error(), Some(3));
         process.kill().unwrap();
         drop(child);
+    }
+
+    #[tokio::test]
+    async fn a_jailed_process_has_exited_only_when_its_jailer_has() {
+        let cat = || Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let (child, mut jailer) = (cat(), cat());
+        let process = Process::open(child.id()).unwrap();
+        assert!(process.find_jailer().is_none());
+        let process = process.with_jailer(Process::open(jailer.id()).ok());
+        process.kill().unwrap();
+        process.exited_alone().await.unwrap();
+        assert!(futures::FutureExt::now_or_never(process.exited()).is_none());
+        drop(jailer.stdin.take());
+        process.exited().await.unwrap();
+        assert_eq!(Process::open(jailer.id()).unwrap_err().raw_os_error(), Some(3));
+        drop((child, jailer));
     }
 
     #[test]

@@ -240,7 +240,8 @@ impl Renewal {
             nonce: stamped.nonce,
             vms,
             watchdog: Some(self.node.fencing.promise()),
-            storage: self.node.session.access(),
+            jail: self.node.jail.to_string(),
+            storage: self.node.session.access(self.node.owner_fencing.report(self.node.session.storage())),
             capabilities: self.capabilities.clone(),
         };
         let reply = answered(self.answer_max(), client.renew(request)).await?;

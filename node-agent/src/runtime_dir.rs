@@ -7,6 +7,7 @@
 //! <runtime>/vms/<vm-id>.<epoch>/              one incarnation, by the epoch of its Prepare
 //!     incarnation.json                        written before the process is started
 //!     api.sock  lease  exit.json  vmm.log
+//!     grants.json                             what a jailed VMM may reach; only the agent writes it
 //! ```
 //!
 //! A claim-back raises the epoch in `incarnation.json` but keeps the directory's name, because the VMM's socket is
@@ -14,7 +15,7 @@
 //! and a crash of only the agent loses no written file.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bellwether_agent_core::{Durable, Released};
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 const SOCKET_PATH_MAX: usize = 107;
 /// More incarnations than any host runs.
 const ENTRIES_MAX: usize = 100_000;
+const EXIT_BYTES_MAX: u64 = 64 << 10;
 
 /// What is wrong with the runtime directory.
 #[derive(Debug, thiserror::Error)]
@@ -77,6 +79,11 @@ pub struct IncarnationRecord {
     /// None until the process has been started.
     pub pid: Option<u32>,
     pub start_ticks: Option<u64>,
+    /// None unless the VMM is jailed. The fencer reads these two by name.
+    #[serde(default)]
+    pub jailer_pid: Option<u32>,
+    #[serde(default)]
+    pub jailer_start_ticks: Option<u64>,
     pub loaded: Option<[u8; 32]>,
     pub loading: Option<[u8; 32]>,
     /// Where the loaded or loading file is; the VMM may still read its memory from it.
@@ -233,6 +240,15 @@ fn entries(dir: &Path, max: usize) -> Result<Vec<PathBuf>, RuntimeError> {
     }
 }
 
+/// The end of a file whose size a VMM chooses.
+pub(crate) fn read_tail(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let (mut file, mut tail) = (File::open(path)?, Vec::new());
+    let start = file.metadata()?.len().saturating_sub(bytes_max);
+    file.seek(SeekFrom::Start(start))?;
+    file.take(bytes_max).read_to_end(&mut tail)?;
+    Ok(tail)
+}
+
 fn parse_floor(bytes: &[u8]) -> serde_json::Result<Durable> {
     let FloorRecord { floor, term, seal_task, released } = serde_json::from_slice(bytes)?;
     let released = released.map(|ReleasedRecord { epoch, up_to, reason, never_ran }| Released {
@@ -262,6 +278,12 @@ impl Home {
     }
     pub fn exit_file(&self) -> PathBuf {
         self.dir.join("exit.json")
+    }
+    pub fn grants(&self) -> PathBuf {
+        self.dir.join("grants.json")
+    }
+    pub fn is_jailed(&self) -> bool {
+        self.grants().exists()
     }
     pub fn log(&self) -> PathBuf {
         self.dir.join("vmm.log")
@@ -309,7 +331,7 @@ impl Home {
         struct Exit {
             reason: String,
         }
-        let exit = std::fs::read(self.exit_file()).ok();
+        let exit = read_tail(&self.exit_file(), EXIT_BYTES_MAX).ok();
         let exit = exit.and_then(|bytes| serde_json::from_slice::<Exit>(&bytes).ok());
         exit.map_or_else(|| "killed".to_owned(), |exit| exit.reason)
     }
@@ -332,6 +354,8 @@ mod tests {
             boot_id: BootId::from_uuid(uuid::Uuid::from_u128(1)),
             pid: Some(1),
             start_ticks: Some(2),
+            jailer_pid: Some(3),
+            jailer_start_ticks: Some(2),
             loaded: Some([7; 32]),
             loading: None,
             loaded_file: Some("/s/state/f".into()),

@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod files;
+mod owner_probe;
 mod pre_copy;
 mod selftest;
 mod trial;
@@ -9,19 +10,17 @@ mod trial;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bellwether_agent_core::{Answer, Order};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
-use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_types::{ClusterId, VmSpec};
 use futures::{Stream, StreamExt, stream};
-use tokio::sync::mpsc;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::owner::{Change, Command, Details, Prepare, Reply, Secret};
+use crate::owner::{Command, Details, Prepare, Reply, Secret};
 use crate::registry::Registry;
 use crate::{inspect, storage, wire};
 
@@ -38,11 +37,12 @@ const CONSOLE_HELLO_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct AgentService {
     registry: Arc<Registry>,
+    probes: owner_probe::Probes,
 }
 
 impl AgentService {
     pub fn new(registry: Arc<Registry>) -> Self {
-        Self { registry }
+        Self { registry, probes: Arc::default() }
     }
 
     async fn order(
@@ -60,27 +60,6 @@ impl AgentService {
             Reply::Answer(answer) => Ok(answer),
             other => Err(unexpected(&other)),
         }
-    }
-
-    /// Has the VM's owner make a call that changes the running machine, and returns the VMM's answer.
-    async fn change<R, T, F>(
-        &self,
-        order: Option<v1::Order>,
-        request: R,
-        call: fn(VmmClient<Channel>, R) -> F,
-    ) -> Result<T, Status>
-    where
-        R: Clone + Send + Sync + 'static,
-        T: Send + 'static,
-        F: Future<Output = Answered<T>> + Send + 'static,
-    {
-        let (answer, mut answered) = mpsc::channel(1);
-        let change = Change::new(move |vmm| {
-            let (calling, answer) = (call(vmm, request.clone()), answer.clone());
-            Box::pin(async move { Ok(calling.await?.map(|it| drop(answer.try_send(it)))) })
-        });
-        let reply = self.order(order, Order::Adjust, Details::Change(change)).await?;
-        answered.try_recv().map_err(|_| unexpected(&reply))
     }
 }
 
@@ -132,8 +111,9 @@ impl Agent for AgentService {
         let spec = spec.ok_or_else(|| Status::invalid_argument("the field `spec` is missing"))?;
         let spec = VmSpec::try_from(spec)?;
         let root = PathBuf::from(&storage);
-        let cluster = self.registry.cluster();
-        let look = tokio::task::spawn_blocking(move || inspect::problems(&spec, &root, cluster));
+        let (cluster, own) = (self.registry.cluster(), self.registry.node().own_files.clone());
+        let look =
+            tokio::task::spawn_blocking(move || inspect::problems(&spec, &root, cluster, &own));
         let problems = match tokio::time::timeout(INSPECT_MAX, look).await {
             Ok(problems) => problems.map_err(|error| Status::internal(error.to_string()))?,
             Err(_) => vec![format!(
@@ -153,11 +133,24 @@ impl Agent for AgentService {
         VmSpec::try_from(spec.clone())?;
         let (storage, state_key) = (request.storage.into(), Secret(request.state_key));
         let (processor, fill_bytes_per_s_max) = (request.processor, request.fill_bytes_per_s_max);
-        let prepare = Prepare { spec, storage, state_key, processor, fill_bytes_per_s_max };
+        let has_shut_out = Arc::new(AtomicBool::new(false));
+        let prepare = Prepare {
+            spec,
+            storage,
+            state_key,
+            processor,
+            fill_bytes_per_s_max,
+            cpu: request.cpu.unwrap_or_default(),
+            after_hotplug: request.after_hotplug.unwrap_or_default().try_into()?,
+            pause_ms: request.pause_ms,
+            may_shut_out: request.may_shut_out,
+            has_shut_out: Arc::clone(&has_shut_out),
+        };
         let details = Details::Prepare(Box::new(prepare));
         match self.order(request.order, Order::Prepare { arbiter }, details).await? {
             Reply::Answer(Answer::Prepared { prepare_us }) => {
-                Ok(Response::new(v1::PrepareReply { prepare_us }))
+                let shut_out = has_shut_out.load(Ordering::Relaxed);
+                Ok(Response::new(v1::PrepareReply { prepare_us, shut_out }))
             }
             other => Err(unexpected(&other)),
         }
@@ -170,9 +163,10 @@ impl Agent for AgentService {
         let request = request.into_inner();
         let details = Details::TakeOver { wait: wait_of(request.wait_ms) };
         let reply = match self.order(request.order, Order::TakeOver, details).await? {
-            Reply::Answer(Answer::TakenOver { handover }) => v1::TakeOverReply {
+            Reply::Answer(Answer::TakenOver { handover, predecessor }) => v1::TakeOverReply {
                 held: true,
                 handover: handover.map(v1::Handover::from),
+                predecessor: predecessor.map(v1::PausePromise::from),
                 ..Default::default()
             },
             Reply::NotHeld { holder, lives } => {
@@ -308,17 +302,17 @@ impl Agent for AgentService {
         request: Request<v1::AdjustVmRequest>,
     ) -> Answered<v1::AdjustVmReply> {
         let v1::AdjustVmRequest { order, spec, disk } = request.into_inner();
-        let request = v1::AdjustRequest { spec, disk };
-        self.change(order, request, |mut vmm, it| async move { vmm.adjust(it).await }).await?;
+        let details = Details::Adjust(Box::new(v1::AdjustRequest { spec, disk }));
+        self.order(order, Order::Adjust, details).await?;
         Ok(Response::new(v1::AdjustVmReply {}))
     }
 
     async fn plug_vm(&self, request: Request<v1::PlugVmRequest>) -> Answered<v1::PlugReply> {
         let v1::PlugVmRequest { order, wanted } = request.into_inner();
-        let request = v1::PlugRequest { wanted };
-        self.change(order, request, |mut vmm, it| async move { vmm.plug(it).await })
-            .await
-            .map(Response::new)
+        match self.order(order, Order::Adjust, Details::Plug { wanted }).await? {
+            Reply::Plugged(has) => Ok(Response::new(has)),
+            other => Err(unexpected(&other)),
+        }
     }
 
     async fn reopen_vm_disk(
@@ -326,8 +320,7 @@ impl Agent for AgentService {
         request: Request<v1::ReopenVmDiskRequest>,
     ) -> Answered<v1::ReopenVmDiskReply> {
         let v1::ReopenVmDiskRequest { order, path } = request.into_inner();
-        let request = v1::ReopenDiskRequest { path };
-        self.change(order, request, |mut vmm, it| async move { vmm.reopen_disk(it).await }).await?;
+        self.order(order, Order::Adjust, Details::ReopenDisk { path }).await?;
         Ok(Response::new(v1::ReopenVmDiskReply {}))
     }
 
@@ -405,6 +398,29 @@ impl Agent for AgentService {
 
     async fn look_at_trial(&self, request: Request<v1::TrialRequest>) -> Answered<v1::TrialSight> {
         trial::look(request.into_inner(), self.registry.cluster()).await.map(Response::new)
+    }
+
+    async fn begin_owner_probe(
+        &self,
+        request: Request<v1::OwnerProbeRequest>,
+    ) -> Answered<v1::BeginOwnerProbeReply> {
+        self.begin_probe(request.into_inner()).await?;
+        Ok(Response::new(v1::BeginOwnerProbeReply {}))
+    }
+
+    async fn change_probe_owner(
+        &self,
+        request: Request<v1::OwnerProbeRequest>,
+    ) -> Answered<v1::ChangeProbeOwnerReply> {
+        let problem = self.change_probe(request.into_inner()).await?;
+        Ok(Response::new(v1::ChangeProbeOwnerReply { problem }))
+    }
+
+    async fn end_owner_probe(
+        &self,
+        request: Request<v1::EndOwnerProbeRequest>,
+    ) -> Answered<v1::StorageFencing> {
+        self.end_probe(request.into_inner()).await.map(Response::new)
     }
 
     type ConsoleStream = Pin<Box<dyn Stream<Item = Result<v1::ConsoleDown, Status>> + Send>>;

@@ -71,6 +71,10 @@ impl Real {
             state_key: vec![5; 32],
             processor: None,
             fill_bytes_per_s_max: 0,
+            pause_ms: 0,
+            may_shut_out: false,
+            cpu: None,
+            after_hotplug: None,
         };
         self.lab.client.prepare(request).await.map(drop)
     }
@@ -193,7 +197,10 @@ async fn real_mistakes_are_named() {
     assert_eq!(real.lab.vmm_pid(&vm, 1), None);
     real.spec.kernel = kernel;
     real.prepare(2).await.expect("prepare");
-    let path = text.display().to_string();
+    // A jailed VMM can open only its own state files.
+    let path = real.lab.storage().join(format!("state/{vm}.1.1.state"));
+    std::fs::rename(&text, &path).expect("a file");
+    let path = path.display().to_string();
     let file = v1::StateFile { path, hash: vec![0; 32], epoch: 1, bytes: 9 };
     let refused = real.load(2, file).await.expect_err("no state file");
     assert_eq!(refused.code(), tonic::Code::DataLoss, "{refused}");

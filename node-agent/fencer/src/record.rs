@@ -8,6 +8,8 @@
 pub struct Record {
     /// Process number and start time, which together name one process; `None` before its start.
     pub process: Option<(u32, u64)>,
+    /// The same of its jailer; `None` unless it is jailed.
+    pub jailer: Option<(u32, u64)>,
     /// Its arbiter is the lease.
     pub lease: bool,
     /// A start has been sent.
@@ -19,10 +21,14 @@ pub fn parse(json: &[u8]) -> Option<Record> {
     if json.first() != Some(&b'{') || json.last() != Some(&b'}') {
         return None;
     }
-    let process = match (value(json, b"\"pid\":")?, value(json, b"\"start_ticks\":")?) {
-        (b"null", _) | (_, b"null") => None,
-        (pid, start_ticks) => Some((u32::try_from(number(pid)?).ok()?, number(start_ticks)?)),
+    let identify = |pid: &[u8], start_ticks: &[u8]| match (pid, start_ticks) {
+        (b"null", _) | (_, b"null") => Some(None),
+        _ => Some(Some((u32::try_from(number(pid)?).ok()?, number(start_ticks)?))),
     };
+    let process = identify(value(json, b"\"pid\":")?, value(json, b"\"start_ticks\":")?)?;
+    // Earlier releases write no jailer.
+    let optional = |name: &[u8]| value(json, name).unwrap_or(b"null");
+    let jailer = identify(optional(b"\"jailer_pid\":"), optional(b"\"jailer_start_ticks\":"))?;
     let lease = match value(json, b"\"arbiter\":")? {
         b"\"lease\"" => true,
         b"\"storage\"" => false,
@@ -33,7 +39,7 @@ pub fn parse(json: &[u8]) -> Option<Record> {
         b"false" => false,
         _ => return None,
     };
-    Some(Record { process, lease, may_have_run })
+    Some(Record { process, jailer, lease, may_have_run })
 }
 
 /// The text between a name and the next comma or the end.
@@ -73,6 +79,8 @@ mod tests {
             boot_id: BootId::from_uuid(Uuid::from_u128(1)),
             pid,
             start_ticks: pid.map(|_| 987_654),
+            jailer_pid: pid.map(|_| 4710),
+            jailer_start_ticks: pid.map(|_| 987_653),
             loaded: Some([255; 32]),
             loading: Some([1; 32]),
             loaded_file: Some("/s/state/a.state".into()),
@@ -98,10 +106,10 @@ mod tests {
     #[test]
     fn what_the_agent_writes_is_read() {
         let json = written(&incarnation(Arbiter::Lease, Some(4711)));
-        let process = Some((4711, 987_654));
-        assert_eq!(parse(&json), Some(Record { process, lease: true, may_have_run: true }));
+        let (process, jailer) = (Some((4711, 987_654)), Some((4710, 987_653)));
+        assert_eq!(parse(&json), Some(Record { process, jailer, lease: true, may_have_run: true }));
         let json = written(&incarnation(Arbiter::Storage, None));
-        let expected = Record { process: None, lease: false, may_have_run: true };
+        let expected = Record { process: None, jailer: None, lease: false, may_have_run: true };
         assert_eq!(parse(&json), Some(expected));
     }
 

@@ -92,14 +92,20 @@ impl Reader<'_> {
             // It has never been started, or has just been removed.
             return Ok(None);
         };
-        let Record { process, lease, may_have_run } = record::parse(bytes).ok_or(Errno::INVAL)?;
+        let Record { process, jailer, lease, may_have_run } =
+            record::parse(bytes).ok_or(Errno::INVAL)?;
         if !lease || !may_have_run {
             return Ok(None);
         }
         // The agent notes the process before it sends a start.
-        let (pid, started) = process.ok_or(Errno::INVAL)?;
-        let Some(victim) = Victim::find(pid, started)? else { return Ok(None) };
-        Ok(Some(Found { pid, vmm: self.lease(page), victim }))
+        let process = process.ok_or(Errno::INVAL)?;
+        // A jailer writes to the storage for its VMM, and may still be doing so when the VMM is gone.
+        for (pid, started) in std::iter::once(process).chain(jailer) {
+            if let Some(victim) = Victim::find(pid, started)? {
+                return Ok(Some(Found { pid, vmm: self.lease(page), victim }));
+            }
+        }
+        Ok(None)
     }
 
     /// A page that nobody can read says nothing in favour of its VMM.

@@ -120,6 +120,17 @@ fn a_vmm_that_does_not_stop_is_killed_and_the_host_is_spared() {
 }
 
 #[test]
+fn a_jailer_that_outlives_its_overdue_vmm_is_killed() {
+    let node = Node::new();
+    let (mut fencer, _wire) = armed(&node);
+    let mut jailer = node.vmm(1, "lease");
+    jailer.page.grant(7, 1).unwrap();
+    jailer.become_jailer();
+    fencer.step();
+    assert!(jailer.was_killed());
+}
+
+#[test]
 fn another_process_with_the_number_is_not_killed() {
     let node = Node::new();
     let (mut fencer, mut wire) = armed(&node);

@@ -42,6 +42,8 @@ impl Body {
             boot_id,
             pid: None,
             start_ticks: None,
+            jailer_pid: None,
+            jailer_start_ticks: None,
             loaded: None,
             loading: None,
             loaded_file: None,
@@ -61,11 +63,21 @@ impl Body {
     /// for this directory.
     pub fn adopt(home: Home, record: IncarnationRecord) -> std::io::Result<Self> {
         let socket = home.socket();
-        let process = match find_process(&record, &socket) {
-            Some(process) => Some(process),
-            None => process::find_by_socket(&socket)?
+        let jailer = open_recorded(record.jailer_pid, record.jailer_start_ticks)
+            .filter(|jailer| process::is_jailer(jailer.pid()));
+        // A jailed VMM can overwrite its command line, so that counts only without a recorded jailer.
+        let is_it = |it: &Process| jailer.is_some() || process::serves_socket(it.pid(), &socket);
+        let process = match open_recorded(record.pid, record.start_ticks).filter(is_it) {
+            None if record.jailer_pid.is_none() => process::find_by_socket(&socket)?
                 .into_iter()
                 .find_map(|pid| open_checked(pid, &socket)),
+            recorded => recorded,
+        };
+        let jailer = jailer.or_else(|| process.as_ref()?.find_jailer());
+        let process = match process {
+            Some(process) => Some(process.with_jailer(jailer)),
+            // Its VMM has exited, but it may still hold the claim.
+            None => jailer,
         };
         let loaded_file = record.loaded_file.clone();
         Ok(Self { home, record, process, vmm: None, loaded_file })
@@ -99,6 +111,8 @@ impl Body {
     pub fn started(&mut self, process: Process) -> Result<(), RuntimeError> {
         self.record.pid = Some(process.pid());
         self.record.start_ticks = Some(process.start_ticks());
+        self.record.jailer_pid = process.jailer().map(Process::pid);
+        self.record.jailer_start_ticks = process.jailer().map(Process::start_ticks);
         self.process = Some(process);
         self.home.write_record(&self.record)
     }
@@ -164,9 +178,8 @@ impl Body {
     }
 }
 
-fn find_process(record: &IncarnationRecord, socket: &Path) -> Option<Process> {
-    let process = open_checked(record.pid?, socket)?;
-    (Some(process.start_ticks()) == record.start_ticks).then_some(process)
+fn open_recorded(pid: Option<u32>, start_ticks: Option<u64>) -> Option<Process> {
+    Process::open(pid?).ok().filter(|process| Some(process.start_ticks()) == start_ticks)
 }
 
 /// The pidfd comes first: what is checked afterwards cannot change its meaning any more.

@@ -2,17 +2,16 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bellwether_agent_core::{Answer, Stamped};
 use bellwether_agent_steps::Failure;
 use bellwether_proto::v1;
-use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_types::StateFileRef;
-use futures::future::BoxFuture;
-use tonic::transport::Channel;
-use tonic::{Response, Status};
 
+use super::Devices;
 use crate::vmm::Vmm;
 
 /// What a command needs besides its stamp.
@@ -45,7 +44,14 @@ pub enum Details {
         purge: bool,
         kept: Option<Vec<u64>>,
     },
-    Change(Change),
+    Adjust(Box<v1::AdjustRequest>),
+    /// Without `wanted` the VMM only reports its devices.
+    Plug {
+        wanted: Option<v1::Devices>,
+    },
+    ReopenDisk {
+        path: String,
+    },
     Plain,
 }
 
@@ -58,27 +64,13 @@ pub struct Prepare {
     pub processor: Option<v1::Processor>,
     /// 0 sets no limit.
     pub fill_bytes_per_s_max: u64,
-}
-
-type Call = BoxFuture<'static, Result<Response<()>, Status>>;
-
-/// A call that changes the running machine. The owner makes it, so that it overlaps with no other command.
-pub struct Change(Box<dyn Fn(VmmClient<Channel>) -> Call + Send + Sync>);
-
-impl Change {
-    pub fn new(call: impl Fn(VmmClient<Channel>) -> Call + Send + Sync + 'static) -> Self {
-        Self(Box::new(call))
-    }
-
-    pub(super) fn call(&self, vmm: &Vmm) -> Call {
-        self.0(vmm.client())
-    }
-}
-
-impl fmt::Debug for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Change")
-    }
+    pub cpu: v1::CpuShare,
+    pub after_hotplug: Devices,
+    /// What the VMM promises if the storage can shut it out; 0 for nothing.
+    pub pause_ms: u32,
+    pub may_shut_out: bool,
+    /// Set for the reply once an earlier runner has been shut out.
+    pub has_shut_out: Arc<AtomicBool>,
 }
 
 /// Bytes that no log shows.
@@ -145,6 +137,7 @@ pub enum Reply {
         /// It has written the claim meanwhile.
         lives: bool,
     },
+    Plugged(v1::PlugReply),
     Removed {
         files: u64,
     },

@@ -9,13 +9,13 @@ use bellwether_agent_core::{
     Standing, VmmSight,
 };
 use bellwether_agent_steps::{Code, Command as _, Done, Failure, Host, Verb, VmmError};
-use bellwether_proto::v1;
+use bellwether_proto::{ConvertError, v1};
 use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::body::{Body, exit_of};
-use super::{Command, Details, Reply, files, process, takeover};
+use super::{Command, Details, Devices, Reply, files, grants, process, takeover};
 use crate::node::Node;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
@@ -161,6 +161,9 @@ impl Host for VmHost {
 
     fn clean_up(&mut self) {
         self.node.session.drop_page(self.vm);
+        if let Some(body) = &self.body {
+            self.node.jail.remove_group(body.home(), self.node.boot_id);
+        }
         if let Some(body) = self.body.take()
             && let Err(error) = body.home().remove()
         {
@@ -206,6 +209,8 @@ impl Host for VmHost {
         at_most: Duration,
     ) -> Result<ActivateTimings, VmmError> {
         let mut client = self.connection()?.client();
+        grants::allow_epoch(self, command.stamped.epoch)
+            .map_err(|failure| VmmError::Unreachable(failure.status.message))?;
         let (epoch, lock_wait_ms) = (command.stamped.epoch.0, millis(command.lock_wait()));
         let call = client.start(v1::StartRequest { epoch, lock_wait_ms, consume_state_file });
         let reply = self.call(&command.stamped, at_most, call).await?;
@@ -250,8 +255,30 @@ impl Host for VmHost {
         }
         let vmm = self.connection()?;
         Ok(match &command.details {
-            Details::Change(change) => {
-                self.call(order, self.node.allow(CHANGE_MAX), change.call(vmm)).await?;
+            Details::Adjust(request) => {
+                let (mut client, request) = (vmm.client(), request.as_ref().clone());
+                self.call(order, self.node.allow(CHANGE_MAX), client.adjust(request)).await?;
+                Done::Answer(Answer::Done)
+            }
+            Details::Plug { wanted } => {
+                let invalid =
+                    |it: ConvertError| Failure::failed(Code::InvalidArgument, it.to_string());
+                let devices = wanted.clone().map(Devices::try_from).transpose().map_err(invalid)?;
+                if let Some(devices) = &devices {
+                    grants::allow_devices(self, devices).await?;
+                }
+                let (mut client, request) =
+                    (vmm.client(), v1::PlugRequest { wanted: wanted.clone() });
+                let has =
+                    self.call(order, self.node.allow(CHANGE_MAX), client.plug(request)).await?;
+                grants::withdraw_devices(self, &has)?;
+                Done::Other(Reply::Plugged(has))
+            }
+            Details::ReopenDisk { path } => {
+                grants::check_disks(self, vec![path.into()]).await?;
+                let (mut client, request) =
+                    (vmm.client(), v1::ReopenDiskRequest { path: path.clone() });
+                self.call(order, self.node.allow(CHANGE_MAX), client.reopen_disk(request)).await?;
                 Done::Answer(Answer::Done)
             }
             _ if order.order == Order::Console => {

@@ -14,8 +14,11 @@
 mod body;
 mod command;
 mod files;
+mod grants;
 mod host;
 mod process;
+mod shut_out;
+mod start;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -27,7 +30,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 pub use body::Body;
-pub use command::{Change, Command, Details, Prepare, Reply, Secret};
+pub use command::{Command, Details, Prepare, Reply, Secret};
+pub use grants::Devices;
 pub use host::VmHost;
 pub use process::reap;
 

@@ -8,6 +8,7 @@ use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use tokio::time::timeout;
 
+use super::start::{Start, require_jail};
 use super::{Body, Command, Details, Prepare, VmHost};
 use crate::launch;
 use crate::process::Process;
@@ -26,7 +27,9 @@ pub(super) async fn create(
     arbiter: Arbiter,
 ) -> Result<(), Failure> {
     let Details::Prepare(details) = &command.details else { return Err(command.without_details()) };
-    let Prepare { spec, storage, state_key, processor, fill_bytes_per_s_max } = details.as_ref();
+    let Prepare { spec, storage, processor, fill_bytes_per_s_max, .. } = details.as_ref();
+    let start = Start::check(&host.node, details).await?;
+    start.shut_out_predecessor(host, &command.stamped).await?;
     let epoch = command.stamped.epoch;
     let request = v1::CreateRequest {
         vm_id: host.vm.to_string(),
@@ -37,8 +40,9 @@ pub(super) async fn create(
         arbiter: arbiter.as_str().to_owned(),
         lease_path: host.node.runtime.home(host.vm, epoch).lease_page().display().to_string(),
         serial_path: String::new(),
-        state_key: state_key.0.clone(),
+        state_key: start.state_key(&host.node),
         claim_lease_ms: 0,
+        pause_ms: details.pause_ms,
         processor: processor.clone(),
         fill_bytes_per_s_max: *fill_bytes_per_s_max,
         console_log_directory: console_log::directory(storage, host.vm).display().to_string(),
@@ -55,10 +59,10 @@ pub(super) async fn create(
     let cannot = |error: std::io::Error| {
         Failure::internal(format!("start the VMM `{}`: {error}", vmm.display()))
     };
-    let pid = host.node.launcher.spawn(&home).map_err(cannot)?;
-    let process = Process::open(pid).map_err(cannot)?;
+    let process = start.spawn(&host.node, host.vm, epoch).await.map_err(cannot)?;
     host.node.guests.take_in(&process);
-    tracing::info!(vm_id = %host.vm, %epoch, pid, "started a VMM");
+    let (pid, jailer) = (process.pid(), process.jailer().map(Process::pid));
+    tracing::info!(vm_id = %host.vm, %epoch, pid, jailer, "started a VMM");
     body.started(process).map_err(|error| Failure::internal(error.to_string()))?;
     let process = body.process().ok_or_else(|| Failure::internal("the VMM process is missing"))?;
     let connected = Vmm::connect(&home.socket(), process, host.node.allow(CONNECT_MAX)).await;
@@ -69,6 +73,7 @@ pub(super) async fn create(
     body.set_vmm(vmm.clone());
     let mut client = vmm.client();
     host.call(&command.stamped, host.node.allow(CREATE_MAX), client.create(request)).await?;
+    require_jail(&host.node, host.body.as_ref().and_then(Body::process))?;
     Ok(())
 }
 

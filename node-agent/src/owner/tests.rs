@@ -10,8 +10,10 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::guests_group::GuestsGroup;
+use crate::jail::Jail;
 use crate::launch::Launcher;
 use crate::node::Node;
+use crate::own_files::OwnFiles;
 use crate::process::Process;
 use crate::runtime_dir::RuntimeDir;
 use crate::session::NodeSession;
@@ -31,9 +33,12 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         terms: Terms::open(Arc::clone(&runtime), cluster).unwrap(),
         runtime,
         launcher: Launcher::new("/nowhere".into()),
+        jail: Jail::Off("a test".into()),
+        own_files: OwnFiles { data_dir: dir.into(), runtime_dir: dir.into() },
         guests: GuestsGroup::default(),
         session: NodeSession::new(boot_id),
         fencing: crate::fencing::Fencing::new(dir),
+        owner_fencing: crate::owner_fencing::OwnerFencing::open(dir, true, false),
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
         patience: 1,

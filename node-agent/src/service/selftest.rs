@@ -58,5 +58,10 @@ pub async fn run(node: &Node, request: v1::SelftestRequest) -> Result<v1::Selfte
         });
     };
     let to_message = |Check { check, verdict, text }| v1::SelftestCheck { check, verdict, text };
-    Ok(v1::SelftestReply { checks: checks.into_iter().map(to_message).collect() })
+    let jail = Check {
+        check: "jail".into(),
+        verdict: if node.jail.is_complete() { "ok" } else { "warning" }.into(),
+        text: format!("the jail is {}", node.jail),
+    };
+    Ok(v1::SelftestReply { checks: checks.into_iter().chain([jail]).map(to_message).collect() })
 }

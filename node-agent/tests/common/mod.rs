@@ -363,6 +363,10 @@ impl Lab {
             state_key: vec![5; 32],
             processor: None,
             fill_bytes_per_s_max: 0,
+            pause_ms: 0,
+            may_shut_out: false,
+            cpu: None,
+            after_hotplug: None,
         };
         Ok(self.client.prepare(request).await?.into_inner().prepare_us)
     }

@@ -4,6 +4,7 @@ use bellwether_core::Timing;
 use bellwether_core::command::Change;
 use bellwether_core::topology::{Labels, TopologyChange};
 use bellwether_proto::v1;
+use bellwether_types::NodeId;
 use tonic::Status;
 
 use super::AdminApi;
@@ -18,6 +19,9 @@ impl AdminApi {
         let times = self.times();
         let observed = self.controller.observed();
         let nodes = state.nodes.values().map(|node| view::node(&state, &observed, times, node));
+        let nodes: Vec<_> = nodes.collect();
+        drop(observed);
+        let nodes = nodes.into_iter().map(|node| self.with_jail(node));
         Ok(v1::ListNodesReply { nodes: nodes.collect() })
     }
 
@@ -65,7 +69,12 @@ impl AdminApi {
         let tasks = state.active_tasks().filter(|task| task.source == Some(node.id));
         let tasks = tasks.map(|task| task.id.0).collect();
         let node = view::node(&state, &self.controller.observed(), self.times(), &node);
-        Ok(v1::NodeReply { node: Some(node), tasks })
+        Ok(v1::NodeReply { node: Some(self.with_jail(node)), tasks })
+    }
+
+    fn with_jail(&self, node: v1::Node) -> v1::Node {
+        let jail = self.controller.inventory.lock().jails.get(&NodeId(node.id)).cloned();
+        v1::Node { jail: jail.unwrap_or_default(), ..node }
     }
 
     fn times(&self) -> (u64, &Timing) {

@@ -88,6 +88,16 @@ impl Vmm {
         std::fs::write(&path, serde_json::to_vec(&record).unwrap()).unwrap();
     }
 
+    /// Records the process as the jailer of a VMM that is gone.
+    pub fn become_jailer(&self) {
+        let path = self.home.join("incarnation.json");
+        let mut record: serde_json::Value =
+            serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        record["jailer_pid"] = record["pid"].clone();
+        record["jailer_start_ticks"] = std::mem::replace(&mut record["start_ticks"], 1.into());
+        std::fs::write(&path, serde_json::to_vec(&record).unwrap()).unwrap();
+    }
+
     pub fn home(&self) -> &Path {
         &self.home
     }

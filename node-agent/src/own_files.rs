@@ -1,0 +1,193 @@
+//! Recognises the cluster's own files, which no VM may have as a disk, kernel, initrd or firmware.
+//!
+//! Directories are compared by device and inode, so a symbolic link or a bind mount hides nothing. A file with
+//! several names is also searched for in those directories. The contents are never examined, because a guest
+//! chooses what its disks contain.
+
+use std::fs::{self, Metadata};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
+use bellwether_types::{BIOS_PATHS, VmSpec};
+
+use crate::{heartbeat, storage};
+
+const KEYS: &str = "a member's keys and databases";
+/// How many entries one search for a hard link looks at.
+const ENTRIES_MAX: usize = 1_000_000;
+/// How many directories beside the agent's are tested for a controller's.
+const NEIGHBOURS_MAX: usize = 1_000;
+
+/// Where this node keeps the cluster's files, apart from the shared storage.
+#[derive(Clone, Debug)]
+pub struct OwnFiles {
+    pub data_dir: PathBuf,
+    pub runtime_dir: PathBuf,
+}
+
+/// A directory or file of the cluster, and what it holds.
+type Place = (PathBuf, &'static str);
+
+impl OwnFiles {
+    /// A sentence for each file of the VM that belongs to the cluster. It may wait for the storage.
+    pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<String> {
+        let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
+        let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
+            .chain(firmware.map(|path| ("firmware", path)))
+            .chain(spec.initrd.iter().map(|path| ("initrd", path.as_path())))
+            .chain(spec.disks.iter().map(|disk| ("disk", disk.path.as_path())));
+        let problems = files.filter_map(|(role, path)| self.check(role, path, storage).err());
+        problems.map(|problem| format!("VM {}: {problem}", spec.name)).collect()
+    }
+
+    /// Refuses one file, which the VM would use as `role`. It may wait for the storage.
+    pub fn check(&self, role: &str, path: &Path, storage: &Path) -> Result<(), String> {
+        let Some((place, what)) = self.find(path, storage) else { return Ok(()) };
+        Err(format!(
+            "{role} `{}`: is one of the cluster's own files (`{}` holds {what}), which no VM may use; \
+             choose a file outside it that is not a link into it",
+            path.display(),
+            place.display()
+        ))
+    }
+
+    fn find(&self, path: &Path, storage: &Path) -> Option<Place> {
+        let places = self.places(storage);
+        // A file that does not exist yet is judged by its directory.
+        let real = path.ancestors().find_map(|it| fs::canonicalize(it).ok())?;
+        let file = fs::metadata(&real).ok()?;
+        // The storage itself may be in a data directory.
+        let root = fs::canonicalize(storage).unwrap_or_default();
+        let ancestors: Vec<_> = real.ancestors().take_while(|it| *it != root).collect();
+        let identities: Vec<_> = ancestors.iter().flat_map(fs::metadata).collect();
+        let is_below = |(place, _): &&Place| {
+            let Ok(place) = fs::metadata(place) else { return false };
+            let is_on_it = file.file_type().is_block_device() && file.rdev() == place.dev();
+            is_on_it || identities.iter().any(|it| is_same(it, &place))
+        };
+        let found = places.iter().find(is_below).cloned().or_else(|| keys_among(&ancestors));
+        if found.is_some() {
+            return found;
+        }
+        if !file.is_file() || file.nlink() < 2 {
+            return None;
+        }
+        let members = self.neighbours().map(|directory| (directory, KEYS));
+        places.into_iter().chain(members).find(|(place, _)| has_name_for(place, &file))
+    }
+
+    fn places(&self, storage: &Path) -> Vec<Place> {
+        vec![
+            (self.data_dir.clone(), KEYS),
+            (self.runtime_dir.clone(), "the agent's sockets and records"),
+            ("/etc/bellwether".into(), "the settings"),
+            (storage.join("claims"), "the claims"),
+            (storage::state_dir(storage), "the state files"),
+            (heartbeat::heartbeat_dir(storage), "the heartbeats"),
+            (storage.join("logs"), "the console logs"),
+            (storage.join(STORAGE_MARK), "the cluster's ID"),
+        ]
+    }
+
+    /// The data directories beside the agent's, where the packages and `bell` put the controller's.
+    fn neighbours(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = fs::read_dir(self.data_dir.join("..")).into_iter().flatten().flatten();
+        let directories = entries.take(NEIGHBOURS_MAX).map(|entry| entry.path());
+        directories.filter(|directory| directory.join(MEMBER_FILE).exists())
+    }
+}
+
+/// The data directory of any member among a file's ancestors, or the directory of an administrator's identity.
+fn keys_among(ancestors: &[&Path]) -> Option<Place> {
+    if let Some(directory) = ancestors.iter().find(|it| it.join(MEMBER_FILE).exists()) {
+        return Some((directory.to_path_buf(), KEYS));
+    }
+    let file = ancestors.first()?;
+    let is_identity = file.ends_with("key.pem") && file.with_file_name("ca.pem").exists();
+    file.parent().filter(|_| is_identity).map(|directory| (directory.into(), "a private key"))
+}
+
+fn is_same(one: &Metadata, other: &Metadata) -> bool {
+    (one.dev(), one.ino()) == (other.dev(), other.ino())
+}
+
+/// Whether `file` has a name below `directory`.
+fn has_name_for(directory: &Path, file: &Metadata) -> bool {
+    if !fs::metadata(directory).is_ok_and(|it| it.dev() == file.dev()) {
+        return false;
+    }
+    let mut pending = vec![directory.to_owned()];
+    let mut budget = ENTRIES_MAX;
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(budget) {
+            budget -= 1;
+            match entry.metadata() {
+                Ok(found) if is_same(&found, file) => return true,
+                Ok(found) if found.is_dir() => pending.push(entry.path()),
+                _ => {}
+            }
+        }
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    const OWN: [&str; 9] = [
+        "agent/key.pem",
+        "controller/member.toml",
+        "controller/raft/raft.redb",
+        "run/vms/a.1/lease",
+        "storage/claims/a.claim",
+        "storage/state/a.checkpoint.1/a.1.1.state",
+        "storage/heartbeats/1",
+        "storage/logs/a/serial",
+        "storage/cluster.id",
+    ];
+
+    fn create(path: &Path) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "").unwrap();
+    }
+
+    fn is_refused(root: &Path, name: &str) -> bool {
+        let own = OwnFiles { data_dir: root.join("agent"), runtime_dir: root.join("run") };
+        own.check("disk", &root.join(name), &root.join("storage")).is_err()
+    }
+
+    #[test]
+    fn own_files_are_refused_under_any_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        OWN.iter().for_each(|name| create(&root.join(name)));
+        for (index, name) in OWN.iter().enumerate() {
+            assert!(is_refused(root, name), "{name}");
+            let (soft, hard) = (format!("storage/soft{index}"), format!("storage/hard{index}"));
+            symlink(root.join(name), root.join(&soft)).unwrap();
+            fs::hard_link(root.join(name), root.join(&hard)).unwrap();
+            assert!(is_refused(root, &soft) && is_refused(root, &hard), "{name}");
+        }
+        symlink(root.join("storage/claims"), root.join("elsewhere")).unwrap();
+        assert!(is_refused(root, "elsewhere/future.claim"));
+        ["admin/ca.pem", "admin/key.pem"].iter().for_each(|name| create(&root.join(name)));
+        assert!(is_refused(root, "admin/key.pem"));
+    }
+
+    #[test]
+    fn other_files_are_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        OWN.iter().for_each(|name| create(&root.join(name)));
+        create(&root.join("storage/disks/state/web.raw"));
+        let second = root.join("storage/claims.raw");
+        fs::hard_link(root.join("storage/disks/state/web.raw"), second).unwrap();
+        for name in ["storage/disks/state/web.raw", "storage/claims.raw", "storage/missing.raw"] {
+            assert!(!is_refused(root, name), "{name}");
+        }
+    }
+}

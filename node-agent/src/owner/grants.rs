@@ -1,0 +1,175 @@
+//! What a jailed VMM may reach. Each grant is written before the command that needs it.
+//!
+//! Only the leader's commands widen the grants. What a VMM says, in a reply or in a state file, can only narrow them.
+//! The file is the only copy, so an agent that adopts the VMM continues from it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bellwether_agent_steps::{Code, Failure};
+use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
+use bellwether_claim::claim_path;
+use bellwether_proto::v1;
+use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
+
+use super::files::on_storage;
+use super::{Body, VmHost};
+use crate::node::Node;
+use crate::runtime_dir::Home;
+
+/// Disks and NICs that the leader has named.
+#[derive(Clone, Debug, Default)]
+pub struct Devices {
+    pub disks: Vec<DiskSpec>,
+    pub nics: Vec<NicSpec>,
+}
+
+impl TryFrom<v1::Devices> for Devices {
+    type Error = bellwether_proto::ConvertError;
+
+    fn try_from(devices: v1::Devices) -> Result<Self, Self::Error> {
+        Ok(Self {
+            disks: devices.disks.into_iter().map(DiskSpec::try_from).collect::<Result<_, _>>()?,
+            nics: devices.nics.into_iter().map(NicSpec::try_from).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+/// Refuses the cluster's own files as disks that a running VMM is about to open, with or without a jail.
+pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<(), Failure> {
+    let storage = host.node.session.storage().ok_or_else(|| {
+        Failure::failed(Code::Unavailable, "the node has not registered yet; retry".to_owned())
+    })?;
+    let (own, root) = (host.node.own_files.clone(), storage.clone());
+    let check = move || Ok(paths.iter().try_for_each(|path| own.check("disk", path, &root)));
+    let checked = on_storage(&storage, check).await?;
+    checked.map_err(|problem| Failure::failed(Code::FailedPrecondition, problem))
+}
+
+/// The grants of a VMM that is about to start.
+pub(super) fn initial(
+    node: &Node,
+    (vm, epoch): (VmId, Epoch),
+    (spec, after_hotplug): (&VmSpec, &Devices),
+    storage: &Path,
+    by_owner: &[PathBuf],
+) -> Grants {
+    let home = node.runtime.home(vm, epoch);
+    let runner = RunnerGrant {
+        vm_id: vm,
+        node: node.id,
+        boot_id: node.boot_id,
+        claim: claim_path(storage, vm),
+        epoch_max: epoch.0,
+        lease_page: home.lease_page(),
+        by_owner: by_owner.to_vec(),
+    };
+    let mut grants = Grants { runner: Some(runner), keys_of: vec![vm], ..Grants::default() };
+    add(&mut grants, vm, &after_hotplug.disks, &after_hotplug.nics);
+    add(&mut grants, vm, &spec.disks, &spec.nics);
+    let boot_files: Vec<_> = spec.kernel.iter().chain(&spec.initrd).cloned().collect();
+    grants.files = vmm_files(storage, home.dir(), vm, &grants.disks, &boot_files);
+    grants
+}
+
+/// Lets the VMM take the claim under this epoch, which a claim-back raises.
+pub(super) fn allow_epoch(host: &VmHost, epoch: Epoch) -> Result<(), Failure> {
+    update(host, |grants| {
+        if let Some(runner) = &mut grants.runner {
+            runner.epoch_max = runner.epoch_max.max(epoch.0);
+        }
+    })
+}
+
+/// Before a hotplug. The devices that are to be removed stay granted, because the guest may keep them.
+pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(), Failure> {
+    check_disks(host, wanted.disks.iter().map(|disk| disk.path.clone()).collect()).await?;
+    update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
+}
+
+/// After a hotplug: withdraws what the VMM no longer has, so that it cannot open a disk that another VM gets.
+pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(), Failure> {
+    update(host, |grants| withdraw(grants, has))
+}
+
+fn add(grants: &mut Grants, vm: VmId, disks: &[DiskSpec], nics: &[NicSpec]) {
+    for disk in disks {
+        let grant = DiskGrant { path: disk.path.clone(), read_only: disk.read_only };
+        match grants.disks.iter_mut().find(|known| known.path == grant.path) {
+            Some(known) => *known = grant,
+            None => grants.disks.push(grant),
+        }
+    }
+    for (index, nic) in (0..=u8::MAX).zip(nics) {
+        // With the MAC address that the VMM gives it.
+        let grant = NicGrant::of(&nic.clone().named_at(vm, index));
+        if !grants.nics.contains(&grant) {
+            grants.nics.push(grant);
+        }
+    }
+}
+
+fn withdraw(grants: &mut Grants, has: &v1::PlugReply) {
+    grants.disks.retain(|disk| has.disks.iter().any(|path| disk.path == Path::new(path)));
+    grants.nics.retain(|nic| has.nics.iter().any(|mac| mac.parse::<Mac>().ok() == nic.mac));
+}
+
+/// Does nothing for a VMM that is not jailed.
+fn update(host: &VmHost, change: impl FnOnce(&mut Grants)) -> Result<(), Failure> {
+    let home = host.body.as_ref().map(Body::home).filter(|home| home.is_jailed());
+    let Some(home) = home else { return Ok(()) };
+    let before = Grants::load(&home.grants()).map_err(unwritable)?;
+    let mut grants = before.clone();
+    change(&mut grants);
+    if grants == before {
+        return Ok(());
+    }
+    follow_disks(&mut grants, &before.disks, home.dir());
+    grants.save(&home.grants()).map_err(unwritable)
+}
+
+/// Replaces the grants for the files beside the `old` disks with those for the present ones.
+fn follow_disks(grants: &mut Grants, old: &[DiskGrant], home: &Path) {
+    let Some(runner) = &grants.runner else { return };
+    let Some(storage) = runner.claim.parent().and_then(Path::parent) else { return };
+    let files = |disks: &[DiskGrant]| vmm_files(storage, home, runner.vm_id, disks, &[]);
+    let (old, new) = (files(old), files(&grants.disks));
+    grants.files.retain(|file| !old.contains(file));
+    grants.files.extend(new);
+}
+
+fn unwritable(error: io::Error) -> Failure {
+    let text = format!("write the VMM's grants: {error}; check the free space of `runtime_dir`");
+    Failure::failed(Code::Unavailable, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vm() -> VmId {
+        VmId::from_uuid(uuid::Uuid::from_u128(1))
+    }
+
+    fn reply(disks: &[&str], nics: u8) -> v1::PlugReply {
+        v1::PlugReply {
+            disks: disks.iter().map(|path| (*path).to_owned()).collect(),
+            nics: (0..nics).map(|index| Mac::of(vm(), index).to_string()).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_reply_narrows_the_grants_and_never_widens_them() {
+        let mut grants = Grants::default();
+        let disks = [DiskSpec::raw("/s/a"), DiskSpec::raw("/s/b")];
+        let nics = [NicSpec::on("br0"), NicSpec::on("br1")];
+        add(&mut grants, vm(), &disks, &nics);
+        let all = grants.clone();
+        add(&mut grants, vm(), &disks[..1], &nics[..1]);
+        withdraw(&mut grants, &reply(&["/s/a", "/s/b"], 2));
+        assert_eq!(grants, all, "the guest has released nothing yet");
+        withdraw(&mut grants, &reply(&["/s/a", "/s/other"], 1));
+        assert_eq!((&grants.disks[..], &grants.nics[..]), (&all.disks[..1], &all.nics[..1]));
+    }
+}

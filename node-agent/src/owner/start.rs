@@ -1,0 +1,93 @@
+//! Starts the process of a VMM, in a jail if the node has one.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use bellwether_agent_core::Stamped;
+use bellwether_agent_steps::{Code, Failure};
+use bellwether_jail::Limits;
+use bellwether_types::{Epoch, VmId, VmSpec};
+
+use super::files::on_storage;
+use super::{Devices, Prepare, VmHost, grants, shut_out};
+use crate::jail;
+use crate::node::Node;
+use crate::process::Process;
+
+/// A Prepare whose files were checked.
+pub(super) struct Start<'a> {
+    prepare: &'a Prepare,
+    spec: VmSpec,
+    after_hotplug: Devices,
+    limits: Limits,
+    /// The storages on which the VMM uses ownership.
+    by_owner: Vec<PathBuf>,
+}
+
+impl<'a> Start<'a> {
+    /// Refuses a VM that has one of the cluster's own files, with or without a jail.
+    pub(super) async fn check(node: &Node, prepare: &'a Prepare) -> Result<Self, Failure> {
+        let spec = VmSpec::try_from(prepare.spec.clone())
+            .map_err(|error| Failure::failed(Code::InvalidArgument, error.to_string()))?;
+        let (own, storage, cpu) = (node.own_files.clone(), prepare.storage.clone(), prepare.cpu);
+        let mut after_hotplug = prepare.after_hotplug.clone();
+        let look = move || {
+            // A change that is only pending must not keep the VM from running.
+            after_hotplug.disks.retain(|disk| own.check("disk", &disk.path, &storage).is_ok());
+            let limits = jail::limits(&spec, &storage, cpu);
+            Ok((own.problems(&spec, &storage), spec, after_hotplug, limits))
+        };
+        let (problems, spec, after_hotplug, limits) = on_storage(&prepare.storage, look).await?;
+        let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
+        match problems.is_empty() {
+            true => Ok(Self { prepare, spec, after_hotplug, limits, by_owner }),
+            false => Err(Failure::failed(Code::FailedPrecondition, problems.join("; "))),
+        }
+    }
+
+    pub(super) async fn shut_out_predecessor(
+        &self,
+        host: &VmHost,
+        order: &Stamped,
+    ) -> Result<(), Failure> {
+        let disks = [&self.spec.disks, &self.after_hotplug.disks].into_iter().flatten();
+        let mut writable: Vec<_> =
+            disks.filter(|it| !it.read_only).map(|it| it.path.clone()).collect();
+        writable.sort();
+        writable.dedup();
+        let has_shut_out =
+            shut_out::if_quiet(host, order, self.prepare, &self.by_owner, writable).await?;
+        self.prepare.has_shut_out.store(has_shut_out, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The key for the VMM's Create. A jailed VMM gets none: its jailer derives the keys of its own files.
+    pub(super) fn state_key(&self, node: &Node) -> Vec<u8> {
+        if node.jail.is_on() { Vec::new() } else { self.prepare.state_key.0.clone() }
+    }
+
+    pub(super) async fn spawn(&self, node: &Node, vm: VmId, epoch: Epoch) -> io::Result<Process> {
+        let home = node.runtime.home(vm, epoch);
+        if !node.jail.is_on() {
+            return node.launcher.spawn(&home);
+        }
+        let devices = (&self.spec, &self.after_hotplug);
+        grants::initial(node, (vm, epoch), devices, &self.prepare.storage, &self.by_owner)
+            .save(&home.grants())?;
+        let group = node.jail.create_group(&home, node.boot_id, &self.limits)?;
+        node.launcher.spawn_jailed(&home, self.prepare.state_key.0.clone(), group).await
+    }
+}
+
+/// Fails if a VMM that has answered is not in its jail. An older executable ignores its jailer, and may have been
+/// installed after the agent asked for its capabilities.
+pub(super) fn require_jail(node: &Node, process: Option<&Process>) -> Result<(), Failure> {
+    if node.jail.is_on() && process.is_some_and(Process::is_root) {
+        return Err(Failure::internal(format!(
+            "the VMM `{}` did not enter its jail; if it was downgraded, restart the agent",
+            node.launcher.vmm.display()
+        )));
+    }
+    Ok(())
+}
