@@ -17,6 +17,8 @@ pub const ROOT_ENV: &str = "BELLWETHER_TEST_ROOT";
 pub const NODE_ENV: &str = "BELLWETHER_TEST_NODE";
 
 const PROGRAMS: [&str; 4] = ["bellwether-controller", "bellwether-agent", "bellwether-vmm", "bell"];
+/// The hidden subcommand of the agent that a jailer runs, and what [`Found::program`] calls it.
+pub const JAILER: &str = "jailer";
 /// A killed process is gone after this, unless the kernel is in trouble.
 const GONE_AFTER: Duration = Duration::from_secs(10);
 /// An agent that is being killed may start one more VMM; so the search is repeated.
@@ -139,11 +141,15 @@ fn look_at(pid: u32, dir: &Path) -> Option<Found> {
         .split(|byte| *byte == 0)
         .map(|argument| String::from_utf8_lossy(argument).into_owned())
         .collect();
-    let program = Path::new(arguments.first()?).file_name()?.to_str()?.to_owned();
-    if !PROGRAMS.contains(&program.as_str()) {
-        return None;
-    }
-    let found = Found { pid, program, arguments };
+    let name = Path::new(arguments.first()?).file_name()?.to_str()?;
+    // The agent and the jailer start their own executable as /proc/self/exe.
+    let program = match (name, arguments.get(1).map(String::as_str)) {
+        ("bellwether-agent" | "exe", Some(JAILER)) => JAILER,
+        ("exe", Some("mover")) => "bellwether-agent",
+        _ if PROGRAMS.contains(&name) => name,
+        _ => return None,
+    };
+    let found = Found { pid, program: program.to_owned(), arguments };
     (found.names(&dir.join("")) || carries(pid, dir)).then_some(found)
 }
 
@@ -157,11 +163,27 @@ fn carries(pid: u32, dir: &Path) -> bool {
     })
 }
 
-/// SIGKILL to one process, if it is still the one that was found.
+/// One field of `/proc/PID/status`.
+pub fn status_field(pid: u32, name: &str) -> Option<String> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim().into()))
+}
+
+/// The process ID of its jailer, if it is jailed.
+pub fn jailer_of(found: &Found) -> Option<u32> {
+    let parent = status_field(found.pid, "PPid")?.parse().ok()?;
+    let cmdline = std::fs::read(format!("/proc/{parent}/cmdline")).ok()?;
+    (cmdline.split(|byte| *byte == 0).nth(1)? == JAILER.as_bytes()).then_some(parent)
+}
+
+/// SIGKILL to one process, if it is still the one that was found. Also waits for its jailer, which holds its claim.
 pub fn kill(found: &Found) {
-    if let Some(held) = hold(found) {
-        held.signal(Signal::KILL);
-        held.wait_gone(GONE_AFTER);
+    let Some(held) = hold(found) else { return };
+    let is_frozen = |pid: &u32| status_field(*pid, "State").is_some_and(|it| it.starts_with('T'));
+    let jailer = jailer_of(found).filter(|pid| !is_frozen(pid)).and_then(|it| Held::open(it).ok());
+    held.signal(Signal::KILL);
+    for process in std::iter::once(held).chain(jailer) {
+        process.wait_gone(GONE_AFTER);
     }
 }
 

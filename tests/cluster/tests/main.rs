@@ -22,6 +22,7 @@ mod dr_recovery;
 mod graceful;
 mod handover;
 mod hotplug;
+mod jail;
 mod logins;
 mod lost_seal;
 mod mac_addresses;

@@ -10,7 +10,7 @@ use bellwether_cluster_tests::bell::Bell;
 use bellwether_cluster_tests::binaries::Binaries;
 use bellwether_cluster_tests::failpoints::Failpoints;
 use bellwether_cluster_tests::net::{AGENT_PORT, Subnet};
-use bellwether_cluster_tests::process::{Found, kill_all_of, processes_of, remove_root};
+use bellwether_cluster_tests::process::{Found, JAILER, kill_all_of, processes_of, remove_root};
 use bellwether_cluster_tests::wait_for;
 use bellwether_demo::reaper::{Reaper, create_root};
 use rustix::process::{Pid, Signal, kill_process};
@@ -89,7 +89,9 @@ impl Site {
     /// The processes of a host, which must be those in its pid files.
     fn pids(&self, host: usize) -> Result<Vec<u32>> {
         let dir = self.dir(host);
-        let services = processes_of(&dir).into_iter().filter(|it| it.program != "bellwether-vmm");
+        let services = processes_of(&dir)
+            .into_iter()
+            .filter(|it| it.program != "bellwether-vmm" && it.program != JAILER);
         let pid = |found: Found| {
             let role = found.program.trim_start_matches("bellwether-");
             let written = std::fs::read_to_string(dir.join(format!("{role}.pid")))?;

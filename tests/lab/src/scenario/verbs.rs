@@ -20,11 +20,12 @@ const BALLAST: &str = "/export/ballast";
 /// On the storage host, as a user's NFS server would have it.
 pub(super) const REVOKE: &str = "/usr/sbin/bellwether-nfs-revoke";
 
-/// The guests' cgroup also has a process that keeps it from being empty. Fails if there is no VMM.
+/// Spares the jailers, and the `bellwether-vmm console` processes of the lab. Fails if there is no VMM.
 const KILL_VMMS: &str = "
     vmms=
-    for pid in $(cat /sys/fs/cgroup/system.slice/bellwether-guests.service/cgroup.procs); do
-        if grep -qsx bellwether-vmm /proc/$pid/comm; then vmms=\"$vmms $pid\"; fi
+    for comm in $(grep -lsx bellwether-vmm /proc/[0-9]*/comm); do
+        process=${comm%/comm}
+        if tr '\\0' '\\n' <$process/cmdline | grep -qx serve; then vmms=\"$vmms ${process#/proc/}\"; fi
     done
     kill -KILL $vmms
 ";

@@ -25,8 +25,8 @@ use report::Report;
 /// backs it up, deletes it and restores it from the backup.
 /// The exit status is 0 only if every check passes. `bell demo` runs this program.
 ///
-/// It needs access to /dev/kvm, but not root. The programs bell, bellwether-controller, bellwether-agent and
-/// bellwether-vmm must be beside this one or in PATH.
+/// It needs access to /dev/kvm, but not root; without root the VM is not jailed. The programs bell,
+/// bellwether-controller, bellwether-agent and bellwether-vmm must be beside this one or in PATH.
 #[derive(Parser)]
 #[command(name = "bellwether-demo", version, max_term_width = 100)]
 struct Cli {

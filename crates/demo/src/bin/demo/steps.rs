@@ -82,6 +82,7 @@ impl Demo {
             &format!("{VM} boots under KVM on {node}, chosen by automatic placement"),
             !node.is_empty(),
         )?;
+        report.row("jail", cluster.admin().node(&node).await?.jail);
         watch.verifies_again(STEP_TIMEOUT).await?;
         report.check(
             "the guest continuously rewrites and verifies a pattern in 160 MiB of memory",
