@@ -1,17 +1,29 @@
 //! Locks on disk images. These locks, not the claim, prevent two VMMs from writing to one disk.
 
+mod held;
+
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Instant;
 
-use crate::ofd::{self, Mode};
-use crate::reservation::{self, LunError, ReservationKey, ReservedLun, Taken};
-use crate::retry;
+use bellwether_broker::fs::Open;
+use bellwether_broker::is_runner;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::held::HeldLock;
+use crate::ownership::OWNER_CHANGED;
+use crate::reservation::{self, HeldLun, LunError, ReservationKey};
+use crate::service::{Request, ask, ask_for_file, lock, wire};
+use crate::{ofd, retry};
+
+/// The jailer's locks that have reserved a LUN for this process.
+static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
 
 /// A disk could not be locked.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum DiskLockError {
     #[error("disk {}: in use by another VMM (its lock is held)", path.display())]
     Held { path: PathBuf },
@@ -24,12 +36,21 @@ pub enum DiskLockError {
     Reserved { path: PathBuf },
     #[error("disk {}: a later runner of this VM has reserved the LUN", path.display())]
     Superseded { path: PathBuf },
+    #[error("disk {}: this runner was shut out of the storage: {}", path.display(), OWNER_CHANGED)]
+    ShutOut { path: PathBuf },
     #[error("disk {}: {operation} failed: {source}", path.display())]
-    Io { operation: &'static str, path: PathBuf, source: io::Error },
+    Io {
+        #[serde(deserialize_with = "wire::operation")]
+        operation: wire::Operation,
+        path: PathBuf,
+        #[serde(with = "wire::io_error")]
+        source: io::Error,
+    },
 }
 
 /// The lock on a disk image, over all its bytes: exclusive for a writable disk, shared with other
-/// readers for a read-only one. Held until it is dropped or the process ends.
+/// readers for a read-only one. Held until it is dropped or the process ends. A jailed runner
+/// may lock a single byte instead ([`crate::ownership`]).
 ///
 /// It belongs to the open file that was given, and so to every duplicate of it. On NFS the I/O must
 /// go through that same open file: only its writes fail when the server takes the lock away. On a
@@ -38,16 +59,38 @@ pub enum DiskLockError {
 ///
 /// Drain the disk's I/O before dropping the lock.
 #[derive(Debug)]
-pub struct DiskLock {
-    file: File,
-    reserved: Option<ReservedLun>,
+pub struct DiskLock(Holder<HeldLock>);
+
+#[derive(Clone, Debug)]
+enum Holder<T> {
+    Here(T),
+    /// The number of the jailer's lock.
+    Jailer(u64),
 }
 
 impl DiskLock {
     /// Opens a disk that is going to be locked, with additional open(2) flags. On NFS this declines a delegation,
     /// which would make other hosts' `open` block after this host has died.
     pub fn open(path: &Path, read_only: bool, flags: i32) -> io::Result<File> {
-        ofd::open(path, File::options().read(true).write(!read_only), flags)
+        match is_runner() {
+            true => ask_for_file(&Request::OpenDisk { path: path.into(), read_only, flags }),
+            false => ofd::open(path, how_to_open(read_only).flags(flags)),
+        }
+    }
+
+    /// Whether an error of a disk means that the storage will never accept this runner again: the file has another
+    /// owner, or Ceph has blocklisted this host.
+    pub fn is_shut_out(disk: &File, error: &io::Error) -> bool {
+        match error.raw_os_error() {
+            Some(libc::ESHUTDOWN) => {
+                !disk.metadata().is_ok_and(|it| it.file_type().is_block_device())
+            }
+            // After a restart of the server, the client cannot open the file again and reports EIO.
+            Some(libc::EACCES | libc::EIO) => {
+                is_runner() && ask(&Request::IsShutOut, Some(disk)).unwrap_or(false)
+            }
+            _ => false,
+        }
     }
 
     /// Checks that a block device can be reserved: it is one whole LUN, with persistent reservations.
@@ -56,49 +99,38 @@ impl DiskLock {
     }
 
     /// Locks the disk, once, without waiting. The path is for messages only. With a key, which only the
-    /// holder of the VM's claim has, a writable device is taken from earlier runners.
+    /// holder of the VM's claim has, a writable device is taken from earlier runners. A jailer uses the key of
+    /// the claim that it holds instead.
     pub fn acquire(
         file: &File,
         path: &Path,
         read_only: bool,
         key: Option<ReservationKey>,
     ) -> Result<Self, DiskLockError> {
-        let io_error = |operation| io_error(operation, path);
-        let mode = if read_only { Mode::Read } else { Mode::Write };
-        if !ofd::try_lock(file, mode).map_err(io_error("locking"))? {
-            return Err(DiskLockError::Held { path: path.to_owned() });
+        if !is_runner() {
+            let held = HeldLock::acquire((file, None), path, read_only, key)?;
+            return Ok(Self(Holder::Here(held)));
         }
-        // A duplicate shares the open file, and so the lock.
-        let file = file.try_clone().map_err(io_error("dup"))?;
-        let mut lock = Self { file, reserved: None };
-        let is_device = lock.file.metadata().map_err(io_error("stat"))?;
-        let is_device = is_device.file_type().is_block_device();
-        if let Some(key) = key.filter(|_| is_device && !read_only) {
-            lock.reserve(key, path)?;
-        }
-        Ok(lock)
-    }
-
-    fn reserve(&mut self, key: ReservationKey, path: &Path) -> Result<(), DiskLockError> {
-        let taken = ReservedLun::take(&self.file, key).map_err(io_error("reservation", path))?;
-        self.reserved = Some(taken.map_err(|refusal| match refusal {
-            Taken::Superseded => DiskLockError::Superseded { path: path.to_owned() },
-            _ => DiskLockError::Reserved { path: path.to_owned() },
-        })?);
-        Ok(())
+        let locked = ask::<Result<(u64, bool), DiskLockError>>(&Request::LockDisk, Some(file));
+        let (number, is_reserved) = locked.map_err(io_error("locking", path))??;
+        lock(&JAILERS_LUNS).extend(is_reserved.then_some(number));
+        Ok(Self(Holder::Jailer(number)))
     }
 
     /// The LUNs that the disk locks of this process have reserved.
     pub fn reserved_luns() -> Vec<ReservedLun> {
-        ReservedLun::all()
+        let jailers = lock(&JAILERS_LUNS).clone().into_iter().map(Holder::Jailer);
+        HeldLun::all().into_iter().map(Holder::Here).chain(jailers).map(ReservedLun).collect()
     }
 
     /// Raises the lock to a higher epoch without releasing it.
     pub fn raise(&mut self, key: ReservationKey, path: &Path) -> Result<(), DiskLockError> {
-        let Some(lun) = &self.reserved else { return Ok(()) };
-        match lun.raise(key).map_err(io_error("reservation", path))? {
-            true => Ok(()),
-            false => Err(DiskLockError::Superseded { path: path.to_owned() }),
+        match &self.0 {
+            Holder::Here(held) => held.raise(key),
+            Holder::Jailer(number) => {
+                ask::<Result<(), DiskLockError>>(&Request::RaiseLock(*number), None)
+                    .map_err(io_error("reservation", path))?
+            }
         }
     }
 
@@ -123,14 +155,41 @@ impl DiskLockError {
 
 impl Drop for DiskLock {
     fn drop(&mut self) {
-        if let Some(lun) = self.reserved.take() {
-            // What stays reserved is taken over by the next runner. First, because a runner of this host
-            // speaks to the device for the same host.
-            let _given_back = lun.give_back();
+        if let Holder::Jailer(number) = self.0 {
+            lock(&JAILERS_LUNS).retain(|other| *other != number);
+            let _ends_with_the_jailer: io::Result<()> = ask(&Request::Unlock(number), None);
         }
-        // If this fails, the lock ends with the last descriptor of the file: late, but safe.
-        let _unlocked = ofd::unlock(&self.file);
     }
+}
+
+/// A handle to a LUN that a [`DiskLock`] has reserved. It does nothing once that lock is dropped.
+#[derive(Clone, Debug)]
+pub struct ReservedLun(Holder<HeldLun>);
+
+impl ReservedLun {
+    /// Whether a path has come up that may not be registered. Only reads sysfs.
+    pub fn has_new_path(&self) -> bool {
+        match &self.0 {
+            Holder::Here(lun) => lun.has_new_path(),
+            Holder::Jailer(number) => ask(&Request::HasNewPath(*number), None).unwrap_or(false),
+        }
+    }
+
+    /// Registers every path that is up; false if somebody else has reserved the LUN.
+    ///
+    /// A registered path can write. So the disk must have no I/O in flight, and must get none until a call has
+    /// returned true.
+    pub fn register_paths(&self) -> io::Result<bool> {
+        match &self.0 {
+            Holder::Here(lun) => lun.register_paths(),
+            Holder::Jailer(number) if !lock(&JAILERS_LUNS).contains(number) => Ok(true),
+            Holder::Jailer(number) => ask(&Request::RegisterPaths(*number), None),
+        }
+    }
+}
+
+pub(crate) fn how_to_open(read_only: bool) -> Open {
+    if read_only { Open::read() } else { Open::read_write() }
 }
 
 fn io_error(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> DiskLockError {

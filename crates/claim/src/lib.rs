@@ -33,6 +33,11 @@
 //! anything that breaks this guarantee: NFSv3 (its lock protocol is separate from the data path), `nolock`,
 //! `local_lock`, `soft`, `nocto`, and that parameter.
 //!
+//! **Without waiting for that lease**, a successor can shut a runner out by changing the owner of its files
+//! ([`ownership`]).
+//!
+//! **In a jail**, the jailer holds the claim and the locks on behalf of the VMM ([`LockService`]).
+//!
 //! **On a SAN LUN**, other hosts cannot see a lock. Each disk therefore gets a persistent reservation, under a key
 //! that contains the epoch. A later runner preempts an earlier one, never the reverse, and the LUN rejects the
 //! earlier runner's writes ([`ReservationKey`]).
@@ -50,19 +55,25 @@
 mod claim;
 pub mod console_log;
 mod disk;
+mod eviction;
 pub mod identity;
 mod mount;
 mod ofd;
+pub mod ownership;
 pub mod record;
 mod reservation;
 mod retry;
 mod server_lease;
+mod service;
 pub mod trial;
 
-pub use claim::{Claim, ClaimError, ClaimView, Purpose, claim_path};
-pub use disk::{DiskLock, DiskLockError};
-pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
+pub use bellwether_broker::fs::Open;
+pub use claim::{Claim, ClaimError, ClaimView, Purpose, Terms, claim_path};
+pub use disk::{DiskLock, DiskLockError, ReservedLun};
+pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs};
+pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify, may_be_cephfs};
 pub use ofd::open as open_undelegated;
 pub use record::ClaimRecord;
 pub use reservation::{ReservationKey, knows_reservations};
 pub use server_lease::server_lease;
+pub use service::LockService;

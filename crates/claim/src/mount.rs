@@ -67,6 +67,8 @@ pub enum MountError {
 
 /// `NFS_SUPER_MAGIC` of statfs(2).
 pub(crate) const NFS_MAGIC: u64 = 0x6969;
+/// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC`: ceph-fuse is the only FUSE file system that is an arbiter.
+const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
 /// File systems that one kernel alone mounts.
 const LOCAL: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "zfs"];
@@ -87,6 +89,11 @@ pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
         return Err(refused(MountProblem::RecoversLostLocks));
     }
     Ok(class)
+}
+
+/// Whether a file may be on CephFS. It needs no `/proc`, and is also true for other FUSE file systems.
+pub fn may_be_cephfs(file: &File) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }
 
 /// The id in `/proc/self/mountinfo` of the mount that an open file is on.
@@ -137,7 +144,7 @@ pub fn classify(mountinfo: &str, mount: u64, magic: u64) -> Result<StorageClass,
 /// The type and all options of a mount: those of the mount and those of the file system.
 ///
 /// `36 35 98:0 /root /mnt rw,noatime shared:1 - ext4 /dev/sda rw,errors=continue`
-fn find_mount(mountinfo: &str, mount: u64) -> Option<(&str, Vec<&str>)> {
+pub(crate) fn find_mount(mountinfo: &str, mount: u64) -> Option<(&str, Vec<&str>)> {
     let line = line_of(mountinfo, mount)?;
     let (left, right) = line.split_once(" - ")?;
     let mut right = right.split(' ');

@@ -1,12 +1,12 @@
 //! Open file description locks, which rustix does not provide.
 #![allow(unsafe_code)]
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use bellwether_broker::fs::{self, Open};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 /// What kind of lock.
@@ -16,15 +16,17 @@ pub(crate) enum Mode {
     Write,
     /// Excludes writers. The file must be open for reading.
     Read,
+    /// Excludes everybody from the byte at this offset, and so also every lock on the whole file.
+    Byte(u32),
 }
 
-/// Opens a file that several hosts use, with additional open(2) flags, and declines an NFS delegation.
+/// Opens a file that several hosts use, and declines an NFS delegation.
 ///
 /// A client with a delegation keeps the file's locks to itself, and another host's `open` blocks until the
 /// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
 /// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
-pub fn open(path: &Path, options: &OpenOptions, flags: i32) -> io::Result<File> {
-    open_undelegated(|extra| options.clone().custom_flags(flags | extra).open(path))
+pub fn open(path: &Path, how: Open) -> io::Result<File> {
+    open_undelegated(|extra| fs::open(path, how.flags(extra)))
 }
 
 fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> {
@@ -39,9 +41,9 @@ fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> 
     }
 }
 
-/// Tries to lock the whole file; false if somebody else has a lock in the way.
+/// Tries to lock the file; false if somebody else has a lock in the way.
 pub(crate) fn try_lock(file: &File, mode: Mode) -> io::Result<bool> {
-    match fcntl(file, libc::F_OFD_SETLK, lock_type(mode)) {
+    match fcntl(file, libc::F_OFD_SETLK, lock_type(mode), mode) {
         Ok(_) => Ok(true),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => {
             Ok(false)
@@ -52,30 +54,39 @@ pub(crate) fn try_lock(file: &File, mode: Mode) -> io::Result<bool> {
 
 /// Lets go of the lock of this open file.
 pub(crate) fn unlock(file: &File) -> io::Result<()> {
-    fcntl(file, libc::F_OFD_SETLK, libc::F_UNLCK).map(drop)
+    fcntl(file, libc::F_OFD_SETLK, libc::F_UNLCK, Mode::Write).map(drop)
 }
 
-/// Whether a write lock of another open file could be had now. Advisory: it may change at once.
-pub(crate) fn is_locked(file: &File) -> io::Result<bool> {
-    let kind = fcntl(file, libc::F_OFD_GETLK, libc::F_WRLCK)?;
+/// Whether another open file has a lock that is in the way of this one. Advisory: it may change at once.
+pub(crate) fn is_locked(file: &File, mode: Mode) -> io::Result<bool> {
+    let kind = fcntl(file, libc::F_OFD_GETLK, lock_type(mode), mode)?;
     Ok(i32::from(kind) != libc::F_UNLCK)
 }
 
 fn lock_type(mode: Mode) -> libc::c_int {
     match mode {
-        Mode::Write => libc::F_WRLCK,
+        Mode::Write | Mode::Byte(_) => libc::F_WRLCK,
         Mode::Read => libc::F_RDLCK,
     }
 }
 
-/// One lock operation on the whole file; gives the type that the kernel answers with.
-fn fcntl(file: &File, command: libc::c_int, kind: libc::c_int) -> io::Result<libc::c_short> {
+/// One lock operation on the bytes that `mode` covers; gives the type that the kernel answers with.
+fn fcntl(
+    file: &File,
+    command: libc::c_int,
+    kind: libc::c_int,
+    mode: Mode,
+) -> io::Result<libc::c_short> {
+    let (l_start, l_len) = match mode {
+        Mode::Byte(offset) => (offset.into(), 1),
+        // Length 0: to the end, however far the file grows.
+        Mode::Write | Mode::Read => (0, 0),
+    };
     let mut lock = libc::flock {
         l_type: kind as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
-        // From 0, length 0: to the end, however far the file grows.
-        l_start: 0,
-        l_len: 0,
+        l_start,
+        l_len,
         // Must be 0 for these locks: they belong to the open file, not to a process.
         l_pid: 0,
     };
@@ -96,6 +107,7 @@ fn fcntl(file: &File, command: libc::c_int, kind: libc::c_int) -> io::Result<lib
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
+    use std::os::unix::fs::OpenOptionsExt;
 
     use super::*;
 

@@ -15,7 +15,9 @@
 //! | 96 | 8 | handover: the generation in the state file's name |
 //! | 104 | 8 | handover: bytes of the state file |
 //! | 112 | 32 | handover: Blake3 hash that roots the state file's checksums |
-//! | 144 | 360 | zero |
+//! | 144 | 4 | promise: `pause_ms`, or 0 if there is none |
+//! | 148 | 4 | promise: `beyond_lease_ms` |
+//! | 152 | 352 | zero |
 //! | 504 | 8 | XXH3-64 over the 504 bytes before |
 //!
 //! A record is written to the slot that is not current, and is durable before it is relied on. The other slot keeps
@@ -24,7 +26,8 @@
 
 use std::fmt;
 
-use bellwether_types::{BootId, Epoch, Handover, NodeId, VmId};
+use bellwether_types::{BootId, Epoch, Handover, NodeId, PausePromise, VmId};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,7 +37,7 @@ pub const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 pub const FILE_LENGTH: usize = 4096 + SLOT;
 
 const MAGIC: [u8; 8] = *b"BWCLAIM1";
-const FIELDS: usize = 144;
+const FIELDS: usize = 152;
 const CHECKSUM_AT: usize = SLOT - 8;
 
 /// The record does not let a claim in.
@@ -46,7 +49,7 @@ pub enum Denied {
 }
 
 /// Who claims a VM.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClaimRecord {
     pub vm_id: VmId,
     /// The epoch of the start command.
@@ -73,6 +76,8 @@ pub struct Slot {
     pub claimed: bool,
     pub record: ClaimRecord,
     pub handover: Option<Handover>,
+    /// When a guest that may be running stops by itself.
+    pub promise: Option<PausePromise>,
 }
 
 impl Slot {
@@ -90,10 +95,10 @@ impl Slot {
     }
 
     /// The slot that takes the place of this one, which is at `index`, and where it goes. What was
-    /// handed over stays so.
+    /// handed over or promised stays so.
     pub fn succeed(&self, index: usize, record: ClaimRecord) -> (Self, usize) {
         let serial = self.serial.saturating_add(1);
-        (Self { serial, claimed: true, record, handover: self.handover }, 1 - index)
+        (Self { serial, claimed: true, record, ..*self }, 1 - index)
     }
 
     pub fn encode(&self) -> [u8; SLOT] {
@@ -101,7 +106,8 @@ impl Slot {
         let (vm_id, boot_id) = (r.vm_id.uuid(), r.boot_id.uuid());
         let none = Handover { epoch: Epoch(0), generation: 0, bytes: 0, hash: [0; 32] };
         let handover = self.handover.unwrap_or(none);
-        let fields: [&[u8]; 13] = [
+        let promise = self.promise.unwrap_or(PausePromise { pause_ms: 0, beyond_lease_ms: 0 });
+        let fields: [&[u8]; 15] = [
             &MAGIC,
             &self.serial.to_le_bytes(),
             vm_id.as_bytes(),
@@ -115,6 +121,8 @@ impl Slot {
             &handover.generation.to_le_bytes(),
             &handover.bytes.to_le_bytes(),
             &handover.hash,
+            &promise.pause_ms.to_le_bytes(),
+            &promise.beyond_lease_ms.to_le_bytes(),
         ];
         let mut slot = [0; SLOT];
         slot[..FIELDS].copy_from_slice(&fields.concat());
@@ -129,7 +137,9 @@ impl Slot {
         if covered.get(..8)? != MAGIC || word(bytes, CHECKSUM_AT)? != xxh3_64(covered) {
             return None;
         }
+        let (pause_ms, beyond_lease_ms) = (half_word(covered, 144)?, half_word(covered, 148)?);
         Some(Self {
+            promise: (pause_ms != 0).then_some(PausePromise { pause_ms, beyond_lease_ms }),
             serial: word(covered, 8)?,
             claimed: word(covered, 72)? != 0,
             record: ClaimRecord {
@@ -156,6 +166,10 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
+fn half_word(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
+}
+
 fn uuid_at(bytes: &[u8], at: usize) -> Option<Uuid> {
     Uuid::from_slice(bytes.get(at..at + 16)?).ok()
 }
@@ -174,7 +188,8 @@ pub fn unclaimed_file(record: &ClaimRecord) -> Vec<u8> {
     let record = ClaimRecord { epoch: Epoch(0), node: NodeId(0), nonce: 0, ..*record };
     let mut file = vec![0; FILE_LENGTH];
     for (serial, offset) in SLOT_OFFSETS.into_iter().enumerate() {
-        let slot = Slot { serial: serial as u64 + 1, claimed: false, record, handover: None };
+        let serial = serial as u64 + 1;
+        let slot = Slot { serial, claimed: false, record, handover: None, promise: None };
         file[offset as usize..offset as usize + SLOT].copy_from_slice(&slot.encode());
     }
     file
@@ -204,6 +219,7 @@ mod tests {
             claimed: true,
             record: record(9),
             handover: Some(Handover { epoch: Epoch(9), generation: 2, bytes: 3, hash: [4; 32] }),
+            promise: Some(PausePromise { pause_ms: 2000, beyond_lease_ms: u32::MAX }),
         };
         file[..SLOT].copy_from_slice(&newer.encode());
         assert_eq!(current(&file), Some((newer, 0)));

@@ -39,8 +39,8 @@ use std::io;
 
 use bellwether_types::{Epoch, VmId};
 
-pub(crate) use lun::check_lun;
-pub use lun::{LunError, ReservedLun, knows_reservations};
+pub(crate) use lun::{HeldLun, check_lun};
+pub use lun::{LunError, knows_reservations};
 
 /// Each turn needs another runner that comes or goes in between.
 const TURNS_MAX: usize = 16;

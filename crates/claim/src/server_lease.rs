@@ -11,7 +11,10 @@
 
 use std::time::Duration;
 
+use bellwether_broker::is_runner;
+
 use crate::mount::mount_point;
+use crate::service::{Request, ask};
 
 /// The shortest lease that Linux's server can be given: taken where the client does not say.
 const LEASE_MIN: Duration = Duration::from_secs(10);
@@ -19,6 +22,9 @@ const LEASE_MIN: Duration = Duration::from_secs(10);
 /// The current lease of the server behind an NFS mount ([`crate::Claim::nfs_mount`]). Only reads `/proc`, so it
 /// does not block while the server is unreachable.
 pub fn server_lease(mount: u64) -> Duration {
+    if is_runner() {
+        return ask(&Request::ServerLease { mount }, None).unwrap_or(LEASE_MIN);
+    }
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let (mountinfo, statistics) = (read("/proc/self/mountinfo"), read("/proc/self/mountstats"));
     mount_point(&mountinfo, mount)

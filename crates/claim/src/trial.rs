@@ -72,9 +72,13 @@ pub fn look(path: &Path) -> io::Result<Sight> {
 /// Removes the probe files of hosts that died during a probe. Failure to remove one is ignored: it occupies only
 /// one block.
 pub fn sweep(storage: &Path, now: SystemTime) -> io::Result<()> {
-    for entry in fs::read_dir(storage.join("claims"))? {
+    remove_stale(&storage.join("claims"), PREFIX, now)
+}
+
+pub(crate) fn remove_stale(directory: &Path, prefix: &str, now: SystemTime) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if !entry.file_name().to_string_lossy().starts_with(PREFIX) {
+        if !entry.file_name().to_string_lossy().starts_with(prefix) {
             continue;
         }
         let written = entry.metadata().and_then(|it| it.modified());

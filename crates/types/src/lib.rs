@@ -28,7 +28,7 @@ pub use disk::{
 pub use ids::{BootId, ClusterId, Epoch, Id, NodeId, TaskId, VmId};
 pub use member::{MemberRole, Ports};
 pub use nic::{LinkState, Mac, MacError, NicOptions, NicSpec, Spoofing};
-pub use promise::PausePromise;
+pub use promise::{FencingMethod, PausePromise};
 pub use rules::{
     ClusterPatch, ClusterSettings, Failback, PreCopy, RestartLimit, RuleError, Strength, VmPatch,
     VmRules,

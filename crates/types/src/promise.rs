@@ -1,4 +1,4 @@
-//! What a runner records in its claim about when its guest stops.
+//! How the storage fences a runner, and what the runner records about when its guest stops.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,4 +13,29 @@ pub struct PausePromise {
     /// How far that time reached beyond the runner's lease, at the write that recorded this. `u32::MAX` if the
     /// runner had no lease.
     pub beyond_lease_ms: u32,
+}
+
+/// What ends a failed runner's access to its storage.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum FencingMethod {
+    /// Its locks end: with its process, or with its lease at the storage server.
+    Locks,
+    /// Another node changes the owner of its files on NFS.
+    Ownership,
+    /// Ceph evicts and blocklists its host.
+    Eviction,
+}
+
+impl FencingMethod {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Locks => "locks",
+            Self::Ownership => "ownership",
+            Self::Eviction => "eviction",
+        }
+    }
+
+    pub fn from_word(word: &str) -> Option<Self> {
+        [Self::Locks, Self::Ownership, Self::Eviction].into_iter().find(|it| it.as_str() == word)
+    }
 }

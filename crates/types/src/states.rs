@@ -143,7 +143,7 @@ pub struct StateFileRef {
 /// The record is authoritative, not the file: a failed seal may leave a file that looks sealed although its guest
 /// resumed. Every later claim preserves the record, until one is about to run a guest. That one first erases it
 /// durably (docs/dev/model.md, `NoHandoverRecord`, `RecordKept`).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The epoch under which the VM was sealed.
     pub epoch: Epoch,

@@ -88,17 +88,17 @@ fn open_path(sysfs: &Path) -> Option<File> {
 }
 
 /// The LUNs that this process has reserved. They belong to one VM, because a VMM runs one.
-static RESERVED: Mutex<Vec<ReservedLun>> = Mutex::new(Vec::new());
+static RESERVED: Mutex<Vec<HeldLun>> = Mutex::new(Vec::new());
 
-fn reserved() -> MutexGuard<'static, Vec<ReservedLun>> {
+fn reserved() -> MutexGuard<'static, Vec<HeldLun>> {
     RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A handle to a LUN that a [`crate::DiskLock`] has reserved. It does nothing once that lock is dropped.
+/// A LUN that this process has reserved. It does nothing once it is given back.
 #[derive(Clone, Debug)]
-pub struct ReservedLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
+pub(crate) struct HeldLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
 
-impl ReservedLun {
+impl HeldLun {
     /// Reserves a block device, or says who has it.
     pub(crate) fn take(file: &File, key: ReservationKey) -> io::Result<Result<Self, Taken>> {
         let mut lun = Lun::of(file)?;
@@ -137,7 +137,7 @@ impl ReservedLun {
         super::give_back(&lun.open_paths()?, reservation)
     }
 
-    /// Whether a path has come up that may not be registered. Only reads sysfs.
+    /// See [`crate::ReservedLun::has_new_path`].
     pub fn has_new_path(&self) -> bool {
         let mut held = self.lock();
         let Some((Lun { layout: Layout::Multipath(map), paths, .. }, _)) = held.as_mut() else {
@@ -148,10 +148,7 @@ impl ReservedLun {
         running.len() > paths.len()
     }
 
-    /// Registers every path that is up; false if somebody else has reserved the LUN.
-    ///
-    /// A registered path can write. So the disk must have no I/O in flight, and must get none until a call has
-    /// returned true.
+    /// See [`crate::ReservedLun::register_paths`].
     pub fn register_paths(&self) -> io::Result<bool> {
         let mut held = self.lock();
         let Some((lun, reservation)) = held.as_mut() else { return Ok(true) };

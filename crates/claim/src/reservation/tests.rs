@@ -242,5 +242,5 @@ fn a_runner_that_stood_still_on_its_way_takes_nothing_from_its_successor() {
 fn a_plain_file_knows_no_reservations() {
     let file = tempfile::tempfile().unwrap();
     assert!(!knows_reservations(&file));
-    assert!(ReservedLun::take(&file, key(7, 1)).is_err());
+    assert!(HeldLun::take(&file, key(7, 1)).is_err());
 }

@@ -1,0 +1,149 @@
+//! Creates, opens, locks and reads claim files.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use bellwether_broker::fs::Open;
+use uuid::Uuid;
+
+use super::error::{ClaimError, io_error};
+use crate::ofd::{self, Mode};
+use crate::ownership::{self, OWNER_CHANGED, OWNERS};
+use crate::record::{self, ClaimRecord, FILE_LENGTH, Slot};
+
+/// How often a claim file may vanish or change its owner under our hands before we give up.
+const VANISHED_MAX: u32 = 16;
+
+/// As whom a claim file is opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Access {
+    /// As this process, with a lock on the whole file.
+    Plain,
+    /// As whoever owns it now.
+    CurrentOwner,
+    /// As the owner that this runner had before. A runner that was shut out must not come back as the new owner.
+    Owner(u32),
+}
+
+/// A locked claim file, and the owner as whom it was opened.
+pub(super) type Locked = (File, Option<u32>);
+
+/// Opens and locks the file that has this name now, making it if there is none.
+pub(super) fn lock_file(
+    path: &Path,
+    access: Access,
+    ours: &ClaimRecord,
+) -> Result<Locked, ClaimError> {
+    for _ in 0..VANISHED_MAX {
+        match lock_existing(path, access)? {
+            Some(locked) => return Ok(locked),
+            None => create(path, ours)?,
+        }
+    }
+    Err(vanishing(path))
+}
+
+/// Opens and locks the file that has this name now; nothing if there is none.
+pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked>, ClaimError> {
+    for _ in 0..VANISHED_MAX {
+        let (file, owner) = match open(path, access) {
+            Ok(opened) => opened,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(io_error("opening", path)(error)),
+        };
+        if matches!(access, Access::Owner(ours) if Some(ours) != owner) {
+            return Err(shut_out(path));
+        }
+        let mode = owner.map_or(Mode::Write, Mode::Byte);
+        if !ofd::try_lock(&file, mode).map_err(io_error("locking", path))? {
+            let by = read_current(path, &file).ok().map(|(slot, _)| slot);
+            let by = by.filter(|slot| slot.claimed).map(|slot| slot.record);
+            return Err(ClaimError::Held { path: path.to_owned(), by });
+        }
+        if access != Access::Plain && owner.is_none() {
+            // Under the lock on the whole file, so that two contenders cannot each give it an owner.
+            let given = ownership::ensure_owner(&file).and_then(|_| ofd::unlock(&file));
+            given.map_err(io_error("changing the owner", path))?;
+            continue;
+        }
+        // The lock is worth something only if the next contender opens the same file and wants the same byte.
+        let is_shut_out = ownership::is_shut_out(&file, owner).map_err(io_error("stat", path))?;
+        if !is_shut_out && still_named(path, &file).map_err(io_error("stat", path))? {
+            return Ok(Some((file, owner)));
+        }
+    }
+    Err(vanishing(path))
+}
+
+/// A file that has no owner from [`OWNERS`] yet is opened as this process.
+fn open(path: &Path, access: Access) -> io::Result<Locked> {
+    if access != Access::Plain {
+        let handle = ownership::handle(path)?;
+        let owner = ownership::owner_of(&handle)?;
+        if OWNERS.contains(&owner) {
+            return Ok((
+                ownership::open_as(Some(owner), &handle, Open::read_write())?,
+                Some(owner),
+            ));
+        }
+    }
+    Ok((ofd::open(path, Open::read_write())?, None))
+}
+
+pub(super) fn shut_out(path: &Path) -> ClaimError {
+    ClaimError::ShutOut { path: path.to_owned(), why: OWNER_CHANGED.to_owned() }
+}
+
+fn vanishing(path: &Path) -> ClaimError {
+    io_error("opening", path)(io::Error::other(
+        "the file was removed or changed its owner repeatedly",
+    ))
+}
+
+pub(super) fn still_named(path: &Path, file: &File) -> io::Result<bool> {
+    let ours = file.metadata()?;
+    match fs::metadata(path) {
+        Ok(named) => Ok((named.dev(), named.ino()) == (ours.dev(), ours.ino())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Makes a claim file, complete and durable before it gets its name. If somebody else is faster,
+/// theirs is as good.
+fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
+    let scratch = path.with_extension(format!("new-{}", Uuid::new_v4()));
+    // Not `create_new`: an open that is refused for O_DIRECT has already created the file.
+    let opened = ofd::open(&scratch, Open::write().create(0o666));
+    let written = opened.and_then(|mut file| {
+        file.write_all(&record::unclaimed_file(ours))?;
+        file.sync_all()
+    });
+    let linked = written.and_then(|()| fs::hard_link(&scratch, path));
+    // A scratch file that stays behind does no harm.
+    let _removed = fs::remove_file(&scratch);
+    match linked {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(io_error("creation", path)(error)),
+    }
+    sync_directory(path)
+}
+
+pub(super) fn sync_directory(path: &Path) -> Result<(), ClaimError> {
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))
+        .and_then(|directory| directory.sync_all())
+        .map_err(io_error("fsync of the directory", path))
+}
+
+pub(crate) fn read_current(path: &Path, file: &File) -> Result<(Slot, usize), ClaimError> {
+    let mut bytes = vec![0; FILE_LENGTH];
+    match file.read_exact_at(&mut bytes, 0) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => bytes.clear(),
+        outcome => outcome.map_err(io_error("reading", path))?,
+    }
+    record::current(&bytes).ok_or_else(|| ClaimError::Damaged { path: path.to_owned() })
+}

@@ -1,0 +1,261 @@
+//! A claim in the process that holds its descriptor: an unjailed VMM, a jailer or the agent.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use bellwether_lease::promise::promise;
+use bellwether_types::{Epoch, FencingMethod, Handover, PausePromise};
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+use super::error::{ClaimError, io_error};
+use super::file::{self, Access, Locked, read_current, still_named, sync_directory};
+use super::{Purpose, Terms};
+use crate::eviction::{is_evicted, is_on_cephfs};
+use crate::mount::{NFS_MAGIC, mount_of};
+use crate::ownership;
+use crate::record::{ClaimRecord, Denied, SLOT_OFFSETS, Slot};
+
+/// How a claim is taken.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Take {
+    For(Purpose),
+    /// Only if the record is still this runner's.
+    Again,
+}
+
+/// What a holder does to its claim; see the methods of [`super::Claim`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Change {
+    Raise { epoch: Epoch, nonce: u64 },
+    HandOver(Handover),
+    Begin,
+    Renew,
+}
+
+/// What a holder knows of its claim.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct State {
+    pub record: ClaimRecord,
+    pub handover: Option<Handover>,
+    pub previous_epoch: Option<Epoch>,
+    pub predecessor: Option<PausePromise>,
+    pub written_ns: u64,
+    pub nfs_mount: Option<u64>,
+    pub fencing: FencingMethod,
+}
+
+/// The lock belongs to the open file, which is opened close-on-exec.
+#[derive(Debug)]
+pub(crate) struct HeldClaim {
+    path: PathBuf,
+    file: File,
+    owner: Option<u32>,
+    slot: Slot,
+    slot_index: usize,
+    state: State,
+    /// The predecessor's promise, until this runner's guest begins. If this runner fails before that, its own
+    /// successor must still wait for the older guest.
+    carried: Option<PausePromise>,
+}
+
+impl HeldClaim {
+    /// Tries once. On success the record is durable.
+    pub fn take(
+        take: Take,
+        (path, access): (&Path, Access),
+        ours: ClaimRecord,
+        terms: Terms,
+    ) -> Result<Self, ClaimError> {
+        let gone = || io_error("opening", path)(io::ErrorKind::NotFound.into());
+        let locked = match take {
+            Take::For(_) => file::lock_file(path, access, &ours)?,
+            Take::Again => file::lock_existing(path, access)?.ok_or_else(gone)?,
+        };
+        // From here on an error closes the file, which lets the lock go.
+        let mut claim = Self::read(path, locked)?;
+        let mut next = claim.next(ours);
+        match take {
+            Take::For(purpose) => {
+                claim.check(&ours)?;
+                next.handover = next.handover.filter(|_| purpose == Purpose::Hold);
+            }
+            Take::Again if claim.slot.claimed && claim.slot.record == ours => claim.carried = None,
+            Take::Again => return Err(ClaimError::lost(path, claim.slot.record, ours)),
+        }
+        claim.put(next, terms)?;
+        Ok(claim)
+    }
+
+    fn read(path: &Path, (file, owner): Locked) -> Result<Self, ClaimError> {
+        let (slot, slot_index) = read_current(path, &file)?;
+        let fencing = match owner {
+            Some(_) => FencingMethod::Ownership,
+            None if is_on_cephfs(&file).map_err(io_error("looking up the mount", path))? => {
+                FencingMethod::Eviction
+            }
+            None => FencingMethod::Locks,
+        };
+        let state = State {
+            record: slot.record,
+            handover: slot.handover,
+            previous_epoch: slot.claimed.then_some(slot.record.epoch),
+            predecessor: slot.promise,
+            written_ns: 0,
+            nfs_mount: None,
+            fencing,
+        };
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            owner,
+            slot,
+            slot_index,
+            state,
+            carried: slot.promise,
+        })
+    }
+
+    pub fn state(&self) -> State {
+        self.state
+    }
+
+    /// The owner as whom the file was opened.
+    pub fn owner(&self) -> Option<u32> {
+        self.owner
+    }
+
+    pub fn change(&mut self, change: Change, terms: Terms) -> Result<(), ClaimError> {
+        self.try_change(change, terms).map_err(|error| self.explain(error))
+    }
+
+    fn try_change(&mut self, change: Change, terms: Terms) -> Result<(), ClaimError> {
+        let ours = self.slot.record;
+        match change {
+            Change::Raise { epoch, nonce } => {
+                let raised = ClaimRecord { epoch, nonce, ..ours };
+                self.check(&raised)?;
+                self.put(self.next(raised), terms)
+            }
+            Change::HandOver(handover) => {
+                self.put(Slot { handover: Some(handover), ..self.next(ours) }, terms)
+            }
+            Change::Begin => {
+                self.carried = None;
+                match self.slot.handover {
+                    None => Ok(()),
+                    Some(_) => self.put(Slot { handover: None, ..self.next(ours) }, terms),
+                }
+            }
+            Change::Renew => self.renew(terms),
+        }
+    }
+
+    /// Tells a runner that was shut out from a storage that has failed. After a restart of the NFS server, such a
+    /// runner gets EIO and not EACCES, so the owner decides.
+    fn explain(&self, error: ClaimError) -> ClaimError {
+        let ClaimError::Io { source, .. } = &error else { return error };
+        if self.state.fencing == FencingMethod::Eviction && is_evicted(source) {
+            let why = format!("Ceph has evicted this host ({source})");
+            return ClaimError::ShutOut { path: self.path.clone(), why };
+        }
+        match ownership::is_shut_out(&self.file, self.owner) {
+            Ok(true) => file::shut_out(&self.path),
+            Ok(false) | Err(_) => error,
+        }
+    }
+
+    fn renew(&mut self, terms: Terms) -> Result<(), ClaimError> {
+        if ownership::is_shut_out(&self.file, self.owner).map_err(io_error("stat", &self.path))? {
+            return Err(file::shut_out(&self.path));
+        }
+        let (found, _) = read_current(&self.path, &self.file)?;
+        self.require_ours(found)?;
+        self.put(self.next(self.slot.record), terms)?;
+        if still_named(&self.path, &self.file).map_err(io_error("stat", &self.path))? {
+            return Ok(());
+        }
+        match File::open(&self.path) {
+            Ok(other) => self.require_ours(read_current(&self.path, &other)?.0),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(io_error("opening", &self.path)(error)),
+        }
+    }
+
+    fn require_ours(&self, found: Slot) -> Result<(), ClaimError> {
+        let ours = self.slot.record;
+        match !found.claimed || found.record == ours {
+            true => Ok(()),
+            false => Err(ClaimError::lost(&self.path, found.record, ours)),
+        }
+    }
+
+    pub fn remove(self) -> Result<(), ClaimError> {
+        fs::remove_file(&self.path).map_err(io_error("removal", &self.path))?;
+        sync_directory(&self.path)
+    }
+
+    /// Whether the record in the file lets us in.
+    fn check(&self, ours: &ClaimRecord) -> Result<(), ClaimError> {
+        let (path, stored) = (self.path.clone(), self.slot.record);
+        self.slot.admit(ours).map_err(|denied| match denied {
+            Denied::OtherVm => ClaimError::OtherVm { path, stored: stored.vm_id, ours: ours.vm_id },
+            Denied::Superseded => {
+                ClaimError::Superseded { path, stored: Box::new(stored), ours: Box::new(*ours) }
+            }
+        })
+    }
+
+    fn next(&self, record: ClaimRecord) -> Slot {
+        self.slot.succeed(self.slot_index, record).0
+    }
+
+    /// Writes into the slot that does not count, with the promise as of now, and makes it durable.
+    fn put(&mut self, slot: Slot, terms: Terms) -> Result<(), ClaimError> {
+        let written_ns = boottime_ns();
+        let own =
+            promise(terms.pause_ms_under(self.state.fencing), terms.lease_deadline_ns, written_ns);
+        let slot = Slot { promise: own.into_iter().chain(self.carried).reduce(longer), ..slot };
+        self.renew_server_lease().map_err(io_error("statfs", &self.path))?;
+        let index = 1 - self.slot_index;
+        self.file
+            .write_all_at(&slot.encode(), SLOT_OFFSETS[index])
+            .map_err(io_error("writing the record", &self.path))?;
+        // Only a full sync reaches Ceph's metadata server, which keeps the locks.
+        let synced = match self.state.fencing {
+            FencingMethod::Eviction => self.file.sync_all(),
+            FencingMethod::Locks | FencingMethod::Ownership => self.file.sync_data(),
+        };
+        synced.map_err(io_error("fdatasync", &self.path))?;
+        (self.slot, self.slot_index) = (slot, index);
+        self.state =
+            State { record: slot.record, handover: slot.handover, written_ns, ..self.state };
+        Ok(())
+    }
+
+    /// With pNFS, writes go to a data server and do not renew the lease at the metadata server, which keeps
+    /// the locks. A statfs always goes there. It comes before the write, so that the write fails if this
+    /// call made the client discover that its locks are lost.
+    fn renew_server_lease(&mut self) -> io::Result<()> {
+        let is_nfs = rustix::fs::fstatfs(&self.file)?.f_type as u64 == NFS_MAGIC;
+        if is_nfs && self.state.nfs_mount.is_none() {
+            self.state.nfs_mount = Some(mount_of(&self.file)?);
+        }
+        Ok(())
+    }
+}
+
+fn boottime_ns() -> u64 {
+    let now = clock_gettime(ClockId::Boottime);
+    now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
+}
+
+/// A promise that covers both.
+fn longer(one: PausePromise, other: PausePromise) -> PausePromise {
+    PausePromise {
+        pause_ms: one.pause_ms.max(other.pause_ms),
+        beyond_lease_ms: one.beyond_lease_ms.max(other.beyond_lease_ms),
+    }
+}

@@ -1,0 +1,30 @@
+//! What a runner on CephFS needs to know about the eviction of its host.
+
+use std::fs::File;
+use std::io;
+use std::time::Duration;
+
+use crate::mount::{find_mount, mount_of};
+
+/// Ceph's default `session_timeout`. After this long, the metadata server may evict a silent client whose locks
+/// another client wants.
+pub const CEPH_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Only reads `/proc`.
+pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
+    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let mount = find_mount(&table, mount_of(file)?);
+    Ok(mount.is_some_and(|(fs_type, _)| is_cephfs(fs_type)))
+}
+
+/// Whether this type from the mount table is one of Ceph's two clients.
+pub fn is_cephfs(fs_type: &str) -> bool {
+    matches!(fs_type, "ceph" | "fuse.ceph-fuse")
+}
+
+/// Whether an error from a locked file on CephFS means that the client was evicted. A client that merely cannot
+/// reach Ceph waits. An evicted one gives ESHUTDOWN, or one of the others once it has given up its session and locks.
+pub(crate) fn is_evicted(error: &io::Error) -> bool {
+    use libc::{EACCES, EBADF, EIO, ENOTCONN, ESHUTDOWN, ESTALE};
+    matches!(error.raw_os_error(), Some(ESHUTDOWN | EACCES | EBADF | EIO | ENOTCONN | ESTALE))
+}

@@ -1,0 +1,204 @@
+//! Fencing by ownership: a successor shuts a failed runner out of an NFS server without waiting for its lease.
+//!
+//! Linux's server checks permissions on every WRITE (`nfs4_check_file`), against the credentials with which the client
+//! opened the file. So, for the claim and for each writable disk:
+//!
+//! - A runner opens the file as its current owner, a random uid from [`OWNERS`]. It locks only the byte at that
+//!   offset, and then checks that the owner is unchanged.
+//! - Everybody else opens it as root and locks the whole file, which conflicts with every byte. A holder that cannot
+//!   be shut out therefore still blocks a takeover.
+//! - [`shut_out`] gives the file a new owner. The server refuses the old runner from then on, and the new owner's byte
+//!   is free although the old lock remains.
+//!
+//! ```text
+//! runner     opens as 17, locks byte 17, writes ... (silent) ...                       write: EACCES
+//! successor                                          changes the owner to 42; opens as 42, locks byte 42, writes
+//! ```
+//!
+//! Owners are random, so a change that is delayed never readmits an earlier runner. Not every server behaves like
+//! this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass the [`probe`] first.
+
+pub mod probe;
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use bellwether_broker::fs::Open;
+use bellwether_broker::with_fsuid;
+use bellwether_types::{Epoch, PausePromise};
+use rustix::fs::{AtFlags, OFlags, Statx, StatxFlags, statfs, statx};
+use uuid::Uuid;
+
+use crate::claim::file::read_current;
+use crate::claim::{ClaimError, io_error, open_for_reading};
+use crate::mount::NFS_MAGIC;
+use crate::ofd::{self, Mode};
+
+/// The uids that own claims and disks. systemd leaves them unassigned, and they lie above those of jailed processes.
+pub const OWNERS: Range<u32> = 0x7040_0000..0x7FFE_0000;
+
+pub(crate) const OWNER_CHANGED: &str =
+    "the file's owner was changed, as another node does for a takeover";
+
+/// What a read of a claim shows about a holder that can be shut out.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sighting {
+    pub epoch: Epoch,
+    pub serial: u64,
+    pub promise: PausePromise,
+}
+
+/// Reads a claim from the server. None unless it exists, and its holder uses ownership and has made a promise.
+pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
+    let file = match open_for_reading(claim) {
+        Err(ClaimError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        opened => opened?,
+    };
+    // This also makes the client discard what it has cached of a file that has changed.
+    if !is_locked_by_owner(&file).map_err(io_error("lock test", claim))? {
+        return Ok(None);
+    }
+    let (slot, _) = read_current(claim, &file)?;
+    let (epoch, serial) = (slot.record.epoch, slot.serial);
+    Ok(slot.promise.map(|promise| Sighting { epoch, serial, promise }))
+}
+
+fn is_locked_by_owner(file: &File) -> io::Result<bool> {
+    let owner = owner_of(file)?;
+    // Only a lock on the whole file covers byte 0.
+    Ok(OWNERS.contains(&owner)
+        && ofd::is_locked(file, Mode::Byte(owner))?
+        && !ofd::is_locked(file, Mode::Byte(0))?)
+}
+
+/// Whether a runner uses ownership: its claim and all its writable disks on NFS must be on these storages.
+pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
+    if !is_on(storages, claim.parent().unwrap_or(claim))? {
+        return Ok(false);
+    }
+    for disk in writable {
+        // Whoever opens the disk reports why it cannot be reached.
+        let is_on_nfs = statfs(disk).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
+        if is_on_nfs && !is_on(storages, disk)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether a path lies in one of these storages, and not on another mount below it. Touches no other storage.
+pub(crate) fn is_on(storages: &[PathBuf], path: &Path) -> io::Result<bool> {
+    for root in storages.iter().filter(|root| path.starts_with(root)) {
+        if fs::metadata(root)?.dev() == fs::metadata(path)?.dev() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Gives the writable disks on these storages, and then the claim, new owners. The claim comes last: if this is
+/// interrupted, the next node still finds it locked by its owner and starts again.
+pub fn shut_out(
+    storages: &[PathBuf],
+    claim: &Path,
+    writable: &[PathBuf],
+) -> Result<(), ClaimError> {
+    let change = |path: &Path| -> io::Result<()> {
+        let file = match handle(path) {
+            // Whoever opens the disk reports that.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file?,
+        };
+        if is_on(storages, path)? && file.metadata()?.is_file() {
+            change_owner(&file)?;
+        }
+        Ok(())
+    };
+    let mut paths = writable.iter().map(PathBuf::as_path).chain([claim]);
+    paths.try_for_each(|path| {
+        let about =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        change(path).map_err(about).map_err(io_error("shutting out its holder", claim))
+    })
+}
+
+/// Refers to a file without opening it at the server.
+pub(crate) fn handle(path: &Path) -> io::Result<File> {
+    // Not with `OpenOptions`, which drops this flag on musl.
+    Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
+}
+
+fn path_of(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Opens the same file again, as `owner` if there is one. That uid needs no access to the file's directories: the
+/// client names the file to the server by its handle (`CLAIM_FH`).
+pub(crate) fn open_as(owner: Option<u32>, file: &File, how: Open) -> io::Result<File> {
+    let open = || ofd::open(&path_of(file), how);
+    match owner {
+        Some(owner) => with_fsuid(owner, open),
+        None => open(),
+    }
+}
+
+/// Asks the server. Without the times in the mask, this does not wait for dirty pages.
+fn fresh_stat(file: &File) -> io::Result<Statx> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    Ok(statx(file, "", flags, StatxFlags::UID | StatxFlags::MODE | StatxFlags::SIZE)?)
+}
+
+pub(crate) fn owner_of(file: &File) -> io::Result<u32> {
+    Ok(fresh_stat(file)?.stx_uid)
+}
+
+/// Whether a file that was opened as `owner` has another one now.
+pub(crate) fn is_shut_out(file: &File, owner: Option<u32>) -> io::Result<bool> {
+    owner.map_or(Ok(false), |owner| Ok(owner_of(file)? != owner))
+}
+
+/// Returns the file's owner, after giving it one from [`OWNERS`] if it has none.
+pub(crate) fn ensure_owner(file: &File) -> io::Result<u32> {
+    let found = fresh_stat(file)?;
+    if !OWNERS.contains(&found.stx_uid) {
+        return change_owner(file);
+    }
+    restrict_mode(file, &found)?;
+    Ok(found.stx_uid)
+}
+
+fn change_owner(file: &File) -> io::Result<u32> {
+    let found = fresh_stat(file)?;
+    restrict_mode(file, &found)?;
+    let owner = random_owner_other_than(found.stx_uid);
+    chown(path_of(file), Some(owner), None)?;
+    match owner_of(file)? {
+        now if now == owner => Ok(owner),
+        now => Err(io::Error::other(format!("the owner was set to {owner}, but is {now}"))),
+    }
+}
+
+/// Lets the owner, and nobody else, write.
+fn restrict_mode(file: &File, found: &Statx) -> io::Result<()> {
+    let mode = u32::from(found.stx_mode) & 0o7777;
+    match (mode | 0o600) & !0o022 {
+        wanted if wanted == mode => Ok(()),
+        wanted => fs::set_permissions(path_of(file), Permissions::from_mode(wanted)),
+    }
+}
+
+fn random_owner_other_than(old: u32) -> u32 {
+    loop {
+        // The first field of a version 4 UUID is all random.
+        let owner = OWNERS.start + Uuid::new_v4().as_fields().0 % (OWNERS.end - OWNERS.start);
+        if owner != old {
+            return owner;
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The disks that a jailer has opened for its VMM, and their locks. No table is locked during I/O.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bellwether_broker::{Grants, refused};
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_getfl, statx};
+
+use super::lock;
+use crate::disk::{HeldLock, how_to_open};
+use crate::ownership::{self, OWNER_CHANGED, OWNERS};
+use crate::reservation::HeldLun;
+use crate::{DiskLockError, ReservationKey};
+
+/// The most files that are remembered, and the most locks that are held.
+const FILES_MAX: usize = 1024;
+const LOCKS_MAX: usize = 256;
+
+/// The major and minor number of a file's device, and its inode.
+type FileId = (u32, u32, u64);
+
+#[derive(Clone, Debug)]
+struct Opened {
+    path: PathBuf,
+    owner: Option<u32>,
+    /// False once the disk has been unplugged. If it is plugged in again, it may have another owner.
+    is_granted: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Disks {
+    /// By file, and by whether it was opened read-only.
+    opened: Mutex<BTreeMap<(FileId, bool), Opened>>,
+    locks: Mutex<BTreeMap<u64, Arc<HeldLock>>>,
+    next_lock: AtomicU64,
+}
+
+impl Disks {
+    /// Notes which disks are no longer granted.
+    pub fn follow(&self, grants: &Grants) {
+        for opened in lock(&self.opened).values_mut() {
+            opened.is_granted &= grants.disks.iter().any(|disk| disk.path == opened.path);
+        }
+    }
+
+    /// Opens a granted disk; as its owner if it is a file on one of `storages`.
+    pub fn open(
+        &self,
+        path: &Path,
+        read_only: bool,
+        flags: i32,
+        storages: &[PathBuf],
+    ) -> io::Result<File> {
+        let handle = ownership::handle(path)?;
+        let kind = handle.metadata()?.file_type();
+        if !kind.is_file() && !kind.is_block_device() {
+            let text = "it is neither a file nor a block device";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        }
+        let key = (id_of(&handle)?, read_only);
+        let before = lock(&self.opened).get(&key).filter(|it| it.is_granted).map(|it| it.owner);
+        let owner = match before {
+            Some(None) => None,
+            Some(Some(ours)) => match ownership::owner_of(&handle)? {
+                now if now == ours => Some(ours),
+                now if OWNERS.contains(&now) => return Err(shut_out()),
+                // A new file with the inode number of a removed one.
+                _ => Some(ownership::ensure_owner(&handle)?),
+            },
+            None if kind.is_file() && ownership::is_on(storages, path)? => {
+                Some(ownership::ensure_owner(&handle)?)
+            }
+            None => None,
+        };
+        let file = ownership::open_as(owner, &handle, how_to_open(read_only).flags(flags))?;
+        let mut opened = lock(&self.opened);
+        if opened.len() >= FILES_MAX {
+            opened.retain(|_, it| it.is_granted);
+        }
+        if opened.len() >= FILES_MAX {
+            return Err(refused(format_args!("more than {FILES_MAX} disk files")));
+        }
+        opened.insert(key, Opened { path: path.to_owned(), owner, is_granted: true });
+        Ok(file)
+    }
+
+    pub fn identity_of(&self, disk: &File) -> Option<u32> {
+        let key = (id_of(disk).ok()?, false);
+        lock(&self.opened).get(&key)?.owner
+    }
+
+    /// The granted disk that a descriptor from the VMM refers to, and whether the descriptor is read-only.
+    fn find(&self, disk: &File) -> io::Result<(Opened, bool)> {
+        let read_only = !fcntl_getfl(disk)?.intersects(OFlags::WRONLY | OFlags::RDWR);
+        let key = (id_of(disk)?, read_only);
+        let opened = lock(&self.opened).get(&key).filter(|it| it.is_granted).cloned();
+        Ok((
+            opened.ok_or_else(|| refused("this for a file that is not a granted disk"))?,
+            read_only,
+        ))
+    }
+
+    /// Returns the lock's number, and whether it has reserved a LUN.
+    pub fn lock(
+        &self,
+        disk: &File,
+        key: Option<ReservationKey>,
+    ) -> io::Result<Result<(u64, bool), DiskLockError>> {
+        let (Opened { path, owner, .. }, read_only) = self.find(disk)?;
+        if lock(&self.locks).len() >= LOCKS_MAX {
+            return Err(refused(format_args!("more than {LOCKS_MAX} disk locks")));
+        }
+        Ok(HeldLock::acquire((disk, owner), &path, read_only, key).map(|held| {
+            let locked = (self.next_lock.fetch_add(1, Ordering::Relaxed), held.lun().is_some());
+            lock(&self.locks).insert(locked.0, Arc::new(held));
+            locked
+        }))
+    }
+
+    pub fn unlock(&self, number: u64) {
+        let held = lock(&self.locks).remove(&number);
+        // After the table is unlocked, because this waits for the storage.
+        drop(held);
+    }
+
+    pub fn held(&self, number: u64) -> io::Result<Arc<HeldLock>> {
+        lock(&self.locks).get(&number).cloned().ok_or_else(|| refused("a lock that is not held"))
+    }
+
+    pub fn lun(&self, number: u64) -> io::Result<HeldLun> {
+        self.held(number)?.lun().cloned().ok_or_else(|| refused("this for a disk that is no LUN"))
+    }
+}
+
+pub(super) fn shut_out() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        format!("this runner was shut out: {OWNER_CHANGED}"),
+    )
+}
+
+fn id_of(file: &File) -> io::Result<FileId> {
+    let found = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+    Ok((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
+}

@@ -1,0 +1,251 @@
+//! Each `Runner` is a jailer of its own. A local file system refuses no writes, but has the same locks as NFS.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+use bellwether_broker::DiskGrant;
+use bellwether_types::{BootId, FencingMethod, NodeId, PausePromise, VmId};
+use tempfile::{TempDir, tempdir};
+use uuid::Uuid;
+
+use super::*;
+use crate::ownership::{OWNERS, look};
+use crate::{Claim, DiskLock, Purpose};
+
+const TERMS: Terms = Terms { pause_ms: 2000, lease_deadline_ns: u64::MAX };
+const WITHIN_LEASE: PausePromise = PausePromise { pause_ms: 2000, beyond_lease_ms: 0 };
+const WITHOUT_LEASE: PausePromise = PausePromise { pause_ms: 2000, beyond_lease_ms: u32::MAX };
+
+type Claimed = io::Result<Result<State, ClaimError>>;
+
+struct Storage {
+    root: TempDir,
+    claim: PathBuf,
+    disk: PathBuf,
+}
+
+impl Storage {
+    fn new() -> Self {
+        let root = tempdir().unwrap();
+        let (claim, disk) = (root.path().join("vm.claim"), root.path().join("disk"));
+        fs::write(&disk, [0; 512]).unwrap();
+        fs::set_permissions(&disk, Permissions::from_mode(0o666)).unwrap();
+        Self { root, claim, disk }
+    }
+
+    /// Only root can change owners.
+    fn as_root() -> Option<Self> {
+        rustix::process::geteuid().is_root().then(Self::new)
+    }
+
+    fn runner(&self, epoch: u64, by_owner: bool) -> Runner {
+        let runner = RunnerGrant {
+            vm_id: VmId::from_uuid(Uuid::from_u128(5)),
+            node: NodeId(epoch),
+            boot_id: BootId::from_uuid(Uuid::from_u128(6)),
+            claim: self.claim.clone(),
+            epoch_max: epoch,
+            lease_page: PathBuf::new(),
+            by_owner: by_owner.then(|| self.root.path().to_owned()).into_iter().collect(),
+        };
+        let disks = vec![DiskGrant { path: self.disk.clone(), read_only: false }];
+        let grants = Grants { runner: Some(runner), disks, ..Grants::default() };
+        Runner { service: LockService::default(), grants, claim: self.claim.clone(), epoch }
+    }
+
+    fn shut_out(&self) {
+        let (storages, disks) = ([self.root.path().to_owned()], [self.disk.clone()]);
+        ownership::shut_out(&storages, &self.claim, &disks).unwrap();
+    }
+
+    fn promise(&self) -> Option<PausePromise> {
+        look(&self.claim).unwrap().map(|seen| seen.promise)
+    }
+}
+
+struct Runner {
+    service: LockService,
+    grants: Grants,
+    claim: PathBuf,
+    epoch: u64,
+}
+
+impl Runner {
+    /// The reply is encoded and decoded, as it is for a VMM.
+    fn ask<T: DeserializeOwned>(&self, request: Request, disk: Option<&File>) -> io::Result<T> {
+        let fds = disk.map(|disk| disk.try_clone().unwrap().into()).into_iter().collect();
+        let (reply, _) = self.service.serve(&self.grants, request, fds)?;
+        Ok(postcard::from_bytes(&postcard::to_stdvec(&reply).unwrap()).unwrap())
+    }
+
+    fn take_as(&self, take: Take, epoch: u64, terms: Terms) -> Claimed {
+        let (path, epoch) = (self.claim.clone(), Epoch(epoch));
+        self.ask(Request::TakeClaim { take, path, epoch, nonce: 1, terms }, None)
+    }
+
+    fn take(&self) -> Result<State, ClaimError> {
+        self.take_as(Take::For(Purpose::Hold), self.epoch, TERMS).unwrap()
+    }
+
+    fn change(&self, change: Change, terms: Terms) -> Claimed {
+        self.ask(Request::ChangeClaim { change, terms }, None)
+    }
+
+    fn open(&self, path: &Path, flags: i32) -> io::Result<File> {
+        let request = Request::OpenDisk { path: path.into(), read_only: false, flags };
+        Ok(self.service.serve(&self.grants, request, vec![])?.1.remove(0).into())
+    }
+
+    fn lock(&self, disk: &File) -> io::Result<Result<(u64, bool), DiskLockError>> {
+        self.ask(Request::LockDisk, Some(disk))
+    }
+
+    /// Opens the disk, and takes the claim and the disk's lock.
+    fn run(&self, storage: &Storage) -> (State, File) {
+        let disk = self.open(&storage.disk, libc::O_DSYNC).unwrap();
+        let state = self.take().unwrap();
+        self.lock(&disk).unwrap().unwrap();
+        (state, disk)
+    }
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(outcome: io::Result<T>) {
+    assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+}
+
+#[test]
+fn only_the_granted_claim_and_epoch_are_taken() {
+    let storage = Storage::new();
+    let mut runner = storage.runner(3, false);
+    assert_refused(runner.change(Change::Renew, TERMS));
+    assert_refused(runner.take_as(Take::For(Purpose::Run), 4, TERMS));
+    runner.claim = storage.root.path().join("other.claim");
+    assert_refused(runner.take_as(Take::For(Purpose::Run), 3, TERMS));
+    runner.claim.clone_from(&storage.claim);
+    let state = runner.take().unwrap();
+    assert_eq!((state.record.node, state.fencing), (NodeId(3), FencingMethod::Locks));
+    assert_refused(runner.take_as(Take::Again, 3, TERMS));
+    let raise = Change::Raise { epoch: Epoch(4), nonce: 1 };
+    assert_refused(runner.change(raise, TERMS));
+    let handover = Handover { epoch: Epoch(4), generation: 1, bytes: 1, hash: [0; 32] };
+    assert_refused(runner.change(Change::HandOver(handover), TERMS));
+    assert_eq!(Claim::peek(&storage.claim).unwrap().record, Some(state.record));
+    runner.grants.runner.as_mut().unwrap().epoch_max = 4;
+    assert_eq!(runner.change(raise, TERMS).unwrap().unwrap().record.epoch, Epoch(4));
+    runner.grants.runner = None;
+    assert_refused(runner.change(Change::Renew, TERMS));
+}
+
+#[test]
+fn only_granted_disks_are_opened_and_locked() {
+    let storage = Storage::new();
+    let mut runner = storage.runner(3, false);
+    let other = storage.root.path().join("other");
+    fs::write(&other, b"x").unwrap();
+    assert_refused(runner.open(&other, 0));
+    assert_refused(runner.open(&storage.disk, libc::O_TRUNC));
+    assert_refused(runner.lock(&File::open(&other).unwrap()));
+    let disk = runner.open(&storage.disk, 0).unwrap();
+    runner.grants.disks[0].read_only = true;
+    assert_refused(runner.open(&storage.disk, 0));
+    runner.grants.disks[0] = DiskGrant { path: storage.root.path().into(), read_only: false };
+    assert_refused(runner.lock(&disk));
+    let directory = runner.open(storage.root.path(), 0).unwrap_err();
+    assert_eq!(directory.kind(), io::ErrorKind::InvalidInput);
+}
+
+#[test]
+fn errors_keep_their_kinds_and_released_locks_are_free() {
+    let storage = Storage::new();
+    let (first, second) = (storage.runner(3, false), storage.runner(4, false));
+    let (state, _disk) = first.run(&storage);
+    assert!(matches!(second.take(), Err(ClaimError::Held { by, .. }) if by == Some(state.record)));
+    let disk = second.open(&storage.disk, 0).unwrap();
+    assert!(second.lock(&disk).unwrap().unwrap_err().is_held());
+    first.ask::<()>(Request::Unlock(0), None).unwrap();
+    first.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    assert_eq!(second.run(&storage).0.predecessor, None, "plain locks need no promise");
+    second.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    assert!(first.take_as(Take::Again, 3, TERMS).unwrap().unwrap_err().is_final());
+
+    let source = io::Error::from_raw_os_error(libc::EIO);
+    let failed = ClaimError::Io { operation: "fdatasync", path: "c".into(), source };
+    let sent: ClaimError = postcard::from_bytes(&postcard::to_stdvec(&failed).unwrap()).unwrap();
+    assert!(sent.is_eio() && sent.to_string() == failed.to_string());
+}
+
+#[test]
+fn a_successor_takes_over_while_the_runner_that_it_shut_out_keeps_its_locks() {
+    let Some(storage) = Storage::as_root() else { return };
+    let old = storage.runner(3, true);
+    let (state, old_disk) = old.run(&storage);
+    let found = fs::metadata(&storage.disk).unwrap();
+    assert!(OWNERS.contains(&found.uid()) && found.mode() & 0o777 == 0o644);
+    assert_eq!(old.service.identity_of(&old_disk), Some(found.uid()));
+    assert_eq!(state.fencing, FencingMethod::Ownership);
+    for by_owner in [true, false] {
+        assert!(matches!(storage.runner(4, by_owner).take(), Err(ClaimError::Held { .. })));
+    }
+    let at_rest = DiskLock::open(&storage.disk, false, 0).unwrap();
+    assert!(DiskLock::acquire(&at_rest, &storage.disk, false, None).unwrap_err().is_held());
+
+    let serial = look(&storage.claim).unwrap().unwrap().serial;
+    old.change(Change::Renew, TERMS).unwrap().unwrap();
+    assert_eq!(look(&storage.claim).unwrap().unwrap().serial, serial + 1);
+    assert!(!old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
+    storage.shut_out();
+    assert_eq!(look(&storage.claim).unwrap(), None, "there is nobody left to shut out");
+    assert_eq!(storage.runner(4, true).run(&storage).0.predecessor, Some(WITHIN_LEASE));
+    assert!(matches!(old.change(Change::Renew, TERMS).unwrap(), Err(ClaimError::ShutOut { .. })));
+    assert!(old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
+}
+
+#[test]
+fn a_runner_that_was_shut_out_does_not_come_back_as_the_new_owner() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (old, prepared) = (storage.runner(3, true), storage.runner(4, true));
+    let (_, disk) = old.run(&storage);
+    prepared.open(&storage.disk, 0).unwrap();
+    old.ask::<()>(Request::Unlock(0), None).unwrap();
+    old.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    old.take_as(Take::Again, 3, TERMS).unwrap().unwrap();
+    old.ask::<()>(Request::ReleaseClaim, None).unwrap();
+    storage.shut_out();
+    for take in [Take::Again, Take::For(Purpose::Run)] {
+        assert!(matches!(old.take_as(take, 3, TERMS).unwrap(), Err(ClaimError::ShutOut { .. })));
+    }
+    assert!(matches!(old.lock(&disk).unwrap(), Err(DiskLockError::ShutOut { .. })));
+    assert_refused(old.open(&storage.disk, 0));
+    assert_refused(prepared.open(&storage.disk, 0));
+}
+
+#[test]
+fn a_holder_of_the_whole_file_blocks_a_takeover_whatever_the_owner() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (plain, next) = (storage.runner(3, false), storage.runner(4, true));
+    plain.run(&storage);
+    assert!(matches!(next.take(), Err(ClaimError::Held { .. })));
+    assert_eq!(fs::metadata(&storage.claim).unwrap().uid(), 0);
+    storage.shut_out();
+    assert_eq!(look(&storage.claim).unwrap(), None);
+    assert!(matches!(next.take(), Err(ClaimError::Held { .. })));
+    let disk = next.open(&storage.disk, 0).unwrap();
+    assert!(next.lock(&disk).unwrap().unwrap_err().is_held());
+}
+
+#[test]
+fn a_predecessors_promise_stays_in_the_claim_until_a_guest_begins() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (old, next) = (storage.runner(3, true), storage.runner(4, true));
+    old.run(&storage);
+    assert_eq!(storage.promise(), Some(WITHIN_LEASE));
+    old.change(Change::Renew, Terms { lease_deadline_ns: 0, ..TERMS }).unwrap().unwrap();
+    storage.shut_out();
+    assert_eq!(next.take().unwrap().predecessor, Some(WITHOUT_LEASE));
+    next.change(Change::Renew, TERMS).unwrap().unwrap();
+    assert_eq!(storage.promise(), Some(WITHOUT_LEASE));
+    next.change(Change::Begin, TERMS).unwrap().unwrap();
+    next.change(Change::Renew, TERMS).unwrap().unwrap();
+    assert_eq!(storage.promise(), Some(WITHIN_LEASE));
+}
