@@ -10,21 +10,27 @@
 //! | succeeds | runs; a pause for an earlier failure or timeout ends, because the lock is proven held |
 //! | fails | is paused (`claim-lost: …`) until one succeeds |
 //! | fails, because the server has revoked the lock | the same, and the locks are reacquired (`driver/lapse.rs`) |
-//! | finds a later runner's record | is paused permanently |
+//! | finds a later runner's record, or that this runner was shut out | is paused permanently |
 //! | hangs, and this host's kernel keeps the locks | runs: the locks last as long as this host |
 //! | hangs for almost the server's lease | is paused (`storage-silent: …`) until one succeeds ([`crate::silence`]) |
+//!
+//! A runner with a promise also renews before its guest starts and while it is sealed, because a holder that does not
+//! write may be shut out.
 
 mod luns;
+mod promise;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
 
-use bellwether_claim::{Claim, ClaimError, server_lease};
+use bellwether_claim::{CEPH_SESSION_TIMEOUT, Claim, ClaimError, server_lease};
 use bellwether_schedule::be_prompt;
+use bellwether_types::FencingMethod;
 
 use self::luns::LunWatch;
+use self::promise::Promise;
 use crate::gate::{Gate, Hold};
 use crate::silence::{Heard, Silence};
 use crate::status_cache::StatusCache;
@@ -47,6 +53,7 @@ struct Shared {
     ended: Condvar,
     /// None where the locks end with this host only.
     silence: Option<Silence>,
+    promise: Option<Promise>,
     /// The server that keeps the lock has refused a renewal under it.
     is_revoked: AtomicBool,
     /// Started when the VM first has a reserved LUN, which only the holder of a claim can have.
@@ -75,13 +82,25 @@ impl WatchedClaim {
         status_cache: Arc<StatusCache>,
     ) -> io::Result<Self> {
         let mount = claim.nfs_mount().filter(|_| fixed_lease.is_none());
-        let lease = fixed_lease.or(mount.map(|_| INITIAL_LEASE));
+        let of_ceph = (claim.fencing() == FencingMethod::Eviction).then_some(CEPH_SESSION_TIMEOUT);
+        let lease = fixed_lease.or(mount.map(|_| INITIAL_LEASE)).or(of_ceph);
+        let guard = status_cache.view().lease.clone();
+        let promise = guard.and_then(|guard| Promise::enforce(&claim, guard));
         let silence = lease.map(|lease| Silence::new(lease, claim.written_ns()));
         let (claim, is_over) = (Mutex::new(Some(claim)), Mutex::default());
         let (ended, is_revoked) = (Condvar::new(), AtomicBool::new(false));
         let luns = Mutex::default();
-        let shared =
-            Shared { claim, is_over, ended, silence, is_revoked, luns, gate, status_cache };
+        let shared = Shared {
+            claim,
+            is_over,
+            ended,
+            silence,
+            promise,
+            is_revoked,
+            luns,
+            gate,
+            status_cache,
+        };
         // From here on an error ends the threads.
         let watched = Self(Arc::new(shared));
         let writer = Arc::clone(&watched.0);
@@ -96,7 +115,7 @@ impl WatchedClaim {
 
     /// Does something with the claim, when no renewal is under way.
     pub fn with<T>(&self, work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
-        self.0.claim().as_mut().map(work)
+        self.0.with(work)
     }
 
     /// Whether the server that keeps the lock has taken it away, as far as the last renewal shows.
@@ -107,16 +126,17 @@ impl WatchedClaim {
     /// A guest is about to run: what was handed over before is of the past, and the storage has been
     /// heard lately.
     pub fn begin(&self) -> Result<(), ClaimError> {
-        let mut claim = self.0.claim();
-        let Some(claim) = claim.as_mut() else { return Ok(()) };
-        claim.consume_handover()?;
-        let Some(silence) = &self.0.silence else { return Ok(()) };
-        silence.hear(claim.written_ns(), |_| {});
-        if !silence.is_fresh() {
-            claim.renew()?;
+        let begin = |claim: &mut Claim| {
+            claim.consume_handover()?;
+            let Some(silence) = &self.0.silence else { return Ok(()) };
             silence.hear(claim.written_ns(), |_| {});
-        }
-        Ok(())
+            if !silence.is_fresh() {
+                claim.renew()?;
+                silence.hear(claim.written_ns(), |_| {});
+            }
+            Ok(())
+        };
+        self.with(begin).unwrap_or(Ok(()))
     }
 }
 
@@ -135,27 +155,42 @@ impl Shared {
         lock(&self.claim)
     }
 
+    fn with<T>(&self, work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
+        let mut claim = self.claim();
+        let claim = claim.as_mut()?;
+        Some(match &self.promise {
+            Some(promise) => promise.around(claim, work),
+            None => work(claim),
+        })
+    }
+
+    fn period(&self) -> Duration {
+        self.promise.as_ref().map_or(PERIOD, Promise::period)
+    }
+
     /// Not started, or sealed: there is no guest to hold, and locks are let go soon.
     fn has_guest(&self) -> bool {
         !self.gate.is_held(Hold::NotStarted)
     }
 
-    /// The thread that writes.
+    /// The thread that writes. It stops when a disk has shut this runner out, so that a successor can take the
+    /// claim too.
     fn renew(&self) {
         be_prompt();
-        let mut pause = PERIOD;
-        while !self.wait(pause) {
-            pause = PERIOD;
-            if !self.has_guest() {
+        let mut pause = self.period();
+        while !self.wait(pause) && !self.gate.is_held(Hold::ShutOut) {
+            if self.has_guest() {
+                self.ensure_lun_watch();
+            } else if self.promise.is_none() {
+                pause = PERIOD;
                 continue;
             }
-            self.ensure_lun_watch();
-            let renew = |claim: &mut Claim| claim.renew().map(|()| claim.written_ns());
-            match self.claim().as_mut().map(renew).map(|renewed| self.judge(renewed)) {
-                Some(Next::AfterPeriod) => {}
-                Some(Next::AtOnce) => pause = Duration::ZERO,
+            pause = match self.with(|claim| self.judge(claim.renew().map(|()| claim.written_ns())))
+            {
+                Some(Next::AfterPeriod) => self.period(),
+                Some(Next::AtOnce) => Duration::ZERO,
                 Some(Next::Never) | None => return,
-            }
+            };
         }
     }
 
@@ -211,7 +246,7 @@ impl Shared {
                 Heard::TooLongAgo => next = Next::AtOnce,
             }),
             (Err(error), _) => {
-                let is_final = matches!(error, ClaimError::Lost { .. });
+                let is_final = error.is_final();
                 self.hold(claim_lost(&error, is_final));
                 if is_final {
                     next = Next::Never;
@@ -272,6 +307,7 @@ mod tests {
             is_over: Mutex::default(),
             ended: Condvar::new(),
             silence: lease.map(|lease| Silence::new(lease, 0)),
+            promise: None,
             is_revoked: AtomicBool::new(false),
             luns: Mutex::default(),
             gate,
@@ -320,6 +356,15 @@ mod tests {
             Duration::from_secs(3)
         });
         assert!(shared.gate.is_held(Hold::Claim));
+    }
+
+    #[test]
+    fn a_runner_that_was_shut_out_stays_paused_and_does_not_take_its_locks_again() {
+        let shared = shared(Some(Duration::from_secs(3)));
+        let error = ClaimError::ShutOut { path: "c".into(), why: "another owner".into() };
+        assert_eq!(shared.judge(Err(error)), Next::Never);
+        assert!(shared.status_cache.view().claim_fault.starts_with("claim-lost: for good: "));
+        assert!(!shared.gate.is_open() && !shared.is_revoked.load(Ordering::SeqCst));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! holds: not-started, administrator, lease, superseded, claim, unlocked, io-error, disk-error, lun-paths, save,
-//!        point, ended
+//!        point, promise, shut-out, ended
 //! open  <=>  no hold is set
 //!
 //!   vCPU thread:  enter (waits while closed, the first one wakes the devices) -> KVM_RUN ... -> kicked -> leave
@@ -47,6 +47,10 @@ pub enum Hold {
     LunPaths = 1 << 10,
     /// A point is being cut for a backup.
     Point = 1 << 11,
+    /// There is neither a lease nor a recent write to the claim, so the storage may have shut this runner out.
+    Promise = 1 << 12,
+    /// The storage has shut this runner out of a disk. It is never released.
+    ShutOut = 1 << 13,
 }
 
 /// What must hold at each disk submission; cheap, no system call but the clock.
@@ -188,7 +192,14 @@ impl Gate {
 
     /// Whether no other runner can have written the disks, even if the guest is paused.
     pub fn owns_disks(&self) -> bool {
-        let doubts = [Hold::NotStarted, Hold::Superseded, Hold::Lease, Hold::Claim, Hold::Unlocked];
+        let doubts = [
+            Hold::NotStarted,
+            Hold::Superseded,
+            Hold::Lease,
+            Hold::Claim,
+            Hold::Unlocked,
+            Hold::ShutOut,
+        ];
         !doubts.into_iter().any(|hold| self.is_held(hold))
             && self.permit.get().is_none_or(|permit| permit())
     }

@@ -5,16 +5,19 @@
 //!
 //! [`judge`] interprets the lease page: an expired lease pauses the guest (`lease`) until a new grant, and an epoch
 //! higher than this VMM's pauses it permanently (`superseded`).
+//!
+//! A runner that its storage can shut out also keeps its [`promise`]: the guest is paused (`storage-silent`) while it
+//! has neither a lease nor a recent write to its claim.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 pub use bellwether_lease::{Arbiter, Verdict, judge};
-use bellwether_lease::{LeasePage, LeaseView};
+use bellwether_lease::{LeasePage, LeaseView, promise};
 use bellwether_schedule::be_prompt;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::time::{
@@ -37,6 +40,10 @@ pub struct LeaseGuard {
     page: Option<LeasePage>,
     /// The epoch whose locks we hold; 0 before.
     epoch: AtomicU64,
+    /// The promised `pause_ms`, or 0.
+    pause_ms: AtomicU32,
+    /// When the last successful write to the claim began.
+    written_ns: AtomicU64,
     gate: Arc<Gate>,
     nudge: OwnedFd,
     /// Taken to change what the page says of the guest, and to let it go on.
@@ -66,7 +73,19 @@ impl LeaseGuard {
         let has_page = page.is_some();
         let epoch = AtomicU64::new(0);
         let (telling, is_told) = (Mutex::default(), AtomicBool::new(false));
-        let guard = Self { arbiter, page, epoch, gate, nudge, telling, changed, is_told };
+        let (pause_ms, written_ns) = (AtomicU32::new(0), AtomicU64::new(0));
+        let guard = Self {
+            arbiter,
+            page,
+            epoch,
+            pause_ms,
+            written_ns,
+            gate,
+            nudge,
+            telling,
+            changed,
+            is_told,
+        };
         let guard = Arc::new(guard);
         if has_page {
             let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
@@ -82,6 +101,41 @@ impl LeaseGuard {
         self.epoch.store(epoch, Ordering::SeqCst);
         self.enforce();
         self.wake();
+    }
+
+    /// Enforces a promise from now on, or none if `pause_ms` is 0. It needs a page.
+    pub fn set_promise(&self, pause_ms: u32, written_ns: u64) {
+        self.note_claim_write(written_ns);
+        self.pause_ms.store(pause_ms, Ordering::SeqCst);
+        self.wake();
+    }
+
+    /// A write to the claim that began at this time has succeeded.
+    pub fn note_claim_write(&self, begun_ns: u64) {
+        self.written_ns.fetch_max(begun_ns, Ordering::SeqCst);
+    }
+
+    /// The deadline that the page gives this epoch, or 0.
+    pub fn deadline_ns_of(&self, epoch: u64) -> u64 {
+        promise::lease_deadline_ns(epoch, self.view())
+    }
+
+    /// The same for the epoch of the locks.
+    pub fn own_deadline_ns(&self) -> u64 {
+        self.deadline_ns_of(self.epoch.load(Ordering::SeqCst))
+    }
+
+    /// When the promise pauses the guest. Under the lease arbiter the lease always does that first.
+    fn promise_end_ns(&self) -> Option<u64> {
+        let pause_ms = self.pause_ms.load(Ordering::SeqCst);
+        (pause_ms != 0 && self.arbiter != Arbiter::Lease).then(|| {
+            let written_ns = self.written_ns.load(Ordering::SeqCst);
+            promise::run_until_ns(pause_ms, self.own_deadline_ns(), written_ns)
+        })
+    }
+
+    fn is_promise_due(&self) -> bool {
+        self.promise_end_ns().is_some_and(|end_ns| clock::boottime_ns() >= end_ns)
     }
 
     /// The owner of the locks looks at the lease now; what changes later is told again.
@@ -102,7 +156,7 @@ impl LeaseGuard {
 
     /// Whether a disk may be touched now. If not, the guest is held as well.
     fn permits(&self) -> bool {
-        let permitted = matches!(self.judge(), Verdict::Valid { .. });
+        let permitted = matches!(self.judge(), Verdict::Valid { .. }) && !self.is_promise_due();
         if !permitted {
             self.enforce();
             // The thread may have looked at the page before this hold: it must look again.
@@ -125,6 +179,7 @@ impl LeaseGuard {
         for (reason, held) in [
             (Hold::Lease, verdict == Verdict::Expired),
             (Hold::Superseded, verdict == Verdict::Superseded),
+            (Hold::Promise, self.is_promise_due()),
         ] {
             self.set_hold(reason, held);
         }
@@ -207,7 +262,11 @@ impl LeaseGuard {
                 }
                 _ => clock::boottime_ns() + EXPIRED_POLL.as_nanos() as u64,
             };
-            if let Err(error) = self.sleep(timer, wake_at) {
+            let promise_at = match self.gate.is_held(Hold::Promise) {
+                true => clock::boottime_ns() + EXPIRED_POLL.as_nanos() as u64,
+                false => self.promise_end_ns().unwrap_or(u64::MAX),
+            };
+            if let Err(error) = self.sleep(timer, wake_at.min(promise_at)) {
                 // Without a timer nobody would end an expired lease.
                 tracing::error!(%error, "lease timer failed; guest paused permanently");
                 self.gate.hold(Hold::Lease);
@@ -233,5 +292,50 @@ impl LeaseGuard {
         let mut count = [0; 8];
         let _drained = rustix::io::read(nudge, &mut count);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(20);
+    const HOUR_NS: u64 = 3_600_000_000_000;
+
+    /// The agent's page, and the guard of a running guest of epoch 3.
+    fn running(directory: &tempfile::TempDir) -> (LeasePage, Arc<LeaseGuard>) {
+        let page = LeasePage::create(&directory.path().join("lease")).unwrap();
+        let gate = Arc::new(Gate::new());
+        gate.release(Hold::NotStarted);
+        let read = LeasePage::open(page.path()).ok();
+        let guard = LeaseGuard::start(Arbiter::Storage, read, gate, Box::new(|| ())).unwrap();
+        guard.set_epoch(3);
+        (page, guard)
+    }
+
+    #[test]
+    fn a_promise_pauses_the_guest_by_itself_and_a_claim_write_resumes_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let (_page, guard) = running(&directory);
+        let (kicked, kicks) = std::sync::mpsc::channel();
+        guard.gate.set_kick(Box::new(move || kicked.send(clock::boottime_ns()).unwrap_or(())));
+        let written_ns = clock::boottime_ns();
+        guard.set_promise(50, written_ns);
+        assert!(kicks.recv_timeout(LONG).unwrap() >= written_ns + 50_000_000);
+        assert!(guard.gate.is_held(Hold::Promise) && !guard.gate.owns_disks());
+        guard.note_claim_write(clock::boottime_ns() + HOUR_NS);
+        assert!(guard.gate.wait_open_within(LONG));
+    }
+
+    #[test]
+    fn without_claim_writes_only_a_lease_of_its_own_epoch_lets_a_disk_be_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let (page, guard) = running(&directory);
+        assert!(guard.gate.may_submit(None), "without a promise the locks decide");
+        page.grant(2, clock::boottime_ns() + HOUR_NS).unwrap();
+        guard.set_promise(50, 0);
+        assert!(!guard.gate.may_submit(None));
+        page.grant(3, clock::boottime_ns() + HOUR_NS).unwrap();
+        assert!(guard.gate.wait_open_within(LONG));
     }
 }

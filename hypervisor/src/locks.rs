@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bellwether_claim::{
-    Claim, ClaimError, ClaimRecord, DiskLock, DiskLockError, Purpose, ReservationKey,
+    Claim, ClaimError, ClaimRecord, DiskLock, DiskLockError, Purpose, ReservationKey, Terms,
 };
-use bellwether_types::{BootId, Epoch, Handover, NodeId, VmId};
+use bellwether_types::{BootId, Epoch, FencingMethod, Handover, NodeId, PausePromise, VmId};
 use uuid::Uuid;
 
 use crate::claim_watch::WatchedClaim;
@@ -45,6 +45,14 @@ impl LockError {
             _ => false,
         }
     }
+
+    /// This runner will never have its locks again.
+    pub fn is_final(&self) -> bool {
+        match self {
+            Self::Claim(error) => error.is_final(),
+            other => matches!(other, Self::Disk(DiskLockError::ShutOut { .. })),
+        }
+    }
 }
 
 /// Who asks for the locks.
@@ -59,6 +67,8 @@ pub struct Claimant {
     pub boot_id: BootId,
     /// Tells this process's start command from any other of the same epoch.
     pub nonce: u64,
+    /// What it promises if the storage can shut it out; 0 for nothing.
+    pub pause_ms: u32,
 }
 
 impl Claimant {
@@ -70,6 +80,12 @@ impl Claimant {
             boot_id: self.boot_id,
             nonce: self.nonce,
         }
+    }
+
+    fn terms(&self, epoch: u64, host: Host<'_>) -> Terms {
+        let guard = host.status_cache.view().lease.clone();
+        let lease_deadline_ns = guard.map_or(0, |guard| guard.deadline_ns_of(epoch));
+        Terms { pause_ms: self.pause_ms, lease_deadline_ns }
     }
 
     /// What devices are reserved with. Only who holds a claim may take them from somebody.
@@ -92,6 +108,10 @@ pub struct Locks {
     epoch: u64,
     /// The epoch of the runner that held the claim before.
     previous_epoch: Option<u64>,
+    /// The promise that was found in the claim.
+    predecessor: Option<PausePromise>,
+    /// None without a claim.
+    fencing: Option<FencingMethod>,
     /// Each with the disk's path. Before the claim, because fields are dropped in their order: whoever gets the
     /// claim then finds the devices given back, and has nobody to take them from.
     disks: Vec<(PathBuf, DiskLock)>,
@@ -112,7 +132,8 @@ impl Locks {
         let record = claimant.record(epoch);
         let claim = claimant.claim_path.as_ref().map(|path| {
             in_slices(deadline, cancel, |until| {
-                Ok(Claim::acquire_within(purpose, path, record, until)?)
+                let terms = claimant.terms(epoch, host);
+                Ok(Claim::acquire_under(terms, purpose, path, record, until)?)
             })
         });
         let claim = claim.transpose()?;
@@ -138,7 +159,9 @@ impl Locks {
         host: Host<'_>,
     ) -> Result<Self, LockError> {
         let record = claimant.record(epoch);
-        let claim = claimant.claim_path.as_ref().map(|path| Claim::retake(path, record));
+        let terms = claimant.terms(epoch, host);
+        let claim =
+            claimant.claim_path.as_ref().map(|path| Claim::retake_under(terms, path, record));
         let claim = claim.transpose()?;
         let disks = lock_all(machine, claimant.key(epoch))?;
         Self::watched(claimant, epoch, claim, disks, machine, host)
@@ -153,10 +176,20 @@ impl Locks {
         host: Host<'_>,
     ) -> Result<Self, LockError> {
         let previous_epoch = claim.as_ref().and_then(Claim::previous_epoch).map(|it| it.0);
+        let predecessor = claim.as_ref().and_then(Claim::predecessor);
+        let fencing = claim.as_ref().map(Claim::fencing);
         let (gate, status_cache) = (Arc::clone(&machine.gate), Arc::clone(host.status_cache));
         let watch = |claim| WatchedClaim::start(claim, claimant.lease, gate, status_cache);
         let claim = claim.map(watch).transpose().map_err(LockError::Watch)?;
-        Ok(Self { claimant: claimant.clone(), epoch, previous_epoch, disks, claim })
+        Ok(Self {
+            claimant: claimant.clone(),
+            epoch,
+            previous_epoch,
+            predecessor,
+            fencing,
+            disks,
+            claim,
+        })
     }
 
     pub fn epoch(&self) -> u64 {
@@ -165,6 +198,14 @@ impl Locks {
 
     pub fn previous_epoch(&self) -> Option<u64> {
         self.previous_epoch
+    }
+
+    pub fn predecessor(&self) -> Option<PausePromise> {
+        self.predecessor
+    }
+
+    pub fn fencing(&self) -> Option<FencingMethod> {
+        self.fencing
     }
 
     /// Locks a disk that is to be added, at once or not at all.

@@ -4,8 +4,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::LazyRestore;
 use bellwether_statefile::{Identity, SealedFile};
-use bellwether_types::{Handover, StateFileRef};
+use bellwether_types::{FencingMethod, Handover, PausePromise, StateFileRef};
 
+use crate::claim_watch::claim_lost;
 use crate::exit;
 use crate::gate::Hold;
 use crate::lease::LeaseGuard;
@@ -46,6 +47,10 @@ pub struct View {
     pub sealed: Option<Sealed>,
     /// What the claim says that was handed over.
     pub handover: Option<Handover>,
+    /// The promise that was found in the claim.
+    pub predecessor: Option<PausePromise>,
+    /// None until a claim is held.
+    pub fencing: Option<FencingMethod>,
     pub machine: Option<Arc<Machine>>,
     pub lease: Option<Arc<LeaseGuard>>,
     /// The load of restored memory, until all of it is there.
@@ -73,7 +78,10 @@ impl View {
     fn shown_running(&self) -> (&'static str, String) {
         let held =
             |reason| self.machine.as_ref().is_some_and(|machine| machine.gate.is_held(reason));
-        let why = if held(Hold::IoError) {
+        let shut_out = self.machine.as_ref().and_then(|machine| machine.disk_faults.why_shut_out());
+        let why = if let Some(why) = shut_out {
+            claim_lost(&why, true)
+        } else if held(Hold::IoError) {
             self.reason.clone()
         } else if held(Hold::Claim) {
             self.claim_fault.clone()
@@ -81,6 +89,8 @@ impl View {
             "superseded".into()
         } else if held(Hold::Lease) {
             "lease".into()
+        } else if held(Hold::Promise) {
+            "storage-silent: neither the controllers nor the shared storage are responding".into()
         } else if held(Hold::DiskError) {
             let why = self.machine.as_ref().map(|machine| machine.disk_faults.reason());
             format!("disk-error: {}", why.unwrap_or_default())
@@ -115,6 +125,8 @@ impl Default for StatusCache {
             locked: false,
             sealed: None,
             handover: None,
+            predecessor: None,
+            fencing: None,
             machine: None,
             lease: None,
             memory: None,

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::{
     Balloon, CpuModel, Discard, DiskCache, DiskErrorPolicy, DiskFormat, DiskLimits, DiskOptions,
-    DiskSpec, Epoch, Features, Handover, LinkState, NicOptions, NicSpec, NodeId, Ports, Processor,
-    RestartPolicy, SpecError, Spoofing, StateFileRef, VmOptions, VmSpec,
+    DiskSpec, Epoch, Features, Handover, LinkState, NicOptions, NicSpec, NodeId, PausePromise,
+    Ports, Processor, RestartPolicy, SpecError, Spoofing, StateFileRef, VmOptions, VmSpec,
 };
 
 use crate::v1;
@@ -329,6 +329,18 @@ impl TryFrom<v1::Handover> for Handover {
     fn try_from(it: v1::Handover) -> Result<Self, ConvertError> {
         let hash = hash_of("handover.hash", &it.hash)?;
         Ok(Self { epoch: Epoch(it.epoch), generation: it.generation, bytes: it.bytes, hash })
+    }
+}
+
+impl From<PausePromise> for v1::PausePromise {
+    fn from(it: PausePromise) -> Self {
+        Self { pause_ms: it.pause_ms, beyond_lease_ms: it.beyond_lease_ms }
+    }
+}
+
+impl From<v1::PausePromise> for PausePromise {
+    fn from(it: v1::PausePromise) -> Self {
+        Self { pause_ms: it.pause_ms, beyond_lease_ms: it.beyond_lease_ms }
     }
 }
 

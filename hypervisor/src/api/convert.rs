@@ -67,6 +67,7 @@ pub fn to_config(request: v1::CreateRequest) -> Result<CreateConfig, Status> {
         firmware: None,
         claim_path: path(request.claim_path),
         claim_lease,
+        pause_ms: request.pause_ms,
         node_id: NodeId(request.node_id),
         boot_id,
         arbiter,
@@ -131,6 +132,8 @@ pub fn to_status(view: &View) -> v1::VmmStatus {
         balloon: view.machine.as_ref().map(|machine| to_balloon(&machine.balloon.device)),
         guest_agent: view.machine.as_ref().is_some_and(|machine| machine.guest.has_agent()),
         handover: view.handover.map(v1::Handover::from),
+        predecessor: view.predecessor.map(v1::PausePromise::from),
+        fencing: view.fencing.map_or("", |method| method.as_str()).to_owned(),
         pre_copy: view.pre_copy.as_ref().map(|watched| pre_copy::to_progress(&watched.now())),
     }
 }

@@ -101,6 +101,7 @@ pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<Create
         firmware: None,
         claim_path: claim,
         claim_lease: None,
+        pause_ms: 0,
         node_id: NodeId(0),
         boot_id: host_boot_id(),
         arbiter: Arbiter::None,

@@ -24,6 +24,8 @@ pub struct CreateConfig {
     pub claim_path: Option<PathBuf>,
     /// Instead of what the claim's mount says: how long its server leaves locks to a silent host.
     pub claim_lease: Option<Duration>,
+    /// What the VMM promises if the storage can shut it out; 0 for nothing.
+    pub pause_ms: u32,
     pub node_id: NodeId,
     pub boot_id: BootId,
     pub arbiter: Arbiter,

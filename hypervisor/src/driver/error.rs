@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use bellwether_claim::ClaimError;
+use bellwether_claim::{ClaimError, DiskLockError};
 use bellwether_lease::LeaseError;
 use bellwether_memory::{AheadError, PreCopyError, RestoreError, SaveError as MemoryError};
 use bellwether_statefile::StateFileError;
@@ -44,7 +44,7 @@ pub enum VmmError {
     NoMachine,
     #[error("an earlier load left this machine partly restored; stop this VMM and start another")]
     Spoiled,
-    #[error("arbiter `lease` needs a lease page: give its path")]
+    #[error("arbiter `lease` needs a lease page, and so does `pause_ms`: give its path")]
     NoLeasePage,
     #[error("the epoch must be 1 or higher")]
     NoEpoch,
@@ -184,6 +184,9 @@ fn lock_kind(error: &LockError) -> Kind {
         LockError::OlderEpoch { .. } | LockError::Claim(ClaimError::Superseded { .. }) => {
             Kind::Aborted
         }
+        // Not a kind that means "held": waiting does not help, and only a new VMM can open the files again.
+        LockError::Claim(ClaimError::ShutOut { .. })
+        | LockError::Disk(DiskLockError::ShutOut { .. }) => Kind::Internal,
         LockError::Claim(ClaimError::Damaged { .. }) => Kind::DataLoss,
         LockError::Claim(ClaimError::Io { source, .. }) => io_kind(source),
         _ => Kind::Precondition,

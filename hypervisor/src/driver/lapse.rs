@@ -7,7 +7,7 @@
 //!    ^                                                                                      |
 //!    |  lease renewed, or a save: the claim still holds this VMM's record                   |
 //!    +--------------------------------------------------------------------------------------+
-//!                                       it shows a later runner, or is gone: paused permanently
+//!                                       it shows a later runner, or has another owner: paused permanently
 //! ```
 //!
 //! *Expired lease.* A successor that is given a fence proof for this runner finds the locks free, even if this host
@@ -21,8 +21,6 @@
 //! locks. A crash in between leaves them free.
 //!
 //! [`Disk::open`]: crate::devices::block::Disk::open
-
-use bellwether_claim::ClaimError;
 
 use super::{Driver, VmmError};
 use crate::claim_watch::claim_lost;
@@ -94,9 +92,9 @@ impl Driver {
         Ok(())
     }
 
-    /// The guest stays held. If a later runner was granted the claim, nothing is tried any more.
+    /// The guest stays held. If a later runner has the claim or has shut this one out, nothing is tried any more.
     fn not_taken_back(&mut self, error: &LockError) {
-        let is_final = matches!(error, LockError::Claim(ClaimError::Lost { .. }));
+        let is_final = error.is_final();
         let fault = claim_lost(error, is_final);
         if self.status_cache.view().claim_fault != fault {
             tracing::warn!(%error, "cannot reacquire the locks");

@@ -36,6 +36,7 @@ impl Driver {
             (Some(path), Arbiter::Lease) => Some(LeasePage::open_for_runner(path)?),
             (Some(path), _) => Some(LeasePage::open(path)?),
             (None, Arbiter::Lease) => return Err(VmmError::NoLeasePage),
+            (None, _) if config.pause_ms != 0 => return Err(VmmError::NoLeasePage),
             (None, _) => None,
         };
         let caching =
@@ -68,6 +69,7 @@ impl Driver {
             node_id: config.node_id,
             boot_id: config.boot_id,
             nonce: fresh_nonce(),
+            pause_ms: config.pause_ms,
         });
         self.status_cache.update(|view| {
             view.vm_id = config.vm_id.to_string();
@@ -115,6 +117,8 @@ impl Driver {
         self.status_cache.update(|view| {
             (view.locked, view.epoch) = (true, epoch);
             view.handover = handover;
+            view.predecessor = self.locks.as_ref().and_then(Locks::predecessor);
+            view.fencing = self.locks.as_ref().and_then(Locks::fencing);
         });
         tracing::info!(epoch, ?handover, "locks acquired");
         Ok(())
@@ -124,11 +128,12 @@ impl Driver {
     pub(super) fn release_locks(&mut self) {
         self.locks = None;
         if let Some(lease) = &self.lease {
+            lease.set_promise(0, 0);
             lease.set_epoch(0);
         }
         self.status_cache.update(|view| {
             (view.locked, view.epoch) = (false, 0);
-            view.handover = None;
+            (view.handover, view.predecessor, view.fencing) = (None, None, None);
         });
     }
 

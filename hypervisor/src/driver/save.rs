@@ -60,7 +60,8 @@ impl Driver {
     /// The machine, if nobody else may own its VM.
     pub(super) fn owned(&self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.machine()?;
-        match [Hold::Superseded, Hold::Claim].iter().any(|hold| machine.gate.is_held(*hold)) {
+        let doubts = [Hold::Superseded, Hold::Claim, Hold::Promise, Hold::ShutOut];
+        match doubts.iter().any(|hold| machine.gate.is_held(*hold)) {
             true => Err(VmmError::Superseded),
             false => Ok(Arc::clone(machine)),
         }

@@ -15,6 +15,7 @@
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
+use bellwether_claim::DiskLock;
 use rustix::fs::FallocateFlags;
 use vm_memory::{Bytes, GuestAddress};
 
@@ -162,7 +163,7 @@ impl<'a> Executor<'a> {
             }
             // The same step is taken again.
             Err(error) if error.kind() == ErrorKind::Interrupted => Ok(()),
-            Err(error) => Err(self.refused(&job.describe(&io), error)),
+            Err(error) => Err(self.refused(&job.describe(&io), &error)),
             Ok(()) => Ok(()),
         };
         self.give_up(io);
@@ -207,7 +208,7 @@ impl<'a> Executor<'a> {
             // No storage that is mended brings back what was lost: the guest has to know.
             Err(error @ SyncError::Lost) => self.invalid(&format!("flush: {error}")),
             // Of a cache that lost something the next flush tells the guest: a person has to want that.
-            Err(error) => {
+            Err(SyncError::Failed(error)) => {
                 let may_repeat = !self.shared.disk.has_lost();
                 return Err(Fault { may_repeat, ..self.refused("a flush", error) });
             }
@@ -224,8 +225,11 @@ impl<'a> Executor<'a> {
         (if copied == len { STATUS_OK } else { STATUS_IO_ERROR }, copied as u64)
     }
 
-    fn refused(&self, what: &str, error: impl std::fmt::Display) -> Fault {
+    fn refused(&self, what: &str, error: &io::Error) -> Fault {
         let why = format!("{what} of {}: {error}", self.shared.disk.path().display());
+        if DiskLock::is_shut_out(self.shared.disk.file(), error) {
+            self.shared.faults.shut_out(&why);
+        }
         Fault { why, may_repeat: true }
     }
 

@@ -13,7 +13,7 @@
 //! paused until an operator resumes it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::gate::{Gate, Hold};
 
@@ -29,11 +29,12 @@ pub struct Fault {
 pub struct DiskFaults {
     gate: Arc<Gate>,
     faults: Mutex<BTreeMap<usize, Fault>>,
+    shut_out: OnceLock<String>,
 }
 
 impl DiskFaults {
     pub fn new(gate: Arc<Gate>) -> Arc<Self> {
-        Arc::new(Self { gate, faults: Mutex::default() })
+        Arc::new(Self { gate, faults: Mutex::default(), shut_out: OnceLock::new() })
     }
 
     pub fn gate(&self) -> &Gate {
@@ -55,6 +56,18 @@ impl DiskFaults {
     /// Holds the guest for a reason that belongs to no request, until [`Self::retry`] or [`Self::mended`].
     pub fn hold_without_request(&self, slot: usize, why: String) {
         self.hold(slot, Fault { why, may_repeat: false });
+    }
+
+    /// Pauses the guest permanently, whatever the disk's error policy: the storage has shut this runner out.
+    pub fn shut_out(&self, why: &str) {
+        if self.shut_out.set(format!("this runner was shut out of the storage: {why}")).is_ok() {
+            tracing::error!(why, "guest paused: the storage has shut this runner out");
+        }
+        self.gate.hold(Hold::ShutOut);
+    }
+
+    pub fn why_shut_out(&self) -> Option<&str> {
+        self.shut_out.get().map(String::as_str)
     }
 
     /// Lets the guest go on, as far as its disks are concerned; each repeats what was refused.

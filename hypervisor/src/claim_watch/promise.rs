@@ -1,0 +1,40 @@
+//! Connects the writes of a claim to the runner's promise ([`bellwether_lease::promise`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_claim::Claim;
+use bellwether_lease::promise::renewal_period_ms;
+
+use crate::clock::boottime_ns;
+use crate::lease::LeaseGuard;
+
+/// A promise that the claim records and the lease guard enforces.
+pub struct Promise {
+    pause_ms: u32,
+    guard: Arc<LeaseGuard>,
+}
+
+impl Promise {
+    /// Starts enforcing what a claim that was just taken has recorded, if anything.
+    pub fn enforce(claim: &Claim, guard: Arc<LeaseGuard>) -> Option<Self> {
+        let pause_ms = claim.promised_pause_ms();
+        guard.set_promise(pause_ms, claim.written_ns());
+        (pause_ms != 0).then_some(Self { pause_ms, guard })
+    }
+
+    /// Runs `work`, which may write the claim.
+    pub fn around<T>(&self, claim: &mut Claim, work: impl FnOnce(&mut Claim) -> T) -> T {
+        claim.set_lease_deadline(self.guard.deadline_ns_of(claim.record().epoch.0));
+        let outcome = work(claim);
+        self.guard.note_claim_write(claim.written_ns());
+        outcome
+    }
+
+    /// How long to wait before the next renewal.
+    pub fn period(&self) -> Duration {
+        let period_ms =
+            renewal_period_ms(self.pause_ms, self.guard.own_deadline_ns(), boottime_ns());
+        Duration::from_millis(period_ms.into())
+    }
+}
