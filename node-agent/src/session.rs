@@ -115,10 +115,10 @@ impl NodeSession {
     }
 
     /// The same as it is told to the controllers.
-    pub fn access(&self) -> Option<v1::StorageAccess> {
+    pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
         let Access { taken, problem, beats } = self.lock().access.clone()?;
         let silent_ms = clock::now().since(&taken) / 1_000_000;
-        Some(v1::StorageAccess { silent_ms, problem, beats })
+        Some(v1::StorageAccess { silent_ms, problem, beats, fencing })
     }
 
     /// When a controller answered last, and for how long that counts, milliseconds.

@@ -5,7 +5,9 @@ use bellwether_agent_core::{
 };
 use bellwether_agent_steps as steps;
 use bellwether_proto::{ConvertError, v1};
-use bellwether_types::{Arbiter, Balloon, BootId, Epoch, Handover, StateFileRef, VmId};
+use bellwether_types::{
+    Arbiter, Balloon, BootId, Epoch, FencingMethod, Handover, PausePromise, StateFileRef, VmId,
+};
 
 /// The VM that a command is about, and the command itself.
 pub fn stamped(order: Option<v1::Order>, what: Order) -> Result<(VmId, Stamped), ConvertError> {
@@ -74,6 +76,8 @@ pub fn sight(status: &v1::VmmStatus) -> Result<VmmSight, ConvertError> {
         balloon: status.balloon.map(Balloon::from),
         sealed: status.sealed.clone().map(sealed_state).transpose()?,
         handover: status.handover.clone().map(Handover::try_from).transpose()?,
+        predecessor: status.predecessor.map(PausePromise::from),
+        fencing: FencingMethod::from_word(&status.fencing),
     })
 }
 
@@ -134,6 +138,7 @@ pub fn observation(vm: VmId, observation: &Observation) -> v1::VmObservation {
         memory_total_bytes: observation.memory_total_bytes,
         guest_agent: observation.guest_agent,
         balloon: observation.balloon.map(v1::BalloonStatus::from),
+        fencing: observation.fencing.map_or("", FencingMethod::as_str).to_owned(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bellwether_types::{Arbiter, Balloon, Epoch, Handover};
+use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise};
 
 use crate::order::{ActivateTimings, SealedState};
 
@@ -97,6 +97,10 @@ pub struct VmmSight {
     pub sealed: Option<SealedState>,
     /// What the claim says that was handed over, and no guest has run since.
     pub handover: Option<Handover>,
+    /// The promise that the VMM found in the claim.
+    pub predecessor: Option<PausePromise>,
+    /// None until it holds a claim.
+    pub fencing: Option<FencingMethod>,
 }
 
 /// One VMM process of one VM.
@@ -132,6 +136,7 @@ pub struct Incarnation {
     pub claimed_from: Option<Epoch>,
     /// What came with the claim.
     pub handover: Option<Handover>,
+    pub predecessor: Option<PausePromise>,
 }
 
 impl Incarnation {
@@ -156,6 +161,7 @@ impl Incarnation {
             sealed: None,
             claimed_from: None,
             handover: None,
+            predecessor: None,
         }
     }
 
@@ -216,6 +222,7 @@ impl Incarnation {
         self.uncertain = false;
         self.locked = sight.locked;
         self.handover = sight.handover;
+        self.predecessor = sight.predecessor;
         // A claim back may have reached the VMM although its answer did not reach us.
         if sight.epoch > self.epoch && self.may_have_run {
             self.claimed_from = Some(self.epoch);

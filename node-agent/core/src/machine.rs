@@ -312,7 +312,8 @@ impl Machine {
         let wrong = |needs| Err(self.wrong_phase(stamped, current, needs));
         match (&stamped.order, current.phase) {
             (Order::TakeOver, _) if current.locked => {
-                Ok(Action::Answer(Answer::TakenOver { handover: current.handover }))
+                let (handover, predecessor) = (current.handover, current.predecessor);
+                Ok(Action::Answer(Answer::TakenOver { handover, predecessor }))
             }
             (Order::TakeOver, Prepared | Loaded) => Ok(Action::Lock),
             (Order::TakeOver, _) => wrong("a prepared or loaded VMM"),
@@ -508,8 +509,8 @@ impl Machine {
                 current.prepare_us = *prepare_us;
                 current.phase = Phase::Prepared;
             }
-            Answer::TakenOver { handover } => {
-                current.handover = *handover;
+            Answer::TakenOver { handover, predecessor } => {
+                (current.handover, current.predecessor) = (*handover, *predecessor);
                 current.locked = true;
                 current.phase = current.idle_phase();
             }

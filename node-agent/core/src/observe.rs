@@ -1,6 +1,6 @@
 //! What the agent reports to the controllers about a VM: its phase, mapped to the cluster's VM states.
 
-use bellwether_types::{Arbiter, Balloon, Epoch, VmState};
+use bellwether_types::{Arbiter, Balloon, Epoch, FencingMethod, VmState};
 
 use crate::incarnation::{Incarnation, Phase, VmmSight, VmmState};
 
@@ -23,6 +23,7 @@ pub struct Observation {
     /// An agent in the guest listens.
     pub guest_agent: bool,
     pub balloon: Option<Balloon>,
+    pub fencing: Option<FencingMethod>,
 }
 
 impl Observation {
@@ -63,6 +64,7 @@ pub fn observe(incarnation: &Incarnation, sight: Option<&VmmSight>) -> Observati
         memory_total_bytes: sight.map_or(0, |sight| sight.memory_total_bytes),
         guest_agent: sight.is_some_and(|sight| sight.guest_agent),
         balloon: sight.and_then(|sight| sight.balloon),
+        fencing: sight.and_then(|sight| sight.fencing),
     }
 }
 
@@ -139,6 +141,8 @@ mod tests {
             balloon: None,
             sealed: None,
             handover: None,
+            predecessor: None,
+            fencing: None,
         }
     }
 

@@ -1,6 +1,6 @@
 //! The controller's commands as values, the actions that the agent takes for them, and their outcomes.
 
-use bellwether_types::{Arbiter, BootId, Epoch, Handover, StateFileRef, VmId};
+use bellwether_types::{Arbiter, BootId, Epoch, Handover, PausePromise, StateFileRef, VmId};
 
 use crate::refusal::Refusal;
 
@@ -153,6 +153,8 @@ pub enum Answer {
     TakenOver {
         /// What came with the claim.
         handover: Option<Handover>,
+        /// The promise of the runner that had the claim before.
+        predecessor: Option<PausePromise>,
     },
     Loaded {
         load_us: u64,

@@ -95,6 +95,8 @@ impl World {
             balloon: None,
             sealed: (process.state == VmmState::Sealed).then(|| sealed(process.epoch)),
             handover: None,
+            predecessor: None,
+            fencing: None,
         })
     }
 
@@ -283,7 +285,7 @@ impl World {
             Action::Lock => {
                 process.locked = true;
                 process.epoch = stamped.epoch;
-                Answer::TakenOver { handover: None }
+                Answer::TakenOver { handover: None, predecessor: None }
             }
             Action::Load => {
                 let Order::LoadState { hash } = stamped.order else { unreachable!() };

@@ -80,7 +80,7 @@ pub(super) async fn on_storage<T: Send + 'static>(
     within(STORAGE_MAX, path, work).await
 }
 
-async fn within<T: Send + 'static>(
+pub(super) async fn within<T: Send + 'static>(
     at_most: Duration,
     path: &Path,
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,

@@ -6,7 +6,7 @@ use bellwether_agent_core::Answer;
 use bellwether_agent_steps::{Command as _, Done, Failure, VmmError};
 use bellwether_claim::{Claim, claim_path};
 use bellwether_proto::v1;
-use bellwether_types::Handover;
+use bellwether_types::{Handover, PausePromise};
 
 use super::files::on_storage;
 use super::host::millis;
@@ -27,7 +27,8 @@ pub(super) async fn lock(
         Ok(status) if status.locked => {
             let handover = status.handover.map(Handover::try_from).transpose();
             let handover = handover.map_err(|error| Failure::internal(error.to_string()))?;
-            return Ok(Done::Answer(Answer::TakenOver { handover }));
+            let predecessor = status.predecessor.map(PausePromise::from);
+            return Ok(Done::Answer(Answer::TakenOver { handover, predecessor }));
         }
         Ok(status) => status.reason,
         Err(error) => error.holder().map(String::from).ok_or(error)?,

@@ -12,8 +12,11 @@ use bellwether_agent::capacity::Capacity;
 use bellwether_agent::config::AgentConfig;
 use bellwether_agent::fencing::Fencing;
 use bellwether_agent::guests_group::GuestsGroup;
+use bellwether_agent::jail::Jail;
 use bellwether_agent::launch::Launcher;
 use bellwether_agent::node::Node;
+use bellwether_agent::own_files::OwnFiles;
+use bellwether_agent::owner_fencing::OwnerFencing;
 use bellwether_agent::renewal::Renewal;
 use bellwether_agent::runtime_dir::RuntimeDir;
 use bellwether_agent::session::NodeSession;
@@ -162,9 +165,12 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         terms,
         // Nobody launches a VMM here.
         launcher: Launcher::new(PathBuf::new()),
+        jail: Jail::Off("a simulated host".into()),
+        own_files: OwnFiles { data_dir: runtime_dir.into(), runtime_dir: runtime_dir.into() },
         guests: GuestsGroup::default(),
         session: NodeSession::new(boot_id),
         fencing: Fencing::new(runtime_dir),
+        owner_fencing: OwnerFencing::open(runtime_dir, false, false),
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
         patience: 1,

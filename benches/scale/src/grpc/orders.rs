@@ -60,6 +60,7 @@ impl Host {
             memory_total_bytes: 0,
             guest_agent: false,
             balloon: None,
+            fencing: None,
         };
         self.node.status_cache.post(vm, Some(observation));
     }

@@ -1,0 +1,133 @@
+//! Shuts a failed runner out of an NFS storage, so that its successor need not wait for the server's lease.
+//!
+//! If the claim cannot be watched, the locks decide, as they do on any other storage.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bellwether_agent_core::Stamped;
+use bellwether_agent_steps::Failure;
+use bellwether_claim::claim_path;
+use bellwether_claim::ownership::{self, Sighting};
+use bellwether_lease::promise::{Holder, QuietWatch};
+use bellwether_types::Epoch;
+
+use super::files::{on_storage, within};
+use super::{Prepare, VmHost};
+use crate::clock;
+use crate::storage::StorageError;
+use crate::vmm::CallError;
+
+/// A claim is watched for at most twice `pause_ms` and this, because slow reads restart the count. The leader's
+/// timeout for Prepare has room for that and for [`CHANGE_MAX`].
+const WATCH_EXTRA: Duration = Duration::from_secs(2);
+const CHANGE_MAX: Duration = Duration::from_secs(8);
+
+/// The files of a VM that have an owner.
+#[derive(Clone)]
+struct Files {
+    storages: Vec<PathBuf>,
+    claim: PathBuf,
+    writable: Vec<PathBuf>,
+}
+
+/// Returns whether it has shut out the holder of the VM's claim. It must come before the new VMM opens its disks.
+pub(super) async fn if_quiet(
+    host: &VmHost,
+    order: &Stamped,
+    prepare: &Prepare,
+    storages: &[PathBuf],
+    writable: Vec<PathBuf>,
+) -> Result<bool, Failure> {
+    if !prepare.may_shut_out || storages.is_empty() {
+        return Ok(false);
+    }
+    let claim = claim_path(&prepare.storage, host.vm);
+    let files = Files { storages: storages.to_vec(), claim: claim.clone(), writable };
+    let at_most = Duration::from_millis(prepare.pause_ms.into()) * 2 + WATCH_EXTRA;
+    let watch = async { Ok(tonic::Response::new(quiet_holder(&files, order.epoch).await)) };
+    let watched = match host.call(order, at_most, watch).await {
+        Ok(watched) => watched.map_err(|failure| failure.status.message),
+        Err(CallError::Timeout { .. }) => Err("the storage answers too slowly".to_owned()),
+        Err(released) => return Err(released.into()),
+    };
+    let warn = |reason: &String| {
+        tracing::warn!(vm_id = %host.vm, reason, "cannot watch the claim; waiting for its lock");
+    };
+    let Ok(Some(holder)) = watched.inspect_err(warn) else { return Ok(false) };
+    let change = move || Ok(ownership::shut_out(&files.storages, &files.claim, &files.writable)?);
+    // An error ends the Prepare: a change that is still under way would shut out the new VMM.
+    within(CHANGE_MAX, &claim, change).await?;
+    tracing::warn!(vm_id = %host.vm, epoch = %holder, "shut a silent runner out of the storage");
+    Ok(true)
+}
+
+/// The epoch of an earlier runner that holds the claim by ownership, once it has been quiet for long enough.
+async fn quiet_holder(files: &Files, ours: Epoch) -> Result<Option<Epoch>, Failure> {
+    let Files { storages, claim, writable } = files.clone();
+    let applies = move || {
+        let applies = ownership::applies(&storages, &claim, &writable);
+        applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
+    };
+    // A VMM that locks whole files would have to wait for the old locks anyway.
+    if !on_storage(&files.claim, applies).await? {
+        return Ok(None);
+    }
+    watch_holder(ours, || look(&files.claim)).await
+}
+
+async fn watch_holder<F>(ours: Epoch, mut look: impl FnMut() -> F) -> Result<Option<Epoch>, Failure>
+where
+    F: Future<Output = Result<Option<Sighting>, Failure>>,
+{
+    let Some(first) = look().await?.filter(|it| it.epoch < ours) else { return Ok(None) };
+    let mut watch = QuietWatch::new(first.promise.pause_ms, first.serial, clock::now().boot_ns);
+    loop {
+        tokio::time::sleep(Duration::from_millis(watch.interval_ms().into())).await;
+        let Some(seen) = look().await? else { return Ok(None) };
+        match watch.see(seen.serial, clock::now().boot_ns) {
+            Holder::Undecided => {}
+            Holder::Writing => return Ok(None),
+            Holder::Quiet => return Ok(Some(first.epoch)),
+        }
+    }
+}
+
+async fn look(claim: &Path) -> Result<Option<Sighting>, Failure> {
+    let path = claim.to_owned();
+    on_storage(claim, move || Ok(ownership::look(&path)?)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use bellwether_types::PausePromise;
+
+    use super::*;
+
+    /// Watches a holder of epoch 3 whose claim shows these serials, and the last of them from then on.
+    async fn watched(ours: u64, serials: &[Option<u64>]) -> Option<Epoch> {
+        let promise = PausePromise { pause_ms: 200, beyond_lease_ms: 0 };
+        let mut serials = serials.iter().chain(serials.last().into_iter().cycle());
+        let look = || {
+            let serial = *serials.next().unwrap();
+            std::future::ready(Ok(serial.map(|serial| Sighting {
+                epoch: Epoch(3),
+                serial,
+                promise,
+            })))
+        };
+        watch_holder(Epoch(ours), look).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_an_earlier_holder_that_stays_quiet_for_its_pause_is_shut_out() {
+        let begun = Instant::now();
+        assert_eq!(watched(4, &[Some(7)]).await, Some(Epoch(3)));
+        assert!(begun.elapsed() >= Duration::from_millis(200));
+        assert_eq!(watched(3, &[Some(7)]).await, None, "it is not an earlier runner");
+        assert_eq!(watched(4, &[Some(7), Some(7), Some(8)]).await, None, "it wrote");
+        assert_eq!(watched(4, &[Some(7), None]).await, None, "it released the claim");
+    }
+}

@@ -1,0 +1,230 @@
+//! The storages on which this node's VMMs can be shut out by a change of owner ([`bellwether_claim::ownership`]).
+//!
+//! The leader has two nodes probe each NFS storage. The node that held the probe file keeps the result in its data
+//! directory, so that VMs which start right after a boot can rely on it. A result counts only while the storage is
+//! mounted from the same source with the same options.
+
+mod mounts;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bellwether_claim::is_cephfs;
+use bellwether_member::write_atomic;
+use bellwether_proto::v1;
+use serde::{Deserialize, Serialize};
+
+use self::mounts::Mount;
+
+const RESULTS_FILE: &str = "owner-fencing.json";
+const RESULTS_MAX: usize = 256;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Probed {
+    /// The storage's path without symbolic links.
+    real_path: PathBuf,
+    mount: String,
+    /// Why it did not pass.
+    problem: Option<String>,
+}
+
+/// The results of this node's probes.
+#[derive(Debug)]
+pub struct OwnerFencing {
+    /// Why this node does not use ownership, whatever the storage.
+    off: Option<&'static str>,
+    file: PathBuf,
+    results: Mutex<BTreeMap<PathBuf, Probed>>,
+    /// Locked while the file is written.
+    saving: Mutex<()>,
+    /// Paths without their symbolic links; none while one is being resolved.
+    real_paths: Arc<Mutex<BTreeMap<PathBuf, Option<PathBuf>>>>,
+}
+
+impl OwnerFencing {
+    /// A missing or damaged file counts as empty: the storages are probed again.
+    pub fn open(data_dir: &Path, is_enabled: bool, is_jailed: bool) -> Self {
+        let off = match (is_enabled, is_jailed) {
+            (false, _) => Some("`owner_fencing` is false in agent.toml"),
+            (true, false) => Some("ownership needs the jail, which is off on this node"),
+            (true, true) => None,
+        };
+        let file = data_dir.join(RESULTS_FILE);
+        let stored =
+            std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let results = Mutex::new(stored.unwrap_or_default());
+        Self { off, file, results, saving: Mutex::default(), real_paths: Arc::default() }
+    }
+
+    /// The storages on which a new VMM uses ownership. One that promises no pause must not: it could be shut out
+    /// while its guest runs.
+    pub fn by_owner(&self, pause_ms: u32) -> Vec<PathBuf> {
+        if pause_ms == 0 || self.off.is_some() {
+            return Vec::new();
+        }
+        self.passed(&mount_table())
+    }
+
+    fn passed(&self, table: &str) -> Vec<PathBuf> {
+        let results = lock(&self.results);
+        let passed = results.iter().filter(|(_, it)| it.problem.is_none() && it.is_current(table));
+        passed.map(|(root, _)| root.clone()).collect()
+    }
+
+    /// The method for the default storage and for each storage that was probed. Does not block.
+    pub fn report(&self, default: Option<PathBuf>) -> Vec<v1::StorageFencing> {
+        let table = mount_table();
+        let results = lock(&self.results).clone();
+        let default = default.map(|root| (self.real_path(&root), root));
+        let default_root = default.as_ref().map(|(_, root)| root.clone());
+        // The others may have been removed from the cluster and unmounted.
+        let named = results.into_iter().filter(|(root, probed)| {
+            Some(root) != default_root.as_ref() && probed.is_current(&table)
+        });
+        let known = default.into_iter().chain(named.map(|(root, it)| (it.real_path, root)));
+        known.map(|(real_path, root)| self.describe(&table, &root, &real_path)).collect()
+    }
+
+    /// The path itself, until a thread that the storage may block has resolved it.
+    fn real_path(&self, root: &Path) -> PathBuf {
+        let mut known = lock(&self.real_paths);
+        if let Some(real_path) = known.get(root) {
+            return real_path.clone().unwrap_or_else(|| root.to_owned());
+        }
+        known.insert(root.to_owned(), None);
+        let (paths, path) = (Arc::clone(&self.real_paths), root.to_owned());
+        tokio::task::spawn_blocking(move || match path.canonicalize() {
+            Ok(real_path) => lock(&paths).insert(path, Some(real_path)),
+            Err(_) => lock(&paths).remove(&path),
+        });
+        root.to_owned()
+    }
+
+    fn describe(&self, table: &str, root: &Path, real_path: &Path) -> v1::StorageFencing {
+        let probed = lock(&self.results).get(root).filter(|it| it.is_current(table)).cloned();
+        let real_path = probed.as_ref().map_or(real_path, |it| &it.real_path);
+        let mount = Mount::of(table, real_path);
+        let (method, reason) = match (&mount, self.off, &probed) {
+            (Some(mount), ..) if is_cephfs(&mount.fs_type) => ("eviction", "it is CephFS"),
+            _ if !mount.as_ref().is_some_and(Mount::is_nfs) => {
+                ("locks", "it is neither NFS nor CephFS")
+            }
+            (_, Some(why), _) => ("locks", why),
+            (_, None, None) => {
+                ("untested", "no second node has probed it with these mount options")
+            }
+            (_, None, Some(Probed { problem: Some(problem), .. })) => ("locks", problem.as_str()),
+            (_, None, Some(_)) => ("ownership", "the server refused a file's previous owner"),
+        };
+        let path = root.display().to_string();
+        v1::StorageFencing { path, method: method.to_owned(), reason: reason.to_owned() }
+    }
+
+    /// Whether this storage has to be probed. Blocks.
+    pub fn needs_probe(root: &Path) -> bool {
+        let mount = root.canonicalize().ok().and_then(|path| Mount::of(&mount_table(), &path));
+        mount.is_some_and(|mount| mount.is_nfs())
+    }
+
+    /// Keeps a probe's outcome, if it had one, and returns the method that applies now. Blocks.
+    pub fn record(&self, root: &Path, outcome: Option<Result<(), String>>) -> v1::StorageFencing {
+        let real_path = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+        self.record_in(&mount_table(), (root, &real_path), outcome)
+    }
+
+    fn record_in(
+        &self,
+        table: &str,
+        (root, real_path): (&Path, &Path),
+        outcome: Option<Result<(), String>>,
+    ) -> v1::StorageFencing {
+        if let (Some(outcome), Some(mount)) = (outcome, Mount::of(table, real_path)) {
+            let _saving = lock(&self.saving);
+            let mut results = lock(&self.results);
+            if results.len() >= RESULTS_MAX {
+                results.retain(|_, probed| probed.is_current(table));
+            }
+            let (real_path, problem) = (real_path.to_owned(), outcome.err());
+            if results.len() < RESULTS_MAX || results.contains_key(root) {
+                results.insert(root.to_owned(), Probed { real_path, mount: mount.key, problem });
+            }
+            let bytes = serde_json::to_vec(&*results).unwrap_or_default();
+            drop(results);
+            if let Err(error) = write_atomic(&self.file, &bytes, 0o600) {
+                tracing::warn!(%error, "cannot store the result of a storage probe");
+            }
+        }
+        self.describe(table, root, real_path)
+    }
+}
+
+impl Probed {
+    fn is_current(&self, table: &str) -> bool {
+        Mount::of(table, &self.real_path).is_some_and(|mount| mount.key == self.mount)
+    }
+}
+
+fn mount_table() -> String {
+    std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default()
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: &str = "36 1 254:0 / / rw - ext4 /dev/vda rw\n\
+        40 36 0:50 / /srv/my\\040vms rw - autofs systemd-1 rw\n\
+        41 40 0:52 / /srv/my\\040vms rw shared:3 - nfs4 server:/export rw,vers=4.2,sec=sys\n\
+        42 36 0:53 / /srv/ceph rw - ceph mon:/ rw\n";
+
+    fn method(fencing: &OwnerFencing, table: &str, root: &str) -> String {
+        fencing.describe(table, root.as_ref(), root.as_ref()).method
+    }
+
+    #[test]
+    fn a_result_survives_a_restart_but_not_a_change_of_the_mount() {
+        let (data, root) = (tempfile::tempdir().unwrap(), "/srv/my vms/cluster");
+        let paths = (Path::new(root), Path::new(root));
+        let fencing = OwnerFencing::open(data.path(), true, true);
+        assert_eq!(fencing.record_in(TABLE, paths, None).method, "untested");
+        assert_eq!(fencing.record_in(TABLE, paths, Some(Ok(()))).method, "ownership");
+
+        let fencing = OwnerFencing::open(data.path(), true, true);
+        assert_eq!(fencing.passed(TABLE), [PathBuf::from(root)]);
+        let kerberos = TABLE.replace("sec=sys", "sec=krb5");
+        assert_eq!(method(&fencing, &kerberos, root), "untested");
+        assert!(fencing.passed(&kerberos).is_empty());
+
+        let failed = fencing.record_in(TABLE, paths, Some(Err("it accepted a write".into())));
+        assert_eq!((&*failed.method, &*failed.reason), ("locks", "it accepted a write"));
+        assert!(fencing.passed(TABLE).is_empty());
+    }
+
+    #[test]
+    fn ownership_needs_the_setting_the_jail_and_a_promise() {
+        let data = tempfile::tempdir().unwrap();
+        let fencing = OwnerFencing::open(data.path(), true, true);
+        fencing.record(data.path(), Some(Ok(())));
+        assert_eq!(fencing.by_owner(2000), [data.path().to_owned()]);
+        assert!(fencing.by_owner(0).is_empty());
+        for (is_enabled, is_jailed) in [(false, true), (true, false)] {
+            let fencing = OwnerFencing::open(data.path(), is_enabled, is_jailed);
+            assert!(fencing.by_owner(2000).is_empty());
+            assert_eq!(method(&fencing, TABLE, "/srv/my vms"), "locks");
+        }
+    }
+
+    #[test]
+    fn other_storage_needs_no_probe_and_a_damaged_file_is_ignored() {
+        let data = tempfile::tempdir().unwrap();
+        std::fs::write(data.path().join(RESULTS_FILE), b"{\"torn").unwrap();
+        let fencing = OwnerFencing::open(data.path(), true, true);
+        assert_eq!(method(&fencing, TABLE, "/srv/ceph/vms"), "eviction");
+        assert_eq!(method(&fencing, TABLE, "/srv/cephalopod"), "locks");
+    }
+}

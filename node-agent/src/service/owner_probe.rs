@@ -1,0 +1,113 @@
+//! This node's half of a probe of fencing by ownership ([`bellwether_claim::ownership::probe`]).
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bellwether_claim::ownership::probe::{self, Probe};
+use bellwether_proto::v1;
+use tonic::Status;
+use uuid::Uuid;
+
+use super::{AgentService, blocking};
+use crate::files::FilesService;
+use crate::owner_fencing::{OwnerFencing, lock};
+
+/// A leader that has not ended its probe by then is gone.
+const HOLD_MAX: Duration = Duration::from_secs(30);
+const PROBES_MAX: usize = 64;
+
+/// The probes that this node has begun, by storage and ID.
+pub(super) type Probes = Arc<Mutex<HashMap<(PathBuf, Uuid), Begun>>>;
+
+#[derive(Debug)]
+pub(super) enum Begun {
+    Holding(Probe),
+    Failed(String),
+    NotNfs,
+}
+
+impl AgentService {
+    /// Checks that the storage is mounted, and returns its path and the probe's ID.
+    async fn probe_of(&self, request: v1::OwnerProbeRequest) -> Result<(PathBuf, Uuid), Status> {
+        // The name of a file comes from it.
+        let id = Uuid::parse_str(&request.probe)
+            .map_err(|error| Status::invalid_argument(format!("`probe`: {error}")))?;
+        let root = PathBuf::from(&request.storage);
+        let storage = v1::StorageRef { path: request.storage, marker: request.marker };
+        FilesService::for_cluster(self.registry.cluster()).require_mounted(storage).await?;
+        Ok((root, id))
+    }
+
+    pub(super) async fn begin_probe(&self, request: v1::OwnerProbeRequest) -> Result<(), Status> {
+        let key = self.probe_of(request).await?;
+        let is_refused = {
+            let probes = lock(&self.probes);
+            probes.len() >= PROBES_MAX || probes.contains_key(&key)
+        };
+        if is_refused {
+            let text = format!(
+                "this probe or {PROBES_MAX} others have begun already; retry with a new ID"
+            );
+            return Err(Status::resource_exhausted(text));
+        }
+        let (root, id) = key.clone();
+        let begin = move || {
+            let begun = OwnerFencing::needs_probe(&root).then(|| Probe::begin(&root, id));
+            Ok(match begun {
+                Some(Ok(probe)) => Begun::Holding(probe),
+                Some(Err(error)) => Begun::Failed(error.to_string()),
+                None => Begun::NotNfs,
+            })
+        };
+        let begun = blocking(&key.0.display().to_string(), begin).await?;
+        lock(&self.probes).insert(key.clone(), begun);
+        let probes = Arc::clone(&self.probes);
+        tokio::spawn(async move {
+            tokio::time::sleep(HOLD_MAX).await;
+            let abandoned = lock(&probes).remove(&key);
+            // Removing its file waits for the storage.
+            tokio::task::spawn_blocking(move || drop(abandoned));
+        });
+        Ok(())
+    }
+
+    /// Returns the problem, or nothing.
+    pub(super) async fn change_probe(
+        &self,
+        request: v1::OwnerProbeRequest,
+    ) -> Result<String, Status> {
+        let (root, id) = self.probe_of(request).await?;
+        let which = root.display().to_string();
+        let problem = blocking(&which, move || Ok(probe::take_over(&root, id).err())).await?;
+        Ok(problem.map(|problem| problem.to_string()).unwrap_or_default())
+    }
+
+    pub(super) async fn end_probe(
+        &self,
+        request: v1::EndOwnerProbeRequest,
+    ) -> Result<v1::StorageFencing, Status> {
+        let missing = || Status::invalid_argument("the field `probe` is missing");
+        let key = self.probe_of(request.probe.ok_or_else(missing)?).await?;
+        let begun = lock(&self.probes).remove(&key).ok_or_else(|| {
+            Status::not_found(
+                "this probe has not begun on this node, or has timed out; begin another",
+            )
+        })?;
+        let (registry, root, changed) = (Arc::clone(&self.registry), key.0, request.changed);
+        let which = root.display().to_string();
+        let end = move || {
+            let outcome = changed.map(|changed| match begun {
+                Begun::Holding(probe) if changed.problem.is_empty() => {
+                    probe.end().map_err(|error| error.to_string())
+                }
+                Begun::Holding(_) => Err(format!("on another node, {}", changed.problem)),
+                Begun::Failed(problem) => Err(problem),
+                Begun::NotNfs => Err("it is not NFS".to_owned()),
+            });
+            Ok(registry.node().owner_fencing.record(&root, outcome))
+        };
+        blocking(&which, end).await
+    }
+}
