@@ -11,6 +11,7 @@ mod config;
 pub mod configs;
 mod explore;
 mod faults;
+pub mod fencing;
 mod ids;
 mod marks;
 mod model;

@@ -3,7 +3,7 @@
 mod action;
 mod config;
 mod ownership;
-mod search;
+pub(crate) mod search;
 mod setup;
 mod site;
 pub mod witness;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// From every state, steps that are no faults lead to a state of rest.
 pub const RECOVERS: &str = "recovery";
 
-pub(super) trait System {
+pub(crate) trait System {
     type State: Clone;
     /// States with equal keys have the same futures.
     type Key: Hash + Eq;
@@ -47,7 +47,7 @@ struct Node<S: System> {
     sources: Vec<usize>,
 }
 
-pub(super) fn search<S: System>(mut system: S) -> Findings {
+pub(crate) fn search<S: System>(mut system: S) -> Findings {
     let begun = Instant::now();
     let mut nodes = Vec::new();
     let broken = visit(&mut system, &mut nodes)

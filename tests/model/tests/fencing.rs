@@ -1,0 +1,54 @@
+//! The models of fencing at the storage hold, reach what they are meant to cover, and expose every injected flaw.
+#![allow(clippy::print_stdout)]
+
+use bellwether_model::fencing::{ONE_GUEST, ONE_WRITER, WRITER_STAYS, files, promise};
+use bellwether_model::sites::{Findings, RECOVERS};
+
+fn finds(findings: &Findings) -> (Option<&'static str>, Vec<&'static str>) {
+    println!("{findings}");
+    (findings.broken, findings.outcomes.iter().copied().collect())
+}
+
+#[test]
+fn owners_may_change_at_any_time_without_a_second_writer() {
+    let outcomes = vec!["root runs", "shut out twice", "shut out without successor"];
+    assert_eq!(finds(&files::explore(None)), (None, outcomes));
+}
+
+#[test]
+fn every_flaw_of_owners_and_locks_is_found() {
+    use files::Flaw;
+    for (flaw, property) in [
+        (Flaw::ReusedOwner, ONE_WRITER),
+        (Flaw::NoOwnerCheck, ONE_WRITER),
+        (Flaw::NoWriteAtStart, ONE_WRITER),
+        (Flaw::RootLocksOneByte, ONE_WRITER),
+        (Flaw::EvictionWithoutBlocklist, ONE_WRITER),
+        (Flaw::ClaimFirst, RECOVERS),
+    ] {
+        assert_eq!(finds(&files::explore(Some(flaw))).0, Some(property), "{flaw:?}");
+    }
+}
+
+#[test]
+fn the_old_guest_has_stopped_before_its_successor_starts() {
+    let outcomes = vec!["executes while shut out", "failed over", "handed over"];
+    assert_eq!(finds(&promise::explore(None)), (None, outcomes));
+}
+
+#[test]
+fn every_flaw_of_the_promise_is_found() {
+    use promise::Flaw;
+    for (flaw, property) in [
+        (Flaw::NoPromiseAtStart, ONE_GUEST),
+        (Flaw::BeyondLeaseNotRecorded, ONE_GUEST),
+        (Flaw::PromiseNotCarriedForward, ONE_GUEST),
+        (Flaw::WaitIgnoresLease, ONE_GUEST),
+        (Flaw::WaitIgnoresElection, ONE_GUEST),
+        (Flaw::WaitSurvivesReinstatement, ONE_GUEST),
+        (Flaw::ClockTooSlow, ONE_GUEST),
+        (Flaw::StallCountsAsQuiet, WRITER_STAYS),
+    ] {
+        assert_eq!(finds(&promise::explore(Some(flaw))).0, Some(property), "{flaw:?}");
+    }
+}
