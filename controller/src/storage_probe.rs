@@ -114,7 +114,7 @@ impl Probe<'_> {
     }
 }
 
-async fn within<T>(asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub async fn within<T>(asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late =
         |_| Status::deadline_exceeded(format!("no response within {} s", RPC_TIMEOUT.as_secs()));
     tokio::time::timeout(RPC_TIMEOUT, asked).await.map_err(late)?

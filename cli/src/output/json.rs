@@ -140,6 +140,9 @@ impl ToJson for v1::Node {
             capabilities,
             site,
             rack,
+            jail,
+            fencing,
+            vms_waiting_for_lease,
         } = self;
         json!({
             "id": id, "name": name, "address": address, "phase": phase, "boot_id": boot_id,
@@ -149,7 +152,8 @@ impl ToJson for v1::Node {
             "quarantine_left_s": quarantine_left_s, "losses": losses,
             "proofs": proofs.to_json(), "storage": storage,
             "processor": processor.to_json(), "cpu_level": cpu_level, "capabilities": capabilities,
-            "site": site, "rack": rack,
+            "site": site, "rack": rack, "jail": jail,
+            "fencing": fencing.to_json(), "vms_waiting_for_lease": vms_waiting_for_lease,
         })
     }
 }
@@ -175,6 +179,13 @@ impl ToJson for v1::ProofOutlook {
     fn to_json(&self) -> Value {
         let Self { proof, arbiter, after_ms, text } = self;
         json!({ "proof": proof, "arbiter": arbiter, "after_ms": after_ms, "text": text })
+    }
+}
+
+impl ToJson for v1::FencingOutlook {
+    fn to_json(&self) -> Value {
+        let Self { storage, method, after_ms, reason } = self;
+        json!({ "storage": storage, "method": method, "after_ms": after_ms, "reason": reason })
     }
 }
 

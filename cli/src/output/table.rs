@@ -162,10 +162,15 @@ pub fn node(node: &v1::Node) -> String {
         .add("CPU", cpu(node))
         .add("Version", node.version.clone())
         .add("Capabilities", node.capabilities.join(", "))
+        .add("Jail", node.jail.clone())
         .add("Storage", node.storage.clone());
     for proof in &node.proofs {
         sheet.add("Fence proof", fence_proof(proof));
     }
+    for storage in &node.fencing {
+        sheet.add("Fencing", fencing(storage));
+    }
+    sheet.add("Slow failover", slow_failover(&node.vms_waiting_for_lease));
     sheet.render()
 }
 
@@ -181,11 +186,29 @@ fn cpu(node: &v1::Node) -> String {
 fn fence_proof(proof: &v1::ProofOutlook) -> String {
     let v1::ProofOutlook { proof, arbiter, after_ms, text } = proof;
     match after_ms {
-        Some(ms) => {
-            let (s, tenths) = (ms / 1_000, ms % 1_000 / 100);
-            format!("{proof}: {s}.{tenths} s after last contact (arbiter {arbiter}): {text}")
-        }
+        Some(ms) => format!("{proof}: {} (arbiter {arbiter}): {text}", after_last_contact(*ms)),
         None => format!("{proof}: unavailable (arbiter {arbiter}): {text}"),
+    }
+}
+
+fn after_last_contact(ms: u64) -> String {
+    format!("{}.{} s after last contact", ms / 1_000, ms % 1_000 / 100)
+}
+
+fn fencing(outlook: &v1::FencingOutlook) -> String {
+    let v1::FencingOutlook { storage, method, after_ms, reason } = outlook;
+    let when = after_ms.map_or_else(|| "when it releases the locks".into(), after_last_contact);
+    format!("storage {storage}: {method}, {when}: {reason}")
+}
+
+fn slow_failover(vms: &[String]) -> String {
+    match vms {
+        [] => String::new(),
+        _ => format!(
+            "{} would wait for the storage server's lease; migrate or restart them once all their \
+             storages use ownership or eviction",
+            vms.join(", ")
+        ),
     }
 }
 

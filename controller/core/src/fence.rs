@@ -21,6 +21,7 @@ use crate::config::Timing;
 use crate::observe::Observed;
 use crate::power::{self, PowerSwitch};
 use crate::state::{Node, Runner, State};
+use crate::storage_fencing::StorageMethod;
 
 /// What a node's agent says of its watchdog.
 pub type Promise = Result<WatchdogBound, String>;
@@ -146,6 +147,10 @@ pub fn yields(observed: &Observed, node: &Node, timing: &Timing) -> Vec<Yield> {
 }
 
 fn by_storage(observed: &Observed, node: &Node) -> String {
+    if observed.fencing.storages(node.id).iter().any(StorageMethod::shuts_out) {
+        return "another node takes the VM's locks, as soon as the fencing method of its storages allows"
+            .to_owned();
+    }
     let gate = observed.gates.get(&node.id);
     let gives_up = match gate.map(|gate| (&gate.device, gate.failure(), gate.is_off())) {
         None => "an NFSv4 server releases them when its lease expires".to_owned(),

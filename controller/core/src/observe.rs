@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState};
 
 use crate::access::Witness;
+use crate::eviction::Evictions;
 use crate::fence::{self, LeaderTiming, NodeWatchdog};
 use crate::power::{Holders, PowerSwitch};
 use crate::reconcile::is_expected;
 use crate::state::{Node, State, Vm};
+use crate::storage_fencing::Methods;
 use crate::voters::Voters;
 
 /// One VMM incarnation as its agent sees it.
@@ -64,6 +66,10 @@ pub struct Observed {
     pub holders: Holders,
     /// What nodes say of the storage, and of each other by it.
     pub witness: Witness,
+    /// The nodes' Ceph clients, and the attempts to evict them.
+    pub evictions: Evictions,
+    /// How each node and its VMs can be shut out of the storages.
+    pub fencing: Methods,
     /// By node, the word of its watchdog that this leader has begun to commit last.
     promises: BTreeMap<NodeId, NodeWatchdog>,
     /// By node, what of its last report does not fit the state of that moment.

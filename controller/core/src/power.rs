@@ -149,6 +149,11 @@ impl Holders {
         self.0.insert(vm, Holder { runner: runner.clone(), quiet });
     }
 
+    /// A takeover has got the locks, so powering the old runner's host off would gain nothing for this VM.
+    pub fn forget(&mut self, vm: VmId) {
+        self.0.remove(&vm);
+    }
+
     /// Whether the last take-over of a VM saw its runner write nothing.
     pub(crate) fn is_quiet(&self, vm: VmId, runner: &Runner) -> bool {
         self.0.get(&vm).is_some_and(|it| it.runner == *runner && it.quiet > 0)

@@ -54,6 +54,9 @@
 //! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
 //! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). The name is erased before any guest runs.
 //!
+//! A takeover that finds a pause promise in the claim is committed only when the old guest has stopped
+//! ([`crate::storage_fencing`]).
+//!
 //! A sealed VM that is waiting for a node is claimed back as soon as its sealer is reachable again.
 //!
 //! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.

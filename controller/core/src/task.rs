@@ -322,6 +322,8 @@ pub enum StepEvent {
     HeldUnresumed {
         file: StateFileRef,
     },
+    /// Like `Prepared`, and the agent has shut an earlier runner out by changing the owner of the VM's files.
+    ShutOut,
 }
 
 /// Whether another node could do better.

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use crate::command::{Change, Rejection};
 use crate::state::State;
+use crate::task::StepEvent;
 
 /// The version of the first release, which reports none. A new cluster begins with it, too.
 pub const FIRST: u32 = 1;
@@ -26,6 +27,8 @@ pub const CATALOG: u32 = 2;
 pub const DR: u32 = 2;
 /// From this version on, the cluster has users, pools, an audit log and notifications.
 pub const ACCESS: u32 = 2;
+/// From this version on, a runner can be shut out of the storage, and every leader waits for its guest to stop.
+pub const STORAGE_FENCING: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -41,6 +44,8 @@ impl Change {
                 CATALOG
             }
             Self::Dr(_) => DR,
+            Self::Ceph(_) => STORAGE_FENCING,
+            Self::Advance { event: StepEvent::ShutOut, .. } => STORAGE_FENCING,
             Self::Auth(_)
             | Self::Directory(_)
             | Self::Pool(_)

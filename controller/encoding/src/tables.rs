@@ -293,6 +293,7 @@ oneof!(Change => Change in change {
     Pool(change),
     Audit(change),
     Notification(change),
+    Ceph(change),
 });
 oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },

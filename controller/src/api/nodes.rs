@@ -1,17 +1,21 @@
 //! The `Nodes` service, which agents call to register, report status and renew their leases.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bellwether_core::access::{AccessReport, Beat, to_watch};
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::contact::{Contact, Next};
+use bellwether_core::eviction::CephReport;
 use bellwether_core::fence::Promise;
 use bellwether_core::observe::VmReport;
+use bellwether_core::storage_fencing::StorageMethod;
 use bellwether_pki::caller;
 use bellwether_proto::v1;
 use bellwether_proto::v1::nodes_server::Nodes;
-use bellwether_types::{Balloon, BootId, Epoch, NodeId, Processor, VmId, VmState, WatchdogBound};
+use bellwether_types::{
+    Balloon, BootId, Epoch, FencingMethod, NodeId, Processor, VmId, VmState, WatchdogBound,
+};
 use tonic::{Request, Response, Status};
 
 use super::{commit, confirm, view};
@@ -21,8 +25,12 @@ use crate::controller::Controller;
 const REPORT_VMS_MAX: usize = 4_096;
 /// The most heartbeats of others that one renewal may tell of.
 const BEATS_MAX: usize = 64;
+/// The most storages whose fencing method one renewal may report.
+const STORAGES_MAX: usize = 256;
 /// The longest reason why a node yields no proof.
 const PROBLEM_LEN_MAX: usize = 512;
+/// Of what a node reports about its jail.
+const JAIL_CHARS_MAX: usize = 1_024;
 /// The most capabilities of a node, and the longest name of one.
 const CAPABILITIES_MAX: usize = 64;
 const CAPABILITY_LEN_MAX: usize = 64;
@@ -154,6 +162,7 @@ impl Nodes for NodesApi {
         let node = NodeId(caller(&request)?.id);
         let message = request.into_inner();
         let boot_id = boot_id(&message.boot_id)?;
+        let vm_methods = vm_methods(&message.vms);
         let vms = reports(message.vms)?;
         let mut contact = Contact::renewal(node, boot_id, message.nonce, vms);
         if let Some(watchdog) = message.watchdog {
@@ -162,18 +171,27 @@ impl Nodes for NodesApi {
         let answer = self.take(contact).await?;
         // After a quorum has confirmed: until then nothing that was said counts.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
+            let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
+            self.controller.observed().fencing.hear(node, methods, vm_methods);
             let (own, beats) = access(storage)?;
             let now = self.controller.clock.now_ms();
             self.controller.observed().witness.hear(node, own, beats, now);
+        }
+        if !answer.register {
+            let report = message.ceph.and_then(|said| ceph_report(boot_id, said));
+            self.controller.observed().evictions.hear(node, report);
         }
         let capabilities = capabilities(message.capabilities);
         let news = self.controller.state().capability_news(node, boot_id, capabilities);
         if let Some(change) = news.filter(|_| !answer.register) {
             self.controller.note_capability_news(node, change);
         }
+        let jail = message.jail.chars().take(JAIL_CHARS_MAX).collect();
+        self.controller.inventory.lock().jails.insert(node, jail);
         let grant =
             |(vm, epoch): (VmId, Epoch)| v1::Grant { vm_id: vm.to_string(), epoch: epoch.0 };
         let state = self.controller.state();
+        let named = state.catalog.storages.values();
         Ok(Response::new(v1::RenewReply {
             nonce: message.nonce,
             lease_ms: self.controller.timing.lease_ms,
@@ -182,6 +200,7 @@ impl Nodes for NodesApi {
             controllers: state.controllers.values().map(view::member).collect(),
             register: answer.register,
             storage: crate::lead::orders::storage(&state),
+            named_storages: named.map(|it| it.path.display().to_string()).collect(),
             pulse_ms: self.controller.clock.now_ms(),
             watch: to_watch(&state, node).into_iter().map(|node| node.0).collect(),
         }))
@@ -207,6 +226,28 @@ fn access(said: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> 
     let beats = beats.collect::<Result<_, Status>>()?;
     let problem = said.problem.chars().take(PROBLEM_LEN_MAX).collect();
     Ok((AccessReport { silent_ms: said.silent_ms, problem }, beats))
+}
+
+fn storage_method(said: &v1::StorageFencing) -> StorageMethod {
+    let reason = said.reason.chars().take(PROBLEM_LEN_MAX).collect();
+    StorageMethod {
+        path: said.path.clone(),
+        method: FencingMethod::from_word(&said.method),
+        reason,
+    }
+}
+
+fn vm_methods(vms: &[v1::VmObservation]) -> BTreeMap<VmId, FencingMethod> {
+    let method = |seen: &v1::VmObservation| {
+        let method = FencingMethod::from_word(&seen.fencing)?;
+        Some((seen.vm_id.parse().ok()?, method))
+    };
+    vms.iter().take(REPORT_VMS_MAX).filter_map(method).collect()
+}
+
+fn ceph_report(boot_id: BootId, said: v1::CephStatus) -> Option<CephReport> {
+    let v1::CephStatus { fsid, clients, can_evict } = said;
+    uuid::Uuid::try_parse(&fsid).is_ok().then_some(CephReport { boot_id, fsid, clients, can_evict })
 }
 
 fn capabilities(names: Vec<String>) -> BTreeSet<String> {

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use bellwether_core::fence;
 use bellwether_core::observe::VmReport;
 use bellwether_core::state::{Dirtying, Event};
+use bellwether_core::storage_fencing;
 use bellwether_core::{
     Checkpoint, Member, Node, Observed, Place, State, Task, TaskKind, Timing, Vm, hardware, planner,
 };
 use bellwether_proto::v1;
-use bellwether_types::{Mac, Strength, VmRules, VmState};
+use bellwether_types::{FencingMethod, Mac, Strength, VmRules, VmState};
 
 pub fn member(member: &Member) -> v1::Member {
     v1::Member {
@@ -31,6 +32,7 @@ pub fn node(
     let free = planner::free(state, node);
     let report = observed.nodes.get(&node.id);
     let labels = state.topology.of(&node.name);
+    let waiting = storage_fencing::waiting_for_lease(state, observed, node.id);
     v1::Node {
         id: node.id.0,
         name: node.name.clone(),
@@ -55,8 +57,30 @@ pub fn node(
         capabilities: node.capabilities.iter().cloned().collect(),
         site: labels.site.clone(),
         rack: labels.rack.clone(),
+        // Only the leader's inventory has it.
+        jail: String::new(),
         proofs: fence::yields(observed, node, timing).into_iter().map(proof).collect(),
+        fencing: fencing(state, observed, timing, node),
+        vms_waiting_for_lease: waiting.into_iter().map(|vm| vm.spec.name.clone()).collect(),
     }
+}
+
+fn fencing(
+    state: &State,
+    observed: &Observed,
+    timing: &Timing,
+    node: &Node,
+) -> Vec<v1::FencingOutlook> {
+    let outlooks = state.storages().into_iter().filter_map(|(name, storage)| {
+        let known = observed.fencing.of_storage(node.id, storage.path.to_str()?)?;
+        Some(v1::FencingOutlook {
+            storage: name,
+            method: known.method.map_or("untested", FencingMethod::as_str).into(),
+            after_ms: known.shuts_out().then(|| storage_fencing::expected_ms(timing)),
+            reason: known.reason.clone(),
+        })
+    });
+    outlooks.collect()
 }
 
 fn proof(outlook: fence::Yield) -> v1::ProofOutlook {

@@ -5,11 +5,13 @@ mod answers;
 mod background_jobs;
 mod balloons;
 mod controllers;
-mod guests;
+mod evictions;
+pub mod guests;
 mod leadership;
 mod membership;
 pub mod networks;
 pub mod orders;
+pub mod owner_probe;
 mod policies;
 pub mod power;
 mod restores;
@@ -78,6 +80,7 @@ struct Leader {
     strays: BackgroundJobs<Stray>,
     balloons: balloons::Balloons,
     fence_devices: power::FenceDevices,
+    evictor: evictions::Evictor,
     storage_checks: storage_checks::StorageChecks,
 }
 
@@ -92,6 +95,7 @@ impl Leader {
             strays: BackgroundJobs::default(),
             balloons: balloons::Balloons::default(),
             fence_devices: power::FenceDevices::new(controller),
+            evictor: evictions::Evictor::default(),
             storage_checks: storage_checks::StorageChecks::new(controller),
         }
     }
@@ -109,6 +113,7 @@ impl Leader {
         background.spawn(controllers::watch(Arc::clone(&self.controller)));
         background.spawn(guests::keep(Arc::clone(&self.controller)));
         background.spawn(networks::keep(Arc::clone(&self.controller)));
+        background.spawn(owner_probe::keep(Arc::clone(&self.controller)));
         background.spawn(volumes::clean_up(Arc::clone(&self.controller)));
         background.spawn(volumes::watch_space(Arc::clone(&self.controller)));
         background.spawn(policies::keep(Arc::clone(&self.controller)));
@@ -128,6 +133,7 @@ impl Leader {
                 self.clear_strays();
                 self.balloons.adjust(&self.controller);
                 self.fence_devices.poll();
+                self.evictor.poll(&self.controller);
                 self.storage_checks.poll();
             }
             tokio::select! {

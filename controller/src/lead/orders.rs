@@ -15,6 +15,7 @@ use bellwether_core::answer::Failure;
 use bellwether_core::forecast::rate_bytes_per_s;
 use bellwether_core::leading::reading_ms;
 use bellwether_core::state::{Node, Runner};
+use bellwether_core::storage_fencing::Terms;
 use bellwether_core::task::{Measures, Retry};
 use bellwether_core::{
     Attempt, Place, State, Step, StepEvent, Task, TaskKind, Vm, saga, state_file,
@@ -22,7 +23,8 @@ use bellwether_core::{
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_types::{
-    BootId, Epoch, FenceProof, Handover, NodeId, Processor, StateFileRef, TaskId, VmId,
+    BootId, Epoch, FenceProof, Handover, NodeId, PausePromise, Processor, StateFileRef, TaskId,
+    VmId,
 };
 use tonic::Request;
 use tonic::transport::Channel;
@@ -186,7 +188,7 @@ impl Agents for Orders {
         self.vm.as_ref().ok_or_else(gone)
     }
 
-    async fn prepare(&self, attempt: Attempt) -> Result<()> {
+    async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
         let vm = self.vm()?;
         let (spec, processor) = match saga::proof_only_spec(vm) {
             Some(spec) => ((&spec).into(), None),
@@ -203,9 +205,16 @@ impl Agents for Orders {
             state_key: self.state_key()?,
             processor,
             fill_bytes_per_s_max: self.rate(),
+            pause_ms: terms.pause_ms,
+            may_shut_out: terms.may_shut_out,
+            cpu: Some(super::guests::cpu_share(vm)),
+            after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
         };
         let mut agent = self.agent(attempt.node)?;
-        agent.prepare(within(SHORT, request)).await.map(drop).map_err(failure)
+        // The agent watches the claim for that long first, and a slow read restarts its count.
+        let watch_ms = if terms.may_shut_out { 2 * u64::from(terms.pause_ms) } else { 0 };
+        let request = within(SHORT + Duration::from_millis(watch_ms), request);
+        Ok(agent.prepare(request).await.map_err(failure)?.into_inner().shut_out)
     }
 
     async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
@@ -218,7 +227,10 @@ impl Agents for Orders {
         let handover = handover.map_err(|error| refused(error.to_string()))?;
         let file = |it| state_file::handed_over(Path::new(&self.storage), self.task.vm, &it);
         Ok(match reply.held {
-            true => Locks::Held(handover.map(file)),
+            true => Locks::Held {
+                handover: handover.map(file),
+                predecessor: reply.predecessor.map(PausePromise::from),
+            },
             false => Locks::Busy { holder: reply.holder, lives: reply.holder_lives },
         })
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use bellwether_core::answer::Failure;
 use bellwether_core::command::Change;
 use bellwether_core::reconcile::Stray;
+use bellwether_core::storage_fencing::Terms;
 use bellwether_core::task::Measures;
 use bellwether_core::{Attempt, Observed, Runner, State, StepEvent, Task, Timing, Vm};
-use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId};
+use bellwether_types::{Epoch, NodeId, PausePromise, StateFileRef, TaskId};
 
 use crate::Progress;
 
@@ -67,7 +68,8 @@ pub trait Agents {
     /// The task's VM as it was when the step began.
     fn vm(&self) -> Result<&Vm>;
 
-    async fn prepare(&self, attempt: Attempt) -> Result<()>;
+    /// Returns whether the agent shut an earlier runner out.
+    async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool>;
     async fn take_over(&self, attempt: Attempt) -> Result<Locks>;
     /// Follows the pre-copy until the guest may be stopped.
     async fn pre_copy(
@@ -115,8 +117,8 @@ pub(crate) fn no_such_order<T>() -> Result<T> {
 
 /// The result of a takeover.
 pub enum Locks {
-    /// With the state file that the last runner handed over, if it did.
-    Held(Option<StateFileRef>),
+    /// With what the last runner left in the claim: a state file that it handed over, and its promise.
+    Held { handover: Option<StateFileRef>, predecessor: Option<PausePromise> },
     /// `lives`: the holder has written the claim meanwhile.
     Busy { holder: String, lives: bool },
 }

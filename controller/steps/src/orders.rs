@@ -1,12 +1,15 @@
 //! The agent commands of each step, and what their replies mean for the task.
 
+use std::time::Duration;
+
 use bellwether_core::answer::Failure;
 use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
 use bellwether_core::saga::{self, Action};
+use bellwether_core::storage_fencing::{self, Terms};
 use bellwether_core::task::Retry;
 use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm};
-use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId};
+use bellwether_types::{Epoch, FencingMethod, NodeId, PausePromise, StateFileRef, TaskId};
 use futures::future::join;
 
 use crate::io::no_such_order;
@@ -62,23 +65,60 @@ impl<'a, L: Leader> Orders<'a, L> {
         for stray in left {
             self.agents.release(Attempt { node: stray.node, epoch: stray.epoch }).await?;
         }
-        self.agents.prepare(attempt).await?;
-        Ok(StepEvent::Prepared)
+        let terms = self.terms()?;
+        let has_shut_out = self.agents.prepare(attempt, terms).await? && terms.may_shut_out;
+        Ok(if has_shut_out { StepEvent::ShutOut } else { StepEvent::Prepared })
+    }
+
+    fn terms(&self) -> Result<Terms> {
+        let (leader, vm) = (self.leader, self.agents.vm()?);
+        let (state, observed) = (leader.state(), leader.observed());
+        Ok(storage_fencing::terms(&state, &observed, leader.timing(), vm, leader.now_ms()))
     }
 
     async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
         let vm = self.task.vm;
         Ok(match self.agents.take_over(attempt).await? {
-            Locks::Held(None) => StepEvent::Held,
-            Locks::Held(Some(file)) => saga::held_with(&self.leader.state(), vm, file),
+            // No guest has run since that file was sealed, so there is none to wait for.
+            Locks::Held { handover: Some(file), .. } => {
+                saga::held_with(&self.leader.state(), vm, file)
+            }
+            Locks::Held { handover: None, predecessor } => {
+                if let (Some(promise), Place::Revoked(old)) =
+                    (predecessor, &self.agents.vm()?.place)
+                {
+                    self.leader.note(|observed| observed.holders.forget(vm));
+                    self.await_pause(old, promise).await;
+                }
+                StepEvent::Held
+            }
             Locks::Busy { holder, lives } => {
                 // This decides whether the old runner's host may be powered off.
                 if let Ok(Vm { place: Place::Revoked(old), .. }) = self.agents.vm() {
-                    self.leader.note(|observed| observed.holders.meet(vm, old, lives));
+                    let is_spared = lives || self.is_shutting_out_deferred(old)?;
+                    self.leader.note(|observed| observed.holders.meet(vm, old, is_spared));
                 }
                 StepEvent::Busy { holder }
             }
         })
+    }
+
+    /// Waits until the old runner's guest has stopped. The runner cannot be reinstated meanwhile, because that happens
+    /// in a later step, which makes this step's result count for nothing. A new leader waits again.
+    async fn await_pause(&self, old: &Runner, promise: PausePromise) {
+        let leader = self.leader;
+        let now = leader.now_ms();
+        let until =
+            storage_fencing::commit_at(&leader.observed(), leader.timing(), old, promise, now);
+        while let left_ms @ 1.. = until.saturating_sub(leader.now_ms()) {
+            leader.sleep(Duration::from_millis(left_ms)).await;
+        }
+    }
+
+    /// Whether the runner could be shut out by ownership, and only its node's heartbeat prevents that.
+    fn is_shutting_out_deferred(&self, old: &Runner) -> Result<bool> {
+        let method = self.leader.observed().fencing.method_of(old.node, self.task.vm);
+        Ok(method == FencingMethod::Ownership && !self.terms()?.may_shut_out)
     }
 
     /// Without the locks the attempt writes no disk.

@@ -73,6 +73,7 @@ impl Nodes for Controller {
         self.hear(&request.vms, |heard| heard.renewals += 1);
         Ok(Response::new(v1::RenewReply {
             watch: vec![],
+            named_storages: vec![],
             nonce: request.nonce,
             lease_ms: 3_000,
             term: *self.term.lock().unwrap(),

@@ -16,7 +16,8 @@ async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()>
     for node in ["node1", "node2", "node3"] {
         wait_for("the trial of a node that has registered", SOON, async || {
             let shown = cluster.bell().run(&["node", "show", node]).await?;
-            Ok(shown.out.contains("check passed: ").then_some(()))
+            let expected = ["check passed: ", "owner-fencing", "storage default: locks"];
+            Ok(expected.iter().all(|text| shown.out.contains(text)).then_some(()))
         })
         .await?;
     }
@@ -25,6 +26,7 @@ async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()>
     for node in ["node1", "node2", "node3"] {
         let selftest = [("kvm", "ok"), ("guest", "ok")];
         let others = [("storage", "ok"), ("clock", "ok"), ("watchdog", "off"), ("power", "off")];
+        ensure!(verdict_of(&found, node, "ownership")? == "off", "{found}");
         ensure!(verdict_of(&found, node, "direct-io")? != "failed", "{found}");
         for (check, verdict) in selftest.into_iter().chain(others) {
             ensure!(verdict_of(&found, node, check)? == verdict, "{node} {check}: {found}");

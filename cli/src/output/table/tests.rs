@@ -21,6 +21,25 @@ fn node_of(name: &str, phase: &str, heard_ms_ago: Option<u64>) -> v1::Node {
     }
 }
 
+#[test]
+fn a_node_shows_how_each_storage_fences_it() {
+    let outlook = |storage: &str, method: &str, after_ms| v1::FencingOutlook {
+        storage: storage.into(),
+        method: method.into(),
+        after_ms,
+        reason: "why".into(),
+    };
+    let mut shown = node_of("n1", "online", Some(0));
+    shown.fencing =
+        vec![outlook("default", "ownership", Some(3_800)), outlook("old", "locks", None)];
+    let text = node(&shown);
+    assert!(text.contains("storage default: ownership, 3.8 s after last contact: why"), "{text}");
+    assert!(text.contains("storage old: locks, when it releases the locks: why"), "{text}");
+    assert!(!text.contains("Slow failover"), "{text}");
+    shown.vms_waiting_for_lease = vec!["web-1".into()];
+    assert!(node(&shown).contains("web-1 would wait for the storage server's lease; migrate"));
+}
+
 fn vm_of(name: &str, state: &str, node: &str) -> v1::Vm {
     v1::Vm {
         spec: Some(v1::VmSpec {

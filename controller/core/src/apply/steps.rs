@@ -84,6 +84,13 @@ impl Transition<'_> {
                 }
                 Place::Revoked(_) | Place::Stopped => self.assign(attempt),
             },
+            StepEvent::ShutOut => {
+                let by = self.state.node_name(attempt.node);
+                self.say(format!(
+                    "the old runner was shut out by ownership: {by} changed the owner of the VM's files"
+                ));
+                self.prepared(attempt, StepEvent::Prepared)
+            }
             event => self.attempt_failed(attempt, event),
         }
     }

@@ -4,7 +4,9 @@
 //! that every node's writes and locks are visible to another node, and that all nodes mount the same storage, not
 //! copies of it.
 
+mod ceph;
 mod hosts;
+mod ownership;
 mod sites;
 mod vms;
 
@@ -103,6 +105,7 @@ impl Validation {
             });
             self.report(&holder.name, "storage", verdict).await;
         }
+        self.check_ownership().await;
         for (name, verdict) in clocks(&offsets) {
             self.report(&name, "clock", verdict).await;
         }
@@ -110,6 +113,7 @@ impl Validation {
         self.run_selftests(online.iter().copied().cloned().collect()).await;
         self.check_vms(online.first().copied()).await;
         for node in online {
+            self.check_ceph(node).await;
             self.check_fence_proofs(subject.leased.as_deref(), node).await;
         }
     }

@@ -1,0 +1,154 @@
+//! Failover on a storage that can shut a runner out while that runner still holds its locks
+//! ([ADR 0046](../../../docs/dev/adr/0046-fencing-by-ownership.md)).
+//!
+//! Free locks then prove that the old runner cannot write, but not that its guest has stopped. The runner has
+//! promised to pause it, and the leader waits for that before it commits the fence proof:
+//!
+//! ```text
+//!   Prepare: the claim stays quiet, shut out --> TakeOver: held, with the promise --> wait --> commit Held
+//! ```
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{FencingMethod, NodeId, PausePromise, VmId};
+
+use crate::config::Timing;
+use crate::observe::Observed;
+use crate::state::{Place, Runner, State, Vm};
+use crate::version;
+
+/// The time that a VMM may need to stop its vCPUs.
+const STOP_MS: u64 = 500;
+/// The time for a write that passed the server's permission check just before the runner was shut out.
+const IN_FLIGHT_MS: u64 = 250;
+
+/// The method that a node has reported for one storage.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StorageMethod {
+    pub path: String,
+    /// None until the storage has been probed. Locks apply meanwhile.
+    pub method: Option<FencingMethod>,
+    pub reason: String,
+}
+
+impl StorageMethod {
+    /// Whether a failover need not wait for the server's lease.
+    pub fn shuts_out(&self) -> bool {
+        self.method.is_some_and(|method| method != FencingMethod::Locks)
+    }
+}
+
+/// The methods in each node's last renewal; only in the leader's memory.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Methods {
+    storages: BTreeMap<NodeId, Vec<StorageMethod>>,
+    vms: BTreeMap<NodeId, BTreeMap<VmId, FencingMethod>>,
+}
+
+impl Methods {
+    pub fn hear(
+        &mut self,
+        node: NodeId,
+        storages: Vec<StorageMethod>,
+        vms: BTreeMap<VmId, FencingMethod>,
+    ) {
+        self.storages.insert(node, storages);
+        self.vms.insert(node, vms);
+    }
+
+    pub fn storages(&self, node: NodeId) -> &[StorageMethod] {
+        self.storages.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn of_storage(&self, node: NodeId, path: &str) -> Option<&StorageMethod> {
+        self.storages(node).iter().find(|storage| storage.path == path)
+    }
+
+    /// The method of the VM's VMM on that node. An older VMM reports none, and has only locks.
+    pub fn method_of(&self, node: NodeId, vm: VmId) -> FencingMethod {
+        self.vms.get(&node).and_then(|vms| vms.get(&vm)).copied().unwrap_or(FencingMethod::Locks)
+    }
+}
+
+/// What a Prepare tells the agent about fencing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Terms {
+    /// What the new runner promises; 0 for nothing.
+    pub pause_ms: u32,
+    pub may_shut_out: bool,
+}
+
+/// The terms for the next attempt to run a VM.
+pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: u64) -> Terms {
+    // An older controller could become the leader, and would not wait for the promise.
+    if state.version < version::STORAGE_FENCING {
+        return Terms { pause_ms: 0, may_shut_out: false };
+    }
+    let may_shut_out = match &vm.place {
+        Place::Runner(_) => false,
+        // A node that is only cut off hands its VMs over with their memory.
+        Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
+        Place::Stopped | Place::Sealed { .. } => true,
+    };
+    Terms { pause_ms: pause_ms(timing), may_shut_out }
+}
+
+/// Shorter than the lease, so that a runner whose lease is being renewed promises nothing beyond it.
+pub(crate) fn pause_ms(timing: &Timing) -> u32 {
+    u32::try_from(timing.lease_ms.saturating_mul(2) / 3).unwrap_or(u32::MAX)
+}
+
+/// A new leader has not seen the heartbeat advance yet, and relies on what its predecessor committed.
+fn has_heartbeat(state: &State, observed: &Observed, old: &Runner, now: u64) -> bool {
+    let access = state.nodes.get(&old.node).and_then(|node| node.access.as_ref());
+    access.is_some_and(|access| access.beats)
+        || observed.witness.beat_of(old.node, old.boot_id, now).is_some()
+}
+
+/// When the guest of a runner that was shut out has certainly stopped, by the leader's clock.
+///
+/// The runner got no lease after `granted_at`, and wrote nothing to its claim after `held_at`.
+pub fn stopped_at(promise: PausePromise, lease_ms: u64, granted_at: u64, held_at: u64) -> u64 {
+    // The runner's clock may be a tenth slower than the leader's.
+    let after = |at: u64, ms: u64| at.saturating_add(ms).saturating_add(ms.div_ceil(10));
+    let pause_ms = u64::from(promise.pause_ms);
+    // The controller that started the runner may have granted longer leases than this one does.
+    let lease_end = after(granted_at, lease_ms.max(pause_ms * 3 / 2));
+    let by_lease = after(lease_end, promise.beyond_lease_ms.into());
+    let by_last_write = lease_end.max(after(held_at, pause_ms));
+    by_lease.min(by_last_write).saturating_add(STOP_MS).max(held_at.saturating_add(IN_FLIGHT_MS))
+}
+
+/// When the leader may commit a takeover that has just found `promise` in the claim of `old`.
+///
+/// Call it once per reply. A node that is back keeps renewing without a grant, so a later call gives a later time.
+pub fn commit_at(
+    observed: &Observed,
+    timing: &Timing,
+    old: &Runner,
+    promise: PausePromise,
+    now: u64,
+) -> u64 {
+    let leading_since = observed.leader_timing.as_ref().map_or(now, |it| it.leading_since);
+    stopped_at(promise, timing.lease_ms, observed.silent_since(old.node, leading_since), now)
+}
+
+/// The least time from a node's last contact to the fence proof, if the storage can shut it out.
+pub fn expected_ms(timing: &Timing) -> u64 {
+    let promise = PausePromise { pause_ms: pause_ms(timing), beyond_lease_ms: 0 };
+    let held_at = timing.suspect_after_ms.saturating_add(promise.pause_ms.into());
+    stopped_at(promise, timing.lease_ms, 0, held_at)
+}
+
+/// The VMs on a node whose failover would wait for the server's lease, although the node can be shut out of the
+/// default storage.
+pub fn waiting_for_lease<'a>(state: &'a State, observed: &Observed, node: NodeId) -> Vec<&'a Vm> {
+    let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
+    let default = path.and_then(|path| observed.fencing.of_storage(node, path));
+    if !default.is_some_and(StorageMethod::shuts_out) {
+        return Vec::new();
+    }
+    let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
+    let waits = |vm: &&Vm| observed.fencing.method_of(node, vm.id) == FencingMethod::Locks;
+    state.vms_of(node).filter(runs_there).filter(waits).collect()
+}

@@ -1,0 +1,101 @@
+//! When a runner may be shut out of the storage, and how long its successor waits.
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{Arbiter, FencingMethod, NodeId, PausePromise, VmId};
+
+use super::fence::running;
+use super::model::{Fate, Model};
+use crate::access::AccessNews;
+use crate::command::Change;
+use crate::storage_fencing::{
+    StorageMethod, Terms, commit_at, expected_ms, stopped_at, terms, waiting_for_lease,
+};
+use crate::{Step, StepEvent, Timing, version};
+
+const fn promise(beyond_lease_ms: u32) -> PausePromise {
+    PausePromise { pause_ms: 2_000, beyond_lease_ms }
+}
+
+fn with_runner() -> (Model, VmId, NodeId) {
+    let (mut model, vm, node) = running(Arbiter::Storage, &Err("it has no watchdog".into()));
+    model.state.version = version::STORAGE_FENCING;
+    (model, vm, node)
+}
+
+fn terms_of(model: &Model, vm: VmId) -> Terms {
+    terms(&model.state, &model.observed, &Timing::default(), &model.state.vms[&vm], model.now)
+}
+
+fn revoke(model: &mut Model, node: NodeId) {
+    let boot_id = model.hosts[&node].boot;
+    model.apply(Change::NodeUnknown { node, boot_id });
+    model.plan();
+}
+
+#[test]
+fn the_wait_ends_with_the_lease_or_the_last_write() {
+    assert_eq!(stopped_at(promise(0), 3_000, 0, 1_000), 3_800, "the lease");
+    assert_eq!(stopped_at(promise(1_000), 3_000, 0, 3_500), 4_900, "a write beyond it");
+    assert_eq!(stopped_at(promise(u32::MAX), 3_000, 0, 9_000), 11_700, "no lease");
+    assert_eq!(stopped_at(promise(0), 3_000, 0, 9_000), 9_250, "a write in flight");
+    assert_eq!(stopped_at(promise(0), 1_000, 0, 1_000), 3_800, "an earlier, longer lease");
+    assert_eq!(expected_ms(&Timing::default()), 3_800);
+}
+
+#[test]
+fn a_new_leader_counts_the_lease_from_its_election() {
+    let (mut model, vm, node) = with_runner();
+    let old = model.place(vm).runner().unwrap().clone();
+    let heard_at = model.observed.nodes[&node].heard_at;
+    let at = |model: &Model| {
+        commit_at(&model.observed, &Timing::default(), &old, promise(0), heard_at + 2_000)
+    };
+    assert_eq!(at(&model), heard_at + 3_800);
+    model.observed.leader_timing.as_mut().unwrap().leading_since = heard_at + 1_500;
+    assert_eq!(at(&model), heard_at + 5_300);
+}
+
+#[test]
+fn only_a_runner_that_is_revoked_and_has_no_heartbeat_may_be_shut_out() {
+    let (mut model, vm, node) = with_runner();
+    assert_eq!(terms_of(&model, vm), Terms { pause_ms: 2_000, may_shut_out: false });
+    revoke(&mut model, node);
+    assert!(terms_of(&model, vm).may_shut_out);
+
+    model.state.version = version::FIRST;
+    assert_eq!(terms_of(&model, vm), Terms { pause_ms: 0, may_shut_out: false });
+    model.state.version = version::STORAGE_FENCING;
+
+    let boot_id = model.hosts[&node].boot;
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::Beats });
+    assert!(!terms_of(&model, vm).may_shut_out);
+}
+
+#[test]
+fn shutting_out_is_logged_and_is_not_yet_a_proof() {
+    let (mut model, vm, node) = with_runner();
+    revoke(&mut model, node);
+    let id = model.state.vms[&vm].task.unwrap();
+    model.step(id, Fate::Done);
+    let step_no = model.state.tasks[&id].step_no;
+    model.apply(Change::Advance { task: id, step_no, event: StepEvent::ShutOut });
+    let task = &model.state.tasks[&id];
+    assert!(matches!(task.step, Step::TakeOver(_)) && task.proof.is_none(), "{task:?}");
+    assert!(task.log.iter().any(|(_, line)| line.contains("shut out by ownership")), "{task:?}");
+}
+
+#[test]
+fn vms_that_started_before_the_probe_wait_for_the_lease() {
+    let (mut model, vm, node) = with_runner();
+    let path = model.state.cluster.as_ref().unwrap().storage.display().to_string();
+    let mut waiting = |of_storage, of_vm| {
+        let storage =
+            StorageMethod { path: path.clone(), method: of_storage, reason: String::new() };
+        model.observed.fencing.hear(node, vec![storage], BTreeMap::from([(vm, of_vm)]));
+        waiting_for_lease(&model.state, &model.observed, node).len()
+    };
+    assert_eq!(waiting(None, FencingMethod::Locks), 0);
+    assert_eq!(waiting(Some(FencingMethod::Ownership), FencingMethod::Locks), 1);
+    assert_eq!(waiting(Some(FencingMethod::Ownership), FencingMethod::Ownership), 0);
+}
