@@ -167,6 +167,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
         ],
     ),
     ("storage", &["lock-busy", "lock-revoked", "late-write-refused", "torn-or-lost"]),
+    ("ownership", &["shut out", "holder writes", "guest paused", "write refused"]),
     ("answer", &["silent", "never-ran", "refused", "overtaken"]),
     ("pre-copy", &["converged", "finished anyway", "given up"]),
     ("claim", &["runs", "refused", "given up", "unknown"]),

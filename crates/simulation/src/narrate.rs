@@ -62,6 +62,7 @@ pub fn name(event: &StepEvent) -> &'static str {
         StepEvent::Proven(_) => "proven",
         StepEvent::Reinstated => "reinstated",
         StepEvent::Prepared => "prepared",
+        StepEvent::ShutOut => "shut-out",
         StepEvent::Held => "held",
         StepEvent::HeldWithState { .. } => "held-with-state",
         StepEvent::HeldUnresumed { .. } => "held-unresumed",

@@ -397,12 +397,18 @@ impl Oracle {
             return;
         }
         let is_gone = self.gone.contains_key(&(vm, fact.epoch));
+        // A guest that is shut out executes until its promise ends, and the leader must wait for that.
+        let is_shut_out = |process| self.storage.server(|server| server.is_shut_out(process));
+        if is_shut_out(process) && !is_gone {
+            return;
+        }
         let others: Vec<String> = self
             .vmms
             .iter()
             .filter(|(other, it)| **other != process && it.vm == vm && it.open)
             .filter(|(other, _)| self.kernel.lives(**other) && !self.kernel.is_standing(**other))
             .filter(|(other, _)| !self.storage.server(|server| server.was_expelled(**other)))
+            .filter(|(other, _)| !is_shut_out(**other))
             .map(|(other, it)| format!("{} under epoch {}", self.kernel.name_of(*other), it.epoch))
             .collect();
         let name = self.name(vm);

@@ -51,6 +51,7 @@ impl Scenario {
         discarded_states(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         failing_disks(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         resizes(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        ownership(seed, &mut cluster, &mut events, (calm_ms, heal_at_ms));
         events.sort_by_key(|timed| timed.at_ms);
         let (opening, settle_ms_max) = (Opening::AtOnce, Some(240_000));
         Self { seed, cluster, events, opening, heal_at_ms, settle_ms_max }
@@ -97,6 +98,27 @@ fn fencing(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u6
             events.push(Timed { at_ms: at_ms.min(times.1 - 1), event });
         }
         events.push(Timed { at_ms, event: Event::Fault(fault) });
+    }
+}
+
+/// A third of the NFS servers fence by ownership. Hosts then lose both networks, one soon after the other, and often
+/// return just as they are being replaced.
+fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (u64, u64)) {
+    let mut rng = Rng::of(seed, "ownership");
+    if cluster.storage == StorageKind::OneKernel || rng.below(3) != 0 {
+        return;
+    }
+    cluster.ownership_nodes = cluster.nodes - u64::from(rng.below(4) == 0);
+    cluster.is_ceph = cluster.ownership_nodes == cluster.nodes && Rng::of(seed, "ceph").below(3) == 0;
+    // The leader's wait allows a tenth between two clocks.
+    cluster.drift_ppm = cluster.drift_ppm.min(45_000);
+    for _ in 0..rng.within(1, 4) {
+        let (node, for_ms) = (rng.within(1, cluster.nodes), rng.within(3_000, 10_000));
+        let at_ms = rng.within(times.0, times.1 - 4_000);
+        for fault in [Fault::Split { side: vec![node], for_ms }, Fault::CutStorage { node, for_ms }]
+        {
+            events.push(Timed { at_ms: at_ms + rng.below(3_000), event: Event::Fault(fault) });
+        }
     }
 }
 
@@ -273,6 +295,8 @@ fn cluster(rng: &mut Rng) -> Cluster {
         nodes,
         controllers: 3,
         storage,
+        ownership_nodes: 0,
+        is_ceph: false,
         vms,
         size: NodeSize { memory_mib: rng.within(2, 4) * 512, vcpus: 64 },
         other_sizes: Default::default(),

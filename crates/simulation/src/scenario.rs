@@ -45,6 +45,10 @@ pub struct Cluster {
     pub nodes: u64,
     pub controllers: u64,
     pub storage: StorageKind,
+    /// Nodes 1 to this number fence by ownership, if the storage is NFS. The others' mounts have not passed the probe.
+    pub ownership_nodes: u64,
+    /// The storage is CephFS: those nodes make the same promise, and are evicted instead.
+    pub is_ceph: bool,
     pub vms: Vec<VmSetup>,
     pub size: NodeSize,
     /// Nodes that are not of that size.
@@ -110,6 +114,8 @@ impl Cluster {
             nodes,
             controllers: nodes.min(3),
             storage: StorageKind::OneKernel,
+            ownership_nodes: 0,
+            is_ceph: false,
             vms: vms.iter().map(|name| VmSetup::new(*name)).collect(),
             size: NodeSize { memory_mib: 4_096, vcpus: 64 },
             other_sizes: BTreeMap::new(),
@@ -124,6 +130,10 @@ impl Cluster {
 
     pub fn size_of(&self, node: u64) -> NodeSize {
         self.other_sizes.get(&node).copied().unwrap_or(self.size)
+    }
+
+    pub fn has_ownership(&self, node: NodeId) -> bool {
+        self.storage != StorageKind::OneKernel && node.0 <= self.ownership_nodes
     }
 
     pub fn equipment_of(&self, node: u64) -> Equipment {

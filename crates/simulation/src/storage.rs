@@ -12,7 +12,9 @@
 //!
 //! The server applies a write only under a valid lock, and reports each write to the oracle.
 
+mod ceph;
 mod heartbeats;
+mod owners;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,6 +43,8 @@ pub enum IoError {
     NotFound,
     Full,
     Eio,
+    /// The file has a new owner.
+    Denied,
 }
 
 /// A write that the guest's disk takes: the record, and by whom.
@@ -68,6 +72,8 @@ struct Lock {
     host: HostId,
     boot: BootId,
     stamp: u64,
+    /// It covers only the byte of the file's owner, and not the whole file.
+    is_by_owner: bool,
 }
 
 type Job = Box<dyn FnOnce(&mut Server)>;
@@ -82,6 +88,8 @@ struct Waiting {
 pub struct Server {
     kind: StorageKind,
     locks: BTreeMap<String, Lock>,
+    /// Locks on the bytes of earlier owners, with their paths.
+    shut_out: Vec<(String, Lock)>,
     next_stamp: u64,
     pub claims: BTreeMap<String, Vec<u8>>,
     pub disks: BTreeMap<String, Vec<DiskRecord>>,
@@ -89,6 +97,8 @@ pub struct Server {
     /// State files that were written and not flushed yet, and by whom.
     unsynced: BTreeMap<String, HostId>,
     heartbeats: BTreeMap<NodeId, Option<Pulse>>,
+    /// How many heartbeats each node has written.
+    beats: BTreeMap<NodeId, u64>,
     /// When the highest pulse in the heartbeats of all but this node has risen last.
     pub pulse_rose: BTreeMap<NodeId, Nanos>,
     pub full: bool,
@@ -125,12 +135,14 @@ impl Storage {
         let server = Server {
             kind,
             locks: BTreeMap::new(),
+            shut_out: Vec::new(),
             next_stamp: 0,
             claims: BTreeMap::new(),
             disks: BTreeMap::new(),
             states: BTreeMap::new(),
             unsynced: BTreeMap::new(),
             heartbeats: BTreeMap::new(),
+            beats: BTreeMap::new(),
             pulse_rose: BTreeMap::new(),
             full: false,
             failing: false,
@@ -304,7 +316,12 @@ impl Storage {
     }
 
     /// Tries to lock a file, once. The stamp of the lock, or none if somebody holds it.
-    pub async fn lock(&self, process: ProcId, path: String) -> Result<Option<u64>, IoError> {
+    pub async fn lock(
+        &self,
+        process: ProcId,
+        path: String,
+        is_by_owner: bool,
+    ) -> Result<Option<u64>, IoError> {
         let host = self.kernel.host_of(process).unwrap_or_default();
         let boot = self
             .kernel
@@ -317,7 +334,7 @@ impl Storage {
             if !kernel.lives(process) {
                 return Ok(None);
             }
-            server.lock(kernel.now(), path, Lock { process, host, boot, stamp: 0 })
+            server.lock(kernel.now(), path, Lock { process, host, boot, stamp: 0, is_by_owner })
         })
         .await
     }
@@ -378,7 +395,9 @@ impl Storage {
             }));
         };
         let torn = move |server: &mut Server| {
-            let _power_is_gone = server.patch(&torn_path, offset, &part);
+            if server.check_lock(&torn_path, stamp).is_ok() {
+                let _power_is_gone = server.patch(&torn_path, offset, &part);
+            }
         };
         self.submit(host, Box::new(whole), Some(Box::new(torn)));
         promise.wait().await
@@ -482,7 +501,7 @@ impl Storage {
     pub fn unlock_all(&self, host: HostId, process: ProcId, then: impl FnOnce(&Kernel) + 'static) {
         let kernel = self.kernel.clone();
         let job = move |server: &mut Server| {
-            server.locks.retain(|_, lock| lock.process != process);
+            server.retain_locks(|lock| lock.process != process);
             kernel.after(0, then);
         };
         self.submit(host, Box::new(job), None);
@@ -514,6 +533,9 @@ impl Server {
     fn check_lock(&self, path: &str, stamp: u64) -> Result<(), IoError> {
         match self.locks.get(path).is_some_and(|lock| lock.stamp == stamp) {
             true => Ok(()),
+            false if self.shut_out.iter().any(|(_, lock)| lock.stamp == stamp) => {
+                Err(IoError::Denied)
+            }
             false => Err(IoError::Eio),
         }
     }
@@ -521,6 +543,12 @@ impl Server {
     fn lock(&mut self, now: Nanos, path: String, ours: Lock) -> Result<Option<u64>, IoError> {
         self.check()?;
         self.greet(ours.host, ours.boot);
+        while let Some(host) = self.earlier_owner_in_the_way(&path, &ours) {
+            if !self.has_expired(now, host) {
+                return Ok(None);
+            }
+            self.expel(host);
+        }
         if let Some(held) = self.locks.get(&path) {
             if held.process == ours.process {
                 return Ok(Some(held.stamp));
@@ -541,7 +569,7 @@ impl Server {
     fn greet(&mut self, host: HostId, boot: BootId) {
         let before = self.boots.insert(host, boot);
         if self.kind != StorageKind::OneKernel && before.is_some_and(|before| before != boot) {
-            self.locks.retain(|_, lock| lock.host != host || lock.boot == boot);
+            self.retain_locks(|lock| lock.host != host || lock.boot == boot);
         }
     }
 
@@ -552,9 +580,10 @@ impl Server {
 
     /// The server gives up everything that a silent client held.
     fn expel(&mut self, host: HostId) {
-        let lost = self.locks.values().filter(|lock| lock.host == host);
+        let all = self.locks.values().chain(self.shut_out.iter().map(|(_, lock)| lock));
+        let lost = all.filter(|lock| lock.host == host);
         self.expelled.extend(lost.map(|lock| lock.process));
-        self.locks.retain(|_, lock| lock.host != host);
+        self.retain_locks(|lock| lock.host != host);
         self.revoked += 1;
     }
 

@@ -36,7 +36,10 @@ pub fn plan(world: &Shared) {
 
 impl World {
     fn installed_on(&self, host: u64) -> u32 {
-        self.installed.borrow().get(&host).copied().unwrap_or(version::FIRST)
+        // The first release cannot fence by ownership.
+        let is_new = self.cluster.ownership_nodes > 0 && self.cluster.installs.is_empty();
+        let initial = if is_new { version::LATEST } else { version::FIRST };
+        self.installed.borrow().get(&host).copied().unwrap_or(initial)
     }
 
     /// What the controllers that a leader reaches now would tell it.

@@ -8,6 +8,7 @@ pub use bellwether_agent_steps::{Code, Status};
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::fence::Promise;
 use bellwether_core::observe::VmReport;
+use bellwether_core::storage_fencing::Terms;
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_types::{Arbiter, BootId, Epoch, NodeId, StateFileRef, VmId};
 
@@ -163,6 +164,7 @@ pub enum Details {
     /// With so much memory.
     Prepare {
         memory_mib: u64,
+        terms: Terms,
     },
     TakeOver {
         wait_ms: u64,
@@ -226,6 +228,8 @@ pub enum VmmCall {
     Create {
         arbiter: Arbiter,
         memory_mib: u64,
+        /// 0 if it does not use ownership.
+        pause_ms: u32,
     },
     Lock {
         epoch: Epoch,

@@ -260,10 +260,16 @@ impl Host for VmHost {
     }
 
     async fn create(&mut self, order: &Order, arbiter: Arbiter) -> Result<(), Failure> {
-        let Details::Prepare { memory_mib } = order.details else {
+        let Details::Prepare { memory_mib, terms } = order.details else {
             return Err(Failure::internal("a prepare without its details"));
         };
         let (agent, vm, epoch) = (self.agent.clone(), self.vm, order.stamped.epoch);
+        let pause_ms =
+            if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
+        if pause_ms != 0 && terms.may_shut_out {
+            // After a timeout, a change of owner that is under way still arrives.
+            let _takeover_tells = self.within(STORAGE_MAX, agent.shut_out(vm, epoch)).await;
+        }
         let record = Record {
             home: epoch,
             epoch,
@@ -305,7 +311,7 @@ impl Host for VmHost {
         agent.world.runtime(agent.node, |runtime| {
             runtime.incarnations.insert((vm, epoch), record);
         });
-        let create = VmmCall::Create { arbiter, memory_mib };
+        let create = VmmCall::Create { arbiter, memory_mib, pause_ms };
         Ok(self.call(create, CREATE_MAX, Some(&order.stamped)).await.map(drop)?)
     }
 
@@ -361,9 +367,10 @@ impl Host for VmHost {
     async fn lock(&self, order: &Order, at_most: Duration) -> Result<Done<OrderReply>, Failure> {
         let call = VmmCall::Lock { epoch: order.stamped.epoch, wait_ms: order.details.wait_ms() };
         match self.call(call, nanos(at_most), Some(&order.stamped)).await {
-            Ok(VmmReply::Status(sight)) => {
-                Ok(Done::Answer(Answer::TakenOver { handover: sight.handover }))
-            }
+            Ok(VmmReply::Status(sight)) => Ok(Done::Answer(Answer::TakenOver {
+                handover: sight.handover,
+                predecessor: sight.predecessor,
+            })),
             Ok(_) => Err(Failure::unknown(
                 Code::Internal,
                 "invalid reply from the VMM to lock: no status",

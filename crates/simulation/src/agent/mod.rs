@@ -8,6 +8,7 @@ mod heartbeat;
 mod host;
 mod owner;
 mod renewal;
+mod shut_out;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,6 +7,7 @@ use bellwether_agent_core::{Answer, Order as What, Stamped};
 use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
 use bellwether_core::answer::{self, Failure, Kind};
 use bellwether_core::state::Runner;
+use bellwether_core::storage_fencing::Terms;
 use bellwether_core::task::{Measures, Retry};
 use bellwether_core::{Attempt, StepEvent, Task, Vm, state_file};
 use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmId};
@@ -36,21 +37,24 @@ impl Agents for Orders {
         self.vm.as_ref().ok_or_else(|| Failure::Unknown("the VM is gone from the state".into()))
     }
 
-    async fn prepare(&self, attempt: Attempt) -> Result<()> {
+    async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
         let vm = self.vm()?;
-        let details = Details::Prepare { memory_mib: vm.spec.memory_mib };
-        self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await.map(drop)
+        let details = Details::Prepare { memory_mib: vm.spec.memory_mib, terms };
+        self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
+        // The reply only adds a line to the task's log.
+        Ok(false)
     }
 
     async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
         let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
         Ok(match self.ask(attempt, What::TakeOver, details).await? {
-            // The modelled VMM does not renew its claim, so no holder is taken for dead.
+            // The modelled takeover does not watch the claim, so no holder is taken for dead.
             OrderReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
-            OrderReply::Answer(Answer::TakenOver { handover: Some(handover) }) => {
-                Locks::Held(Some(state_file::handed_over(Path::new(""), self.vm_id, &handover)))
+            OrderReply::Answer(Answer::TakenOver { handover, predecessor }) => {
+                let file = |it| state_file::handed_over(Path::new(""), self.vm_id, &it);
+                Locks::Held { handover: handover.map(file), predecessor }
             }
-            _ => Locks::Held(None),
+            _ => Locks::Held { handover: None, predecessor: None },
         })
     }
 

@@ -165,7 +165,12 @@ impl Reader {
                 self.cluster.other_equipment.insert(node, equipment);
             }
             "controllers" => self.controllers(&mut words)?,
-            "storage" => self.cluster.storage = storage(&mut words)?,
+            "storage" => {
+                self.cluster.storage = storage(&mut words)?;
+                let is_nfs = self.cluster.storage != StorageKind::OneKernel;
+                self.cluster.ownership_nodes =
+                    if is_nfs && words.eat("ownership") { u64::MAX } else { 0 };
+            }
             "cluster" => self.cluster.settings = settings(&mut words)?,
             "handover-after" => {
                 self.cluster.handover_after_ms = duration_ms(words.take("a time")?)?;

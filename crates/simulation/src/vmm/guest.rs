@@ -10,7 +10,7 @@ use crate::storage::{DiskRecord, IoError};
 use crate::wire::disk_path;
 
 impl Vmm {
-    fn page(&self) -> LeaseView {
+    pub(super) fn page(&self) -> LeaseView {
         self.world.runtime(self.node, |runtime| {
             runtime.pages.get(&(self.vm, self.home)).copied().unwrap_or_default()
         })
@@ -41,6 +41,7 @@ impl Vmm {
         }
         self.set_hold(Hold::Lease, verdict == Verdict::Expired);
         self.set_hold(Hold::Superseded, verdict == Verdict::Superseded);
+        self.keep_promise();
         verdict
     }
 }
@@ -135,6 +136,7 @@ async fn write(this: &This) {
         }
         // There was no room for the write, and nothing of it is anywhere: the guest tries again.
         Err(IoError::Full) => {}
+        Err(IoError::Denied) => this.note_shut_out(),
         // Each write was on the server before it was acknowledged, and this one is repeated.
         Err(_) if this.world.storage.is_network() => {
             this.state.borrow_mut().is_revoked = true;

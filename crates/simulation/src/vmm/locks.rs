@@ -17,7 +17,7 @@ impl Vmm {
                 return Err(status(Code::Aborted, format!("the VMM holds epoch {held}")));
             }
             Some(held) if epoch == held => {}
-            Some(_) => self.raise(epoch).await?,
+            Some(_) => self.in_turn(self.raise(epoch)).await?,
             None => self.acquire(epoch, wait_ms).await?,
         }
         self.set_epoch(epoch);
@@ -67,9 +67,10 @@ impl Vmm {
 
     /// One lock, tried again while somebody else has it.
     pub(super) async fn take(&self, path: String, deadline: Nanos) -> Result<u64, Status> {
+        let is_by_owner = self.state.borrow().pause_ms != 0;
         loop {
-            let lock = self.world.storage.lock(self.process, path.clone()).await.map_err(io)?;
-            if let Some(stamp) = lock {
+            let lock = self.world.storage.lock(self.process, path.clone(), is_by_owner).await;
+            if let Some(stamp) = lock.map_err(io)? {
                 return Ok(stamp);
             }
             self.world.hit("storage", "lock-busy");
@@ -120,24 +121,31 @@ impl Vmm {
         Ok((next, at))
     }
 
-    /// What was handed over ends with the next guest, durably before its first instruction.
+    /// What was handed over ends with the next guest, durably before its first instruction. The same write records
+    /// this runner's own promise.
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
         let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
-        match known {
-            Some(_) => self.record_handover(None).await,
-            None => Ok(()),
+        let promises = self.state.borrow().pause_ms != 0;
+        self.state.borrow_mut().has_promised = promises;
+        match known.is_some() || promises {
+            true => self.record_handover(None).await,
+            false => Ok(()),
         }
     }
 
-    /// Writes our record with this hand-over into the slot that does not count.
     pub(super) async fn record_handover(&self, handover: Option<Handover>) -> Result<(), Status> {
+        self.in_turn(self.rewrite(|slot| Slot { handover, ..slot })).await
+    }
+
+    /// Writes our record, with this change, into the slot that does not count.
+    pub(super) async fn rewrite(&self, change: impl FnOnce(Slot) -> Slot) -> Result<(), Status> {
         let (next, at, claim) = {
             let state = self.state.borrow();
             let Some(Locks { slot, index, claim, .. }) = &state.locks else {
                 return Err(status(Code::FailedPrecondition, "the VMM holds no claim"));
             };
             let (next, at) = slot.succeed(*index, slot.record);
-            (Slot { handover, ..next }, at, *claim)
+            (change(next), at, *claim)
         };
         self.write_slot(next, at, claim).await?;
         if let Some(locks) = &mut self.state.borrow_mut().locks {
@@ -150,7 +158,15 @@ impl Vmm {
         let offset = usize::try_from(SLOT_OFFSETS[at]).unwrap_or(0);
         let target = (claim_path(self.vm), stamp);
         let (storage, host) = (&self.world.storage, self.host());
-        storage.write_claim(host, target, offset, slot.encode().to_vec()).await.map_err(io)
+        let begun_ns = self.world.kernel.boottime(host);
+        let slot = Slot { promise: self.own_promise(begun_ns).or(slot.promise), ..slot };
+        let written = storage.write_claim(host, target, offset, slot.encode().to_vec()).await;
+        match written {
+            Ok(()) => self.state.borrow_mut().written_ns = begun_ns,
+            Err(IoError::Denied) => self.note_shut_out(),
+            Err(_) => {}
+        }
+        written.map_err(io)
     }
 
     /// Takes the claim on to a higher epoch, without letting go.

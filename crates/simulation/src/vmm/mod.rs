@@ -8,6 +8,7 @@
 mod guest;
 mod lapse;
 mod locks;
+mod promise;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 use bellwether_agent_core::{SaveTimings, SealedState, VmmSight, VmmState};
 use bellwether_claim::record::Slot;
 use bellwether_lifecycle::{self as lifecycle, Phase, Verb};
-use bellwether_types::{Arbiter, Epoch, Handover, NodeId, StateFileRef, VmId};
+use bellwether_types::{Arbiter, Epoch, FencingMethod, Handover, NodeId, StateFileRef, VmId};
 
 use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
 use crate::net::{Address, Responder};
@@ -46,6 +47,10 @@ enum Hold {
     NotStarted,
     Superseded,
     Lease,
+    /// It has neither a lease nor a recent write to its claim.
+    Promise,
+    /// Its files have a new owner.
+    ShutOut,
     /// The locks were let go, or are to be because the server has taken them away.
     Unlocked,
     Administrator,
@@ -71,6 +76,12 @@ struct State {
     /// Why the guest is paused, if the agent needs to know.
     reason: &'static str,
     nonce: u64,
+    /// What it promises; 0 if it does not use ownership.
+    pause_ms: u32,
+    /// Its claim records its own promise, and no longer its predecessor's.
+    has_promised: bool,
+    /// When its last successful write to the claim began.
+    written_ns: Nanos,
     /// The server has refused a write under them.
     is_revoked: bool,
     /// What the guest's memory holds: the last number that was acknowledged.
@@ -94,6 +105,7 @@ struct Vmm {
     gate: Signal,
     stopping: Cell<bool>,
     driver_busy: Cell<bool>,
+    claim_busy: Cell<bool>,
     driver: Queue<(VmmCall, Responder)>,
 }
 
@@ -114,6 +126,9 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         unlocked: None,
         reason: "",
         nonce: world.chance.borrow_mut().next(),
+        pause_ms: 0,
+        has_promised: false,
+        written_ns: 0,
         counter: 0,
         is_revoked: false,
         broken: false,
@@ -133,6 +148,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         gate: Signal::new(kernel),
         stopping: Cell::new(false),
         driver_busy: Cell::new(false),
+        claim_busy: Cell::new(false),
         driver: Queue::new(kernel),
     });
     world.oracle.borrow_mut().prepared(&fact);
@@ -199,12 +215,13 @@ fn io(error: IoError) -> Status {
     let code = match error {
         IoError::NotFound => Code::NotFound,
         IoError::Full => Code::ResourceExhausted,
-        IoError::Eio => Code::Internal,
+        IoError::Eio | IoError::Denied => Code::Internal,
     };
     let text = match error {
         IoError::NotFound => "no such file on the storage",
         IoError::Full => "no space left on the storage",
         IoError::Eio => "an I/O error of the storage",
+        IoError::Denied => "the file has a new owner",
     };
     status(code, text)
 }
@@ -231,11 +248,17 @@ impl Vmm {
 
     async fn serve(self: &Rc<Self>, call: VmmCall) -> Result<VmmReply, Status> {
         match call {
-            VmmCall::Create { arbiter, memory_mib } => {
+            VmmCall::Create { arbiter, memory_mib, pause_ms } => {
                 let phase = self.next(Verb::Create)?;
                 self.takes(5 * MS, 40 * MS).await;
+                if pause_ms != 0 {
+                    self.world
+                        .kernel
+                        .spawn(self.process, promise::renew(Rc::clone(self), pause_ms));
+                }
                 let mut state = self.state.borrow_mut();
                 (state.arbiter, state.memory_mib, state.phase) = (arbiter, memory_mib, phase);
+                state.pause_ms = pause_ms;
                 Ok(VmmReply::Done)
             }
             VmmCall::Lock { epoch, wait_ms } => {
@@ -597,6 +620,8 @@ impl Vmm {
             balloon: None,
             sealed,
             handover: state.locks.as_ref().and_then(|locks| locks.slot.handover),
+            predecessor: state.locks.as_ref().and_then(|locks| locks.slot.promise),
+            fencing: (state.pause_ms != 0).then_some(FencingMethod::Ownership),
         }
     }
 }

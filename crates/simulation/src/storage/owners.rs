@@ -1,0 +1,54 @@
+//! Fencing by ownership. A lock by the owner stands for the open, the lock and the check of the owner together, so
+//! the server needs no uids: a change of owner sets that lock aside. `tests/model` explores the steps in between.
+
+use bellwether_claim::record::{self, Slot};
+
+use super::{IoError, Lock, Server, Storage};
+use crate::kernel::{HostId, ProcId};
+
+impl Storage {
+    /// The current record of a claim that its owner has locked.
+    pub async fn read_owned_claim(
+        &self,
+        host: HostId,
+        path: String,
+    ) -> Result<Option<Slot>, IoError> {
+        self.ask(host, move |server| {
+            server.check()?;
+            let is_owned = server.locks.get(&path).is_some_and(|lock| lock.is_by_owner);
+            let bytes = server.claims.get(&path).filter(|_| is_owned);
+            Ok(bytes.and_then(|bytes| record::current(bytes)).map(|(slot, _)| slot))
+        })
+        .await
+    }
+
+    /// Gives a file a new owner. That does nothing to a holder that has locked all of it.
+    pub async fn change_owner(&self, host: HostId, path: String) -> Result<(), IoError> {
+        self.ask(host, move |server| {
+            server.check()?;
+            if server.locks.get(&path).is_some_and(|lock| lock.is_by_owner) {
+                server.shut_out.extend(server.locks.remove_entry(&path));
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+impl Server {
+    /// Whether a process still has a lock on a file that has got a new owner since.
+    pub fn is_shut_out(&self, process: ProcId) -> bool {
+        self.shut_out.iter().any(|(_, lock)| lock.process == process)
+    }
+
+    /// The host of an earlier owner's lock, which conflicts with a lock on the whole file.
+    pub(super) fn earlier_owner_in_the_way(&self, path: &str, ours: &Lock) -> Option<HostId> {
+        let found = self.shut_out.iter().find(|(of, _)| of == path && !ours.is_by_owner);
+        found.map(|(_, lock)| lock.host)
+    }
+
+    pub(super) fn retain_locks(&mut self, stays: impl Fn(&Lock) -> bool) {
+        self.locks.retain(|_, lock| stays(lock));
+        self.shut_out.retain(|(_, lock)| stays(lock));
+    }
+}

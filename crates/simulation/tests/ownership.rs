@@ -1,0 +1,64 @@
+//! Failover on an NFS server that fences by ownership, and keeps a dead host's locks for 90 s.
+
+use bellwether_simulation::{
+    Cluster, Event, Fault, Request, Run, Scenario, StorageKind, Timed, Verdict, run,
+};
+
+const FAULT_AT_MS: u64 = 15_000;
+
+/// The VM has migrated to node 4, which has no controller.
+fn after(faults: Vec<Fault>) -> Run {
+    let mut scenario = Scenario::calm(Cluster::of(4, &["web"]));
+    scenario.cluster.storage = StorageKind::Network { lease_ms: 90_000 };
+    scenario.cluster.ownership_nodes = 4;
+    let timed = |fault| Timed { at_ms: FAULT_AT_MS, event: Event::Fault(fault) };
+    let migrate = Event::Request(Request::Migrate { vm: "web".into(), node: Some(4) });
+    scenario.events = vec![Timed { at_ms: 6_000, event: migrate }];
+    scenario.events.extend(faults.into_iter().map(timed));
+    scenario.heal_at_ms = 80_000;
+    let result = run(&scenario);
+    assert_eq!(result.verdict, Verdict::Held);
+    assert!(result.log.iter().any(|line| line.text.contains("VM web runs on n4")));
+    result
+}
+
+fn failover_ms(result: &Run) -> Option<u64> {
+    let later = result.log.iter().filter(|line| line.at_ms > FAULT_AT_MS);
+    let mut starts = later.filter(|line| line.text.contains("VM web runs on"));
+    starts.next().map(|line| line.at_ms - FAULT_AT_MS)
+}
+
+fn split() -> Fault {
+    Fault::Split { side: vec![4], for_ms: 60_000 }
+}
+
+fn cut_storage(node: u64) -> Fault {
+    Fault::CutStorage { node, for_ms: 60_000 }
+}
+
+#[test]
+fn a_silent_host_is_replaced_within_five_seconds() {
+    let power = vec![Fault::Power { node: 4, for_ms: 60_000 }];
+    let freeze = vec![Fault::Freeze { node: 4, for_ms: 20_000 }];
+    for faults in [power, freeze, vec![split(), cut_storage(4)]] {
+        let result = after(faults.clone());
+        let took_ms = failover_ms(&result);
+        assert!(took_ms.is_some_and(|ms| ms < 5_000), "{faults:?}: {took_ms:?}");
+        assert_eq!(result.coverage.count("ownership", "shut out"), 1, "{faults:?}");
+    }
+}
+
+#[test]
+fn a_storage_that_stalls_for_a_minute_restarts_nothing() {
+    let result = after((1..=4).map(cut_storage).collect());
+    assert_eq!(failover_ms(&result), None);
+    assert_eq!(result.coverage.count("ownership", "guest paused"), 0);
+}
+
+#[test]
+fn a_node_without_its_management_network_still_hands_over() {
+    let result = after(vec![split()]);
+    assert_eq!(result.coverage.count("ownership", "shut out"), 0);
+    assert_eq!(result.coverage.count("ownership", "guest paused"), 0);
+    assert!(result.coverage.count("proof", "handed-over") > 0);
+}
