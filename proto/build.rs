@@ -25,6 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "audit.proto",
         "monitor.proto",
         "usage.proto",
+        "ceph.proto",
         "peer.proto",
     ];
     for file in files {

@@ -12,6 +12,7 @@ use bellwether_pki::{
 };
 use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_proto::v1::host_backups_server::HostBackupsServer;
+use bellwether_proto::v1::host_ceph_server::HostCephServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
@@ -24,6 +25,7 @@ use tonic::transport::Server;
 
 use crate::backups::BackupsService;
 use crate::capacity;
+use crate::ceph::{Ceph, CephService};
 use crate::config::AgentConfig;
 use crate::fencing::Fencing;
 use crate::files::FilesService;
@@ -75,6 +77,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         .max_decoding_message_size(NETWORK_CONFIG_BYTES_MAX);
     let host_files = FilesService::new(Arc::clone(&node));
     let backups = BackupsService::new(Arc::clone(&node), host_files.clone());
+    let ceph = Ceph::new(&config);
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
@@ -87,6 +90,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         ))
         .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(&registry)))))
         .add_service(guarded(networks))
+        .add_service(guarded(HostCephServer::new(CephService(Arc::clone(&ceph)))))
         .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
     let client_tls = client_config(&files).context("set up TLS")?;
@@ -106,11 +110,13 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
+        .with_ceph(Arc::clone(&ceph))
         .with_capabilities(capabilities);
     tokio::select! {
         served = server => served.context("serve the agent's port"),
         () = renewal.run() => anyhow::bail!("the lease renewal task exited"),
         () = heartbeat.run() => anyhow::bail!("the heartbeat task exited"),
+        () = ceph.run() => anyhow::bail!("the Ceph task exited"),
         signal = shutdown_signal() => {
             let name = signal?;
             tracing::info!(signal = name, "agent stopping; VMs keep running");

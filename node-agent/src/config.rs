@@ -47,6 +47,12 @@ pub struct AgentConfig {
     /// How long this node must be isolated from the controllers before it hands its VMs over: it seals them on the
     /// shared storage, so that other nodes resume them. 0 disables handover.
     pub handover_after_ms: u64,
+    /// The Ceph user that evicts the clients of failed nodes, without `client.`.
+    pub ceph_user: String,
+    /// That user's keyring. Default: where `ceph` looks for it.
+    pub ceph_keyring: Option<PathBuf>,
+    /// Ceph's configuration file. Default: where `ceph` looks for it.
+    pub ceph_conf: Option<PathBuf>,
 }
 
 impl Default for AgentConfig {
@@ -66,6 +72,9 @@ impl Default for AgentConfig {
             status_interval_ms: 250,
             patience: 1,
             handover_after_ms: 30_000,
+            ceph_user: "bellwether".into(),
+            ceph_keyring: None,
+            ceph_conf: None,
         }
     }
 }
@@ -122,6 +131,10 @@ impl AgentConfig {
         }
         if !(1..=20).contains(&self.patience) {
             return refuse("patience", self.patience.to_string(), "use a value from 1 to 20");
+        }
+        if !(1..=64).contains(&self.ceph_user.len()) || self.ceph_user.starts_with("client.") {
+            let expected = "use a name of 1 to 64 bytes, without `client.`";
+            return refuse("ceph_user", excerpt(&self.ceph_user), expected);
         }
         if !self.runtime_dir.is_absolute() {
             let value = excerpt(&self.runtime_dir.to_string_lossy());
@@ -187,6 +200,7 @@ mod tests {
             ("vcpu_overcommit = 0", "vcpu_overcommit"),
             ("status_interval_ms = 1", "status_interval_ms"),
             ("patience = 0", "patience"),
+            ("ceph_user = \"client.admin\"", "without `client.`"),
         ] {
             let refused = load(text).unwrap_err().to_string();
             assert!(refused.contains(part), "{text}: {refused}");

@@ -12,17 +12,18 @@
 //!                              each VM: Seal -> HandOver (claim) -> its VMM ends, the locks are free
 //! ```
 //!
-//! Storage I/O runs on a separate thread, so hung storage delays only the isolation verdict.
+//! Storage I/O runs on separate threads, so hung storage delays only the isolation verdict. On CephFS, reading a dead
+//! node's heartbeat blocks until that node is evicted, so no read may hold up the write or another read.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::{Isolation, Observation, Order, Pulse, Stamp, Stamped, Verdict};
-use bellwether_claim::open_undelegated;
+use bellwether_claim::{Open, open_undelegated};
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId, VmId, VmState};
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,7 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
 use crate::clock;
+use crate::lookups::{Found, Lookups};
 use crate::node::Node;
 use crate::owner::{Command, Details};
 use crate::registry::Registry;
@@ -39,6 +41,8 @@ use crate::session::Access;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Storage that takes longer for a heartbeat counts as silent.
 const STORAGE_MAX: Duration = Duration::from_secs(5);
+/// A read that takes longer is collected with a later heartbeat.
+const READ_MAX: Duration = Duration::from_millis(400);
 /// A heartbeat is one write of this many bytes, padded with spaces.
 const HEARTBEAT_BYTES: usize = 512;
 /// The most heartbeats that are looked at.
@@ -85,10 +89,11 @@ pub struct HeartbeatTask {
     taken: Stamp,
     /// One that the storage has not answered. No other one is begun beside it.
     pending: Option<Pending>,
+    peers: Peers,
 }
 
-/// An exchange with the storage in a thread that it may block, and when it began.
-type Pending = (Stamp, JoinHandle<io::Result<PeerHeartbeats>>);
+/// A write in a thread that the storage may block, and when it began.
+type Pending = (Stamp, JoinHandle<io::Result<()>>);
 
 /// What the storage shows of the others.
 #[derive(PartialEq, Eq, Debug, Default)]
@@ -122,6 +127,7 @@ impl HeartbeatTask {
             fault: String::new(),
             taken: clock::now(),
             pending: None,
+            peers: Peers::new(),
         }
     }
 
@@ -143,15 +149,24 @@ impl HeartbeatTask {
     }
 
     async fn look(&mut self, storage: &Path) -> Verdict {
-        let (begun, mut exchange) = match self.pending.take() {
+        let (begun, mut writing) = match self.pending.take() {
             Some(pending) => pending,
             None => (clock::now(), self.begin(storage)),
         };
-        let sight = match tokio::time::timeout(STORAGE_MAX, &mut exchange).await {
-            Ok(Ok(exchanged)) => exchanged.map_err(|error| error.to_string()),
+        let readers = match self.node.session.is_in_touch() {
+            true => Readers::Watched(self.node.session.watched()),
+            false => Readers::All,
+        };
+        let dir = heartbeat_dir(storage);
+        let (written, sight) = tokio::join!(
+            tokio::time::timeout(STORAGE_MAX, &mut writing),
+            self.peers.look(&dir, self.node.id, &readers, READ_MAX),
+        );
+        let sight = match written {
+            Ok(Ok(written)) => written.map(|()| sight).map_err(|error| error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => {
-                self.pending = Some((begun, exchange));
+                self.pending = Some((begun, writing));
                 Err(format!("timed out after {} s", STORAGE_MAX.as_secs()))
             }
         };
@@ -168,7 +183,7 @@ impl HeartbeatTask {
         self.isolation.look(clock::now(), contact, silent_ms.saturating_mul(1_000_000), pulse)
     }
 
-    fn begin(&mut self, storage: &Path) -> JoinHandle<io::Result<PeerHeartbeats>> {
+    fn begin(&mut self, storage: &Path) -> JoinHandle<io::Result<()>> {
         self.beat += 1;
         let outrunning = |(_, seen): &(VmId, Observation)| seen.outruns_a_lease();
         let leased_running =
@@ -181,12 +196,8 @@ impl HeartbeatTask {
             leased_running: u32::try_from(leased_running).unwrap_or(u32::MAX),
             end: self.beat,
         };
-        let readers = match self.node.session.is_in_touch() {
-            true => Readers::Watched(self.node.session.watched()),
-            false => Readers::All,
-        };
-        let dir = heartbeat_dir(storage);
-        tokio::task::spawn_blocking(move || exchange(&dir, &ours, &readers))
+        let path = heartbeat_dir(storage).join(ours.node.to_string());
+        tokio::task::spawn_blocking(move || write(&path, &ours))
     }
 
     fn note_fault(&mut self, storage: &Path, fault: String) {
@@ -291,27 +302,56 @@ async fn hand_over(
     Ok(())
 }
 
-/// Writes our heartbeat, and looks at those of others.
-fn exchange(dir: &Path, ours: &Heartbeat, readers: &Readers) -> io::Result<PeerHeartbeats> {
-    write(&dir.join(ours.node.to_string()), ours)?;
-    // Somebody else's damage is not ours to judge.
-    let look = |path: &Path| read(path).ok().flatten();
-    match readers {
-        Readers::Watched(nodes) => {
-            let seen = nodes.iter().filter_map(|node| look(&dir.join(node.to_string())));
-            Ok(PeerHeartbeats { pulse: None, beats: seen.map(told).collect() })
-        }
-        Readers::All => {
-            let mut pulse = None;
-            for entry in std::fs::read_dir(dir)?.take(NODES_MAX) {
-                let entry = entry?;
-                if entry.file_name().to_str() != Some(&ours.node.to_string()) {
-                    pulse = pulse.max(look(&entry.path()).and_then(|it| it.pulse));
+/// Reads the heartbeats of other nodes.
+struct Peers {
+    listings: Lookups<Vec<NodeId>>,
+    heartbeats: Lookups<Option<Heartbeat>>,
+    /// The nodes that had a heartbeat when the directory was last listed.
+    listed: Vec<NodeId>,
+}
+
+impl Peers {
+    fn new() -> Self {
+        let heartbeats = Lookups::new(|path| read(path).map_err(|error| error.to_string()));
+        Self { listings: Lookups::new(list), heartbeats, listed: Vec::new() }
+    }
+
+    async fn look(
+        &mut self,
+        dir: &Path,
+        own: NodeId,
+        readers: &Readers,
+        patience: Duration,
+    ) -> PeerHeartbeats {
+        let nodes = match readers {
+            Readers::Watched(nodes) => nodes,
+            Readers::All => {
+                let listing = self.listings.all(&[dir.to_owned()], patience).await.pop();
+                if let Some(Some(Ok(listed))) = listing {
+                    self.listed = listed;
                 }
+                &self.listed
             }
-            Ok(PeerHeartbeats { pulse, beats: Vec::new() })
+        };
+        let paths: Vec<PathBuf> =
+            nodes.iter().filter(|it| **it != own).map(|it| dir.join(it.to_string())).collect();
+        let found = self.heartbeats.all(&paths, patience).await;
+        // Somebody else's damage is not ours to judge.
+        let seen = found.into_iter().filter_map(|found| found?.ok()?);
+        match readers {
+            Readers::Watched(_) => PeerHeartbeats { pulse: None, beats: seen.map(told).collect() },
+            Readers::All => {
+                PeerHeartbeats { pulse: seen.filter_map(|it| it.pulse).max(), beats: Vec::new() }
+            }
         }
     }
+}
+
+fn list(dir: &Path) -> Found<Vec<NodeId>> {
+    let entries = std::fs::read_dir(dir).map_err(|error| error.to_string())?;
+    let numbers =
+        entries.take(NODES_MAX).filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok());
+    Ok(numbers.map(NodeId).collect())
 }
 
 fn told(seen: Heartbeat) -> v1::Beat {
@@ -327,10 +367,13 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(heartbeat)?;
     bytes.resize(HEARTBEAT_BYTES - 1, b' ');
     bytes.push(b'\n');
-    let mut options = std::fs::OpenOptions::new();
-    options.write(true).create(true).truncate(false).mode(0o600);
     // With an NFS delegation, our death would block the heartbeats of all nodes that read ours.
-    let file = open_undelegated(path, &options, libc_nofollow())?;
+    let open = |how: Open| open_undelegated(path, how.flags(libc_nofollow()));
+    // O_CREAT locks the directory, and so would wait for a blocked read of another heartbeat.
+    let file = match open(Open::write()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => open(Open::write().create(0o600)),
+        opened => opened,
+    }?;
     file.write_all_at(&bytes, 0)?;
     file.sync_data()
 }
@@ -338,8 +381,7 @@ fn write(path: &Path, heartbeat: &Heartbeat) -> io::Result<()> {
 /// The heartbeat, or none if it was read while it was written.
 fn read(path: &Path) -> io::Result<Option<Heartbeat>> {
     // Opened anew each time: that is when NFS looks whether the file has changed.
-    let mut options = std::fs::OpenOptions::new();
-    let file = open_undelegated(path, options.read(true), libc_nofollow())?;
+    let file = open_undelegated(path, Open::read().flags(libc_nofollow()))?;
     let mut bytes = Vec::with_capacity(HEARTBEAT_BYTES);
     file.take(HEARTBEAT_BYTES as u64).read_to_end(&mut bytes)?;
     let heartbeat: Heartbeat = serde_json::from_slice(bytes.trim_ascii_end())?;
@@ -380,27 +422,31 @@ mod tests {
         assert_eq!(read(&path).unwrap(), None);
     }
 
-    #[test]
-    fn the_highest_pulse_of_the_others_counts() {
+    const PATIENT: Duration = Duration::from_secs(30);
+
+    #[tokio::test]
+    async fn the_highest_pulse_of_the_others_counts() {
         let dir = tempfile::tempdir().unwrap();
-        let dir = dir.path();
-        let look = |beat| exchange(dir, &heartbeat(1, beat, 99), &Readers::All).unwrap();
-        assert_eq!(look(1), PeerHeartbeats::default(), "only our own");
+        let (dir, mut peers) = (dir.path(), Peers::new());
+        write(&dir.join("1"), &heartbeat(1, 1, 99)).unwrap();
+        let sight = peers.look(dir, NodeId(1), &Readers::All, PATIENT).await;
+        assert_eq!(sight, PeerHeartbeats::default(), "only our own");
         write(&dir.join("2"), &heartbeat(2, 1, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 1, 6)).unwrap();
         std::fs::write(dir.join("4"), "damaged").unwrap();
-        assert_eq!(look(2).pulse, Some(Pulse { term: u64::MAX, ms: 6 }));
-        exchange(&dir.join("unmounted"), &heartbeat(1, 3, 1), &Readers::All).unwrap_err();
+        let sight = peers.look(dir, NodeId(1), &Readers::All, PATIENT).await;
+        assert_eq!(sight.pulse, Some(Pulse { term: u64::MAX, ms: 6 }));
+        write(&dir.join("unmounted/1"), &heartbeat(1, 3, 1)).unwrap_err();
     }
 
-    #[test]
-    fn a_node_in_touch_reads_whom_the_leader_asks_for() {
+    #[tokio::test]
+    async fn a_node_in_touch_reads_whom_the_leader_asks_for() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         write(&dir.join("2"), &heartbeat(2, 7, 5)).unwrap();
         write(&dir.join("3"), &heartbeat(3, 8, 6)).unwrap();
         let asked = Readers::Watched(vec![NodeId(3), NodeId(9)]);
-        let sight = exchange(dir, &heartbeat(1, 1, 1), &asked).unwrap();
+        let sight = Peers::new().look(dir, NodeId(1), &asked, PATIENT).await;
         assert_eq!(sight.beats, [told(heartbeat(3, 8, 6))], "9 has never written any");
     }
 }

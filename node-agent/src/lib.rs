@@ -16,6 +16,7 @@
 //! - [`jail`], [`own_files`]: whether VMMs are jailed, their limits, and the files that no VM may have.
 //! - [`heartbeat`]: the storage heartbeat, and handover when this node is isolated from the controllers.
 //! - [`storage`], [`inspect`], [`owner_fencing`]: the shared storage, and how it fences this node.
+//! - [`ceph`]: fencing on CephFS.
 //! - `backups`: starts the data movers, and relays their messages.
 //!
 //! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the
@@ -27,6 +28,7 @@
 pub mod agent;
 mod backups;
 pub mod capacity;
+pub mod ceph;
 pub mod cli;
 pub mod clock;
 pub mod config;
@@ -39,6 +41,7 @@ pub mod heartbeat;
 pub mod inspect;
 pub mod jail;
 pub mod launch;
+mod lookups;
 mod networks;
 pub mod node;
 pub mod own_files;

@@ -29,6 +29,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::capacity::Capacity;
+use crate::ceph::Ceph;
 use crate::config::AgentConfig;
 use crate::node::Node;
 use crate::wire;
@@ -57,6 +58,7 @@ pub struct Renewal {
     /// What the VMM says that this host can show to guests.
     pub processor: Option<Processor>,
     pub capabilities: Vec<String>,
+    ceph: Arc<Ceph>,
     tls: Arc<ClientConfig>,
     rotation: Rotation<KnownController>,
     client: Option<NodesClient<Channel>>,
@@ -79,6 +81,7 @@ impl Renewal {
     ) -> Self {
         let rotation = Rotation::new(member.controllers.clone());
         Self {
+            ceph: Ceph::new(&config),
             node,
             config,
             member,
@@ -99,6 +102,10 @@ impl Renewal {
     /// What the VMM says that this host can show to guests; none if it could not say.
     pub fn with_processor(self, processor: Option<Processor>) -> Self {
         Self { processor, ..self }
+    }
+
+    pub fn with_ceph(self, ceph: Arc<Ceph>) -> Self {
+        Self { ceph, ..self }
     }
 
     pub fn with_capabilities(self, capabilities: Vec<String>) -> Self {
@@ -235,15 +242,20 @@ impl Renewal {
         let mut client = self.client()?;
         let vms = self.observations();
         let stamped = self.node.session.request();
-        let request = v1::RenewRequest {
+        let mut request = v1::RenewRequest {
+            ceph: None,
             boot_id: stamped.boot_id.to_string(),
             nonce: stamped.nonce,
             vms,
             watchdog: Some(self.node.fencing.promise()),
             jail: self.node.jail.to_string(),
-            storage: self.node.session.access(self.node.owner_fencing.report(self.node.session.storage())),
+            storage: self
+                .node
+                .session
+                .access(self.node.owner_fencing.report(self.node.session.storage())),
             capabilities: self.capabilities.clone(),
         };
+        self.ceph.report(&mut request);
         let reply = answered(self.answer_max(), client.renew(request)).await?;
         if let Err(error) = self.node.terms.hear(reply.term) {
             tracing::error!(node_id = %self.node.id, %error, "cannot persist the leader's term");
@@ -268,6 +280,7 @@ impl Renewal {
         if matches!(answer, LeaseAnswer::Granted { .. }) {
             self.node.fencing.granted(reply.term, stamped.stamp);
         }
+        self.ceph.hear(&reply);
         self.node.session.hear_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
         self.node.session.watch(reply.watch.into_iter().map(NodeId).collect());
         self.learn(&reply.controllers);

@@ -38,7 +38,7 @@ pub enum StorageError {
     OtherCluster { path: PathBuf, mark: &'static str, said: String, ours: ClusterId },
     #[error(
         "`{}` is on a file system whose locks are not known to be exclusive between nodes ({class}); use \
-         a local file system or NFSv4",
+         a local file system, NFSv4 or CephFS",
         path.display()
     )]
     NoArbiter { path: PathBuf, class: String },

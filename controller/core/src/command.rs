@@ -16,6 +16,7 @@ use crate::backup::BackupChange;
 use crate::catalog::{CatalogChange, CopiedAt, Finished};
 use crate::directories::DirectoryChange;
 use crate::dr::DrChange;
+use crate::eviction::CephChange;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::notifications::NotificationChange;
@@ -224,6 +225,8 @@ pub enum Change {
     Audit(AuditChange),
     /// Changes a notification target, or records a delivery.
     Notification(NotificationChange),
+    /// Records a node's Ceph client, or its eviction.
+    Ceph(CephChange),
 }
 
 impl Change {
@@ -267,6 +270,7 @@ impl Change {
             | Self::Directory(_)
             | Self::Audit(_)
             | Self::Notification(_)
+            | Self::Ceph(_)
             | Self::Catalog(_)
             | Self::RemoveMember { .. }
             | Self::RaiseVersion { .. } => None,

@@ -24,6 +24,7 @@ use crate::catalog::Catalog;
 use crate::checkpoint::Checkpoint;
 use crate::directories::Directories;
 use crate::dr::Dr;
+use crate::eviction::CephClient;
 use crate::fence::NodeWatchdog;
 use crate::hardware::HardwareChange;
 use crate::notifications::Notifications;
@@ -65,6 +66,8 @@ pub struct State {
     pub pools: Pools,
     pub audit: Audit,
     pub notifications: Notifications,
+    /// The nodes' mounts of CephFS that may still have a session.
+    pub ceph_clients: BTreeSet<CephClient>,
     /// Found from the rest when it is loaded, and kept right by every command.
     pub index: Index,
 }
@@ -94,6 +97,7 @@ impl Default for State {
             pools: Pools::default(),
             audit: Audit::default(),
             notifications: Notifications::default(),
+            ceph_clients: BTreeSet::new(),
             index: Index::default(),
         }
     }

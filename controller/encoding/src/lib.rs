@@ -14,6 +14,7 @@
 mod convert;
 mod audit;
 mod auth;
+mod ceph;
 mod directories;
 mod dr;
 mod notifications;

@@ -32,6 +32,7 @@ impl Convert<pb::State> for State {
             pools: unless_empty(self.pools.to_wire()),
             audit: unless_empty(self.audit.to_wire()),
             notifications: unless_empty(self.notifications.to_wire()),
+            ceph_clients: self.ceph_clients.to_wire(),
         }
     }
 
@@ -60,6 +61,7 @@ impl Convert<pb::State> for State {
             pools: Convert::from_wire(wire.pools)?,
             audit: Convert::from_wire(wire.audit)?,
             notifications: Convert::from_wire(wire.notifications)?,
+            ceph_clients: Convert::from_wire(wire.ceph_clients)?,
             index: Index::default(),
         };
         state.index = Index::of(&state);

@@ -12,6 +12,7 @@ const INTERNAL: &[&str] = &[
     "Capture",
     "Guest",
     "HostBackups",
+    "HostCeph",
     "HostFiles",
     "HostGuests",
     "HostNetworks",

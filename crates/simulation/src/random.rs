@@ -109,7 +109,8 @@ fn ownership(seed: u64, cluster: &mut Cluster, events: &mut Vec<Timed>, times: (
         return;
     }
     cluster.ownership_nodes = cluster.nodes - u64::from(rng.below(4) == 0);
-    cluster.is_ceph = cluster.ownership_nodes == cluster.nodes && Rng::of(seed, "ceph").below(3) == 0;
+    cluster.is_ceph =
+        cluster.ownership_nodes == cluster.nodes && Rng::of(seed, "ceph").below(3) == 0;
     // The leader's wait allows a tenth between two clocks.
     cluster.drift_ppm = cluster.drift_ppm.min(45_000);
     for _ in 0..rng.within(1, 4) {

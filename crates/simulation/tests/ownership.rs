@@ -1,4 +1,4 @@
-//! Failover on an NFS server that fences by ownership, and keeps a dead host's locks for 90 s.
+//! Failover on a storage that keeps a dead host's locks for 90 s, and fences by ownership or by eviction.
 
 use bellwether_simulation::{
     Cluster, Event, Fault, Request, Run, Scenario, StorageKind, Timed, Verdict, run,
@@ -6,9 +6,17 @@ use bellwether_simulation::{
 
 const FAULT_AT_MS: u64 = 15_000;
 
-/// The VM has migrated to node 4, which has no controller.
 fn after(faults: Vec<Fault>) -> Run {
-    let mut scenario = Scenario::calm(Cluster::of(4, &["web"]));
+    after_on(Cluster::of(4, &["web"]), faults)
+}
+
+fn after_on_ceph(faults: Vec<Fault>) -> Run {
+    after_on(Cluster { is_ceph: true, ..Cluster::of(4, &["web"]) }, faults)
+}
+
+/// The VM has migrated to node 4, which has no controller.
+fn after_on(cluster: Cluster, faults: Vec<Fault>) -> Run {
+    let mut scenario = Scenario::calm(cluster);
     scenario.cluster.storage = StorageKind::Network { lease_ms: 90_000 };
     scenario.cluster.ownership_nodes = 4;
     let timed = |fault| Timed { at_ms: FAULT_AT_MS, event: Event::Fault(fault) };
@@ -61,4 +69,28 @@ fn a_node_without_its_management_network_still_hands_over() {
     assert_eq!(result.coverage.count("ownership", "shut out"), 0);
     assert_eq!(result.coverage.count("ownership", "guest paused"), 0);
     assert!(result.coverage.count("proof", "handed-over") > 0);
+}
+
+#[test]
+fn a_silent_host_is_evicted_from_ceph_within_five_seconds() {
+    let power = Fault::Power { node: 4, for_ms: 60_000 };
+    for fault in [power, Fault::Freeze { node: 4, for_ms: 20_000 }] {
+        let result = after_on_ceph(vec![fault.clone()]);
+        let took_ms = failover_ms(&result);
+        assert!(took_ms.is_some_and(|ms| ms < 5_000), "{fault:?}: {took_ms:?}");
+        assert_eq!(result.coverage.count("eviction", "evicted"), 1, "{fault:?}");
+    }
+}
+
+#[test]
+fn nobody_is_evicted_who_writes_or_while_ceph_stalls() {
+    let dead_agent = vec![Fault::KillAgent { node: 4, for_ms: 30_000 }];
+    let stall = (1..=4).map(cut_storage).chain([Fault::Split { side: vec![4], for_ms: 30_000 }]);
+    for (faults, why) in
+        [(dead_agent, "alive"), (vec![split()], "alive"), (stall.collect(), "stalled")]
+    {
+        let result = after_on_ceph(faults.clone());
+        assert_eq!(result.coverage.count("eviction", "evicted"), 0, "{faults:?}");
+        assert!(result.coverage.count("eviction", why) > 0, "{faults:?}");
+    }
 }

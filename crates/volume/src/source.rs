@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Kind};
-use bellwether_claim::DiskLock;
+use bellwether_claim::{DiskLock, may_be_cephfs};
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -71,9 +71,11 @@ impl Source {
         self.file.read_exact_at(data, offset).context("read", &self.path)
     }
 
-    /// Whether only reading can find its holes: on a block device, or on NFS before version 4.2.
+    /// Whether only reading can find its holes: on a block device, on CephFS, or on NFS before version 4.2.
     pub(crate) fn hides_holes(&self) -> Result<bool> {
-        Ok(self.allocated_bytes() < self.bytes && self.next_extent(0)? == Some(0..self.bytes))
+        // CephFS reports every file as fully allocated.
+        let may_be_sparse = self.allocated_bytes() < self.bytes || may_be_cephfs(&self.file);
+        Ok(may_be_sparse && self.next_extent(0)? == Some(0..self.bytes))
     }
 
     /// The space that a copy takes. For a block device that is unknown, and counts as 0.

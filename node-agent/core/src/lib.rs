@@ -10,6 +10,7 @@
 //! - [`isolation`]: whether this node is isolated, or the cluster has no quorum.
 //! - [`lease`]: until when this node may run VMs.
 //! - [`observe`]: what is reported to the controllers about a VM.
+//! - [`quiet`]: whether another node has stopped writing to CephFS.
 //! - [`rotation`]: which controller to ask next, and when.
 #![forbid(unsafe_code)]
 
@@ -22,6 +23,7 @@ pub mod lease;
 pub mod machine;
 pub mod observe;
 pub mod order;
+pub mod quiet;
 pub mod refusal;
 pub mod rotation;
 

@@ -3,6 +3,7 @@
 mod audit;
 mod auth;
 mod backups;
+mod ceph;
 mod checkpoint;
 mod choose;
 mod directories;
@@ -153,6 +154,7 @@ impl State {
             Change::Pool(change) => self.change_pools(at, change),
             Change::Audit(change) => self.change_audit(at, change),
             Change::Notification(change) => self.change_notifications(at, change),
+            Change::Ceph(change) => Ok(self.change_ceph(at, change)),
             Change::Dr(change) => self.change_dr(at, change),
             Change::Profile { vm, change } => self.change_profile(at, vm, change),
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {

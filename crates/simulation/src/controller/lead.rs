@@ -15,7 +15,7 @@ use bellwether_core::{Observed, State, Task, Timing, version};
 use bellwether_types::{TaskId, WatchdogTiming};
 
 use super::orders::{Orders, SHORT, send};
-use super::{This, switches};
+use super::{This, evictions, switches};
 use crate::kernel::{TaskNo, nanos};
 use crate::sync::{Queue, all, first};
 use crate::wire::{Details, Order};
@@ -86,6 +86,7 @@ impl Leader {
                 self.carry_on();
                 self.clear_strays();
                 switches::look(&self.this);
+                evictions::look(&self.this);
             }
             let ended = self.ended.clone();
             let tick = first(news, self.leadership.sleep(TICK));

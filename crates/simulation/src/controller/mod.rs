@@ -2,6 +2,7 @@
 //!
 //! It decides with the functions of `bellwether-core`, and leads with the code of `bellwether-controller-steps`.
 
+mod evictions;
 mod lead;
 mod orders;
 mod switches;
@@ -251,6 +252,9 @@ impl Controller {
                     _ => return Err(not_started("a renewal has no such answer")),
                 };
                 crate::sites::withhold_grants(&self.world, term, &mut grants);
+                if !register {
+                    self.hear_ceph(node, boot_id).await;
+                }
                 let capabilities = self.world.capabilities_of(node.0);
                 let news = self.state().capability_news(node, boot_id, capabilities);
                 if let Some(change) = news.filter(|_| !register) {

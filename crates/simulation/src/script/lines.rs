@@ -165,7 +165,12 @@ impl Reader {
                 self.cluster.other_equipment.insert(node, equipment);
             }
             "controllers" => self.controllers(&mut words)?,
+            "storage" if words.eat("ceph") => {
+                self.cluster.storage = StorageKind::Network { lease_ms: 60_000 };
+                (self.cluster.ownership_nodes, self.cluster.is_ceph) = (u64::MAX, true);
+            }
             "storage" => {
+                self.cluster.is_ceph = false;
                 self.cluster.storage = storage(&mut words)?;
                 let is_nfs = self.cluster.storage != StorageKind::OneKernel;
                 self.cluster.ownership_nodes =

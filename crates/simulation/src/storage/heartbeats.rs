@@ -39,6 +39,7 @@ impl Server {
             self.heartbeats.keys().copied().filter(|it| *it != node).collect();
         let before: Vec<_> = others.iter().map(|other| self.pulse_beside(*other)).collect();
         self.heartbeats.insert(node, pulse);
+        *self.beats.entry(node).or_default() += 1;
         for (other, before) in others.into_iter().zip(before) {
             if self.pulse_beside(other) > before {
                 self.pulse_rose.insert(other, now);

@@ -119,7 +119,7 @@ impl Disk {
     ///
     /// Under [`Caching::None`] each write is on the storage before it completes. A lease needs that:
     /// dirty pages that the host writes back after the deadline would be writes without leave.
-    /// NFS gets it, too: there a full storage shows only when pages are written back, too late to
+    /// NFS and CephFS get it, too: there a full storage shows only when pages are written back, too late to
     /// repeat the write.
     pub fn open(index: usize, spec: &DiskSpec, caching: Caching) -> Result<Self, DiskError> {
         let path = spec.path.clone();
@@ -127,7 +127,8 @@ impl Disk {
         let failed = |source| DiskError::Open { path: spec.path.clone(), access, source };
         let for_syncs = DiskLock::open(&path, spec.read_only, 0).map_err(failed)?;
         let is_nfs = fstatfs(&for_syncs).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
-        let caching = if is_nfs { Caching::None } else { caching };
+        let is_remote = is_nfs || bellwether_claim::may_be_cephfs(&for_syncs);
+        let caching = if is_remote { Caching::None } else { caching };
         let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
         let file = open_again(&for_syncs, spec, flags).map_err(failed)?;
         let image = match spec.format {

@@ -13,22 +13,24 @@ use crate::lead::orders;
 const NODES_AT_ONCE: usize = 8;
 
 impl Validation {
+    pub(super) async fn report_checks(&self, node: &str, checks: Vec<v1::SelftestCheck>) {
+        for v1::SelftestCheck { check, verdict, text } in checks {
+            let verdict = match verdict.as_str() {
+                "ok" => Ok(text),
+                "warning" => Err(Fault::Warning(text)),
+                _ => Err(Fault::Failed(text)),
+            };
+            self.report(node, &check, verdict).await;
+        }
+    }
+
     pub(super) async fn run_selftests(&self, nodes: Vec<Node>) {
         let test = async |node: Node| (orders::selftest(&self.controller, &node).await, node.name);
         let tests: Vec<_> = nodes.into_iter().map(test).collect();
         let mut results = stream::iter(tests).buffered(NODES_AT_ONCE);
         while let Some((result, node)) = results.next().await {
             match result {
-                Ok(checks) => {
-                    for v1::SelftestCheck { check, verdict, text } in checks {
-                        let verdict = match verdict.as_str() {
-                            "ok" => Ok(text),
-                            "warning" => Err(Fault::Warning(text)),
-                            _ => Err(Fault::Failed(text)),
-                        };
-                        self.report(&node, &check, verdict).await;
-                    }
-                }
+                Ok(checks) => self.report_checks(&node, checks).await,
                 Err(status) => {
                     let text = format!("the self-test did not run: {}", why(&status));
                     let is_too_old = status.code() == Code::Unimplemented;

@@ -1,0 +1,127 @@
+//! Whose Ceph clients are evicted, and by whom.
+
+use bellwether_types::NodeId;
+
+use super::model::Model;
+use crate::command::Change;
+use crate::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
+use crate::{TaskKind, Timing, version};
+
+/// Three nodes with the clients 101, 102 and 103.
+fn cluster() -> Model {
+    let mut model = Model::new(3);
+    model.state.version = version::STORAGE_FENCING;
+    (1..=3).for_each(|node| report(&mut model, node, 100 + node, true));
+    model
+}
+
+fn report(model: &mut Model, node: u64, client: u64, can_evict: bool) {
+    let boot_id = model.state.nodes[&NodeId(node)].boot_id.unwrap();
+    let report = CephReport { boot_id, fsid: "f".into(), clients: vec![client], can_evict };
+    model.observed.evictions.hear(NodeId(node), Some(report));
+    let news = model.observed.evictions.news(&model.state);
+    commit(model, news);
+}
+
+fn commit(model: &mut Model, changes: Vec<Change>) {
+    for change in changes {
+        model.apply(change);
+    }
+}
+
+fn lose(model: &mut Model, node: u64) {
+    let boot_id = model.state.nodes[&NodeId(node)].boot_id.unwrap();
+    model.apply(Change::NodeUnknown { node: NodeId(node), boot_id });
+}
+
+fn begin(model: &mut Model) -> Vec<Eviction> {
+    model.observed.evictions.begin(&model.state, &Timing::default(), model.now)
+}
+
+fn begin_one(model: &mut Model) -> Eviction {
+    let [eviction] = begin(model).try_into().unwrap();
+    eviction
+}
+
+#[test]
+fn an_unreachable_node_is_watched_with_its_own_claims_and_evicted_once() {
+    let mut model = cluster();
+    let vms = ["a", "b"].map(|name| model.create(name));
+    for vm in vms {
+        model.begin(vm, TaskKind::Start);
+        model.settle(5);
+    }
+    assert_eq!(begin(&mut model), []);
+    let [home, other] = vms.map(|vm| model.place(vm).runner().unwrap().node.0);
+    assert_ne!(home, other);
+    lose(&mut model, home);
+    let eviction = begin_one(&mut model);
+    assert_eq!(eviction.clients, [100 + home]);
+    assert_eq!(eviction.watch, Some(Watch { quiet_ms: 2_000, vms: vec![vms[0]] }));
+    assert_eq!(begin(&mut model), [], "it is under way");
+    commit(&mut model, eviction.changes(&eviction.clients));
+    model.observed.evictions.end(&eviction, model.now);
+    assert!(model.state.events.back().unwrap().text.contains("evicted and blocklisted"));
+    assert_eq!(model.observed.evictions.news(&model.state), [], "its last report is outdated");
+    assert_eq!(begin(&mut model), []);
+
+    // A readmitted client keeps its ID.
+    model.apply(Change::NodeOnline { node: eviction.node, boot_id: eviction.boot_id });
+    report(&mut model, home, 100 + home, true);
+    lose(&mut model, home);
+    assert_eq!(begin_one(&mut model).clients, [100 + home]);
+}
+
+#[test]
+fn attempts_slow_down_and_go_round_the_nodes_that_can_evict() {
+    let mut model = cluster();
+    lose(&mut model, 2);
+    let attempt = |model: &mut Model| {
+        let eviction = begin_one(model);
+        model.observed.evictions.end(&eviction, model.now);
+        eviction.by.0
+    };
+    assert_eq!([attempt(&mut model), attempt(&mut model)], [3, 1]);
+    assert_eq!(begin(&mut model), []);
+    model.now += 500;
+    report(&mut model, 3, 103, false);
+    assert_eq!(attempt(&mut model), 1);
+    model.now += 5_000;
+    report(&mut model, 1, 101, false);
+    assert_eq!(begin(&mut model), []);
+}
+
+#[test]
+fn the_client_of_an_earlier_boot_is_evicted_without_a_watch() {
+    let mut model = cluster();
+    model.power_off(NodeId(2));
+    model.power_on(NodeId(2));
+    model.register(NodeId(2));
+    report(&mut model, 2, 202, true);
+    let eviction = begin_one(&mut model);
+    assert_eq!((&eviction.clients, &eviction.watch), (&vec![102], &None));
+    let events = model.state.events.len();
+    commit(&mut model, eviction.changes(&[]));
+    assert_eq!(model.state.events.len(), events, "it had no session");
+    assert_eq!(Vec::from_iter(model.state.ceph_clients.iter().map(|it| it.id)), [101, 202, 103]);
+}
+
+#[test]
+fn a_client_that_an_online_node_shares_is_spared() {
+    let mut model = cluster();
+    report(&mut model, 2, 101, true);
+    lose(&mut model, 2);
+    assert_eq!(begin_one(&mut model).clients, [102]);
+}
+
+#[test]
+fn clients_are_bounded_and_need_the_cluster_version() {
+    let mut model = cluster();
+    (200..240).for_each(|client| report(&mut model, 1, client, true));
+    assert_eq!(model.state.ceph_clients.len(), CLIENTS_MAX + 2);
+    assert!(model.state.ceph_clients.iter().any(|it| it.id == 239));
+    let mut old = Model::new(1);
+    old.state.version = version::FIRST;
+    report(&mut old, 1, 101, true);
+    assert!(old.state.ceph_clients.is_empty());
+}

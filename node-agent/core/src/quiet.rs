@@ -1,0 +1,91 @@
+//! Decides whether a node has stopped writing to CephFS, from what another node reads of its heartbeat and claims.
+//!
+//! Reading a file that a dead client has written blocks until that client is evicted. So a read that does not return
+//! counts as silence, but only while the watcher's own writes return promptly, which shows that Ceph works.
+
+use std::collections::BTreeMap;
+
+/// The result of a watch so far.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Silence {
+    Undecided,
+    /// A file has changed.
+    Alive,
+    /// The watcher's own write was slow, so silence proves nothing.
+    Stalled,
+    Silent,
+}
+
+/// One watch. Times are milliseconds since it began.
+#[derive(Debug)]
+pub struct QuietWatch {
+    quiet_ms: u64,
+    /// The first content of each file, by its number.
+    first: BTreeMap<usize, Vec<u8>>,
+    /// When the latest of those arrived. Nothing is known about that file before then.
+    since_ms: u64,
+    has_changed: bool,
+}
+
+impl QuietWatch {
+    pub fn new(quiet_ms: u64) -> Self {
+        Self { quiet_ms, first: BTreeMap::new(), since_ms: 0, has_changed: false }
+    }
+
+    /// The longest that the watcher's own write may take.
+    pub fn prompt_ms(&self) -> u64 {
+        self.quiet_ms / 2
+    }
+
+    /// A read has returned. A missing file is empty.
+    pub fn saw(&mut self, file: usize, content: Vec<u8>, now_ms: u64) {
+        match self.first.get(&file) {
+            Some(first) => self.has_changed |= *first != content,
+            None => {
+                self.first.insert(file, content);
+                self.since_ms = now_ms;
+            }
+        }
+    }
+
+    /// A round of reads and of the watcher's own write has ended.
+    pub fn judge(&self, begun_ms: u64, now_ms: u64) -> Silence {
+        match () {
+            () if self.has_changed => Silence::Alive,
+            () if now_ms.saturating_sub(begun_ms) > self.prompt_ms() => Silence::Stalled,
+            () if begun_ms.saturating_sub(self.since_ms) >= self.quiet_ms => Silence::Silent,
+            () => Silence::Undecided,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_that_block_are_silence_only_while_own_writes_are_prompt() {
+        let watch = QuietWatch::new(2_000);
+        assert_eq!(watch.judge(1_990, 2_050), Silence::Undecided);
+        assert_eq!(watch.judge(2_000, 2_050), Silence::Silent);
+        assert_eq!(watch.judge(2_000, 3_001), Silence::Stalled);
+    }
+
+    #[test]
+    fn any_file_that_changes_shows_life() {
+        let mut watch = QuietWatch::new(2_000);
+        for (file, content) in [(0, 1), (1, 7), (0, 1), (1, 8), (1, 7)] {
+            watch.saw(file, vec![content], 10);
+        }
+        assert_eq!(watch.judge(5_000, 5_010), Silence::Alive);
+    }
+
+    #[test]
+    fn a_late_first_read_restarts_the_count() {
+        let mut watch = QuietWatch::new(2_000);
+        watch.saw(0, vec![1], 1_900);
+        watch.saw(0, vec![1], 3_000);
+        assert_eq!(watch.judge(3_800, 3_810), Silence::Undecided);
+        assert_eq!(watch.judge(3_900, 3_910), Silence::Silent);
+    }
+}

@@ -1,0 +1,68 @@
+//! Checks what fencing needs of Ceph: the permission to evict, and the settings that keep an evicted client out.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::command::CephCommand;
+
+/// No client has this address. Its entry expires after a second.
+const NOBODY: &str = "127.0.0.1:0/1";
+/// Without these an MDS frees a client's locks, but lets its writes through.
+const REQUIRED: [&str; 2] = ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
+const EXPIRY: &str = "mon_osd_blocklist_default_expire";
+/// A day.
+const EXPIRY_MIN_S: f64 = 86_400.0;
+
+#[derive(Deserialize)]
+struct Cluster {
+    fsid: String,
+}
+
+/// Runs every command of an eviction, without evicting anybody.
+pub async fn can_evict(ceph: &CephCommand, fsid: &str) -> Result<(), String> {
+    let reached = ceph.ask::<Cluster>(&["fsid"]).await?.fsid;
+    if reached != fsid {
+        return Err(format!(
+            "`ceph` reaches the cluster {reached}, but the storage is on {fsid}; set `ceph_conf` \
+             in agent.toml"
+        ));
+    }
+    let tried = async {
+        ceph.sessions_of(&[]).await?;
+        ceph.blocklist(ceph.connect().await?, &[NOBODY], 1).await
+    };
+    tried.await.map_err(|why| {
+        format!(
+            "{why}; the Ceph user needs `allow *` on the MDS and `osd blocklist` on the monitors"
+        )
+    })
+}
+
+/// Checks that the evictions which Ceph makes by itself also blocklist.
+pub async fn blocklists(ceph: &CephCommand) -> Result<(), String> {
+    for setting in REQUIRED {
+        let ranks: Vec<BTreeMap<String, String>> =
+            ceph.tell_ranks(&["config", "get", setting]).await?;
+        if !ranks.iter().all(|rank| rank.get(setting).is_some_and(|value| value == "true")) {
+            return Err(format!(
+                "{setting} is off, so an evicted host can still write to the disks of VMs; run \
+                 `ceph config set mds {setting} true`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the blocklist entries of those evictions outlast a host that hangs.
+pub async fn blocklist_lasts(ceph: &CephCommand) -> Result<(), String> {
+    let seconds: f64 = ceph.ask(&["config", "get", "mon", EXPIRY]).await?;
+    if seconds >= EXPIRY_MIN_S {
+        return Ok(());
+    }
+    Err(format!(
+        "a host that Ceph evicts by itself is blocklisted for only {seconds} s, and could write \
+         again after a longer hang; run `ceph config set mon {EXPIRY} {}`",
+        super::BLOCKLIST_S
+    ))
+}

@@ -1,0 +1,175 @@
+//! Watches a lost node on the storage, and blocklists its Ceph clients.
+//!
+//! The `ceph` commands start while the watch runs, so that only the monitors' commit follows it. An MDS that sees the
+//! blocklist entry ends the session, and makes other clients wait for that OSD map before they use the files.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bellwether_agent_core::quiet::{QuietWatch, Silence};
+use bellwether_claim::claim_path;
+use bellwether_proto::v1;
+use futures::FutureExt;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
+
+use super::probe::Probe;
+use super::{BLOCKLIST_S, Ceph};
+use crate::heartbeat::heartbeat_dir;
+use crate::lookups::Found;
+use crate::wire;
+
+const CLIENTS_MAX: usize = 16;
+const VMS_MAX: usize = 4_096;
+const QUIET_MAX_MS: u64 = 600_000;
+/// A watch has about this many rounds.
+const ROUNDS: u32 = 20;
+/// More than a heartbeat or a claim has.
+const FILE_BYTES_MAX: u64 = 8_192;
+/// The journal flushes that follow an eviction.
+const FLUSHES: u32 = 40;
+const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
+
+const STALLED: &str = "Ceph is too slow for this node to tell whether the other one writes";
+
+pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path);
+    match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("cannot read `{}`: {error}", path.display()))
+        }
+        _ => Ok(bytes),
+    }
+}
+
+impl Ceph {
+    pub(super) async fn evict(&self, request: v1::EvictRequest) -> Result<v1::EvictReply, Status> {
+        let storage = self.admit(&request)?;
+        let files = request.watch.as_ref().map(|it| watched_files(&storage, it)).transpose()?;
+        let quiet_ms = request.watch.as_ref().map_or(0, |it| it.quiet_ms);
+        let prepare = async {
+            tokio::try_join!(self.command.connect(), self.command.sessions_of(&request.clients))
+        };
+        let prepare = prepare.fuse();
+        tokio::pin!(prepare);
+        let mut prepared = None;
+        if let Some(files) = files {
+            let mut watch = Watch::new(self, &storage, files, quiet_ms);
+            // If `ceph` is slow, the watch goes on, so that its result is never old.
+            loop {
+                let round = watch.round();
+                tokio::pin!(round);
+                let silence = loop {
+                    tokio::select! {
+                        ready = &mut prepare => prepared = Some(ready.map_err(Status::unavailable)?),
+                        silence = &mut round => break silence.map_err(Status::unavailable)?,
+                    }
+                };
+                match silence {
+                    Silence::Alive => return Ok(v1::EvictReply { alive: true, evicted: vec![] }),
+                    Silence::Stalled => return Err(Status::unavailable(STALLED)),
+                    Silence::Silent if prepared.is_some() => break,
+                    Silence::Silent | Silence::Undecided => {}
+                }
+            }
+        }
+        let (connected, sessions) = match prepared {
+            Some(prepared) => prepared,
+            None => prepare.await.map_err(Status::unavailable)?,
+        };
+        let addresses: Vec<&str> = sessions.iter().map(|(_, address)| address.as_str()).collect();
+        let blocklisted = self.command.blocklist(connected, &addresses, BLOCKLIST_S).await;
+        blocklisted.map_err(Status::unavailable)?;
+        if !addresses.is_empty() {
+            tracing::warn!(?addresses, "blocklisted the Ceph clients of a lost node");
+            tokio::spawn(hasten_recovery(self.probe.clone(), storage));
+        }
+        Ok(v1::EvictReply { alive: false, evicted: sessions.iter().map(|(id, _)| *id).collect() })
+    }
+
+    /// Returns the default storage.
+    fn admit(&self, request: &v1::EvictRequest) -> Result<PathBuf, Status> {
+        if request.clients.len() > CLIENTS_MAX {
+            return Err(Status::invalid_argument(format!("more than {CLIENTS_MAX} clients")));
+        }
+        let known = self.known();
+        let status = known.status().filter(|it| it.can_evict && it.fsid == request.fsid);
+        match status.zip(known.storages.first()) {
+            Some((own, _)) if own.clients.iter().any(|id| request.clients.contains(id)) => {
+                Err(Status::failed_precondition("this node uses that Ceph client itself"))
+            }
+            Some((_, storage)) => Ok(storage.clone()),
+            None => Err(Status::failed_precondition(
+                "this node cannot evict clients of that Ceph cluster; run `bell cluster validate`",
+            )),
+        }
+    }
+}
+
+/// The evicted client's files stay blocked until the MDS has journalled their recovery. Left alone, it flushes its
+/// journal only every 5 s.
+async fn hasten_recovery(probe: Probe, storage: PathBuf) {
+    for _ in 0..FLUSHES {
+        let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&storage)).await;
+        sleep(FLUSH_INTERVAL).await;
+    }
+}
+
+fn watched_files(storage: &Path, watch: &v1::EvictionWatch) -> Result<Vec<PathBuf>, Status> {
+    if watch.vm_ids.len() > VMS_MAX || !(1..=QUIET_MAX_MS).contains(&watch.quiet_ms) {
+        let limits = format!("a watch has at most {VMS_MAX} VMs and lasts 1 to {QUIET_MAX_MS} ms");
+        return Err(Status::invalid_argument(limits));
+    }
+    let mut files = vec![heartbeat_dir(storage).join(watch.node.to_string())];
+    for vm in &watch.vm_ids {
+        files.push(claim_path(storage, wire::vm_id(vm)?));
+    }
+    Ok(files)
+}
+
+struct Watch<'a> {
+    ceph: &'a Ceph,
+    storage: &'a Path,
+    files: Vec<PathBuf>,
+    quiet: QuietWatch,
+    interval: Duration,
+    begun: Instant,
+    next_round: Instant,
+}
+
+impl<'a> Watch<'a> {
+    fn new(ceph: &'a Ceph, storage: &'a Path, files: Vec<PathBuf>, quiet_ms: u64) -> Self {
+        let (quiet, begun) = (QuietWatch::new(quiet_ms), Instant::now());
+        let interval = Duration::from_millis(quiet_ms) / ROUNDS;
+        Self { ceph, storage, files, quiet, interval, begun, next_round: begun }
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Reads every file, and writes the probe.
+    async fn round(&mut self) -> Result<Silence, String> {
+        // The time that this node itself is held up counts as a stall too.
+        let begun = self.next_round;
+        sleep_until(begun).await;
+        let prompt = Duration::from_millis(self.quiet.prompt_ms());
+        let (contents, written) = tokio::join!(
+            self.ceph.contents.all(&self.files, self.interval / 2),
+            timeout(prompt, self.ceph.probe.write(self.storage)),
+        );
+        let Ok(written) = written else { return Ok(Silence::Stalled) };
+        written.map_err(|error| format!("this node cannot write to the storage: {error}"))?;
+        let now_ms = self.now_ms();
+        for (file, content) in contents.into_iter().enumerate() {
+            if let Some(content) = content {
+                self.quiet.saw(file, content?, now_ms);
+            }
+        }
+        self.next_round = Instant::now().max(begun + self.interval);
+        let begun_ms = u64::try_from((begun - self.begun).as_millis()).unwrap_or(u64::MAX);
+        Ok(self.quiet.judge(begun_ms, now_ms))
+    }
+}

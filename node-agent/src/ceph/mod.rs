@@ -1,0 +1,247 @@
+//! Fencing on CephFS: this node's Ceph clients, whether it can evict those of others, and the `HostCeph` service.
+//!
+//! It applies if the default storage is on CephFS, and then covers the named storages in the same Ceph cluster. An
+//! evicted mount reconnects by itself (`recover_session=clean`); the files that were open on it stay unusable.
+
+mod checks;
+mod command;
+mod evict;
+mod probe;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_claim::{StorageClass, check_mount};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_ceph_server::HostCeph;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tonic::{Request, Response, Status};
+
+use self::command::CephCommand;
+use self::probe::Probe;
+use crate::config::AgentConfig;
+use crate::lookups::{Found, Lookups};
+
+/// Ten years. A host that hangs for longer than its entry lasts could finish its writes afterwards.
+const BLOCKLIST_S: u64 = 315_360_000;
+/// Between two looks at the mounts.
+const INTERVAL: Duration = Duration::from_secs(5);
+const STORAGE_PATIENCE: Duration = Duration::from_secs(4);
+/// Between two checks of a node that cannot evict.
+const RECHECK: Duration = Duration::from_secs(30);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Client {
+    fsid: String,
+    id: u64,
+}
+
+/// None if the storage is not on CephFS.
+fn client_at(path: &Path) -> Found<Option<Client>> {
+    if check_mount(path).map_err(|error| error.to_string())? != StorageClass::CephFs {
+        return Ok(None);
+    }
+    let attribute = |name: &str| {
+        let mut value = [0_u8; 64];
+        let length = rustix::fs::getxattr(path, name, &mut value[..]).map_err(|error| {
+            let remedy = "check the mount, which needs Linux 5.11 or ceph-fuse 16";
+            format!("cannot read {name} of `{}` ({error}); {remedy}", path.display())
+        })?;
+        Ok::<_, String>(String::from_utf8_lossy(&value[..length]).into_owned())
+    };
+    let name = attribute("ceph.client_id")?;
+    let id = name.strip_prefix("client").and_then(|id| id.parse().ok());
+    let id =
+        id.ok_or_else(|| format!("`{}` has the unknown client ID {name:?}", path.display()))?;
+    Ok(Some(Client { fsid: attribute("ceph.cluster_fsid")?, id }))
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The default storage, then the named ones.
+    storages: Vec<PathBuf>,
+    /// The client of each storage on CephFS. It is kept while the mount does not answer.
+    clients: Vec<(PathBuf, Client)>,
+    /// The last result of [`checks::can_evict`].
+    can_evict: Option<(Instant, Result<(), String>)>,
+}
+
+impl Known {
+    fn fsid(&self) -> Option<&str> {
+        let default = self.clients.iter().find(|(path, _)| Some(path) == self.storages.first());
+        default.map(|(_, client)| client.fsid.as_str())
+    }
+
+    fn status(&self) -> Option<v1::CephStatus> {
+        let fsid = self.fsid()?;
+        let ours = self.clients.iter().filter(|(_, client)| client.fsid == fsid);
+        let mut clients: Vec<u64> = ours.map(|(_, client)| client.id).collect();
+        clients.sort_unstable();
+        clients.dedup();
+        let can_evict = matches!(self.can_evict, Some((_, Ok(()))));
+        Some(v1::CephStatus { fsid: fsid.to_owned(), clients, can_evict })
+    }
+
+    fn fencing(&self, path: &Path, client: &Client) -> v1::StorageFencing {
+        let (method, reason) = match &self.can_evict {
+            _ if self.fsid() != Some(client.fsid.as_str()) => {
+                ("locks", "the default storage is not in the same Ceph cluster".to_owned())
+            }
+            None => ("locks", "the permission to evict has not been checked yet".to_owned()),
+            Some((_, Err(why))) => ("locks", why.clone()),
+            Some((_, Ok(()))) => ("eviction", format!("CephFS, mounted as client {}", client.id)),
+        };
+        v1::StorageFencing { path: path.display().to_string(), method: method.to_owned(), reason }
+    }
+}
+
+/// This node's part in fencing on CephFS.
+#[derive(Debug)]
+pub struct Ceph {
+    command: CephCommand,
+    known: Mutex<Known>,
+    storages_changed: Notify,
+    mounts: Lookups<Option<Client>>,
+    contents: Lookups<Vec<u8>>,
+    probe: Probe,
+}
+
+impl Ceph {
+    pub fn new(config: &AgentConfig) -> Arc<Self> {
+        Arc::new(Self {
+            command: CephCommand::new(config),
+            known: Mutex::default(),
+            storages_changed: Notify::new(),
+            mounts: Lookups::new(client_at),
+            contents: Lookups::new(evict::read),
+            probe: Probe::default(),
+        })
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the cluster's storages from a renewal's reply.
+    pub fn hear(&self, reply: &v1::RenewReply) {
+        let all = std::iter::once(&reply.storage).chain(&reply.named_storages);
+        let storages: Vec<PathBuf> = all.map(PathBuf::from).collect();
+        let mut known = self.known();
+        if !reply.storage.is_empty() && known.storages != storages {
+            known.storages = storages;
+            self.storages_changed.notify_one();
+        }
+    }
+
+    /// Adds this node's clients to a renewal, and how it is fenced on each of them.
+    pub fn report(&self, request: &mut v1::RenewRequest) {
+        let known = self.known();
+        request.ceph = known.status();
+        let Some(access) = &mut request.storage else { return };
+        // The mount table shows only that a storage is on CephFS.
+        for unknown in access.fencing.iter_mut().filter(|it| it.method == "eviction") {
+            unknown.method = "locks".to_owned();
+            unknown.reason = "the mount does not give its Ceph client ID".to_owned();
+        }
+        for (path, client) in &known.clients {
+            let fencing = known.fencing(path, client);
+            access.fencing.retain(|other| other.path != fencing.path);
+            access.fencing.push(fencing);
+        }
+    }
+
+    /// Follows the mounts for as long as the agent runs.
+    pub async fn run(&self) {
+        loop {
+            self.look_at_mounts().await;
+            if let Some((storage, fsid)) = self.default_storage() {
+                // So that the file exists before a watch needs it.
+                let _tried_again = timeout(STORAGE_PATIENCE, self.probe.touch(&storage)).await;
+                let last = self.known().can_evict.clone();
+                if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
+                    && let Err(reason) = self.check_eviction(&fsid).await
+                {
+                    tracing::warn!(reason, "this node cannot evict Ceph clients");
+                }
+            }
+            let _or_time = timeout(INTERVAL, self.storages_changed.notified()).await;
+        }
+    }
+
+    fn default_storage(&self) -> Option<(PathBuf, String)> {
+        let known = self.known();
+        Some((known.storages.first()?.clone(), known.fsid()?.to_owned()))
+    }
+
+    /// Returns why storages are unusable.
+    async fn look_at_mounts(&self) -> Vec<String> {
+        let storages = self.known().storages.clone();
+        let mounts = self.mounts.all(&storages, STORAGE_PATIENCE).await;
+        let (mut known, mut problems) = (self.known(), Vec::new());
+        let fsid = known.fsid().map(str::to_owned);
+        known.clients.retain(|(path, _)| storages.contains(path));
+        for (path, mount) in storages.into_iter().zip(mounts) {
+            match mount {
+                None => problems.push(format!("storage `{}` does not answer", path.display())),
+                Some(Err(why)) => problems.push(why),
+                Some(Ok(client)) => {
+                    known.clients.retain(|(other, _)| *other != path);
+                    known.clients.extend(client.map(|client| (path, client)));
+                }
+            }
+        }
+        if known.fsid() != fsid.as_deref() {
+            known.can_evict = None;
+        }
+        problems
+    }
+
+    async fn check_eviction(&self, fsid: &str) -> Result<(), String> {
+        let result = checks::can_evict(&self.command, fsid).await;
+        self.known().can_evict = Some((Instant::now(), result.clone()));
+        result
+    }
+
+    async fn validate(&self) -> Vec<v1::SelftestCheck> {
+        let problems = self.look_at_mounts().await;
+        let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
+        let mounts = if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) };
+        let eviction = self.check_eviction(&fsid).await;
+        let blocklist = match checks::blocklists(&self.command).await {
+            Ok(()) => checks::blocklist_lasts(&self.command).await.map_err(|why| ("warning", why)),
+            Err(why) => Err(("failed", why)),
+        };
+        let failed = |why| ("failed", why);
+        vec![
+            finding("ceph-mount", mounts.map_err(failed), "the mount options are safe"),
+            finding("eviction", eviction.map_err(failed), "this node may evict Ceph clients"),
+            finding("blocklist", blocklist, "Ceph blocklists every client that it evicts"),
+        ]
+    }
+}
+
+fn finding(check: &str, result: Result<(), (&str, String)>, good: &str) -> v1::SelftestCheck {
+    let (verdict, text) = result.err().unwrap_or_else(|| ("ok", good.to_owned()));
+    v1::SelftestCheck { check: check.to_owned(), verdict: verdict.to_owned(), text }
+}
+
+pub struct CephService(pub Arc<Ceph>);
+
+#[tonic::async_trait]
+impl HostCeph for CephService {
+    async fn evict(
+        &self,
+        request: Request<v1::EvictRequest>,
+    ) -> Result<Response<v1::EvictReply>, Status> {
+        self.0.evict(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn check_ceph(
+        &self,
+        _: Request<v1::CheckCephRequest>,
+    ) -> Result<Response<v1::CheckCephReply>, Status> {
+        Ok(Response::new(v1::CheckCephReply { checks: self.0.validate().await }))
+    }
+}

@@ -1,0 +1,69 @@
+//! A write that shows that Ceph works, and that no other client can block.
+
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::heartbeat::heartbeat_dir;
+
+/// Each object is in a random placement group, so a stalled OSD very likely holds up one of them.
+const OBJECTS: u64 = 32;
+/// Of CephFS's default layout.
+const OBJECT_BYTES: u64 = 4 << 20;
+
+/// An open file without a name. It is created in advance, because a dead client can block changes to a directory.
+#[derive(Clone, Debug, Default)]
+pub struct Probe(Arc<Mutex<Option<Scratch>>>);
+
+#[derive(Debug)]
+struct Scratch {
+    file: File,
+    mode: u32,
+}
+
+impl Probe {
+    /// Makes a round trip to the MDS, its journal and the OSDs. A call that blocks holds up the later ones.
+    pub async fn write(&self, storage: &Path) -> io::Result<()> {
+        self.write_objects(storage, OBJECTS).await
+    }
+
+    /// The same with a single object.
+    pub async fn touch(&self, storage: &Path) -> io::Result<()> {
+        self.write_objects(storage, 1).await
+    }
+
+    async fn write_objects(&self, storage: &Path, objects: u64) -> io::Result<()> {
+        let (mut held, storage) = (Arc::clone(&self.0).lock_owned().await, storage.to_owned());
+        let write = move || -> io::Result<()> {
+            // After a failure the next call makes a new file: descriptors do not survive this node's own eviction.
+            let mut scratch = held.take().map_or_else(|| Scratch::create(&storage), Ok)?;
+            scratch.write(objects)?;
+            *held = Some(scratch);
+            Ok(())
+        };
+        tokio::task::spawn_blocking(write).await?
+    }
+}
+
+impl Scratch {
+    fn create(storage: &Path) -> io::Result<Self> {
+        let path = heartbeat_dir(storage).join(format!(".probe-{}", uuid::Uuid::new_v4()));
+        let file = File::create_new(&path)?;
+        std::fs::remove_file(&path)?;
+        Ok(Self { file, mode: 0o600 })
+    }
+
+    fn write(&mut self, objects: u64) -> io::Result<()> {
+        for object in 0..objects {
+            self.file.write_all_at(&[1], object * OBJECT_BYTES)?;
+        }
+        // Syncing a change of the mode makes the MDS flush its journal.
+        self.mode ^= 0o100;
+        self.file.set_permissions(Permissions::from_mode(self.mode))?;
+        self.file.sync_all()
+    }
+}
