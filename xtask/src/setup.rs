@@ -27,7 +27,7 @@ pub struct Args {
     /// This takes some minutes; without them `test` uses `cargo test`, and `verify` leaves the licences to CI
     #[arg(long)]
     tools: bool,
-    /// Also install what the tests of the console, logins and monitoring run against: Chromium, slapd, Prometheus
+    /// Also install what the tests of CephFS, the console, logins and monitoring run against: Ceph, Chromium, slapd, Prometheus
     /// and aiosmtpd from apt, and schemathesis and PowerShell into target/tools. Debian starts slapd and
     /// Prometheus as services; the tests start their own, so you can disable those
     #[arg(long)]

@@ -26,7 +26,7 @@ pub struct TestArgs {
     /// emulated host
     #[arg(long, conflicts_with = "quick")]
     full: bool,
-    /// Run only the tests against Chromium, slapd, an OpenID Connect provider, Prometheus, a mail server,
+    /// Run only the tests against Ceph, Chromium, slapd, an OpenID Connect provider, Prometheus, a mail server,
     /// schemathesis and PowerShell. Installs them first; see `cargo xtask setup --help`
     #[arg(long, conflicts_with_all = ["quick", "full"])]
     servers: bool,

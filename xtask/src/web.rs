@@ -11,7 +11,11 @@ use crate::command::{is_installed, output, root, run};
 use crate::setup;
 
 const NODE: [(&str, &[&str]); 2] = [("node", &["nodejs"]), ("npm", &["npm"])];
-const SERVERS: [(&str, &[&str]); 5] = [
+const SERVERS: [(&str, &[&str]); 9] = [
+    ("ceph-mon", &["ceph-mon", "ceph-common"]),
+    ("ceph-osd", &["ceph-osd"]),
+    ("ceph-mds", &["ceph-mds"]),
+    ("ceph-fuse", &["ceph-fuse"]),
     ("chromium", &["chromium"]),
     ("/usr/sbin/slapd", &["slapd"]),
     ("prometheus", &["prometheus"]),
@@ -58,7 +62,7 @@ fn ensure_modules() -> Result<()> {
     }
 }
 
-/// Installs Chromium, slapd, Prometheus, a mail server, schemathesis and PowerShell.
+/// Installs Ceph, Chromium, slapd, Prometheus, a mail server, schemathesis and PowerShell.
 pub fn ensure_servers() -> Result<()> {
     setup::ensure(&SERVERS)?;
     ensure_modules()?;

@@ -85,6 +85,7 @@ impl Cluster {
                 .map(|(key, value)| format!("{key} = {value}\n"))
                 .chain([format!("manage_networks = {}\n", options.manage_networks)])
                 .collect(),
+            agent_wrapper: options.agent_wrapper.clone(),
             clock_library: match options.wall_clocks {
                 true => Some(clock::build_library(&root)?),
                 false => None,

@@ -28,6 +28,8 @@ pub struct Setting {
     pub controller_toml: String,
     /// More lines of `agent.toml`.
     pub agent_toml: String,
+    /// See [`crate::Options::agent_wrapper`].
+    pub agent_wrapper: Vec<String>,
     /// The library that lets wall clocks jump.
     pub clock_library: Option<PathBuf>,
 }
@@ -174,7 +176,12 @@ impl Node {
     }
 
     pub fn start_agent(&mut self) -> Result<()> {
-        let mut command = std::process::Command::new(&self.setting.binaries.agent);
+        let agent = &self.setting.binaries.agent;
+        let mut command = std::process::Command::new(agent);
+        if let Some((wrapper, words)) = self.setting.agent_wrapper.split_first() {
+            command = std::process::Command::new(wrapper);
+            command.args(words).arg(agent);
+        }
         command.arg("run").arg("--data-dir").arg(self.agent_dir());
         command.arg("--config").arg(self.agent_toml()).envs(self.settings());
         self.agent = Some(Daemon::spawn(&mut command, &self.log("agent"))?);

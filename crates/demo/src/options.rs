@@ -35,6 +35,8 @@ pub struct Options {
     pub agent: Vec<(&'static str, u64)>,
     /// Let agents set up networks. Those of one kernel would undo each other's work.
     pub manage_networks: bool,
+    /// A command that each agent's command line is appended to. It must `exec` the agent.
+    pub agent_wrapper: Vec<String>,
 }
 
 impl Options {
@@ -57,6 +59,7 @@ impl Default for Options {
             timing: Vec::new(),
             agent: Vec::new(),
             manage_networks: true,
+            agent_wrapper: Vec::new(),
         }
     }
 }

@@ -9,6 +9,7 @@ mod backup_restore;
 mod bad_input;
 mod balloon;
 mod browser;
+mod ceph;
 mod change_places;
 mod checkpoints;
 mod clocks;

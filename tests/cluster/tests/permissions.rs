@@ -22,7 +22,7 @@ use tonic_prost::ProstCodec;
 const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
-const INTERNAL: &str = "Agent Capture Guest HostBackups HostFiles HostGuests HostNetworks HostUsage Join Nodes \
+const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostFiles HostGuests HostNetworks HostUsage Join Nodes \
     Peers Raft SiteLink Vmm VmmUsage";
 
 /// Who may call what. `pool` is an administrator of one pool. This is deliberately not derived from the `.proto` files.

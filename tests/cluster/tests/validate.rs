@@ -72,14 +72,14 @@ async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()>
     cluster.finish()
 }
 
-async fn validate(cluster: &Cluster) -> Result<(i32, Value)> {
+pub async fn validate(cluster: &Cluster) -> Result<(i32, Value)> {
     let answer = cluster.bell().run(&["-o", "json", "cluster", "validate"]).await?;
     let found = serde_json::from_str(&answer.out)
         .with_context(|| format!("no JSON: {} {}", answer.out, answer.err))?;
     Ok((answer.code, found))
 }
 
-fn verdict_of(found: &Value, node: &str, check: &str) -> Result<String> {
+pub fn verdict_of(found: &Value, node: &str, check: &str) -> Result<String> {
     let findings = found["findings"].as_array().context("no findings")?;
     let finding = findings.iter().find(|it| it["node"] == node && it["check"] == check);
     let finding = finding.with_context(|| format!("{check} of {node} was not tried"))?;
