@@ -67,7 +67,7 @@ impl FilesService {
     }
 
     /// Runs a check of a path. Only one runs at a time, so a hung mount holds only one thread.
-    async fn check<T: Send + 'static>(
+    pub(crate) async fn check<T: Send + 'static>(
         &self,
         path: PathBuf,
         check: impl FnOnce(ClusterId) -> volume::Result<T> + Send + 'static,

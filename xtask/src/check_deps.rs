@@ -96,7 +96,10 @@ const STRANGERS: [(&str, &[&str]); 6] = [
 ];
 
 /// Where unsafe code may be.
-const MAY_BE_UNSAFE: [&str; 6] = [
+const MAY_BE_UNSAFE: [&str; 9] = [
+    "bellwether-broker",
+    "bellwether-jail",
+    "bellwether-tap",
     "bellwether-memory",
     "bellwether-vmm",
     "bellwether-claim",

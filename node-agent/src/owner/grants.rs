@@ -15,7 +15,6 @@ use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
 use super::files::on_storage;
 use super::{Body, VmHost};
 use crate::node::Node;
-use crate::runtime_dir::Home;
 
 /// Disks and NICs that the leader has named.
 #[derive(Clone, Debug, Default)]

@@ -144,9 +144,10 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                match self.slot.handover {
-                    None => Ok(()),
-                    Some(_) => self.put(Slot { handover: None, ..self.next(ours) }, terms),
+                // Under ownership, this write proves that nobody took over while the disks were being locked.
+                match self.slot.handover.is_some() || self.owner.is_some() {
+                    false => Ok(()),
+                    true => self.put(Slot { handover: None, ..self.next(ours) }, terms),
                 }
             }
             Change::Renew => self.renew(terms),
