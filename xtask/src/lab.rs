@@ -28,10 +28,12 @@ Usage: cargo xtask lab [--profile PROFILE] <command> [options]
 Commands:
   up         Boot the hosts, form a cluster, and open a prompt
              [--nodes N]  hosts besides the storage server, 1 to 5 (default 3)
+             [--storage nfs|ceph]  the shared storage (default nfs); Ceph needs root
              [--keep]     leave it running in the background
              [--debian]   with the image for the step `vm NAME from a debian image`
              [--cloud]    with the image for `import cloud image NAME`, and the network `default`
   run        Run scenarios: `run power-loss freeze-and-thaw`, `run FILE`, `run --standard`, `run --all`
+             [--nodes N] [--storage nfs|ceph]  as for `up`
              [--json]     print what was measured
              [--times N]  run each of them N times
   scenarios  List the scenarios
@@ -65,6 +67,14 @@ const RECIPE: &str = "tests/lab/hosts";
 /// Commands that boot something.
 const BOOTING: [&str; 4] = ["up", "run", "image", TESTS];
 const TESTS: &str = "tests";
+/// What `--storage ceph` needs on this machine.
+const CEPH_PACKAGES: [(&str, &[&str]); 5] = [
+    ("ceph", &["ceph-common"]),
+    ("ceph-mon", &["ceph-mon"]),
+    ("ceph-osd", &["ceph-osd"]),
+    ("ceph-mds", &["ceph-mds"]),
+    ("/bin/ip", &["iproute2"]),
+];
 
 /// How `bellwether-lab run` ends when data was lost or two wrote one disk.
 const BROKEN_PROMISE: i32 = 3;
@@ -146,6 +156,9 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     match boots {
         true => {
             setup::ensure_lab_packages()?;
+            if arguments.iter().any(|word| matches!(*word, "ceph" | "--storage=ceph")) {
+                setup::ensure(&CEPH_PACKAGES)?;
+            }
             let image = ensure_image(&place)?;
             make_layer(&place, profile, released)?;
             if arguments == ["image"] {
@@ -166,6 +179,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         .env("PATH", qemu::search_path()?)
         .env("BELLWETHER_LAB_LAYER", place.join("layer.ext4"))
         .env("BELLWETHER_LAB_DEBIAN_SCRIPT", root().join(RECIPE).join("debian.sh"))
+        .env("BELLWETHER_LAB_CEPH_SCRIPT", root().join("tests/lab/ceph.sh"))
         .env("BELLWETHER_LAB_DIR", place.join("run"))
         .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))
         .status()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
 use serde_json::Value;
 
@@ -77,6 +77,24 @@ pub fn proof_outlook(lab: &mut Lab, node: &str, proof: &str) -> Result<Value> {
     Ok(found.cloned().unwrap_or_default())
 }
 
+/// Waits until `bell node show` gives one of these methods for each storage of a node. Unless the method is `locks`,
+/// none of its VMs may depend on the server's lease.
+pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duration) -> Result<()> {
+    let from = any_well(lab)?;
+    let lab = &*lab;
+    let what = format!("{node} to be fenced by {}", methods.join(" or "));
+    retry_every(Duration::from_secs(1), &lab.timeline, &what, limit, || {
+        let shown = bell_json(lab, &from, &["node", "show", node])?;
+        let (storages, waiting) = (&shown["fencing"], &shown["vms_waiting_for_lease"]);
+        let is_expected = |it: &Value| methods.iter().any(|method| it["method"] == *method);
+        let all = storages.as_array().filter(|all| !all.is_empty());
+        ensure!(all.is_some_and(|all| all.iter().all(is_expected)), "it has {storages}");
+        let none_waits = waiting.as_array().is_some_and(Vec::is_empty);
+        ensure!(none_waits || methods.contains(&"locks"), "{waiting} would wait for the lease");
+        Ok(Some(()))
+    })
+}
+
 /// Tells a node's fencer which watchdog to take. It starts anew, if that is a change.
 pub fn set_watchdog(lab: &Lab, node: &str, way: WatchdogWay) -> Result<()> {
     let way = match way {
@@ -134,7 +152,7 @@ pub fn obey_no_more(lab: &Lab) -> Result<()> {
 }
 
 /// So long the NFS server keeps the locks of a client that it does not hear from: `tests/lab/hosts/layer/etc/nfs.conf`.
-pub const STORAGE_LEASE: Duration = Duration::from_secs(10);
+pub const STORAGE_LEASE: Duration = Duration::from_secs(90);
 
 /// Gives the NFS server another lease, for which it has to start anew.
 pub fn set_storage_lease(lab: &Lab, lease: Duration) -> Result<()> {

@@ -83,6 +83,10 @@ pub fn mac(network: Network, host_index: u8) -> [u8; 6] {
     [0x52, 0x54, 0x00, 0x1a, network as u8, host_index]
 }
 
+pub fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 impl Fabric {
     /// Adds a port, to which a machine connects at `socket`.
     pub fn attach(&self, network: Network, host: &str, mac: [u8; 6], socket: &Path) -> Result<()> {

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::timeline::Timeline;
 use crate::watch::Vm;
 
-/// Seconds since the first fault.
+/// Seconds since the fault that caused the failover.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Failover {
     pub vm: String,
@@ -21,6 +21,8 @@ pub struct Failover {
     pub placed: Option<f64>,
     /// The proof existed.
     pub proven: Option<f64>,
+    /// The new VMM ran the guest: the lab heard its first line.
+    pub started: Option<f64>,
     /// The agent said that the guest runs.
     pub running: Option<f64>,
     /// The new guest was heard.
@@ -49,7 +51,8 @@ pub fn measure(
         line.and_then(|line| since_fault(&line["at_ms"]))
     };
     // The second wording is that of the released controller.
-    let lost = events.iter().find(|event| {
+    let mut later = events.iter().filter(|event| since_fault(&event["at_ms"]) >= Some(0.0));
+    let lost = later.find(|event| {
         contains(event, "is unreachable; it may") || contains(event, "is not heard from")
     });
     let placed = said("is chosen");
@@ -58,15 +61,24 @@ pub fn measure(
     let ticks = ticks.map(|tick| tick.as_secs_f64() - fault.as_secs_f64());
     let ticked =
         ticks.filter(|tick| placed.is_some_and(|placed| *tick > placed)).min_by(f64::total_cmp);
+    let chosen_at = placed.map(|placed| fault + Duration::from_secs_f64(placed.max(0.0)));
+    let started = chosen_at.and_then(|at| heard.start_after(at));
     Some(Failover {
         vm: task["vm_name"].as_str().unwrap_or_default().to_owned(),
         detected: lost.and_then(|event| since_fault(&event["at_ms"])),
         proof: task["fence_proof"].as_str().unwrap_or_default().to_owned(),
         placed,
         proven: said("proof: "),
+        started: started.map(|at| (at - fault).as_secs_f64()),
         running: since_fault(&task["ended_at_ms"]),
         ticked,
     })
+}
+
+/// The last of these faults before the task began.
+pub fn cause(task: &Value, faults: &[Duration], timeline: &Timeline) -> Option<Duration> {
+    let began_ms = task["created_at_ms"].as_u64()?.checked_sub(timeline.began_ms())?;
+    faults.iter().rev().find(|at| **at <= Duration::from_millis(began_ms)).copied()
 }
 
 fn contains(line: &Value, text: &str) -> bool {
@@ -78,12 +90,13 @@ impl std::fmt::Display for Failover {
         let at = |time: Option<f64>| time.map_or_else(|| "-".into(), |s| format!("{s:.1}"));
         write!(
             f,
-            "{}: detected {}, placed {}, proof {} {}, running {}, first tick {}",
+            "{}: detected {}, placed {}, proof {} {}, VMM started {}, running {}, first tick {}",
             self.vm,
             at(self.detected),
             at(self.placed),
             self.proof,
             at(self.proven),
+            at(self.started),
             at(self.running),
             at(self.ticked)
         )
@@ -105,26 +118,29 @@ mod tests {
         let at = |ms: u64| timeline.began_ms() + 10_000 + ms;
         let task = json!({
             "kind": "failover", "outcome": "done", "vm_name": "web", "fence_proof": "storage",
-            "ended_at_ms": at(9_000),
+            "created_at_ms": at(1_500), "ended_at_ms": at(9_000),
             "log": [
                 { "at_ms": at(2_000), "text": "node2 is chosen, epoch 3" },
                 { "at_ms": at(6_000), "text": "node3 is chosen, epoch 4" },
                 { "at_ms": at(8_000), "text": "proof: storage: node 3 holds the lock" },
             ],
         });
-        let events = [json!({ "at_ms": at(1_500), "text": "node1 is unreachable; it may" })];
-        let fault = Duration::from_secs(10);
+        let lost = |at_ms: u64| json!({ "at_ms": at_ms, "text": "node1 is unreachable; it may" });
+        let events = [lost(at(0) - 5_000), lost(at(1_500))];
+        let fault = cause(&task, &[2, 10, 30].map(Duration::from_secs), &timeline).unwrap();
         let mut heard = Vm::default();
         let ticks = [("node1", 1, 3_000), ("node3", 4, 19_500), ("node1", 5, 40_000)];
         for (host, epoch, ms) in ticks {
             let first_tick = Some(Duration::from_millis(ms));
-            let incarnation = Incarnation { first_tick, ..Incarnation::default() };
+            let first_heard = Duration::from_millis(ms - 700);
+            let incarnation = Incarnation { first_heard, first_tick, ..Incarnation::default() };
             heard.incarnations.insert((host.to_owned(), epoch), incarnation);
         }
         let found = measure(&task, &events, &heard, fault, &timeline).unwrap();
         assert_eq!(
             found.to_string(),
-            "web: detected 1.5, placed 6.0, proof storage 8.0, running 9.0, first tick 9.5"
+            "web: detected 1.5, placed 6.0, proof storage 8.0, VMM started 8.8, running 9.0, \
+             first tick 9.5"
         );
         let other = json!({ "kind": "start", "outcome": "done" });
         assert_eq!(measure(&other, &events, &Vm::default(), fault, &timeline), None);

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::cluster::{COMMAND, DATA, STORAGE_PATH, await_online, bell, bell_within, retry};
+use crate::cluster::{
+    COMMAND, DATA, STORAGE_PATH, await_fencing, await_online, bell, bell_within, retry,
+};
 use crate::lab::Lab;
 use crate::releases;
 
@@ -27,7 +29,12 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
     }
     bell(lab, first, &["context", "refresh"])?;
     hand_out_identity(lab, first, others)?;
-    await_online(lab, nodes.len(), Duration::from_secs(120))
+    await_online(lab, nodes.len(), Duration::from_secs(120))?;
+    if is_released || others.is_empty() {
+        return Ok(());
+    }
+    // A VM that starts before its node is probed uses locks.
+    nodes.iter().try_for_each(|node| await_fencing(lab, node, &["ownership", "eviction"], COMMAND))
 }
 
 /// The kernel of the guests lies on the storage, where every node finds it.

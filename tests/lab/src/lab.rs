@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use crate::ceph::{Ceph, Storage};
 use crate::channel::{Channel, Heard};
 use crate::console::Console;
 use crate::fabric::{Direction, Fabric, Network, mac};
@@ -21,7 +22,7 @@ use crate::traces::Traces;
 use crate::watch::Watch;
 use crate::wire::Outcome;
 
-/// The name of the host that serves the shared storage.
+/// The name of the host that has the shared storage at `/export`: as the NFS server, or as a client of CephFS.
 pub const STORAGE: &str = "storage";
 /// Networks and names have room for so many.
 pub const NODES_MAX: u8 = 5;
@@ -44,11 +45,14 @@ pub struct Plan {
     pub guest_images: Vec<ExtraDisk>,
     /// For disks and logs; made anew.
     pub directory: PathBuf,
+    /// `tests/lab/ceph.sh`, if the storage is CephFS.
+    pub ceph_script: Option<PathBuf>,
 }
 
 pub struct Lab {
     hosts: BTreeMap<String, Host>,
     fabric: Fabric,
+    ceph: Option<Ceph>,
     /// Short, because the address of a socket is.
     sockets: PathBuf,
     directory: PathBuf,
@@ -75,6 +79,10 @@ impl Lab {
             bail!("a lab has 1 to {NODES_MAX} nodes");
         }
         let mut lab = Self::empty(&plan.directory)?;
+        if let Some(script) = &plan.ceph_script {
+            let directory = plan.directory.join("ceph");
+            lab.ceph = Some(Ceph::start(script, &directory, &lab.fabric, &lab.sockets)?);
+        }
         let mut storage = Spec::of(Role::Storage, STORAGE, 100);
         storage.disk_mib += MIB_PER_GUEST_IMAGE * plan.guest_images.len() as u64;
         lab.add(plan, Spec { extra_disks: plan.guest_images.clone(), ..storage })?;
@@ -102,6 +110,7 @@ impl Lab {
         Ok(Self {
             hosts: BTreeMap::new(),
             fabric: Fabric::default(),
+            ceph: None,
             sockets,
             directory: directory.to_owned(),
             timeline: Timeline::create(&directory.join("timeline.log"))?,
@@ -113,7 +122,8 @@ impl Lab {
         })
     }
 
-    fn add(&mut self, plan: &Plan, spec: Spec) -> Result<()> {
+    fn add(&mut self, plan: &Plan, mut spec: Spec) -> Result<()> {
+        spec.ceph_key = self.ceph.as_ref().map(|ceph| ceph.key.clone());
         let (name, index) = (spec.name.clone(), spec.index);
         let disk = self.directory.join(format!("{name}.disk"));
         self.traces.add(disk.clone());
@@ -149,9 +159,23 @@ impl Lab {
         listener::announce(&self.directory, &socket)
     }
 
-    /// The timeline goes as well at the end: there is nothing to look up in it.
+    /// The timeline and Ceph's logs go as well at the end: there is nothing to look up in them.
     pub fn forget_timeline(&self) {
         self.traces.add(self.timeline.path().to_owned());
+        if let Some(ceph) = &self.ceph {
+            self.traces.add(ceph.directory.clone());
+        }
+    }
+
+    pub fn storage(&self) -> Storage {
+        if self.ceph.is_some() { Storage::Ceph } else { Storage::Nfs }
+    }
+
+    /// Runs a verb of `tests/lab/ceph.sh`.
+    pub fn order_ceph(&self, verb: &str, arguments: &[&str]) -> Result<()> {
+        let said = self.ceph.as_ref().context("this lab has no Ceph")?.order(verb, arguments)?;
+        self.note(format!("ceph: {verb} {said}").trim_end());
+        Ok(())
     }
 
     /// All hosts, the storage host included.
@@ -279,12 +303,19 @@ impl Lab {
         channel.begin(&["sh", "-c", busy], HANG_LIMIT)
     }
 
+    /// With CephFS, freezing the storage stops Ceph's daemons.
     pub fn freeze(&mut self, host: &str) -> Result<()> {
+        if host == STORAGE && self.ceph.is_some() {
+            return self.order_ceph("freeze", &[]);
+        }
         self.note(&format!("freeze {host}"));
         self.host(host)?.machine.freeze()
     }
 
     pub fn thaw(&mut self, host: &str) -> Result<()> {
+        if host == STORAGE && self.ceph.is_some() {
+            return self.order_ceph("thaw", &[]);
+        }
         self.note(&format!("thaw {host}"));
         self.host(host)?.machine.thaw()
     }
@@ -313,6 +344,9 @@ impl Lab {
     pub fn heal_all(&mut self) -> Result<()> {
         self.fabric.heal_all();
         self.cuts.clear();
+        if self.ceph.is_some() {
+            self.order_ceph("heal", &[])?;
+        }
         let mut booting = Vec::new();
         for host in self.hosts() {
             if self.hangs(&host) {
@@ -376,6 +410,8 @@ impl Drop for Lab {
         for host in self.hosts.values_mut() {
             let _ = host.machine.switch_off();
         }
+        // Before its directory is removed.
+        self.ceph = None;
         self.traces.remove();
     }
 }

@@ -8,10 +8,12 @@
 //!   channel   <------- control channel ------>  lab agent: runs programs, follows guests
 //!   fabric    <------- a cable per network -->  management, storage, guests
 //!   machine   -------- power, freeze -------->  the process itself
+//!   ceph      <------- storage network ------>  the kernel's CephFS client, with `--storage ceph`
 //!   supply    <------- control channel -------  `fence_lab`, a fence agent: fence devices
 //! ```
 #![forbid(unsafe_code)]
 
+pub mod ceph;
 pub mod channel;
 pub mod client;
 pub mod cluster;

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::fabric::{Network, mac};
+use crate::fabric::{Network, mac, mac_text};
 use crate::supply::{Power, Supply};
 use crate::wire::PORT_NAME;
 
@@ -36,6 +36,8 @@ pub struct Spec {
     /// Further disks, from `/dev/vdd` on: test programs, or guests' images. What the host writes on them is
     /// forgotten.
     pub extra_disks: Vec<ExtraDisk>,
+    /// With it the host mounts CephFS instead of NFS.
+    pub ceph_key: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -63,6 +65,7 @@ impl Spec {
             processors,
             disk_mib,
             extra_disks: Vec::new(),
+            ceph_key: None,
         }
     }
 }
@@ -189,7 +192,7 @@ impl Machine {
 
     fn card(&self, network: Network) -> String {
         let name = network.name();
-        let mac = mac(network, self.spec.index).map(|byte| format!("{byte:02x}")).join(":");
+        let mac = mac_text(mac(network, self.spec.index));
         let socket = self.socket(name);
         format!(
             "-netdev stream,id={name},server=off,addr.type=unix,addr.path={} \
@@ -230,10 +233,13 @@ impl Machine {
             Role::Storage => "storage",
             Role::Tests => "tests",
         };
+        let ceph = self.spec.ceph_key.as_ref().map(|key| format!(" lab.ceph={key}"));
         let line = format!(
             "console=ttyS0 quiet loglevel=4 panic=1 mitigations=off net.ifnames=0 no_timer_check \
-             tsc=reliable lab.name={} lab.index={} lab.role={role}",
-            self.spec.name, self.spec.index
+             tsc=reliable lab.name={} lab.index={} lab.role={role}{}",
+            self.spec.name,
+            self.spec.index,
+            ceph.unwrap_or_default()
         );
         let file = |name: &str| self.image.base.join(name).display().to_string();
         ["-kernel", &file("vmlinux"), "-initrd", &file("initrd"), "-append", &line]

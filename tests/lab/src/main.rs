@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::sync::mpsc::channel;
 
 use anyhow::{Context, Result, bail};
+use bellwether_lab::ceph::Storage;
 use bellwether_lab::debian::Variant;
 use bellwether_lab::lab::{Lab, Plan};
 use bellwether_lab::listener::{Client, ClientRequest};
@@ -33,6 +34,9 @@ struct Arguments {
     /// The script that makes the Debian guests' images.
     #[arg(long, env = "BELLWETHER_LAB_DEBIAN_SCRIPT", hide = true)]
     debian_script: Option<PathBuf>,
+    /// The script that runs Ceph.
+    #[arg(long, env = "BELLWETHER_LAB_CEPH_SCRIPT", hide = true)]
+    ceph_script: Option<PathBuf>,
     /// Directory for disks and logs.
     #[arg(long, env = "BELLWETHER_LAB_DIR", hide = true)]
     directory: PathBuf,
@@ -54,7 +58,7 @@ enum Command {
     )]
     Up {
         #[command(flatten)]
-        nodes: Nodes,
+        shape: Shape,
         /// Leave the lab running in the background; `lab down` stops it.
         #[arg(long)]
         keep: bool,
@@ -79,13 +83,13 @@ enum Command {
     )]
     Run {
         #[command(flatten)]
-        nodes: Nodes,
+        shape: Shape,
         /// Files, or names as `lab scenarios` prints them.
         scenarios: Vec<String>,
         /// The standard set, which CI runs: tests/lab/scenarios/standard.
         #[arg(long, conflicts_with = "scenarios")]
         standard: bool,
-        /// All scenarios.
+        /// All scenarios that work on this storage.
         #[arg(long, conflicts_with_all = ["scenarios", "standard"])]
         all: bool,
         /// How many times to run each scenario.
@@ -139,10 +143,13 @@ enum Command {
 }
 
 #[derive(Args, Clone, Copy)]
-struct Nodes {
+struct Shape {
     /// Number of hosts besides the storage host, 1 to 5.
     #[arg(long, default_value_t = 3)]
     nodes: u8,
+    /// The shared storage; Ceph needs root.
+    #[arg(long, value_enum, default_value = "nfs")]
+    storage: Storage,
 }
 
 /// The exit status when data was lost or two wrote one disk. xtask/src/lab.rs knows it.
@@ -161,9 +168,10 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<i32> {
     let directory = &arguments.directory;
     match &arguments.command {
-        Command::Up { nodes, keep: true, debian, cloud, database, .. } => {
-            let count = nodes.nodes.to_string();
+        Command::Up { shape, keep: true, debian, cloud, database, .. } => {
+            let count = shape.nodes.to_string();
             let mut words = vec!["up", "--background", "--nodes", &count];
+            words.extend(["--storage", shape.storage.name()]);
             words.extend(debian.then_some("--debian"));
             words.extend(cloud.then_some("--cloud"));
             words.extend(database.then_some("--database"));
@@ -171,14 +179,14 @@ fn run(arguments: &Arguments) -> Result<i32> {
             println!("the lab is running in the background; `cargo xtask lab down` stops it");
             Ok(0)
         }
-        Command::Up { nodes, debian, cloud, database, background, .. } => {
+        Command::Up { shape, debian, cloud, database, background, .. } => {
             let images = [
                 debian.then_some(Variant::Workload),
                 cloud.then_some(Variant::Cloud),
                 database.then_some(Variant::Database),
             ];
             let needs = Needs { images: images.into_iter().flatten().collect(), network: *cloud };
-            keep_up(up(arguments, nodes.nodes, &needs)?, *background)
+            keep_up(up(arguments, *shape, &needs)?, *background)
         }
         Command::Scenarios => {
             library(arguments)?.print(&mut std::io::stdout())?;
@@ -201,13 +209,19 @@ fn library(arguments: &Arguments) -> Result<Library> {
     Library::read(&arguments.scenarios)
 }
 
-fn up(arguments: &Arguments, nodes: u8, needs: &Needs) -> Result<Lab> {
+fn up(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Lab> {
     if let Some(client) = Client::find(&arguments.directory)? {
         bail!("a lab is already running (process {}); `lab down` stops it", client.notice.pid);
     }
     let images = needs.images.iter().map(|variant| guest_image(arguments, *variant));
     let guest_images = images.collect::<Result<_>>()?;
-    let mut lab = Lab::make(&Plan { guest_images, ..plan(arguments, nodes) })?;
+    let ceph_script = match shape.storage {
+        Storage::Nfs => None,
+        Storage::Ceph => {
+            Some(arguments.ceph_script.clone().context("start the lab with `cargo xtask lab`")?)
+        }
+    };
+    let mut lab = Lab::make(&Plan { guest_images, ceph_script, ..plan(arguments, shape.nodes) })?;
     eprintln!("timeline of all hosts: {}", lab.timeline.path().display());
     for host in lab.hosts() {
         lab.switch_on(&host)?;
@@ -232,7 +246,13 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     // Only commands that boot hosts are given them.
     let (base, layer) = (arguments.image.clone(), arguments.layer.clone());
     let image = Image { base: base.unwrap_or_default(), layer: layer.unwrap_or_default() };
-    Plan { nodes, image, guest_images: Vec::new(), directory: arguments.directory.clone() }
+    Plan {
+        nodes,
+        image,
+        guest_images: Vec::new(),
+        directory: arguments.directory.clone(),
+        ceph_script: None,
+    }
 }
 
 /// What fails is tried once more, as `cargo xtask test` does on a machine with a KVM: slow hosts miss their times,
@@ -305,7 +325,7 @@ fn keep_up(mut lab: Lab, background: bool) -> Result<i32> {
 }
 
 fn run_scenarios(arguments: &Arguments) -> Result<i32> {
-    let Command::Run { nodes, scenarios, standard, all, times, json, keep_timeline } =
+    let Command::Run { shape, scenarios, standard, all, times, json, keep_timeline } =
         &arguments.command
     else {
         return Ok(1);
@@ -317,12 +337,19 @@ fn run_scenarios(arguments: &Arguments) -> Result<i32> {
         _ => scenarios.clone(),
     };
     // Mistakes are found before anything is booted.
-    let once: Vec<Scenario> = names.iter().map(|name| library.find(name)).collect::<Result<_>>()?;
+    let mut once: Vec<Scenario> =
+        names.iter().map(|name| library.find(name)).collect::<Result<_>>()?;
+    if *all {
+        once.retain(|scenario| scenario.runs_on(shape.storage));
+    }
+    if let Some(other) = once.iter().find(|scenario| !scenario.runs_on(shape.storage)) {
+        bail!("scenario {} does not work with `--storage {}`", other.name, shape.storage.name());
+    }
     if once.is_empty() {
         bail!("no scenario was given; `lab scenarios` lists the available ones");
     }
     let scenarios: Vec<&Scenario> = (0..*times).flat_map(|_| &once).collect();
-    let mut place = Place::find(arguments, nodes.nodes, &Needs::of(&once))?;
+    let mut place = Place::find(arguments, *shape, &Needs::of(&once))?;
     let mut reports = Vec::new();
     for scenario in scenarios {
         let report = place.run(scenario)?;
@@ -342,13 +369,13 @@ enum Place {
 }
 
 impl Place {
-    fn find(arguments: &Arguments, nodes: u8, needs: &Needs) -> Result<Self> {
+    fn find(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Self> {
         match Client::find(&arguments.directory)? {
             Some(client) => {
                 eprintln!("using the running lab (process {})", client.notice.pid);
                 Ok(Self::Running(client))
             }
-            None => Ok(Self::Own(Box::new(up(arguments, nodes, needs)?))),
+            None => Ok(Self::Own(Box::new(up(arguments, shape, needs)?))),
         }
     }
 

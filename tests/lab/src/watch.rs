@@ -146,6 +146,12 @@ impl Vm {
         own.filter_map(|(_, incarnation)| incarnation.last_tick).max()
     }
 
+    /// When the first VMM that started after this moment ran its guest.
+    pub fn start_after(&self, moment: Duration) -> Option<Duration> {
+        let starts = self.incarnations.values().map(|incarnation| incarnation.first_heard);
+        starts.filter(|start| *start > moment).min()
+    }
+
     /// Boots of this guest's kernel that were heard.
     pub fn boots(&self) -> usize {
         self.incarnations.values().filter(|incarnation| incarnation.booted).count()

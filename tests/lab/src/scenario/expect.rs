@@ -116,6 +116,14 @@ impl Runner<'_> {
             Expectation::NeverRebooted { vm } => self.never_rebooted(vm),
             Expectation::KeepsConnection { vm } => self.keeps_connection(vm, within),
             Expectation::RecoveredRecords { vm } => self.recovered_records(vm, within),
+            Expectation::Jailed { vm } => self.jailed(vm),
+            Expectation::Restarted { vm } => self.restarted(vm, within),
+            Expectation::FencedBy { node, method } => {
+                let (nodes, methods) = (self.names(node)?, [method.as_str()]);
+                nodes
+                    .iter()
+                    .try_for_each(|node| cluster::await_fencing(self.lab, node, &methods, within))
+            }
             Expectation::Intact { vm } => self.intact(vm),
             Expectation::StorageTakes { node, takes } => {
                 let address = cluster::storage_address(&self.name(node)?);
@@ -168,7 +176,7 @@ impl Runner<'_> {
         self.await_tick(vm, within)
     }
 
-    fn own(&self, vm: &str) -> Result<&OwnVm> {
+    pub(super) fn own(&self, vm: &str) -> Result<&OwnVm> {
         self.vms.get(vm).with_context(|| format!("this scenario has no VM {vm}"))
     }
 

@@ -5,6 +5,7 @@ mod command;
 mod database;
 mod debian;
 mod expect;
+mod fencing;
 mod library;
 mod needs;
 mod parse;

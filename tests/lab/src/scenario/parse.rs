@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::command::ShellCommand;
+use crate::ceph::Storage;
 use crate::fabric::{Direction, Network};
 use crate::supply::SwitchMode;
 
@@ -27,6 +28,7 @@ pub struct Line {
 /// A host is a name, or `$name` of an earlier `let`. An order is `bell vm VERB VM`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
+    Only { storage: Storage, step: Box<Step> },
     Vm { vm: String, node: Option<String>, form: VmForm },
     DebianVm { vm: String },
     DatabaseVm { vm: String },
@@ -53,6 +55,9 @@ pub enum Step {
     FillStorage,
     FreeStorage,
     RestartNfs,
+    KillCeph { daemon: String },
+    HealCeph,
+    OwnerFencingOff,
     Revoke { host: String },
     Lun { action: String, vm: String, host: String },
     StorageObeys,
@@ -214,6 +219,18 @@ pub enum Expectation {
     RecoveredRecords {
         vm: String,
     },
+    /// `bell node show` gives this method for its storage.
+    FencedBy {
+        node: String,
+        method: String,
+    },
+    Jailed {
+        vm: String,
+    },
+    /// A new VMM ran the guest in time, counted from the latest outage.
+    Restarted {
+        vm: String,
+    },
     /// The NFS server takes what this node writes.
     StorageTakes {
         node: String,
@@ -261,6 +278,8 @@ impl Step {
         let words: Vec<&str> = text.split_whitespace().collect();
         let host = |word: &&str| (*word).to_owned();
         Ok(match &words[..] {
+            ["nfs:", rest @ ..] => Self::only(Storage::Nfs, rest)?,
+            ["ceph:", rest @ ..] => Self::only(Storage::Ceph, rest)?,
             ["vm", vm] => Self::vm(vm, None, VmForm::Ordinary),
             ["vm", vm, "under", "lease"] => Self::vm(vm, None, VmForm::UnderLease),
             ["vm", vm, "on", "a", "lun"] => Self::vm(vm, None, VmForm::OnLun),
@@ -313,6 +332,11 @@ impl Step {
             ["fill", "storage"] => Self::FillStorage,
             ["free", "storage"] => Self::FreeStorage,
             ["restart", "nfs"] => Self::RestartNfs,
+            ["kill", "ceph", daemon @ ("osd" | "mds" | "mon")] => {
+                Self::KillCeph { daemon: host(daemon) }
+            }
+            ["heal", "ceph"] => Self::HealCeph,
+            ["owner", "fencing", "off"] => Self::OwnerFencingOff,
             ["revoke", target] => Self::Revoke { host: host(target) },
             ["storage", "obeys"] => Self::StorageObeys,
             ["storage", "lease", rest @ ..] => Self::StorageLease { time: time(rest)? },
@@ -336,6 +360,10 @@ impl Step {
             ["expect", rest @ ..] => Self::expect(rest)?,
             _ => bail!("there is no such step; docs/dev/lab.md lists them"),
         })
+    }
+
+    fn only(storage: Storage, words: &[&str]) -> Result<Self> {
+        Ok(Self::Only { storage, step: Box::new(Self::parse(&words.join(" "))?) })
     }
 
     fn vm(vm: &str, node: Option<String>, form: VmForm) -> Self {
@@ -413,6 +441,11 @@ impl Expectation {
             ["vm", vm, "silent", "on", host] => Self::Silent { vm: owned(vm), host: owned(host) },
             ["vm", vm, "keeps", "its", "connection"] => Self::KeepsConnection { vm: owned(vm) },
             ["vm", vm, "recovered", "its", "records"] => Self::RecoveredRecords { vm: owned(vm) },
+            ["vm", vm, "jailed"] => Self::Jailed { vm: owned(vm) },
+            ["vm", vm, "restarted"] => Self::Restarted { vm: owned(vm) },
+            ["node", node, "fenced", "by", method @ ("ownership" | "eviction" | "locks")] => {
+                Self::FencedBy { node: owned(node), method: owned(method) }
+            }
             ["vm", vm, "intact"] => Self::Intact { vm: owned(vm) },
             ["vm", vm, "no", "io", "errors"] => Self::NoIoErrors { vm: owned(vm) },
             ["lun", "of", vm, "takes", host] => Self::LunTakes { vm: owned(vm), host: owned(host) },

@@ -70,6 +70,8 @@ pub struct Runner<'a> {
     pub(super) cloud: CloudState,
     pub(super) names: BTreeMap<String, String>,
     pub(super) first_fault: Option<Duration>,
+    /// When each step that can cause a failover began.
+    pub(super) outages: Vec<Duration>,
     pub(super) last_event: u64,
     /// The limit of the copying, if this scenario has set one.
     pub(super) pace_mib_s: u32,
@@ -88,6 +90,7 @@ impl<'a> Runner<'a> {
             cloud: CloudState::default(),
             names,
             first_fault: None,
+            outages: Vec::new(),
             last_event: 0,
             pace_mib_s: 0,
         }
@@ -125,12 +128,13 @@ impl<'a> Runner<'a> {
         self.last_event =
             events.iter().filter_map(|event| event["seq"].as_u64()).max().unwrap_or(0);
         for line in lines {
+            let Some(step) = line.step.on(self.lab.storage()) else { continue };
             let started = self.lab.timeline.now();
             self.lab.note(&format!("step {}: {}", line.number, line.text));
-            if line.step.is_fault() && self.first_fault.is_none() {
+            if step.is_fault() && self.first_fault.is_none() {
                 self.fault_begins(started);
             }
-            let done = self.step(&line.step);
+            let done = self.step(step);
             let now = self.lab.timeline.now();
             timings.push(Timing {
                 step: line.text.clone(),
@@ -184,6 +188,7 @@ impl<'a> Runner<'a> {
         let own = |task: &serde_json::Value| {
             let vm = self.vms.values().find(|own| task["vm_id"] == own.id.as_str())?;
             let heard = self.lab.watch.vm(&vm.id);
+            let fault = failover::cause(task, &self.outages, &timeline).unwrap_or(fault);
             failover::measure(task, &events, &heard, fault, &timeline)
         };
         let found: Vec<Failover> = tasks.iter().filter_map(own).collect();
@@ -279,6 +284,9 @@ impl Step {
                 | Self::Expect { .. }
                 | Self::Watchdog { .. }
                 | Self::Switch { .. }
+                | Self::StorageObeys
+                | Self::StorageLease { .. }
+                | Self::OwnerFencingOff
         )
     }
 }

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::parse::Value;
 use super::run::OwnVm;
 use super::{Runner, Step, VmForm};
+use crate::ceph::Storage;
 use crate::cluster;
 use crate::debian::cloud;
 use crate::lab::STORAGE;
@@ -32,7 +33,14 @@ const KILL_VMMS: &str = "
 
 impl Runner<'_> {
     pub fn step(&mut self, step: &Step) -> Result<()> {
+        let storage = self.lab.storage();
+        let is_possible = step.needs().is_none_or(|needed| needed == storage);
+        ensure!(is_possible, "this step does not work with `--storage {}`", storage.name());
+        if step.is_outage() {
+            self.outages.push(self.lab.timeline.now());
+        }
         match step {
+            Step::Only { .. } => step.on(storage).map_or(Ok(()), |step| self.step(step)),
             Step::Vm { vm, node, form } => self.vm(vm, node.as_deref(), *form),
             Step::DebianVm { vm } => self.debian_vm(vm),
             Step::DatabaseVm { vm } => self.database_vm(vm),
@@ -83,6 +91,9 @@ impl Runner<'_> {
                 .lab
                 .exec_ok(STORAGE, &["systemctl", "restart", "nfs-server"], COMMAND)
                 .map(drop),
+            Step::KillCeph { daemon } => self.lab.order_ceph("kill", &[daemon.as_str()]),
+            Step::HealCeph => self.lab.order_ceph("heal", &[]),
+            Step::OwnerFencingOff => self.set_owner_fencing(false),
             Step::Revoke { host } => self.revoke(host),
             Step::Lun { action, vm, host } => {
                 cluster::on_lun(self.lab, action, vm, &self.name(host)?)
@@ -121,18 +132,27 @@ impl Runner<'_> {
 
     /// What steps of this scenario may have left: stopped programs, a full disk, false clocks.
     pub(super) fn undo(&mut self) -> Result<()> {
-        self.lab.exec_ok(STORAGE, &["rm", "-f", BALLAST], COMMAND)?;
-        cluster::obey_no_more(self.lab)?;
-        cluster::set_storage_lease(self.lab, cluster::STORAGE_LEASE)?;
+        if self.lab.storage() == Storage::Nfs {
+            self.undo_nfs()?;
+        }
         for node in self.lab.nodes() {
-            let address = cluster::storage_address(&node);
-            self.lab.exec_ok(STORAGE, &[REVOKE, "-u", &address], COMMAND)?;
             self.lab.set_watchdog_resets(&node, true)?;
             cluster::set_switch(self.lab, &node, None)?;
             self.lab.set_clock(&node)?;
             self.start(&["controller", "fencer", "agent"], &node)?;
         }
+        self.set_owner_fencing(true)?;
         self.set_pace(0)
+    }
+
+    fn undo_nfs(&self) -> Result<()> {
+        self.lab.exec_ok(STORAGE, &["rm", "-f", BALLAST], COMMAND)?;
+        cluster::obey_no_more(self.lab)?;
+        cluster::set_storage_lease(self.lab, cluster::STORAGE_LEASE)?;
+        self.lab.nodes().iter().try_for_each(|node| {
+            let address = cluster::storage_address(node);
+            self.lab.exec_ok(STORAGE, &[REVOKE, "-u", &address], COMMAND).map(drop)
+        })
     }
 
     fn revoke(&mut self, host: &str) -> Result<()> {
@@ -163,7 +183,7 @@ impl Runner<'_> {
     }
 
     /// `all` means every node.
-    fn names(&self, word: &str) -> Result<Vec<String>> {
+    pub(super) fn names(&self, word: &str) -> Result<Vec<String>> {
         match word {
             "all" => Ok(self.lab.nodes()),
             word => Ok(vec![self.name(word)?]),
