@@ -18,6 +18,9 @@ pub const CODE_INTERNAL: u8 = 5;
 pub const CODE_PANIC: u8 = 6;
 pub const CODE_WATCHDOG: u8 = 7;
 
+/// Even if JSON escapes every byte of the reason, the record stays within the jailer's limit.
+const JAILED_REASON_BYTES_MAX: usize = 1 << 10;
+
 /// What the file says, as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ExitRecord {
@@ -93,6 +96,11 @@ pub fn record(reason: &str) {
 }
 
 fn write(path: &Path, record: &ExitRecord) -> std::io::Result<()> {
+    if bellwether_broker::is_jailed() {
+        let mut record = record.clone();
+        record.reason.truncate(record.reason.floor_char_boundary(JAILED_REASON_BYTES_MAX));
+        return bellwether_broker::host::record_exit(serde_json::to_vec(&record)?);
+    }
     let mut partial = path.as_os_str().to_owned();
     partial.push(".tmp");
     let mut file = fs::open(&partial, Open::write().create(0o600).truncate())?;

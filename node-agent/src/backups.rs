@@ -121,7 +121,8 @@ impl BackupsService {
 
     async fn vmm_socket(&self, runner: &v1::RunnerRef) -> Result<String, Status> {
         let (runtime, vm) = (Arc::clone(&self.node.runtime), wire::vm_id(&runner.vm_id)?);
-        let found = tokio::task::spawn_blocking(move || guests::find_socket(&runtime, vm)).await;
+        let found =
+            tokio::task::spawn_blocking(move || guests::find_capture_socket(&runtime, vm)).await;
         match found.map_err(io::Error::from).flatten() {
             Ok(Some(socket)) => Ok(socket.display().to_string()),
             Ok(None) => Err(Status::aborted(format!("the VM has left node {}", self.node.name))),

@@ -30,6 +30,9 @@ const SYNC_MAX: Duration = Duration::from_secs(2);
 pub(crate) const CALLS_AT_ONCE: usize = 64;
 /// Guests' values must not push the reply beyond gRPC's limit of 4 MiB, which would hide every guest of the node.
 const VALUES_BYTES_MAX: usize = 2 << 20;
+/// Limits for one report, above what an intact VMM sends: its texts apart from the values, and each of its lists.
+const FACTS_BYTES_MAX: usize = 4 << 10;
+const ITEMS_MAX: usize = 64;
 
 pub struct GuestsService {
     registry: Arc<Registry>,
@@ -110,9 +113,10 @@ fn find_sockets(
     Ok(wanted.into_iter().filter_map(with_socket).collect())
 }
 
-/// The socket of a VM's newest incarnation, if it has one here.
-pub(crate) fn find_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<Option<PathBuf>> {
-    Ok(newest_homes(&runtime.homes())?.get(&vm).map(|epoch| runtime.home(vm, *epoch).socket()))
+/// The socket for a data mover of a VM's newest incarnation, if it has one here.
+pub(crate) fn find_capture_socket(runtime: &RuntimeDir, vm: VmId) -> io::Result<Option<PathBuf>> {
+    let homes = newest_homes(&runtime.homes())?;
+    Ok(homes.get(&vm).map(|epoch| runtime.home(vm, *epoch).capture_socket()))
 }
 
 /// Unlike [`RuntimeDir::incarnations`], it leaves a directory alone that an owner task is just filling.
@@ -131,7 +135,7 @@ pub(crate) fn newest_homes(parent: &Path) -> io::Result<BTreeMap<VmId, Epoch>> {
     Ok(homes)
 }
 
-/// Returns nothing for a VMM that is late, has exited, or is too old to have the service.
+/// Returns nothing for a VMM that is late, has exited, is too old to have the service, or reports too much.
 async fn sync(
     socket: PathBuf,
     settings: GuestSettings,
@@ -141,12 +145,18 @@ async fn sync(
     let mut client = GuestClient::new(vmm::channel(&socket));
     let reply = timeout_at(deadline, client.sync_guest(settings)).await;
     match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("the VMM did not reply"))) {
-        Ok(info) => Some((vm_id, info.into_inner())),
+        Ok(info) => Some(info.into_inner()).filter(is_within_limits).map(|info| (vm_id, info)),
         Err(error) => {
             tracing::debug!(vm_id, %error, "no report from the guest services");
             None
         }
     }
+}
+
+fn is_within_limits(info: &GuestInfo) -> bool {
+    let facts = [&info.heartbeat, &info.os, &info.kernel, &info.hostname];
+    let bytes: usize = facts.into_iter().chain(&info.addresses).map(String::len).sum();
+    bytes <= FACTS_BYTES_MAX && info.addresses.len().max(info.values.len()) <= ITEMS_MAX
 }
 
 /// Leaves out the values of the guests that have the most.
@@ -220,6 +230,10 @@ mod tests {
         let _stuck = listen("stuck");
         let ask = |name| sync(dir.path().join(name), settings(vm(1)), Instant::now() + SYNC_MAX);
         assert_eq!(ask("new").await.unwrap().1.values, settings(vm(1)).values);
+        let values = (0..=ITEMS_MAX).map(|key| (key.to_string(), String::new())).collect();
+        let too_many = GuestSettings { values, ..settings(vm(1)) };
+        assert_eq!(sync(dir.path().join("new"), too_many, Instant::now() + SYNC_MAX).await, None);
+        assert!(!is_within_limits(&GuestInfo { os: "x".repeat(1 << 20), ..<_>::default() }));
         for name in ["old", "stuck", "gone"] {
             assert_eq!(ask(name).await, None, "{name}");
         }

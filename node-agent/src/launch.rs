@@ -56,7 +56,15 @@ impl Launcher {
         group: Option<Group>,
     ) -> io::Result<Process> {
         let (program, arguments, grants) = (self.vmm.clone(), arguments(home), home.grants());
-        let plan = Plan { program, arguments, grants, state_key, group, own_session: true };
+        let plan = Plan {
+            program,
+            arguments,
+            grants,
+            state_key,
+            group,
+            own_session: true,
+            limits_log: true,
+        };
         let (agent, configure) = (self.shim.clone(), in_home(home)?);
         let spawn = move || bellwether_jailer::spawn(&agent, &plan, configure);
         let spawned = tokio::task::spawn_blocking(spawn).await??;
@@ -123,7 +131,7 @@ pub fn last_words(home: &Home) -> String {
     let log = String::from_utf8_lossy(&log);
     let mut lines: Vec<&str> = log.lines().rev().filter(|it| !it.is_empty()).take(LINES).collect();
     lines.reverse();
-    lines.join("; ")
+    crate::wire::cut(&lines.join("; "))
 }
 
 #[cfg(test)]

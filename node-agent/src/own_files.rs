@@ -10,10 +10,13 @@ use std::path::{Path, PathBuf};
 
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
 use bellwether_types::{BIOS_PATHS, VmSpec};
+use rustix::fs::{major, minor};
 
 use crate::{heartbeat, storage};
 
 const KEYS: &str = "a member's keys and databases";
+/// Has a link for each block device, named by its number.
+const BLOCK_DEVICES: &str = "/sys/dev/block";
 /// How many entries one search for a hard link looks at.
 const ENTRIES_MAX: usize = 1_000_000;
 /// How many directories beside the agent's are tested for a controller's.
@@ -63,7 +66,8 @@ impl OwnFiles {
         let identities: Vec<_> = ancestors.iter().flat_map(fs::metadata).collect();
         let is_below = |(place, _): &&Place| {
             let Ok(place) = fs::metadata(place) else { return false };
-            let is_on_it = file.file_type().is_block_device() && file.rdev() == place.dev();
+            let is_on_it = file.file_type().is_block_device()
+                && is_stored_on(&in_sysfs(place.dev()), &in_sysfs(file.rdev()));
             is_on_it || identities.iter().any(|it| is_same(it, &place))
         };
         let found = places.iter().find(is_below).cloned().or_else(|| keys_among(&ancestors));
@@ -106,6 +110,19 @@ fn keys_among(ancestors: &[&Path]) -> Option<Place> {
     let file = ancestors.first()?;
     let is_identity = file.ends_with("key.pem") && file.with_file_name("ca.pem").exists();
     file.parent().filter(|_| is_identity).map(|directory| (directory.into(), "a private key"))
+}
+
+fn in_sysfs(device: u64) -> PathBuf {
+    Path::new(BLOCK_DEVICES).join(format!("{}:{}", major(device), minor(device)))
+}
+
+/// Whether `upper` is `lower`, or is built on it through partitions, LVM, RAID or the like. Both are in sysfs.
+fn is_stored_on(upper: &Path, lower: &Path) -> bool {
+    let Ok(real) = fs::canonicalize(upper) else { return upper == lower };
+    let disk = real.parent().filter(|_| real.join("partition").exists()).map(Path::to_path_buf);
+    let members = fs::read_dir(real.join("slaves")).into_iter().flatten().flatten();
+    fs::canonicalize(lower).is_ok_and(|it| it == real)
+        || members.map(|it| it.path()).chain(disk).any(|it| is_stored_on(&it, lower))
 }
 
 fn is_same(one: &Metadata, other: &Metadata) -> bool {
@@ -188,6 +205,24 @@ mod tests {
         fs::hard_link(root.join("storage/disks/state/web.raw"), second).unwrap();
         for name in ["storage/disks/state/web.raw", "storage/claims.raw", "storage/missing.raw"] {
             assert!(!is_refused(root, name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_volume_is_stored_on_its_partition_and_on_the_whole_disk() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let at = |name: &str| sysfs.path().join(name);
+        for name in ["sda/sda1/partition", "sda/sda2/partition", "sdb/dev"] {
+            create(&at(name));
+        }
+        fs::create_dir_all(at("dm-0/slaves")).unwrap();
+        symlink(at("sda/sda2"), at("dm-0/slaves/sda2")).unwrap();
+        symlink(at("sda"), at("8:0")).unwrap();
+        for name in ["dm-0", "sda/sda2", "8:0"] {
+            assert!(is_stored_on(&at("dm-0"), &at(name)), "{name}");
+        }
+        for name in ["sda/sda1", "sdb", "missing"] {
+            assert!(!is_stored_on(&at("dm-0"), &at(name)), "{name}");
         }
     }
 }

@@ -6,7 +6,7 @@
 //! <runtime>/floors/<vm-id>.json               the released epochs, synced before a release is acknowledged
 //! <runtime>/vms/<vm-id>.<epoch>/              one incarnation, by the epoch of its Prepare
 //!     incarnation.json                        written before the process is started
-//!     api.sock  lease  exit.json  vmm.log
+//!     api.sock  api.cap  lease  exit.json  vmm.log
 //!     grants.json                             what a jailed VMM may reach; only the agent writes it
 //! ```
 //!
@@ -273,6 +273,10 @@ impl Home {
     pub fn socket(&self) -> PathBuf {
         self.dir.join("api.sock")
     }
+    /// The socket for a data mover. A jailed VMM has one that serves only `Capture`.
+    pub fn capture_socket(&self) -> PathBuf {
+        if self.is_jailed() { self.dir.join("api.cap") } else { self.socket() }
+    }
     pub fn lease_page(&self) -> PathBuf {
         self.dir.join("lease")
     }
@@ -333,7 +337,7 @@ impl Home {
         }
         let exit = read_tail(&self.exit_file(), EXIT_BYTES_MAX).ok();
         let exit = exit.and_then(|bytes| serde_json::from_slice::<Exit>(&bytes).ok());
-        exit.map_or_else(|| "killed".to_owned(), |exit| exit.reason)
+        exit.map_or_else(|| "killed".to_owned(), |exit| crate::wire::cut(&exit.reason))
     }
 }
 
@@ -416,5 +420,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("d".repeat(60));
         assert!(matches!(RuntimeDir::open(&deep), Err(RuntimeError::TooDeep { .. })));
+    }
+
+    #[test]
+    fn a_mover_does_not_get_the_api_socket_of_a_jailed_vmm() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Home { dir: dir.path().into() };
+        assert_eq!(home.capture_socket(), home.socket());
+        std::fs::write(home.grants(), "{}").unwrap();
+        assert_eq!(home.capture_socket(), dir.path().join("api.cap"));
     }
 }

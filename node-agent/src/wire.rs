@@ -6,8 +6,31 @@ use bellwether_agent_core::{
 use bellwether_agent_steps as steps;
 use bellwether_proto::{ConvertError, v1};
 use bellwether_types::{
-    Arbiter, Balloon, BootId, Epoch, FencingMethod, Handover, PausePromise, StateFileRef, VmId,
+    Arbiter, Balloon, BootId, DISKS_MAX, Epoch, FencingMethod, Handover, NICS_MAX, PausePromise,
+    StateFileRef, VmId,
 };
+
+const TEXT_BYTES_MAX: usize = 1 << 10;
+const PATH_BYTES_MAX: usize = 4 << 10;
+
+/// Shortens a text from a VMM. One renewal carries the texts of all VMMs, and is refused if it is too large.
+pub fn cut(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+}
+
+/// Limits a VMM's reply to a hotplug, which the leader writes to its log.
+pub fn plugged(reply: v1::PlugReply) -> v1::PlugReply {
+    // Devices that the guest has not released yet may be listed beside their replacements.
+    let (disks_max, nics_max) = (2 * DISKS_MAX, 2 * NICS_MAX);
+    let texts = |all: &[String], count| all.iter().take(count).map(|it| cut(it)).collect();
+    let disks = reply.disks.into_iter().filter(|path| path.len() <= PATH_BYTES_MAX);
+    v1::PlugReply {
+        disks: disks.take(disks_max).collect(),
+        nics: texts(&reply.nics, nics_max),
+        waits: reply.waits,
+        problems: texts(&reply.problems, disks_max + nics_max),
+    }
+}
 
 /// The VM that a command is about, and the command itself.
 pub fn stamped(order: Option<v1::Order>, what: Order) -> Result<(VmId, Stamped), ConvertError> {
@@ -55,21 +78,26 @@ pub fn arbiter(word: &str) -> Result<Arbiter, ConvertError> {
 }
 
 pub fn state_file(file: Option<v1::StateFile>) -> Result<StateFileRef, ConvertError> {
-    StateFileRef::try_from(file.ok_or(ConvertError::Missing("file"))?)
+    let file = file.ok_or(ConvertError::Missing("file"))?;
+    if file.path.len() > PATH_BYTES_MAX {
+        let (value, expected) = (cut(&file.path), "a path has at most 4096 bytes");
+        return Err(ConvertError::Invalid { field: "path", value, expected });
+    }
+    StateFileRef::try_from(file)
 }
 
 /// What a VMM said of itself.
 pub fn sight(status: &v1::VmmStatus) -> Result<VmmSight, ConvertError> {
     let state = VmmState::from_word(&status.state).ok_or_else(|| ConvertError::Invalid {
         field: "state",
-        value: status.state.clone(),
+        value: cut(&status.state),
         expected: "expected a state listed in vmm.proto",
     })?;
     Ok(VmmSight {
         state,
         epoch: Epoch(status.epoch),
         locked: status.locked,
-        reason: status.reason.clone(),
+        reason: cut(&status.reason),
         memory_loaded_bytes: status.memory_loaded_bytes,
         memory_total_bytes: status.memory_total_bytes,
         guest_agent: status.guest_agent,
@@ -143,9 +171,32 @@ pub fn observation(vm: VmId, observation: &Observation) -> v1::VmObservation {
 }
 
 pub fn status_in(status: &tonic::Status) -> steps::Status {
-    steps::Status::new(steps::Code::from_number(status.code().into()), status.message())
+    steps::Status::new(steps::Code::from_number(status.code().into()), cut(status.message()))
 }
 
 pub fn status_out(status: steps::Status) -> tonic::Status {
     tonic::Status::new((status.code as i32).into(), status.message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_vmm_says_is_limited() {
+        let long = "€".repeat(PATH_BYTES_MAX);
+        let short = "€".repeat(TEXT_BYTES_MAX / 3);
+        let status =
+            v1::VmmStatus { state: "running".into(), reason: long.clone(), ..<_>::default() };
+        assert_eq!(sight(&status).unwrap().reason, short);
+        assert_eq!(status_in(&tonic::Status::internal(long.clone())).message, short);
+
+        let disks = [vec![long.clone()], vec!["/disk".to_owned(); 100]].concat();
+        let many = vec![long; 100];
+        let reply =
+            plugged(v1::PlugReply { disks, nics: many.clone(), waits: true, problems: many });
+        assert_eq!(reply.disks, vec!["/disk"; 2 * DISKS_MAX]);
+        assert_eq!(reply.nics, vec![short.clone(); 2 * NICS_MAX]);
+        assert_eq!(reply.problems, vec![short; 2 * (DISKS_MAX + NICS_MAX)]);
+    }
 }

@@ -12,6 +12,10 @@ use crate::Service;
 use crate::server::CHANNELS_MAX;
 use crate::wire::{self, WireError};
 
+/// The protocol's version. After an upgrade, an agent that is still running starts the new VMM with its old jailer.
+/// Raise it when a child may send something new. A jailer must keep serving the children of earlier versions.
+const VERSION: u32 = 1;
+
 static CLIENT: OnceLock<Client> = OnceLock::new();
 
 /// What a jailer tells its child, once the child is in its cgroup.
@@ -22,6 +26,25 @@ pub struct Confinement {
     pub host_pid: u32,
     /// Whether its grants name a runner.
     pub is_runner: bool,
+}
+
+impl Confinement {
+    /// Sends the jailer's first message, which begins with its version.
+    pub fn send(self, child: &UnixStream) -> io::Result<()> {
+        wire::send(child, &(VERSION, self), &[])
+    }
+
+    fn receive(jailer: &UnixStream) -> io::Result<Self> {
+        let (message, _) = wire::receive_bytes(jailer, usize::MAX).map_err(lost)?;
+        let version: u32 = wire::decode(&message)?;
+        if version < VERSION {
+            return Err(io::Error::other(format!(
+                "the jailer has protocol version {version}, but this program needs {VERSION}; \
+                 restart the agent to finish its upgrade"
+            )));
+        }
+        Ok(wire::decode::<(u32, Self)>(&message)?.1)
+    }
 }
 
 struct Client {
@@ -43,7 +66,7 @@ pub fn connect_from_env() -> io::Result<Option<Confinement>> {
         return Ok(Some(client.confinement));
     }
     let Some(root) = crate::inherited_socket()? else { return Ok(None) };
-    let (confinement, _) = wire::receive(&root).map_err(lost)?;
+    let confinement = Confinement::receive(&root)?;
     let pool = Mutex::new(Pool { root, idle: Vec::new(), opened: 0 });
     CLIENT.get_or_init(|| Client { confinement, pool, returned: Condvar::new() });
     Ok(Some(confinement))
@@ -86,7 +109,8 @@ pub fn call<Request: Serialize, Reply: DeserializeOwned>(
 impl Client {
     fn take(&self) -> io::Result<UnixStream> {
         let pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_exhausted = |pool: &mut Pool| pool.idle.is_empty() && pool.opened >= CHANNELS_MAX / 2;
+        let is_exhausted =
+            |pool: &mut Pool| pool.idle.is_empty() && pool.opened >= CHANNELS_MAX / 2;
         let waited = self.returned.wait_while(pool, is_exhausted);
         let mut pool = waited.unwrap_or_else(PoisonError::into_inner);
         if let Some(channel) = pool.idle.pop() {
@@ -113,4 +137,22 @@ impl Client {
 
 fn lost(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot reach the jailer: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_older_jailer_is_refused() {
+        let (jailer, child) = UnixStream::pair().unwrap();
+        let sent = Confinement { uid: 7, host_pid: 8, is_runner: true };
+        sent.send(&jailer).unwrap();
+        assert_eq!(Confinement::receive(&child).unwrap(), sent);
+        wire::send(&jailer, &(VERSION + 1, sent, "a later field"), &[]).unwrap();
+        assert_eq!(Confinement::receive(&child).unwrap(), sent);
+        wire::send(&jailer, &(VERSION - 1, sent), &[]).unwrap();
+        let error = Confinement::receive(&child).unwrap_err();
+        assert!(error.to_string().contains("restart the agent"), "{error}");
+    }
 }

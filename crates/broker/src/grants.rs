@@ -36,9 +36,27 @@ pub struct RunnerGrant {
     pub claim: PathBuf,
     /// The highest epoch under which it may take the claim.
     pub epoch_max: u64,
+    /// The longest pause that it may promise in the claim. A successor waits for that long.
+    pub pause_ms: u32,
     pub lease_page: PathBuf,
     /// The roots of the storages that passed the ownership probe.
     pub by_owner: Vec<PathBuf>,
+}
+
+#[cfg(test)]
+impl RunnerGrant {
+    pub(crate) fn at(home: &Path) -> Self {
+        Self {
+            vm_id: VmId::from_uuid(uuid::Uuid::nil()),
+            node: NodeId(1),
+            boot_id: BootId::from_uuid(uuid::Uuid::nil()),
+            claim: home.join("claim"),
+            epoch_max: 1,
+            pause_ms: 0,
+            lease_page: home.join("lease"),
+            by_owner: Vec::new(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +119,8 @@ impl FileGrant {
             Reach::Prefix => self.path.parent()?,
         };
         let rest = path.strip_prefix(base).ok()?;
-        let starts_with = |prefix: &OsStr| rest.as_os_str().as_bytes().starts_with(prefix.as_bytes());
+        let starts_with =
+            |prefix: &OsStr| rest.as_os_str().as_bytes().starts_with(prefix.as_bytes());
         let is_covered = match self.reach {
             Reach::File => rest.as_os_str().is_empty(),
             Reach::Prefix => self.path.file_name().is_some_and(starts_with),

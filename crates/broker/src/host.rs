@@ -1,9 +1,10 @@
-//! What a VMM needs of its host besides files: the Unix sockets beside its API socket, and the sector size of a disk.
+//! What a VMM needs of its host besides files: the Unix sockets and the exit record beside its API socket, and the
+//! sector size of a disk.
 
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
@@ -17,12 +18,19 @@ use crate::{Grants, Serve, Service, call, is_jailed, refused};
 const POINT_SOCKETS: [&str; 4] = ["api.nbd", "api.nb1", "api.nb2", "api.nb3"];
 /// A port follows: programs listen there for the guest's vsock connections.
 const VSOCK_PREFIX: &str = "vsock.sock_";
+const EXIT_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Listen(PathBuf),
     Connect(PathBuf),
     SectorBytes,
+    RecordExit(Vec<u8>),
+}
+
+/// Has the jailer write `exit.json`, of at most 8 KiB. With a descriptor, a VMM could fill the runtime directory.
+pub fn record_exit(record: Vec<u8>) -> io::Result<()> {
+    call::<_, Option<u64>>(Service::Host, &Request::RecordExit(record), &[]).map(drop)
 }
 
 /// Has the jailer bind the socket of a point, in place of a stale one. The listener does not block.
@@ -86,15 +94,29 @@ impl Serve for HostService {
             Request::SectorBytes => {
                 return Ok((fds.pop().and_then(|fd| sector_bytes_here(&fd.into())), Vec::new()));
             }
+            Request::RecordExit(record) => {
+                let home = home(grants).filter(|_| record.len() <= EXIT_BYTES_MAX);
+                write_exit(home.ok_or_else(|| refused("this exit record"))?, &record)?;
+                return Ok((None, Vec::new()));
+            }
         };
         Ok((None, vec![socket]))
     }
 }
 
-/// The name of a path in the runner's own directory, which also holds its lease page.
+/// The runner's own directory, which also holds its lease page.
+fn home(grants: &Grants) -> Option<&Path> {
+    grants.runner.as_ref()?.lease_page.parent()
+}
+
 fn name_at_home<'a>(grants: &Grants, path: &'a Path) -> Option<&'a str> {
-    let home = grants.runner.as_ref()?.lease_page.parent()?;
-    path.strip_prefix(home).ok()?.to_str()
+    path.strip_prefix(home(grants)?).ok()?.to_str()
+}
+
+fn write_exit(home: &Path, record: &[u8]) -> io::Result<()> {
+    let (staged, mut options) = (home.join("exit.json.tmp"), File::options());
+    options.write(true).create(true).truncate(true).mode(0o600).open(&staged)?.write_all(record)?;
+    fs::rename(staged, home.join("exit.json"))
 }
 
 fn listen_here(path: &Path) -> io::Result<OwnedFd> {
@@ -126,9 +148,6 @@ fn sector_bytes_here(file: &File) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{BootId, NodeId, VmId};
-    use uuid::Uuid;
-
     use super::*;
     use crate::RunnerGrant;
 
@@ -136,15 +155,7 @@ mod tests {
     fn a_runner_reaches_only_the_sockets_of_its_points_and_its_guest() {
         let home = tempfile::tempdir().unwrap();
         let at = |name: &str| home.path().join(name);
-        let runner = RunnerGrant {
-            vm_id: VmId::from_uuid(Uuid::nil()),
-            node: NodeId(1),
-            boot_id: BootId::from_uuid(Uuid::nil()),
-            claim: at("claim"),
-            epoch_max: 1,
-            lease_page: at("lease"),
-            by_owner: Vec::new(),
-        };
+        let runner = RunnerGrant::at(home.path());
         let grants = Grants { runner: Some(runner), ..Grants::default() };
         let ask = |request| HostService.serve(&grants, request, Vec::new()).map_err(|it| it.kind());
 
@@ -159,5 +170,15 @@ mod tests {
                 assert_eq!(ask(request).unwrap_err(), io::ErrorKind::PermissionDenied, "{name}");
             }
         }
+    }
+
+    #[test]
+    fn an_exit_record_has_a_limit() {
+        let home = tempfile::tempdir().unwrap();
+        let grants = Grants { runner: Some(RunnerGrant::at(home.path())), ..Grants::default() };
+        let record = |bytes| HostService.serve(&grants, Request::RecordExit(bytes), Vec::new());
+        record(b"{}".to_vec()).unwrap();
+        record(vec![0; EXIT_BYTES_MAX + 1]).unwrap_err();
+        assert_eq!(fs::read(home.path().join("exit.json")).unwrap(), b"{}");
     }
 }

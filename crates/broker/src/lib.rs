@@ -5,6 +5,9 @@
 //!
 //! Each [`Service`] has a client half that uses [`call`], and a server half that implements [`Serve`]. The functions in
 //! [`fs`] work locally in a process without a jailer, so their callers need not know where they run.
+//!
+//! A jailer and its child may be of different releases, and messages are encoded by position. In the requests and
+//! replies of every service, add variants only at the end, change none, and raise the version in `client.rs`.
 #![deny(unsafe_code)]
 
 mod client;
@@ -18,7 +21,7 @@ pub mod wire;
 
 pub use client::{Confinement, call, connect_from_env, host_pid, is_jailed, is_runner};
 pub use grants::{DiskGrant, FileGrant, Grants, NicGrant, Reach, RunnerGrant};
-pub use server::{Server, Serve, refused};
+pub use server::{Serve, Server, refused};
 pub use sys::{inherited_socket, pass_socket, with_fsuid};
 pub use vmm_files::vmm_files;
 

@@ -19,6 +19,7 @@ pub(crate) const CHANNELS_MAX: usize = 256;
 
 /// The server half of a service. It is called on several threads.
 pub trait Serve: Send + Sync {
+    /// Encoded by position, like the reply: add variants only at the end, and change none.
     type Request: DeserializeOwned;
     type Reply: Serialize;
 

@@ -9,7 +9,7 @@ use crate::{DiskGrant, FileGrant, Reach};
 /// The grants for the VMM of `vm`. `home` is the directory of its socket, and `boot_files` are its kernel and initrd.
 ///
 /// No device is among them: the VMM opens /dev/kvm and its userfaultfds before it enters the jail. Its sockets in
-/// `home` need no grant either ([`crate::host`]).
+/// `home` and its exit record need no grant either ([`crate::host`]).
 pub fn vmm_files(
     storage: &Path,
     home: &Path,
@@ -23,18 +23,18 @@ pub fn vmm_files(
         // The tracking files, which are beside the claim.
         FileGrant::write(storage.join("claims").join(format!("{vm}.disk-")), Reach::Prefix),
         FileGrant::write(storage.join("logs").join(vm.to_string()), Reach::Tree),
-        FileGrant::write(home.join("exit.json"), Reach::File),
-        FileGrant::write(home.join("exit.json.tmp"), Reach::File),
         FileGrant::read(home.join("lease"), Reach::File),
     ];
     let boot_files = boot_files.iter().map(PathBuf::as_path).chain(BIOS_PATHS.map(Path::new));
     files.extend(boot_files.map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
+        // A file beside a device would take the host's memory. The path decides, because a stat could hang.
+        let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
         // The map of a disk that is being restored, and its next version.
         files.extend(["restoring", "new-map"].map(|extension| FileGrant {
             path: disk.path.with_added_extension(extension),
             reach: Reach::File,
-            writable: !disk.read_only,
+            writable: !disk.read_only && !is_device,
         }));
     }
     files
@@ -48,7 +48,8 @@ mod tests {
     fn a_vmm_gets_its_own_files_and_no_others() {
         let [vm, other] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
         let disk = |path: &str, read_only| DiskGrant { path: path.into(), read_only };
-        let disks = [disk("/d/own.raw", false), disk("/d/shared.iso", true)];
+        let disks =
+            [disk("/d/own.raw", false), disk("/d/shared.iso", true), disk("/dev/lun", false)];
         let files = vmm_files(Path::new("/s"), Path::new("/h"), vm, &disks, &["/k".into()]);
         let writable = |path: &str| {
             let covering = files.iter().filter(|grant| grant.split(Path::new(path)).is_some());
@@ -60,11 +61,11 @@ mod tests {
             &format!("/s/claims/{vm}.disk-0.marks"),
             &format!("/s/logs/{vm}/3.serial"),
             "/d/own.raw.restoring",
-            "/h/exit.json",
         ] {
             assert_eq!(writable(path), Some(true), "{path}");
         }
-        for path in ["/k", BIOS_PATHS[0], "/h/lease", "/d/shared.iso.restoring"] {
+        for path in ["/k", BIOS_PATHS[0], "/h/lease", "/d/shared.iso.restoring", "/dev/lun.new-map"]
+        {
             assert_eq!(writable(path), Some(false), "{path}");
         }
         for path in [
@@ -72,6 +73,7 @@ mod tests {
             &format!("/s/state/{other}.3.1.state"),
             "/d/own.raw",
             "/h/grants.json",
+            "/h/exit.json",
         ] {
             assert_eq!(writable(path), None, "{path}");
         }

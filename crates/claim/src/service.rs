@@ -99,10 +99,11 @@ impl Serve for LockService {
             Request::TakeClaim { take, path, epoch, nonce, terms } => {
                 let RunnerGrant { vm_id, node, boot_id, .. } = *runner;
                 let ours = ClaimRecord { vm_id, epoch, node, boot_id, nonce };
+                let terms = granted_terms(runner, terms);
                 Reply::Claim(self.take_claim((grants, runner), take, &path, ours, terms)?)
             }
             Request::ChangeClaim { change, terms } => {
-                Reply::Claim(self.change_claim(runner, change, terms)?)
+                Reply::Claim(self.change_claim(runner, change, granted_terms(runner, terms))?)
             }
             Request::ReleaseClaim => {
                 *lock(&self.claim) = None;
@@ -227,6 +228,11 @@ impl LockService {
         let record = lock(&self.claim).as_ref()?.state().record;
         Some(ReservationKey::new(record.vm_id, record.epoch))
     }
+}
+
+/// A longer promise would let a VMM postpone its own failover.
+fn granted_terms(runner: &RunnerGrant, terms: Terms) -> Terms {
+    Terms { pause_ms: terms.pause_ms.min(runner.pause_ms), ..terms }
 }
 
 fn check_epoch(runner: &RunnerGrant, epoch: Epoch) -> io::Result<()> {

@@ -83,6 +83,7 @@ impl Host {
             boot_id: BootId::MIN,
             claim: claim_path(storage, vm_id),
             epoch_max,
+            pause_ms: 0,
             lease_page: self.at("home/lease"),
             by_owner: Vec::new(),
         };
@@ -115,6 +116,7 @@ impl<'a> Intruder<'a> {
             state_key: vec![5; 32],
             group: None,
             own_session: false,
+            limits_log: false,
         };
         Self::start(host, |input, output| {
             let spawned = bellwether_jailer::spawn(program(), &plan, |command| {
@@ -204,6 +206,7 @@ const PAST_THE_BROKER: &[&str] = &[
     "ask write $DIR/logs/$OWN/../../claims/$OWN.claim",
     "ask write $DIR/home/lease",
     "ask write $DIR/home/grants.json",
+    "ask write $DIR/home/exit.json",
     "ask write $DIR/kernel",
     "ask read $DIR/secret",
     "ask read $DIR/logs/$OWN/link",

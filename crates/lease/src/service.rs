@@ -64,6 +64,7 @@ mod tests {
             boot_id: ID.parse().unwrap(),
             claim: directory.path().join("claim"),
             epoch_max: 3,
+            pause_ms: 0,
             lease_page: page.path().into(),
             by_owner: Vec::new(),
         };

@@ -35,6 +35,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Listener {
     listener: tokio::net::UnixListener,
     path: SocketFile,
+    /// Serves only `Capture`, so that a data mover cannot control the VM.
+    for_movers: Option<tokio::net::UnixListener>,
 }
 
 struct SocketFile(PathBuf);
@@ -60,7 +62,14 @@ impl Listener {
     pub fn new(socket: UnixListener, path: &Path) -> Result<Self, SocketError> {
         let listener = tokio::net::UnixListener::from_std(socket);
         let failed = |source| SocketError::Io { operation: "serve", path: path.into(), source };
-        Ok(Self { listener: listener.map_err(failed)?, path: SocketFile(path.to_path_buf()) })
+        let listener = listener.map_err(failed)?;
+        Ok(Self { listener, path: SocketFile(path.to_path_buf()), for_movers: None })
+    }
+
+    /// Adds the socket for data movers, if there is one; inside a tokio runtime.
+    pub fn with_movers(self, socket: Option<UnixListener>) -> std::io::Result<Self> {
+        let for_movers = socket.map(tokio::net::UnixListener::from_std).transpose()?;
+        Ok(Self { for_movers, ..self })
     }
 
     /// Serves until `ended`, then until the last answer is out; removes the socket.
@@ -75,12 +84,18 @@ impl Listener {
             let _driver_gone = ended.await;
             let _server_gone = finish.send(());
         };
+        let capture = CaptureServer::new(service.clone())
+            .max_decoding_message_size(capture::REQUEST_BYTES_MAX);
+        if let Some(listener) = self.for_movers {
+            // It ends with the process.
+            let incoming = UnixListenerStream::new(listener);
+            tokio::spawn(
+                Server::builder().add_service(capture.clone()).serve_with_incoming(incoming),
+            );
+        }
         let server = Server::builder()
             .add_service(VmmServer::new(service.clone()))
-            .add_service(
-                CaptureServer::new(service.clone())
-                    .max_decoding_message_size(capture::REQUEST_BYTES_MAX),
-            )
+            .add_service(capture)
             .add_service(GuestServer::new(service))
             .add_service(VmmUsageServer::new(usage::UsageService))
             .serve_with_incoming_shutdown(UnixListenerStream::new(self.listener), until);
@@ -92,5 +107,33 @@ impl Listener {
                 tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await.unwrap_or(Ok(()))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_proto::v1::capture_client::CaptureClient;
+    use bellwether_proto::v1::vmm_client::VmmClient;
+    use bellwether_proto::v1::{CountWritesRequest, StatusRequest};
+    use tonic::Code;
+
+    use super::*;
+    use crate::driver::Driver;
+
+    #[tokio::test]
+    async fn the_socket_for_movers_serves_only_capture() {
+        let directory = tempfile::tempdir().unwrap();
+        let [api, movers] = ["api.sock", "api.cap"].map(|name| directory.path().join(name));
+        let listener = Listener::new(bind(&api).unwrap(), &api).unwrap();
+        let listener = listener.with_movers(Some(bind(&movers).unwrap())).unwrap();
+        let (_, _, handle) = Driver::new(None);
+        let (_running, ended) = oneshot::channel();
+        tokio::spawn(listener.serve(handle, ended));
+
+        let channel = connect(&movers).await.unwrap();
+        let status = VmmClient::new(channel.clone()).status(StatusRequest::default()).await;
+        assert_eq!(status.unwrap_err().code(), Code::Unimplemented);
+        let counted = CaptureClient::new(channel).count_writes(CountWritesRequest {}).await;
+        assert_ne!(counted.err().map(|it| it.code()), Some(Code::Unimplemented));
     }
 }

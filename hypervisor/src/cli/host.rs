@@ -141,6 +141,8 @@ where
     }
     kick::install_handler().context("install the signal handler for vCPUs")?;
     be_prompt();
+    let for_movers = socket.as_deref().filter(|_| confinement.is_some());
+    let for_movers = for_movers.map(|path| api::bind(&path.with_extension("cap"))).transpose()?;
     let api =
         socket.as_deref().map(|path| api::bind(path).map(|bound| (bound, path))).transpose()?;
     let vsock_listener = socket.as_deref().and_then(bind_vsock);
@@ -149,7 +151,7 @@ where
         .enable_all()
         .build()
         .context("start the asynchronous runtime")?;
-    let reason = runtime.block_on(supervise(api, vsock_listener, script))?;
+    let reason = runtime.block_on(supervise(api, for_movers, vsock_listener, script))?;
     // The end of a process gives all its memory back, and other guests go before that.
     be_ordinary();
     // Threads that wait for storage or memory that never comes must not keep the process.
@@ -166,6 +168,7 @@ fn exit_path(socket: Option<&Path>, given: Option<PathBuf>) -> Result<Option<Pat
 
 async fn supervise<F, Fut>(
     api: Option<(UnixListener, &Path)>,
+    for_movers: Option<UnixListener>,
     vsock_listener: Option<VsockListener>,
     script: F,
 ) -> Result<String>
@@ -174,6 +177,8 @@ where
     Fut: Future<Output = Result<()>>,
 {
     let listener = api.map(|(bound, path)| Listener::new(bound, path)).transpose()?;
+    let listener = listener.map(|it| it.with_movers(for_movers)).transpose();
+    let listener = listener.context("serve the socket for data movers")?;
     let vsock_path = vsock_listener.as_ref().map(|vsock_listener| vsock_listener.path.clone());
     let (driver, commands, handle) = Driver::new(vsock_listener);
     let (ended, mut end) = oneshot::channel();

@@ -223,8 +223,10 @@ impl Incarnation {
         self.locked = sight.locked;
         self.handover = sight.handover;
         self.predecessor = sight.predecessor;
-        // A claim back may have reached the VMM although its answer did not reach us.
-        if sight.epoch > self.epoch && self.may_have_run {
+        // A claim back may have reached the VMM although its answer did not reach us. Any other higher epoch is
+        // false, and would let the VMM outlive the release of its real one.
+        let was_asked = self.claiming.is_some_and(|asked| sight.epoch <= asked);
+        if was_asked && sight.epoch > self.epoch && self.may_have_run {
             self.claimed_from = Some(self.epoch);
             self.claiming = self.claiming.filter(|epoch| *epoch > sight.epoch);
             self.epoch = sight.epoch;

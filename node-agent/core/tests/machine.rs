@@ -722,3 +722,14 @@ fn a_pre_copy_leaves_the_guest_as_it_is_and_belongs_to_its_task() {
     assert_eq!(world.machine.admit(&stamped(4, Order::EndPreCopy), WELL), Ok(Action::EndPreCopy));
     assert_eq!(world.machine.admit(&stamped(4, Order::Seal), WELL), Ok(Action::Save));
 }
+
+#[test]
+fn a_vmm_that_reports_an_epoch_it_was_not_given_is_still_released() {
+    let mut world = World::new();
+    carry_out(&mut world, 5, prepare());
+    carry_out(&mut world, 5, BOOT_UP);
+    let sight = VmmSight { epoch: Epoch(6), ..world.sight().unwrap() };
+    world.machine.see(&sight);
+    assert_eq!(world.machine.current().unwrap().epoch, Epoch(5));
+    assert_eq!(give(&mut world.machine, 5, Order::Release), Ok(Action::Release));
+}

@@ -7,6 +7,7 @@
 //! The jailer exits as soon as its child has, and the child is killed if the jailer dies.
 #![forbid(unsafe_code)]
 
+mod log;
 mod process;
 
 use std::ffi::OsString;
@@ -38,6 +39,8 @@ pub struct Plan {
     pub group: Option<Group>,
     /// Keeps signals for the agent's session or terminal away from both processes.
     pub own_session: bool,
+    /// The jailer's standard error is a log file, opened for appending. The child gets a pipe to it for both outputs.
+    pub limits_log: bool,
 }
 
 pub struct Spawned {

@@ -9,7 +9,9 @@ use std::thread;
 
 use bellwether_broker::fs::FileService;
 use bellwether_broker::host::HostService;
-use bellwether_broker::{Confinement, Grants, Server, Service, inherited_socket, pass_socket, wire};
+use bellwether_broker::{
+    Confinement, Grants, Server, Service, inherited_socket, pass_socket, wire,
+};
 use bellwether_claim::LockService;
 use bellwether_lease::PageService;
 use bellwether_statefile::KeyService;
@@ -17,6 +19,7 @@ use bellwether_tap::TapService;
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 
 use crate::Plan;
+use crate::log::Copier;
 
 /// A jailed process has this uid plus its jailer's PID, which no other jailer on the host has. The range is one that
 /// systemd leaves unassigned.
@@ -50,12 +53,13 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     thread::Builder::new().name("broker".into()).spawn(move || server.run(&root))?;
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
+    let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
     let failure = Mutex::new(None);
     let admit = |host_pid| {
         let uid = UID_BASE + std::process::id();
         // The child waits for this message, so it does nothing outside its cgroup.
         let admitted = (plan.group.as_ref().map_or(Ok(()), |group| group.add(host_pid)))
-            .and_then(|()| wire::send(&ours, &Confinement { uid, host_pid, is_runner }, &[]));
+            .and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
         match admitted {
             Ok(()) => report(agent, Ok(host_pid)),
             Err(error) => {
@@ -66,6 +70,9 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
         }
     };
     let status = bellwether_jail::spawn_in_pid_namespace(command, admit);
+    if let Some(log) = log {
+        log.finish();
+    }
     let _swept_by_the_agent = plan.group.as_ref().map(bellwether_jail::Group::remove);
     match failure.into_inner().unwrap_or_else(PoisonError::into_inner) {
         Some(error) => Err(io::Error::other(format!("add the process to its cgroup: {error}"))),

@@ -69,6 +69,7 @@ pub fn launch(node: &Node, job: &mut v1::MoverJob) -> io::Result<(Launched, Opti
         state_key: take_state_key(job),
         group: node.jail.groups().map(|groups| groups.create(&name, &limits)).transpose()?,
         own_session: false,
+        limits_log: false,
     };
     let spawned = bellwether_jailer::spawn(program, &plan, configure).inspect_err(|_| {
         let _swept_later = plan.group.as_ref().map(bellwether_jail::Group::remove);

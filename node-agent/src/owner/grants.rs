@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
 
 use super::files::on_storage;
-use super::{Body, VmHost};
+use super::{Body, Prepare, VmHost};
 use crate::node::Node;
 
 /// Disks and NICs that the leader has named.
@@ -50,16 +50,17 @@ pub(super) fn initial(
     node: &Node,
     (vm, epoch): (VmId, Epoch),
     (spec, after_hotplug): (&VmSpec, &Devices),
-    storage: &Path,
+    prepare: &Prepare,
     by_owner: &[PathBuf],
 ) -> Grants {
-    let home = node.runtime.home(vm, epoch);
+    let (home, storage) = (node.runtime.home(vm, epoch), prepare.storage.as_path());
     let runner = RunnerGrant {
         vm_id: vm,
         node: node.id,
         boot_id: node.boot_id,
         claim: claim_path(storage, vm),
         epoch_max: epoch.0,
+        pause_ms: prepare.pause_ms,
         lease_page: home.lease_page(),
         by_owner: by_owner.to_vec(),
     };
@@ -86,7 +87,8 @@ pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(),
     update(host, |grants| add(grants, host.vm, &wanted.disks, &wanted.nics))
 }
 
-/// After a hotplug: withdraws what the VMM no longer has, so that it cannot open a disk that another VM gets.
+/// After a hotplug: withdraws what the VMM says it no longer has, so that it cannot open it again. A VMM that is
+/// compromised already can keep the descriptor until it exits, even if another VM gets the disk.
 pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(), Failure> {
     update(host, |grants| withdraw(grants, has))
 }

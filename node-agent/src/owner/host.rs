@@ -271,6 +271,7 @@ impl Host for VmHost {
                     (vmm.client(), v1::PlugRequest { wanted: wanted.clone() });
                 let has =
                     self.call(order, self.node.allow(CHANGE_MAX), client.plug(request)).await?;
+                let has = crate::wire::plugged(has);
                 grants::withdraw_devices(self, &has)?;
                 Done::Other(Reply::Plugged(has))
             }

@@ -73,7 +73,7 @@ impl<'a> Start<'a> {
             return node.launcher.spawn(&home);
         }
         let devices = (&self.spec, &self.after_hotplug);
-        grants::initial(node, (vm, epoch), devices, &self.prepare.storage, &self.by_owner)
+        grants::initial(node, (vm, epoch), devices, self.prepare, &self.by_owner)
             .save(&home.grants())?;
         let group = node.jail.create_group(&home, node.boot_id, &self.limits)?;
         node.launcher.spawn_jailed(&home, self.prepare.state_key.0.clone(), group).await

@@ -62,7 +62,9 @@ impl OnPath {
         match self {
             Self::Open(how) => return opened(how.options().open(path)?.into()),
             Self::Connect => return opened(UnixStream::connect(path)?.into()),
-            Self::ReadDir => return found(Outcome::Entries(entries(path)?)),
+            Self::ReadDir => {
+                return found(Outcome::Entries(entries(path)?.collect::<Result<_, _>>()?));
+            }
             Self::Space => return found(Outcome::Space(space(path)?)),
             Self::Stat => return found(stat(path, AtFlags::empty())?),
             Self::FreshStat => {
@@ -77,7 +79,11 @@ impl OnPath {
             Self::HardLink(to) => fs::hard_link(path, to)?,
             Self::CreateDir(mode) => DirBuilder::new().mode(mode & 0o777).create(path)?,
             Self::SyncDir => {
-                File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path)?.sync_all()?;
+                File::options()
+                    .read(true)
+                    .custom_flags(libc::O_DIRECTORY)
+                    .open(path)?
+                    .sync_all()?;
             }
         }
         found(Outcome::Done)
@@ -95,7 +101,8 @@ impl OnFile {
             (Self::SeekHole(offset), [file]) => rustix::fs::seek(file, SeekFrom::Hole(offset))?,
             (Self::Copy { mut from_offset, mut to_offset, bytes }, [to, from]) => {
                 let (from_offset, to_offset) = (Some(&mut from_offset), Some(&mut to_offset));
-                rustix::fs::copy_file_range(from, from_offset, to, to_offset, bytes as usize)? as u64
+                rustix::fs::copy_file_range(from, from_offset, to, to_offset, bytes as usize)?
+                    as u64
             }
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;
@@ -106,12 +113,12 @@ impl OnFile {
     }
 }
 
-fn entries(path: &Path) -> io::Result<Vec<Entry>> {
-    let entry = |entry: io::Result<fs::DirEntry>| {
+pub(super) fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result<Entry>>> {
+    let entry = |entry: io::Result<fs::DirEntry>| -> io::Result<Entry> {
         let entry = entry?;
         Ok(Entry { name: entry.file_name(), is_dir: entry.file_type().is_ok_and(|it| it.is_dir()) })
     };
-    fs::read_dir(path)?.map(entry).collect()
+    Ok(fs::read_dir(path)?.map(entry))
 }
 
 fn stat(path: &Path, flags: AtFlags) -> io::Result<Outcome> {
@@ -128,7 +135,8 @@ fn space(path: &Path) -> io::Result<Space> {
 /// An NFS client trusts a cached name until it sees that the directory has changed. A link has two directories.
 fn refresh_name(path: &Path) {
     let target = fs::canonicalize(path).ok().filter(|target| target != path);
-    for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent) {
+    for directory in [Some(path), target.as_deref()].into_iter().flatten().filter_map(Path::parent)
+    {
         let _refreshed = statx(CWD, directory, AtFlags::STATX_FORCE_SYNC, StatxFlags::CTIME);
     }
 }

@@ -5,10 +5,10 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fcntl_get_seals, fstat, openat2};
 
-use super::operation::{OnFile, OnPath, Outcome, Request};
-use super::values::Open;
+use super::operation::{OnFile, OnPath, Outcome, Request, entries};
+use super::values::{Entry, Open};
 use crate::{FileGrant, Grants, Serve, refused, with_fsuid};
 
 const OPEN_FLAGS: i32 = libc::O_DIRECT
@@ -17,6 +17,9 @@ const OPEN_FLAGS: i32 = libc::O_DIRECT
     | libc::O_NONBLOCK
     | libc::O_NOFOLLOW
     | libc::O_CLOEXEC;
+
+/// A listing takes the jailer's memory, which has no limit. A VMM's directories have far fewer entries.
+pub(super) const RUNNER_ENTRIES_MAX: usize = 4096;
 
 type Answer = io::Result<(Outcome, Vec<OwnedFd>)>;
 type IdentityOf = dyn Fn(&File) -> Option<u32> + Send + Sync;
@@ -37,6 +40,10 @@ impl FileService {
         let files: Vec<File> = fds.into_iter().map(File::from).collect();
         if !files.iter().all(|file| file.metadata().is_ok_and(|it| it.is_file())) {
             return Err(refused("this operation on anything but a regular file"));
+        }
+        // Only files in memory have seals. Their pages would be charged to the jailer, outside its child's cgroup.
+        if files.iter().any(|file| fcntl_get_seals(file).is_ok()) {
+            return Err(refused("this operation on a file in memory"));
         }
         let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
         let number = match files.first().and_then(&self.identity_of) {
@@ -84,14 +91,11 @@ fn on_path(grants: &Grants, path: &Path, operation: &OnPath) -> Answer {
         }
         OnPath::CreateDir(_) => operation.run(&resolve(grants, path, true)?.path),
         OnPath::ReadDir if covering(grants, path, false).is_none() && leads_to_grant() => {
-            let (mut outcome, fds) = operation.run(path)?;
-            if let Outcome::Entries(entries) = &mut outcome {
-                entries.retain(|it| covering(grants, &path.join(&it.name), false).is_some());
-            }
-            Ok((outcome, fds))
+            list(grants, path, |it| covering(grants, &path.join(&it.name), false).is_some())
         }
-        OnPath::ReadDir
-        | OnPath::SyncDir
+        OnPath::ReadDir if leads_to_grant() => list(grants, path, |_| true),
+        OnPath::ReadDir => list(grants, &resolve(grants, path, false)?.path, |_| true),
+        OnPath::SyncDir
         | OnPath::Stat
         | OnPath::FreshStat
         | OnPath::RefreshName
@@ -100,6 +104,17 @@ fn on_path(grants: &Grants, path: &Path, operation: &OnPath) -> Answer {
             false => operation.run(&resolve(grants, path, false)?.path),
         },
     }
+}
+
+fn list(grants: &Grants, path: &Path, is_visible: impl Fn(&Entry) -> bool) -> Answer {
+    let mut visible = Vec::new();
+    for entry in entries(path)? {
+        visible.extend(Some(entry?).filter(&is_visible));
+        if grants.runner.is_some() && visible.len() > RUNNER_ENTRIES_MAX {
+            return Err(refused(format_args!("listing more than {RUNNER_ENTRIES_MAX} files")));
+        }
+    }
+    Ok((Outcome::Entries(visible), Vec::new()))
 }
 
 fn open(grants: &Grants, path: &Path, how: Open) -> Answer {

@@ -2,9 +2,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use super::operation::{OnPath, Outcome, Request};
+use rustix::fs::{MemfdFlags, fstat, memfd_create};
+
+use super::operation::{OnFile, OnPath, Outcome, Request};
+use super::service::RUNNER_ENTRIES_MAX;
 use super::{FileService, Open};
-use crate::{DiskGrant, FileGrant, Grants, Reach, Serve};
+use crate::{DiskGrant, FileGrant, Grants, Reach, RunnerGrant, Serve};
 
 struct Storage {
     dir: tempfile::TempDir,
@@ -62,7 +65,9 @@ fn granted_files_can_be_used() {
         storage.ask(directory, OnPath::CreateDir(0o700)).unwrap();
     }
     storage.ask("state", OnPath::SyncDir).unwrap();
-    assert!(matches!(storage.ask("disk", OnPath::FreshStat), Ok(Outcome::Stat(it)) if it.bytes == 4));
+    assert!(
+        matches!(storage.ask("disk", OnPath::FreshStat), Ok(Outcome::Stat(it)) if it.bytes == 4)
+    );
     let Ok(Outcome::Entries(seen)) = storage.ask("state", OnPath::ReadDir) else { panic!() };
     assert_eq!(seen.into_iter().map(|it| it.name).collect::<Vec<_>>(), ["own.1"]);
 }
@@ -70,7 +75,8 @@ fn granted_files_can_be_used() {
 #[test]
 fn nothing_else_can_be_reached() {
     let storage = Storage::new();
-    let outside = ["secret", "state/other.1", "repository/../secret", "state/own.checkpoint/../other.1"];
+    let outside =
+        ["secret", "state/other.1", "repository/../secret", "state/own.checkpoint/../other.1"];
     for name in outside {
         storage.refuses(name, OnPath::Open(Open::read()));
         storage.refuses(name, OnPath::Stat);
@@ -111,4 +117,29 @@ fn without_a_jailer_files_are_local() {
     assert!(super::create_dir_all(storage.at("secret"), 0o700).is_err());
     assert_eq!(super::read_to_string(storage.at("secret")).unwrap(), "secret");
     assert!(!super::exists(storage.at("a/b/c/d")).unwrap());
+}
+
+#[test]
+fn the_jailer_allocates_no_memory_for_its_child() {
+    let memory = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
+    let request = Request::OnFile(OnFile::Fallocate { mode: 0, offset: 0, bytes: 4096 });
+    let fds = vec![memory.try_clone().unwrap()];
+    let error = FileService::new(|_| None).serve(&Grants::default(), request, fds).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied);
+    assert_eq!(fstat(&memory).unwrap().st_blocks, 0);
+}
+
+#[test]
+fn a_vmm_cannot_list_a_directory_that_it_has_filled() {
+    let mut storage = Storage::new();
+    storage.grants.runner = Some(RunnerGrant::at(storage.dir.path()));
+    let fill = |prefix: &str| {
+        for index in 0..=RUNNER_ENTRIES_MAX {
+            std::fs::write(storage.at(&format!("state/{prefix}.{index}")), "").unwrap();
+        }
+    };
+    fill("other");
+    storage.ask("state", OnPath::ReadDir).unwrap();
+    fill("own");
+    storage.refuses("state", OnPath::ReadDir);
 }

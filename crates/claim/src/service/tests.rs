@@ -45,6 +45,7 @@ impl Storage {
             boot_id: BootId::from_uuid(Uuid::from_u128(6)),
             claim: self.claim.clone(),
             epoch_max: epoch,
+            pause_ms: TERMS.pause_ms,
             lease_page: PathBuf::new(),
             by_owner: by_owner.then(|| self.root.path().to_owned()).into_iter().collect(),
         };
@@ -247,5 +248,15 @@ fn a_predecessors_promise_stays_in_the_claim_until_a_guest_begins() {
     assert_eq!(storage.promise(), Some(WITHOUT_LEASE));
     next.change(Change::Begin, TERMS).unwrap().unwrap();
     next.change(Change::Renew, TERMS).unwrap().unwrap();
+    assert_eq!(storage.promise(), Some(WITHIN_LEASE));
+}
+
+#[test]
+fn no_longer_pause_is_promised_than_was_granted() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (runner, endless) = (storage.runner(3, true), Terms { pause_ms: u32::MAX, ..TERMS });
+    runner.take_as(Take::For(Purpose::Hold), 3, endless).unwrap().unwrap();
+    assert_eq!(storage.promise(), Some(WITHIN_LEASE));
+    runner.change(Change::Renew, endless).unwrap().unwrap();
     assert_eq!(storage.promise(), Some(WITHIN_LEASE));
 }

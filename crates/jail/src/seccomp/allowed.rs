@@ -105,14 +105,12 @@ const VMM: &[i64] = &[
     libc::SYS_timerfd_settime,
 ];
 
-const FCNTLS: [c_int; 8] = [
+const FCNTLS: [c_int; 6] = [
     libc::F_GETFD,
     libc::F_SETFD,
     libc::F_GETFL,
     libc::F_SETFL,
     libc::F_DUPFD_CLOEXEC,
-    libc::F_OFD_GETLK,
-    libc::F_OFD_SETLK,
     libc::F_ADD_SEALS,
 ];
 
@@ -133,6 +131,10 @@ pub fn calls(profile: Profile) -> AllowList {
         Profile::Vmm => list.always(VMM),
         Profile::Mover { network } => {
             list.always(&[libc::SYS_setpriority]);
+            // Not for a VMM, whose jailer takes its locks.
+            for command in [libc::F_OFD_GETLK, libc::F_OFD_SETLK] {
+                list.when(libc::SYS_fcntl, &[is(1, command)]);
+            }
             if network.is_some() {
                 add_network(&mut list);
             }

@@ -83,6 +83,7 @@ fn apply(program: Result<BpfProgram, BackendError>) -> io::Result<()> {
 mod tests {
     use std::fs::File;
     use std::net::{TcpListener, UdpSocket};
+    use std::os::fd::AsRawFd;
     use std::os::unix::net::{UnixDatagram, UnixStream};
     use std::process::Command;
     use std::thread;
@@ -126,5 +127,23 @@ mod tests {
             assert_refused(UnixDatagram::unbound());
             assert_refused(UnixDatagram::pair());
         });
+    }
+
+    #[test]
+    fn only_a_mover_takes_its_own_locks() {
+        fn lock(file: &File, command: libc::c_int) -> io::Result<()> {
+            // Zeros ask for a read lock on the whole file.
+            let mut lock = libc::flock { l_type: 0, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+            // SAFETY: both commands take a pointer to a `flock`, which outlives the call.
+            match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
+                0 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            }
+        }
+        for command in [libc::F_OFD_GETLK, libc::F_OFD_SETLK] {
+            let [one, other] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+            filtered(Profile::Vmm, move || assert_refused(lock(&one, command)));
+            filtered(Profile::Mover { network: None }, move || lock(&other, command).unwrap());
+        }
     }
 }
