@@ -15,7 +15,7 @@ use tonic::Status;
 use super::described::{self, Described};
 use super::files::{self, Layout};
 use super::local::{LocalVm, arrival_plan, local_vm};
-use super::{points, run};
+use super::{points, reported, run};
 use crate::backup::mover::Job;
 use crate::controller::Controller;
 use crate::dr::change;
@@ -73,6 +73,7 @@ pub(super) fn build(
     let point = points::decode(point)?;
     let sent = point.vms.iter().find(|vm| vm.vm_id == id.to_string());
     let sent = sent.ok_or_else(|| Status::internal(format!("the recovery point lacks VM {id}")))?;
+    reported::check(state, replication, sent)?;
     let path = |file: &v1::ReplicaFile| Some((file.name.clone(), file.file.clone()?.path));
     let paths: BTreeMap<String, String> = sent.files.iter().filter_map(path).collect();
     let LocalVm { spec, rules, arbiter, profile, notes } =

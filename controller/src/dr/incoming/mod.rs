@@ -13,6 +13,7 @@ mod points;
 mod receive;
 mod reception;
 mod replica;
+mod reported;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::described::{self, Described, EPOCH_MAX};
 use super::files::{self, Layout, Origins};
 use super::reception::Newest;
-use super::{arrival, points};
+use super::{arrival, points, reported};
 use crate::backup::record;
 use crate::controller::Controller;
 use crate::dr::{change, find};
@@ -83,6 +83,9 @@ impl<'a> Receiving<'a> {
 
     async fn prepare(&self, point: v1::ReplicaPoint) -> Result<(), Status> {
         let (id, generation) = (self.replication.id.clone(), self.replication.generation);
+        // A refusal deletes the point's state files, so their paths are checked before they are recorded.
+        let now = find(self.controller, &id)?;
+        point.vms.iter().try_for_each(|vm| reported::check(&self.controller.state(), &now, vm))?;
         let prepared = Prepared { attempt: point.attempt, point: points::encode(point) };
         change(self.controller, DrChange::Prepare { id, generation, prepared }).await?;
         failpoint::hold("dr.arrival.prepared").await;

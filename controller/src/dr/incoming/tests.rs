@@ -328,6 +328,37 @@ fn the_files_of_the_point_become_volumes_and_removed_ones_are_spare() {
 }
 
 #[test]
+fn a_mover_cannot_give_an_arriving_vm_other_files() {
+    let (mut state, theirs) = (here("10.1.0.0/24"), web("/there"));
+    add(&mut state, web("/here"));
+    let placed = place(&state, &theirs, &ReplicaVm::default(), &Origins::new());
+    let arrives = |disk: &str, kernel: &str, memory: &str| {
+        let mut vm = sent(&theirs);
+        for (file, path) in vm.files.iter_mut().zip([disk, kernel]) {
+            (file.file, file.slot) = (Some(v1::FileRef { storage: None, path: path.into() }), None);
+        }
+        let file = v1::StateFile { path: memory.into(), hash: vec![0; 32], epoch: 4, bytes: 1 };
+        vm.memory = (!memory.is_empty()).then_some(file);
+        let point = Some(points::encode(v1::ReplicaPoint { vms: vec![vm], ..Default::default() }));
+        let role = Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new() };
+        let arriving = Replication { role, vms: [(WEB, placed.clone())].into(), ..replication() };
+        let built = install::build(&state, &arriving, WEB);
+        built.inspect_err(|it| assert!(it.message().contains("not one of its"), "{it}")).is_ok()
+    };
+    let (disk, kernel) = (plain_path("disk-0"), plain_path("kernel"));
+    assert!(arrives(&disk, &kernel, &format!("/here/state/{WEB}.4.1.state")));
+    assert!(arrives(&disk, &plain_path("kernel.new"), ""));
+    assert!(arrives("/here/disk", "/here/kernel", ""));
+    assert!(!arrives("/here/kernel", &kernel, ""));
+    for path in ["/here/other".to_owned(), format!("/here/replicas/{ID}/../../other")] {
+        assert!(!arrives(&path, &kernel, "") && !arrives(&disk, &path, ""), "{path}");
+    }
+    for name in [format!("{ID}.4.1"), format!("{WEB}.3.1"), format!("{WEB}.4./../1")] {
+        assert!(!arrives(&disk, &kernel, &format!("/here/state/{name}.state")), "{name}");
+    }
+}
+
+#[test]
 fn only_a_seeded_replica_of_the_same_generation_takes_a_stream() {
     let code = |replication, generation| {
         let open = v1::StreamOpen { generation, ..Default::default() };
