@@ -39,20 +39,27 @@ async fn as_copy(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     same_bytes(&Subject::restored(site, "old").await?.read()?, expected)
 }
 
-/// The original is used only while it is unchanged.
+/// The original is used only while it is unchanged, and another VM has it.
 async fn old_kernel(site: &Site) -> Result<()> {
     let (kernel, name) = (site.cluster.storage().join("own-kernel"), "own");
     let mut spec = site.cluster.guest(name)?.spec();
     fs::copy(&spec.kernel, &kernel)?;
     spec.kernel = kernel.display().to_string();
     site.cluster.admin().create_vm(&spec, false).await?;
-    site.back_up(name).await?;
+    let backup = site.back_up(name).await?;
     let kernel_of = async |copy: &str| -> Result<String> {
-        site.bell(&format!("backup restore {name} --latest --as {copy}")).await?;
+        site.bell(&format!("backup restore {name} --id {} --as {copy}", backup.id())).await?;
         Ok(site.cluster.admin().vm(copy).await?.spec.context("no specification")?.kernel)
     };
     ensure!(kernel_of("same").await? == spec.kernel);
     let original = fs::read(&kernel)?;
+    for vm in [name, "same"] {
+        site.bell(&format!("vm delete {vm} --yes")).await?;
+    }
+    let copy = kernel_of("alone").await?;
+    ensure!(copy != spec.kernel, "a file that only the backup names was attached");
+    same_bytes(&fs::read(copy)?, &original)?;
+    site.cluster.admin().create_vm(&spec, false).await?;
     fs::write(&kernel, [&original[..], b"upgraded"].concat())?;
     same_bytes(&fs::read(kernel_of("other").await?)?, &original)
 }

@@ -204,7 +204,8 @@ impl AdminApi {
         Ok(Restore { access, request, backup, vm, is_replacing: existing.is_some(), files, notes })
     }
 
-    /// A backup can name any file, bridge or tap of a host. A caller who may not do so gets copies of such files.
+    /// A backup can name any file, bridge or tap of a host. Such files are restored as copies, unless the caller may
+    /// use them and VMs read them already.
     fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
         let (state, scope) = (self.controller.state(), &self.scope);
         let Restore { request, vm, files, is_replacing, .. } = restore;
@@ -217,7 +218,8 @@ impl AdminApi {
         }
         for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
             let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
-            file.is_reused &= is_image || scope.may_use_host_paths();
+            file.is_reused &=
+                is_image || (scope.may_use_host_paths() && is_read_by_vms(&state, path));
         }
         Ok(())
     }
@@ -408,6 +410,22 @@ impl Restore {
             if !file.is_reused {
                 *path = placeholder(index);
             }
+        }
+    }
+}
+
+/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. A backup's word is not enough,
+/// because a data mover writes and reads it.
+fn is_read_by_vms(state: &State, path: &Path) -> bool {
+    let Some(text) = path.to_str() else { return false };
+    let is_it = |source: &v1::BackupSource| {
+        source.slot.is_none() && source.file.as_ref().is_some_and(|file| file.path == text)
+    };
+    match state.volume_at(path).map(|volume| volume.kind) {
+        Some(VolumeKind::Image | VolumeKind::Kernel) => true,
+        Some(VolumeKind::Seed | VolumeKind::Snapshot) => false,
+        Some(VolumeKind::Disk) | None => {
+            state.users_of(text).any(|vm| record::sources(state, vm).iter().any(is_it))
         }
     }
 }
