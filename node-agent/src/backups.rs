@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::relay::Mover;
 use crate::files::FilesService;
 use crate::node::Node;
+use crate::own_files::OwnFiles;
 use crate::{guests, wire};
 
 /// More than the VMs of one group, which all need their movers at once. For that reason a job is refused rather
@@ -96,13 +97,9 @@ impl BackupsService {
             self.files.require_mounted(storage).await?;
         }
         if let Some(mover_job::Kind::Backup(backup)) = &job.kind {
-            let (own, backup) = (self.node.own_files.clone(), backup.clone());
-            let checked = tokio::task::spawn_blocking(move || {
-                let mut files = backup.sources.iter().filter_map(|source| source.file.as_ref());
-                files
-                    .try_for_each(|it| own.check("file", it.path.as_ref(), backup.storage.as_ref()))
-            });
-            checked.await.map_err(io::Error::from)?.map_err(Status::failed_precondition)?;
+            let files = backup.sources.iter().filter_map(|source| source.file.as_ref());
+            let paths = files.map(|file| file.path.clone()).collect();
+            check_sources(&self.node.own_files, paths, &backup.storage).await?;
         }
         let runner = match &job.kind {
             Some(mover_job::Kind::Backup(backup)) => backup.runner.clone(),
@@ -149,8 +146,18 @@ impl BackupsService {
         let (job, (process, grants)) = launched.map_err(|error| {
             Status::resource_exhausted(format!("start a data mover on node {node}: {error}"))
         })?;
-        Ok(Mover { job, process, grants, node, _permit: permit })
+        let own_files = self.node.own_files.clone();
+        Ok(Mover { job, process, grants, own_files, node, _permit: permit })
     }
+}
+
+/// Refuses to back up or replicate the cluster's own files.
+async fn check_sources(own: &OwnFiles, paths: Vec<String>, storage: &str) -> Result<(), Status> {
+    let (own, storage) = (own.clone(), storage.to_owned());
+    let checked = tokio::task::spawn_blocking(move || {
+        paths.iter().try_for_each(|path| own.check("file", path.as_ref(), storage.as_ref()))
+    });
+    checked.await.map_err(io::Error::from)?.map_err(Status::failed_precondition)
 }
 
 /// The storages that a job reads or writes, each once.

@@ -105,7 +105,27 @@ impl FilesService {
         self.threads.run(lane, move |report| work(&target, report)).await
     }
 
-    /// The same with a timeout, for a call whose caller sees no progress.
+    /// [`Self::on_file`] for work that reads `source`, which must not be one of the cluster's own files.
+    async fn on_file_from<T: Send + 'static>(
+        &self,
+        file: FileRef,
+        source: Option<PathBuf>,
+        work: impl FnOnce(&Target, Report) -> volume::Result<T> + Send + 'static,
+    ) -> Result<T, Status> {
+        let node = self.node.clone();
+        let checked = move |target: &Target, report: Report| {
+            if let Some((node, source)) = node.zip(source) {
+                let storage = node.session.storage().unwrap_or_default();
+                if let Err(why) = node.own_files.check_source(&source, &storage) {
+                    return Ok(Err(why));
+                }
+            }
+            work(target, report).map(Ok)
+        };
+        self.on_file(file, checked).await?.map_err(Status::failed_precondition)
+    }
+
+    /// [`Self::on_file`] with a timeout, for a call whose caller sees no progress.
     async fn on_file_briefly<T: Send + 'static>(
         &self,
         file: FileRef,
@@ -153,10 +173,11 @@ impl HostFiles for FilesService {
         let v1::CreateFileRequest { file, source, bytes } = request.into_inner();
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
+        let read = source.clone();
         let create = move |target: &Target, _: Report| {
             volume::create(target, source.as_deref(), bytes, &progress)
         };
-        let work = async move { this.on_file(file, create).await };
+        let work = async move { this.on_file_from(file, read, create).await };
         Ok(Response::new(streams::with_progress(work, reports)))
     }
 
@@ -180,7 +201,8 @@ impl HostFiles for FilesService {
         let (this, (sender, frames)) = (self.clone(), mpsc::channel(QUEUED_FRAMES_MAX));
         let send = move |frame| sender.blocking_send(frame).map_err(|_| VolumeError::Cancelled);
         let read = |target: &Target, report: Report| volume::download(target.path(), send, report);
-        let work = async move { this.on_file(file, read).await };
+        let source = Some(file.target.path().to_owned());
+        let work = async move { this.on_file_from(file, source, read).await };
         Ok(Response::new(streams::with_frames(work, frames)))
     }
 

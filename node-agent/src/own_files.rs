@@ -52,6 +52,12 @@ impl OwnFiles {
         ))
     }
 
+    /// Refuses a file that is to be copied or downloaded. A clone of a running VM is made from a checkpoint's
+    /// disks, so those pass. It may wait for the storage.
+    pub fn check_source(&self, path: &Path, storage: &Path) -> Result<(), String> {
+        if is_checkpoint_disk(path, storage) { Ok(()) } else { self.check("file", path, storage) }
+    }
+
     fn find(&self, path: &Path, storage: &Path) -> Option<Place> {
         let places = self.places(storage);
         // A file that does not exist yet is judged by its directory.
@@ -96,6 +102,19 @@ impl OwnFiles {
         let directories = entries.take(NEIGHBOURS_MAX).map(|entry| entry.path());
         directories.filter(|directory| directory.join(MEMBER_FILE).exists())
     }
+}
+
+/// Whether it is `state/<vm>.checkpoint.<task>/disk-<slot>.raw` on the storage, and no symbolic link.
+fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
+    let states = storage::state_dir(storage);
+    let Ok(below) = path.strip_prefix(&states) else { return false };
+    let names = below.to_str().and_then(|below| below.split_once('/'));
+    let is_named = names.is_some_and(|(directory, file)| {
+        directory.contains(".checkpoint.") && file.starts_with("disk-") && file.ends_with(".raw")
+    });
+    let Ok(states) = fs::canonicalize(states) else { return false };
+    // A missing file is left to the copy to report.
+    is_named && fs::canonicalize(path).ok().is_none_or(|real| real == states.join(below))
 }
 
 /// The data directory of any member among a file's ancestors, or the directory of an administrator's identity.
@@ -176,6 +195,22 @@ mod tests {
         assert!(is_refused(root, "elsewhere/future.claim"));
         ["admin/ca.pem", "admin/key.pem"].iter().for_each(|name| create(&root.join(name)));
         assert!(is_refused(root, "admin/key.pem"));
+    }
+
+    #[test]
+    fn of_the_own_files_only_a_checkpoints_disks_are_copied() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let own = OwnFiles { data_dir: root.join("agent"), runtime_dir: root.join("run") };
+        let passes = |name: &str| own.check_source(&root.join(name), &root.join("storage")).is_ok();
+        let disk = |slot: u8| format!("storage/state/a.checkpoint.1/disk-{slot}.raw");
+        OWN.iter().for_each(|name| create(&root.join(name)));
+        create(&root.join(disk(0)));
+        symlink(root.join(OWN[0]), root.join(disk(1))).unwrap();
+        symlink(root.join(disk(0)), root.join("storage/link.raw")).unwrap();
+        assert!(passes(&disk(0)));
+        assert!(!passes(&disk(1)) && !passes("storage/link.raw"));
+        assert!(!OWN.into_iter().any(passes));
     }
 
     #[test]

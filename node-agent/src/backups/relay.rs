@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bellwether_mover::{is_unchanged, original_path, pipe, process};
-use bellwether_proto::v1::{self, mover_input, mover_job, mover_output};
+use bellwether_proto::v1::{self, mover_input, mover_job, mover_output, replica_frame};
 use bellwether_types::DISKS_MAX;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{ChildStdin, ChildStdout};
@@ -12,9 +12,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::Outputs;
 use super::launch::{GrantsFile, Launched};
+use super::{Outputs, check_sources};
 use crate::files::FilesService;
+use crate::own_files::OwnFiles;
 
 /// A mover normally ends by itself before this.
 const KILL_AFTER: Duration = process::GRACE.saturating_add(Duration::from_secs(1));
@@ -26,6 +27,7 @@ pub struct Mover {
     pub process: Launched,
     /// None without a jail.
     pub grants: Option<GrantsFile>,
+    pub own_files: OwnFiles,
     pub node: String,
     /// Held until the process is gone, which on a hung mount may be long after it was killed.
     pub _permit: OwnedSemaphorePermit,
@@ -44,7 +46,9 @@ impl Mover {
         let checks_originals =
             matches!(&self.job.kind, Some(mover_job::Kind::Read(read)) if read.check_originals);
         let forward = async {
-            match relay_inputs(&self.job, self.grants.as_mut(), inputs, stdin).await {
+            match relay_inputs(&self.job, &self.own_files, self.grants.as_mut(), inputs, stdin)
+                .await
+            {
                 Ok(()) => std::future::pending().await,
                 Err(error) => Status::aborted(format!(
                     "cannot give the data mover on node {} access to a file: {error}",
@@ -84,15 +88,24 @@ impl Mover {
     }
 }
 
-/// Fails only if the grants cannot be written. Whatever is wrong with the mover shows in its output.
+/// Fails only if a source is refused, or the grants cannot be written. Whatever is wrong with the mover shows in its
+/// output.
 async fn relay_inputs(
     job: &v1::MoverJob,
+    own: &OwnFiles,
     mut grants: Option<&mut GrantsFile>,
     mut inputs: Streaming<v1::MoverInput>,
     mut stdin: ChildStdin,
 ) -> io::Result<()> {
     let mut next = Some(v1::MoverInput { kind: Some(mover_input::Kind::Job(job.clone())) });
+    let mut checked = Vec::<String>::new();
     while let Some(input) = next {
+        // Each point names its sources again, and the last one does so while the guest is paused.
+        if let Some((paths, storage)) = cut_sources(job, &input).filter(|it| it.0 != checked) {
+            checked.clone_from(&paths);
+            let outcome = check_sources(own, paths, storage).await;
+            outcome.map_err(|status| io::Error::other(status.message().to_owned()))?;
+        }
         if let Some(grants) = &mut grants {
             grants.extend(job, &input).await?;
         }
@@ -102,6 +115,19 @@ async fn relay_inputs(
         next = inputs.message().await.unwrap_or(None);
     }
     Ok(())
+}
+
+/// The files that an input tells a sender to replicate, and the default storage.
+fn cut_sources<'a>(
+    job: &'a v1::MoverJob,
+    input: &v1::MoverInput,
+) -> Option<(Vec<String>, &'a str)> {
+    let Some(mover_job::Kind::Send(send)) = &job.kind else { return None };
+    let Some(mover_input::Kind::Frame(frame)) = &input.kind else { return None };
+    let Some(replica_frame::Kind::Cut(cut)) = &frame.kind else { return None };
+    let paths = cut.sources.iter().filter_map(|source| Some(source.file.as_ref()?.path.clone()));
+    let storage = send.replica.as_ref().and_then(|replica| replica.storage.as_ref());
+    Some((paths.collect(), storage.map_or("", |storage| storage.path.as_str())))
 }
 
 /// Returns the job's outcome, or an error if the pipe ends before it. With `files`, it looks up the originals once.

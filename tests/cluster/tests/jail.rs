@@ -12,6 +12,7 @@ use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
 const SOON: Duration = Duration::from_secs(30);
 const REFUSED: i32 = 1;
 const USAGE: i32 = 2;
+const CONFLICT: i32 = 4;
 const VM: &str = "web";
 const UID_BASE: u32 = 0x7000_0000;
 const OWN_FILES: &str = "cluster's own files";
@@ -100,6 +101,16 @@ async fn own_files(cluster: &Cluster, watch: &Watch) -> Result<()> {
         .await?;
     fs::rename(soft, initrd)?;
     bell.refused(&["vm", "start", "other", "--on", "node1"], REFUSED, &[OWN_FILES]).await?;
+    cluster.remove("other").await?;
+
+    // So does a copy of a stopped VM's disk.
+    let disk = storage.join("swapped.raw");
+    fs::write(&disk, [0; 4096])?;
+    let option = format!("path={},format=raw", text(&disk));
+    bell.text(&[&create[..], &[kernel.as_str(), "--disk", option.as_str()]].concat()).await?;
+    fs::remove_file(&disk)?;
+    symlink(node.agent_dir().join("key.pem"), &disk)?;
+    bell.refused(&["vm", "clone", "other", "copy"], CONFLICT, &[OWN_FILES]).await?;
     cluster.remove("other").await
 }
 
