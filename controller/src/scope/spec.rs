@@ -4,6 +4,7 @@ use std::path::Path;
 
 use bellwether_core::auth::Permission;
 use bellwether_core::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
+use bellwether_core::profile::{Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics, hardware};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
@@ -11,6 +12,9 @@ use bellwether_types::{Arbiter, DiskFormat, DiskSpec, Mac, NicSpec, Spoofing};
 use tonic::Status;
 
 use super::Scope;
+
+/// What a CPU weight of 0 stands for.
+const CPU_WEIGHT_DEFAULT: u32 = 100;
 
 impl Scope {
     /// Checks a new VM, or what a request makes of one. `after` has no pending changes, and no disks that are
@@ -21,7 +25,46 @@ impl Scope {
             before.map(|vm| Vm { changes: Vec::new(), ..hardware::changed(vm, &vm.changes) });
         self.check_files(state, before.as_ref(), after)?;
         self.check_nics(state, before.as_ref(), after)?;
+        before.iter().try_for_each(|before| self.check_firewalls(before, after))?;
         self.check_rules(state, before.as_ref(), after)
+    }
+
+    /// A pool's users cannot take more CPU time from other VMs than the default, or than the VM has been given.
+    pub fn check_cpu(&self, old: &Profile, edit: &Edit) -> Result<(), Status> {
+        if !self.is_delegated() {
+            return Ok(());
+        }
+        let weight_max = old.cpu_weight.max(CPU_WEIGHT_DEFAULT);
+        if edit.cpu_weight.is_some_and(|weight| weight > weight_max) {
+            let action = format!("raise the CPU weight of a VM above {weight_max}");
+            return Err(not_in_a_pool(&action, "choose a lower one"));
+        }
+        let limit = old.cpu_limit_percent;
+        match limit != 0 && edit.cpu_limit_percent.is_some_and(|new| new == 0 || new > limit) {
+            true => {
+                Err(not_in_a_pool("raise or remove the CPU limit of a VM", "leave it as it is"))
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// Firewall rules belong to a NIC's MAC address, so another NIC would bypass them.
+    fn check_firewalls(&self, before: &Vm, after: &Vm) -> Result<(), Status> {
+        let (old, new) = (all_nics(before), all_nics(after));
+        let has_rules = |mac: &Mac| !before.profile.firewall(*mac).is_empty();
+        if self.may_use_host_paths() || !old.iter().any(|(mac, _)| has_rules(mac)) {
+            return Ok(());
+        }
+        let is_removed = |mac: &Mac| new.iter().all(|(other, _)| other != mac);
+        let is_known = |mac: &Mac, nic: &NicSpec| {
+            old.iter().any(|(other, was)| other == mac && is_same_port(was, nic))
+        };
+        let loses_rules = old.iter().any(|(mac, _)| has_rules(mac) && is_removed(mac));
+        if loses_rules || new.iter().any(|(mac, nic)| !has_rules(mac) && !is_known(mac, nic)) {
+            let action = "adding, moving or removing a NIC of a VM with firewall rules";
+            self.require(Permission::NetworkFirewall, "", action)?;
+        }
+        Ok(())
     }
 
     /// A clone is made without its source's pending changes, so it would keep what an administrator has removed.

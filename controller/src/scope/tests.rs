@@ -4,11 +4,12 @@ use bellwether_core::auth::BuiltInRole;
 use bellwether_core::catalog::VolumeState;
 use bellwether_core::network::Network;
 use bellwether_core::planner::{NoNode, Reason};
+use bellwether_core::profile::{self, Profile};
 use bellwether_core::state::Index;
 use bellwether_core::{HardwareChange, Node};
 use bellwether_proto::v1;
 use bellwether_schema::{operation, operations};
-use bellwether_types::{Arbiter, DiskFormat, DiskSpec, NodeId, Strength, VmId, VmRules};
+use bellwether_types::{Arbiter, DiskFormat, DiskSpec, Mac, NodeId, Strength, VmId, VmRules};
 use prost::Message;
 use tonic::Code;
 use uuid::Uuid;
@@ -159,6 +160,48 @@ fn a_vm_gets_only_what_its_editor_may_use_and_keeps_what_it_has() {
         let may = |scope: &Scope, before: &Vm| scope.check_vm(&state, Some(before), &after).is_ok();
         assert_eq!(editors.each_ref().map(|scope| may(scope, &before)), expected, "edit {index}");
         assert!(may(&editors[0], &after) && may(&Scope::unlimited(), &before), "edit {index}");
+    }
+}
+
+#[test]
+fn a_pools_user_gets_no_more_cpu_time_than_the_vm_was_given() {
+    let editors = [Some("dev"), None].map(|pool| operator(pool, Permission::VmEdit));
+    for (had, wanted, is_allowed) in [
+        ((0, 0), (Some(100), Some(50)), true),
+        ((0, 0), (Some(101), None), false),
+        ((300, 50), (Some(300), Some(50)), true),
+        ((300, 50), (Some(0), None), true),
+        ((300, 50), (Some(301), None), false),
+        ((300, 50), (None, Some(51)), false),
+        ((300, 50), (None, Some(0)), false),
+    ] {
+        let old = Profile { cpu_weight: had.0, cpu_limit_percent: had.1, ..Profile::default() };
+        let (cpu_weight, cpu_limit_percent) = wanted;
+        let edit = profile::Edit { cpu_weight, cpu_limit_percent, ..Default::default() };
+        let may = editors.each_ref().map(|scope| scope.check_cpu(&old, &edit).is_ok());
+        assert_eq!(may, [is_allowed, true], "{had:?} to {wanted:?}");
+    }
+}
+
+#[test]
+fn a_pools_user_cannot_bypass_the_firewall_rules_of_a_nic() {
+    let (state, mut before) = (cluster(), vm(1, "web", "dev"));
+    nic(&mut before, "bridge=br0");
+    nic(&mut before, "bridge=br1");
+    before.profile.firewalls = vec![(Mac::of(before.id, 0), vec!["in,drop".parse().unwrap()])];
+    let editors = [Some("dev"), None].map(|pool| operator(pool, Permission::VmEdit));
+    let edits: [(Edit, bool); 5] = [
+        (|vm| vm.spec.vcpus = 2, true),
+        (|vm| vm.spec.nics.truncate(1), true),
+        (|vm| vm.spec.nics.clear(), false),
+        (|vm| nic(vm, "bridge=br0"), false),
+        (|vm| vm.spec.nics[1].bridge = "br0".into(), false),
+    ];
+    for (index, (edit, is_allowed)) in edits.into_iter().enumerate() {
+        let mut after = before.clone();
+        edit(&mut after);
+        let may = |scope: &Scope| scope.check_vm(&state, Some(&before), &after).is_ok();
+        assert_eq!(editors.each_ref().map(may), [is_allowed, true], "edit {index}");
     }
 }
 

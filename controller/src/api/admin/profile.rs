@@ -38,7 +38,9 @@ impl AdminApi {
     pub(super) async fn edit_vm(&self, request: v1::EditVmRequest) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let changes_cpu = request.cpu_weight.or(request.cpu_limit_percent).is_some();
-        self.change_profile(&vm, ProfileChange::Edit(edit(request))).await?;
+        let edit = edit(request);
+        self.scope.check_cpu(&vm.profile, &edit)?;
+        self.change_profile(&vm, ProfileChange::Edit(edit)).await?;
         if changes_cpu {
             guests::sync_now(&self.controller, vm.id).await;
         }

@@ -51,7 +51,9 @@ impl AdminApi {
         let mut request = vm.unwrap_or_default();
         let places = make_room(&mut request, new_disks.len())?;
         let mut vm = self.draft(request, &places)?;
-        vm.profile = vm.profile.edited(profile::edit(edit.unwrap_or_default())).map_err(refusal)?;
+        let edit = profile::edit(edit.unwrap_or_default());
+        self.scope.check_cpu(&vm.profile, &edit)?;
+        vm.profile = vm.profile.edited(edit).map_err(refusal)?;
         let mut growth = vm.share();
         for disk in &mut new_disks {
             disk.pool.clone_from(&vm.profile.pool);
