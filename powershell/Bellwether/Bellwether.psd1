@@ -9,7 +9,7 @@
     FormatsToProcess     = @('Bellwether.Format.ps1xml')
     FunctionsToExport    = @(
         'Connect-Bellwether', 'Disconnect-Bellwether', 'Invoke-BwApi'
-        'Get-BwVM', 'New-BwVM', 'Set-BwVM', 'Remove-BwVM', 'Checkpoint-BwVM'
+        'Get-BwVM', 'New-BwVM', 'Set-BwVM', 'Remove-BwVM', 'Checkpoint-BwVM', 'Remove-BwVMCheckpoint'
         'Start-BwVM', 'Stop-BwVM', 'Restart-BwVM', 'Suspend-BwVM', 'Resume-BwVM', 'Save-BwVM', 'Move-BwVM'
         'Get-BwCluster', 'Get-BwNode', 'Suspend-BwNode', 'Resume-BwNode'
         'Get-BwTask', 'Wait-BwTask', 'Get-BwEvent'

@@ -170,19 +170,16 @@ function Set-BwVM {
 function Remove-BwVM {
     <#
     .SYNOPSIS
-    Deletes VMs. It asks first, unless -Confirm:$false is given.
+    Deletes VMs that have no checkpoints. It asks first, unless -Confirm:$false is given.
     .PARAMETER DeleteDisks
     Also deletes the managed disks that no other VM uses. Otherwise they are kept.
-    .PARAMETER DeleteCheckpoints
-    Deletes their checkpoints first. Otherwise a VM that has any is refused.
     .EXAMPLE
     Get-BwVM test-* | Remove-BwVM -DeleteDisks -WhatIf
     #>
     [CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
-        [switch] $DeleteDisks,
-        [switch] $DeleteCheckpoints
+        [switch] $DeleteDisks
     )
     process {
         Invoke-ForEach $PSCmdlet VM $VM {
@@ -191,26 +188,47 @@ function Remove-BwVM {
             if ($current.RestoringBackup -and -not $DeleteDisks) {
                 throw (Get-Failure failed_precondition "cannot keep the disks of VM $($current.Name): their restore is not complete" 'wait for the restore, or add -DeleteDisks')
             }
-            # The cluster would refuse this too, but only after the checkpoints are gone.
-            if ($current.Checkpoints -and $current.State -notin 'stopped', 'failed', 'saved') {
-                throw (Get-Failure failed_precondition "VM $($current.Name) is $($current.State)" 'stop it with Stop-BwVM first')
-            }
-            if ($current.Checkpoints -and -not $DeleteCheckpoints) {
-                throw (Get-Failure failed_precondition "VM $($current.Name) has checkpoints: $($current.Checkpoints.Name -join ', ')" 'add -DeleteCheckpoints')
+            if ($current.Checkpoints) {
+                throw (Get-Failure failed_precondition "VM $($current.Name) has checkpoints: $($current.Checkpoints.Name -join ', ')" 'delete them with Remove-BwVMCheckpoint first')
             }
             $disks = @(if ($DeleteDisks) {
                     Get-Paged /volumes volumes @{ kind = 'disk' } |
                         Where-Object { $current.ManagedDisks.Contains($_.path) -and -not ($_.used_by -cne $current.Name) } | ForEach-Object { $_.name }
                 })
-            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($current.Checkpoints ? ', its checkpoints' : '') +
-                ($disks ? " and the disks $($disks -join ', ')" : '')
+            $what = 'Delete the VM' + ($current.StateFile ? ', its saved state' : '') + ($disks ? " and the disks $($disks -join ', ')" : '')
             if (-not $PSCmdlet.ShouldProcess($current.Name, $what)) { return }
-            foreach ($checkpoint in $current.Checkpoints) {
-                $route = $checkpoint.DisksOnly ? '/disk-checkpoints/{0}' : '/checkpoints/{0}'
-                Invoke-VMRequest $current (Format-Path $route $checkpoint.Name) -Method DELETE
-            }
             Invoke-VMRequest $current '' -Method DELETE
             foreach ($disk in $disks) { $null = Invoke-Api DELETE (Format-Path '/volumes/disk/{0}' $disk) }
+        }
+    }
+}
+
+function Remove-BwVMCheckpoint {
+    <#
+    .SYNOPSIS
+    Deletes checkpoints of VMs. It asks first, unless -Confirm:$false is given.
+    .PARAMETER CheckpointName
+    Wildcards are allowed.
+    .EXAMPLE
+    Remove-BwVMCheckpoint db-1 -CheckpointName before-upgrade
+    #>
+    [CmdletBinding(SupportsShouldProcess, ConfirmImpact = 'High')]
+    param(
+        [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
+        [Parameter(Mandatory, Position = 1)] [SupportsWildcards()] [string] $CheckpointName
+    )
+    process {
+        Invoke-ForEach $PSCmdlet VM $VM {
+            param($target)
+            $checkpoints = @((Read-VM $target.Id).Checkpoints | Where-Object { $_ -and $_.Name -clike $CheckpointName })
+            if (-not $checkpoints -and -not [WildcardPattern]::ContainsWildcardCharacters($CheckpointName)) {
+                throw (Get-Failure not_found "VM $($target.Name) has no checkpoint $CheckpointName" 'see the Checkpoints of Get-BwVM')
+            }
+            foreach ($checkpoint in $checkpoints) {
+                if (-not $PSCmdlet.ShouldProcess($target.Name, "Delete the checkpoint $($checkpoint.Name)")) { continue }
+                $route = $checkpoint.DisksOnly ? '/disk-checkpoints/{0}' : '/checkpoints/{0}'
+                Invoke-VMRequest $target (Format-Path $route $checkpoint.Name) -Method DELETE
+            }
         }
     }
 }

@@ -124,7 +124,7 @@ Test-Case 'pause, save, checkpoint and backup' {
     Assert-Equal (Save-BwVM web-1 -PassThru).State saved
     Assert-Equal (Start-BwVM web-1 -PassThru).State running
     Assert-Equal (Checkpoint-BwVM web-1 first -PassThru).Checkpoints.Name first
-    Assert-Failure failed_precondition { Remove-BwVM web-1 -DeleteCheckpoints -Confirm:$false }
+    Assert-Failure failed_precondition { Remove-BwVM web-1 -Confirm:$false }
     Assert-Equal (Get-BwVM web-1).Checkpoints.Name first
     $backup = Backup-BwVM web-2
     Assert-Equal $backup.VM web-2
@@ -142,7 +142,9 @@ Test-Case 'the life of a VM' {
     Assert-Equal ($vm.Name, $vm.MemoryMiB, $vm.Description, $vm.Tags.Count) 'app-2 128 a "b" & ü 0'
     Assert-Equal ($vm | Checkpoint-BwVM -PassThru).Checkpoints.DisksOnly $true
     Assert-Failure failed_precondition { $vm | Remove-BwVM -DeleteDisks -Confirm:$false }
-    $vm | Remove-BwVM -DeleteDisks -DeleteCheckpoints -Confirm:$false
+    Assert-Failure not_found { Remove-BwVMCheckpoint app-2 missing -Confirm:$false }
+    $vm | Remove-BwVMCheckpoint -CheckpointName * -Confirm:$false
+    $vm | Remove-BwVM -DeleteDisks -Confirm:$false
     Assert-Equal (Get-BwVM app*) ''
     Assert-Equal (Invoke-BwApi /volumes -Query @{ kind = 'disk' } -List volumes | Where-Object name -Like app*) ''
 }

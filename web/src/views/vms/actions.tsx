@@ -8,7 +8,7 @@ import { can } from '../../state/session';
 import { act, toast } from '../../state/toasts';
 import { Checkbox, Confirm, openDialog, type IconName, type MenuItem } from '../../ui';
 import { Migrate } from './migrate';
-import { about, deleteCheckpoint, forEach, inState, isOff, isUp, subject } from './requests';
+import { about, forEach, inState, isOff, isUp, subject } from './requests';
 
 export const BULK_PERMISSIONS = ['vm.power', 'vm.migrate', 'vm.delete'];
 const NAMES_SHOWN = 8;
@@ -121,7 +121,6 @@ function Delete({ vms }: { vms: Vm[] }) {
   const disks = [...new Set(vms.flatMap((vm) => Object.values(vm.managed_disks)))];
   const remove = async () => {
     await forEach(vms, async (vm) => {
-      for (const checkpoint of vm.checkpoints) await deleteCheckpoint(vm, checkpoint);
       await api.DELETE('/vms/{vm}', about(vm));
       if (`${location.pathname}/`.startsWith(path`/vms/${nameOf(vm)}/`)) navigate('/vms');
       if (withDisks) await deleteUnused(Object.values(vm.managed_disks));
@@ -136,9 +135,12 @@ function Delete({ vms }: { vms: Vm[] }) {
       onSubmit={remove}
     >
       <p>
-        The configuration, checkpoints and any saved memory are deleted permanently. Backups are kept
+        The configuration and any saved memory are deleted permanently. Backups are kept
         {withDisks ? '.' : ', and so are disks.'}
       </p>
+      {vms.some((vm) => vm.checkpoints.length > 0) && (
+        <p>A VM that has checkpoints cannot be deleted. Delete them first, on its Checkpoints tab.</p>
+      )}
       <Names vms={vms} />
       {disks.length > 0 && vms.every((vm) => can('volume.manage', vm.pool)) && (
         <Checkbox
