@@ -70,6 +70,37 @@ function Warnings({ node }: { node: Node }) {
   );
 }
 
+function Fencing({ node }: { node: Node }) {
+  if (node.fencing.length === 0) return null;
+  return (
+    <Card title="Fencing" description="How each storage would shut this node out.">
+      <Table
+        label="Fencing"
+        rows={node.fencing}
+        columns={[
+          { title: 'Storage', cell: (it) => [it.storage, <small>{it.method}</small>] },
+          {
+            title: 'Fenced',
+            cell: ({ after_ms }) =>
+              after_ms === null ? (
+                <Badge>When its locks expire</Badge>
+              ) : (
+                <Badge tone="ok">After {duration(after_ms)}</Badge>
+              ),
+          },
+          { title: 'Details', kind: 'text', cell: (it) => sentence(it.reason) },
+        ]}
+      />
+      {node.vms_waiting_for_lease.length > 0 && (
+        <Notice tone="warn" title="Some failovers would wait for the storage server's lease">
+          This affects {node.vms_waiting_for_lease.join(', ')}. Migrating or restarting a VM ends that, unless one of
+          its disks is on a storage that has only locks.
+        </Notice>
+      )}
+    </Card>
+  );
+}
+
 function Summary({ node }: { node: Node }) {
   return (
     <>
@@ -101,6 +132,7 @@ function Summary({ node }: { node: Node }) {
             ]}
           />
         </Card>
+        <Fencing node={node} />
         <Card title="Host">
           <Facts
             items={[
@@ -108,6 +140,7 @@ function Summary({ node }: { node: Node }) {
               ['Location', place(node)],
               ['CPU', [node.processor?.vendor, node.cpu_level].filter(Boolean).join(', ')],
               ['Shared storage', node.storage],
+              ['Jail', sentence(node.jail)],
               ['Release', node.version],
               ['Recent failures', node.losses],
             ]}

@@ -12,6 +12,7 @@ import {
   Card,
   Facts,
   FormDialog,
+  NumberField,
   openDialog,
   SelectField,
   TextArea,
@@ -23,6 +24,8 @@ import { tagLinks } from './list';
 import { useExplanation } from './placement';
 import { about, changed, unchanged, type Seen } from './requests';
 import { VM_NAME } from './resources';
+
+const CPU_WEIGHT_DEFAULT = 100;
 
 export function Summary({ seen }: { seen: Seen }) {
   const { vm } = seen;
@@ -37,6 +40,8 @@ export function Summary({ seen }: { seen: Seen }) {
         <Facts
           items={[
             ['Size', `${plural(vm.spec?.vcpus ?? 0, 'vCPU')}, ${mib(vm.spec?.memory_mib ?? 0)}`],
+            ['CPU weight', vm.cpu_weight || CPU_WEIGHT_DEFAULT],
+            ['CPU limit', vm.cpu_limit_percent > 0 ? `${vm.cpu_limit_percent}% of one host CPU` : 'No limit'],
             ['Addresses', vm.addresses.length > 0 && <span class="mono">{vm.addresses.join(', ')}</span>],
             ['Guest', <Guest vm={vm} />],
             !!vm.pool && ['Pool', <a href={path`/vms?pool=${vm.pool}`}>{vm.pool}</a>],
@@ -98,7 +103,14 @@ function parseTags(text: string): Record<string, string> {
 export function EditProfile({ seen }: { seen: Seen }) {
   const { vm } = seen;
   const tags = Object.entries(vm.tags).map(([key, value]) => (value ? `${key}=${value}` : key));
-  const old = { name: nameOf(vm), description: vm.description, tags: tags.join('\n'), pool: vm.pool };
+  const old = {
+    name: nameOf(vm),
+    description: vm.description,
+    tags: tags.join('\n'),
+    pool: vm.pool,
+    cpu_weight: vm.cpu_weight,
+    cpu_limit_percent: vm.cpu_limit_percent,
+  };
   const { values, bind } = useForm(old);
   const pools = useQuery(can('access.manage') && (() => ok(api.GET('/pools'))), [], { live: false }).data?.pools ?? [];
 
@@ -109,9 +121,10 @@ export function EditProfile({ seen }: { seen: Seen }) {
     // Only the first request can name the version that the user saw.
     let target: ReturnType<typeof about> = unchanged(seen);
     if (Object.keys(profile).length > 0) {
+      const { description, cpu_weight, cpu_limit_percent } = profile;
       await api.PATCH('/vms/{vm}/profile', {
         ...target,
-        body: { description: profile.description, set_tags, remove_tags },
+        body: { description, set_tags, remove_tags, cpu_weight, cpu_limit_percent },
       });
       target = about(vm);
     }
@@ -129,6 +142,22 @@ export function EditProfile({ seen }: { seen: Seen }) {
       <TextField label="Name" {...VM_NAME} {...bind('name')} />
       <TextArea label="Description" rows={2} {...bind('description')} />
       <TextArea label="Tags" hint="KEY or KEY=VALUE, one on each line." {...bind('tags')} />
+      <NumberField
+        label="CPU weight"
+        hint="Its share of a busy node's CPU time, relative to other VMs."
+        min={1}
+        max={10_000}
+        placeholder={String(CPU_WEIGHT_DEFAULT)}
+        {...bind('cpu_weight')}
+      />
+      <NumberField
+        label="CPU limit (%)"
+        hint="In percent of one host CPU."
+        min={10}
+        max={100_000}
+        placeholder="No limit"
+        {...bind('cpu_limit_percent')}
+      />
       {pools.length > 0 && (
         <SelectField
           label="Pool"
