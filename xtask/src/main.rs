@@ -7,6 +7,7 @@ mod apt;
 mod check_deps;
 mod cluster;
 mod command;
+mod fuzz;
 mod lab;
 #[cfg(test)]
 mod links;
@@ -49,6 +50,7 @@ enum Cli {
     /// Run the deterministic fault simulation of the decision code
     Sim(PassedOn),
     MutateSim(mutate::Args),
+    Fuzz(fuzz::Args),
     /// Run a cluster of emulated hosts, with power cuts, frozen hosts and link failures
     Lab(PassedOn),
     LinuxGuest(linux::Args),
@@ -97,6 +99,7 @@ fn run() -> Result<()> {
         Cli::Torture(cluster::Torture::Dr(args)) => cluster::torture_dr(args),
         Cli::Sim(args) => sim::sim(&args.words()),
         Cli::MutateSim(args) => mutate::mutate(args),
+        Cli::Fuzz(args) => fuzz::run_command(args),
         Cli::Lab(args) => lab::run_command(&args.words()),
         Cli::LinuxGuest(args) => linux::run_command(args),
         Cli::UpgradeTest(args) => upgrade::run_command(args),

@@ -274,7 +274,7 @@ fn run_cargo_test(scope: Scope, selection: &[&str]) -> Result<()> {
     }
     let [vmm, agent] = ["bellwether-vmm", "bellwether-agent"];
     let others = ["--workspace", "--exclude", clusters, "--exclude", vmm, "--exclude", agent];
-    cargo_test(&others, &all, selection)?;
+    cargo_test(&others, &all, &[&["--skip", "on_kvm::"], selection].concat())?;
     cargo_test(&["-p", vmm, "-p", agent], &["--bins", "--lib"], selection)
 }
 

@@ -124,7 +124,9 @@ impl Repository {
         &self.id
     }
 
-    pub(crate) fn put_sealed(&self, name: &str, data: &[u8]) -> Result<()> {
+    /// Public for the fuzz target, which forges objects.
+    #[doc(hidden)]
+    pub fn put_sealed(&self, name: &str, data: &[u8]) -> Result<()> {
         self.store.put(name, self.keys.seal(name, data)?.into())
     }
 

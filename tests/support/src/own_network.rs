@@ -1,25 +1,49 @@
 //! Runs a test in a private network namespace, in which it may create interfaces.
 
+use std::os::unix::process::CommandExt;
 use std::process::Command;
+
+const INSIDE: &str = "BELLWETHER_TEST_OWN_NETWORK";
 
 /// Runs the test `name` once more in a process that may make interfaces, with a bridge br0.
 pub fn in_a_network_of_its_own(name: &str, body: impl FnOnce()) {
-    const INSIDE: &str = "BELLWETHER_TEST_OWN_NETWORK";
-    if std::env::var_os(INSIDE).is_some() {
-        // The old one shows the interfaces of the network that was left.
-        run(Command::new("mount").args(["-t", "sysfs", "none", "/sys"]));
-        for words in ["add br0 type bridge forward_delay 0 mcast_snooping 0", "set br0 up"] {
-            run(Command::new("ip").arg("link").args(words.split(' ')));
-        }
-        run(Command::new("ip").args(["addr", "add", "10.9.0.1/24", "brd", "+", "dev", "br0"]));
+    if is_in_a_network_of_its_own() {
+        add_bridge();
         return body();
     }
-    let this = std::env::current_exe().unwrap();
-    let mut inside = Command::new("unshare");
-    inside.args(["--map-root-user", "--mount", "--net"]).arg(this);
     // No name is a part of another one.
-    inside.args([name, "--nocapture", "--include-ignored"]);
-    run(inside.env(INSIDE, "1"));
+    run(this_program_inside().args([name, "--nocapture", "--include-ignored"]));
+}
+
+/// The same for a whole program, which starts again with the same arguments.
+pub fn move_to_a_network_of_its_own() {
+    // The value is the ID of the process, so that a child of it gets another network.
+    let id = std::process::id().to_string();
+    if std::env::var(INSIDE).as_ref() != Ok(&id) {
+        let error = this_program_inside().env(INSIDE, id).args(std::env::args_os().skip(1)).exec();
+        panic!("start unshare: {error}");
+    }
+    add_bridge();
+}
+
+pub fn is_in_a_network_of_its_own() -> bool {
+    std::env::var_os(INSIDE).is_some()
+}
+
+fn this_program_inside() -> Command {
+    let mut inside = Command::new("unshare");
+    inside.args(["--map-root-user", "--mount", "--net"]).arg(std::env::current_exe().unwrap());
+    inside.env(INSIDE, "1");
+    inside
+}
+
+fn add_bridge() {
+    // The old one shows the interfaces of the network that was left.
+    run(Command::new("mount").args(["-t", "sysfs", "none", "/sys"]));
+    for words in ["add br0 type bridge forward_delay 0 mcast_snooping 0", "set br0 up"] {
+        run(Command::new("ip").arg("link").args(words.split(' ')));
+    }
+    run(Command::new("ip").args(["addr", "add", "10.9.0.1/24", "brd", "+", "dev", "br0"]));
 }
 
 pub fn run(command: &mut Command) {
