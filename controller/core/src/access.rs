@@ -106,6 +106,8 @@ impl Witness {
         let before = self.own.get(&from).and_then(|own| own.well_since);
         let well_since = (report.silent_ms < BACK_MS).then(|| before.unwrap_or(now));
         self.own.insert(from, Own { report, well_since });
+        // What was read in an earlier outage says nothing about the next one.
+        self.others.remove(&from);
         for beat in beats {
             let known = self.others.get(&beat.node).copied();
             let first = Beating { last: beat, advances: 0, advanced_at: now };
@@ -201,6 +203,11 @@ impl Node {
         let access = self.access.as_ref()?;
         let failed = access.trial.as_ref().and_then(|trial| trial.as_ref().err());
         access.lost.as_ref().or(failed).map(String::as_str)
+    }
+
+    /// Whether it is unreachable, but known to write its storage heartbeat.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        is_silent(self) && self.access.as_ref().is_some_and(|access| access.beats)
     }
 
     /// Whether it is online and cannot reach the storage.

@@ -5,6 +5,7 @@
 //!   its node is unreachable ---> an online node watches its heartbeat and claims
 //!                                  one changes, or Ceph stalls: tried again later, by the next node
 //!                                  none does: the client is blocklisted --> Evicted
+//!   its heartbeat advances ----> spared, so that it can hand its VMs over
 //!   its node has rebooted -----> blocklisted without a watch -------------> Evicted
 //!   Ceph has no session for it -------------------------------------------> Gone
 //! ```
@@ -14,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_types::{BootId, NodeId, VmId};
+use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 
 use crate::command::Change;
 use crate::config::Timing;
@@ -172,6 +173,10 @@ impl Evictions {
         *attempts = Attempts { ended: attempts.ended + 1, is_running: false, not_before };
     }
 
+    pub(crate) fn is_running(&self, node: NodeId, boot_id: BootId) -> bool {
+        self.attempts.get(&(node, boot_id)).is_some_and(|it| it.is_running)
+    }
+
     fn of_online(&self, state: &State) -> impl Iterator<Item = (NodeId, &CephReport)> {
         let reports = self.reports.iter().map(|(node, report)| (*node, report));
         reports.filter(move |(node, report)| is_online_in(state, *node, report.boot_id))
@@ -194,7 +199,8 @@ fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
 /// Nodes on one kernel can share a client. It is lost only with the last of them.
 fn is_lost(state: &State, client: &CephClient) -> bool {
     let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
-    state.nodes.contains_key(&client.node)
+    let is_spared = |node: &Node| node.boot_id == Some(client.boot_id) && node.is_cut_off();
+    state.nodes.get(&client.node).is_some_and(|node| !is_spared(node))
         && !is_online(client)
         && !state.ceph_clients.iter().any(|other| other.is_same_mount(client) && is_online(other))
 }
@@ -208,6 +214,9 @@ fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Optio
         }
         Place::Stopped | Place::Sealed { sealer: None, .. } => false,
     };
-    let vms = state.vms.values().filter(holds_claim).map(|vm| vm.id).collect();
-    Some(Watch { quiet_ms: u64::from(pause_ms(timing)).max(QUIET_MIN_MS), vms })
+    let vms: Vec<&Vm> = state.vms.values().filter(holds_claim).collect();
+    // VMs under the lease arbiter write nothing while their agent is down, and cannot fail over this early anyway.
+    let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
+    let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
+    Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })
 }

@@ -10,6 +10,8 @@
 //!    as a share of the storage bandwidth,
 //! 4. the fewest VMs, then the lowest node id.
 //!
+//! For a takeover, nodes that would wait for the storage server's lease come after all others.
+//!
 //! VMs are never migrated to free up capacity or to balance the load.
 
 mod reason;
@@ -28,7 +30,7 @@ pub use spread::Crowding;
 use spread::Spread;
 
 use crate::processor::Need;
-use crate::state::{Members, Node, NodeLoad, State, Vm, nodes_of};
+use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::task::{Task, TaskKind};
 use crate::topology::Position;
 
@@ -93,7 +95,7 @@ pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
-    let planner = Planner { state, nodes: Vec::new(), placed: BTreeMap::new() };
+    let planner = Planner::of(state, Vec::new());
     let judged = candidate.judge(&Wish::of(task, vm), &planner.demand(vm));
     judged
         .err()
@@ -117,6 +119,8 @@ pub struct Planner<'a> {
     nodes: Vec<Candidate<'a>>,
     /// Members of anti-affinity groups that this round has placed.
     placed: BTreeMap<&'a str, BTreeMap<NodeId, Members>>,
+    /// Nodes that cannot shut a failed runner out of the storage.
+    limited_to_locks: BTreeSet<NodeId>,
 }
 
 struct Candidate<'a> {
@@ -145,11 +149,13 @@ struct Demand<'a> {
     processor: Need<'a>,
     dirty_permyriad: u64,
     needs_networks: bool,
+    avoided: Option<&'a BTreeSet<NodeId>>,
 }
 
 /// Lower is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Rank {
+    waits_for_lease: bool,
     neighbours: Crowding,
     preference: usize,
     load_permyriad: u64,
@@ -194,7 +200,16 @@ impl<'a> Planner<'a> {
             let position = positions.next_if(|(id, _)| **id == node.id).map(|(_, it)| *it);
             Candidate::new(node, used.unwrap_or_default(), position.unwrap_or_default())
         });
-        Self { state, nodes: nodes.collect(), placed: BTreeMap::new() }
+        Self::of(state, nodes.collect())
+    }
+
+    fn of(state: &'a State, nodes: Vec<Candidate<'a>>) -> Self {
+        Self { state, nodes, placed: BTreeMap::new(), limited_to_locks: BTreeSet::new() }
+    }
+
+    /// Ranks these nodes last for VMs whose runner is revoked.
+    pub(crate) fn avoiding_for_takeovers(self, limited_to_locks: BTreeSet<NodeId>) -> Self {
+        Self { limited_to_locks, ..self }
     }
 
     /// Selects the node for one VM, without reserving capacity there.
@@ -278,10 +293,7 @@ impl<'a> Planner<'a> {
         Spread::new(self.state, &near).at(self.state.index.position(node), on_node)
     }
 
-    fn demand<'v>(&self, vm: &'v Vm) -> Demand<'v>
-    where
-        'a: 'v,
-    {
+    fn demand<'v>(&'v self, vm: &'v Vm) -> Demand<'v> {
         let near = self.neighbours(vm);
         Demand {
             spread: Spread::new(self.state, &near),
@@ -289,6 +301,7 @@ impl<'a> Planner<'a> {
             processor: vm.processor_need(),
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
+            avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
         }
     }
 
@@ -361,6 +374,7 @@ impl<'a> Candidate<'a> {
         let vcpu_share = u64::from(vcpus) * 10_000 / u64::from(node.vcpus.max(1));
         let dirty_share = self.used.dirty_permyriad + demand.dirty_permyriad;
         Ok(Rank {
+            waits_for_lease: demand.avoided.is_some_and(|nodes| nodes.contains(&node.id)),
             neighbours: demand.spread.at(self.position, near.others),
             preference: wish.vm.rules.preference(node.id),
             load_permyriad: memory_share.max(vcpu_share).max(dirty_share),

@@ -8,7 +8,7 @@
 //!   Prepare: the claim stays quiet, shut out --> TakeOver: held, with the promise --> wait --> commit Held
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{FencingMethod, NodeId, PausePromise, VmId};
 
@@ -88,6 +88,10 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
         Place::Runner(_) => false,
         // A node that is only cut off hands its VMs over with their memory.
         Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
+        // Watching a sealer that still holds the claim would only keep the guest stopped for longer.
+        Place::Sealed { sealer: Some(sealer), .. } if vm.coming_back().is_none() => {
+            !is_reported(state, observed, vm.id, sealer)
+        }
         Place::Stopped | Place::Sealed { .. } => true,
     };
     Terms { pause_ms: pause_ms(timing), may_shut_out }
@@ -103,6 +107,25 @@ fn has_heartbeat(state: &State, observed: &Observed, old: &Runner, now: u64) -> 
     let access = state.nodes.get(&old.node).and_then(|node| node.access.as_ref());
     access.is_some_and(|access| access.beats)
         || observed.witness.beat_of(old.node, old.boot_id, now).is_some()
+}
+
+/// Whether a runner's node is online in the same boot, and still has its VMM.
+fn is_reported(state: &State, observed: &Observed, vm: VmId, runner: &Runner) -> bool {
+    let node = state.nodes.get(&runner.node);
+    node.is_some_and(|node| node.is_online() && node.boot_id == Some(runner.boot_id))
+        && observed.report(runner.node, vm, runner.epoch).is_some()
+}
+
+/// The nodes that have not reported that a runner can be shut out of the default storage. Empty if no node has.
+pub(crate) fn limited_to_locks(state: &State, observed: &Observed) -> BTreeSet<NodeId> {
+    let path = state.cluster.as_ref().and_then(|cluster| cluster.storage.to_str());
+    let shuts_out = |node: &NodeId| {
+        let method = path.and_then(|path| observed.fencing.of_storage(*node, path));
+        method.is_some_and(StorageMethod::shuts_out)
+    };
+    let (able, limited): (BTreeSet<_>, BTreeSet<_>) =
+        state.nodes.keys().copied().partition(shuts_out);
+    if able.is_empty() { BTreeSet::new() } else { limited }
 }
 
 /// When the guest of a runner that was shut out has certainly stopped, by the leader's clock.

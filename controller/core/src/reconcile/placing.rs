@@ -11,11 +11,14 @@ use crate::observe::Observed;
 use crate::planner::{Planner, Wish, urgency};
 use crate::saga::{is_known, needs_node, without_placement};
 use crate::state::{Place, State, Vm};
+use crate::storage_fencing::limited_to_locks;
 use crate::task::{StepEvent, Task};
 
 pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Change> {
     let all = state.active_tasks().filter_map(|task| with_vm(state, task));
-    let (due, pausing): (Vec<_>, Vec<_>) = all.partition(|(task, _)| is_due(task.retry_at, now));
+    let is_ready =
+        |task: &Task, vm: &Vm| is_due(task.retry_at, now) || awaits_eviction(observed, task, vm);
+    let (due, pausing): (Vec<_>, Vec<_>) = all.partition(|(task, vm)| is_ready(task, vm));
     let needs_node = |(task, vm): &(&Task, &Vm)| needs_node(state, observed, task, vm);
     let mut waiting: Vec<(&Task, &Vm)> = due.into_iter().filter(needs_node).collect();
     let Some(lowest) = waiting.iter().map(|(_, vm)| vm.spec.priority).min() else {
@@ -26,10 +29,10 @@ pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Ch
     };
     waiting.extend(pausing.into_iter().filter(keeps_room).filter(needs_node));
     waiting.sort_by_key(|(_, vm)| urgency(vm));
-    let mut planner = Planner::new(state);
+    let mut planner = Planner::new(state).avoiding_for_takeovers(limited_to_locks(state, observed));
     let changes = waiting.into_iter().filter_map(|(task, vm)| {
         let change = place(state, &mut planner, task, vm);
-        change.filter(|_| is_due(task.retry_at, now))
+        change.filter(|_| is_ready(task, vm))
     });
     changes.collect()
 }
@@ -41,6 +44,12 @@ fn waits_for_locks(observed: &Observed, task: &Task, vm: &Vm) -> bool {
         Place::Revoked(old) => task.failures == 0 && observed.holders.is_quiet(vm.id, old),
         _ => false,
     }
+}
+
+/// Whether the locks that a task has met are about to be freed, so that it retries without a pause.
+fn awaits_eviction(observed: &Observed, task: &Task, vm: &Vm) -> bool {
+    let Place::Revoked(old) = &vm.place else { return false };
+    observed.evictions.is_running(old.node, old.boot_id) && waits_for_locks(observed, task, vm)
 }
 
 fn place<'a>(

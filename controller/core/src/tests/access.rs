@@ -161,3 +161,14 @@ fn a_node_with_another_storage_gets_no_vm_until_a_trial_succeeds() {
     model.settle(8);
     assert!(model.state.nodes[&NodeId(1)].access.is_none());
 }
+
+#[test]
+fn a_heartbeat_from_an_earlier_outage_is_forgotten() {
+    let (mut model, _, node) = started(3);
+    let boot_id = model.hosts[&node].boot;
+    (7..10).for_each(|count| tell(&mut model, NodeId(2), (node, count, 0)));
+    assert!(model.observed.witness.beat_of(node, boot_id, model.now).is_some());
+    say(&mut model, &[(node.0, 0)]);
+    tell(&mut model, NodeId(2), (node, 500, 0));
+    assert_eq!(model.observed.witness.beat_of(node, boot_id, model.now), None);
+}

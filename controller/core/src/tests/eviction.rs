@@ -1,15 +1,20 @@
 //! Whose Ceph clients are evicted, and by whom.
 
-use bellwether_types::NodeId;
+use bellwether_types::{Arbiter, NodeId};
 
-use super::model::Model;
+use super::fence::running;
+use super::model::{Fate, Model};
+use crate::access::AccessNews;
 use crate::command::Change;
 use crate::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
-use crate::{TaskKind, Timing, version};
+use crate::{Step, StepEvent, TaskKind, Timing, version};
 
 /// Three nodes with the clients 101, 102 and 103.
 fn cluster() -> Model {
-    let mut model = Model::new(3);
+    on_ceph(Model::new(3))
+}
+
+fn on_ceph(mut model: Model) -> Model {
     model.state.version = version::STORAGE_FENCING;
     (1..=3).for_each(|node| report(&mut model, node, 100 + node, true));
     model
@@ -124,4 +129,46 @@ fn clients_are_bounded_and_need_the_cluster_version() {
     old.state.version = version::FIRST;
     report(&mut old, 1, 101, true);
     assert!(old.state.ceph_clients.is_empty());
+}
+
+#[test]
+fn a_node_is_spared_while_its_heartbeat_advances() {
+    let (mut model, node) = (cluster(), NodeId(2));
+    let boot_id = model.hosts[&node].boot;
+    lose(&mut model, 2);
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::Beats });
+    assert_eq!(begin(&mut model), []);
+    model.apply(Change::NoteAccess { node, boot_id, news: AccessNews::BeatsNoMore });
+    assert_eq!(begin_one(&mut model).node, node);
+}
+
+#[test]
+fn a_node_with_only_leased_vms_is_watched_until_it_could_be_powered_off() {
+    let (model, _, node) = running(Arbiter::Lease, &Err("it has no watchdog".into()));
+    let mut model = on_ceph(model);
+    lose(&mut model, node.0);
+    let watch = begin_one(&mut model).watch.unwrap();
+    assert_eq!(watch.quiet_ms, Timing::default().switch_off_after_ms());
+}
+
+#[test]
+fn a_takeover_that_met_locks_retries_at_once_during_an_eviction() {
+    let (model, vm, node) = running(Arbiter::Storage, &Err("it has no watchdog".into()));
+    let mut model = on_ceph(model);
+    let old = model.place(vm).runner().unwrap().clone();
+    lose(&mut model, node.0);
+    model.plan();
+    let id = model.state.vms[&vm].task.unwrap();
+    model.step(id, Fate::Done);
+    for event in [StepEvent::Prepared, StepEvent::Busy { holder: "old".into() }] {
+        let step_no = model.state.tasks[&id].step_no;
+        model.apply(Change::Advance { task: id, step_no, event });
+    }
+    model.observed.holders.meet(vm, &old, false);
+    model.step(id, Fate::Done);
+    model.plan();
+    assert_eq!(model.state.tasks[&id].step, Step::Choose);
+    begin_one(&mut model);
+    model.plan();
+    assert!(matches!(model.state.tasks[&id].step, Step::Prepare(_)));
 }

@@ -11,7 +11,7 @@ use crate::command::Change;
 use crate::storage_fencing::{
     StorageMethod, Terms, commit_at, expected_ms, stopped_at, terms, waiting_for_lease,
 };
-use crate::{Step, StepEvent, Timing, version};
+use crate::{Place, Step, StepEvent, TaskKind, Timing, version};
 
 const fn promise(beyond_lease_ms: u32) -> PausePromise {
     PausePromise { pause_ms: 2_000, beyond_lease_ms }
@@ -98,4 +98,32 @@ fn vms_that_started_before_the_probe_wait_for_the_lease() {
     assert_eq!(waiting(None, FencingMethod::Locks), 0);
     assert_eq!(waiting(Some(FencingMethod::Ownership), FencingMethod::Locks), 1);
     assert_eq!(waiting(Some(FencingMethod::Ownership), FencingMethod::Ownership), 0);
+}
+
+#[test]
+fn a_sealer_is_not_watched_while_its_node_reports_it() {
+    let (mut model, vm, node) = with_runner();
+    model.begin(vm, TaskKind::Save);
+    let id = model.state.vms[&vm].task.unwrap();
+    while !matches!(model.place(vm), Place::Sealed { .. }) {
+        assert!(model.step(id, Fate::Done));
+    }
+    assert!(!terms_of(&model, vm).may_shut_out);
+    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot });
+    assert!(terms_of(&model, vm).may_shut_out);
+}
+
+#[test]
+fn a_takeover_prefers_a_node_that_can_shut_out() {
+    for able in [NodeId(2), NodeId(3)] {
+        let (mut model, vm, node) = with_runner();
+        let path = model.state.cluster.as_ref().unwrap().storage.display().to_string();
+        let method = Some(FencingMethod::Ownership);
+        let storage = StorageMethod { path, method, reason: String::new() };
+        model.observed.fencing.hear(able, vec![storage], BTreeMap::new());
+        revoke(&mut model, node);
+        model.plan();
+        let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
+        assert_eq!(task.destination, Some(able));
+    }
 }
