@@ -22,7 +22,7 @@ mod promise;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use bellwether_claim::{CEPH_SESSION_TIMEOUT, Claim, ClaimError, server_lease};
@@ -185,9 +185,11 @@ impl Shared {
                 pause = PERIOD;
                 continue;
             }
+            let begun = Instant::now();
             pause = match self.with(|claim| self.judge(claim.renew().map(|()| claim.written_ns())))
             {
-                Some(Next::AfterPeriod) => self.period(),
+                Some(Next::AfterPeriod) if self.promise.is_none() => PERIOD,
+                Some(Next::AfterPeriod) => rest_of(self.period(), begun.elapsed()),
                 Some(Next::AtOnce) => Duration::ZERO,
                 Some(Next::Never) | None => return,
             };
@@ -275,6 +277,12 @@ impl Shared {
         let waited = self.ended.wait_timeout_while(lock(&self.is_over), pause, |over| !*over);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
+}
+
+/// A promise counts from the start of a write, so the period does too. A short pause remains, in which others can
+/// use the claim.
+fn rest_of(period: Duration, took: Duration) -> Duration {
+    period.saturating_sub(took).max(period / 10)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -365,6 +373,12 @@ mod tests {
         assert_eq!(shared.judge(Err(error)), Next::Never);
         assert!(shared.status_cache.view().claim_fault.starts_with("claim-lost: for good: "));
         assert!(!shared.gate.is_open() && !shared.is_revoked.load(Ordering::SeqCst));
+    }
+
+    #[test]
+    fn a_slow_renewal_shortens_the_pause_before_the_next() {
+        let rest = |took_ms| rest_of(Duration::from_millis(500), Duration::from_millis(took_ms));
+        assert_eq!([0, 300, 900].map(|took_ms| rest(took_ms).as_millis()), [500, 200, 50]);
     }
 
     #[test]

@@ -263,6 +263,11 @@ impl Locks {
         Ok(claim.with(|claim| claim.hand_over(handover)).ok_or(LockError::NoClaim)??)
     }
 
+    /// Proves by a write that the claim is still held.
+    pub fn renew(&self) -> Result<(), LockError> {
+        Ok(self.claim.as_ref().and_then(|claim| claim.with(Claim::renew)).unwrap_or(Ok(()))?)
+    }
+
     /// A guest is about to run: what was handed over before is of the past.
     pub fn begin(&self) -> Result<(), LockError> {
         Ok(self.claim.as_ref().map_or(Ok(()), WatchedClaim::begin)?)

@@ -171,6 +171,8 @@ fn make_node(
         terms,
         launcher,
         jail,
+        // The promise came with the same release as the jail.
+        can_promise: vmm_capabilities.iter().any(|name| name == capability::JAIL),
         own_files: OwnFiles { data_dir: data_dir.into(), runtime_dir: config.runtime_dir.clone() },
         guests: GuestsGroup::new(config.guests_group.clone()),
         session: NodeSession::new(boot_id),

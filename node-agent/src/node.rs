@@ -27,6 +27,8 @@ pub struct Node {
     pub terms: Terms,
     pub launcher: Launcher,
     pub jail: Jail,
+    /// Whether the installed VMM can promise to pause its guest.
+    pub can_promise: bool,
     pub own_files: OwnFiles,
     pub guests: GuestsGroup,
     pub session: NodeSession,

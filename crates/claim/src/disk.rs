@@ -89,6 +89,8 @@ impl DiskLock {
             Some(libc::EACCES | libc::EIO) => {
                 is_runner() && ask(&Request::IsShutOut, Some(disk)).unwrap_or(false)
             }
+            // An evicted Ceph client that has reconnected keeps refusing the old descriptor.
+            Some(libc::EBADF) => crate::may_be_cephfs(disk),
             _ => false,
         }
     }

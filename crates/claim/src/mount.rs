@@ -68,7 +68,7 @@ pub enum MountError {
 /// `NFS_SUPER_MAGIC` of statfs(2).
 pub(crate) const NFS_MAGIC: u64 = 0x6969;
 /// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC`: ceph-fuse is the only FUSE file system that is an arbiter.
-const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
+pub(crate) const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
 /// File systems that one kernel alone mounts.
 const LOCAL: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "zfs"];

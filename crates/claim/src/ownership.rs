@@ -24,7 +24,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::Open;
@@ -35,7 +35,7 @@ use uuid::Uuid;
 
 use crate::claim::file::read_current;
 use crate::claim::{ClaimError, io_error, open_for_reading};
-use crate::mount::NFS_MAGIC;
+use crate::mount::{CEPH_MAGICS, NFS_MAGIC};
 use crate::ofd::{self, Mode};
 
 /// The uids that own claims and disks. systemd leaves them unassigned, and they lie above those of jailed processes.
@@ -49,10 +49,11 @@ pub(crate) const OWNER_CHANGED: &str =
 pub struct Sighting {
     pub epoch: Epoch,
     pub serial: u64,
-    pub promise: PausePromise,
+    /// None if the holder has not written the claim yet, and its predecessor promised nothing.
+    pub promise: Option<PausePromise>,
 }
 
-/// Reads a claim from the server. None unless it exists, and its holder uses ownership and has made a promise.
+/// Reads a claim from the server. None unless it exists, and its holder uses ownership.
 pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
     let file = match open_for_reading(claim) {
         Err(ClaimError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
@@ -66,7 +67,15 @@ pub fn look(claim: &Path) -> Result<Option<Sighting>, ClaimError> {
     }
     let (slot, _) = read_current(claim, &file)?;
     let (epoch, serial) = (slot.record.epoch, slot.serial);
-    Ok(slot.promise.map(|promise| Sighting { epoch, serial, promise }))
+    Ok(Some(Sighting { epoch, serial, promise: slot.promise }))
+}
+
+/// Makes a durable write, as a holder does. A server whose disk has stalled still answers reads from its cache.
+pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
+    let how = Open::write().create(0o600).flags(libc::O_NOFOLLOW);
+    let file = ofd::open(&storage.join(".bellwether-watch"), how)?;
+    file.write_all_at(Uuid::new_v4().as_bytes(), 0)?;
+    file.sync_data()
 }
 
 fn is_locked_by_owner(file: &File) -> io::Result<bool> {
@@ -77,15 +86,16 @@ fn is_locked_by_owner(file: &File) -> io::Result<bool> {
         && !ofd::is_locked(file, Mode::Byte(0))?)
 }
 
-/// Whether a runner uses ownership: its claim and all its writable disks on NFS must be on these storages.
+/// Whether a runner uses ownership: its claim and all its writable disks on NFS must be on these storages. None
+/// may be on CephFS, whose locks a change of owner does not free.
 pub fn applies(storages: &[PathBuf], claim: &Path, writable: &[PathBuf]) -> io::Result<bool> {
     if !is_on(storages, claim.parent().unwrap_or(claim))? {
         return Ok(false);
     }
     for disk in writable {
         // Whoever opens the disk reports why it cannot be reached.
-        let is_on_nfs = statfs(disk).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
-        if is_on_nfs && !is_on(storages, disk)? {
+        let Ok(magic) = statfs(disk).map(|storage| storage.f_type as u64) else { continue };
+        if CEPH_MAGICS.contains(&magic) || (magic == NFS_MAGIC && !is_on(storages, disk)?) {
             return Ok(false);
         }
     }

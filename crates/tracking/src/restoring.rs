@@ -4,9 +4,10 @@
 //! durable, and the guest uses a block only once its cleared bit is durable. Bits are never set again, so a torn
 //! write of the map is harmless. Without the file the disk is complete.
 
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::{self, Open, refresh_name};
@@ -54,20 +55,32 @@ pub fn create(
     sync_directory(disk)
 }
 
-/// Moves the map, if there is one, to a new file. The disk's lock does not cover the map, so a write that an earlier
-/// runner delivers after a network partition could otherwise set bits again. The caller holds that lock.
-pub fn take_over(disk: &Path) -> io::Result<()> {
+/// Moves the map, if there is one, to a new file, and returns that for [`record_filled`]. The disk's lock does not
+/// cover the map, so an earlier runner's late write could otherwise set bits again.
+///
+/// The caller holds that lock, and `confirm` fails if it has a successor. One that comes later removes the staged
+/// file, so that the rename fails.
+pub fn take_over(
+    disk: &Path,
+    confirm: impl FnOnce() -> io::Result<()>,
+) -> io::Result<Option<File>> {
     if !is_restoring(disk)? {
-        return Ok(());
+        return Ok(None);
     }
     let (path, staged) = (map_path(disk), staged_path(disk));
     let map = fs::read(&path)?;
     remove_file(&staged)?;
-    let file = fs::open(&staged, Open::write().create_new(0o666))?;
+    let file = fs::open(&staged, Open::read_write().create_new(0o666))?;
     file.write_all_at(&map, 0)?;
     file.sync_all()?;
+    confirm()?;
     fs::rename(&staged, &path)?;
-    sync_directory(disk)
+    sync_directory(disk)?;
+    if fs::open(&path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
+        let text = format!("another runner replaced {}; start the VM again", path.display());
+        return Err(io::Error::other(text));
+    }
+    Ok(Some(file))
 }
 
 /// No longer than the map's name, which is known to fit.
@@ -115,9 +128,26 @@ impl Map {
     }
 }
 
-/// Records durably that the disk has the blocks at these offsets. The caller holds the disk's write lock.
-pub fn record_filled(disk: &Path, offsets: &[u64]) -> io::Result<()> {
-    let file = fs::open(map_path(disk), Open::read_write())?;
+/// Records durably that the disk has the blocks at these offsets. The caller holds the disk's write lock. With `own`,
+/// the file from [`take_over`], this cannot reach a successor's map.
+pub fn record_filled(disk: &Path, own: Option<&File>, offsets: &[u64]) -> io::Result<()> {
+    let recorded = match own {
+        Some(file) => clear_bits(file, offsets),
+        None => {
+            fs::open(map_path(disk), Open::read_write()).and_then(|it| clear_bits(&it, offsets))
+        }
+    };
+    let is_gone = |error: &io::Error| {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
+    };
+    match recorded {
+        // An earlier runner had written the last block, and has removed the map late.
+        Err(error) if is_gone(&error) && !is_restoring(disk)? => Ok(()),
+        recorded => recorded,
+    }
+}
+
+fn clear_bits(file: &File, offsets: &[u64]) -> io::Result<()> {
     for block in offsets.iter().map(|offset| offset / BLOCK_BYTES) {
         let (at, mut byte) = (HEADER_BYTES as u64 + block / 8, [0]);
         file.read_exact_at(&mut byte, at)?;

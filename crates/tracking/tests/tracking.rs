@@ -218,14 +218,36 @@ fn a_change_waits_while_the_files_can_be_neither_written_nor_removed() {
     assert!(is_admitted() && !rig.tracking_file("bits").exists());
 }
 
+/// As a new runner.
+fn fill_first_block(rig: &Rig) {
+    let own = restoring::take_over(&rig.path, || Ok(())).unwrap();
+    restoring::record_filled(&rig.path, own.as_ref(), &[0]).unwrap();
+}
+
+#[test]
+fn a_runner_that_was_replaced_cannot_change_the_restore_map() {
+    let (rig, block) = (Rig::new(), restoring::BLOCK_BYTES);
+    restoring::create(&rig.path, 2 * block, std::iter::once(0..2 * block)).unwrap();
+    let earlier = restoring::take_over(&rig.path, || Ok(())).unwrap();
+    let replaced_after_confirming = || {
+        fill_first_block(&rig);
+        Ok(())
+    };
+    restoring::take_over(&rig.path, replaced_after_confirming).unwrap_err();
+    restoring::take_over(&rig.path, || Err(std::io::Error::other("shut out"))).unwrap_err();
+    restoring::record_filled(&rig.path, earlier.as_ref(), &[block]).unwrap();
+    assert_eq!(Map::read(&rig.path).unwrap().unwrap().missing.bytes(), block);
+    restoring::remove(&rig.path).unwrap();
+    restoring::record_filled(&rig.path, None, &[block]).unwrap();
+}
+
 #[test]
 fn a_late_write_of_an_earlier_runner_does_not_reach_the_restore_map() {
     let (rig, block) = (Rig::new(), restoring::BLOCK_BYTES);
     restoring::create(&rig.path, 2 * block, std::iter::once(0..2 * block)).unwrap();
     let path = restoring::map_path(&rig.path);
     let (earlier, old_map) = (File::options().write(true).open(&path).unwrap(), fs::read(&path));
-    restoring::take_over(&rig.path).unwrap();
-    restoring::record_filled(&rig.path, &[0]).unwrap();
+    fill_first_block(&rig);
     earlier.write_all_at(&old_map.unwrap(), 0).unwrap();
     assert_eq!(Map::read(&rig.path).unwrap().unwrap().missing.bytes(), block);
 }
@@ -247,7 +269,7 @@ fn a_restore_map_keeps_what_was_filled_and_refuses_damage() {
     let (rig, block) = (Rig::new(), restoring::BLOCK_BYTES);
     assert!(Map::read(&rig.path).unwrap().is_none());
     restoring::create(&rig.path, 9 * block + 512, [block..3 * block, 9 * block..u64::MAX]).unwrap();
-    restoring::record_filled(&rig.path, &[block]).unwrap();
+    restoring::record_filled(&rig.path, None, &[block]).unwrap();
     let map = Map::read(&rig.path).unwrap().unwrap();
     assert!(map.missing.blocks_from(0).map(|it| it.start / block).eq([2, 9]));
     assert_eq!(map.total_bytes, 3 * block);

@@ -7,6 +7,7 @@ use bellwether_tracking::{Doubt, Owner, SAVE_PERIOD};
 
 use super::{Driver, VmmError};
 use crate::lifecycle::Phase;
+use crate::locks::Locks;
 use crate::machine::Machine;
 use crate::periodic::Periodic;
 use crate::point::{Pause, Point, PointError, PointOptions};
@@ -48,7 +49,9 @@ impl Driver {
         for unit in self.machine()?.writable_disks() {
             let disk = unit.device.disk();
             let failed = |source| VmmError::Host { what: "read a disk's restore map", source };
-            disk.filling().reload(disk.path()).map_err(failed)?;
+            let renew = || self.locks.as_ref().map_or(Ok(()), Locks::renew);
+            let confirm = || renew().map_err(std::io::Error::other);
+            disk.filling().reload(disk.path(), confirm).map_err(failed)?;
         }
         Ok(())
     }

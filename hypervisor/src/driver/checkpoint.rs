@@ -89,9 +89,8 @@ impl Driver {
     ) -> Result<Copied, VmmError> {
         self.next(Verb::BringBack)?;
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
-            if self.locks.is_none() {
-                return Err(VmmError::NotLocked);
-            }
+            // Another runner may have come and gone between the claim and a disk's lock.
+            self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
             self.coming_back = None;
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
             let machine = self.machine()?;

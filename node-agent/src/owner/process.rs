@@ -29,6 +29,7 @@ pub(super) async fn create(
     let Details::Prepare(details) = &command.details else { return Err(command.without_details()) };
     let Prepare { spec, storage, processor, fill_bytes_per_s_max, .. } = details.as_ref();
     let start = Start::check(&host.node, details).await?;
+    start.require_promise(&host.node, arbiter).await?;
     start.shut_out_predecessor(host, &command.stamped).await?;
     let epoch = command.stamped.epoch;
     let request = v1::CreateRequest {

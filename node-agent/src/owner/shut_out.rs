@@ -18,7 +18,7 @@ use crate::clock;
 use crate::storage::StorageError;
 use crate::vmm::CallError;
 
-/// A claim is watched for at most twice `pause_ms` and this, because slow reads restart the count. The leader's
+/// A claim is watched for at most twice `pause_ms` and this, because slow rounds restart the count. The leader's
 /// timeout for Prepare has room for that and for [`CHANGE_MAX`].
 const WATCH_EXTRA: Duration = Duration::from_secs(2);
 const CHANGE_MAX: Duration = Duration::from_secs(8);
@@ -26,6 +26,8 @@ const CHANGE_MAX: Duration = Duration::from_secs(8);
 /// The files of a VM that have an owner.
 #[derive(Clone)]
 struct Files {
+    /// The storage that has the claim.
+    root: PathBuf,
     storages: Vec<PathBuf>,
     claim: PathBuf,
     writable: Vec<PathBuf>,
@@ -43,9 +45,15 @@ pub(super) async fn if_quiet(
         return Ok(false);
     }
     let claim = claim_path(&prepare.storage, host.vm);
-    let files = Files { storages: storages.to_vec(), claim: claim.clone(), writable };
+    let files = Files {
+        root: prepare.storage.clone(),
+        storages: storages.to_vec(),
+        claim: claim.clone(),
+        writable,
+    };
     let at_most = Duration::from_millis(prepare.pause_ms.into()) * 2 + WATCH_EXTRA;
-    let watch = async { Ok(tonic::Response::new(quiet_holder(&files, order.epoch).await)) };
+    let quiet = quiet_holder(&files, order.epoch, prepare.pause_ms);
+    let watch = async { Ok(tonic::Response::new(quiet.await)) };
     let watched = match host.call(order, at_most, watch).await {
         Ok(watched) => watched.map_err(|failure| failure.status.message),
         Err(CallError::Timeout { .. }) => Err("the storage answers too slowly".to_owned()),
@@ -63,8 +71,8 @@ pub(super) async fn if_quiet(
 }
 
 /// The epoch of an earlier runner that holds the claim by ownership, once it has been quiet for long enough.
-async fn quiet_holder(files: &Files, ours: Epoch) -> Result<Option<Epoch>, Failure> {
-    let Files { storages, claim, writable } = files.clone();
+async fn quiet_holder(files: &Files, ours: Epoch, pause_ms: u32) -> Result<Option<Epoch>, Failure> {
+    let Files { storages, claim, writable, .. } = files.clone();
     let applies = move || {
         let applies = ownership::applies(&storages, &claim, &writable);
         applies.map_err(|source| StorageError::Io { operation: "examine", path: claim, source })
@@ -73,15 +81,21 @@ async fn quiet_holder(files: &Files, ours: Epoch) -> Result<Option<Epoch>, Failu
     if !on_storage(&files.claim, applies).await? {
         return Ok(None);
     }
-    watch_holder(ours, || look(&files.claim)).await
+    watch_holder(ours, pause_ms, || look(&files.root, &files.claim)).await
 }
 
-async fn watch_holder<F>(ours: Epoch, mut look: impl FnMut() -> F) -> Result<Option<Epoch>, Failure>
+/// `pause_ms` applies to a claim without a promise.
+async fn watch_holder<F>(
+    ours: Epoch,
+    pause_ms: u32,
+    mut look: impl FnMut() -> F,
+) -> Result<Option<Epoch>, Failure>
 where
     F: Future<Output = Result<Option<Sighting>, Failure>>,
 {
     let Some(first) = look().await?.filter(|it| it.epoch < ours) else { return Ok(None) };
-    let mut watch = QuietWatch::new(first.promise.pause_ms, first.serial, clock::now().boot_ns);
+    let pause_ms = first.promise.map_or(pause_ms, |promise| promise.pause_ms);
+    let mut watch = QuietWatch::new(pause_ms, first.serial, clock::now().boot_ns);
     loop {
         tokio::time::sleep(Duration::from_millis(watch.interval_ms().into())).await;
         let Some(seen) = look().await? else { return Ok(None) };
@@ -93,9 +107,17 @@ where
     }
 }
 
-async fn look(claim: &Path) -> Result<Option<Sighting>, Failure> {
-    let path = claim.to_owned();
-    on_storage(claim, move || Ok(ownership::look(&path)?)).await
+/// Reads the claim. If it has a holder, this also writes, so that it is slow whenever the holder's writes are.
+async fn look(root: &Path, claim: &Path) -> Result<Option<Sighting>, Failure> {
+    let (root, path) = (root.to_owned(), claim.to_owned());
+    let look = move || {
+        let seen = ownership::look(&path)?;
+        if seen.is_some() {
+            let _a_refusal_is_an_answer_too = ownership::write_like_a_holder(&root);
+        }
+        Ok(seen)
+    };
+    on_storage(claim, look).await
 }
 
 #[cfg(test)]
@@ -108,7 +130,7 @@ mod tests {
 
     /// Watches a holder of epoch 3 whose claim shows these serials, and the last of them from then on.
     async fn watched(ours: u64, serials: &[Option<u64>]) -> Option<Epoch> {
-        let promise = PausePromise { pause_ms: 200, beyond_lease_ms: 0 };
+        let promise = Some(PausePromise { pause_ms: 200, beyond_lease_ms: 0 });
         let mut serials = serials.iter().chain(serials.last().into_iter().cycle());
         let look = || {
             let serial = *serials.next().unwrap();
@@ -118,7 +140,7 @@ mod tests {
                 promise,
             })))
         };
-        watch_holder(Epoch(ours), look).await.unwrap()
+        watch_holder(Epoch(ours), 1, look).await.unwrap()
     }
 
     #[tokio::test]

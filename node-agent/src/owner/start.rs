@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 
 use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::{Code, Failure};
+use bellwether_claim::{StorageClass, check_mount};
 use bellwether_jail::Limits;
-use bellwether_types::{Epoch, VmId, VmSpec};
+use bellwether_types::{Arbiter, Epoch, VmId, VmSpec};
 
 use super::files::on_storage;
 use super::{Devices, Prepare, VmHost, grants, shut_out};
@@ -44,6 +45,28 @@ impl<'a> Start<'a> {
             true => Ok(Self { prepare, spec, after_hotplug, limits, by_owner }),
             false => Err(Failure::failed(Code::FailedPrecondition, problems.join("; "))),
         }
+    }
+
+    /// An eviction frees the locks of a VMM whose guest may still run, so on CephFS it has to promise a pause. Under
+    /// the lease arbiter, the fence proof covers that.
+    pub(super) async fn require_promise(
+        &self,
+        node: &Node,
+        arbiter: Arbiter,
+    ) -> Result<(), Failure> {
+        let remedy = match (arbiter, self.prepare.pause_ms, node.can_promise) {
+            (Arbiter::Storage, 0, _) => "finish the upgrade to cluster version 2",
+            (Arbiter::Storage, _, false) => "upgrade the VMM on this node and restart its agent",
+            _ => return Ok(()),
+        };
+        let root = self.prepare.storage.clone();
+        let is_ceph = move || Ok(matches!(check_mount(&root), Ok(StorageClass::CephFs)));
+        if on_storage(&self.prepare.storage, is_ceph).await? {
+            let text =
+                format!("this VMM would not pause its guest when CephFS evicts the host; {remedy}");
+            return Err(Failure::failed(Code::FailedPrecondition, text));
+        }
+        Ok(())
     }
 
     pub(super) async fn shut_out_predecessor(

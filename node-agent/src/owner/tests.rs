@@ -34,6 +34,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         runtime,
         launcher: Launcher::new("/nowhere".into()),
         jail: Jail::Off("a test".into()),
+        can_promise: true,
         own_files: OwnFiles { data_dir: dir.into(), runtime_dir: dir.into() },
         guests: GuestsGroup::default(),
         session: NodeSession::new(boot_id),

@@ -144,9 +144,9 @@ impl HeldClaim {
             }
             Change::Begin => {
                 self.carried = None;
-                // Under ownership, this write proves that nobody took over while the disks were being locked.
-                match self.slot.handover.is_some() || self.owner.is_some() {
-                    false => Ok(()),
+                // Under ownership, either proves that nobody took over while the disks were being locked.
+                match self.slot.handover.is_some() {
+                    false => self.require_same_owner(),
                     true => self.put(Slot { handover: None, ..self.next(ours) }, terms),
                 }
             }
@@ -168,10 +168,15 @@ impl HeldClaim {
         }
     }
 
-    fn renew(&mut self, terms: Terms) -> Result<(), ClaimError> {
+    fn require_same_owner(&self) -> Result<(), ClaimError> {
         if ownership::is_shut_out(&self.file, self.owner).map_err(io_error("stat", &self.path))? {
             return Err(file::shut_out(&self.path));
         }
+        Ok(())
+    }
+
+    fn renew(&mut self, terms: Terms) -> Result<(), ClaimError> {
+        self.require_same_owner()?;
         let (found, _) = read_current(&self.path, &self.file)?;
         self.require_ours(found)?;
         self.put(self.next(self.slot.record), terms)?;

@@ -60,7 +60,7 @@ impl Storage {
     }
 
     fn promise(&self) -> Option<PausePromise> {
-        look(&self.claim).unwrap().map(|seen| seen.promise)
+        look(&self.claim).unwrap().and_then(|seen| seen.promise)
     }
 }
 
@@ -259,4 +259,29 @@ fn no_longer_pause_is_promised_than_was_granted() {
     assert_eq!(storage.promise(), Some(WITHIN_LEASE));
     runner.change(Change::Renew, endless).unwrap().unwrap();
     assert_eq!(storage.promise(), Some(WITHIN_LEASE));
+}
+
+#[test]
+fn a_start_without_a_handover_checks_the_owner_and_writes_nothing() {
+    let Some(storage) = Storage::as_root() else { return };
+    let runner = storage.runner(3, true);
+    runner.run(&storage);
+    let before = look(&storage.claim).unwrap();
+    runner.change(Change::Begin, TERMS).unwrap().unwrap();
+    assert_eq!(look(&storage.claim).unwrap(), before);
+    storage.shut_out();
+    assert!(matches!(
+        runner.change(Change::Begin, TERMS).unwrap(),
+        Err(ClaimError::ShutOut { .. })
+    ));
+}
+
+#[test]
+fn a_holder_that_has_not_written_the_claim_yet_is_seen() {
+    let Some(storage) = Storage::as_root() else { return };
+    storage.runner(3, false).take().unwrap();
+    let file = File::options().write(true).open(&storage.claim).unwrap();
+    let owner = ownership::ensure_owner(&file).unwrap();
+    assert!(crate::ofd::try_lock(&file, crate::ofd::Mode::Byte(owner)).unwrap());
+    assert_eq!(look(&storage.claim).unwrap().map(|seen| seen.promise), Some(None));
 }

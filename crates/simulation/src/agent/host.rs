@@ -268,7 +268,8 @@ impl Host for VmHost {
             if agent.world.cluster.has_ownership(agent.node) { terms.pause_ms } else { 0 };
         if pause_ms != 0 && terms.may_shut_out {
             // After a timeout, a change of owner that is under way still arrives.
-            let _takeover_tells = self.within(STORAGE_MAX, agent.shut_out(vm, epoch)).await;
+            let _takeover_tells =
+                self.within(STORAGE_MAX, agent.shut_out(vm, epoch, pause_ms)).await;
         }
         let record = Record {
             home: epoch,

@@ -9,7 +9,12 @@ use crate::storage::IoError;
 use crate::wire::{claim_path, disk_path};
 
 impl Agent {
-    pub(super) async fn shut_out(&self, vm: VmId, epoch: Epoch) -> Result<(), IoError> {
+    pub(super) async fn shut_out(
+        &self,
+        vm: VmId,
+        epoch: Epoch,
+        pause_ms: u32,
+    ) -> Result<(), IoError> {
         let (world, host) = (&self.world, self.host());
         if world.cluster.is_ceph {
             return Ok(());
@@ -18,9 +23,8 @@ impl Agent {
         let Some(first) = read().await?.filter(|slot| slot.record.epoch < epoch) else {
             return Ok(());
         };
-        let Some(promise) = first.promise else { return Ok(()) };
-        let mut watch =
-            QuietWatch::new(promise.pause_ms, first.serial, world.kernel.boottime(host));
+        let pause_ms = first.promise.map_or(pause_ms, |promise| promise.pause_ms);
+        let mut watch = QuietWatch::new(pause_ms, first.serial, world.kernel.boottime(host));
         loop {
             world.sleep(host, u64::from(watch.interval_ms()) * MS).await;
             let Some(slot) = read().await? else { return Ok(()) };

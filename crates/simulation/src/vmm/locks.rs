@@ -122,7 +122,7 @@ impl Vmm {
     }
 
     /// What was handed over ends with the next guest, durably before its first instruction. The same write records
-    /// this runner's own promise.
+    /// this runner's own promise. Without a handover, it stands in for the VMM's check of the claim's owner.
     pub(super) async fn consume_handover(&self) -> Result<(), Status> {
         let known = self.state.borrow().locks.as_ref().and_then(|locks| locks.slot.handover);
         let promises = self.state.borrow().pause_ms != 0;

@@ -4,6 +4,7 @@
 //! migrated. A block counts as present only once it and the map are durable, so no later runner fetches it again over
 //! the guest's writes.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -28,8 +29,8 @@ const DESPITE: Option<Hold> = Some(Hold::DiskError);
 #[derive(Default)]
 pub struct Filling {
     state: Mutex<Option<State>>,
-    /// Keeps two feeders from writing one block.
-    storing: Mutex<()>,
+    /// Keeps two feeders from writing one block. It has the map's file once this runner has taken that over.
+    storing: Mutex<Option<File>>,
 }
 
 struct State {
@@ -47,9 +48,11 @@ impl Filling {
     }
 
     /// Reads the map again once the disk is locked, because the previous runner may have filled more of it.
-    pub fn reload(&self, path: &Path) -> io::Result<()> {
+    /// `confirm` fails if this runner has a successor.
+    pub fn reload(&self, path: &Path, confirm: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_active() {
-            restoring::take_over(path)?;
+            let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+            *own = restoring::take_over(path, confirm)?;
             let state = Self::open(path)?.state().take();
             *self.state() = state;
         }
@@ -99,7 +102,7 @@ impl Filling {
     /// Writes blocks, given by their offsets; an empty one is all zero. Removes the map after the last. Returns false
     /// if the gate is closed, and the call must then be repeated.
     pub fn store(&self, disk: &Disk, gate: &Gate, blocks: &[(u64, Vec<u8>)]) -> io::Result<bool> {
-        let _storing = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(_pass) = gate.try_enter(DESPITE) else { return Ok(false) };
         let is_missing =
             |at: u64| self.state().as_ref().is_some_and(|it| it.map.missing.any(&(at..at + 1)));
@@ -117,19 +120,22 @@ impl Filling {
         if !gate.may_submit(DESPITE) {
             return Ok(false);
         }
-        self.record(disk.path(), &Vec::from_iter(blocks.iter().map(|(offset, _)| *offset)))?;
+        let offsets = Vec::from_iter(blocks.iter().map(|(offset, _)| *offset));
+        self.record(disk.path(), &mut own, &offsets)?;
         Ok(true)
     }
 
-    fn record(&self, path: &Path, offsets: &[u64]) -> io::Result<()> {
+    fn record(&self, path: &Path, own: &mut Option<File>, offsets: &[u64]) -> io::Result<()> {
         if !offsets.is_empty() {
-            restoring::record_filled(path, offsets)?;
+            restoring::record_filled(path, own.as_ref(), offsets)?;
         }
         let is_complete = self.state().as_mut().is_some_and(|state| {
             offsets.iter().for_each(|offset| state.map.missing.clear(&(*offset..offset + 1)));
             state.map.missing.is_empty()
         });
         if is_complete {
+            // NFS only renames a file that is removed while it is open.
+            *own = None;
             restoring::remove(path)?;
             *self.state() = None;
             tracing::info!(disk = %path.display(), "disk restore complete");
