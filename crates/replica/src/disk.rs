@@ -116,7 +116,7 @@ impl Disk {
         if self.is_device || self.bytes()? == bytes {
             return self.require_capacity(bytes);
         }
-        Ok(self.file.set_len(bytes).context("set the size of", &self.path)?)
+        Ok(fs::set_len(&self.file, bytes).context("set the size of", &self.path)?)
     }
 
     pub fn next_data(&self, within: Range<u64>) -> Result<Option<Range<u64>>> {

@@ -45,7 +45,7 @@ impl<'a> Writer<'a> {
     }
 
     pub(crate) fn set_len(&self, bytes: u64) -> Result<()> {
-        self.file.set_len(bytes).context("set the size of", self.path)
+        fs::set_len(self.file, bytes).context("set the size of", self.path)
     }
 
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {

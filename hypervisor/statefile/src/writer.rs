@@ -189,7 +189,7 @@ impl StateFileWriter {
         };
         writer.put("writing the header", &writer.header.encode(), 0)?;
         let buffered = writer.file.buffered();
-        buffered.set_len(writer.layout.data_end()).map_err(io_error("extension", &path))?;
+        fs::set_len(buffered, writer.layout.data_end()).map_err(io_error("extension", &path))?;
         fs::sync_dir(directory).map_err(io_error("fsync of the directory", &path))?;
         Ok(writer)
     }

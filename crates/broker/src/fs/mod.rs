@@ -126,6 +126,10 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
     on_files(OnFile::Fallocate { mode: mode.bits(), offset, bytes }, &[file.as_fd()]).map(drop)
 }
 
+pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
+    on_files(OnFile::SetLen(bytes), &[file.as_fd()]).map(drop)
+}
+
 /// The offset of the next data, or ENXIO if only a hole follows.
 pub fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
     on_files(OnFile::SeekData(offset), &[file.as_fd()])
@@ -159,7 +163,7 @@ fn on_path(path: impl AsRef<Path>, operation: OnPath) -> io::Result<(Outcome, Ve
     }
 }
 
-/// An NFS client sends these operations with the credentials of their caller, not of the file's opener. The server
+/// NFS and FUSE send these operations with the credentials of their caller, not of the file's opener. The server
 /// refuses those of a jailed process, so the jailer repeats the operation.
 fn on_files(operation: OnFile, files: &[BorrowedFd]) -> io::Result<u64> {
     match operation.run(files) {

@@ -44,6 +44,7 @@ pub enum OnFile {
     SeekHole(u64),
     Copy { from_offset: u64, to_offset: u64, bytes: u64 },
     Clone,
+    SetLen(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -103,6 +104,10 @@ impl OnFile {
                 let (from_offset, to_offset) = (Some(&mut from_offset), Some(&mut to_offset));
                 rustix::fs::copy_file_range(from, from_offset, to, to_offset, bytes as usize)?
                     as u64
+            }
+            (Self::SetLen(bytes), [file]) => {
+                rustix::fs::ftruncate(file, bytes)?;
+                0
             }
             (Self::Clone, [to, from]) => {
                 rustix::fs::ioctl_ficlone(to, from)?;

@@ -301,7 +301,7 @@ impl Disk {
         let path = || self.path.clone();
         let failed = |source| DiskError::Open { path: path(), access: "growing", source };
         if !self.is_device() {
-            self.file.set_len(bytes).map_err(failed)?;
+            bellwether_broker::fs::set_len(&self.file, bytes).map_err(failed)?;
             // It may be the one sync that hears of a write that was lost.
             self.synced(self.for_syncs.sync_all())
                 .map_err(|error| failed(io::Error::other(error)))?;

@@ -45,7 +45,7 @@ pub struct OldContent {
 impl OldContent {
     /// Of a disk with so many bytes, into an empty file. Nothing is copied yet.
     pub fn new(to: File, bytes: u64) -> io::Result<Self> {
-        to.set_len(bytes)?;
+        bellwether_broker::fs::set_len(&to, bytes)?;
         let words = bytes.div_ceil(BLOCK).div_ceil(64);
         Ok(Self {
             room: Room::of(&to),

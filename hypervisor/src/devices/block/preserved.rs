@@ -45,7 +45,7 @@ struct Blocks {
 
 impl Preserved {
     pub fn new(bytes: u64, scratch: File, budget: Arc<Budget>) -> io::Result<Self> {
-        scratch.set_len(bytes)?;
+        bellwether_broker::fs::set_len(&scratch, bytes)?;
         let unit = (bytes / BITS_MAX).next_power_of_two().clamp(PAGE_BYTES, BLOCK_BYTES);
         let blocks = Blocks {
             needed: None,

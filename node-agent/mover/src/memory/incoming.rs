@@ -77,7 +77,7 @@ impl Incoming {
         let described = sealed.file.as_ref().filter(|it| it.bytes <= FILE_BYTES_MAX);
         let described = described.ok_or_else(incomplete)?;
         let hash = described.hash.as_slice().try_into().map_err(|_| incomplete())?;
-        part.file.set_len(described.bytes).map_err(failed(&part.path))?;
+        fs::set_len(&part.file, described.bytes).map_err(failed(&part.path))?;
         let key = super::state_key(&self.state_key)?;
         // This also marks the file, so that no VMM opens the paths in it.
         let file_key = sealed.key.as_slice().try_into().map_err(|_| incomplete())?;
