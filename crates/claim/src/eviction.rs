@@ -9,17 +9,27 @@ use crate::mount::{find_mount, mount_of};
 /// Ceph's default `session_timeout`. After this long, the metadata server may evict a silent client whose locks
 /// another client wants.
 pub const CEPH_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+const CEPH_FUSE: &str = "fuse.ceph-fuse";
 
 /// Only reads `/proc`.
 pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
+    has_type(file, is_cephfs)
+}
+
+/// Only reads `/proc`. A jailed process has none, and gets false.
+pub(crate) fn is_on_ceph_fuse(file: &File) -> bool {
+    !bellwether_broker::is_jailed() && has_type(file, |it| it == CEPH_FUSE).unwrap_or(false)
+}
+
+fn has_type(file: &File, matches: fn(&str) -> bool) -> io::Result<bool> {
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     let mount = find_mount(&table, mount_of(file)?);
-    Ok(mount.is_some_and(|(fs_type, _)| is_cephfs(fs_type)))
+    Ok(mount.is_some_and(|(fs_type, _)| matches(fs_type)))
 }
 
 /// Whether this type from the mount table is one of Ceph's two clients.
 pub fn is_cephfs(fs_type: &str) -> bool {
-    matches!(fs_type, "ceph" | "fuse.ceph-fuse")
+    matches!(fs_type, "ceph" | CEPH_FUSE)
 }
 
 /// Whether an error from a locked file on CephFS means that the client was evicted. A client that merely cannot

@@ -9,6 +9,11 @@ use std::path::Path;
 use bellwether_broker::fs::{self, Open};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
+use crate::eviction::is_on_ceph_fuse;
+
+const LOCK_LOST: &str = "ceph-fuse refuses to lock a file that was locked when Ceph evicted this \
+    host; remount the storage, or use the kernel's client";
+
 /// What kind of lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
@@ -25,12 +30,16 @@ pub(crate) enum Mode {
 /// A client with a delegation keeps the file's locks to itself, and another host's `open` blocks until the
 /// delegation is returned or expires. A takeover from a dead host would hang instead of finding the file locked.
 /// Linux declines delegations for an open with `O_DIRECT` (`NFS4_SHARE_WANT_NO_DELEG`); the flag is cleared afterwards.
+///
+/// On ceph-fuse the flag stays and needs no alignment. Its page cache can miss the writes of other hosts indefinitely,
+/// even after a new open or under a lock.
 pub fn open(path: &Path, how: Open) -> io::Result<File> {
     open_undelegated(|extra| fs::open(path, how.flags(extra)))
 }
 
 fn open_undelegated(open: impl Fn(i32) -> io::Result<File>) -> io::Result<File> {
     match open(libc::O_DIRECT) {
+        Ok(file) if is_on_ceph_fuse(&file) => Ok(file),
         Ok(file) => {
             fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::DIRECT)?;
             Ok(file)
@@ -47,6 +56,9 @@ pub(crate) fn try_lock(file: &File, mode: Mode) -> io::Result<bool> {
         Ok(_) => Ok(true),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES)) => {
             Ok(false)
+        }
+        Err(error) if error.raw_os_error() == Some(libc::EIO) && is_on_ceph_fuse(file) => {
+            Err(io::Error::other(LOCK_LOST))
         }
         Err(error) => Err(error),
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::quiet::{QuietWatch, Silence};
-use bellwether_claim::claim_path;
+use bellwether_claim::{Open, claim_path, open_undelegated};
 use bellwether_proto::v1;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -35,7 +35,8 @@ const STALLED: &str = "Ceph is too slow for this node to tell whether the other 
 
 pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path);
+    // After a plain open, ceph-fuse can serve old content, and a live node would look silent.
+    let file = open_undelegated(path, Open::read());
     match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(format!("cannot read `{}`: {error}", path.display()))

@@ -34,7 +34,7 @@ async fn with_servers_hosts_on_cephfs_are_evicted_and_readmitted() -> Result<()>
     cases.run("migration, checkpoint and backup", moves_and_copies(&site, &web)).await;
     cases.run("a dead agent", spares_a_running_vm(&mut site, &web)).await;
     cases.run("a stall of Ceph", spares_during_a_stall(&ceph, &mut site, &web)).await;
-    cases.run("a frozen host", readmits_after_a_freeze(&ceph, &mut site, &web)).await;
+    cases.run("a frozen host", readmits_after_a_freeze(&mut ceph, &mut site, &web)).await;
     cases.run("a power cut", fails_over(&mut ceph, &mut site, &web)).await;
     cases.finish()?;
     drop(web);
@@ -87,7 +87,8 @@ impl Ceph {
         let point = self.dir.join(name);
         std::fs::create_dir_all(&point)?;
         let mut fuse = Command::new(tool("ceph-fuse")?);
-        fuse.args(["-f", "--id", "bellwether", "--client_reconnect_stale=true"]).arg(&point);
+        fuse.args(["-f", "--id", "bellwether", "--client_reconnect_stale=true"]);
+        fuse.arg("--fuse_disable_pagecache=true").arg(&point);
         let client = Server::spawn(&mut fuse, &self.dir.join(format!("{name}.log")))?;
         wait_for("ceph-fuse to mount", SOON, async || self.client_id(name).map(Some)).await?;
         Ok(client)
@@ -187,7 +188,7 @@ async fn spares_during_a_stall(ceph: &Ceph, site: &mut Site, web: &Subject) -> R
     is_intact(site, web).await
 }
 
-async fn readmits_after_a_freeze(ceph: &Ceph, site: &mut Site, web: &Subject) -> Result<()> {
+async fn readmits_after_a_freeze(ceph: &mut Ceph, site: &mut Site, web: &Subject) -> Result<()> {
     let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
     let id = ceph.client_id(&format!("n{home}"))?;
     let frozen = processes_of(site.cluster.node(home).dir());
@@ -199,6 +200,14 @@ async fn readmits_after_a_freeze(ceph: &Ceph, site: &mut Site, web: &Subject) ->
     booted?;
     site.event(&[&format!("Ceph client {id} was evicted")]).await?;
     site.cluster.wait_whole().await?;
+    wait_for("the mount to reconnect", SOON, async || {
+        Ok(Some(std::fs::write(ceph.dir.join(format!("n{home}/reconnected")), "yes")?))
+    })
+    .await?;
+    is_intact(site, web).await?;
+    // Until it is remounted, ceph-fuse cannot lock the files that it had locked when it was evicted.
+    cut_power(ceph, site, home)?;
+    restore_power(ceph, site, home).await?;
     wait_for("the readmitted host to take the VM", SOON, async || {
         site.cluster.migrate("web", home).await.map(Some)
     })
@@ -208,18 +217,27 @@ async fn readmits_after_a_freeze(ceph: &Ceph, site: &mut Site, web: &Subject) ->
 
 async fn fails_over(ceph: &mut Ceph, site: &mut Site, web: &Subject) -> Result<()> {
     let (home, mark) = (site.cluster.home_of("web").await?, web.watch.mark());
-    let name = format!("n{home}");
-    // Nothing on the node notices that its client dies first.
-    processes_of(site.cluster.node(home).dir()).iter().for_each(process::freeze);
-    signal(ceph.clients[home].pid(), Signal::KILL)?;
-    site.cluster.node(home).power_off();
+    cut_power(ceph, site, home)?;
     let cut = std::time::Instant::now();
     web.boots(mark).await?;
     // Ceph by itself would take 60 s.
     ensure!(cut.elapsed().as_secs() < 30, "the failover took {:?}", cut.elapsed());
-    run(Command::new("umount").arg("--lazy").arg(ceph.dir.join(&name)))?;
-    ceph.clients[home] = ceph.mount(&name).await?;
-    site.cluster.node(home).power_on()?;
-    site.cluster.wait_whole().await?;
+    restore_power(ceph, site, home).await?;
     is_intact(site, web).await
+}
+
+fn cut_power(ceph: &Ceph, site: &mut Site, node: usize) -> Result<()> {
+    // Nothing on the node notices that its client dies first.
+    processes_of(site.cluster.node(node).dir()).iter().for_each(process::freeze);
+    signal(ceph.clients[node].pid(), Signal::KILL)?;
+    site.cluster.node(node).power_off();
+    Ok(())
+}
+
+async fn restore_power(ceph: &mut Ceph, site: &mut Site, node: usize) -> Result<()> {
+    let name = format!("n{node}");
+    run(Command::new("umount").arg("--lazy").arg(ceph.dir.join(&name)))?;
+    ceph.clients[node] = ceph.mount(&name).await?;
+    site.cluster.node(node).power_on()?;
+    site.cluster.wait_whole().await
 }

@@ -245,6 +245,10 @@ impl HeldClaim {
     /// the locks. A statfs always goes there. It comes before the write, so that the write fails if this
     /// call made the client discover that its locks are lost.
     fn renew_server_lease(&mut self) -> io::Result<()> {
+        // On CephFS a statfs goes to a monitor, whose failure must not hold up a renewal.
+        if self.state.fencing == FencingMethod::Eviction {
+            return Ok(());
+        }
         let is_nfs = rustix::fs::fstatfs(&self.file)?.f_type as u64 == NFS_MAGIC;
         if is_nfs && self.state.nfs_mount.is_none() {
             self.state.nfs_mount = Some(mount_of(&self.file)?);
