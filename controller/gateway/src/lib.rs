@@ -36,8 +36,8 @@ use tower::util::BoxCloneSyncService;
 
 use error::ApiError;
 pub use limits::Limits;
-pub use rate::{Rate, client_of};
 use limits::{Rates, Slots};
+pub use rate::{Rate, client_of};
 use request::Head;
 pub use runtime::{WebRuntime, at_home};
 

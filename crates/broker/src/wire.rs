@@ -39,7 +39,11 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     postcard::from_bytes(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
-pub(crate) fn send_bytes(mut socket: &UnixStream, body: &[u8], fds: &[BorrowedFd]) -> io::Result<()> {
+pub(crate) fn send_bytes(
+    mut socket: &UnixStream,
+    body: &[u8],
+    fds: &[BorrowedFd],
+) -> io::Result<()> {
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     let message = [&length.to_le_bytes(), body].concat();
     let mut space: Space = [MaybeUninit::uninit(); _];

@@ -74,8 +74,7 @@ fn prepare(directory: &Path, epoch: u64) -> io::Result<()> {
 }
 
 fn epochs(directory: &Path) -> io::Result<BTreeSet<u64>> {
-    let epoch_of =
-        |entry: Entry| entry.name.to_str()?.split('.').next()?.parse().ok();
+    let epoch_of = |entry: Entry| entry.name.to_str()?.split('.').next()?.parse().ok();
     or_absent(fs::read_dir(directory).map(|all| all.into_iter().filter_map(epoch_of).collect()))
 }
 

@@ -28,7 +28,12 @@ fn contents(number: u64) -> Vec<u8> {
 fn write(storage: &Path) {
     let text = |path: &Path| path.display().to_string();
     let on = Some(v1::StorageRef { path: text(storage), marker: String::new() });
-    let replica = Some(v1::ReplicaRef { id: "golden".into(), storage: on.clone(), generation: 2, ..Default::default() });
+    let replica = Some(v1::ReplicaRef {
+        id: "golden".into(),
+        storage: on.clone(),
+        generation: 2,
+        ..Default::default()
+    });
     let point = |number: u64| {
         let (bytes, mut all) = (contents(number).len() as u64, Bitmap::new(BLOCK_BYTES));
         all.set(&(0..bytes));

@@ -30,7 +30,10 @@ impl Files {
 
     /// The files in a directory that are about this disk.
     pub fn of_disk(directory: &Path, disk: &Path) -> impl Iterator<Item = Self> {
-        let paths = fs::read_dir(directory).unwrap_or_default().into_iter().map(|it| directory.join(it.name));
+        let paths = fs::read_dir(directory)
+            .unwrap_or_default()
+            .into_iter()
+            .map(|it| directory.join(it.name));
         paths
             .filter(|path| path.extension().is_some_and(|it| it == "marks"))
             .filter(move |path| read::<Marks>(path).is_ok_and(|marks| marks.disk == disk))

@@ -91,7 +91,8 @@ pub fn grow(target: &Target, bytes: u64, default_storage: Option<&Path>) -> Resu
         // A new modification time would keep a saved VM from resuming.
         return Ok(());
     }
-    let lengthen = || fs::set_len(&file, bytes).and_then(|()| file.sync_all()).context("grow", path);
+    let lengthen =
+        || fs::set_len(&file, bytes).and_then(|()| file.sync_all()).context("grow", path);
     writing_to(target.storage(), || match default_storage {
         Some(storage) => grow_at_rest(storage, (path, &file), lengthen),
         None => lengthen(),

@@ -58,7 +58,7 @@ fn require_empty(to: &Path, from: &Path) -> Result<()> {
     if fs::canonicalize(to).context("open", to)?.starts_with(from) {
         return refused(format!("is part of the storage `{}`", from.display()));
     }
-    refresh_name(&to.join(LOST_AND_FOUND));
+    refresh_name(to.join(LOST_AND_FOUND));
     for entry in fs::read_dir(to).context("list", to)? {
         let name = entry.context("list", to)?.file_name();
         if name != LOST_AND_FOUND {

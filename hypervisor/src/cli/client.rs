@@ -5,13 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
-use bellwether_types::audit::hex;
 use bellwether_proto::v1::vmm_client::VmmClient;
 use bellwether_proto::v1::{
     AskAgentRequest, ConsoleInput, Devices, PauseRequest, PlugRequest, PreCopyProgress,
     PreCopyRequest, ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest,
     StartRequest, StatusRequest, StopRequest, VmmStatus,
 };
+use bellwether_types::audit::hex;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

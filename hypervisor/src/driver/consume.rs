@@ -65,7 +65,7 @@ fn shrink(file: &File, mut go_on: impl FnMut(u64) -> bool) -> io::Result<()> {
     let room = || file.metadata().map(|metadata| metadata.blocks() * 512);
     for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {
         let before = room()?;
-        bellwether_broker::fs::set_len(&file, step * STEP_BYTES)?;
+        bellwether_broker::fs::set_len(file, step * STEP_BYTES)?;
         if !go_on(before.saturating_sub(room()?)) {
             break;
         }

@@ -166,6 +166,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         // Nobody launches a VMM here.
         launcher: Launcher::new(PathBuf::new()),
         jail: Jail::Off("a simulated host".into()),
+        can_promise: false,
         own_files: OwnFiles { data_dir: runtime_dir.into(), runtime_dir: runtime_dir.into() },
         guests: GuestsGroup::default(),
         session: NodeSession::new(boot_id),

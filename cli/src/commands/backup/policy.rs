@@ -24,7 +24,8 @@ pub async fn run(session: &Session<'_>, command: BackupPolicyCommand) -> Result<
         BackupPolicyCommand::Show { name } => {
             let missing =
                 Failure::new(Exit::NotFound, format!("there is no policy `{}`", excerpt(&name)));
-            let found = all(&session.cluster()?).await?.into_iter().find(|policy| policy.name == name);
+            let found =
+                all(&session.cluster()?).await?.into_iter().find(|policy| policy.name == name);
             show(session, &found.ok_or(missing.remedy(LIST))?)
         }
         BackupPolicyCommand::Delete { name } => {

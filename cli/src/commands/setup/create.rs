@@ -102,7 +102,10 @@ fn choose_storage(
         let problem =
             format!("{} is on {fs_type}, whose locks are not known to be safe", path.display());
         if given.is_none() {
-            return Err(conflict(problem, "give a --storage on ext4, XFS, btrfs, ZFS, NFSv4 or CephFS"));
+            return Err(conflict(
+                problem,
+                "give a --storage on ext4, XFS, btrfs, ZFS, NFSv4 or CephFS",
+            ));
         }
         session.output.warning(&format!("{problem}, so VMs need `--arbiter lease`."));
     }

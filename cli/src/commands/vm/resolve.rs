@@ -6,8 +6,8 @@ use bellwether_types::text::excerpt;
 
 use super::get_to;
 use crate::client::{Cluster, Networks, Storages};
-use crate::commands::{Session, node};
 use crate::commands::disk::volume;
+use crate::commands::{Session, node};
 use crate::exit::{Exit, Failure, Subject};
 use crate::parse::{DiskArg, DiskSource, NicArg};
 use crate::spec_file::{Draft, owner_numbers};
