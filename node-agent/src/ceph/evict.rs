@@ -58,7 +58,7 @@ impl Ceph {
         let mut prepared = None;
         if let Some(files) = files {
             let mut watch = Watch::new(self, &storage, files, quiet_ms);
-            // If `ceph` is slow, the watch goes on, so that its result is never old.
+            // If `ceph` is slow, the watch continues, so that its result is never old.
             loop {
                 let round = watch.round();
                 tokio::pin!(round);
