@@ -261,7 +261,7 @@ impl BackupChange {
     /// The VM whose files this can change.
     pub(crate) fn vm(&self) -> Option<VmId> {
         match self {
-            Self::ReplaceDisks { vm, .. } => Some(*vm),
+            Self::ReplaceDisks { vm, .. } | Self::EndRestore { vm, .. } => Some(*vm),
             _ => None,
         }
     }
@@ -413,7 +413,8 @@ impl State {
 
     /// The VMs whose disks are being filled.
     pub fn restoring(&self) -> impl Iterator<Item = (&Vm, &Restoring)> {
-        self.vms.values().filter_map(|vm| Some((vm, vm.profile.restoring.as_ref()?)))
+        let vms = self.index.restoring().filter_map(|id| self.vms.get(&id));
+        vms.filter_map(|vm| Some((vm, vm.profile.restoring.as_ref()?)))
     }
 }
 

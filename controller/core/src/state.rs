@@ -504,6 +504,11 @@ impl State {
         self.index.runs(node).filter_map(|id| self.vms.get(&id))
     }
 
+    /// VMs whose memory is in a state file.
+    pub fn sealed_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.index.sealed().filter_map(|id| self.vms.get(&id))
+    }
+
     /// Whether what a VM needs can begin: no task works on it, or one that gives way to all.
     pub(crate) fn is_free(&self, vm: &Vm) -> bool {
         vm.task.and_then(|id| self.tasks.get(&id)).is_none_or(Task::gives_way)

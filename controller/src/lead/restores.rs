@@ -16,10 +16,8 @@ use crate::backup::mover::{Access, Job, Mover, Output};
 use crate::backup::{self, Progress};
 use crate::controller::Controller;
 
-/// Keeps a burst of commits from causing as many scans of all VMs.
-const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// In a large cluster, the pause after a scan is this many times as long as the scan.
-const PAUSE_PER_SCAN: u32 = 50;
+/// Keeps a burst of commits from causing as many rounds.
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Short, because the first attempt may come before the VMM has started, and the guest waits.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -32,9 +30,7 @@ pub async fn keep(controller: Arc<Controller>) {
     let mut running = BTreeMap::<(VmId, Epoch), AbortHandle>::new();
     loop {
         states.mark_unchanged();
-        let begun = Instant::now();
         let wanted = wanted(&controller);
-        let pause = SCAN_INTERVAL_MIN.max(begun.elapsed() * PAUSE_PER_SCAN).min(RETRY_DELAY_MAX);
         for (_, ended) in
             running.extract_if(.., |key, it| it.is_finished() || !wanted.contains(key))
         {
@@ -43,7 +39,7 @@ pub async fn keep(controller: Arc<Controller>) {
         for key @ (vm, _) in wanted {
             running.entry(key).or_insert_with(|| feeds.spawn(feed(Arc::clone(&controller), vm)));
         }
-        sleep(pause).await;
+        sleep(ROUND_INTERVAL_MIN).await;
         tokio::select! {
             _ = states.changed() => {}
             Some(_) = feeds.join_next() => {}

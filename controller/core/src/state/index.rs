@@ -63,6 +63,9 @@ pub struct Index {
     unsettled: BTreeSet<VmId>,
     /// VMs that are to go back to a node that they like better.
     away: BTreeSet<VmId>,
+    /// VMs whose disks are being filled from a backup.
+    restoring: BTreeSet<VmId>,
+    sealed: BTreeSet<VmId>,
     /// The replication of each VM, even of one that has no `Vm` at this site.
     replicated: BTreeMap<VmId, ReplicationId>,
     pub(crate) pools: Usage,
@@ -131,6 +134,12 @@ impl Index {
         if vm.is_away() {
             self.away.insert(vm.id);
         }
+        if vm.profile.restoring.is_some() {
+            self.restoring.insert(vm.id);
+        }
+        if matches!(vm.place, Place::Sealed { .. }) {
+            self.sealed.insert(vm.id);
+        }
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         if let Some(node) = held_by(vm) {
             self.loads.entry(node).or_default().keep_it_busy += 1;
@@ -176,6 +185,8 @@ impl Index {
         }
         self.unsettled.remove(&vm.id);
         self.away.remove(&vm.id);
+        self.restoring.remove(&vm.id);
+        self.sealed.remove(&vm.id);
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         if let Some(node) = held_by(vm) {
             self.lighten(node, |load| load.keep_it_busy -= 1);
@@ -301,6 +312,14 @@ impl Index {
     /// VMs that are to go back to a node that they like better.
     pub(crate) fn away(&self) -> impl Iterator<Item = VmId> {
         self.away.iter().copied()
+    }
+
+    pub(crate) fn restoring(&self) -> impl Iterator<Item = VmId> {
+        self.restoring.iter().copied()
+    }
+
+    pub(crate) fn sealed(&self) -> impl Iterator<Item = VmId> {
+        self.sealed.iter().copied()
     }
 
     pub(crate) fn active_tasks(&self) -> impl Iterator<Item = TaskId> {

@@ -108,7 +108,7 @@ impl AdminApi {
     pub(super) async fn check_no_saved_user(&self, vm: &Vm) -> Result<(), Status> {
         let is_saved =
             |other: &Vm| other.id != vm.id && matches!(other.place, Place::Sealed { .. });
-        if !self.controller.state().vms.values().any(is_saved) {
+        if !self.controller.state().sealed_vms().any(is_saved) {
             return Ok(());
         }
         let own = DiskUse::of(vm.id, &vm.spec).collect();
