@@ -2,6 +2,7 @@
 //!
 //! Reading a file that a dead client has written blocks until that client is evicted. So a read that does not return
 //! counts as silence, but only while the watcher's own writes return promptly, which shows that Ceph works.
+//! On NFS the opposite holds, and a slow read counts as a stall (`bellwether_lease::promise::QuietWatch`).
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ pub enum Silence {
 
 /// One watch. Times are milliseconds since it began.
 #[derive(Debug)]
-pub struct QuietWatch {
+pub struct EvictionWatch {
     quiet_ms: u64,
     /// The first content of each file, by its number.
     first: BTreeMap<usize, Vec<u8>>,
@@ -27,7 +28,7 @@ pub struct QuietWatch {
     has_changed: bool,
 }
 
-impl QuietWatch {
+impl EvictionWatch {
     pub fn new(quiet_ms: u64) -> Self {
         Self { quiet_ms, first: BTreeMap::new(), since_ms: 0, has_changed: false }
     }
@@ -65,7 +66,7 @@ mod tests {
 
     #[test]
     fn reads_that_block_are_silence_only_while_own_writes_are_prompt() {
-        let watch = QuietWatch::new(2_000);
+        let watch = EvictionWatch::new(2_000);
         assert_eq!(watch.judge(1_990, 2_050), Silence::Undecided);
         assert_eq!(watch.judge(2_000, 2_050), Silence::Silent);
         assert_eq!(watch.judge(2_000, 3_001), Silence::Stalled);
@@ -73,7 +74,7 @@ mod tests {
 
     #[test]
     fn any_file_that_changes_shows_life() {
-        let mut watch = QuietWatch::new(2_000);
+        let mut watch = EvictionWatch::new(2_000);
         for (file, content) in [(0, 1), (1, 7), (0, 1), (1, 8), (1, 7)] {
             watch.saw(file, vec![content], 10);
         }
@@ -82,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_late_first_read_restarts_the_count() {
-        let mut watch = QuietWatch::new(2_000);
+        let mut watch = EvictionWatch::new(2_000);
         watch.saw(0, vec![1], 1_900);
         watch.saw(0, vec![1], 3_000);
         assert_eq!(watch.judge(3_800, 3_810), Silence::Undecided);

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bellwether_agent_core::quiet::{QuietWatch, Silence};
+use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_claim::{Open, claim_path, open_undelegated};
 use bellwether_proto::v1;
 use futures::FutureExt;
@@ -134,7 +134,7 @@ struct Watch<'a> {
     ceph: &'a Ceph,
     storage: &'a Path,
     files: Vec<PathBuf>,
-    quiet: QuietWatch,
+    quiet: EvictionWatch,
     interval: Duration,
     begun: Instant,
     next_round: Instant,
@@ -142,7 +142,7 @@ struct Watch<'a> {
 
 impl<'a> Watch<'a> {
     fn new(ceph: &'a Ceph, storage: &'a Path, files: Vec<PathBuf>, quiet_ms: u64) -> Self {
-        let (quiet, begun) = (QuietWatch::new(quiet_ms), Instant::now());
+        let (quiet, begun) = (EvictionWatch::new(quiet_ms), Instant::now());
         let interval = Duration::from_millis(quiet_ms) / ROUNDS;
         Self { ceph, storage, files, quiet, interval, begun, next_round: begun }
     }

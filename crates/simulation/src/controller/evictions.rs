@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use bellwether_agent_core::quiet::{QuietWatch, Silence};
+use bellwether_agent_core::quiet::{EvictionWatch, Silence};
 use bellwether_core::eviction::{CephReport, Eviction, Watch};
 use bellwether_types::{BootId, NodeId};
 
@@ -66,7 +66,7 @@ async fn attempt(this: &This, eviction: &Eviction) -> Option<&'static str> {
 
 /// None if the storage stalls.
 async fn is_silent(this: &This, eviction: &Eviction, watch: &Watch) -> Option<bool> {
-    let (mut quiet, begun) = (QuietWatch::new(watch.quiet_ms), this.now_ms());
+    let (mut quiet, begun) = (EvictionWatch::new(watch.quiet_ms), this.now_ms());
     loop {
         let round_ms = this.now_ms() - begun;
         let claims = watch.vms.iter().map(|vm| claim_path(*vm)).collect();
