@@ -16,8 +16,8 @@ pub(crate) fn is_on_cephfs(file: &File) -> io::Result<bool> {
     has_type(file, is_cephfs)
 }
 
-/// Only reads `/proc`. A jailed process has none, and gets false.
-pub(crate) fn is_on_ceph_fuse(file: &File) -> bool {
+/// Whether ceph-fuse serves a file. Only reads `/proc`; a jailed process has none, and gets false.
+pub fn is_on_ceph_fuse(file: &File) -> bool {
     !bellwether_broker::is_jailed() && has_type(file, |it| it == CEPH_FUSE).unwrap_or(false)
 }
 

@@ -70,7 +70,7 @@ pub mod trial;
 pub use bellwether_broker::fs::Open;
 pub use claim::{Claim, ClaimError, ClaimView, Purpose, Terms, claim_path};
 pub use disk::{DiskLock, DiskLockError, ReservedLun};
-pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs};
+pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs, is_on_ceph_fuse};
 pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify, may_be_cephfs};
 pub use ofd::open as open_undelegated;
 pub use record::ClaimRecord;

@@ -8,11 +8,12 @@ mod command;
 mod evict;
 mod probe;
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_claim::{StorageClass, check_mount};
+use bellwether_claim::{StorageClass, check_mount, is_on_ceph_fuse};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_server::HostCeph;
 use tokio::sync::Notify;
@@ -36,6 +37,7 @@ const RECHECK: Duration = Duration::from_secs(30);
 struct Client {
     fsid: String,
     id: u64,
+    is_fuse: bool,
 }
 
 /// None if the storage is not on CephFS.
@@ -55,7 +57,8 @@ fn client_at(path: &Path) -> Found<Option<Client>> {
     let id = name.strip_prefix("client").and_then(|id| id.parse().ok());
     let id =
         id.ok_or_else(|| format!("`{}` has the unknown client ID {name:?}", path.display()))?;
-    Ok(Some(Client { fsid: attribute("ceph.cluster_fsid")?, id }))
+    let is_fuse = File::open(path).is_ok_and(|directory| is_on_ceph_fuse(&directory));
+    Ok(Some(Client { fsid: attribute("ceph.cluster_fsid")?, id, is_fuse }))
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +85,18 @@ impl Known {
         clients.dedup();
         let can_evict = matches!(self.can_evict, Some((_, Ok(()))));
         Some(v1::CephStatus { fsid: fsid.to_owned(), clients, can_evict })
+    }
+
+    /// The settings of ceph-fuse do not show in the mount table.
+    fn check_client_kinds(&self) -> Result<(), String> {
+        let Some((path, _)) = self.clients.iter().find(|(_, client)| client.is_fuse) else {
+            return Ok(());
+        };
+        Err(format!(
+            "`{}` is mounted with ceph-fuse, whose settings cannot be checked; make sure that \
+             `fuse_disable_pagecache` is true, or use the kernel's client",
+            path.display()
+        ))
     }
 
     fn fencing(&self, path: &Path, client: &Client) -> v1::StorageFencing {
@@ -207,7 +222,10 @@ impl Ceph {
     async fn validate(&self) -> Vec<v1::SelftestCheck> {
         let problems = self.look_at_mounts().await;
         let Some((_, fsid)) = self.default_storage() else { return Vec::new() };
-        let mounts = if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) };
+        let mounts = match problems.is_empty() {
+            true => self.known().check_client_kinds().map_err(|why| ("warning", why)),
+            false => Err(("failed", problems.join("; "))),
+        };
         let eviction = self.check_eviction(&fsid).await;
         let blocklist = match checks::blocklists(&self.command).await {
             Ok(()) => checks::blocklist_lasts(&self.command).await.map_err(|why| ("warning", why)),
@@ -215,7 +233,7 @@ impl Ceph {
         };
         let failed = |why| ("failed", why);
         vec![
-            finding("ceph-mount", mounts.map_err(failed), "the mount options are safe"),
+            finding("ceph-mount", mounts, "the mount options are safe"),
             finding("eviction", eviction.map_err(failed), "this node may evict Ceph clients"),
             finding("blocklist", blocklist, "Ceph blocklists every client that it evicts"),
         ]
