@@ -102,4 +102,10 @@ async fn clients_that_say_nothing_sensible_go_and_harm_nobody() {
     let silent: Vec<_> = (0..300).map(|_| std::os::unix::net::UnixStream::connect(&path)).collect();
     assert_echoes(connect(&vmm, 7).await).await;
     drop(silent);
+    // If each kept its place until the timeout, the next client would wait for minutes.
+    for _ in 0..4000 {
+        let mut client = std::os::unix::net::UnixStream::connect(&path).unwrap();
+        std::io::Write::write_all(&mut client, b"CONNECT 7").unwrap();
+    }
+    assert_echoes(connect(&vmm, 7).await).await;
 }

@@ -121,7 +121,13 @@ impl Switch {
             let key = ((key >> 32) as u32, key as u32);
             match key {
                 LISTENER_KEY => self.has_callers = true,
-                (NO_PORT, number) => self.decide(number),
+                (NO_PORT, number) => {
+                    self.decide(number);
+                    // A client that has closed its end will never finish its line.
+                    if flags.contains(EventFlags::RDHUP) {
+                        self.undecided.remove(&number);
+                    }
+                }
                 key => {
                     if let Some(connection) = self.connections.get_mut(&key) {
                         let gone = EventFlags::HUP | EventFlags::ERR;
