@@ -326,7 +326,8 @@ pub fn retry<T>(
     limit: Duration,
     probe: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    retry_every(Duration::from_millis(200), timeline, what, limit, probe)
+    // Each `bell` takes seconds of an emulated host's only CPU.
+    retry_every(Duration::from_secs(2), timeline, what, limit, probe)
 }
 
 /// The same with a given pause between the questions.

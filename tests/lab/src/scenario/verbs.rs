@@ -219,7 +219,12 @@ impl Runner<'_> {
         let units: Vec<String> =
             programs.iter().map(|program| format!("bellwether-{program}")).collect();
         let units = units.join(" ");
-        let start = format!("systemctl unmask --runtime --quiet {units}; systemctl start {units}");
+        // Unmasking reloads systemd, which takes seconds here.
+        let start = format!(
+            "[ $(systemctl is-active {units} | grep -cx active) = {} ] || \
+             {{ systemctl unmask --runtime --quiet {units}; systemctl start {units}; }}",
+            programs.len()
+        );
         self.each(hosts, &["sh", "-c", &start])
     }
 
