@@ -84,8 +84,11 @@ impl Watchdog {
     }
 
     pub fn restore(&self, saved: &WatchdogV1) -> Result<(), SavedError> {
+        // The present guest may have locked the register.
+        let mut config = new_config();
+        config.restore(&saved.config).map_err(mismatch::<WatchdogV1>)?;
         let mut state = self.lock();
-        state.config.restore(&saved.config).map_err(mismatch::<WatchdogV1>)?;
+        state.config = config;
         state.keep_locked();
         state.timer = saved.timer;
         self.begin_counting(state);
@@ -259,5 +262,15 @@ mod tests {
         other.restore(&saved).unwrap();
         other.config_write(LOCK, &[0]);
         assert_eq!(other.save(), saved);
+    }
+
+    #[test]
+    fn a_lock_does_not_prevent_a_return_to_an_earlier_state() {
+        let (watchdog, _said) = started(TICKS_A_SECOND);
+        let earlier = watchdog.save();
+        watchdog.config_write(LOCK, &[ON | LOCKED]);
+        watchdog.restore(&earlier).unwrap();
+        watchdog.config_write(LOCK, &[0]);
+        assert!(!watchdog.save().timer.is_on);
     }
 }
