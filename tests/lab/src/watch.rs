@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::Timeline;
 
+/// A tick after a longer silence of its guest goes into the timeline.
+const NOTED_SILENCE: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Default)]
 pub struct Watch {
     shared: Arc<Shared>,
@@ -42,6 +45,7 @@ pub struct Incarnation {
     pub first_tick: Option<Duration>,
     pub last_tick: Option<Duration>,
     pub ticks: u64,
+    last_tick_line: String,
     /// A guest that was moved or restored prints no boot line.
     pub booted: bool,
 }
@@ -51,15 +55,22 @@ impl Watch {
         let now = timeline.now();
         let mut vms = self.lock();
         let vm = vms.entry(vm_id.to_owned()).or_default();
+        let known = vm.incarnations.get(&(host.to_owned(), epoch));
+        let before = known.filter(|it| it.last_tick.is_some_and(|last| now - last > NOTED_SILENCE));
+        let before = before.map(|it| it.last_tick_line.clone());
         vm.take(host, epoch, line, now);
         drop(vms);
         self.shared.changed.notify_all();
+        let short = vm_id.get(..8).unwrap_or(vm_id);
+        if let Some(before) = before.filter(|_| line.starts_with("tick ")) {
+            timeline
+                .note(host, &format!("guest {short}.{epoch}: `{line}` follows `{before}` late"));
+        }
         // Ticks and records come ten times a second each; what they tell is in the numbers.
         if !line.starts_with("tick ")
             && !line.starts_with("journal ")
             && !line.starts_with("pattern ")
         {
-            let short = vm_id.get(..8).unwrap_or(vm_id);
             timeline.note(host, &format!("guest {short}.{epoch}: {line}"));
         }
     }
@@ -113,6 +124,7 @@ impl Vm {
             "boot" => incarnation.booted = true,
             "tick" => {
                 incarnation.ticks += 1;
+                line.clone_into(&mut incarnation.last_tick_line);
                 incarnation.first_tick.get_or_insert(now);
                 incarnation.last_tick = Some(now);
             }

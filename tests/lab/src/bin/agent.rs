@@ -27,6 +27,7 @@ const FENCE_AGENT: &str = "fence_lab";
 const POWER: &str = "/run/lab-power";
 const PORTS: &str = "/sys/class/virtio-ports";
 const VMS: &str = "/run/bellwether/vms";
+const LINE_BYTES: usize = 4096;
 /// Between two looks for new VMMs.
 const VMM_SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -184,8 +185,12 @@ fn follow(socket: &Path, line: &Line) -> Result<()> {
     let output = console.stdout.take().context("a console without output")?;
     let mut reader = BufReader::new(output);
     let mut bytes = Vec::new();
-    while reader.by_ref().take(4096).read_until(b'\n', &mut bytes)? > 0 {
-        let text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
+    while reader.by_ref().take(LINE_BYTES as u64).read_until(b'\n', &mut bytes)? > 0 {
+        let mut text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
+        if bytes.len() < LINE_BYTES && !bytes.ends_with(b"\n") {
+            // A guest that was paused in the middle of a line. It arrives when the VMM ends, and is no sign of life.
+            text.insert_str(0, "unfinished: ");
+        }
         line.send(&FromHost::Guest { vm_id: vm_id.to_owned(), epoch, line: text })?;
         bytes.clear();
     }
