@@ -68,10 +68,11 @@ mod service;
 pub mod trial;
 
 pub use bellwether_broker::fs::Open;
+pub use bellwether_broker::fs::may_be_cephfs;
 pub use claim::{Claim, ClaimError, ClaimView, Purpose, Terms, claim_path};
 pub use disk::{DiskLock, DiskLockError, ReservedLun};
 pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs, is_on_ceph_fuse};
-pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify, may_be_cephfs};
+pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
 pub use ofd::open as open_undelegated;
 pub use record::ClaimRecord;
 pub use reservation::{ReservationKey, knows_reservations};

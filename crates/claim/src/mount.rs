@@ -67,8 +67,6 @@ pub enum MountError {
 
 /// `NFS_SUPER_MAGIC` of statfs(2).
 pub(crate) const NFS_MAGIC: u64 = 0x6969;
-/// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC`: ceph-fuse is the only FUSE file system that is an arbiter.
-pub(crate) const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
 /// File systems that one kernel alone mounts.
 const LOCAL: [&str; 9] =
     ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "bcachefs", "tmpfs", "zfs"];
@@ -89,11 +87,6 @@ pub fn check_mount(path: &Path) -> Result<StorageClass, MountError> {
         return Err(refused(MountProblem::RecoversLostLocks));
     }
     Ok(class)
-}
-
-/// Whether a file may be on CephFS. It needs no `/proc`, and is also true for other FUSE file systems.
-pub fn may_be_cephfs(file: &File) -> bool {
-    rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
 }
 
 /// The id in `/proc/self/mountinfo` of the mount that an open file is on.

@@ -27,7 +27,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::Open;
+use bellwether_broker::fs::{CEPH_MAGICS, Open};
 use bellwether_broker::with_fsuid;
 use bellwether_types::{Epoch, PausePromise};
 use rustix::fs::{AtFlags, OFlags, Statx, StatxFlags, statfs, statx};
@@ -35,7 +35,7 @@ use uuid::Uuid;
 
 use crate::claim::file::read_current;
 use crate::claim::{ClaimError, io_error, open_for_reading};
-use crate::mount::{CEPH_MAGICS, NFS_MAGIC};
+use crate::mount::NFS_MAGIC;
 use crate::ofd::{self, Mode};
 
 /// The uids that own claims and disks. systemd leaves them unassigned, and they lie above those of jailed processes.

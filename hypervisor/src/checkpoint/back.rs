@@ -103,7 +103,7 @@ fn bring_back(disk: &Disk, file: &File, pace: &Pace) -> io::Result<()> {
     if fs::clone_file(file, disk.file()).is_err() {
         copy_back(disk, file, bytes, pace)?;
     }
-    Ok(disk.sync()?)
+    Ok(disk.sync_version()?)
 }
 
 /// Holes in both are the same.

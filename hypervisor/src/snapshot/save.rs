@@ -203,7 +203,7 @@ impl Machine {
             let disk = unit.device.disk();
             let path = || disk.path().display().to_string();
             let failed = |error: SyncError| SaveError::Sync { path: path(), source: error.into() };
-            disk.sync().map_err(failed)?;
+            disk.sync_version().map_err(failed)?;
         }
         Ok(())
     }

@@ -293,7 +293,10 @@ pub fn read_journal(lab: &Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
     let read = format!("head -c {bytes} {EXPORT}/{name}.raw | base64 -w0");
     let text = lab.exec_ok(STORAGE, &["sh", "-c", &read], COMMAND)?;
-    base64::engine::general_purpose::STANDARD.decode(text.trim()).context("read the disk")
+    let sectors = base64::engine::general_purpose::STANDARD.decode(text.trim());
+    let sectors = sectors.context("read the disk")?;
+    ensure!(sectors.len() as u64 == bytes, "the disk of {name} shrank to {} bytes", sectors.len());
+    Ok(sectors)
 }
 
 /// Stops and removes every VM, whatever became of it.

@@ -22,6 +22,17 @@ pub use self::service::FileService;
 pub use self::values::{Entry, Kind, Open, Space, Stat};
 use crate::{Service, call, is_jailed};
 
+/// `CEPH_SUPER_MAGIC`, and `FUSE_SUPER_MAGIC` for ceph-fuse.
+pub const CEPH_MAGICS: [u64; 2] = [0x00c3_6400, 0x6573_5546];
+
+/// Whether a file may be on CephFS. It needs no `/proc`, and is also true for other FUSE file systems.
+///
+/// A Ceph client may keep a file's new length and times to itself until `fsync`; `fdatasync` leaves them there. If its
+/// host fails, Ceph takes the end of the last write as the length.
+pub fn may_be_cephfs(file: impl AsFd) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|found| CEPH_MAGICS.contains(&(found.f_type as u64)))
+}
+
 pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
     descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
 }
@@ -126,6 +137,7 @@ pub fn fallocate(file: impl AsFd, mode: FallocateFlags, offset: u64, bytes: u64)
     on_files(OnFile::Fallocate { mode: mode.bits(), offset, bytes }, &[file.as_fd()]).map(drop)
 }
 
+/// The length is durable after the next `fdatasync` at the latest, also on CephFS.
 pub fn set_len(file: impl AsFd, bytes: u64) -> io::Result<()> {
     on_files(OnFile::SetLen(bytes), &[file.as_fd()]).map(drop)
 }

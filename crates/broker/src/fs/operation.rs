@@ -107,6 +107,9 @@ impl OnFile {
             }
             (Self::SetLen(bytes), [file]) => {
                 rustix::fs::ftruncate(file, bytes)?;
+                if super::may_be_cephfs(file) {
+                    rustix::fs::fsync(file)?;
+                }
                 0
             }
             (Self::Clone, [to, from]) => {

@@ -95,6 +95,7 @@ pub struct Disk {
     /// The same file, opened anew, for syncs that no guest has asked for. The kernel tells each open file only
     /// once that a write was lost, and a guest's flush has to hear it.
     for_syncs: File,
+    may_be_cephfs: bool,
     /// Where its bytes are in the file, unless it is raw.
     image: Option<Qcow2>,
     /// It can grow.
@@ -127,8 +128,13 @@ impl Disk {
         let failed = |source| DiskError::Open { path: spec.path.clone(), access, source };
         let for_syncs = DiskLock::open(&path, spec.read_only, 0).map_err(failed)?;
         let is_nfs = fstatfs(&for_syncs).is_ok_and(|storage| storage.f_type as u64 == NFS_MAGIC);
-        let is_remote = is_nfs || bellwether_claim::may_be_cephfs(&for_syncs);
-        let caching = if is_remote { Caching::None } else { caching };
+        let may_be_cephfs = bellwether_claim::may_be_cephfs(&for_syncs);
+        if may_be_cephfs && !spec.read_only {
+            // A disk that was just made on this host would shrink if the host failed. The first sync may report what
+            // an earlier eviction of this host has lost.
+            for_syncs.sync_all().or_else(|_| for_syncs.sync_all()).map_err(failed)?;
+        }
+        let caching = if is_nfs || may_be_cephfs { Caching::None } else { caching };
         let flags = if caching == Caching::None { libc::O_DSYNC } else { 0 };
         let file = open_again(&for_syncs, spec, flags).map_err(failed)?;
         let image = match spec.format {
@@ -156,6 +162,7 @@ impl Disk {
             path,
             file,
             for_syncs,
+            may_be_cephfs,
             image,
             sectors: AtomicU64::new(bytes / SECTOR_BYTES),
             read_only: spec.read_only,
@@ -387,6 +394,12 @@ impl Disk {
     /// Makes all writes durable that have completed.
     pub fn sync(&self) -> Result<(), SyncError> {
         self.synced(self.for_syncs.sync_data())
+    }
+
+    /// Like [`Self::sync`], before the file's length and modification time are recorded. On CephFS they would not
+    /// survive a failure of this host.
+    pub fn sync_version(&self) -> Result<(), SyncError> {
+        if self.may_be_cephfs { self.synced(self.for_syncs.sync_all()) } else { self.sync() }
     }
 
     /// What a sync is worth that has ended so. After a failure they fail for ever: the kernel forgets the
