@@ -7,10 +7,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, Subject};
+use bellwether_cluster_tests::dr::{EAST, Pair, WEST, start_site};
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::migration::runs_once;
 use bellwether_cluster_tests::process::{self, processes_of};
-use bellwether_cluster_tests::{Cases, Options, Server, StorageKind, tool, wait_for};
+use bellwether_cluster_tests::wan::Shape;
+use bellwether_cluster_tests::{Cases, Options, Server, StorageKind, sites, tool, wait_for};
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
 use crate::validate::{validate, verdict_of};
@@ -36,9 +38,15 @@ async fn with_servers_hosts_on_cephfs_are_evicted_and_readmitted() -> Result<()>
     cases.run("a stall of Ceph", spares_during_a_stall(&ceph, &mut site, &web)).await;
     cases.run("a frozen host", readmits_after_a_freeze(&mut ceph, &mut site, &web)).await;
     cases.run("a power cut", fails_over(&mut ceph, &mut site, &web)).await;
-    cases.finish()?;
     drop(web);
-    site.finish().await
+    let west = start_site("west", Options::patient(1)).await?;
+    let wan = sites::pair([&site.cluster, &west.cluster], Shape::NEAR).await?;
+    let pair = Pair { sites: [site, west], wan, timeout: SOON };
+    cases.run("replication in both directions", replicates(&pair)).await;
+    cases.finish()?;
+    let Pair { sites: [east, west], .. } = pair;
+    west.cluster.finish()?;
+    east.finish().await
 }
 
 fn run_in_namespaces() -> Result<()> {
@@ -104,6 +112,7 @@ impl Ceph {
         let own = format!("${DIR_ENV}/${{{}##*/}}", process::NODE_ENV);
         let bind = format!(r#"mount --bind "{own}" "${DIR_ENV}/{SHARED}" && exec "$@""#);
         Options {
+            name: "east",
             storage: StorageKind::Below(self.dir.join(SHARED)),
             agent_wrapper: ["unshare", "--mount", "sh", "-c", &bind, "sh"].map(String::from).into(),
             // Ceph shares the processors with three nodes.
@@ -116,9 +125,10 @@ impl Ceph {
 async fn validates(site: &Site) -> Result<()> {
     let (_, found) = validate(&site.cluster).await?;
     for node in ["node1", "node2", "node3"] {
-        for check in ["storage", "ceph-mount", "eviction", "blocklist"] {
+        for check in ["storage", "eviction", "blocklist"] {
             ensure!(verdict_of(&found, node, check)? == "ok", "{node} {check}: {found}");
         }
+        ensure!(verdict_of(&found, node, "ceph-mount")? == "warning", "ceph-fuse: {found}");
     }
     let set = ["tell", "mds.m0", "config", "set", "mds_session_blocklist_on_timeout"];
     run(Command::new("ceph").args(set).arg("false"))?;
@@ -136,6 +146,17 @@ async fn moves_and_copies(site: &Site, web: &Subject) -> Result<()> {
     site.bell("vm checkpoint create web --name one").await?;
     site.back_up_exactly(web).await?.expect("file-system", "tracked")?;
     is_intact(site, web).await
+}
+
+/// CephFS first has the VM, then its replica, then the VM again.
+async fn replicates(pair: &Pair) -> Result<()> {
+    let db = pair.protected("db").await?;
+    for (from, to) in [(EAST, WEST), (WEST, EAST)] {
+        pair.is_replicated(from, "db").await?;
+        pair.sites[from].bell("dr switchover db").await?;
+        pair.runs_at(to, &db).await?;
+    }
+    Ok(())
 }
 
 /// One VMM runs the guest, and the disk has every record that a guest was told is written.

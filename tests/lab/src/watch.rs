@@ -45,7 +45,7 @@ pub struct Incarnation {
     pub first_tick: Option<Duration>,
     pub last_tick: Option<Duration>,
     pub ticks: u64,
-    last_tick_line: String,
+    pub last_tick_line: String,
     /// A guest that was moved or restored prints no boot line.
     pub booted: bool,
 }
