@@ -330,6 +330,7 @@ async fn the_command_line_runs_a_guest_and_passes_its_end_on() {
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("FATAL memory"), "{text}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("not jailed"));
     let to_file = run(&format!("file={}", path("serial.log").display())).status().unwrap();
     assert!(to_file.success());
     assert!(std::fs::read_to_string(path("serial.log")).unwrap().contains("exit fatal"));

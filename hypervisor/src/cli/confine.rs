@@ -6,10 +6,10 @@ use bellwether_jail::Profile;
 
 use crate::devices::block::reserve_rings;
 
-/// The process must have one thread. Without a jailer, this only logs what is lacking.
+/// The process must have one thread. Without a jailer, this only warns of what is lacking.
 pub fn enter(confinement: Option<Confinement>) -> Result<()> {
     let Some(confinement) = confinement else {
-        tracing::info!(
+        tracing::warn!(
             "not jailed: this VMM keeps its user's files, network and privileges, and has no seccomp \
              filter or resource limits"
         );
