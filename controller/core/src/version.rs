@@ -29,6 +29,8 @@ pub const DR: u32 = 2;
 pub const ACCESS: u32 = 2;
 /// From this version on, a runner can be shut out of the storage, and every leader waits for its guest to stop.
 pub const STORAGE_FENCING: u32 = 2;
+/// From this version on, the cluster has cluster tasks, cancellation, policies, affinity, disk moves and recovery.
+pub const MAINTENANCE: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
