@@ -26,7 +26,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "monitor.proto",
         "usage.proto",
         "ceph.proto",
+        "availability.proto",
+        "maintain.proto",
+        "disk_move.proto",
         "peer.proto",
+        "identity.proto",
+        "cluster_recovery.proto",
+        "shutdown.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
@@ -36,7 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Only the encoded form keeps custom options.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    let secrets = ["RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
+    let secrets = ["InstallIdentityRequest", "RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
         .map(|name| format!(".bellwether.v1.{name}"));
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();

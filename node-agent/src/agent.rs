@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use bellwether_member::{MemberConfig, MemberRole};
+use bellwether_member::{AddressNews, LiveIdentity, MemberConfig, MemberRole};
 use bellwether_pki::{
     AGENT_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RequireRole, Role, ServeLimits,
     client_config, serve_tls, server_config,
@@ -13,6 +13,7 @@ use bellwether_pki::{
 use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_proto::v1::host_backups_server::HostBackupsServer;
 use bellwether_proto::v1::host_ceph_server::HostCephServer;
+use bellwether_proto::v1::host_commands_server::HostCommandsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
@@ -20,6 +21,7 @@ use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tonic::service::InterceptorLayer;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
@@ -32,6 +34,7 @@ use crate::files::FilesService;
 use crate::guests::GuestsService;
 use crate::guests_group::GuestsGroup;
 use crate::heartbeat::HeartbeatTask;
+use crate::host_commands::CommandsService;
 use crate::jail::Jail;
 use crate::launch::Launcher;
 use crate::networks::{self, NetworksService};
@@ -56,8 +59,12 @@ const NETWORK_CONFIG_BYTES_MAX: usize = 64 << 20;
 /// Runs the agent of a data directory until it receives SIGTERM or SIGINT. The VMs keep running afterwards.
 pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let (member, files) = load_member(data_dir)?;
+    member.require_address(data_dir)?;
+    let identity = LiveIdentity::new(data_dir, files);
     let mut capabilities = capacity::capabilities(&config.find_vmm()?).await;
     let node = Arc::new(make_node(&member, &config, data_dir, &capabilities)?);
+    crate::recovery::notice::recall(&node)?;
+    let recoveries = crate::recovery::notice::watch(Arc::clone(&node), member.storage.clone());
     let capacity =
         capacity::capacity(&config).context("read this host's memory size and CPU count")?;
     // Before anything is served or told: what is answered must include what was left here.
@@ -72,16 +79,24 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         vmm = %node.launcher.vmm.display(),
         "agent started"
     );
-    let tls = server_config(&files, AGENT_PORT_ROLES).context("set up TLS")?;
+    let tls = identity.tls(|files| server_config(files, AGENT_PORT_ROLES)).context("set up TLS")?;
+    let (tell, told) = tokio::sync::watch::channel(Vec::new());
+    let own_identity = identity.server(move |news| {
+        if let AddressNews::Controllers(controllers) = news {
+            tell.send_replace(controllers);
+        }
+    });
     let networks = HostNetworksServer::new(NetworksService::new(Arc::clone(&node)))
         .max_decoding_message_size(NETWORK_CONFIG_BYTES_MAX);
     let host_files = FilesService::new(Arc::clone(&node));
     let backups = BackupsService::new(Arc::clone(&node), host_files.clone());
     let ceph = Ceph::new(&config);
+    let commands = CommandsService::new(Arc::clone(&node), &config, data_dir);
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
+        .layer(InterceptorLayer::new(crate::recovery::notice::refuse_replaced(Arc::clone(&node))))
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(&registry)))))
         .add_service(guarded(HostFilesServer::new(host_files)))
         .add_service(guarded(
@@ -89,11 +104,14 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
                 .max_decoding_message_size(bellwether_mover::pipe::MESSAGE_BYTES_MAX as usize),
         ))
         .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(&registry)))))
+        .add_service(guarded(crate::recovery::server(Arc::clone(&node))))
         .add_service(guarded(networks))
+        .add_service(guarded(own_identity))
+        .add_service(guarded(HostCommandsServer::new(commands)))
         .add_service(guarded(HostCephServer::new(CephService(Arc::clone(&ceph)))))
         .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
-    let client_tls = client_config(&files).context("set up TLS")?;
+    let client_tls = identity.tls(client_config).context("set up TLS")?;
     let handover_after = Duration::from_millis(config.handover_after_ms);
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let heartbeat = HeartbeatTask::new(Arc::clone(&node), registry, handover_after);
@@ -103,6 +121,9 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         capability::GUEST_SERVICES,
         capability::BACKUPS,
         capability::REPLICATION,
+        capability::IDENTITY,
+        capability::HANDOVER_HOLD,
+        capability::HOST_COMMANDS,
     ];
     capabilities.extend(services.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
@@ -110,12 +131,14 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
+        .with_told_controllers(told)
         .with_ceph(Arc::clone(&ceph))
         .with_capabilities(capabilities);
     tokio::select! {
         served = server => served.context("serve the agent's port"),
         () = renewal.run() => anyhow::bail!("the lease renewal task exited"),
         () = heartbeat.run() => anyhow::bail!("the heartbeat task exited"),
+        () = recoveries => anyhow::bail!("the task that watches for a recovery exited"),
         () = ceph.run() => anyhow::bail!("the Ceph task exited"),
         signal = shutdown_signal() => {
             let name = signal?;
@@ -129,7 +152,7 @@ fn guarded<S>(service: S) -> InterceptedService<S, RequireRole> {
     InterceptedService::new(service, RequireRole::any_of(AGENT_PORT_ROLES))
 }
 
-fn load_member(data_dir: &Path) -> anyhow::Result<(MemberConfig, IdentityFiles)> {
+pub(crate) fn load_member(data_dir: &Path) -> anyhow::Result<(MemberConfig, IdentityFiles)> {
     let member = MemberConfig::load(data_dir)
         .context("cannot load the node's data directory; run `bellwether-agent join` first")?;
     if member.role != MemberRole::Agent {

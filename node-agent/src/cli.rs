@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bellwether_member::{JoinOptions, MemberConfig, MemberError, MemberRole, Ports};
 use clap::{Args, Parser, Subcommand};
@@ -45,6 +45,12 @@ pub enum Command {
     ///
     /// Logs go to standard error. RUST_LOG sets the log level (default: info).
     Run(RunArgs),
+    /// Tell the cluster that this host is shutting down, and wait until its VMs have left.
+    ///
+    /// bellwether-leave.service runs this at host shutdown. `bell cluster set --host-shutdown` decides what happens
+    /// to the VMs. The node gets no VMs until it has rebooted, or until two minutes after the timeout if it stays
+    /// up. The exit code is 1 if the timeout passes, or if the cluster has no quorum for 15 s.
+    Leave(LeaveArgs),
     /// Start a new session and execute the given command (the agent uses this to start VMMs).
     #[command(name = crate::launch::SHIM, hide = true)]
     ExecVmm {
@@ -57,6 +63,9 @@ pub enum Command {
     /// Run one backup job, given on standard input (the agent uses this to start data movers).
     #[command(name = bellwether_mover::process::SUBCOMMAND, hide = true)]
     Mover(bellwether_mover::Settings),
+    /// Run the maintenance command that is described in a directory (the agent uses this).
+    #[command(name = crate::host_commands::runner::SUBCOMMAND, hide = true)]
+    RunHostCommand { dir: PathBuf },
 }
 
 #[derive(Debug, Args)]
@@ -95,12 +104,32 @@ pub struct RunArgs {
     pub guests_group: Option<PathBuf>,
 }
 
+#[derive(Debug, Args)]
+pub struct LeaveArgs {
+    /// The data directory that `join` created.
+    #[arg(long)]
+    pub data_dir: PathBuf,
+    /// The agent's configuration file. Default: `agent.toml` in the data directory, if it exists.
+    #[arg(long)]
+    pub config: Option<PathBuf>,
+    /// How long to wait, from 10 to 1500 seconds. VMs that have not begun to migrate after half of it are saved or
+    /// shut down.
+    #[arg(long, env = "BELLWETHER_LEAVE_TIMEOUT_S", default_value_t = 600)]
+    #[arg(value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(10..=1_500))]
+    pub timeout_s: u64,
+}
+
 impl RunArgs {
     /// The file with the settings, if there is one.
     pub fn config_file(&self) -> Option<PathBuf> {
-        let default = bellwether_input::locate(&self.data_dir.join("agent.toml"));
-        self.config.clone().or_else(|| default.exists().then_some(default))
+        config_file(&self.data_dir, self.config.as_deref())
     }
+}
+
+/// The named file, or else the one in the data directory if it exists.
+pub fn config_file(data_dir: &Path, named: Option<&Path>) -> Option<PathBuf> {
+    let default = bellwether_input::locate(&data_dir.join("agent.toml"));
+    named.map(Path::to_owned).or_else(|| default.exists().then_some(default))
 }
 
 /// Becomes a node.

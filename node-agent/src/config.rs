@@ -1,5 +1,6 @@
 //! `agent.toml`. Every setting has a default, so the file is optional.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,6 +8,8 @@ use bellwether_input::{SyntaxError, from_toml, read_text};
 use bellwether_types::BootId;
 use bellwether_types::text::excerpt;
 use serde::Deserialize;
+
+use crate::host_commands::{self, CommandConfig};
 
 /// The VMM's executable, as it is named beside the agent's or in PATH.
 const VMM_NAME: &str = "bellwether-vmm";
@@ -53,6 +56,10 @@ pub struct AgentConfig {
     pub ceph_keyring: Option<PathBuf>,
     /// Ceph's configuration file. Default: where `ceph` looks for it.
     pub ceph_conf: Option<PathBuf>,
+    /// The commands that `bell cluster maintain --run` can name.
+    pub commands: BTreeMap<String, CommandConfig>,
+    /// What `bell cluster maintain --reboot` runs. Default: `systemctl reboot`, for the packaged unit only.
+    pub reboot_command: Option<Vec<String>>,
 }
 
 impl Default for AgentConfig {
@@ -75,6 +82,8 @@ impl Default for AgentConfig {
             ceph_user: "bellwether".into(),
             ceph_keyring: None,
             ceph_conf: None,
+            commands: BTreeMap::new(),
+            reboot_command: None,
         }
     }
 }
@@ -88,6 +97,8 @@ pub enum ConfigError {
     Parse { path: PathBuf, source: SyntaxError },
     #[error("`{}`: `{setting}` is {value}; {expected}", path.display())]
     Value { path: PathBuf, setting: &'static str, value: String, expected: &'static str },
+    #[error("`{}`: {problem}", path.display())]
+    Command { path: PathBuf, problem: String },
     #[error(
         "cannot find `{VMM_NAME}` next to `{}` or in PATH; install it or set `vmm` in agent.toml",
         beside.display()
@@ -106,6 +117,8 @@ impl AgentConfig {
         let config: Self =
             from_toml(&text).map_err(|source| ConfigError::Parse { path: path.into(), source })?;
         config.check(path)?;
+        host_commands::check(&config)
+            .map_err(|problem| ConfigError::Command { path: path.into(), problem })?;
         Ok(config)
     }
 

@@ -17,6 +17,7 @@
 //! - [`heartbeat`]: the storage heartbeat, and handover when this node is isolated from the controllers.
 //! - [`storage`], [`inspect`], [`owner_fencing`]: the shared storage, and how it fences this node.
 //! - [`ceph`]: fencing on CephFS.
+//! - [`host_commands`]: the commands and the reboot of a rolling maintenance.
 //! - `backups`: starts the data movers, and relays their messages.
 //!
 //! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the
@@ -38,9 +39,11 @@ pub mod files;
 mod guests;
 pub mod guests_group;
 pub mod heartbeat;
+pub mod host_commands;
 pub mod inspect;
 pub mod jail;
 pub mod launch;
+pub mod leave;
 mod lookups;
 mod networks;
 pub mod node;
@@ -48,6 +51,7 @@ pub mod own_files;
 pub mod owner;
 pub mod owner_fencing;
 pub mod process;
+mod recovery;
 pub mod registry;
 pub mod renewal;
 pub mod runtime_dir;

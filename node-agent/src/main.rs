@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use bellwether_agent::cli::{Cli, Command, RunArgs, join};
+use bellwether_agent::cli::{Cli, Command, LeaveArgs, RunArgs, config_file, join};
 use bellwether_agent::config::AgentConfig;
+use bellwether_agent::host_commands::runner;
 use bellwether_agent::{agent, launch};
 use bellwether_log::EscapedFields;
 use bellwether_types::text::Escaped;
@@ -25,6 +26,9 @@ fn main() -> ExitCode {
         // This process is about to be a VMM: it must be nothing else before.
         Command::ExecVmm { command } => report(Err(launch::become_vmm(&command).into())),
         Command::Jailer => bellwether_jailer::main(),
+        Command::RunHostCommand { dir } => {
+            report(runner::main(dir).context("run a maintenance command"))
+        }
         // A mover has a runtime of its own, whose threads are not prompt.
         Command::Mover(settings) => {
             set_up();
@@ -75,6 +79,8 @@ fn carry_out(runtime: &Runtime, command: Command) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Run(args) => runtime.block_on(run(args)),
+        Command::Leave(args) => runtime.block_on(leave(args)),
+        Command::RunHostCommand { .. } => Ok(()),
         Command::ExecVmm { .. } | Command::Jailer | Command::Mover(_) => Ok(()),
     }
 }
@@ -83,6 +89,12 @@ async fn run(args: RunArgs) -> anyhow::Result<()> {
     let config = AgentConfig::load(args.config_file().as_deref())?;
     let config = AgentConfig { guests_group: args.guests_group, ..config };
     agent::run(&args.data_dir, config).await
+}
+
+async fn leave(args: LeaveArgs) -> anyhow::Result<()> {
+    let config = AgentConfig::load(config_file(&args.data_dir, args.config.as_deref()).as_deref())?;
+    let limit = Duration::from_secs(args.timeout_s);
+    bellwether_agent::leave::run(&args.data_dir, config.boot_id()?, limit).await
 }
 
 #[allow(clippy::print_stderr, reason = "the last word of a command to whoever started it")]

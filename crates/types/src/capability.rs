@@ -16,8 +16,14 @@ pub const CAPTURE: &str = "capture";
 /// The VMM enters the jail when a jailer starts it.
 pub const JAIL: &str = "jail";
 
+/// The VMM can take over a guest without running it. An agent that reports this also passes the request on.
+pub const PAUSED_START: &str = "paused-start";
+
+/// The VMM serves `MirrorDisk`.
+pub const DISK_MOVE: &str = "disk-move";
+
 /// The capabilities of the VMM of this release.
-pub const OF_VMM: &[&str] = &[STATE_DISK_FILES, CAPTURE, JAIL];
+pub const OF_VMM: &[&str] = &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START];
 
 /// The agent manages files on storages: it serves `HostFiles`.
 pub const VOLUMES: &str = "volumes";
@@ -31,3 +37,9 @@ pub const BACKUPS: &str = "backups";
 pub const REPLICATION: &str = "replication";
 /// The agent probes NFS storages for fencing by ownership, and shuts out failed runners.
 pub const OWNER_FENCING: &str = "owner-fencing";
+/// The agent takes new certificates and CAs while it runs: it serves `MemberIdentity`.
+pub const IDENTITY: &str = "identity";
+/// The agent hands no VM over while its failover is suspended.
+pub const HANDOVER_HOLD: &str = "handover-hold";
+/// The agent runs the commands of a rolling maintenance: it serves `HostCommands`.
+pub const HOST_COMMANDS: &str = "host-commands";

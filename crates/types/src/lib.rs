@@ -6,6 +6,7 @@
 
 pub mod audit;
 pub mod capability;
+pub mod host_command;
 pub mod cpu;
 pub mod disk;
 pub mod feature;

@@ -1,0 +1,90 @@
+//! The maintenance commands in `agent.toml`.
+
+use bellwether_types::host_command::check_command_name;
+use serde::Deserialize;
+
+use crate::config::AgentConfig;
+
+const COMMANDS_MAX: usize = 64;
+const TIMEOUT_S: u64 = 3_600;
+const TIMEOUT_S_MAX: u64 = 86_400;
+
+/// A table `[commands.NAME]`.
+#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommandConfig {
+    /// The program and its arguments. No shell reads them.
+    pub argv: Vec<String>,
+    #[serde(default = "default_timeout_s")]
+    pub timeout_s: u64,
+}
+
+const fn default_timeout_s() -> u64 {
+    TIMEOUT_S
+}
+
+/// Says what is wrong with the commands, if anything.
+pub fn check(config: &AgentConfig) -> Result<(), String> {
+    let is_argv = |argv: &[String]| {
+        argv.first().is_some_and(|it| !it.is_empty()) && !argv.iter().any(|it| it.contains('\0'))
+    };
+    let expected = "must list a program and its arguments, without NUL characters";
+    if config.reboot_command.as_deref().is_some_and(|argv| !is_argv(argv)) {
+        return Err(format!("`reboot_command` {expected}"));
+    }
+    if config.commands.len() > COMMANDS_MAX {
+        return Err(format!("`commands` may have at most {COMMANDS_MAX} entries"));
+    }
+    for (name, command) in &config.commands {
+        check_command_name(name)?;
+        if !is_argv(&command.argv) {
+            return Err(format!("`commands.{name}.argv` {expected}"));
+        }
+        if !(1..=TIMEOUT_S_MAX).contains(&command.timeout_s) {
+            return Err(format!("`commands.{name}.timeout_s` must be from 1 to {TIMEOUT_S_MAX}"));
+        }
+    }
+    Ok(())
+}
+
+/// The default applies only to a node that is a whole host: its agent runs as the packaged unit, and has the
+/// kernel's boot ID. So no node of a demo or a test can reboot the machine that it shares.
+pub(super) fn reboot_command(config: &AgentConfig, is_unit: bool) -> Option<CommandConfig> {
+    let is_host = is_unit && config.boot_id_path == AgentConfig::default().boot_id_path;
+    let default = || is_host.then(|| vec!["systemctl".into(), "reboot".into()]);
+    let argv = config.reboot_command.clone().or_else(default)?;
+    Some(CommandConfig { argv, timeout_s: TIMEOUT_S })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> AgentConfig {
+        bellwether_input::from_toml(text).unwrap()
+    }
+
+    #[test]
+    fn only_a_whole_host_has_a_default_reboot_command() {
+        let argv =
+            |text, is_unit| reboot_command(&parse(text), is_unit).map(|it| it.argv.join(" "));
+        assert_eq!(argv("", true).as_deref(), Some("systemctl reboot"));
+        assert_eq!(argv("", false), None);
+        assert_eq!(argv("boot_id_path = \"/tmp/boot\"", true), None);
+        assert_eq!(argv("reboot_command = [\"true\"]", false).as_deref(), Some("true"));
+    }
+
+    #[test]
+    fn mistakes_in_commands_are_named() {
+        assert_eq!(check(&parse("[commands.up-1]\nargv = [\"true\"]")), Ok(()));
+        for (text, part) in [
+            ("reboot_command = []", "reboot_command"),
+            ("[commands.up]\nargv = [\"\"]", "commands.up.argv"),
+            ("[commands.up]\nargv = [\"true\"]\ntimeout_s = 0", "commands.up.timeout_s"),
+            ("[commands.\"a b\"]\nargv = [\"true\"]", "`a b`"),
+        ] {
+            let refused = check(&parse(text)).unwrap_err();
+            assert!(refused.contains(part), "{text}: {refused}");
+        }
+    }
+}
