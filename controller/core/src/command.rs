@@ -14,14 +14,21 @@ use crate::audit::AuditChange;
 use crate::auth::AuthChange;
 use crate::backup::BackupChange;
 use crate::catalog::{CatalogChange, CopiedAt, Finished};
+use crate::cluster_task::CopyChange;
 use crate::directories::DirectoryChange;
+use crate::disk_move::DiskMoveChange;
 use crate::dr::DrChange;
 use crate::eviction::CephChange;
 use crate::fence::NodeWatchdog;
+use crate::ha::HaChange;
 use crate::hardware::HardwareChange;
+use crate::maintain::MaintainChange;
 use crate::notifications::NotificationChange;
+use crate::placement::PlacementChange;
 use crate::pools::PoolChange;
 use crate::profile::{Profile, ProfileChange};
+use crate::rotation::IdentityChange;
+use crate::shutdown::ShutdownChange;
 use crate::state::{Dirtying, Member};
 use crate::task::{StepEvent, TaskRequest};
 use crate::topology::TopologyChange;
@@ -227,6 +234,27 @@ pub enum Change {
     Notification(NotificationChange),
     /// Records a node's Ceph client, or its eviction.
     Ceph(CephChange),
+    /// Rotates the CA, or records a controller's new address.
+    Identity(IdentityChange),
+    /// Begins, resumes or advances a rolling maintenance.
+    Maintain(MaintainChange),
+    /// Records the recovery key, a configuration backup, or what a recovery has found.
+    Recovery(crate::recovery::RecoveryChange),
+    /// Changes the policy, the affinity groups of a VM, or which VMs return to a node.
+    Placement(PlacementChange),
+    /// Moves a disk to another storage.
+    DiskMove(DiskMoveChange),
+    /// Shuts the cluster down or starts it, or records that a host shuts down.
+    Shutdown(ShutdownChange),
+    /// Suspends failover and fencing, or ends that.
+    Ha(HaChange),
+    /// Cancels a task of a VM or of the cluster, if that is safe at its present step.
+    CancelTask {
+        task: TaskId,
+        by: String,
+    },
+    /// Records the beginning or the end of a request that copies disks.
+    Copy(CopyChange),
 }
 
 impl Change {
@@ -238,7 +266,9 @@ impl Change {
             | Self::Begin { request, .. }
             | Self::ReconfigureNow { request, .. }
             | Self::BeginCheckpoint { request, .. } => Some(request.vm),
-            Self::Advance { task, .. } => state.tasks.get(task).map(|task| task.vm),
+            Self::Advance { task, .. } | Self::CancelTask { task, .. } => {
+                state.tasks.get(task).map(|task| task.vm)
+            }
             Self::SetPaused { vm, .. }
             | Self::SetVm { vm, .. }
             | Self::Reconfigure { vm, .. }
@@ -249,7 +279,11 @@ impl Change {
             | Self::NoteDirtying { vm, .. } => Some(*vm),
             Self::Backup(change) => change.vm(),
             Self::Dr(change) => change.vm(),
+            Self::DiskMove(change) => Some(change.vm()),
             Self::Pool(change) => change.vm(),
+            Self::Recovery(change) => change.vm(),
+            Self::Placement(change) => change.vm(),
+            Self::Shutdown(change) => change.vm(),
             Self::InitCluster { .. }
             | Self::CreateToken { .. }
             | Self::RedeemToken { .. }
@@ -271,6 +305,10 @@ impl Change {
             | Self::Audit(_)
             | Self::Notification(_)
             | Self::Ceph(_)
+            | Self::Identity(_)
+            | Self::Maintain(_)
+            | Self::Ha(_)
+            | Self::Copy(_)
             | Self::Catalog(_)
             | Self::RemoveMember { .. }
             | Self::RaiseVersion { .. } => None,

@@ -3,6 +3,7 @@
 
 mod dirtying;
 mod index;
+mod rule_index;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -22,14 +23,22 @@ use crate::auth::Auth;
 use crate::backup::Backups;
 use crate::catalog::Catalog;
 use crate::checkpoint::Checkpoint;
+use crate::cluster_task::ClusterTask;
 use crate::directories::Directories;
 use crate::dr::Dr;
 use crate::eviction::CephClient;
 use crate::fence::NodeWatchdog;
+use crate::ha::Ha;
 use crate::hardware::HardwareChange;
+use crate::maintain::Maintenance;
 use crate::notifications::Notifications;
+use crate::placement::Placement;
+use crate::policy::Policy;
 use crate::pools::Pools;
 use crate::profile::Profile;
+use crate::rotation::Authorities;
+use crate::recovery::Recovery;
+use crate::shutdown::Shutdown;
 use crate::task::{Task, TaskKind};
 use crate::topology::Topology;
 
@@ -50,11 +59,14 @@ pub struct State {
     pub tokens: BTreeMap<[u8; 32], Token>,
     pub vms: BTreeMap<VmId, Vm>,
     pub tasks: BTreeMap<TaskId, Task>,
+    pub cluster_tasks: BTreeMap<TaskId, ClusterTask>,
     pub events: VecDeque<Event>,
     pub next_event: u64,
     pub next_member: u64,
     pub next_task: u64,
     pub settings: ClusterSettings,
+    pub policy: Policy,
+    pub placement: Placement,
     /// Members that were removed. Their certificates are still good, so their numbers are never given out again.
     pub removed: BTreeSet<(MemberRole, u64)>,
     pub topology: Topology,
@@ -66,8 +78,16 @@ pub struct State {
     pub pools: Pools,
     pub audit: Audit,
     pub notifications: Notifications,
+    pub shutdown: Shutdown,
     /// The nodes' mounts of CephFS that may still have a session.
     pub ceph_clients: BTreeSet<CephClient>,
+    /// The rotation of the cluster's CA.
+    pub authorities: Authorities,
+    /// The rolling maintenance that is under way, or has failed and can be resumed.
+    pub maintenance: Option<Maintenance>,
+    /// Suspensions of failover and fencing.
+    pub ha: Ha,
+    pub recovery: Recovery,
     /// Found from the rest when it is loaded, and kept right by every command.
     pub index: Index,
 }
@@ -82,11 +102,14 @@ impl Default for State {
             tokens: BTreeMap::new(),
             vms: BTreeMap::new(),
             tasks: BTreeMap::new(),
+            cluster_tasks: BTreeMap::new(),
             events: VecDeque::new(),
             next_event: 1,
             next_member: 1,
             next_task: 1,
             settings: ClusterSettings::default(),
+            policy: Policy::default(),
+            placement: Placement::default(),
             removed: BTreeSet::new(),
             topology: Topology::default(),
             catalog: Catalog::default(),
@@ -97,7 +120,12 @@ impl Default for State {
             pools: Pools::default(),
             audit: Audit::default(),
             notifications: Notifications::default(),
+            shutdown: Shutdown::default(),
             ceph_clients: BTreeSet::new(),
+            authorities: Authorities::default(),
+            maintenance: None,
+            ha: Ha::default(),
+            recovery: Recovery::default(),
             index: Index::default(),
         }
     }
@@ -290,7 +318,7 @@ pub struct Vm {
     /// What it is made of now; see [`crate::hardware`].
     pub spec: VmSpec,
     pub desired: Desired,
-    /// The administrator paused it; it must be resumed before it can migrate.
+    /// The administrator paused it.
     pub paused: bool,
     /// The highest epoch ever given out for this VM.
     pub epoch: Epoch,
@@ -352,7 +380,7 @@ impl Placed {
     /// A start or restore without a node leaves the choice to the planner.
     ///
     /// The task records the named node too, but old tasks are dropped from the state, whereas `why` stays.
-    fn is_operators_choice(&self) -> bool {
+    pub(crate) fn is_operators_choice(&self) -> bool {
         let named_node = || self.why.contains(crate::planner::NOT_WANTED);
         self.by != crate::reconcile::BY_CLUSTER && (self.kind == TaskKind::Migrate || named_node())
     }
@@ -414,7 +442,9 @@ impl Vm {
     pub(crate) fn is_unsettled(&self) -> bool {
         match &self.place {
             Place::Revoked(_) => true,
-            Place::Runner(_) => self.desired == Desired::Stopped,
+            Place::Runner(_) => {
+                self.desired == Desired::Stopped || self.profile.disk_move.is_some()
+            }
             Place::Stopped | Place::Sealed { .. } => self.desired == Desired::Running,
         }
     }

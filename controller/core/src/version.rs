@@ -46,7 +46,15 @@ impl Change {
                 CATALOG
             }
             Self::Dr(_) => DR,
+            Self::Identity(_) => MAINTENANCE,
+            Self::Maintain(_) => MAINTENANCE,
+            Self::Recovery(_) => MAINTENANCE,
+            Self::Placement(_) => MAINTENANCE,
+            Self::DiskMove(_) => MAINTENANCE,
+            Self::Shutdown(_) => MAINTENANCE,
+            Self::CancelTask { .. } | Self::Copy(_) => MAINTENANCE,
             Self::Ceph(_) => STORAGE_FENCING,
+            Self::Ha(_) => MAINTENANCE,
             Self::Advance { event: StepEvent::ShutOut, .. } => STORAGE_FENCING,
             Self::Auth(_)
             | Self::Directory(_)

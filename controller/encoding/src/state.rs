@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::cluster_task::ClusterTask;
 use bellwether_core::state::{Index, Token};
 use bellwether_core::{Member, Node, State, Task, Vm};
 
@@ -17,11 +18,14 @@ impl Convert<pb::State> for State {
             tokens: Vec::from_iter(self.tokens.clone()).to_wire(),
             vms: self.vms.values().map(vm_to_wire).collect(),
             tasks: self.tasks.values().map(Convert::to_wire).collect(),
+            cluster_tasks: self.cluster_tasks.values().map(Convert::to_wire).collect(),
             events: self.events.to_wire(),
             next_event: self.next_event,
             next_member: self.next_member,
             next_task: self.next_task,
             settings: self.settings.to_wire(),
+            policy: unless_empty(self.policy.to_wire()),
+            placement: unless_empty(self.placement.to_wire()),
             removed: self.removed.to_wire(),
             topology: unless_empty(self.topology.to_wire()),
             catalog: unless_empty(self.catalog.to_wire()),
@@ -33,6 +37,11 @@ impl Convert<pb::State> for State {
             audit: unless_empty(self.audit.to_wire()),
             notifications: unless_empty(self.notifications.to_wire()),
             ceph_clients: self.ceph_clients.to_wire(),
+            authorities: unless_empty(self.authorities.to_wire()),
+            maintenance: self.maintenance.to_wire(),
+            recovery: unless_empty(self.recovery.to_wire()),
+            ha: unless_empty(self.ha.to_wire()),
+            shutdown: unless_empty(self.shutdown.to_wire()),
         }
     }
 
@@ -46,11 +55,14 @@ impl Convert<pb::State> for State {
             tokens: Vec::<([u8; 32], Token)>::from_wire(wire.tokens)?.into_iter().collect(),
             vms: by_id(wire.vms, |vm: &Vm| vm.id)?,
             tasks: by_id(wire.tasks, |task: &Task| task.id)?,
+            cluster_tasks: by_id(wire.cluster_tasks, |task: &ClusterTask| task.id)?,
             events: Convert::from_wire(wire.events)?,
             next_event: wire.next_event,
             next_member: wire.next_member,
             next_task: wire.next_task,
             settings: Convert::from_wire(wire.settings)?,
+            policy: Convert::from_wire(wire.policy)?,
+            placement: Convert::from_wire(wire.placement)?,
             removed: Convert::from_wire(wire.removed)?,
             topology: Convert::from_wire(wire.topology)?,
             catalog: Convert::from_wire(wire.catalog)?,
@@ -62,6 +74,11 @@ impl Convert<pb::State> for State {
             audit: Convert::from_wire(wire.audit)?,
             notifications: Convert::from_wire(wire.notifications)?,
             ceph_clients: Convert::from_wire(wire.ceph_clients)?,
+            authorities: Convert::from_wire(wire.authorities)?,
+            maintenance: Convert::from_wire(wire.maintenance)?,
+            ha: Convert::from_wire(wire.ha)?,
+            shutdown: Convert::from_wire(wire.shutdown)?,
+            recovery: Convert::from_wire(wire.recovery)?,
             index: Index::default(),
         };
         state.index = Index::of(&state);
@@ -79,7 +96,7 @@ fn unless_empty<M: Default + PartialEq>(message: Option<M>) -> Option<M> {
     message.filter(|message| *message != M::default())
 }
 
-fn by_id<K: Ord, W, T: Convert<W>>(
+pub(crate) fn by_id<K: Ord, W, T: Convert<W>>(
     list: Vec<W>,
     id: fn(&T) -> K,
 ) -> Result<BTreeMap<K, T>, DecodeError> {

@@ -103,6 +103,7 @@ enumeration!(TaskKind {
     Plug,
     Checkpoint,
     DeleteCheckpoint,
+    MoveDisk,
 });
 
 // backup.proto
@@ -170,7 +171,7 @@ oneof!(CatalogChange => CatalogChange in catalog_change {
 message!(Profile => Profile {
     tags, description, values, heartbeat_restart_s, heartbeat_lost, attachments, firewalls, quarantine,
     checkpoints, reverting, last_backups, backup_error, restoring, thaw_overdue, pool, checkpoint_reserve_bytes,
-    cpu_weight, cpu_limit_percent,
+    cpu_weight, cpu_limit_percent, affinity, disk_move,
 });
 message!(Attachment => Attachment { mac, network, address });
 pair!((Mac, Vec<FirewallRule>) => NicFirewall { mac, rules });
@@ -239,7 +240,10 @@ oneof!(Step => Step in step {
     Plug { ask },
     Checkpoint,
     BringBack(attempt),
+    CopyDisk,
+    SettleDisk { switch },
     Resume { attempt, from, file, term },
+    Cancel(error),
 });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
@@ -294,6 +298,15 @@ oneof!(Change => Change in change {
     Audit(change),
     Notification(change),
     Ceph(change),
+    Identity(change),
+    Maintain(change),
+    Recovery(change),
+    Placement(change),
+    DiskMove(change),
+    Ha(change),
+    Shutdown(change),
+    CancelTask { task, by },
+    Copy(change),
 });
 oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },
@@ -343,4 +356,6 @@ oneof!(StepEvent => StepEvent in step_event {
     Adopted,
     HeldUnresumed { file },
     ShutOut,
+    DiskCopied { bytes },
+    DiskSettled,
 });

@@ -3,6 +3,7 @@
 pub mod admin;
 mod console;
 mod join;
+mod leave;
 mod nodes;
 pub mod serve;
 mod site_link;
@@ -15,14 +16,17 @@ use bellwether_core::{Outcome, Rejection, RejectionKind, version};
 use bellwether_member::not_started;
 use bellwether_pki::{RequireRole, Role};
 use bellwether_proto::v1::admin_server::AdminServer;
+use bellwether_proto::v1::availability_server::AvailabilityServer;
 use bellwether_proto::v1::backups_server::BackupsServer;
 use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
+use bellwether_proto::v1::maintenance_server::MaintenanceServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
 use bellwether_proto::v1::nodes_server::NodesServer;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
 use bellwether_proto::v1::recovery_server::RecoveryServer;
 use bellwether_proto::v1::replications_server::ReplicationsServer;
+use bellwether_proto::v1::shutdowns_server::ShutdownsServer;
 use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
@@ -43,12 +47,15 @@ type Guarded<S> = InterceptedService<S, RequireRole>;
 pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
     let api = admin::AdminApi::new(Arc::clone(controller));
     let routes = Routes::new(AdminServer::new(api.clone()))
+        .add_service(AvailabilityServer::new(api.clone()))
         .add_service(BackupsServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
+        .add_service(MaintenanceServer::new(api.clone()))
         .add_service(NetworksServer::new(api.clone()))
         .add_service(RecoveryServer::new(api.clone()))
         .add_service(RecoveryPlansServer::new(api.clone()))
         .add_service(ReplicationsServer::new(api.clone()))
+        .add_service(ShutdownsServer::new(api.clone()))
         .add_service(SitesServer::new(api.clone()))
         .add_service(StoragesServer::new(api));
     let routes = crate::audit::add_routes(routes, controller);
@@ -56,6 +63,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
     let routes = crate::identity::add_routes(routes, controller);
     let routes = crate::monitor::add_routes(routes, controller);
     let routes = crate::notify::add_routes(routes, controller);
+    let routes = crate::recovery::add_routes(routes, controller);
     crate::scope::add_routes(routes, controller)
 }
 

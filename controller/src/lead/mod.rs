@@ -5,9 +5,12 @@ mod answers;
 mod background_jobs;
 mod balloons;
 mod controllers;
+mod copies;
 mod evictions;
 pub mod guests;
+mod identities;
 mod leadership;
+pub mod maintenance;
 mod membership;
 pub mod networks;
 pub mod orders;
@@ -33,6 +36,7 @@ use self::background_jobs::BackgroundJobs;
 use self::leadership::Leadership;
 use crate::certificates;
 use crate::controller::Controller;
+use crate::recovery;
 
 /// Leads whenever this controller is the leader.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
@@ -78,6 +82,7 @@ struct Leader {
     rounds: Rounds<Leadership>,
     /// Releases that are under way.
     strays: BackgroundJobs<Stray>,
+    maintenance: BackgroundJobs<()>,
     balloons: balloons::Balloons,
     fence_devices: power::FenceDevices,
     evictor: evictions::Evictor,
@@ -93,6 +98,7 @@ impl Leader {
             executors: JoinSet::new(),
             carried: BTreeMap::new(),
             strays: BackgroundJobs::default(),
+            maintenance: BackgroundJobs::default(),
             balloons: balloons::Balloons::default(),
             fence_devices: power::FenceDevices::new(controller),
             evictor: evictions::Evictor::default(),
@@ -109,12 +115,20 @@ impl Leader {
         let members = membership::keep(Arc::clone(&self.controller));
         let mut background = JoinSet::new();
         background.spawn(members);
+        background.spawn(recovery::shut_out::tell_lost(Arc::clone(&self.controller)));
+        tokio::select! {
+            () = recovery::finish(&self.controller) => {}
+            _ = status.wait_for(|it| !it.is_leader() || it.term != self.leadership.term) => return,
+        }
+        background.spawn(recovery::survey_late_nodes(Arc::clone(&self.controller)));
+        background.spawn(recovery::keep_backups(Arc::clone(&self.controller)));
         background.spawn(upgrade::keep(Arc::clone(&self.controller)));
         background.spawn(controllers::watch(Arc::clone(&self.controller)));
         background.spawn(guests::keep(Arc::clone(&self.controller)));
         background.spawn(networks::keep(Arc::clone(&self.controller)));
         background.spawn(owner_probe::keep(Arc::clone(&self.controller)));
         background.spawn(volumes::clean_up(Arc::clone(&self.controller)));
+        background.spawn(copies::fail_abandoned(Arc::clone(&self.controller)));
         background.spawn(volumes::watch_space(Arc::clone(&self.controller)));
         background.spawn(policies::keep(Arc::clone(&self.controller)));
         background.spawn(policies::correct_last_backups(Arc::clone(&self.controller)));
@@ -123,6 +137,7 @@ impl Leader {
         background.spawn(crate::identity::keep(Arc::clone(&self.controller)));
         background.spawn(crate::monitor::keep(Arc::clone(&self.controller)));
         background.spawn(crate::notify::keep(Arc::clone(&self.controller)));
+        background.spawn(identities::keep(Arc::clone(&self.controller)));
         background.spawn(certificates::watch(Arc::clone(&self.controller)));
         while self.leadership.still_leads() {
             states.mark_unchanged();
@@ -135,6 +150,7 @@ impl Leader {
                 self.fence_devices.poll();
                 self.evictor.poll(&self.controller);
                 self.storage_checks.poll();
+                self.maintain();
             }
             tokio::select! {
                 _ = states.changed() => {}
@@ -144,6 +160,14 @@ impl Leader {
                 Some(done) = self.executors.join_next() => self.ended(done),
             }
         }
+    }
+
+    fn maintain(&mut self) {
+        let is_running = self.controller.state().running_maintenance().is_some();
+        self.maintenance.run(is_running.then_some(()), |()| {
+            let leadership = self.leadership.clone();
+            async move { bellwether_controller_steps::maintain(&leadership).await }
+        });
     }
 
     fn clear_strays(&mut self) {

@@ -116,7 +116,7 @@ impl FenceDevices {
 }
 
 /// Notes which controllers this leader has heard from lately.
-fn see_voters(controller: &Controller) {
+pub(super) fn see_voters(controller: &Controller) {
     let status = controller.raft.status();
     let suspect_after = Duration::from_millis(controller.timing.suspect_after_ms);
     let is_heard = |id: &u64| {

@@ -10,6 +10,7 @@
 
 mod executor;
 mod io;
+mod maintain;
 mod orders;
 mod progress;
 mod rounds;
@@ -17,6 +18,7 @@ mod strays;
 
 pub use executor::Executor;
 pub use io::{Agents, Leader, Locks, Result, Sealed};
+pub use maintain::{CommandState, HostCommand, Hosts, maintain};
 pub use progress::Progress;
 pub use rounds::{Rounds, TICK};
 pub use strays::release_stray;

@@ -181,6 +181,7 @@ impl State {
     }
 
     pub(super) fn register_node(&mut self, at: u64, new: Registration) -> Applied {
+        self.readmit_registering(at, &new);
         let Some(node) = self.nodes.get_mut(&new.node) else {
             return Err(Rejection::not_found(format!(
                 "node {} is not a member of this cluster; join it again with a new token",
@@ -240,9 +241,16 @@ impl State {
         }
         node.liveness = Liveness::Unknown { since: at };
         let name = node.name.clone();
+        if self.is_being_maintained(id) {
+            let text = format!("{name} is down for maintenance");
+            self.event(at, Level::Info, About::node(&name), text);
+            return Ok(Outcome::Done);
+        }
         let text = format!("{name} is unreachable; it may still be running its VMs");
         self.event(at, Level::Warn, About::node(&name), text);
-        self.count_loss(at, id);
+        if !self.fencing_suspended(at) && !self.is_leaving(id) {
+            self.count_loss(at, id);
+        }
         Ok(Outcome::Done)
     }
 
@@ -313,16 +321,24 @@ impl State {
         else {
             return Ok(Outcome::Unchanged);
         };
-        let Some((is_alarm, text)) = node.access.get_or_insert_default().take(news) else {
+        let is_loss = matches!(news, AccessNews::Lost(_));
+        let Some((is_alarm, mut text)) = node.access.get_or_insert_default().take(news) else {
             return Ok(Outcome::Unchanged);
         };
         let name = node.name.clone();
+        if is_loss && self.fencing_suspended(at) {
+            text.push_str(" once failover is no longer suspended");
+        }
         let level = if is_alarm { Level::Warn } else { Level::Info };
         self.event(at, level, About::node(&name), format!("{name} {text}"));
         Ok(Outcome::Done)
     }
 
     pub(super) fn cordon(&mut self, at: u64, id: NodeId, cordoned: bool) -> Applied {
+        if !cordoned {
+            self.release_from_maintenance(id)?;
+        }
+        self.note_drain(id, cordoned);
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         };
@@ -334,6 +350,7 @@ impl State {
         if !cordoned {
             self.forget_stays(id);
         }
+        self.placement.not_returned.retain(|it| it.node != id);
         let text = match cordoned {
             true => format!(
                 "{name} is draining: its VMs are migrated away, and it is excluded from placement"

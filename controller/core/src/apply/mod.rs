@@ -3,21 +3,32 @@
 mod audit;
 mod auth;
 mod backups;
+mod cancel;
 mod ceph;
 mod checkpoint;
 mod choose;
+mod cluster_tasks;
 mod directories;
+mod disk_move;
 mod dr;
+mod followers;
+mod ha;
+mod maintain;
 mod members;
 mod networks;
 mod notifications;
+mod placement;
 mod plug;
 mod pools;
 mod profile;
 mod quarantine;
+mod recovery;
 mod removal;
+mod returns;
+mod rotation;
 mod rules;
 mod seal;
+mod shutdown;
 mod steps;
 mod topology;
 mod transition;
@@ -26,7 +37,8 @@ mod volumes;
 
 pub use networks::all_nics;
 pub use rules::ruled;
-pub(crate) use transition::{is_due, is_from_another_clock};
+pub(crate) use transition::{BACKOFF_MS_MAX, is_due, is_from_another_clock};
+pub(crate) use vms::busy;
 pub use volumes::check_size;
 
 use bellwether_types::{TaskId, VmId};
@@ -48,6 +60,7 @@ impl State {
         let share = touched.and_then(|id| self.pool_share(id));
         let outcome = self.change(command).unwrap_or_else(Outcome::Rejected);
         if let Some(id) = touched {
+            self.settle_disk_move(at, id);
             self.undo_restore(id);
             self.make_waiting_changes(at, id);
             self.forget_processors(id);
@@ -55,6 +68,7 @@ impl State {
             self.settle_placement(id);
             self.attach(id);
             self.reindex(id, task);
+            self.settle_moves(at, id, task);
             self.delete_unused(volumes);
             self.settle_pool(id, share);
             if !matches!(outcome, Outcome::Rejected(_)) {
@@ -94,6 +108,7 @@ impl State {
 
     fn change(&mut self, command: Command) -> Applied {
         let at = command.at;
+        self.check_recovered(&command.change)?;
         match command.change {
             Change::InitCluster { id, name, storage, first } => {
                 self.init_cluster(at, crate::state::Cluster { id, name, storage }, first)
@@ -109,7 +124,11 @@ impl State {
             }
             Change::NodeUnknown { node, boot_id } => self.node_unknown(at, node, boot_id),
             Change::NodeOnline { node, boot_id } => self.node_online(at, node, boot_id),
-            Change::Cordon { node, cordoned } => self.cordon(at, node, cordoned),
+            Change::Cordon { node, cordoned: true } => self.cordon(at, node, true),
+            Change::Cordon { node, cordoned: false } => {
+                self.resume_node(at, node, self.policy.return_after_drain)
+            }
+            Change::Placement(change) => self.change_placement(at, change),
             Change::ConfirmDown { node, who } => self.confirm_down(at, node, who),
             Change::CreateVm { id, spec, rules, arbiter } => {
                 self.create_vm(at, Vm { arbiter, ..Vm::new(id, spec, rules, at) })
@@ -155,7 +174,15 @@ impl State {
             Change::Audit(change) => self.change_audit(at, change),
             Change::Notification(change) => self.change_notifications(at, change),
             Change::Ceph(change) => Ok(self.change_ceph(at, change)),
+            Change::Ha(change) => self.change_ha(at, change),
+            Change::CancelTask { task, by } => self.cancel_task(at, task, &by),
+            Change::Copy(change) => self.change_copies(at, change),
+            Change::Shutdown(change) => self.change_shutdown(at, change),
+            Change::DiskMove(change) => self.change_disk_move(at, change),
+            Change::Maintain(change) => self.change_maintenance(at, change),
+            Change::Identity(change) => self.change_identities(at, change),
             Change::Dr(change) => self.change_dr(at, change),
+            Change::Recovery(change) => self.change_recovery(at, change),
             Change::Profile { vm, change } => self.change_profile(at, vm, change),
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {
                 let vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, at) };

@@ -1,26 +1,33 @@
 //! The `Admin` service. Each request is validated, committed as a command, and answered with the resulting state.
 //! Tasks do the work itself.
 
+mod availability;
 mod backups;
+mod cancel;
 mod checkpoints;
 mod clone;
 mod cloud_init;
 mod cluster;
+mod copy_task;
 mod devices;
 mod disk_checkpoints;
+mod disk_move;
 pub mod dr;
 mod forecast;
 mod hardware;
 mod listing;
+mod maintain;
 mod networks;
 mod nodes;
 mod plan;
+mod placement;
 mod profile;
 pub mod provision;
 mod removal;
 mod rules;
 mod scoped;
 mod sharing;
+mod shutdown;
 mod storages;
 mod tasks;
 mod transfer;
@@ -53,11 +60,14 @@ pub struct AdminApi {
     requests: Arc<sharing::Requests>,
     /// What the caller of the request that is being served may see and use.
     scope: Scope,
+    /// That caller, as a task names them.
+    by: String,
 }
 
 impl AdminApi {
     pub fn new(controller: Arc<Controller>) -> Self {
-        Self { controller, requests: Arc::default(), scope: Scope::unlimited() }
+        let by = bellwether_core::reconcile::BY_CLUSTER.into();
+        Self { controller, requests: Arc::default(), scope: Scope::unlimited(), by }
     }
 }
 
@@ -119,6 +129,7 @@ serve_scoped! {
         fn list_tasks(v1::ListTasksRequest) -> v1::ListTasksReply;
         fn get_task(v1::TaskRequest) -> v1::Task;
         fn watch_task(v1::TaskRequest) -> BoxStream<v1::Task>;
+        fn cancel_task(v1::TaskRequest, by) -> v1::CancelTaskReply;
         fn validate_cluster(v1::ValidateClusterRequest) -> BoxStream<v1::Finding>;
         fn what_if(v1::WhatIfRequest) -> v1::Forecast;
         fn explain_vm(v1::VmRequest) -> v1::VmExplanation;
@@ -133,6 +144,7 @@ serve_scoped! {
     impl Machines for AdminApi {
         type ProvisionVmStream = Work;
         type CloneVmStream = Work;
+        type MoveDiskStream = Work;
         type TakeDiskCheckpointStream = Work;
         type RestoreDiskCheckpointStream = Work;
 
@@ -140,6 +152,7 @@ serve_scoped! {
         fn clone_vm(v1::CloneRequest) -> Work;
         fn find_vms(v1::FindVmsRequest) -> v1::FindVmsReply;
         fn edit_vm(v1::EditVmRequest) -> v1::VmReply;
+        fn move_disk(v1::MoveDiskRequest, by) -> Work;
         fn take_disk_checkpoint(v1::CheckpointRequest, by) -> Work;
         fn restore_disk_checkpoint(v1::CheckpointRequest) -> Work;
         fn delete_disk_checkpoint(v1::CheckpointRequest) -> v1::VmReply;

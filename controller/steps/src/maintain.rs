@@ -1,0 +1,174 @@
+//! Carries out a rolling maintenance: asks the core for the next action, does it, and commits the result.
+
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::leading::StepTimer;
+use bellwether_core::maintain::{
+    Action, Controllers, HostEvent, HostStep, MaintainChange, Maintenance, next_action,
+};
+use bellwether_types::{BootId, NodeId};
+
+use crate::Leader;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after a forecast or a self-test that did not pass.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The least time between two log lines on what a step waits for.
+const LOG_INTERVAL_MS: u64 = 15_000;
+
+/// What a maintenance needs from a leader. An error is a reason to wait, and the call is repeated.
+pub trait Hosts: Leader {
+    fn controllers(&self) -> Controllers;
+    async fn check_capacity(&self, node: NodeId) -> Result<(), String>;
+    async fn move_leadership(&self, to: u64) -> Result<(), String>;
+    async fn run_command(&self, request: HostCommand<'_>) -> Result<CommandState, String>;
+    async fn validate(&self, node: NodeId) -> Result<(), String>;
+}
+
+/// See `HostCommands.RunCommand` in `maintain.proto`.
+#[derive(Clone, Copy)]
+pub struct HostCommand<'a> {
+    pub maintenance: &'a Maintenance,
+    pub node: NodeId,
+    pub boot_id: BootId,
+    /// None for the reboot command.
+    pub name: Option<&'a str>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CommandState {
+    Starting,
+    Running,
+    Succeeded,
+    Failed {
+        error: String,
+        output: Vec<String>,
+    },
+    /// By a signal or a reboot.
+    Interrupted {
+        error: String,
+        output: Vec<String>,
+    },
+}
+
+/// How a step stands after one action.
+enum Progress {
+    Ended(HostEvent),
+    Waiting(String),
+    /// The command runs, and has a timeout of its own.
+    Running,
+}
+
+/// Returns when no maintenance is under way, or the leadership has ended.
+pub async fn maintain(leader: &impl Hosts) {
+    let (mut timer, mut task) = (StepTimer::default(), None);
+    let mut logged = (String::new(), 0);
+    while leader.still_leads() {
+        let running = leader.state().running_maintenance().cloned();
+        let Some(it) = running.filter(|it| *task.get_or_insert(it.task) == it.task) else { return };
+        if leader.state().is_recovering() {
+            return;
+        }
+        leader.count("maintain", it.step.as_str());
+        timer.waited_ms(it.step_no, leader.now_ms());
+        let event = match act(leader, &it).await {
+            Progress::Ended(event) => Some(event),
+            Progress::Running => {
+                timer = StepTimer::default();
+                None
+            }
+            Progress::Waiting(reason) => {
+                let now = leader.now_ms();
+                waiting(&it, reason, timer.waited_ms(it.step_no, now), now, &mut logged)
+            }
+        };
+        let is_committed = match event {
+            Some(event) => commit(leader, &it, event).await,
+            None => false,
+        };
+        if !is_committed {
+            leader.sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The timeout, or a new reason for the log. `logged` is the last reason, and when it was logged.
+fn waiting(
+    it: &Maintenance,
+    reason: String,
+    waited_ms: u64,
+    now: u64,
+    logged: &mut (String, u64),
+) -> Option<HostEvent> {
+    if waited_ms >= it.timeout_ms() {
+        let error = format!("timed out after {} s: {reason}", it.timeout_ms() / 1_000);
+        return Some(HostEvent::Failed { error, output: Vec::new() });
+    }
+    let is_due = waited_ms.min(now.saturating_sub(logged.1)) >= LOG_INTERVAL_MS;
+    (is_due && reason != logged.0).then(|| {
+        *logged = (reason.clone(), now);
+        HostEvent::Waiting { reason }
+    })
+}
+
+async fn commit(leader: &impl Hosts, it: &Maintenance, event: HostEvent) -> bool {
+    let change = MaintainChange::Advance { task: it.task, step_no: it.step_no, event };
+    let proposed = leader.propose(Change::Maintain(change)).await;
+    proposed.inspect_err(|error| tracing::warn!(%error, "cannot commit a maintenance step")).is_ok()
+}
+
+async fn act(leader: &impl Hosts, it: &Maintenance) -> Progress {
+    let Some(node) = it.host() else { return Progress::Ended(HostEvent::Passed) };
+    let controllers = leader.controllers();
+    let action = next_action(&leader.state(), it, &controllers);
+    let command = |boot_id, name| HostCommand { maintenance: it, node, boot_id, name };
+    let checked = match &action {
+        Action::Pass => Ok(()),
+        Action::Wait(reason) => return Progress::Waiting(reason.clone()),
+        Action::Fail(error) => {
+            return Progress::Ended(HostEvent::Failed { error: error.clone(), output: Vec::new() });
+        }
+        Action::CheckCapacity => leader.check_capacity(node).await,
+        Action::Validate => leader.validate(node).await,
+        // The next leader finds that the step is done.
+        Action::MoveLeadership { to } => {
+            leader.move_leadership(*to).await.and(Err("the leadership has not moved yet".into()))
+        }
+        Action::Run { command: name, boot_id } => {
+            return run(leader, command(*boot_id, Some(name.as_str()))).await;
+        }
+        Action::Reboot { boot_id } => return run(leader, command(*boot_id, None)).await,
+    };
+    match checked {
+        Ok(()) => Progress::Ended(HostEvent::Passed),
+        Err(reason) => {
+            leader.sleep(RETRY_DELAY).await;
+            Progress::Waiting(reason)
+        }
+    }
+}
+
+async fn run(leader: &impl Hosts, request: HostCommand<'_>) -> Progress {
+    // A deposed leader does not know whether the task was cancelled meanwhile.
+    if !leader.confirm().await {
+        return Progress::Waiting("the controllers have no quorum".into());
+    }
+    let it = request.maintenance;
+    let is_current = |now: &Maintenance| (now.task, now.step_no) == (it.task, it.step_no);
+    if !leader.state().running_maintenance().is_some_and(is_current) {
+        return Progress::Running;
+    }
+    match (leader.run_command(request).await, it.step) {
+        (Err(reason), _) => Progress::Waiting(reason),
+        (Ok(CommandState::Failed { error, output }), _)
+        | (Ok(CommandState::Interrupted { error, output }), HostStep::Run) => {
+            Progress::Ended(HostEvent::Failed { error, output })
+        }
+        (Ok(CommandState::Starting), _) => Progress::Waiting("the command has not started".into()),
+        (Ok(CommandState::Running), HostStep::Run) => Progress::Running,
+        (Ok(CommandState::Succeeded), HostStep::Run) => Progress::Ended(HostEvent::Passed),
+        // A host that shuts down may kill the reboot command. Only the next boot counts.
+        (Ok(_), _) => Progress::Waiting("the host has not rebooted yet".into()),
+    }
+}
