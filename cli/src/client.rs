@@ -5,6 +5,7 @@
 //! started it; otherwise the command reports that the outcome is unknown.
 
 pub mod login;
+mod renewal;
 pub mod trust;
 
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use bellwether_member::{CallFailure, ELECTION_PATIENCE};
 use bellwether_pki::{
-    ChannelTimes, IdentityFiles, Role, ServerIdentity, client_config, connect_channel_with,
+    ChannelTimes, IdentityFiles, Reloadable, Role, ServerIdentity, connect_channel_with,
     days_to_renewal,
 };
 use bellwether_proto::v1;
@@ -23,14 +24,20 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use self::login::{Bearer, Login};
+use self::renewal::Renewal;
 use crate::contexts::Context;
 use crate::exit::{Exit, Failure, Subject};
 
 pub type Audit = v1::audit_client::AuditClient<Connection>;
+pub type Availability = v1::availability_client::AvailabilityClient<Connection>;
+pub type Authority = v1::authority_client::AuthorityClient<Connection>;
 pub type Backups = v1::backups_client::BackupsClient<Connection>;
 pub type Client = v1::admin_client::AdminClient<Connection>;
+pub type ConfigurationBackups =
+    v1::configuration_backups_client::ConfigurationBackupsClient<Connection>;
 pub type Directories = v1::directories_client::DirectoriesClient<Connection>;
 pub type Machines = v1::machines_client::MachinesClient<Connection>;
+pub type Maintenance = v1::maintenance_client::MaintenanceClient<Connection>;
 pub type Monitoring = v1::monitoring_client::MonitoringClient<Connection>;
 pub type Networks = v1::networks_client::NetworksClient<Connection>;
 pub type Notifications = v1::notifications_client::NotificationsClient<Connection>;
@@ -39,6 +46,7 @@ pub type Recovery = v1::recovery_client::RecoveryClient<Connection>;
 pub type RecoveryPlans = v1::recovery_plans_client::RecoveryPlansClient<Connection>;
 pub type Replications = v1::replications_client::ReplicationsClient<Connection>;
 pub type Sessions = v1::sessions_client::SessionsClient<Connection>;
+pub type Shutdowns = v1::shutdowns_client::ShutdownsClient<Connection>;
 pub type Sites = v1::sites_client::SitesClient<Connection>;
 pub type Storages = v1::storages_client::StoragesClient<Connection>;
 pub type Users = v1::users_client::UsersClient<Connection>;
@@ -67,8 +75,12 @@ macro_rules! services {
     )*};
 }
 
-services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Sites);
+services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
+services!(ChannelTimes::default() => Availability);
+services!(ChannelTimes::bulk() => ConfigurationBackups);
+services!(ChannelTimes::default() => Maintenance);
+services!(ChannelTimes::default() => Authority);
 services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Storages);
 
 /// How long an answer is awaited unless `--timeout` says otherwise: several election times.
@@ -88,7 +100,9 @@ enum Kind {
 /// The controllers of one context.
 pub struct Cluster {
     endpoints: Vec<SocketAddr>,
-    tls: Arc<rustls::ClientConfig>,
+    tls: Reloadable<Arc<rustls::ClientConfig>>,
+    /// `None` for a login.
+    renewal: Option<Renewal>,
     bearer: Bearer,
     /// When the whole command gives up, if `--timeout` was given.
     deadline: Option<Instant>,
@@ -124,9 +138,11 @@ impl Cluster {
             )));
         }
         let end = files.expires_at().map_err(|error| bad(error.to_string()))?;
+        let renewal = Renewal::new(&context.identity, files);
         Ok(Self {
             endpoints: context.endpoints.clone(),
-            tls: client_config(&files).map_err(|error| bad(error.to_string()))?,
+            tls: renewal.tls().map_err(|error| bad(error.to_string()))?.into(),
+            renewal: Some(renewal),
             bearer: Bearer::default(),
             deadline: timeout.map(|time| Instant::now() + time),
             days_to_renewal: days_to_renewal(end, SystemTime::now()),
@@ -141,7 +157,7 @@ impl Cluster {
         timeout: Option<Duration>,
     ) -> Self {
         let deadline = timeout.map(|time| Instant::now() + time);
-        Self { endpoints, tls, bearer, deadline, days_to_renewal: None }
+        Self { endpoints, tls: tls.into(), renewal: None, bearer, deadline, days_to_renewal: None }
     }
 
     /// In how many days the administrator's certificate ends, if that is soon.
@@ -164,7 +180,7 @@ impl Cluster {
     }
 
     fn connect<S: Service>(&self, endpoint: SocketAddr) -> S {
-        let (tls, server) = (Arc::clone(&self.tls), ServerIdentity::AnyController);
+        let (tls, server) = (self.tls.clone(), ServerIdentity::AnyController);
         let channel = connect_channel_with(endpoint, tls, server, S::times());
         S::over(InterceptedService::new(channel, self.bearer.clone()))
     }
@@ -229,7 +245,10 @@ impl Cluster {
                 let share = self.share(kind, until, index);
                 let answer = timeout_at(share, call(self.connect(endpoint))).await;
                 let next = match answer {
-                    Ok(Ok(reply)) => return Ok(reply.into_inner()),
+                    Ok(Ok(reply)) => {
+                        self.renew_if_due(endpoint).await;
+                        return Ok(reply.into_inner());
+                    }
                     Ok(Err(status)) => after(kind, what, subject, &status),
                     Err(_) => after_timeout(kind, what),
                 };
@@ -315,7 +334,8 @@ fn leaderless(
     );
     Failure::new(Exit::Unreachable, message).details(list(reasons)).remedy(
         "start controllers or fix their network to restore quorum (more than half must reach each other); \
-         VMs keep running meanwhile",
+         VMs keep running meanwhile. If a majority is lost permanently, run `bellwether-controller recover` on \
+         a survivor; if all are lost, `bell cluster restore`",
     )
 }
 
@@ -334,5 +354,6 @@ pub fn unreachable(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
     };
     Failure::new(Exit::Unreachable, message)
         .details(list(reasons))
-        .remedy("check that controllers are running at these addresses, or change them with `bell context add`")
+        .remedy("check that controllers are running at these addresses, or change them with `bell context add`; \
+                 if all are lost permanently, see `bell cluster restore --help`")
 }

@@ -43,8 +43,36 @@ pub enum ClusterCommand {
     ///
     /// Settings that you omit are unchanged. `bell cluster status` shows the current values.
     #[command(after_help = "Examples:\n  bell cluster set --reserve-nodes 1\n  \
+        bell cluster set --return-after-drain on --enforce-rules on\n  \
         bell cluster set --quarantine-after 3 --quarantine-window 1h --quarantine-time 1h")]
     Set(ClusterSet),
+    /// Suspend failover and fencing during work on the network, or end that
+    #[command(subcommand, after_help = "Examples:\n  bell cluster ha off --for 2h\n  bell cluster ha on")]
+    Ha(super::HaCommand),
+    /// Migrate VMs to even out the nodes' CPU and memory load
+    ///
+    /// A node's load is what its VMs were measured to use in the last minutes, as a share of what it offers. VMs
+    /// migrate only while two nodes differ by more than the threshold, and only where their rules allow it. The
+    /// command shows each node's load before and after, and why each VM moves.
+    ///
+    /// `bell cluster set --balance-threshold N` sets the threshold, and `--balance on` balances automatically.
+    #[command(after_help = "Examples:\n  bell cluster balance --dry-run\n  bell cluster balance")]
+    Balance(super::BalanceArgs),
+    /// Update or reboot the hosts one at a time, while the VMs keep running
+    ///
+    /// For each host, the cluster checks quorum and capacity, moves the leadership away, drains the node, runs the
+    /// command, reboots, validates the node, and migrates its VMs back. The plan is shown first.
+    ///
+    /// The command is not given here, only named. Each host defines it in /etc/bellwether/agent.toml, as a table
+    /// `[commands.upgrade]` with `argv = ["apt-get", "-y", "upgrade"]`.
+    ///
+    /// The task continues if `bell` or the leader stops. It stops at the first failure, and leaves that host
+    /// drained: fix the cause, and continue with --resume. `bell task cancel` stops it early.
+    #[command(after_help = "Examples:\n  bell cluster maintain --run upgrade --reboot --dry-run\n  \
+        bell cluster maintain --run upgrade --reboot\n  \
+        bell cluster maintain --reboot --nodes n2,n3 --yes --no-wait\n  \
+        bell cluster maintain --resume")]
+    Maintain(super::MaintainArgs),
     /// Remove a controller from the cluster permanently
     ///
     /// Use this for a host that is being retired or has already failed. Join its replacement first: a cluster of
@@ -57,6 +85,16 @@ pub enum ClusterCommand {
         /// Controller name or ID, as listed by `bell cluster status`
         controller: String,
     },
+    /// Replace the cluster's certificate authority, without restarts
+    ///
+    /// All members first trust both CAs, and then get a certificate of the new one. The task waits for members that
+    /// are down, and continues if `bell` or the leader stops. Saved VMs and checkpoints stay usable.
+    ///
+    /// Each administrator identity then renews itself with its next `bell` command. When --status lists nobody who
+    /// uses the old CA, retire it with --finish. Browsers and `bell login` must then trust the new CA.
+    #[command(after_help = "Examples:\n  bell cluster rotate-ca\n  bell cluster rotate-ca --status\n  \
+        bell cluster rotate-ca --finish")]
+    RotateCa(super::RotateCaArgs),
     /// Test what failover depends on: controllers, storage, locks, clocks, watchdogs, fence devices
     ///
     /// Every controller must respond to the leader. Every node writes a file on the shared storage and locks it
@@ -67,6 +105,25 @@ pub enum ClusterCommand {
     /// No VM is affected. The exit code is 1 if any check fails.
     #[command(after_help = "Example:\n  bell cluster validate")]
     Validate,
+    #[command(flatten)]
+    Recovery(super::ClusterRecoveryCommand),
+    /// Save or shut down all VMs, so that the hosts can be powered off
+    ///
+    /// A VM is taken down before those that it starts after. From then until `bell cluster start`, no VM starts,
+    /// migrates or fails over, and no host is fenced. The hosts themselves keep running.
+    ///
+    /// The exit code is 1 if a VM may still be running, for example on an unreachable node.
+    #[command(after_help = "Examples:\n  bell cluster shutdown\n  \
+        bell cluster shutdown --mode shutdown --guest-timeout 90s --yes")]
+    Shutdown(super::ClusterShutdownArgs),
+    /// Bring back the VMs that ran before `bell cluster shutdown`
+    ///
+    /// They start in dependency order, on their former nodes where possible. Saved VMs keep their memory, and paused
+    /// ones stay paused. A shutdown that is still under way is ended.
+    ///
+    /// The exit code is 1 if a VM does not come up; the error names it and the reason.
+    #[command(after_help = "Examples:\n  bell cluster start\n  bell cluster start --node-timeout 10m")]
+    Start(super::ClusterStartArgs),
     /// Show the controllers, the leader, and how many nodes and VMs are up
     #[command(after_help = "Example:\n  bell cluster status")]
     Status,

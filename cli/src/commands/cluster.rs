@@ -27,7 +27,14 @@ pub async fn run(session: &Session<'_>, command: ClusterCommand) -> Result<(), F
             session.output.note("Then, on this machine, run:\n  bell context refresh");
             Ok(())
         }
+        ClusterCommand::Ha(command) => super::availability::ha(session, command).await,
+        ClusterCommand::Balance(args) => super::availability::balance(session, &args).await,
+        ClusterCommand::Maintain(args) => super::maintain::run(session, args).await,
+        ClusterCommand::RotateCa(args) => super::rotate_ca::run(session, &args).await,
         ClusterCommand::Validate => validate(session).await,
+        ClusterCommand::Recovery(command) => super::recovery::run(session, command).await,
+        ClusterCommand::Shutdown(args) => super::shutdown::shut_down(session, args).await,
+        ClusterCommand::Start(args) => super::shutdown::start(session, args).await,
         ClusterCommand::Status => status(session).await,
     }
 }
@@ -250,6 +257,15 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
     if request.reserve_domain.is_some() && !is_known {
         let message =
             "the leader is too old for --reserve-domain; it applied only the other settings";
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
+    }
+    let switches = [request.return_after_drain, request.enforce_rules, request.balance];
+    let sets_policy = switches.iter().any(Option::is_some)
+        || request.balance_threshold_percent.is_some()
+        || request.host_shutdown.is_some();
+    if sets_policy && status.settings.as_ref().is_none_or(|it| it.host_shutdown.is_empty()) {
+        let message = "the leader is too old for the settings of returns, enforcement, balancing and host \
+                       shutdown; it applied only the other settings";
         return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
     }
     session.output.result(&status.to_json(), || status_sheet(&status))

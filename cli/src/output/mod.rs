@@ -7,7 +7,9 @@
 //! sheets (lists of labelled values), progress, warnings and errors also escape line feeds in their values. Code
 //! that formats a result, note or prompt itself must pass each value through [`escape`].
 
+pub mod availability;
 pub mod backup;
+mod cluster_recovery;
 #[cfg(test)]
 mod escape_tests;
 mod json;
@@ -17,6 +19,7 @@ mod plan;
 mod progress;
 pub mod recovery;
 pub mod replication;
+mod shutdown;
 pub mod site;
 mod table;
 mod time;
@@ -31,15 +34,15 @@ use serde_json::Value;
 
 pub use bellwether_types::text::escape;
 pub use json::ToJson;
-pub use machine::{checkpoints, ip_addresses, vm, vms};
+pub use machine::{checkpoints, ip_addresses, violation, vm, vms};
 pub use measures::copied;
 pub use plan::migration_plan;
-pub use progress::Progress;
+pub use progress::{Progress, task_title};
 pub use table::{
     Sheet, Table, checkpoint_summary, cluster_status, contexts, event_line, finding_line,
     migration, node, nodes, task, tasks,
 };
-pub use time::{coarse, local, now_ms};
+pub use time::{coarse, local, measured_ms, now_ms};
 pub use why::{forecast, task_explanation, vm_explanation};
 
 use crate::args::Format;
