@@ -138,6 +138,9 @@ impl State {
     /// Why a task of this kind may not give a VM a runner. A guest that runs may migrate while the ownership is
     /// unconfirmed, because that starts nothing.
     pub(crate) fn barred_in(&self, vm: &Vm, kind: Option<TaskKind>) -> Option<String> {
+        if self.is_kept_down(vm, kind) {
+            return Some(crate::shutdown::SHUT_DOWN.into());
+        }
         let why = self.barred(vm.id)?;
         let is_migrating = kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
         let keeps_running = (vm.place.runner().is_some() || is_migrating) && self.is_owned(vm.id);

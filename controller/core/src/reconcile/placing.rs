@@ -59,12 +59,19 @@ fn place<'a>(
     vm: &'a Vm,
 ) -> Option<Change> {
     let wish = Wish::of(task, vm);
-    let event = match planner.choose(&wish) {
-        Ok(choice) => {
+    let former = state.former_node(vm).filter(|_| wish.wanted.is_none());
+    let former = former.filter(|it| planner.choose(&Wish { wanted: Some(*it), ..wish.clone() }).is_ok());
+    let event = match (former, planner.choose(&wish)) {
+        (Some(node), _) => {
+            planner.take(node, vm);
+            let why = format!("it ran on {} before the shutdown", state.node_name(node));
+            StepEvent::Placed { node, why }
+        }
+        (None, Ok(choice)) => {
             planner.take(choice.node, vm);
             StepEvent::Placed { node: choice.node, why: choice.to_string() }
         }
-        Err(none) => match without_placement(state, &wish, &none) {
+        (None, Err(none)) => match without_placement(state, &wish, &none) {
             StepEvent::NoNode { reason } if is_known(state, task, vm, &reason) => return None,
             event => event,
         },
