@@ -53,6 +53,10 @@ fn next_steps(
     controller: &Controller,
     under_way: &BTreeMap<Key, AbortHandle>,
 ) -> Vec<(Key, RunStep)> {
+    // What falls due meanwhile is made up for after the start, as after any outage.
+    if controller.state().shutdown.cluster.is_some() {
+        return Vec::new();
+    }
     let (policies, now) = (controller.state().backups.policies.clone(), wall_ms());
     let mut steps = Vec::new();
     for (name, policy) in &policies {

@@ -54,6 +54,10 @@ pub struct Controller {
 
 #[tonic::async_trait]
 impl Nodes for Controller {
+    async fn leave(&self, _: Request<v1::LeaveRequest>) -> Result<Response<v1::LeaveReply>, Status> {
+        Err(Status::unimplemented("as in the first release"))
+    }
+
     async fn register(
         &self,
         request: Request<v1::RegisterRequest>,
@@ -81,6 +85,8 @@ impl Nodes for Controller {
             controllers: self.members.lock().unwrap().clone(),
             register: known != Some(request.boot_id),
             pulse_ms: 1,
+            handover_hold_ms: 0,
+            vm_handover_holds_ms: Default::default(),
             storage: String::new(),
         }))
     }
@@ -385,7 +391,7 @@ impl Lab {
         hash: &[u8],
     ) -> Result<v1::ActivateReply, Status> {
         let (order, state_hash) = (order(vm, epoch), hash.to_vec());
-        let request = v1::ActivateRequest { order, lock_wait_ms: 0, state_hash };
+        let request = v1::ActivateRequest { order, state_hash, ..Default::default() };
         Ok(self.client.activate(request).await?.into_inner())
     }
 

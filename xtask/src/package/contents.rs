@@ -90,6 +90,10 @@ const AGENT: Package = Package {
             Source::File("deploy/systemd/bellwether-guests.service"),
             "/usr/lib/systemd/system/bellwether-guests.service",
         ),
+        (
+            Source::File("deploy/systemd/bellwether-leave.service"),
+            "/usr/lib/systemd/system/bellwether-leave.service",
+        ),
         (Source::Script("deploy/systemd/stop-guests"), "/usr/lib/bellwether/stop-guests"),
         (Source::File("deploy/config/agent.toml"), "/etc/bellwether/agent.toml"),
     ],

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bellwether_core::shutdown::ShutdownPhase;
 use bellwether_core::state::Level::{Error, Info, Warn};
 use bellwether_core::voters::Quorum;
 use bellwether_core::{Liveness, Node, State};
@@ -41,6 +42,33 @@ fn tolerance(Quorum { left, voters }: Quorum) -> Option<Attention> {
     Some(item(level, "cluster", "", text, remedy.into()))
 }
 
+pub fn shutdown(controller: &Arc<Controller>) -> Vec<Attention> {
+    let state = controller.state();
+    let Some(shutdown) = &state.shutdown.cluster else { return Vec::new() };
+    let follow = format!("Follow it with `bell task show {}`.", shutdown.task);
+    let (level, text, remedy) = match shutdown.phase {
+        ShutdownPhase::Stopping => (Error, "is shutting down: no VM starts or fails over", follow),
+        ShutdownPhase::Down => (
+            Error,
+            "is shut down: no VM starts or fails over",
+            "To bring the VMs back, run `bell cluster start`.".into(),
+        ),
+        ShutdownPhase::Starting => (Warn, "is starting its VMs", follow),
+    };
+    vec![item(level, "cluster", "", format!("The cluster {text}."), remedy)]
+}
+
+pub fn suspensions(controller: &Arc<Controller>) -> Vec<Attention> {
+    let (state, now_ms) = (controller.state(), controller.clock.now_ms());
+    let items = state.ha.all().map(|(vm, it)| {
+        let (text, command) = state.describe_suspension(vm, it, now_ms);
+        let remedy = format!("When the work is done, run `{command}`.");
+        let (kind, name) = vm.map_or(("cluster", String::new()), |vm| ("vm", state.vm_name(vm)));
+        item(Warn, kind, &name, format!("Failover {text}."), remedy)
+    });
+    items.collect()
+}
+
 pub fn nodes(controller: &Arc<Controller>) -> Vec<Attention> {
     let state = controller.state();
     state.nodes.values().filter_map(|it| node(&state, it)).collect()
@@ -53,6 +81,14 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             Warn,
             "has joined, but its agent has not registered".to_owned(),
             "Start the bellwether-agent service on it.".to_owned(),
+        ),
+        Liveness::Unknown { .. } if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) => {
+            (Info, "is shut down".into(), "It takes VMs again when it has booted.".into())
+        }
+        Liveness::Online if state.is_leaving(node.id) => (
+            Info,
+            format!("is shutting down; VMs left: {vms}"),
+            "It takes VMs again when it has rebooted.".into(),
         ),
         Liveness::Unknown { .. } | Liveness::Fenced { .. } if node.cordoned && vms == 0 => (
             Info,
