@@ -38,6 +38,14 @@ groups:
         annotations:
           summary: "Certificates of cluster {{ $labels.cluster }} expire within 90 days"
           description: "`bell cluster validate` names them; see `bellwether-controller renew --help`."
+      - alert: BellwetherFailoverSuspended
+        expr: >-
+          max by (cluster) (bellwether_cluster_failover_suspended) == 1
+          or max by (cluster) (bellwether_vms_failover_suspended) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Failover is suspended in cluster {{ $labels.cluster }}"
+          description: "`bell cluster status` shows for which VMs and until when; `bell cluster ha on` ends it."
       - alert: BellwetherNodeDown
         expr: >-
           max by (cluster, node) (bellwether_node_up) == 0

@@ -227,7 +227,7 @@ impl HeartbeatTask {
             Verdict::CutOff { .. } => tracing::warn!(
                 handover_after_s = after,
                 "node is isolated: only other nodes reach the controllers; if this persists, its VMs \
-                 will be handed over with their memory"
+                 will be handed over with their memory, unless failover is suspended"
             ),
         }
     }
@@ -268,7 +268,7 @@ async fn hand_over_all(
             return true;
         }
         let is_due = matches!(seen.state, VmState::Running | VmState::Saved);
-        if !is_due || done.contains(&(vm, seen.epoch)) {
+        if !is_due || done.contains(&(vm, seen.epoch)) || node.session.is_handover_held(vm) {
             continue;
         }
         match hand_over(node, registry, vm, seen.epoch, storage).await {

@@ -20,11 +20,12 @@ use std::time::Duration;
 use bellwether_agent_core::{LeaseAnswer, Pulse, Rotation};
 use bellwether_failpoint::hold;
 use bellwether_member::{KnownController, MemberConfig, Ports};
-use bellwether_pki::{ServerIdentity, connect_channel, refusal_by_peer};
+use bellwether_pki::{Reloadable, ServerIdentity, connect_channel, refusal_by_peer};
 use bellwether_proto::v1;
 use bellwether_proto::v1::nodes_client::NodesClient;
 use bellwether_types::{Epoch, NodeId, Processor, VmId};
 use rustls::ClientConfig;
+use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -48,6 +49,15 @@ const REASONS_MAX: usize = 8;
 /// asked without end.
 const REGISTER_PAUSE: Duration = Duration::from_millis(50);
 
+/// A client that connects at its first call.
+pub(crate) fn connect(
+    controller: &KnownController,
+    tls: &Arc<ClientConfig>,
+) -> NodesClient<Channel> {
+    let server = ServerIdentity::AnyController;
+    NodesClient::new(connect_channel(controller.api_addr(), Arc::clone(tls), server))
+}
+
 /// Keeps in touch with the controllers.
 pub struct Renewal {
     pub node: Arc<Node>,
@@ -59,15 +69,20 @@ pub struct Renewal {
     pub processor: Option<Processor>,
     pub capabilities: Vec<String>,
     ceph: Arc<Ceph>,
-    tls: Arc<ClientConfig>,
+    tls: Reloadable<Arc<ClientConfig>>,
     rotation: Rotation<KnownController>,
-    client: Option<NodesClient<Channel>>,
+    /// The controllers that a leader has named on the agent's port.
+    told: watch::Receiver<Vec<KnownController>>,
+    /// With the TLS configuration that was current when it was made.
+    client: Option<(NodesClient<Channel>, Arc<ClientConfig>)>,
     lease_ms: u64,
     /// The boot of this node that the cluster knows: a registration has to name it.
     replaces: String,
     in_touch: bool,
     /// Why controllers did not answer since the last one did, as far as the log says so.
     reasons: BTreeSet<String>,
+    /// The recovery whose controllers are among those to ask.
+    recovery_term: u64,
 }
 
 impl Renewal {
@@ -77,7 +92,7 @@ impl Renewal {
         member: MemberConfig,
         data_dir: PathBuf,
         capacity: Capacity,
-        tls: Arc<ClientConfig>,
+        tls: Reloadable<Arc<ClientConfig>>,
     ) -> Self {
         let rotation = Rotation::new(member.controllers.clone());
         Self {
@@ -91,17 +106,23 @@ impl Renewal {
             capabilities: Vec::new(),
             tls,
             rotation,
+            told: watch::channel(Vec::new()).1,
             client: None,
             lease_ms: 0,
             replaces: String::new(),
             in_touch: false,
             reasons: BTreeSet::new(),
+            recovery_term: 0,
         }
     }
 
     /// What the VMM says that this host can show to guests; none if it could not say.
     pub fn with_processor(self, processor: Option<Processor>) -> Self {
         Self { processor, ..self }
+    }
+
+    pub fn with_told_controllers(self, told: watch::Receiver<Vec<KnownController>>) -> Self {
+        Self { told, ..self }
     }
 
     pub fn with_ceph(self, ceph: Arc<Ceph>) -> Self {
@@ -118,6 +139,7 @@ impl Renewal {
         loop {
             // A test that holds it cuts this node off from the controllers.
             hold(&format!("agent.renew.{}", self.node.name)).await;
+            self.follow_recovery();
             let answer = match registered {
                 false => self.register().await,
                 true => self.renew().await.map(|register_again| !register_again),
@@ -134,6 +156,17 @@ impl Renewal {
                 () = tokio::time::sleep(pause) => {}
                 () = self.node.status_cache.changed() => {}
             }
+        }
+    }
+
+    /// A restored controller may have an address that this node has never known.
+    fn follow_recovery(&mut self) {
+        let notice = self.node.terms.recovery();
+        if notice.term > std::mem::replace(&mut self.recovery_term, notice.term) {
+            let mut all = self.rotation.controllers().to_vec();
+            all.retain(|known| !notice.controllers.contains(known));
+            self.rotation = Rotation::new([notice.controllers.clone(), all].concat());
+            self.client = None;
         }
     }
 
@@ -173,20 +206,33 @@ impl Renewal {
             }
         }
         self.client = None;
+        self.add_told_controllers();
         self.rotation.failed()
     }
 
+    /// Finds the controllers again after all their addresses have changed. The leader that named them may have been
+    /// deposed, so they are only added.
+    fn add_told_controllers(&mut self) {
+        if !self.told.has_changed().unwrap_or(false) {
+            return;
+        }
+        let mut all = self.member.controllers.clone();
+        let told = self.told.borrow_and_update().clone();
+        all.extend(told.into_iter().filter(|it| !self.member.controllers.contains(it)));
+        self.rotation.learn(all);
+    }
+
     fn client(&mut self) -> Result<NodesClient<Channel>, Status> {
-        if self.client.is_none() {
+        // A connection with the old certificate would be closed when the old CA is retired.
+        let current = self.tls.current();
+        if self.client.as_ref().is_none_or(|(_, tls)| !Arc::ptr_eq(tls, &current)) {
             let controller = self.rotation.current().ok_or_else(|| {
                 Status::failed_precondition("member.toml lists no controllers; join again")
             })?;
-            let tls = Arc::clone(&self.tls);
-            let server = ServerIdentity::AnyController;
-            let channel = connect_channel(controller.api_addr(), tls, server);
-            self.client = Some(NodesClient::new(channel));
+            self.client = Some((connect(controller, &current), current));
         }
-        self.client.clone().ok_or_else(|| Status::internal("no connection to a controller"))
+        let client = self.client.as_ref().map(|(client, _)| client.clone());
+        client.ok_or_else(|| Status::internal("no connection to a controller"))
     }
 
     fn answer_max(&self) -> Duration {
@@ -257,6 +303,9 @@ impl Renewal {
         };
         self.ceph.report(&mut request);
         let reply = answered(self.answer_max(), client.renew(request)).await?;
+        if reply.term < self.node.terms.recovery_term() {
+            return Err(Status::failed_precondition(crate::recovery::notice::REPLACED));
+        }
         if let Err(error) = self.node.terms.hear(reply.term) {
             tracing::error!(node_id = %self.node.id, %error, "cannot persist the leader's term");
         }
@@ -281,6 +330,7 @@ impl Renewal {
             self.node.fencing.granted(reply.term, stamped.stamp);
         }
         self.ceph.hear(&reply);
+        self.node.session.hear_handover_hold(&reply);
         self.node.session.hear_pulse(Pulse { term: reply.term, ms: reply.pulse_ms });
         self.node.session.watch(reply.watch.into_iter().map(NodeId).collect());
         self.learn(&reply.controllers);
@@ -294,16 +344,25 @@ impl Renewal {
         if controllers.len() != members.len() || controllers.is_empty() {
             return;
         }
-        if controllers == self.member.controllers {
+        let before = self.rotation.current().cloned();
+        // The cluster may not have recorded yet that the controller which has just answered has a new address.
+        let is_listed = |it: &KnownController| {
+            controllers.iter().any(|other| other.api_addr() == it.api_addr())
+        };
+        let unlisted = before.clone().filter(|it| !is_listed(it));
+        let controllers: Vec<_> = controllers.into_iter().chain(unlisted).collect();
+        if controllers == self.member.controllers && controllers == self.rotation.controllers() {
             return;
         }
-        let before = self.rotation.current().cloned();
         self.rotation.learn(controllers.clone());
         if before.as_ref() != self.rotation.current() {
             self.client = None;
         }
-        self.member.controllers = controllers;
-        if let Err(error) = self.member.save(&self.data_dir) {
+        self.member.controllers.clone_from(&controllers);
+        // The file may have a new address of this host, for the next start.
+        let on_disk = MemberConfig::load(&self.data_dir).unwrap_or_else(|_| self.member.clone());
+        let saved = MemberConfig { controllers, ..on_disk }.save(&self.data_dir);
+        if let Err(error) = saved {
             tracing::warn!(node_id = %self.node.id, %error, "cannot save the list of controllers");
         }
     }
@@ -324,7 +383,7 @@ fn grants(grants: &[v1::Grant]) -> HashMap<VmId, Epoch> {
     grants.iter().filter_map(read).collect()
 }
 
-fn known_controller(member: &v1::Member) -> Option<KnownController> {
+pub(crate) fn known_controller(member: &v1::Member) -> Option<KnownController> {
     let ports = member.ports?;
     let port = |port: u32| u16::try_from(port).ok();
     Some(KnownController {

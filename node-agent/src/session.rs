@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_agent_core::{
-    Lease, LeaseAnswer, LeaseRequest, LeaseState, Pulse, Stamp, Standing, is_recent,
+    HandoverHold, Lease, LeaseAnswer, LeaseRequest, LeaseState, Pulse, Stamp, Standing, is_recent,
 };
 use bellwether_lease::{LeaseError, LeasePage};
 use bellwether_proto::v1;
@@ -38,6 +38,7 @@ struct Inner {
     /// What the last heartbeats came to, and whose else are to be read.
     access: Option<Access>,
     watched: Vec<NodeId>,
+    handover_hold: HandoverHold,
     grants: HashMap<VmId, Epoch>,
     pages: HashMap<VmId, LeasePage>,
 }
@@ -66,6 +67,7 @@ impl NodeSession {
             storage: None,
             access: None,
             watched: Vec::new(),
+            handover_hold: HandoverHold::default(),
             grants: HashMap::new(),
             pages: HashMap::new(),
         };
@@ -98,6 +100,18 @@ impl NodeSession {
     /// The latest pulse from a quorum.
     pub fn pulse(&self) -> Option<Pulse> {
         self.lock().pulse
+    }
+
+    /// Takes in for how long a renewal says that failover is suspended.
+    pub fn hear_handover_hold(&self, reply: &v1::RenewReply) {
+        let vms = reply.vm_handover_holds_ms.iter();
+        let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
+        self.lock().handover_hold =
+            HandoverHold { heard: clock::now(), all_ms: reply.handover_hold_ms, vms_ms };
+    }
+
+    pub fn is_handover_held(&self, vm: VmId) -> bool {
+        self.lock().handover_hold.covers(vm, clock::now())
     }
 
     /// A leader wants to know of the heartbeats of these nodes.

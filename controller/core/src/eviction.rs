@@ -19,7 +19,7 @@ use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 
 use crate::command::Change;
 use crate::config::Timing;
-use crate::state::{Node, Place, State, Vm};
+use crate::state::{Liveness, Node, Place, State, Vm};
 use crate::storage_fencing::pause_ms;
 use crate::version;
 
@@ -147,7 +147,7 @@ impl Evictions {
     /// The evictions to carry out now. None of them is returned again before [`Self::end`].
     pub fn begin(&mut self, state: &State, timing: &Timing, now: u64) -> Vec<Eviction> {
         let mut lost: BTreeMap<(NodeId, BootId, &str), Vec<u64>> = BTreeMap::new();
-        for client in state.ceph_clients.iter().filter(|client| is_lost(state, client)) {
+        for client in state.ceph_clients.iter().filter(|client| is_lost(state, client, now)) {
             let key = (client.node, client.boot_id, client.fsid.as_str());
             lost.entry(key).or_default().push(client.id);
         }
@@ -197,9 +197,14 @@ fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
 }
 
 /// Nodes on one kernel can share a client. It is lost only with the last of them.
-fn is_lost(state: &State, client: &CephClient) -> bool {
+fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
     let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
-    let is_spared = |node: &Node| node.boot_id == Some(client.boot_id) && node.is_cut_off();
+    let is_suspended = |node: &Node| {
+        matches!(node.liveness, Liveness::Unknown { .. }) && state.withholds_eviction(node.id, now)
+    };
+    let is_spared = |node: &Node| {
+        node.boot_id == Some(client.boot_id) && (node.is_cut_off() || is_suspended(node))
+    };
     state.nodes.get(&client.node).is_some_and(|node| !is_spared(node))
         && !is_online(client)
         && !state.ceph_clients.iter().any(|other| other.is_same_mount(client) && is_online(other))

@@ -20,6 +20,7 @@
 //!   shutdown:  AskGuest --> AwaitGuest --> Release --> done              delete: Purge --> gone
 //!   discard:   place Stopped at once; Purge --> done                plug:   Plug --> done
 //!   checkpoint: PreCopy --> Checkpoint --> done (VM keeps running)  its deletion: Purge --> done
+//!   disk move: CopyDisk --> SettleDisk --> next disk, or done (see `crate::disk_move`)
 //!   revert to a checkpoint: place Sealed at once; Prepare --> BringBack --> Load --> Activate --> done
 //! ```
 //!
@@ -62,6 +63,9 @@
 //! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.
 //! A VM's rules can skip PreCopy; the seal then writes all memory.
 //!
+//! A task can be cancelled until its seal is ordered ([`crate::cancel`]). A migration then goes to Abandon, and a save
+//! or a checkpoint to Cancel.
+//!
 //! Only these transitions commit a change of who may run the VM:
 //! `Sealed` (Runner or Revoked to Sealed), `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof (to
 //! Runner of the attempt), `ClaimedBack`'s step (to Runner of the source), `Released` and `Proven` (to
@@ -75,6 +79,7 @@
 //! again. A late result carries an outdated `step_no` and is ignored.
 
 mod proof_only;
+mod suspended;
 mod unresumed;
 
 use std::cmp::Ordering;
@@ -88,6 +93,7 @@ pub(crate) use self::proof_only::without_placement;
 use self::unresumed::asks_claim_first;
 pub use self::unresumed::held_with;
 use crate::apply::is_due;
+use crate::disk_move::{self, MoveVerb, Relocation};
 use crate::fence::{self, ProofEstimate};
 use crate::observe::{Observed, Seen};
 use crate::planner;
@@ -141,11 +147,19 @@ pub enum Action {
     Purge(NodeId),
     /// Take a checkpoint of the runner's VM while it keeps running.
     Checkpoint(Runner),
+    /// End the runner's pre-copy or checkpoint, and remove its files.
+    Cancel(Runner),
     /// Have the attempt take the locks, and make the disks as they were at the checkpoint of this task.
     BringBack {
         attempt: Attempt,
         checkpoint: TaskId,
         file: StateFileRef,
+    },
+    /// Have the runner copy a disk, or tell it the decision on that copy.
+    MoveDisk {
+        runner: Runner,
+        disk: Relocation,
+        verb: MoveVerb,
     },
     /// Have the runner's machine changed, or only ask what it has.
     Plug {
@@ -160,7 +174,10 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         return Action::Wait { until: u64::MAX };
     };
     if let Some(lost) = lost_runner(state, vm) {
-        return Action::Advance(StepEvent::RunnerLost { node: lost.node });
+        return match state.awaits_runner(vm.id, lost) {
+            true => Action::Wait { until: u64::MAX },
+            false => Action::Advance(StepEvent::RunnerLost { node: lost.node }),
+        };
     }
     if !is_due(task.retry_at, now) {
         return Action::Wait { until: task.retry_at };
@@ -186,8 +203,10 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
         Step::AwaitGuest { .. } => await_guest(observed, vm),
         Step::Release(runner) => release(state, observed, task, vm, runner),
         Step::Purge(node) => Action::Purge(*node),
+        Step::CopyDisk | Step::SettleDisk { .. } => disk_move::next_action(state, observed, vm),
         Step::Plug { ask } => plug(vm, *ask),
         Step::Checkpoint => on_runner(vm, Action::Checkpoint),
+        Step::Cancel(_) => on_runner(vm, Action::Cancel),
         Step::BringBack(attempt) => bring_back(state, vm, *attempt),
     }
 }
@@ -306,6 +325,9 @@ fn prove(
     old: &Runner,
     now: u64,
 ) -> Option<Action> {
+    if let Some(action) = suspended::hold(state, observed, task, vm, old) {
+        return Some(action);
+    }
     let leased = vm.arbiter() == Arbiter::Lease;
     let by_time = || leased.then(|| await_proof(state, observed, task, vm, old, now));
     let Some(node) = state.nodes.get(&old.node) else { return by_time() };
@@ -315,6 +337,10 @@ fn prove(
     }
     match &node.liveness {
         Liveness::Fenced { proof } => Some(Action::Advance(StepEvent::Proven(proof.clone()))),
+        // Its VMs may differ from what a recovered state says.
+        Liveness::Online if state.recovery.unsurveyed.contains(&node.id) => {
+            Some(Action::Wait { until: u64::MAX })
+        }
         // Its guest waits for a storage that others have: it ends here, and goes on elsewhere.
         Liveness::Online if node.has_lost_storage() => {
             Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
@@ -478,7 +504,7 @@ fn ask_guest(observed: &Observed, vm: &Vm) -> Action {
     }
 }
 
-fn await_guest(observed: &Observed, vm: &Vm) -> Action {
+pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
     let Some(runner) = vm.place.runner() else {
         return Action::Advance(StepEvent::GuestEnded);
     };
@@ -526,6 +552,8 @@ fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Ru
 pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match (&task.step, &vm.place) {
+        (_, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => None,
+        (Step::Choose, Place::Revoked(old)) if state.holds_failover(vm.id, old) => None,
         // No answer proves nothing, so the locks have to: they are busy for as long as it lives.
         (Step::Choose, Place::Revoked(old))
             if task.proof.is_none() && vm.arbiter() == Arbiter::Storage =>
@@ -541,6 +569,8 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
             | Step::Resume { .. }
             | Step::Purge(_)
             | Step::PreCopy(_)
+            | Step::CopyDisk
+            | Step::Cancel(_)
             | Step::BringBack(_),
             _,
         ) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
@@ -559,6 +589,7 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
             | Step::Abandon { .. }
             | Step::AwaitGuest { .. }
             | Step::Checkpoint
+            | Step::SettleDisk { .. }
             | Step::Plug { .. },
             _,
         ) => None,

@@ -86,6 +86,7 @@ pub fn terms(state: &State, observed: &Observed, timing: &Timing, vm: &Vm, now: 
     }
     let may_shut_out = match &vm.place {
         Place::Runner(_) => false,
+        Place::Revoked(old) if state.holds_failover(vm.id, old) => false,
         // A node that is only cut off hands its VMs over with their memory.
         Place::Revoked(old) => !has_heartbeat(state, observed, old, now),
         // Watching a sealer that still holds the claim would only keep the guest stopped for longer.

@@ -103,6 +103,17 @@ struct Answer {
 
 #[tonic::async_trait]
 impl Nodes for NodesApi {
+    async fn leave(
+        &self,
+        request: Request<v1::LeaveRequest>,
+    ) -> Result<Response<v1::LeaveReply>, Status> {
+        let node = NodeId(caller(&request)?.id);
+        let message = request.into_inner();
+        let boot_id = boot_id(&message.boot_id)?;
+        let reply = super::leave::leave(&self.controller, node, boot_id, message.timeout_ms);
+        reply.await.map(Response::new)
+    }
+
     async fn register(
         &self,
         request: Request<v1::RegisterRequest>,
@@ -192,6 +203,7 @@ impl Nodes for NodesApi {
             |(vm, epoch): (VmId, Epoch)| v1::Grant { vm_id: vm.to_string(), epoch: epoch.0 };
         let state = self.controller.state();
         let named = state.catalog.storages.values();
+        let hold = state.handover_hold(node, self.controller.clock.now_ms());
         Ok(Response::new(v1::RenewReply {
             nonce: message.nonce,
             lease_ms: self.controller.timing.lease_ms,
@@ -202,6 +214,8 @@ impl Nodes for NodesApi {
             storage: crate::lead::orders::storage(&state),
             named_storages: named.map(|it| it.path.display().to_string()).collect(),
             pulse_ms: self.controller.clock.now_ms(),
+            handover_hold_ms: hold.all_ms,
+            vm_handover_holds_ms: hold.vms.iter().map(|(vm, ms)| (vm.to_string(), *ms)).collect(),
             watch: to_watch(&state, node).into_iter().map(|node| node.0).collect(),
         }))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bellwether_core::command::Change;
 use bellwether_core::profile::ProfileChange;
-use bellwether_core::{Node, Vm};
+use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_guests_client::HostGuestsClient;
 use bellwether_types::capability::GUEST_SERVICES;
@@ -66,10 +66,10 @@ fn nodes_with_guests(controller: &Controller) -> Vec<NodeId> {
 
 async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result<(), Status> {
     let (channel, guests) = {
-        let state = controller.state();
+        let (state, now) = (controller.state(), controller.clock.now_ms());
         let Some(node) = state.nodes.get(&id) else { return Ok(()) };
         let vms = state.vms_of(id).filter(|vm| only.is_none_or(|only| only == vm.id));
-        let guests: Vec<_> = vms.filter_map(settings).collect();
+        let guests: Vec<_> = vms.filter_map(|vm| settings(&state, vm, now)).collect();
         (controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?, guests)
     };
     let mut client = HostGuestsClient::new(channel);
@@ -88,11 +88,12 @@ async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result
 
 type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
 
-fn settings(vm: &Vm) -> Option<Asked> {
+fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
+    let is_suspended = state.failover_suspended(vm.id, now);
     let settings = v1::GuestSettings {
         vm_id: vm.id.to_string(),
         values: vm.profile.values.clone(),
-        heartbeat_restart_s: vm.profile.heartbeat_restart_s,
+        heartbeat_restart_s: if is_suspended { 0 } else { vm.profile.heartbeat_restart_s },
     };
     Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
 }

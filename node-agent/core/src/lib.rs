@@ -6,6 +6,7 @@
 //! - [`adoption`]: which of two incarnations a new agent keeps.
 //! - [`durability`]: what must be persisted before each step.
 //! - [`fencing`]: when the fencer pets the watchdog, and which VMMs it kills.
+//! - [`hold`]: for how long handovers are suspended.
 //! - [`machine`]: which commands for one VM are admitted, and what they do.
 //! - [`isolation`]: whether this node is isolated, or the cluster has no quorum.
 //! - [`lease`]: until when this node may run VMs.
@@ -17,6 +18,7 @@
 pub mod adoption;
 pub mod durability;
 pub mod fencing;
+pub mod hold;
 pub mod incarnation;
 pub mod isolation;
 pub mod lease;
@@ -29,6 +31,7 @@ pub mod rotation;
 
 pub use adoption::Leftover;
 pub use durability::{Saved, Terms};
+pub use hold::HandoverHold;
 pub use incarnation::{Incarnation, Phase, VmmSight, VmmState};
 pub use isolation::{Isolation, Pulse, Verdict};
 pub use lease::{Lease, LeaseAnswer, LeaseRequest, LeaseState, Stamp, is_recent};

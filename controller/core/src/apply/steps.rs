@@ -30,6 +30,7 @@ impl Transition<'_> {
             // A log of before this step goes from Prepared to what came of the seal.
             (Step::Seal(attempt) | Step::PreCopy(attempt), event) => self.sealed(attempt, event),
             (Step::Checkpoint, event) => self.kept(event),
+            (Step::Cancel(error), _) => Next::Failed(error),
             (Step::BringBack(attempt), event) => self.brought_back(attempt, event),
             (Step::Load(attempt), event) => self.loaded(attempt, event),
             (Step::Resume { attempt, from, file, .. }, event) => {
@@ -65,6 +66,8 @@ impl Transition<'_> {
             (Step::Purge(_), StepEvent::Purged) => Next::Deleted,
             (Step::Purge(node), StepEvent::Failed { error, .. }) => self.not_removed(node, error),
             (Step::Purge(_), _) => Next::Ignore,
+            // `advance_disk_move` has these, because they also change volumes.
+            (Step::CopyDisk | Step::SettleDisk { .. }, _) => Next::Ignore,
             (Step::Plug { .. }, event) => self.plugged(event),
         }
     }
@@ -161,12 +164,14 @@ impl Transition<'_> {
             StepEvent::Activated { measures } => {
                 self.task.measures.extend(measures);
                 self.vm.desired = Desired::Running;
-                self.vm.paused = false;
+                let resumes = !matches!(self.task.step, Step::Activate { file: None, .. });
+                self.vm.paused = resumes && self.vm.stays_paused();
                 self.vm.pending = None;
                 self.vm.needs = self.state.needs_after_running_on(attempt.node);
                 let node = self.state.node_name(attempt.node);
+                let verb = if self.vm.paused { "is paused" } else { "runs" };
                 Next::Done(format!(
-                    "VM {} runs on {node}, epoch {}",
+                    "VM {} {verb} on {node}, epoch {}",
                     self.vm.spec.name, attempt.epoch
                 ))
             }
@@ -225,6 +230,7 @@ impl Transition<'_> {
     fn runner_lost(&mut self, node: NodeId) -> Next {
         let name = self.state.node_name(node);
         match &self.vm.place {
+            Place::Runner(runner) if self.state.awaits_runner(self.vm.id, runner) => Next::Ignore,
             Place::Runner(runner) if runner.node == node => {
                 self.vm.place = Place::Revoked(runner.clone());
                 let step = self.task.step.name();
@@ -277,6 +283,14 @@ impl Transition<'_> {
             (StepEvent::GuestEnded, Some(runner)) => Next::Step(Step::Release(runner.clone())),
             (StepEvent::GuestEnded, None) => {
                 Next::Done(format!("VM {} is stopped", self.vm.spec.name))
+            }
+            // A host that shuts down cannot wait any longer.
+            (StepEvent::TimedOut | StepEvent::Failed { .. }, Some(runner))
+                if self.state.guest_timeout_ms(self.vm.id).is_some() =>
+            {
+                let release = Step::Release(runner.clone());
+                self.say("the guest did not shut down in time, and is powered off");
+                Next::Step(release)
             }
             (StepEvent::TimedOut, _) => Next::Failed(format!(
                 "the guest of VM {0} did not shut down in time; power it off with `bell vm stop {0}`",

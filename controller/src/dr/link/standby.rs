@@ -121,7 +121,10 @@ async fn poll(controller: Arc<Controller>, term: u64, witness: ClusterId) {
 /// A new leader has received no point yet, and has to look at the journal.
 async fn can_fail_over(controller: &Arc<Controller>, own: &Replication) -> bool {
     let has_node = controller.state().nodes.values().any(Node::is_online);
+    let now = controller.clock.now_ms();
+    let is_suspended = own.vms.keys().any(|vm| controller.state().failover_suspended(*vm, now));
     has_node
+        && !is_suspended
         && (incoming::status(controller, &own.id).has_point
             || incoming::point(controller, own, &v1::PointChoice::default()).await.is_ok())
 }

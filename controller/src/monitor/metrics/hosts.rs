@@ -12,6 +12,10 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
     let (state, voters) = (controller.state(), controller.observed().voters.clone());
     let members = Vec::from_iter(state.controllers.values());
     page.gauge("cluster_has_quorum", "1, and absent while no leader has a quorum.", true);
+    let is_suspended = state.ha.cluster.is_some();
+    page.gauge("cluster_failover_suspended", "1 while `bell cluster ha off` lasts.", is_suspended);
+    let suspended_vms = state.ha.vms.len() as u64;
+    page.gauge("vms_failover_suspended", "VMs with a suspension of their own.", suspended_vms);
     page.table(&members, |it| vec![("controller", it.name.clone())]).gauge(
         "controller_reachable",
         "1 if this voter answers the leader.",

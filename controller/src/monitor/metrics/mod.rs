@@ -19,14 +19,12 @@ use crate::controller::Controller;
 
 /// A part ends with the first line that reaches this size, far below gRPC's limit.
 const PART_BYTES: usize = 256 << 10;
-/// A reading that is older than so many polls is left out.
-const MISSED_POLLS_MAX: u64 = 3;
 const MIB: u64 = 1 << 20;
 
 /// The metrics of this controller itself, which it has even without a quorum.
 pub fn controller_metrics(controller: &Arc<Controller>) -> String {
     let (status, name) = (controller.raft.status(), &controller.member.name);
-    let expiry = controller.files.expires_at().ok();
+    let expiry = controller.files().expires_at().ok();
     let expiry_s = expiry.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(|it| it.as_secs());
     let mut page = Page::default();
     let release = env!("CARGO_PKG_VERSION");
@@ -64,7 +62,7 @@ pub async fn cluster_metrics(
 }
 
 fn collect(controller: &Arc<Controller>) -> Page {
-    let age_ms_max = MISSED_POLLS_MAX * poll::interval_ms(&controller.state());
+    let age_ms_max = poll::MISSED_POLLS_MAX * poll::interval_ms(&controller.state());
     let fresh_since_ms = controller.clock.now_ms().saturating_sub(age_ms_max);
     let mut page = Page::default();
     hosts::controllers(&mut page, controller);

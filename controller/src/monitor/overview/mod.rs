@@ -105,7 +105,9 @@ fn add_capacity(controller: &Controller, overview: &mut v1::Overview) {
 /// The items that are not about single VMs.
 fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention> {
     type Check = fn(&Arc<Controller>) -> Vec<v1::Attention>;
-    let checks: [(Permission, Check); 8] = [
+    let checks: [(Permission, Check); 10] = [
+        (Permission::ClusterView, cluster::suspensions),
+        (Permission::ClusterView, cluster::shutdown),
         (Permission::ClusterView, cluster::controllers),
         (Permission::ClusterView, cluster::nodes),
         (Permission::ClusterView, cluster::storages),

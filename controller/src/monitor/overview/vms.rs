@@ -7,7 +7,7 @@ use bellwether_core::auth::{Permission, Rights};
 use bellwether_core::state::Level;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::VmState;
+use bellwether_types::{Strength, VmState};
 
 use super::item;
 use crate::clock::wall_ms;
@@ -41,6 +41,8 @@ enum Problem {
     BackupFailed,
     Stranded,
     HeartbeatLost,
+    ViolatesHardRule,
+    ViolatesSoftRule,
 }
 
 #[derive(Default)]
@@ -83,6 +85,18 @@ impl Problem {
                 "has lost its guest's heartbeat",
                 "have lost their guests' heartbeats",
                 "Check the guest and its agent with `bell vm console NAME`.",
+            ),
+            Self::ViolatesHardRule => (
+                Level::Warn,
+                "violates a hard placement rule",
+                "violate hard placement rules",
+                "`bell vm show NAME` says what the cluster does about it, or what to do.",
+            ),
+            Self::ViolatesSoftRule => (
+                Level::Info,
+                "violates a soft placement rule",
+                "violate soft placement rules",
+                "Migrate the VM with `bell vm migrate NAME`, or change the rule.",
             ),
         }
     }
@@ -128,6 +142,17 @@ impl Summary {
         }
     }
 
+    fn add_violations(&mut self, state: &State, vm: &Vm) {
+        let Some(worst) = state.violations(vm).into_iter().max_by_key(|it| it.strength) else {
+            return;
+        };
+        let problem = match worst.strength {
+            Strength::Hard => Problem::ViolatesHardRule,
+            Strength::Soft => Problem::ViolatesSoftRule,
+        };
+        self.note(problem, &vm.spec.name, &format!("{worst}; {}", state.cause_of(vm, &worst)));
+    }
+
     fn add_protection(&mut self, state: &State, vm: &Vm, stranded: &Stranded, now_ms: u64) {
         let name = &vm.spec.name;
         self.failover_ready += u64::from(scan::is_wanted(vm) && is_ready(vm, stranded));
@@ -150,6 +175,7 @@ pub fn summarise(controller: &Arc<Controller>) -> ByPool {
     scan::each_vm(controller, |state, vm, seen, reason| {
         let summary = pools.entry(vm.profile.pool.clone()).or_default();
         summary.add_health(state, vm, seen, reason);
+        summary.add_violations(state, vm);
         summary.add_protection(state, vm, &stranded, now_ms);
         if let Some(replication) = state.replication_of(vm.id) {
             let is_within = is_within_rpo.entry(replication.id.clone()).or_insert_with(|| {

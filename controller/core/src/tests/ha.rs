@@ -1,0 +1,147 @@
+//! What a suspension of failover withholds, and how it ends.
+
+use bellwether_types::{Arbiter, NodeId, VmId};
+
+use super::fence::{BOUND, running};
+use super::model::Model;
+use crate::access::AccessNews;
+use crate::command::Change;
+use crate::eviction::{CephChange, CephClient, CephReport};
+use crate::ha::{DURATION_MS_MAX, HaChange, WAITING};
+use crate::power::{PowerSwitch, to_switch_off};
+use crate::{Outcome, Place, TaskKind, Timing, version};
+
+const MINUTE_MS: u64 = 60_000;
+
+fn cluster(arbiter: Arbiter) -> (Model, VmId, NodeId) {
+    let (mut model, vm, node) = running(arbiter, &Ok(BOUND));
+    model.state.version = version::MAINTENANCE;
+    (model, vm, node)
+}
+
+pub(super) fn suspend(model: &mut Model, vm: Option<VmId>, duration_ms: u64) -> Outcome {
+    model.apply(Change::Ha(HaChange::Suspend { vm, duration_ms, by: "ann".into() }))
+}
+
+fn connect(model: &mut Model, node: NodeId, connected: bool) {
+    model.hosts.get_mut(&node).unwrap().connected = connected;
+}
+
+fn runs_elsewhere(model: &Model, vm: VmId, node: NodeId) -> bool {
+    matches!(model.running(vm)[..], [(on, _)] if on != node)
+}
+
+#[test]
+fn a_dead_host_keeps_its_vm_and_is_not_counted_until_the_suspension_expires() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    suspend(&mut model, None, MINUTE_MS);
+    model.power_off(node);
+    model.settle(230);
+    assert_eq!(model.state.vms[&vm].runs_on(), Some(node));
+    assert!(model.state.nodes[&node].losses.is_empty());
+    assert_eq!(model.state.handover_hold(node, model.now).all_ms, 2_500);
+    model.settle(20);
+    assert!(runs_elsewhere(&model, vm, node));
+    assert!(model.state.events.iter().any(|event| event.text.ends_with("fencing has expired")));
+}
+
+#[test]
+fn an_operator_can_confirm_a_host_down_all_the_same() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    suspend(&mut model, None, MINUTE_MS);
+    model.power_off(node);
+    model.settle(20);
+    model.apply(Change::ConfirmDown { node, who: "ann".into() });
+    model.settle(10);
+    assert!(runs_elsewhere(&model, vm, node));
+}
+
+#[test]
+fn a_task_waits_for_its_unreachable_runner_and_then_continues() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    let memory = model.memory(vm);
+    suspend(&mut model, Some(vm), 10 * MINUTE_MS);
+    connect(&mut model, node, false);
+    model.settle(10);
+    let Outcome::Task(task) = model.begin(vm, TaskKind::Migrate) else { panic!() };
+    model.settle(200);
+    assert_eq!(model.state.tasks[&task].outcome, None);
+    connect(&mut model, node, true);
+    model.settle(10);
+    assert!(runs_elsewhere(&model, vm, node) && model.memory(vm) == memory);
+}
+
+#[test]
+fn a_failover_under_way_powers_nothing_off_and_ends_when_the_runner_returns() {
+    let (mut model, vm, node) = cluster(Arbiter::Lease);
+    model.observed.switches.insert(node, PowerSwitch::new("ipmi".into()));
+    connect(&mut model, node, false);
+    model.settle(10);
+    assert!(matches!(model.place(vm), Place::Revoked(_)));
+    let to_switch = |model: &Model| {
+        to_switch_off(&model.state, &model.observed, &Timing::default(), model.now + MINUTE_MS)
+    };
+    assert_eq!(to_switch(&model).len(), 1);
+    suspend(&mut model, None, 10 * MINUTE_MS);
+    model.settle(200);
+    assert!(to_switch(&model).is_empty());
+    assert_eq!(model.state.vms[&vm].pending.as_deref(), Some(WAITING));
+    connect(&mut model, node, true);
+    model.settle(10);
+    assert_eq!((model.state.vms[&vm].runs_on(), model.state.vms[&vm].task), (Some(node), None));
+}
+
+#[test]
+fn a_vm_whose_host_has_rebooted_waits_but_can_be_stopped() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    suspend(&mut model, Some(vm), MINUTE_MS);
+    model.power_off(node);
+    model.power_on(node);
+    model.settle(20);
+    assert!(model.running(vm).is_empty());
+    model.begin(vm, TaskKind::Stop);
+    model.settle(20);
+    assert_eq!((model.place(vm), model.state.vms[&vm].task), (&Place::Stopped, None));
+}
+
+#[test]
+fn a_node_without_storage_keeps_its_vm() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    suspend(&mut model, None, MINUTE_MS);
+    let (boot_id, news) = (model.hosts[&node].boot, AccessNews::Lost("timed out".into()));
+    model.apply(Change::NoteAccess { node, boot_id, news });
+    model.settle(20);
+    assert_eq!(model.state.vms[&vm].runs_on(), Some(node));
+    model.apply(Change::Ha(HaChange::Resume { vm: None, by: "ann".into() }));
+    model.settle(20);
+    assert!(runs_elsewhere(&model, vm, node));
+}
+
+#[test]
+fn a_ceph_client_is_spared_while_all_vms_of_its_node_are_suspended() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    let other = *model.hosts.keys().find(|other| **other != node).unwrap();
+    let (boot_id, fsid) = (model.hosts[&other].boot, "f".to_owned());
+    let report = CephReport { boot_id, fsid: fsid.clone(), clients: Vec::new(), can_evict: true };
+    model.observed.evictions.hear(other, Some(report));
+    let boot_id = model.hosts[&node].boot;
+    model.apply(Change::Ceph(CephChange::Mounted(CephClient { node, boot_id, fsid, id: 7 })));
+    suspend(&mut model, Some(vm), MINUTE_MS);
+    model.apply(Change::NodeUnknown { node, boot_id });
+    let mut due = |now| model.observed.evictions.begin(&model.state, &Timing::default(), now).len();
+    assert_eq!((due(model.now), due(model.now + MINUTE_MS)), (0, 1));
+}
+
+#[test]
+fn a_suspension_has_limits_and_outlasts_the_expiry_of_an_earlier_one() {
+    let (mut model, vm, _) = cluster(Arbiter::Storage);
+    for (vm, ms) in [(None, 0), (None, DURATION_MS_MAX + 1), (Some(VmId::MIN), MINUTE_MS)] {
+        assert!(matches!(suspend(&mut model, vm, ms), Outcome::Rejected(_)), "{vm:?} {ms}");
+    }
+    suspend(&mut model, None, MINUTE_MS);
+    let until = model.now + MINUTE_MS;
+    suspend(&mut model, None, 2 * MINUTE_MS);
+    assert_eq!(model.apply(Change::Ha(HaChange::Expire { vm: None, until })), Outcome::Unchanged);
+    assert!(model.state.failover_suspended(vm, until));
+    assert!(!model.state.fencing_suspended(model.now - 2 * MINUTE_MS), "a clock far behind");
+}

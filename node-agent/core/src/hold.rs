@@ -1,0 +1,42 @@
+//! For how long an isolated node must not hand its VMs over, because failover is suspended.
+//!
+//! The node cannot ask once it is isolated, so every renewal brings the remaining time, and the node counts it down on
+//! its own clock.
+
+use std::collections::BTreeMap;
+
+use bellwether_types::VmId;
+
+use crate::lease::Stamp;
+
+/// What the last renewal said.
+#[derive(Clone, Debug, Default)]
+pub struct HandoverHold {
+    pub heard: Stamp,
+    /// For all VMs.
+    pub all_ms: u64,
+    pub vms_ms: BTreeMap<VmId, u64>,
+}
+
+impl HandoverHold {
+    pub fn covers(&self, vm: VmId, now: Stamp) -> bool {
+        let hold_ms = self.vms_ms.get(&vm).map_or(self.all_ms, |own| self.all_ms.max(*own));
+        now.since(&self.heard) / 1_000_000 < hold_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longer_of_the_two_holds_counts_and_runs_out() {
+        let at = |s: u64| Stamp { boot_ns: s * 1_000_000_000, raw_ns: s * 1_000_000_000 };
+        let vm = VmId::MIN;
+        assert!(!HandoverHold::default().covers(vm, at(0)));
+        let mut hold = HandoverHold { heard: at(100), all_ms: 5_000, vms_ms: BTreeMap::new() };
+        assert!(hold.covers(vm, at(104)) && !hold.covers(vm, at(105)));
+        hold.vms_ms.insert(vm, 9_000);
+        assert!(hold.covers(vm, at(108)) && !hold.covers(vm, at(109)));
+    }
+}
