@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState};
 
 use crate::access::Witness;
+use crate::balance::Loads;
 use crate::eviction::Evictions;
 use crate::fence::{self, LeaderTiming, NodeWatchdog};
 use crate::power::{Holders, PowerSwitch};
@@ -70,6 +71,8 @@ pub struct Observed {
     pub evictions: Evictions,
     /// How each node and its VMs can be shut out of the storages.
     pub fencing: Methods,
+    /// What the VMs use of CPU and memory.
+    pub loads: Loads,
     /// By node, the word of its watchdog that this leader has begun to commit last.
     promises: BTreeMap<NodeId, NodeWatchdog>,
     /// By node, what of its last report does not fit the state of that moment.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bellwether_core::balance::Usage;
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, VmId};
 
@@ -103,14 +104,16 @@ impl Chart {
 }
 
 impl History {
-    /// Takes in a node's answer: the counters of the host, and the readings of the VMs that it runs.
+    /// Takes in a node's answer: the counters of the host, and the readings of the VMs that it runs. Returns
+    /// what those VMs have used since their last readings.
     pub fn record(
         &mut self,
         node: NodeId,
         at_ms: u64,
         host: v1::HostCounters,
         vms: Vec<(VmId, Reading)>,
-    ) {
+    ) -> Vec<(VmId, Usage)> {
+        let mut used = Vec::new();
         let (len_max, mut rates) = (self.samples_per_chart(), Rates::default());
         for (id, reading) in vms {
             let Some(vm) = self.vms.get_mut(&id) else {
@@ -121,6 +124,8 @@ impl History {
             };
             let Some(sample) = vm.advance(reading) else { continue };
             vm.chart.push(sample, len_max);
+            let cpu_us = (f64::from(sample.cpu_percent) * 1e4) as u64 * u64::from(reading.vcpus);
+            used.push((id, Usage { cpu_us, memory_kib: reading.resident_bytes / 1024 }));
             rates.iter_mut().zip(sample.rates).for_each(|(sum, rate)| *sum += rate);
         }
         let earlier = self.nodes.remove(&node);
@@ -135,6 +140,7 @@ impl History {
             chart.push(Sample { at_ms, cpu_percent, memory_kib, rates }, len_max);
         }
         self.nodes.insert(node, NodeUsage { at_ms, last: host, chart });
+        used
     }
 
     /// Drops a VM's or node's entry when it is deleted, and shortens the charts when the cluster has grown.

@@ -4,10 +4,12 @@
 //! | module | job |
 //! |---|---|
 //! | [`poll`], [`history`] | ask the nodes for their counters, and turn them into totals and charts |
+//! | [`balancer`] | evens out the measured load |
 //! | [`tally`] | counts migrations and failovers |
 //! | [`readiness`] | finds the VMs that could not fail over |
 //! | [`overview`], [`metrics`], [`changes`] | answer the RPCs |
 
+pub mod balancer;
 mod changes;
 mod history;
 mod metrics;
@@ -52,6 +54,7 @@ pub struct Usage {
     /// By storage, with the time of the reading.
     space: Mutex<BTreeMap<String, (u64, v1::StorageSpace)>>,
     summaries: overview::Cache,
+    balancing: tokio::sync::Mutex<()>,
     /// Counts changes that are in neither the state nor the agents' reports.
     volatile_changes: AtomicU64,
 }
@@ -85,6 +88,7 @@ pub async fn keep(controller: Arc<Controller>) {
     *lock(&controller.usage.tally) = tally::Tally::new(&controller.state());
     tokio::join!(
         poll::keep(&controller),
+        balancer::keep(&controller),
         tally::keep(&controller),
         readiness::keep(&controller),
         overview::watch(&controller),

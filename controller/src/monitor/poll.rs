@@ -20,6 +20,8 @@ const INTERVAL_MS_MIN: u64 = 5_000;
 /// A large cluster is asked less often: for at most 2,000 VMs and 50 nodes per second.
 const VMS_PER_MS: u64 = 2;
 const MS_PER_NODE: u64 = 20;
+/// A reading that is older than so many polls is left out.
+pub const MISSED_POLLS_MAX: u64 = 3;
 const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Deleted VMs and nodes are looked for once in so many rounds.
@@ -86,8 +88,10 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
         Some((vm.id, reading))
     };
     let readings = vmms.into_iter().filter_map(reading).collect();
+    let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
-    lock(&controller.usage.history).record(node, at_ms, host, readings);
+    let used = lock(&controller.usage.history).record(node, at_ms, host, readings);
+    controller.observed().loads.hear(node, cpus, used, (at_ms, valid_ms));
 }
 
 async fn prune(controller: &Controller) {

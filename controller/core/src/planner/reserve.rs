@@ -26,7 +26,17 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
         (None, Err(no)) => return Err(format!("{first}; {no}")),
         (None, Ok(choice)) => choice.node,
     };
-    let loss = Loss { state, newcomer: vm, home };
+    check(&Loss { state, newcomer: vm, home })
+}
+
+/// Whether the reserve would hold with `vm` on `home`. The state must count the VM on no node.
+pub(crate) fn keeps_reserve(state: &State, vm: &Vm, home: NodeId) -> bool {
+    check(&Loss { state, newcomer: vm, home }).is_ok()
+}
+
+fn check(loss: &Loss<'_>) -> Result<(), String> {
+    let state = loss.state;
+    let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
     if lost > 0 {
         for set in loss.sets(lost) {
             loss.survives(&set).map_err(|stuck| {
@@ -95,7 +105,7 @@ impl<'a> Loss<'a> {
         if self.fits_for_certain(lost, &displaced) {
             return Ok(());
         }
-        let mut planner = Planner::new(self.state);
+        let mut planner = Planner { assumed_lost: lost.clone(), ..Planner::new(self.state) };
         if !lost.contains(&self.home) {
             planner.take(self.home, self.newcomer);
         }
@@ -123,8 +133,11 @@ impl<'a> Loss<'a> {
 
     /// Whether even VMs as large as the largest of them would find room: that needs no planning.
     fn fits_for_certain(&self, lost: &BTreeSet<NodeId>, displaced: &[&Vm]) -> bool {
-        let ruled =
-            |vm: &&Vm| !vm.spec.possible_owners.is_empty() || !vm.rules.anti_affinity.is_empty();
+        let ruled = |vm: &&Vm| {
+            !(vm.spec.possible_owners.is_empty()
+                && vm.rules.anti_affinity.is_empty()
+                && vm.profile.affinity.is_empty())
+        };
         if displaced.iter().any(ruled) {
             return false;
         }

@@ -1,0 +1,86 @@
+//! The measured use of CPU and memory, smoothed. It is kept only in the leader's memory.
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{NodeId, VmId};
+
+/// The time constant of the moving average.
+pub const SMOOTHING_MS: u64 = 300_000;
+
+/// What a VM uses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// CPU time per second.
+    pub cpu_us: u64,
+    pub memory_kib: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Average {
+    usage: Usage,
+    since: u64,
+    at: u64,
+}
+
+/// The averages follow a VM to its new node, so a migration counts at once and is not made twice.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Loads {
+    /// Each host's CPUs, and until when its last answer counts.
+    hosts: BTreeMap<NodeId, (u32, u64)>,
+    vms: BTreeMap<VmId, Average>,
+}
+
+impl Loads {
+    /// Takes in what a node's VMs have used since its last answer. It counts for `valid_ms`.
+    pub fn hear(
+        &mut self,
+        node: NodeId,
+        cpus: u32,
+        vms: impl IntoIterator<Item = (VmId, Usage)>,
+        (now, valid_ms): (u64, u64),
+    ) {
+        self.hosts.insert(node, (cpus, now.saturating_add(valid_ms)));
+        for (vm, usage) in vms {
+            let first = Average { usage, since: now, at: now };
+            let average = self.vms.entry(vm).or_insert(first);
+            match now.checked_sub(average.at).filter(|gap_ms| *gap_ms < SMOOTHING_MS) {
+                Some(gap_ms) => average.add(usage, gap_ms),
+                None => *average = first,
+            }
+        }
+    }
+
+    /// Forgets the VMs and nodes that are no longer measured.
+    pub fn prune(&mut self, now: u64) {
+        self.vms.retain(|_, it| now.saturating_sub(it.at) < SMOOTHING_MS);
+        self.hosts.retain(|_, (_, until)| now <= *until);
+    }
+
+    /// The CPUs of a host that has answered recently.
+    pub(super) fn cpus(&self, node: NodeId, now: u64) -> Option<u32> {
+        self.hosts.get(&node).filter(|(_, until)| now <= *until).map(|(cpus, _)| *cpus)
+    }
+
+    /// A VM's average, and for how long it has been measured.
+    pub(super) fn of_vm(&self, vm: VmId, now: u64) -> Option<(Usage, u64)> {
+        let average = self.vms.get(&vm).filter(|it| now.saturating_sub(it.at) < SMOOTHING_MS)?;
+        Some((average.usage, average.at - average.since))
+    }
+}
+
+impl Average {
+    /// A plain mean at first, so that the first sample weighs no more than the others.
+    fn add(&mut self, new: Usage, gap_ms: u64) {
+        self.at += gap_ms;
+        let span_ms = u128::from((self.at - self.since + gap_ms).clamp(1, SMOOTHING_MS));
+        let mix = |old: u64, new: u64| {
+            let gap_ms = u128::from(gap_ms);
+            let sum = u128::from(old) * (span_ms - gap_ms) + u128::from(new) * gap_ms;
+            u64::try_from(sum / span_ms).unwrap_or(u64::MAX)
+        };
+        self.usage = Usage {
+            cpu_us: mix(self.usage.cpu_us, new.cpu_us),
+            memory_kib: mix(self.usage.memory_kib, new.memory_kib),
+        };
+    }
+}
