@@ -110,7 +110,8 @@ async fn hand_over_all(agent: &This, done: &RefCell<BTreeSet<(VmId, Epoch)>>) ->
             return true;
         }
         let is_due = matches!(state, VmState::Running | VmState::Saved);
-        if !is_due || done.borrow().contains(&(vm, epoch)) {
+        let is_held = agent.session.borrow().handover_hold.covers(vm, agent.stamp());
+        if !is_due || is_held || done.borrow().contains(&(vm, epoch)) {
             continue;
         }
         let name = agent.world.committed(|state| state.vm_name(vm));

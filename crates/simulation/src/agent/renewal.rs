@@ -135,11 +135,15 @@ impl Renewal {
         let watchdog = self.agent.promise();
         let told = watchdog.clone();
         let call = ApiCall::Renew { node, boot_id, nonce: stamped.nonce, vms, watchdog };
-        let ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, grants, register } =
+        let ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, hold, grants, register } =
             self.ask(call).await?
         else {
             return None;
         };
+        if term < self.agent.recovery_term() {
+            self.agent.world.hit("recovery", "lost leader refused");
+            return None;
+        }
         // A term that cannot be written counts nevertheless.
         let _logged = self.agent.hear(term).await;
         if register {
@@ -160,6 +164,9 @@ impl Renewal {
         let pulse = Some(Pulse { term, ms: pulse_ms });
         let mut session = self.agent.session.borrow_mut();
         session.pulse = session.pulse.max(pulse);
+        let (heard, vms_ms) = (self.agent.stamp(), hold.vms.into_iter().collect());
+        session.handover_hold =
+            bellwether_agent_core::HandoverHold { heard, all_ms: hold.all_ms, vms_ms };
         Some(false)
     }
 
