@@ -7,8 +7,8 @@ use clap::Args;
 /// Run, live-migrate and fail over a real VM on a temporary three-node cluster on this machine
 ///
 /// Starts three nodes, each with a controller and an agent, on loopback addresses and in a directory below /tmp. It
-/// then creates a VM, migrates it, kills its node, kills the leader, restarts the node, saves and restores the VM,
-/// backs it up, deletes it and restores it from the backup.
+/// then creates a VM, migrates it, kills its node, kills the leader, restarts the node, drains and resumes a
+/// node, saves and restores the VM, backs it up, deletes it and restores it from the backup.
 /// The exit code is 0 only if every check passes. With `-o json` it prints the measurements.
 ///
 /// It needs access to /dev/kvm, but not root. It does not use or change your contexts, or a cluster that is installed

@@ -28,6 +28,7 @@ pub async fn all(cluster: Cluster, report: &mut Report) -> Result<Cluster> {
     let dead = demo.kill_node(report).await?;
     demo.kill_leader(dead, report).await?;
     demo.restart_node(dead, report).await?;
+    demo.maintain_node(report).await?;
     demo.save_and_restore(report).await?;
     demo.check_journal(report)?;
     let acknowledged = backup::back_up(&demo.cluster, &demo.watch, report).await?;
@@ -242,6 +243,24 @@ impl Demo {
             "exactly one instance of the VM is running",
             running == 1 && self.watch.check().is_ok(),
         )
+    }
+
+    async fn maintain_node(&mut self, report: &mut Report) -> Result<()> {
+        let (bell, admin) = (self.cluster.bell(), self.cluster.admin());
+        let home = admin.vm(VM).await?.node;
+        let boots = self.watch.record().boots();
+        report.step(&format!("Drain {home} for maintenance, then bring its VM back"));
+        bell.text(&["node", "drain", &home]).await?;
+        admin.node_is(&home, "maintenance", STEP_TIMEOUT).await?;
+        let away = admin.settled(VM, &["running"], STEP_TIMEOUT).await?.node;
+        report.check(&format!("{home} is empty, and the VM runs on {away}"), away != home)?;
+        bell.text(&["node", "resume", &home, "--return"]).await?;
+        let back = admin.settled(VM, &["running"], STEP_TIMEOUT).await?.node;
+        report.check(&format!("the VM has returned to {home}"), back == home)?;
+        self.watch.verifies_again(STEP_TIMEOUT).await?;
+        let has_rebooted = self.watch.record().boots() != boots;
+        let is_intact = !has_rebooted && self.watch.check().is_ok();
+        report.check("the guest did not reboot, and its memory is intact", is_intact)
     }
 
     async fn save_and_restore(&mut self, report: &mut Report) -> Result<()> {
