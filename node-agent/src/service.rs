@@ -194,7 +194,7 @@ impl Agent for AgentService {
 
     async fn activate(&self, request: Request<v1::ActivateRequest>) -> Answered<v1::ActivateReply> {
         let request = request.into_inner();
-        let details = Details::Activate { lock_wait: wait_of(request.lock_wait_ms) };
+        let details = Details::Activate { lock_wait: wait_of(request.lock_wait_ms), paused: request.paused };
         let what = Order::Activate { hash: wire::state_hash(&request.state_hash)? };
         match self.order(request.order, what, details).await? {
             Reply::Answer(Answer::Activated(timings)) => {
@@ -322,6 +322,18 @@ impl Agent for AgentService {
         let v1::ReopenVmDiskRequest { order, path } = request.into_inner();
         self.order(order, Order::Adjust, Details::ReopenDisk { path }).await?;
         Ok(Response::new(v1::ReopenVmDiskReply {}))
+    }
+
+    async fn mirror_vm_disk(
+        &self,
+        request: Request<v1::MirrorVmDiskRequest>,
+    ) -> Answered<v1::MirrorDiskReply> {
+        let v1::MirrorVmDiskRequest { order, mirror } = request.into_inner();
+        let mirror = mirror.ok_or_else(|| Status::invalid_argument("`mirror` is missing"))?;
+        match self.order(order, Order::Adjust, Details::MirrorDisk(mirror)).await? {
+            Reply::Mirrored(reply) => Ok(Response::new(reply)),
+            other => Err(unexpected(&other)),
+        }
     }
 
     async fn accept_saved_disk(

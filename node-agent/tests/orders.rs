@@ -114,7 +114,7 @@ async fn a_refused_start_promises_that_the_guest_never_runs() {
 /// Restarts the agent while the VMM, which was told `late=created`, holds a start back.
 async fn lose_the_answer_to_a_start(lab: &mut Lab, vm: &str) {
     let (mut client, order) = (lab.client.clone(), order(vm, 1));
-    let request = v1::ActivateRequest { order, lock_wait_ms: 0, state_hash: Vec::new() };
+    let request = v1::ActivateRequest { order, ..Default::default() };
     let unanswered = tokio::spawn(async move { client.activate(request).await });
     lab.until_file(vm, 1, "starting").await;
     lab.kill_agent();
@@ -217,7 +217,7 @@ async fn a_release_gets_through_to_a_vmm_that_hangs() {
     let vm = new_vm();
     lab.prepare(&vm, 1, "start=hang stop=hang").await.unwrap();
     let order = order(&vm, 1);
-    let request = v1::ActivateRequest { order, lock_wait_ms: 0, state_hash: Vec::new() };
+    let request = v1::ActivateRequest { order, ..Default::default() };
     let mut client = lab.client.clone();
     let activate = tokio::spawn(async move { client.activate(request).await });
     lab.until("activating", |heard| heard.renewals > 3).await;

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bellwether_guest_agent::AgentError;
 use bellwether_memory::AheadStats;
+use bellwether_proto::v1::mirror_disk_request::Verb as MirrorVerb;
 use bellwether_proto::v1::vmm_server::Vmm;
 use bellwether_proto::v1::{
     AbortPreCopyRequest, AcknowledgeReply, AcknowledgeRequest, AdjustRequest, AgentInfo,
     AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
     DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
-    LockRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
+    LockRequest, MirrorDiskReply, MirrorDiskRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
     ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest,
     SetBalloonRequest, ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply,
     StopRequest, TakeCheckpointRequest, VmmStatus,
@@ -24,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{console, convert, pre_copy};
 use crate::clock;
-use crate::driver::{CallError, Driver, Handle, VmmError};
+use crate::driver::{CallError, Driver, Handle, MoveProgress, StartOptions, VmmError};
 use crate::machine::{Machine, with_names};
 use crate::snapshot::LoadOptions;
 
@@ -138,13 +139,13 @@ impl Vmm for Service {
     }
 
     async fn start(&self, request: Request<StartRequest>) -> Result<Response<StartReply>, Status> {
-        let StartRequest { epoch, lock_wait_ms, consume_state_file: consume } =
+        let StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused } =
             request.into_inner();
         let wait = wait(lock_wait_ms);
         let activated = self
             .handle
             .call_with_reply(move |driver, reply| {
-                driver.start_and_reply(epoch, wait, consume, reply)
+                driver.start_and_reply(epoch, wait, StartOptions { consume, paused }, reply)
             })
             .await?;
         let timings = Some(convert::to_activated(activated));
@@ -227,6 +228,27 @@ impl Vmm for Service {
         self.change(move |driver| driver.reopen_disk(&path)).await
     }
 
+    async fn mirror_disk(
+        &self,
+        request: Request<MirrorDiskRequest>,
+    ) -> Result<Response<MirrorDiskReply>, Status> {
+        let MirrorDiskRequest { verb, from, to, bytes_per_s } = request.into_inner();
+        let verb = MirrorVerb::try_from(verb)
+            .map_err(|_| Status::invalid_argument(format!("the verb {verb} is unknown")))?;
+        let (from, to) = (PathBuf::from(from), PathBuf::from(to));
+        let call = self.handle.call(move |driver| {
+            let progress = match verb {
+                MirrorVerb::Copy => driver.copy_disk((&from, &to), bytes_per_s),
+                MirrorVerb::Switch => driver.switch_disk(&to).map(|()| MoveProgress::default()),
+                MirrorVerb::Abort => driver.abort_move(&to).map(|()| MoveProgress::default()),
+            };
+            Ok((progress?, driver.disk_paths()))
+        });
+        let (MoveProgress { is_ready, copied_bytes, total_bytes }, disks) = call.await?;
+        let disks = disks.iter().map(|path| path.display().to_string()).collect();
+        Ok(Response::new(MirrorDiskReply { ready: is_ready, copied_bytes, total_bytes, disks }))
+    }
+
     async fn sample_dirty_rate(
         &self,
         _: Request<SampleDirtyRateRequest>,
@@ -264,6 +286,7 @@ impl Vmm for Service {
     ) -> Result<Response<VmmStatus>, Status> {
         self.change(|driver| {
             driver.abort_pre_copy();
+            driver.abort_checkpoint();
             Ok(())
         })
         .await

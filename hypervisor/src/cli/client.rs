@@ -98,7 +98,7 @@ async fn resume(mut client: VmmClient<Channel>) -> Result<()> {
 }
 
 async fn start(client: &mut VmmClient<Channel>, epoch: u64) -> Result<VmmStatus> {
-    let request = StartRequest { epoch, lock_wait_ms: 0, consume_state_file: false };
+    let request = StartRequest { epoch, ..Default::default() };
     let reply = client.start(request).await.map_err(explain)?.into_inner();
     reply.status.context("the VMM answered without a status")
 }

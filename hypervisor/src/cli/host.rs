@@ -22,7 +22,7 @@ use super::disk::absolute;
 use super::{confine, key};
 use crate::api::{self, Listener};
 use crate::devices::vsock::Listener as VsockListener;
-use crate::driver::{Command, CreateConfig, Driver, Handle, Reply};
+use crate::driver::{Command, CreateConfig, Driver, Handle, Reply, StartOptions};
 use crate::kvm::kick;
 use crate::lease::Arbiter;
 use crate::locks::host_boot_id;
@@ -52,7 +52,9 @@ pub fn run(args: RunArgs) -> Result<ExitCode> {
     host(&api_socket, exit_file, move |handle: Handle| async move {
         handle.call(|driver| driver.create(config)).await?;
         handle
-            .call_with_reply(move |driver, reply| driver.start_and_reply(epoch, wait, false, reply))
+            .call_with_reply(move |driver, reply| {
+                driver.start_and_reply(epoch, wait, StartOptions::default(), reply)
+            })
             .await?;
         feed_stdin(&machine, &handle);
         Ok(())

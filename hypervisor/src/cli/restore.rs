@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use super::args::RestoreArgs;
 use super::{client, host};
 use crate::api;
-use crate::driver::{CreateConfig, Handle};
+use crate::driver::{CreateConfig, Handle, StartOptions};
 use crate::snapshot::LoadOptions;
 
 pub fn restore(args: RestoreArgs) -> Result<ExitCode> {
@@ -77,7 +77,9 @@ async fn start(args: &RestoreArgs, handle: &Handle, saved: Epoch) -> Result<()> 
     let wait = Duration::from_millis(args.machine.lock_wait_ms);
     let consume = args.consume;
     handle
-        .call_with_reply(move |driver, reply| driver.start_and_reply(epoch, wait, consume, reply))
+        .call_with_reply(move |driver, reply| {
+            driver.start_and_reply(epoch, wait, StartOptions { consume, paused: false }, reply)
+        })
         .await?;
     Ok(())
 }

@@ -53,6 +53,11 @@ impl Driver {
         Ok(Taken { saved: taking.saved.clone(), disks, bytes: taking.bytes() })
     }
 
+    /// Ends the copy of a checkpoint's disks, and removes its files unless they are complete.
+    pub(crate) fn abort_checkpoint(&mut self) {
+        self.taking = None;
+    }
+
     fn take(&mut self, options: &CheckpointOptions) -> Result<Taking, VmmError> {
         let CheckpointOptions { directory, generation, rate_bytes_per_s } = options;
         let machine = self.savable()?;

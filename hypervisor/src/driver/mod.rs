@@ -8,6 +8,7 @@ mod checkpoint;
 mod command;
 mod consume;
 mod disk_files;
+mod disk_move;
 mod error;
 mod lapse;
 mod plug;
@@ -19,8 +20,10 @@ mod stop;
 
 pub use checkpoint::{CheckpointOptions, Taken};
 pub use command::{Activated, CallError, Command, CreateConfig, Reply};
+pub use disk_move::MoveProgress;
 pub use error::{Kind, VmmError};
 pub use plug::Plugged;
+pub use run::StartOptions;
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -90,6 +93,7 @@ pub struct Driver {
     coming_back: Option<BringingBack>,
     /// What ends the last point, while it exists.
     points: Vec<Weak<Budget>>,
+    moves: disk_move::Moves,
     /// Where the console log goes once the guest starts.
     log_directory: Option<PathBuf>,
     console_log: Option<Periodic>,
@@ -155,6 +159,7 @@ impl Driver {
             taking: None,
             coming_back: None,
             points: Vec::new(),
+            moves: disk_move::Moves::default(),
             log_directory: None,
             console_log: None,
             disk_watch: None,
@@ -196,10 +201,10 @@ impl Driver {
         &mut self,
         epoch: u64,
         wait: Duration,
-        consume: bool,
+        options: StartOptions,
         reply: Reply<Activated>,
     ) {
-        reply.send(self.start(epoch, wait, consume));
+        reply.send(self.start(epoch, wait, options));
         self.start_periodic_jobs(epoch);
         self.close_source();
         self.forget_spent();
@@ -245,6 +250,10 @@ impl Driver {
         }
         if self.is_half_back() && !matches!(verb, Verb::BringBack | Verb::Stop) {
             return Err(VmmError::HalfBack);
+        }
+        let needs_disks = [Verb::Save, Verb::PreCopy, Verb::Checkpoint, Verb::Plug, Verb::Resize];
+        if self.moves.is_undecided() && needs_disks.contains(&verb) {
+            return Err(disk_move::MoveError::Undecided.into());
         }
         Ok(lifecycle::next(self.phase, verb)?)
     }

@@ -27,6 +27,14 @@ use crate::vcpus::EndSink;
 /// The first KVM_RUN follows the opening of the gate within microseconds.
 const FIRST_RUN_TIMEOUT: Duration = Duration::from_millis(500);
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartOptions {
+    /// Remove the state file once it is no longer needed.
+    pub consume: bool,
+    /// Leave the guest paused, without running an instruction.
+    pub paused: bool,
+}
+
 impl Driver {
     pub(crate) fn create(&mut self, config: CreateConfig) -> Result<(), VmmError> {
         let phase = self.next(Verb::Create)?;
@@ -219,7 +227,7 @@ impl Driver {
         &mut self,
         epoch: u64,
         wait: Duration,
-        consume: bool,
+        StartOptions { consume, paused }: StartOptions,
     ) -> Result<Activated, VmmError> {
         let phase = self.next(Verb::Start)?;
         self.check_epoch(epoch)?;
@@ -241,12 +249,21 @@ impl Driver {
             return Err(error);
         }
         let machine = Arc::clone(self.machine()?);
+        if paused {
+            machine.gate.hold(Hold::Administrator);
+            // Nobody here knows for how long it was paused before, so its clock is set when it resumes.
+            machine.guest.restored(Duration::MAX);
+        }
         machine.gate.release(Hold::NotStarted);
-        let running_at_ns = machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0);
+        // A guest that is claimed back may be paused too.
+        let running_at_ns = match machine.gate.is_held(Hold::Administrator) {
+            true => 0,
+            false => machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0),
+        };
         let resume_us = running_at_ns.saturating_sub(resuming) / 1000;
         self.forget_sealed(consume);
         self.enter(phase);
-        tracing::info!(epoch, lock_us, resume_us, "guest running");
+        tracing::info!(epoch, lock_us, resume_us, paused, "guest running");
         Ok(Activated { lock_us, resume_us, running_at_ns })
     }
 

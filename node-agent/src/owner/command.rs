@@ -26,6 +26,7 @@ pub enum Details {
     },
     Activate {
         lock_wait: Duration,
+        paused: bool,
     },
     PreCopy {
         storage: PathBuf,
@@ -52,6 +53,7 @@ pub enum Details {
     ReopenDisk {
         path: String,
     },
+    MirrorDisk(v1::MirrorDiskRequest),
     Plain,
 }
 
@@ -113,7 +115,7 @@ impl bellwether_agent_steps::Command for Command {
 
     fn lock_wait(&self) -> Duration {
         match self.details {
-            Details::TakeOver { wait } | Details::Activate { lock_wait: wait } => wait,
+            Details::TakeOver { wait } | Details::Activate { lock_wait: wait, .. } => wait,
             _ => Duration::ZERO,
         }
     }
@@ -138,6 +140,7 @@ pub enum Reply {
         lives: bool,
     },
     Plugged(v1::PlugReply),
+    Mirrored(v1::MirrorDiskReply),
     Removed {
         files: u64,
     },

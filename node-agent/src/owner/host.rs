@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::body::{Body, exit_of};
 use super::{Command, Details, Devices, Reply, files, grants, process, takeover};
 use crate::node::Node;
+use crate::recovery::hardware;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
 
@@ -33,6 +34,13 @@ pub struct VmHost {
 }
 
 impl VmHost {
+    /// Updates the record of the VMM's hardware.
+    fn record(&self, note: impl FnOnce(&crate::runtime_dir::Home)) {
+        if let Some(body) = &self.body {
+            note(body.home());
+        }
+    }
+
     pub fn new(node: Arc<Node>, vm: VmId, releases: watch::Receiver<LastRelease>) -> Self {
         Self { node, vm, body: None, releases, made_at: Instant::now() }
     }
@@ -212,7 +220,9 @@ impl Host for VmHost {
         grants::allow_epoch(self, command.stamped.epoch)
             .map_err(|failure| VmmError::Unreachable(failure.status.message))?;
         let (epoch, lock_wait_ms) = (command.stamped.epoch.0, millis(command.lock_wait()));
-        let call = client.start(v1::StartRequest { epoch, lock_wait_ms, consume_state_file });
+        let paused = matches!(command.details, Details::Activate { paused: true, .. });
+        let call =
+            client.start(v1::StartRequest { epoch, lock_wait_ms, consume_state_file, paused });
         let reply = self.call(&command.stamped, at_most, call).await?;
         Ok(wire::activate_timings(reply.timings.unwrap_or_default()))
     }
@@ -255,9 +265,10 @@ impl Host for VmHost {
         }
         let vmm = self.connection()?;
         Ok(match &command.details {
-            Details::Adjust(request) => {
-                let (mut client, request) = (vmm.client(), request.as_ref().clone());
+            Details::Adjust(adjusted) => {
+                let (mut client, request) = (vmm.client(), adjusted.as_ref().clone());
                 self.call(order, self.node.allow(CHANGE_MAX), client.adjust(request)).await?;
+                self.record(|home| hardware::note_adjusted(home, adjusted.spec.as_ref()));
                 Done::Answer(Answer::Done)
             }
             Details::Plug { wanted } => {
@@ -273,6 +284,7 @@ impl Host for VmHost {
                     self.call(order, self.node.allow(CHANGE_MAX), client.plug(request)).await?;
                 let has = crate::wire::plugged(has);
                 grants::withdraw_devices(self, &has)?;
+                self.record(|home| hardware::note_plugged(home, self.vm, wanted.as_ref(), &has));
                 Done::Other(Reply::Plugged(has))
             }
             Details::ReopenDisk { path } => {
@@ -281,6 +293,18 @@ impl Host for VmHost {
                     (vmm.client(), v1::ReopenDiskRequest { path: path.clone() });
                 self.call(order, self.node.allow(CHANGE_MAX), client.reopen_disk(request)).await?;
                 Done::Answer(Answer::Done)
+            }
+            Details::MirrorDisk(request) => {
+                grants::allow_target(self, request).await?;
+                let mut client = vmm.client();
+                let call = client.mirror_disk(request.clone());
+                let reply = self.call(order, self.node.allow(CHANGE_MAX), call).await?;
+                grants::withdraw_unused(self, request, &reply)?;
+                if request.verb() == v1::mirror_disk_request::Verb::Switch {
+                    let (from, to) = (Path::new(&request.from), Path::new(&request.to));
+                    self.record(|home| hardware::note_moved(home, from, to));
+                }
+                Done::Other(Reply::Mirrored(reply))
             }
             _ if order.order == Order::Console => {
                 Done::Other(Reply::Connection(vmm.separate_connection()))
