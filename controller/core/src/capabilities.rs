@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::capability::{BACKUPS, CAPTURE, STATE_PREFIX};
+use bellwether_types::capability::{BACKUPS, CAPTURE, PAUSED_START, STATE_PREFIX};
 use bellwether_types::{BootId, NodeId};
 
 use crate::command::{Change, Outcome};
@@ -25,7 +25,15 @@ impl Vm {
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
         // An older VMM would take the missing blocks for zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
-        lacking.filter(|_| has_memory).map(String::as_str).or(for_restore)
+        // `needs` has it only once the migration has begun.
+        let is_paused = self.paused && self.place.runner().is_some();
+        let for_pause = (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
+        lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
+    }
+
+    /// Whether its memory comes from the migration of a paused VM, so that whoever loads it must not run the guest.
+    pub fn stays_paused(&self) -> bool {
+        self.paused && self.needs.contains(PAUSED_START)
     }
 }
 
@@ -68,6 +76,11 @@ impl State {
             }
             _ => Outcome::Unchanged,
         }
+    }
+
+    /// Whether a VM cannot migrate because it is paused, as in the first cluster version.
+    pub fn is_pinned_by_pause(&self, vm: &Vm) -> bool {
+        vm.paused && self.version < crate::version::MAINTENANCE
     }
 
     pub(crate) fn needs_after_running_on(&self, node: NodeId) -> BTreeSet<String> {

@@ -32,6 +32,8 @@ pub enum TaskKind {
     Checkpoint,
     /// Removes the files of a checkpoint.
     DeleteCheckpoint,
+    /// Moves disks of a running VM to another storage.
+    MoveDisk,
 }
 
 impl TaskKind {
@@ -50,6 +52,7 @@ impl TaskKind {
             Self::Plug => "plug",
             Self::Checkpoint => "checkpoint",
             Self::DeleteCheckpoint => "delete-checkpoint",
+            Self::MoveDisk => "move-disk",
         }
     }
 
@@ -59,6 +62,7 @@ impl TaskKind {
             Self::Migrate => "migration",
             Self::Delete => "deletion",
             Self::Plug => "hotplug",
+            Self::MoveDisk => "disk move",
             Self::DeleteCheckpoint => "checkpoint deletion",
             _ => self.as_str(),
         }
@@ -146,6 +150,12 @@ pub enum Step {
     Checkpoint,
     /// The attempt, which holds the locks, makes the disks as they were at a checkpoint.
     BringBack(Attempt),
+    /// The runner copies a disk while its guest runs, and then holds that disk's requests.
+    CopyDisk,
+    /// The runner is told to switch to the copy, or to drop it.
+    SettleDisk {
+        switch: bool,
+    },
     /// The state says that the attempt runs the VM, and it reads the sealed file. In this step only the leader of
     /// `term`, which committed it, sends commands, so it knows whether the attempt was told to run. Any other leader
     /// changes the step to `Activate` first.
@@ -155,6 +165,8 @@ pub enum Step {
         file: StateFileRef,
         term: u64,
     },
+    /// The runner ends a cancelled save or checkpoint, and its files are removed. Then the task fails with this error.
+    Cancel(String),
 }
 
 /// What comes after an abandoned attempt.
@@ -186,7 +198,11 @@ impl Step {
             Self::Plug { .. } => "plug",
             Self::Checkpoint => "checkpoint",
             Self::BringBack(_) => "bring-back",
+            Self::CopyDisk => "copy-disk",
+            Self::SettleDisk { switch: true } => "switch-disk",
+            Self::SettleDisk { switch: false } => "abort-move",
             Self::Resume { .. } => "resume",
+            Self::Cancel(_) => "cancel",
         }
     }
 
@@ -213,7 +229,10 @@ impl Step {
             | Self::AwaitGuest { .. }
             | Self::Release(_)
             | Self::Purge(_)
+            | Self::Cancel(_)
             | Self::Plug { .. }
+            | Self::CopyDisk
+            | Self::SettleDisk { .. }
             | Self::Checkpoint => None,
         }
     }
@@ -324,6 +343,12 @@ pub enum StepEvent {
     },
     /// Like `Prepared`, and the agent has shut an earlier runner out by changing the owner of the VM's files.
     ShutOut,
+    /// The target of a disk move is complete and durable, and the runner writes neither file.
+    DiskCopied {
+        bytes: u64,
+    },
+    /// The runner has carried out the decision on a disk move.
+    DiskSettled,
 }
 
 /// Whether another node could do better.
@@ -385,20 +410,24 @@ impl Task {
     pub(crate) fn gives_way_to(&self, kind: TaskKind) -> bool {
         match self.kind {
             _ if self.gives_way() => true,
-            TaskKind::Checkpoint => kind == TaskKind::Stop,
+            TaskKind::Checkpoint | TaskKind::MoveDisk => kind == TaskKind::Stop,
             // Also the last step of a failover or a restore, whose guest runs by then.
             _ => matches!(self.step, Step::Plug { .. }) && kind == TaskKind::Stop,
         }
     }
 
     pub(crate) fn say(&mut self, at: u64, text: impl Into<String>) {
-        let text = text.into();
-        if self.log.last().is_some_and(|(_, last)| *last == text) {
-            return;
-        }
-        if self.log.len() == LOG_MAX {
-            self.log.remove(LOG_MAX / 2);
-        }
-        self.log.push((at, text));
+        append_to_log(&mut self.log, at, text.into());
     }
+}
+
+/// Adds a line unless it repeats the last one. A full log loses a line from its middle.
+pub(crate) fn append_to_log(log: &mut Vec<(u64, String)>, at: u64, text: String) {
+    if log.last().is_some_and(|(_, last)| *last == text) {
+        return;
+    }
+    if log.len() == LOG_MAX {
+        log.remove(LOG_MAX / 2);
+    }
+    log.push((at, text));
 }

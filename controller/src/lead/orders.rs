@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod direct;
+mod disk_move;
 mod plug;
 mod pre_copy;
 
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 pub use bellwether_controller_steps::Result;
 use bellwether_controller_steps::{Agents, Locks, Progress, Sealed};
 use bellwether_core::answer::Failure;
+use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::forecast::rate_bytes_per_s;
 use bellwether_core::leading::reading_ms;
 use bellwether_core::state::{Node, Runner};
@@ -70,7 +72,8 @@ impl Orders {
         let nodes = concerned.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
         let (storage, pre_copy_mib_s) = (storage(&state), state.settings.pre_copy_mib_s);
         let processor = vm.as_ref().and_then(Vm::processor_to_prepare);
-        let checkpoints = vm.iter().flat_map(|vm| &vm.checkpoints).map(|it| it.task.0).collect();
+        let known = vm.iter().flat_map(|vm| &vm.checkpoints).map(|it| it.task);
+        let checkpoints = known.chain(state.unknown_checkpoints(task.vm)).map(|it| it.0).collect();
         Self {
             controller: Arc::clone(&leadership.controller),
             term: leadership.term,
@@ -286,6 +289,7 @@ impl Agents for Orders {
             order: self.order(attempt.node, attempt.epoch)?,
             lock_wait_ms: self.controller.timing.lock_wait_ms,
             state_hash: file.map(|file| file.hash.to_vec()).unwrap_or_default(),
+            paused: file.is_some() && self.vm()?.stays_paused(),
         };
         let mut agent = self.agent(attempt.node)?;
         match agent.activate(within(SHORT, request)).await {
@@ -338,12 +342,26 @@ impl Agents for Orders {
     }
 
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()> {
-        let order = self.order(node, up_to)?;
-        let tasks = if purge { Vec::new() } else { self.checkpoints.clone() };
+        let mut order = self.order(node, up_to)?;
+        let mut tasks = if purge { Vec::new() } else { self.checkpoints.clone() };
+        if let (Step::Cancel(_), Some(order)) = (&self.task.step, &mut order) {
+            // An agent removes only the checkpoints of tasks before the one that asks.
+            tasks.retain(|task| *task != order.task);
+            order.task += 1;
+        }
         let checkpoints = Some(v1::KeptCheckpoints { tasks });
         let request = v1::RemoveStateRequest { order, storage: self.storage(), purge, checkpoints };
         let mut agent = self.agent(node)?;
         agent.remove_state(within(SHORT, request)).await.map(drop).map_err(failure)
+    }
+
+    async fn move_disk(
+        &self,
+        runner: &Runner,
+        order: (&Relocation, MoveVerb),
+        progress: &Progress,
+    ) -> Result<StepEvent> {
+        disk_move::give(self, runner, order, progress).await
     }
 
     async fn plug(&self, runner: &Runner, ask: bool) -> Result<StepEvent> {

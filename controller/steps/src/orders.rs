@@ -42,6 +42,13 @@ impl<'a, L: Leader> Orders<'a, L> {
             Action::Release(attempt) => self.agents.release(attempt).await,
             Action::AskGuest(runner) => self.ask_guest(&runner).await,
             Action::Purge(node) => self.purge(node).await,
+            Action::Cancel(runner) => {
+                self.agents.end_pre_copy(&runner).await?;
+                if self.task.kind == TaskKind::Checkpoint {
+                    self.sweep(runner.node, Epoch(0)).await;
+                }
+                Ok(StepEvent::Purged)
+            }
             Action::Checkpoint(runner) => {
                 // A checkpoint that was cut off may take up the space that this one needs.
                 self.sweep(runner.node, Epoch(0)).await;
@@ -49,6 +56,9 @@ impl<'a, L: Leader> Orders<'a, L> {
             }
             Action::BringBack { attempt, checkpoint, file } => {
                 self.bring_back(attempt, (checkpoint, &file), progress).await
+            }
+            Action::MoveDisk { runner, disk, verb } => {
+                self.agents.move_disk(&runner, (&disk, verb), progress).await
             }
             Action::Plug { runner, ask } => self.agents.plug(&runner, ask).await,
             Action::Wait { .. }
@@ -183,7 +193,9 @@ impl<'a, L: Leader> Orders<'a, L> {
         if !has_ended {
             self.agents.shut_down(runner).await?;
         }
-        Ok(StepEvent::Asked { until: self.leader.now_ms() + self.leader.timing().shutdown_ms })
+        let of_parking = self.leader.state().guest_timeout_ms(self.task.vm);
+        let timeout_ms = of_parking.unwrap_or(self.leader.timing().shutdown_ms);
+        Ok(StepEvent::Asked { until: self.leader.now_ms() + timeout_ms })
     }
 
     /// Removes the state files of earlier faults. An attempt that runs may still read from its own.

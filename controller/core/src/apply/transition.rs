@@ -4,9 +4,11 @@
 use bellwether_types::{TaskId, VmId};
 
 use super::{About, Applied};
+use crate::cancel::is_cancellation;
 use crate::command::Outcome;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::task::{Step, StepEvent, Task, TaskKind};
+use crate::version::MAINTENANCE;
 
 // These times are constants and not configuration: every controller must come to the same state.
 
@@ -60,8 +62,13 @@ impl State {
         let Some(vm) = self.vms.get(&task.vm).cloned() else {
             return Ok(Outcome::Unchanged);
         };
+        if task.kind == TaskKind::MoveDisk && !matches!(event, StepEvent::RunnerLost { .. }) {
+            return self.advance_disk_move(at, task, vm, event);
+        }
         let mut transition = Transition { state: self, at, task, vm };
+        let is_to_stop = transition.is_to_stop();
         let next = transition.take(event);
+        let next = if is_to_stop { transition.stop_afterwards(next) } else { next };
         let next = transition.look_at_devices(next);
         let Transition { task, mut vm, .. } = transition;
         if matches!(next, Next::Ignore) {
@@ -80,7 +87,7 @@ impl State {
     }
 
     /// Writes back what a transition decided.
-    fn settle(&mut self, at: u64, mut task: Task, mut vm: Vm, next: Next) {
+    pub(super) fn settle(&mut self, at: u64, mut task: Task, mut vm: Vm, next: Next) {
         let (id, vm_id) = (task.id, vm.id);
         task.step_no += 1;
         task.retry_at = 0;
@@ -98,6 +105,11 @@ impl State {
             Next::Done(text) => {
                 news = Some((Level::Info, text.clone()));
                 end(at, &mut task, &mut vm, Ok(()), text);
+            }
+            Next::Failed(text) if self.version >= MAINTENANCE && is_cancellation(&text) => {
+                let what = format!("{} of VM {} was {text}", task.kind.noun(), vm.spec.name);
+                news = Some((Level::Info, what.clone()));
+                end(at, &mut task, &mut vm, Err(text), what);
             }
             Next::Failed(text) => {
                 news = Some((Level::Error, text.clone()));

@@ -1,5 +1,6 @@
 //! Commands that change VMs or begin tasks.
 
+use bellwether_types::capability::PAUSED_START;
 use bellwether_types::{Arbiter, DiskSpec, LinkState, Mac, NodeId, TaskId, VmId, VmSpec};
 
 use super::{About, Applied};
@@ -42,6 +43,7 @@ impl State {
         self.check_disks_free(spec)?;
         self.check_restoring(vm)?;
         self.check_addresses(vm)?;
+        self.check_affinity(vm)?;
         self.check_rules(id, &spec.name, rules)
     }
 
@@ -125,6 +127,9 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         vm.paused = paused;
+        if !paused {
+            vm.needs.remove(PAUSED_START);
+        }
         let word = if paused { "paused" } else { "resumed" };
         self.event(at, Level::Info, About::vm(id), format!("VM {name} is {word}"));
         Ok(Outcome::Done)
@@ -198,6 +203,9 @@ impl State {
         if matches!(request.kind, TaskKind::Delete | TaskKind::Discard) {
             self.check_begin(&request)?;
         }
+        if let Some(migration) = self.stop_migrating(at, &request)? {
+            return Ok(Outcome::Task(migration));
+        }
         if let Some(outcome) = self.call_off(at, &request)? {
             return Ok(outcome);
         }
@@ -244,7 +252,9 @@ impl State {
             _ if matches!(task.step, Step::Plug { .. }) => {
                 (format!("the {next} applies the remaining changes"), true)
             }
-            TaskKind::Checkpoint => (format!("cancelled by the {next}"), false),
+            TaskKind::Checkpoint | TaskKind::MoveDisk => {
+                (format!("cancelled by the {next}"), false)
+            }
             TaskKind::DeleteCheckpoint => {
                 ("the checkpoint's remaining files are removed later".into(), true)
             }
@@ -331,6 +341,7 @@ impl State {
                 (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
                 vm.end_return();
             }
+            TaskKind::Migrate | TaskKind::Save if vm.paused => _ = vm.needs.insert(PAUSED_START.into()),
             // The claim cannot be removed while somebody holds it.
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}
@@ -382,7 +393,7 @@ impl State {
     }
 }
 
-pub(super) fn busy(vm: &str, id: TaskId, task: Option<&Task>) -> Rejection {
+pub(crate) fn busy(vm: &str, id: TaskId, task: Option<&Task>) -> Rejection {
     let kind = task.map_or("a task", |task| task.kind.as_str());
     Rejection::conflict(format!(
         "VM {vm} is busy with task {id} ({kind}); wait for it with `bell task show {id}`"
@@ -417,6 +428,9 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
             true => because(paused(name, "checkpointed")),
             false => Ok(crate::saga::stop_for(vm, request.kind, None)),
         },
+        (TaskKind::MoveDisk, Place::Runner(_)) => {
+            vm.profile.disk_move.as_ref().map(|it| it.step()).ok_or(Refusal::Nothing)
+        }
         (TaskKind::DeleteCheckpoint, _) => Ok(Step::Choose),
         (TaskKind::Stop | TaskKind::Settle, Place::Runner(runner)) => {
             Ok(Step::Release(runner.clone()))
@@ -424,11 +438,15 @@ fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Ref
         (TaskKind::Shutdown, Place::Runner(_)) if vm.paused => because(paused(name, "shut down")),
         (TaskKind::Shutdown, Place::Runner(_)) => Ok(Step::AskGuest),
         (TaskKind::Migrate, Place::Runner(runner)) => migration(state, vm, runner, request),
-        (kind, Place::Runner(_)) if kind.is_save() => match vm.paused {
+        (kind, Place::Runner(_)) if kind.is_save() => match vm.paused && !state.saves_paused(vm) {
             true => because(paused(name, "saved")),
             false => Ok(crate::saga::stop_for(vm, request.kind, None)),
         },
         (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
+        // It was planned just before failover was suspended.
+        (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {
+            Err(Refusal::Nothing)
+        }
         (TaskKind::Failover, Place::Runner(_) | Place::Revoked(_)) => Ok(Step::Choose),
         (TaskKind::Delete, Place::Stopped | Place::Sealed { .. }) => Ok(Step::Choose),
         (TaskKind::Delete, _) => {
@@ -453,7 +471,7 @@ fn migration(
     request: &TaskRequest,
 ) -> Result<Step, Refusal> {
     let name = &vm.spec.name;
-    if vm.paused {
+    if state.is_pinned_by_pause(vm) {
         return Err(Refusal::Because(paused(name, "migrated")));
     }
     match request.node {

@@ -11,6 +11,7 @@ use crate::command::{Change, Command, Outcome};
 use crate::config::Timing;
 use crate::hardware::Plugged;
 use crate::observe::{NodeReport, Observed, VmReport};
+use crate::profile::Profile;
 use crate::reconcile;
 use crate::saga::{Action, next_action};
 use crate::state::{Desired, Place, State, Vm};
@@ -82,9 +83,17 @@ impl<'a> Run<'a> {
                 }
             }
             Scenario::AddVm(new) => {
-                let (spec, rules) = *new;
+                let (spec, rules, affinity) = *new;
                 let vm = VmId::MIN;
-                self.accept(Change::CreateVm { id: vm, spec, rules, arbiter: Arbiter::Storage })?;
+                self.accept(Change::Provision {
+                    id: vm,
+                    spec,
+                    rules,
+                    arbiter: Arbiter::Storage,
+                    profile: Profile { affinity, ..Profile::default() },
+                    volumes: Default::default(),
+                    copied: None,
+                })?;
                 let kind = TaskKind::Start;
                 let by = "what-if".into();
                 self.accept(Change::BeginTask(TaskRequest { vm, kind, node: None, by }))?;
@@ -278,10 +287,19 @@ impl<'a> Run<'a> {
                 (attempt.node, pace.release_ms, StepEvent::Released { proof, reason })
             }
             Action::AskGuest(runner) => (runner.node, pace.shutdown_ms, StepEvent::GuestEnded),
+            Action::Cancel(runner) => (runner.node, pace.release_ms, StepEvent::Purged),
             Action::Purge(node) => (*node, pace.release_ms, StepEvent::Purged),
             Action::Plug { runner, .. } => {
                 let (has, problems) = (Plugged::of(&vm.to_plug()), vec![]);
                 (runner.node, pace.release_ms, StepEvent::Plugged { has, problems })
+            }
+            Action::MoveDisk { runner, disk, verb } => {
+                let bytes = self.state.catalog.volumes.get(&disk.from).map_or(0, |it| it.bytes);
+                let event = match verb {
+                    crate::disk_move::MoveVerb::Copy { .. } => StepEvent::DiskCopied { bytes },
+                    _ => StepEvent::DiskSettled,
+                };
+                (runner.node, pace.release_ms, event)
             }
             Action::Checkpoint(runner) => {
                 let (path, epoch, bytes) = (vm.id.to_string().into(), runner.epoch, 0);

@@ -1,17 +1,21 @@
-//! Automatic migrations: away from draining nodes, and failback to a VM's preferred owners. The cluster migrates
-//! nothing else by itself. All migrations of a round share one planner, so that they do not count on the same
-//! free capacity.
+//! Automatic migrations, in this order: members of a hard affinity group that follow another one, drains, returns
+//! after a drain, the enforcement of hard rules, and failback to a VM's preferred owners. All migrations of a round
+//! share one planner, so that they do not count on the same free capacity.
+
+mod enforce;
+mod owed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{NodeId, PreCopy};
+use bellwether_types::{Failback, NodeId, PreCopy, VmId};
+pub(crate) use enforce::why_not_enforced;
 
 use super::{Need, begin, is_lost};
 use crate::apply::is_due;
 use crate::command::Change;
 use crate::config::Timing;
-use crate::planner::{Planner, Wish};
-use crate::state::{ALL, Node, State, Vm};
+use crate::planner::{Choice, NoNode, Planner, Wish};
+use crate::state::{ALL, Node, Placed, State, Vm};
 use crate::task::TaskKind;
 
 /// So long a guest that was too busy to be moved is left alone, milliseconds.
@@ -19,7 +23,11 @@ const BUSY_GUEST_BACKOFF_MS: u64 = 600_000;
 
 /// The moves that are to begin now, a few at a time for each node that VMs leave or go back to.
 pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
+    if state.is_shut_down() {
+        return Vec::new();
+    }
     let draining = state.nodes.values().filter(|node| node.cordoned && node.is_online());
+    let draining = draining.filter(|node| !state.delays_drain(node.id, now));
     let mut leaving: Vec<&Vm> = draining.flat_map(|node| state.vms_of(node.id)).collect();
     let mut returning: Vec<&Vm> = state
         .index
@@ -28,23 +36,28 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
         .filter(|vm| is_away(vm, now))
         .collect();
     let stays: Vec<Change> =
-        leaving.iter().filter_map(|vm| stays(vm, obstacle(vm, now)?)).collect();
+        leaving.iter().filter_map(|vm| stays(vm, obstacle(state, vm, now)?)).collect();
     leaving.retain(|vm| may_move(state, vm, now));
     returning.retain(|vm| may_move(state, vm, now));
-    if leaving.is_empty() && returning.is_empty() {
+    let owes = !state.placement.followers.is_empty() || !state.placement.origins.is_empty();
+    if leaving.is_empty() && returning.is_empty() && !owes && !enforce::is_needed(state) {
         return stays;
     }
     leaving.sort_by_key(|vm| (std::cmp::Reverse(vm.spec.priority), vm.id));
-    let mut round = Round::new(state, timing);
-    let drains = leaving.into_iter().filter_map(|vm| round.drain(vm)).collect::<Vec<_>>();
-    let failbacks = returning.into_iter().filter_map(|vm| round.failback(vm));
-    stays.into_iter().chain(drains).chain(failbacks).collect()
+    let mut round = Round::new(state, timing.drain_parallel, now);
+    let mut changes = stays;
+    changes.extend(round.followers());
+    changes.extend(leaving.into_iter().filter_map(|vm| round.drain(vm)));
+    changes.extend(round.returns());
+    changes.extend(round.enforce());
+    changes.extend(returning.into_iter().filter_map(|vm| round.failback(vm)));
+    changes
 }
 
 /// What a person has to change before a VM can leave its node.
-fn obstacle(vm: &Vm, now: u64) -> Option<String> {
+fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let name = &vm.spec.name;
-    if vm.paused {
+    if state.is_pinned_by_pause(vm) {
         return Some(format!("it is paused; resume it with `bell vm resume {name}`"));
     }
     is_too_busy(vm, now).then(|| too_fast(vm))
@@ -54,7 +67,7 @@ fn obstacle(vm: &Vm, now: u64) -> Option<String> {
 pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
     let (tried, leaving) = (BTreeSet::new(), vm.place.runner().map(|runner| runner.node));
     let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
-    obstacle(vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
+    obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
 }
 
 /// Why a guest that changes its memory too fast stays if it is to give up then.
@@ -75,7 +88,7 @@ fn stays(vm: &Vm, why: String) -> Option<Change> {
 
 fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
     let runs = vm.place.runner().is_some_and(|runner| !is_lost(state, runner));
-    let is_free = state.is_free(vm) && obstacle(vm, now).is_none();
+    let is_free = state.is_free(vm) && obstacle(state, vm, now).is_none();
     runs && is_free && is_due(vm.retry_at, now)
 }
 
@@ -94,67 +107,151 @@ fn is_away(vm: &Vm, now: u64) -> bool {
     vm.is_away() && vm.rules.failback.allows(now)
 }
 
+fn is_migrating(state: &State, vm: &Vm) -> bool {
+    let task = vm.task.and_then(|id| state.tasks.get(&id));
+    task.is_some_and(|task| task.kind == TaskKind::Migrate)
+}
+
 struct Round<'a> {
     state: &'a State,
+    now: u64,
     planner: Planner<'a>,
-    /// Moves under way from each node, and failbacks to each.
+    /// Migrations under way from each node, and to each node that was named for one.
     moving: BTreeMap<NodeId, usize>,
     parallel: usize,
+    /// The VMs whose migration this round begins.
+    begun: BTreeSet<VmId>,
 }
 
 impl<'a> Round<'a> {
-    fn new(state: &'a State, timing: &Timing) -> Self {
+    fn new(state: &'a State, parallel: usize, now: u64) -> Self {
         let mut moving = BTreeMap::new();
         for task in state.active_tasks().filter(|task| task.kind == TaskKind::Migrate) {
             for node in task.source.into_iter().chain(task.wanted) {
                 *moving.entry(node).or_default() += 1;
             }
         }
-        Self { state, planner: Planner::new(state), moving, parallel: timing.drain_parallel }
+        Self { state, now, planner: Planner::new(state), moving, parallel, begun: BTreeSet::new() }
     }
 
     /// Without a place for it, beginning a task would only fail it; then it says so.
     fn drain(&mut self, vm: &'a Vm) -> Option<Change> {
-        let source = vm.place.runner()?.node;
-        if self.is_busy(source) {
+        let source = vm.runs_on()?;
+        if self.is_busy(source) || self.group_is_moving(vm) {
             return None;
         }
-        let tried = BTreeSet::new();
-        let leaving = Some(source);
-        let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: None };
-        let node = match self.planner.choose(&wish) {
-            Ok(choice) => choice.node,
-            Err(none) => return stays(vm, none.why()),
-        };
-        self.planner.take(node, vm);
-        *self.moving.entry(source).or_default() += 1;
-        let name = self.state.node_name(source);
-        Some(begin(vm, Need::new(TaskKind::Migrate, format!("{name} is draining")), None))
+        if let Some(why) = self.group_obstacle(vm) {
+            return stays(vm, why);
+        }
+        let because = format!("{} is draining", self.state.node_name(source));
+        match self.anywhere(vm) {
+            Ok(to) => self.may_begin(vm).then(|| self.begin(vm, to, because)),
+            Err(none) => stays(vm, none.why()),
+        }
     }
 
     /// Back to the best of its preferred owners that can take it.
     fn failback(&mut self, vm: &'a Vm) -> Option<Change> {
-        let here = vm.place.runner()?.node;
+        let here = vm.runs_on().filter(|_| self.group_may_move(vm))?;
         let better = &vm.rules.preferred_owners[..vm.rules.preference(here)];
         let usable = |node: &&NodeId| self.state.nodes.get(node).is_some_and(Node::is_online);
         let node = *better.iter().filter(usable).find(|node| self.takes_back(vm, here, **node))?;
-        self.planner.take(node, vm);
-        *self.moving.entry(node).or_default() += 1;
-        let name = self.state.node_name(node);
-        let because = format!("failback to its preferred owner {name}");
-        Some(begin(vm, Need::new(TaskKind::Migrate, because), Some(node)))
+        let because = format!("failback to its preferred owner {}", self.state.node_name(node));
+        Some(self.begin(vm, Target::named(node), because))
     }
 
-    /// Going back must not bring it together with VMs from which it had better stay apart.
+    /// Going back must not break a soft rule that holds now. Nor must it take a member of its hard affinity group
+    /// away from where an operator put that, or from where that would fail back to.
     fn takes_back(&self, vm: &Vm, here: NodeId, node: NodeId) -> bool {
-        let tried = BTreeSet::new();
-        let wish = Wish { vm, wanted: Some(node), tried: &tried, leaving: Some(here), task: None };
+        let bound = self.state.bound_to(vm);
+        let running = || bound.iter().filter(|other| other.runs_on().is_some());
+        let objects = |other: &&Vm| {
+            let is_worse = other.rules.preference(node) > other.rules.preference(here);
+            other.placed.as_ref().is_some_and(Placed::is_operators_choice)
+                || is_worse && other.rules.failback != Failback::Never
+        };
+        let comes_along = running().filter(|other| other.runs_on() == Some(here)).count();
+        let members = |node| self.planner.members_on(vm, node);
         let neighbours = self.planner.neighbours_on(vm, here);
-        let choice = self.planner.choose(&wish);
-        !self.is_busy(node) && choice.is_ok_and(|choice| choice.neighbours <= neighbours)
+        !self.is_busy(node)
+            && !running().any(objects)
+            && members(node) + comes_along >= members(here)
+            && self.choose(vm, Some(node)).is_ok_and(|choice| choice.neighbours <= neighbours)
+    }
+
+    fn choose(&self, vm: &Vm, wanted: Option<NodeId>) -> Result<Choice, NoNode> {
+        let tried = BTreeSet::new();
+        self.planner.choose(&Wish { vm, wanted, tried: &tried, leaving: vm.runs_on(), task: None })
+    }
+
+    /// The planner's choice. If a VM cannot join the rest of its hard affinity group, any node for all of them.
+    fn anywhere(&self, vm: &Vm) -> Result<Target, NoNode> {
+        let none = match self.choose(vm, None) {
+            Ok(choice) => return Ok(Target { node: choice.node, is_named: false }),
+            Err(none) => none,
+        };
+        let nodes = self.state.nodes.keys().filter(|_| none.is_pinned());
+        let found = nodes.copied().find(|node| self.choose(vm, Some(*node)).is_ok());
+        found.map(Target::named).ok_or(none)
+    }
+
+    fn begin(&mut self, vm: &'a Vm, to: Target, because: String) -> Change {
+        let wanted = to.is_named.then_some(to.node);
+        self.planner.take(to.node, vm);
+        self.begun.insert(vm.id);
+        for node in vm.runs_on().into_iter().chain(wanted) {
+            *self.moving.entry(node).or_default() += 1;
+        }
+        begin(vm, Need::new(TaskKind::Migrate, because), wanted)
+    }
+
+    /// Whether a VM and its hard affinity group can migrate now, and its node has a free slot.
+    fn may_begin(&self, vm: &Vm) -> bool {
+        vm.runs_on().is_some_and(|node| !self.is_busy(node)) && self.group_may_move(vm)
+    }
+
+    fn group_may_move(&self, vm: &Vm) -> bool {
+        let can_follow = |other: &Vm| {
+            other.place.runner().is_none_or(|runner| is_lost(self.state, runner))
+                || may_move(self.state, other, self.now)
+        };
+        may_move(self.state, vm, self.now)
+            && !self.group_is_moving(vm)
+            && self.state.bound_to(vm).into_iter().all(can_follow)
+    }
+
+    fn is_moving(&self, vm: &Vm) -> bool {
+        self.begun.contains(&vm.id) || is_migrating(self.state, vm)
+    }
+
+    fn group_is_moving(&self, vm: &Vm) -> bool {
+        let follows = |vm: &Vm| self.state.placement.followers.contains_key(&vm.id);
+        self.state.bound_to(vm).into_iter().chain([vm]).any(|vm| self.is_moving(vm) || follows(vm))
+    }
+
+    /// Why another member of a VM's hard affinity group could not follow it.
+    fn group_obstacle(&self, vm: &Vm) -> Option<String> {
+        let mut running = self.state.bound_to(vm).into_iter().filter(|it| it.runs_on().is_some());
+        running.find_map(|other| {
+            let (name, why) = (&other.spec.name, obstacle(self.state, other, self.now)?);
+            Some(format!("VM {name} of its hard affinity group cannot migrate: {why}"))
+        })
     }
 
     fn is_busy(&self, node: NodeId) -> bool {
         self.moving.get(&node).is_some_and(|moving| *moving >= self.parallel)
+    }
+}
+
+/// Where a migration is planned to go. Unless it is named, the planner chooses again when the task has begun.
+#[derive(Clone, Copy)]
+struct Target {
+    node: NodeId,
+    is_named: bool,
+}
+
+impl Target {
+    fn named(node: NodeId) -> Self {
+        Self { node, is_named: true }
     }
 }

@@ -365,7 +365,9 @@ impl Model {
             Action::Seal { source, .. }
             | Action::PreCopy { source, .. }
             | Action::Plug { runner: source, .. }
+            | Action::MoveDisk { runner: source, .. }
             | Action::Checkpoint(source)
+            | Action::Cancel(source)
             | Action::AskGuest(source) => (source.node, false),
             Action::Purge(node) => (*node, false),
             Action::Wait { .. } | Action::Advance(_) => return None,
@@ -466,7 +468,11 @@ impl Model {
             Action::Purge(_) if self.is_deleted(vm) && self.locks.contains_key(&vm) => {
                 Err(Miss::Refused)
             }
-            Action::Purge(_) => Ok(StepEvent::Purged),
+            Action::Purge(_) | Action::Cancel(_) => Ok(StepEvent::Purged),
+            Action::MoveDisk { verb, .. } => Ok(match verb {
+                crate::disk_move::MoveVerb::Copy { .. } => StepEvent::DiskCopied { bytes: 1 << 20 },
+                _ => StepEvent::DiskSettled,
+            }),
             Action::Plug { runner, ask } => self.plug(vm, &runner, ask),
             Action::Checkpoint(runner) => self.keep(vm, &runner),
             Action::BringBack { attempt, checkpoint, file } => {

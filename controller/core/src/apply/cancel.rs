@@ -1,0 +1,143 @@
+//! Cancels tasks. [`crate::cancel`] has the rules for those of VMs.
+
+use bellwether_types::TaskId;
+
+use super::Applied;
+use super::transition::{Next, Transition};
+use crate::cancel::{MIGRATION_PAUSE_MS, Undo, cancelled_by, is_cancellation, undo};
+use crate::cluster_task::ClusterTaskKind;
+use crate::command::{Outcome, Rejection};
+use crate::state::{Desired, Place, State};
+use crate::task::{Step, Task, TaskKind, TaskRequest};
+use crate::version::MAINTENANCE;
+
+pub(super) const ENDED: &str = "it has already ended";
+
+impl State {
+    pub(super) fn cancel_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+        let Some(task) = self.cluster_tasks.get(&id) else {
+            return self.cancel_vm_task(at, id, by).inspect(|outcome| {
+                if *outcome == Outcome::Done {
+                    self.postpone_migration(at, id);
+                }
+            });
+        };
+        match task.kind {
+            ClusterTaskKind::Copy => self.cancel_copy(at, id, by),
+            ClusterTaskKind::Maintain => self.cancel_maintain(at, id, by),
+            ClusterTaskKind::ClusterShutdown | ClusterTaskKind::ClusterStart => {
+                self.cancel_cluster_shutdown(at, id, by)
+            }
+            ClusterTaskKind::RotateCa => self.cancel_rotation(at, id, by),
+        }
+    }
+
+    /// Cancels a migration if that is still safe, and says whether it did. It updates the index itself, so it is for
+    /// commands that name no VM in `Change::vm`.
+    pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, by: &str) -> bool {
+        let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
+        let Some(vm) = migration.map(|task| task.vm) else { return false };
+        let before = self.unindex(vm);
+        let is_cancelled = self.cancel_vm_task(at, id, by).is_ok();
+        self.forget_processors(vm);
+        self.settle_placement(vm);
+        self.reindex(vm, before);
+        is_cancelled
+    }
+
+    fn cancel_vm_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+        let Some(task) = self.tasks.get(&id) else {
+            return Err(Rejection::not_found(format!("there is no task {id}")));
+        };
+        let Some(vm) = self.vms.get(&task.vm).filter(|_| task.outcome.is_none()) else {
+            return match &task.outcome {
+                Some(Err(error)) if is_cancellation(error) => Ok(Outcome::Unchanged),
+                _ => Err(refused(id, ENDED)),
+            };
+        };
+        if task.kind == TaskKind::MoveDisk {
+            return self.cancel_disk_move(at, id, by);
+        }
+        if task.kind == TaskKind::MoveDisk {
+            return self.cancel_disk_move(at, id, by);
+        }
+        let next = match undo(task, vm, cancelled_by(by)).map_err(|why| refused(id, &why))? {
+            Undo::End => Next::Failed(cancelled_by(by)),
+            Undo::Nothing => return Ok(Outcome::Unchanged),
+            Undo::Through(step) => Next::Step(step),
+        };
+        let (mut task, vm) = (task.clone(), vm.clone());
+        task.say(at, format!("{by} asked to cancel the task"));
+        self.settle(at, task, vm, next);
+        Ok(Outcome::Done)
+    }
+
+    /// Otherwise a drain or the balancer would begin the cancelled migration again at once.
+    fn postpone_migration(&mut self, at: u64, id: TaskId) {
+        let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
+        if let Some(vm) = migration.and_then(|task| self.vms.get_mut(&task.vm)) {
+            vm.retry_at = at + MIGRATION_PAUSE_MS;
+        }
+    }
+
+    /// Handles a stop of a VM that is migrating. Before the seal the migration ends, and the stop may begin: it
+    /// ends the pre-copy with the VMM, and the destination's VMM is released as a stray. After that the migration
+    /// stops the VM as its last step, and is returned as the task to wait for.
+    pub(super) fn stop_migrating(
+        &mut self,
+        at: u64,
+        request: &TaskRequest,
+    ) -> Result<Option<TaskId>, Rejection> {
+        let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
+        let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
+        let task = vm.task.and_then(|id| self.tasks.get(&id));
+        // Any stop cancels a task that waits for a node while its VM runs nowhere.
+        let is_in_the_way = |task: &&Task| {
+            task.kind == TaskKind::Migrate && (vm.place.runner().is_some() || !task.is_waiting())
+        };
+        let Some(task) = task.filter(is_in_the_way) else { return Ok(None) };
+        self.check_begin(request)?;
+        let (id, error) = (task.id, cancelled_by(&request.by));
+        let (mut task, mut vm) = (task.clone(), vm.clone());
+        task.say(at, format!("{} asked to stop the VM", request.by));
+        if undo(&task, &vm, error.clone()).is_ok() {
+            self.settle(at, task, vm, Next::Failed(error));
+            return Ok(None);
+        }
+        vm.desired = Desired::Stopped;
+        self.vms.insert(vm.id, vm);
+        self.tasks.insert(id, task);
+        Ok(Some(id))
+    }
+}
+
+impl Transition<'_> {
+    /// Whether this is a migration that a stop waits for.
+    pub(super) fn is_to_stop(&self) -> bool {
+        self.task.kind == TaskKind::Migrate
+            && self.vm.desired == Desired::Stopped
+            && self.state.version >= MAINTENANCE
+    }
+
+    /// Leads such a migration on to the stop, wherever it has left the VM.
+    pub(super) fn stop_afterwards(&mut self, next: Next) -> Next {
+        if self.vm.desired == Desired::Running {
+            self.vm.desired = Desired::Stopped;
+        }
+        match (next, self.vm.place.clone()) {
+            (Next::Done(text) | Next::Failed(text), Place::Runner(runner)) => {
+                self.say(text);
+                Next::Step(Step::Release(runner))
+            }
+            (Next::Later(text), Place::Stopped) => {
+                self.say(text);
+                Next::Done(format!("VM {} is stopped", self.vm.spec.name))
+            }
+            (next, _) => next,
+        }
+    }
+}
+
+pub(super) fn refused(id: TaskId, why: &str) -> Rejection {
+    Rejection::conflict(format!("cannot cancel task {id}: {why}"))
+}
