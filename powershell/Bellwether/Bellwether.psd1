@@ -12,7 +12,7 @@
         'Get-BwVM', 'New-BwVM', 'Set-BwVM', 'Remove-BwVM', 'Checkpoint-BwVM', 'Remove-BwVMCheckpoint'
         'Start-BwVM', 'Stop-BwVM', 'Restart-BwVM', 'Suspend-BwVM', 'Resume-BwVM', 'Save-BwVM', 'Move-BwVM'
         'Get-BwCluster', 'Get-BwNode', 'Suspend-BwNode', 'Resume-BwNode'
-        'Get-BwTask', 'Wait-BwTask', 'Get-BwEvent'
+        'Get-BwTask', 'Wait-BwTask', 'Stop-BwTask', 'Get-BwEvent'
         'Get-BwBackup', 'Backup-BwVM', 'Get-BwReplication'
     )
     CmdletsToExport      = @()

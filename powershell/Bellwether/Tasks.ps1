@@ -75,6 +75,24 @@ function Wait-BwTask {
     end { foreach ($one in $ids) { Invoke-Reported $PSCmdlet $one { Wait-Task $one $TimeoutSec } } }
 }
 
+function Stop-BwTask {
+    <#
+    .SYNOPSIS
+    Cancels tasks, and returns them. They may still be cleaning up. A task that cannot be cancelled safely is an error.
+    .EXAMPLE
+    Get-BwTask -VMName web-1 | Stop-BwTask
+    #>
+    [CmdletBinding(SupportsShouldProcess)]
+    [OutputType('Bellwether.Task')]
+    param([Parameter(Mandatory, Position = 0, ValueFromPipeline, ValueFromPipelineByPropertyName)] [uint64[]] $Id)
+    process {
+        foreach ($one in $Id) {
+            if (-not $PSCmdlet.ShouldProcess("task $one", 'Cancel the task')) { continue }
+            Invoke-Reported $PSCmdlet $one { ConvertTo-Object (Invoke-Api POST "/tasks/$one/cancel").task Task }
+        }
+    }
+}
+
 function Get-BwEvent {
     <#
     .SYNOPSIS

@@ -17,6 +17,18 @@ pub enum TaskCommand {
         /// Task ID, as listed by `bell task list`
         id: u64,
     },
+    /// Cancel a migration, save, checkpoint, copy or cluster task
+    ///
+    /// A migration or save can be cancelled while its memory is being copied, until the guest is about to be paused.
+    /// The guest keeps running where it is. Checkpoints, disk moves and copies can be cancelled until they are almost
+    /// complete, and their files are removed. If cancelling is not safe, the command says why and what to do instead.
+    ///
+    /// The command waits until the task has cleaned up, unless you give --no-wait.
+    #[command(after_help = "Example:\n  bell task list\n  bell task cancel 42")]
+    Cancel {
+        /// Task ID, as listed by `bell task list`
+        id: u64,
+    },
 }
 
 #[derive(Subcommand, Debug)]

@@ -1,4 +1,4 @@
-//! Shows the progress of long work that is not a task: streaming calls, and work on this machine.
+//! Shows the progress of long work that lasts only as long as the command: streaming calls, and work on this machine.
 
 mod local;
 
@@ -33,7 +33,8 @@ pub async fn follow(
             match stream.message().await {
                 Ok(Some(progress)) if progress.done => return Ok(progress),
                 Ok(Some(progress)) => {
-                    meter.show(&progress.step, progress.bytes, progress.total_bytes)
+                    let step = of_task(progress.task, &progress.step);
+                    meter.show(&step, progress.bytes, progress.total_bytes);
                 }
                 Ok(None) => {
                     return Err(outcome_unknown(what, "the controller ended the call early"));
@@ -50,6 +51,11 @@ pub async fn follow(
     }
 }
 
+/// A step with the number that `bell task cancel` takes, unless `task` is 0.
+pub fn of_task(task: u64, step: &str) -> String {
+    if task == 0 || step.is_empty() { step.to_owned() } else { format!("task {task} {step}") }
+}
+
 /// The failure of a streaming call that the controller had accepted.
 pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> Failure {
     let failure = Failure::from_status(what, subject, status);
@@ -64,7 +70,7 @@ pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> 
     }
 }
 
-/// Such work is not a task, so the task list does not show what became of it.
+/// The task list may not show what became of such work.
 pub fn outcome_unknown(what: &str, reason: &str) -> Failure {
     Failure::outcome_unknown(what, reason)
         .remedy("outcome unknown; check with the matching `list` command before you retry")

@@ -44,6 +44,9 @@ impl ToJson for v1::ClusterStatus {
             settings,
             cluster_version,
             node_releases,
+            recovery,
+            failover_suspensions,
+            shutdown,
         } = self;
         let node_releases: serde_json::Map<String, Value> = node_releases
             .iter()
@@ -51,10 +54,13 @@ impl ToJson for v1::ClusterStatus {
             .collect();
         json!({
             "cluster_id": cluster_id, "name": name, "storage": storage, "leader": leader,
+            "recovery": recovery.as_ref().map(ToJson::to_json),
             "term": term, "last_applied": last_applied, "controllers": controllers.to_json(),
             "nodes_online": nodes_online, "nodes_total": nodes_total,
             "vms_running": vms_running, "vms_total": vms_total, "settings": settings.to_json(),
             "cluster_version": cluster_version.max(&1), "node_releases": node_releases,
+            "failover_suspensions": failover_suspensions.to_json(),
+            "shutdown": shutdown.to_json(),
         })
     }
 }
@@ -68,11 +74,19 @@ impl ToJson for v1::ClusterSettings {
             quarantine_s,
             pre_copy_mib_s,
             reserve_domain,
+            return_after_drain,
+            enforce_rules,
+            balance,
+            balance_threshold_percent,
+            host_shutdown,
         } = self;
         json!({
             "reserve_nodes": reserve_nodes, "quarantine_exits": quarantine_exits,
             "quarantine_window_s": quarantine_window_s, "quarantine_s": quarantine_s,
             "pre_copy_mib_s": pre_copy_mib_s, "reserve_domain": reserve_domain,
+            "return_after_drain": return_after_drain, "enforce_rules": enforce_rules,
+            "balance": balance, "balance_threshold_percent": balance_threshold_percent,
+            "host_shutdown": host_shutdown,
         })
     }
 }
@@ -143,6 +157,8 @@ impl ToJson for v1::Node {
             jail,
             fencing,
             vms_waiting_for_lease,
+            returning_vms,
+            not_returned,
         } = self;
         json!({
             "id": id, "name": name, "address": address, "phase": phase, "boot_id": boot_id,
@@ -154,6 +170,7 @@ impl ToJson for v1::Node {
             "processor": processor.to_json(), "cpu_level": cpu_level, "capabilities": capabilities,
             "site": site, "rack": rack, "jail": jail,
             "fencing": fencing.to_json(), "vms_waiting_for_lease": vms_waiting_for_lease,
+            "returning_vms": returning_vms, "not_returned": not_returned,
         })
     }
 }
@@ -207,13 +224,14 @@ impl ToJson for v1::Task {
             measures,
             fence_proof,
             log,
+            subject,
         } = self;
         json!({
             "id": id, "kind": kind, "vm_id": vm_id, "vm_name": vm_name, "step": step,
             "outcome": outcome, "error": error, "created_at_ms": created_at_ms,
             "ended_at_ms": ended_at_ms, "source": source, "destination": destination,
             "requested_by": requested_by, "measures": measures, "fence_proof": fence_proof,
-            "log": log.to_json(),
+            "log": log.to_json(), "subject": subject,
         })
     }
 }

@@ -44,7 +44,7 @@ impl Progress {
         if shown.step == step {
             return;
         }
-        let text = escape(&format!("{}: {step}", title(task)));
+        let text = escape(&format!("{}: {step}", task_title(task)));
         match &shown.bar {
             Some(bar) if task.outcome != "running" => bar.finish_with_message(text),
             Some(bar) => bar.set_message(text),
@@ -94,7 +94,7 @@ fn bar() -> ProgressBar {
     bar
 }
 
-fn title(task: &v1::Task) -> String {
+pub fn task_title(task: &v1::Task) -> String {
     match task.vm_name.as_str() {
         "" => task.kind.clone(),
         vm => format!("{} {vm}", task.kind),

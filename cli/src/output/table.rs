@@ -158,12 +158,16 @@ pub fn node(node: &v1::Node) -> String {
         )
         .add("vCPUs", format!("{} of {} used", node.vcpus_used, node.vcpus))
         .add("VMs", or_dash(&node.vms.join(", ")))
+        .add("Drained VMs", node.returning_vms.join(", "))
         .add("Boot ID", node.boot_id.clone())
         .add("CPU", cpu(node))
         .add("Version", node.version.clone())
         .add("Capabilities", node.capabilities.join(", "))
         .add("Jail", node.jail.clone())
         .add("Storage", node.storage.clone());
+    for (vm, why) in &node.not_returned {
+        sheet.add("Not returned", format!("{vm}: {why}"));
+    }
     for proof in &node.proofs {
         sheet.add("Fence proof", fence_proof(proof));
     }
@@ -227,7 +231,7 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
         table.row(vec![
             task.id.to_string(),
             task.kind.clone(),
-            or_dash(&task.vm_name),
+            or_dash(if task.subject.is_empty() { &task.vm_name } else { &task.subject }),
             task.step.clone(),
             task.outcome.clone(),
             ago(task.created_at_ms, now_ms),
@@ -249,6 +253,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         .add("Task", task.id.to_string())
         .add("Kind", task.kind.clone())
         .add("VM", task.vm_name.clone())
+        .add("Subject", task.subject.clone())
         .add("From", task.source.clone())
         .add("To", task.destination.clone())
         .add("Step", task.step.clone())
@@ -294,6 +299,9 @@ pub fn migration(task: &v1::Task) -> String {
 
 pub fn cluster_status(status: &v1::ClusterStatus) -> String {
     let mut sheet = Sheet::new();
+    if let Some(shutdown) = &status.shutdown {
+        sheet.add("State", super::shutdown::describe(shutdown));
+    }
     let leader = status.controllers.iter().find(|controller| controller.leader);
     let leader = leader.and_then(|controller| controller.member.as_ref());
     sheet
@@ -304,6 +312,9 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
         .add("VMs", format!("{} of {} running", status.vms_running, status.vms_total))
         .add("Storage", status.storage.clone());
     super::versions::add(&mut sheet, status);
+    if let Some(recovery) = &status.recovery {
+        super::cluster_recovery::add(&mut sheet, recovery);
+    }
     if let Some(known) = &status.settings {
         settings(&mut sheet, known);
     }
@@ -321,7 +332,9 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
         ];
         table.row(labels.append(cells, &controller.site, &controller.rack));
     }
-    format!("{}\n{}", sheet.render(), table.render(None))
+    let banner = super::availability::banner(&status.failover_suspensions, super::now_ms());
+    let gap = if banner.is_empty() { "" } else { "\n" };
+    format!("{banner}{gap}{}\n{}", sheet.render(), table.render(None))
 }
 
 fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
@@ -345,6 +358,16 @@ fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
             "Pre-copy",
             format!("{} MiB/s, divided by drain_parallel for each copy", settings.pre_copy_mib_s),
         );
+    }
+    // An older leader reports no policy.
+    if !settings.host_shutdown.is_empty() {
+        let word = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
+        let (balance, threshold) = (word(settings.balance), settings.balance_threshold_percent);
+        sheet
+            .add("Return after drain", word(settings.return_after_drain))
+            .add("Enforce rules", word(settings.enforce_rules))
+            .add("Balance", format!("{balance}, threshold {threshold}%"))
+            .add("Host shutdown", settings.host_shutdown.clone());
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::cluster_task::{AnyTask, ClusterTask};
 use bellwether_core::fence;
+use bellwether_core::ha::Suspension;
 use bellwether_core::observe::VmReport;
 use bellwether_core::state::{Dirtying, Event};
 use bellwether_core::storage_fencing;
@@ -10,7 +12,7 @@ use bellwether_core::{
     Checkpoint, Member, Node, Observed, Place, State, Task, TaskKind, Timing, Vm, hardware, planner,
 };
 use bellwether_proto::v1;
-use bellwether_types::{FencingMethod, Mac, Strength, VmRules, VmState};
+use bellwether_types::{FencingMethod, Mac, Strength, VmState};
 
 pub fn member(member: &Member) -> v1::Member {
     v1::Member {
@@ -33,6 +35,7 @@ pub fn node(
     let report = observed.nodes.get(&node.id);
     let labels = state.topology.of(&node.name);
     let waiting = storage_fencing::waiting_for_lease(state, observed, node.id);
+    let not_returned = state.not_returned(node.id).into_iter();
     v1::Node {
         id: node.id.0,
         name: node.name.clone(),
@@ -62,6 +65,8 @@ pub fn node(
         proofs: fence::yields(observed, node, timing).into_iter().map(proof).collect(),
         fencing: fencing(state, observed, timing, node),
         vms_waiting_for_lease: waiting.into_iter().map(|vm| vm.spec.name.clone()).collect(),
+        returning_vms: state.returning_to(node.id).into_iter().map(|vm| state.vm_name(vm)).collect(),
+        not_returned: not_returned.map(|(vm, why)| (state.vm_name(vm), why)).collect(),
     }
 }
 
@@ -108,7 +113,7 @@ fn phase_reason(state: &State, node: &Node, vms: &[String]) -> String {
 fn held_up(state: &State, node: &Node) -> String {
     let tried = Default::default();
     let stuck = state.vms_of(node.id).filter(|vm| vm.task.is_none()).find_map(|vm| {
-        if vm.paused {
+        if state.is_pinned_by_pause(vm) {
             return Some(format!(
                 "VM {} is paused; resume it so that it can migrate",
                 vm.spec.name
@@ -145,7 +150,11 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
         arbiter: vm.arbiter().to_string(),
         fence_proof: vm.last_proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
         pending: barred.or_else(|| vm.pending.clone()).unwrap_or_default(),
-        rules: Some(rules(state, &vm.rules)),
+        rules: Some(rules(state, vm)),
+        failover_suspension: state.ha.covering(vm.id).map(|it| {
+            let is_own = state.ha.vms.get(&vm.id) == Some(it);
+            suspension(if is_own { vm.spec.name.clone() } else { String::new() }, it)
+        }),
         guest_agent: seen == VmState::Running && report.is_some_and(|report| report.guest_agent),
         balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),
         next_spec: (!waiting.is_empty()).then(|| (&hardware::changed(vm, waiting).spec).into()),
@@ -153,6 +162,16 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
         checkpoints: vm.checkpoints.iter().map(|it| checkpoint(state, vm, it)).collect(),
         ..Default::default()
     }
+}
+
+pub fn suspensions(state: &State) -> Vec<v1::FailoverSuspension> {
+    let all = state.ha.all();
+    all.map(|(vm, it)| suspension(vm.map(|vm| state.vm_name(vm)).unwrap_or_default(), it)).collect()
+}
+
+fn suspension(vm: String, it: &Suspension) -> v1::FailoverSuspension {
+    let requested_by = it.by.clone();
+    v1::FailoverSuspension { vm, since_ms: it.since, until_ms: it.until, requested_by }
 }
 
 fn checkpoint(state: &State, vm: &Vm, checkpoint: &Checkpoint) -> v1::Checkpoint {
@@ -185,7 +204,8 @@ pub fn nic_network(vm: &Vm, mac: Mac) -> v1::NicNetwork {
     }
 }
 
-pub fn rules(state: &State, rules: &VmRules) -> v1::VmRules {
+pub fn rules(state: &State, vm: &Vm) -> v1::VmRules {
+    let rules = &vm.rules;
     let limit = rules.restart_limit;
     let strength =
         |(group, strength): (&String, &Strength)| (group.clone(), strength.as_str().to_owned());
@@ -193,6 +213,7 @@ pub fn rules(state: &State, rules: &VmRules) -> v1::VmRules {
         preferred_owners: rules.preferred_owners.iter().map(|node| node.0).collect(),
         failback: rules.failback.to_string(),
         anti_affinity: rules.anti_affinity.iter().map(strength).collect(),
+        affinity: vm.profile.affinity.iter().map(strength).collect(),
         start_after: rules.start_after.iter().map(|vm| state.vm_name(*vm)).collect(),
         restarts_max: limit.map_or(0, |limit| limit.times),
         restarts_period_s: limit.map_or(0, |limit| limit.period_s),
@@ -255,12 +276,44 @@ pub fn state_by_report(
     }
 }
 
-pub fn task(state: &State, task: &Task) -> v1::Task {
-    let (outcome, error) = match &task.outcome {
+pub fn any_task(state: &State, any: AnyTask<'_>) -> v1::Task {
+    match any {
+        AnyTask::Vm(it) => task(state, it),
+        AnyTask::Cluster(it) => cluster_task(it),
+    }
+}
+
+pub fn cluster_task(task: &ClusterTask) -> v1::Task {
+    let (outcome, error) = outcome(task.outcome.as_ref());
+    v1::Task {
+        id: task.id.0,
+        kind: task.kind.as_str().into(),
+        subject: task.subject.clone(),
+        step: task.step.clone(),
+        outcome: outcome.into(),
+        error,
+        created_at_ms: task.created_at,
+        ended_at_ms: task.ended_at,
+        requested_by: task.by.clone(),
+        log: task_log(&task.log),
+        ..Default::default()
+    }
+}
+
+fn outcome(outcome: Option<&Result<(), String>>) -> (&'static str, String) {
+    match outcome {
         None => ("running", String::new()),
         Some(Ok(())) => ("done", String::new()),
         Some(Err(error)) => ("failed", error.clone()),
-    };
+    }
+}
+
+fn task_log(log: &[(u64, String)]) -> Vec<v1::TaskLine> {
+    log.iter().map(|(at, text)| v1::TaskLine { at_ms: *at, text: text.clone() }).collect()
+}
+
+pub fn task(state: &State, task: &Task) -> v1::Task {
+    let (outcome, error) = outcome(task.outcome.as_ref());
     let name = |node: Option<_>| node.map(|id| state.node_name(id)).unwrap_or_default();
     v1::Task {
         id: task.id.0,
@@ -277,11 +330,8 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         requested_by: task.by.clone(),
         measures: measures(task),
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
-        log: task
-            .log
-            .iter()
-            .map(|(at, text)| v1::TaskLine { at_ms: *at, text: text.clone() })
-            .collect(),
+        log: task_log(&task.log),
+        subject: String::new(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bellwether_proto::v1;
-use bellwether_types::VmId;
+use bellwether_types::{TaskId, VmId};
 use tokio::sync::{Notify, watch};
 
 /// Where work reports how far it is. A reader sees only the newest report.
@@ -14,7 +14,12 @@ pub struct Progress(watch::Sender<v1::BackupProgress>);
 
 impl Progress {
     pub fn report(&self, report: v1::BackupProgress) {
-        self.0.send_replace(report);
+        self.0.send_modify(|last| *last = v1::BackupProgress { task: last.task, ..report });
+    }
+
+    /// Names this task in the following reports; 0 for none.
+    pub fn set_task(&self, task: TaskId) {
+        self.0.send_modify(|last| last.task = task.0);
     }
 
     pub fn step(&self, step: impl Into<String>) {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bellwether_core::State;
+use bellwether_core::cluster_task::AnyTask;
 use bellwether_core::state::Event;
-use bellwether_core::{State, Task};
 use bellwether_proto::v1;
 use futures::stream;
 use tokio::time::{Instant, sleep};
@@ -117,23 +118,22 @@ impl Watcher {
 
     /// The tasks to show, and how many are running. Finished tasks never push out a running one.
     fn tasks(&self, state: &State) -> (Vec<v1::Task>, u64) {
-        let sees = |task: &&Task| scope::sees_task(&self.caller, state, task);
-        let running: Vec<&Task> = state.active_tasks().filter(sees).collect();
-        let ended = state.tasks.values().rev().filter(|task| task.outcome.is_some()).filter(sees);
-        let mut shown: Vec<&Task> =
-            running.iter().rev().copied().chain(ended).take(TASKS_MAX).collect();
-        shown.sort_by_key(|task| std::cmp::Reverse(task.id));
+        let sees = |task: &AnyTask<'_>| scope::sees_task(&self.caller, state, *task);
+        let mut shown: Vec<AnyTask<'_>> = state.all_tasks().filter(sees).collect();
+        let running = shown.iter().filter(|task| !task.has_ended()).count();
+        shown.sort_by_key(|task| (task.has_ended(), std::cmp::Reverse(task.id())));
+        shown.truncate(TASKS_MAX);
+        shown.sort_by_key(|task| std::cmp::Reverse(task.id()));
         let (progress, viewer) = (self.controller.watch_progress(), Scope::viewing(&self.caller));
         let censor = viewer.censoring(state);
-        let describe = |task: &Task| {
-            let mut described = v1::Task { log: Vec::new(), ..view::task(state, task) };
-            if let Some(measures) =
-                progress.borrow().get(&task.id).filter(|_| task.outcome.is_none())
+        let describe = |task: AnyTask<'_>| {
+            let mut described = v1::Task { log: Vec::new(), ..view::any_task(state, task) };
+            if let Some(measures) = progress.borrow().get(&task.id()).filter(|_| !task.has_ended())
             {
                 described.measures.extend(measures.clone());
             }
             censor.task(described)
         };
-        (shown.into_iter().map(describe).collect(), running.len() as u64)
+        (shown.into_iter().map(describe).collect(), running as u64)
     }
 }

@@ -21,9 +21,10 @@ use std::sync::Arc;
 
 use bellwether_core::auth::{Permission, Rights};
 use bellwether_core::catalog::{Volume, VolumeKind};
+use bellwether_core::cluster_task::AnyTask;
 use bellwether_core::pools::{Pool, no_pool};
 use bellwether_core::state::Event;
-use bellwether_core::{State, Task, Vm};
+use bellwether_core::{State, Vm};
 use bellwether_types::TaskId;
 pub use check::check;
 pub use service::add_routes;
@@ -33,8 +34,8 @@ use crate::api::refusal;
 use crate::guard::Caller;
 
 /// A task belongs to the pool that its VM was in, whatever has become of the VM or its name since.
-pub fn sees_task(caller: &Caller, _: &State, task: &Task) -> bool {
-    Scope::viewing(caller).sees(&task.pool)
+pub fn sees_task(caller: &Caller, _: &State, task: AnyTask<'_>) -> bool {
+    Scope::viewing(caller).sees(task.pool())
 }
 
 /// As [`sees_task`].
@@ -66,6 +67,11 @@ impl Scope {
     /// For what the cluster does by itself.
     pub fn unlimited() -> Self {
         Self { rights: Arc::new(Rights::all()), permission: Permission::VmView }
+    }
+
+    /// The permission that the request needs.
+    pub fn permission(&self) -> Permission {
+        self.permission
     }
 
     pub fn is_delegated(&self) -> bool {
@@ -106,8 +112,8 @@ impl Scope {
         self.require(self.permission, &vm.profile.pool, "this request").map(|()| vm)
     }
 
-    pub fn find_task<'a>(&self, state: &'a State, id: u64) -> Result<&'a Task, Status> {
-        state.tasks.get(&TaskId(id)).filter(|task| self.sees(&task.pool)).ok_or_else(|| {
+    pub fn find_task<'a>(&self, state: &'a State, id: u64) -> Result<AnyTask<'a>, Status> {
+        state.any_task(TaskId(id)).filter(|task| self.sees(task.pool())).ok_or_else(|| {
             Status::not_found(format!(
                 "there is no task {id}, or it ended long ago; see `bell task list --all`"
             ))

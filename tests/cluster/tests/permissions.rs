@@ -22,8 +22,8 @@ use tonic_prost::ProstCodec;
 const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
-const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostFiles HostGuests HostNetworks HostUsage Join Nodes \
-    Peers Raft SiteLink Vmm VmmUsage";
+const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
+    HostRecovery Peers Raft SiteLink Vmm VmmUsage";
 
 /// Who may call what. `pool` is an administrator of one pool. This is deliberately not derived from the `.proto` files.
 const EXPECTED: &[(&str, &str)] = &[
@@ -32,7 +32,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "viewer operator admin pool",
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
-        GetOverview GetVmUsage ListNetworks ListVolumes",
+        CancelTask GetOverview GetVmUsage ListNetworks ListVolumes",
     ),
     (
         "viewer operator admin",
@@ -52,17 +52,23 @@ const EXPECTED: &[(&str, &str)] = &[
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
         RunRecoveryPlan",
     ),
+    ("viewer operator admin", "PlanBalance"),
+    ("operator admin", "SuspendFailover ResumeFailover Balance"),
+    ("admin", "PlanMaintenance StartMaintenance"),
+    ("admin", "CreateRecoveryKey BackUpConfiguration"),
     ("admin pool", "Download"),
     (
         "admin",
         "ListUsers GetUser CreateUser EditUser DeleteUser EndSessions SetRole DeleteRole ListGrants AddGrant
-        RemoveGrant ListCertificates RevokeCertificate ListDirectories SetDirectory DeleteDirectory TestDirectory
-        SetPool DeletePool AssignPool CreateJoinToken SetCluster RemoveMember ConfirmNodeDown SetNode AcceptDisk
+        RemoveGrant ListCertificates RevokeCertificate GetCa RotateCa FinishCaRotation RenewCertificate
+        ListDirectories SetDirectory DeleteDirectory TestDirectory
+        SetPool DeletePool AssignPool CreateJoinToken ShutDownCluster StartCluster
+        SetCluster RemoveMember ConfirmNodeDown SetNode AcceptDisk
         ListAudit ExportAudit AddRepository RemoveRepository PruneBackups DeleteBackup ReadBackup SetBackupPolicy
         DeleteBackupPolicy InviteSite PairSite EditSite RemoveSite EnableReplication EditReplication
         DisableReplication DeleteRecoveryPoint Switchover Failover ConfirmOwner SetRecoveryPlan DeleteRecoveryPlan
         ListNotifications SetNotification DeleteNotification TestNotification CreateNetwork DeleteNetwork
-        AddPortForward RemovePortForward AddStorage RemoveStorage MoveDefaultStorage",
+        AddPortForward RemovePortForward AddStorage RemoveStorage MoveDefaultStorage MoveDisk",
     ),
 ];
 

@@ -28,7 +28,7 @@ pub enum VmCommand {
     ///
     /// A specification file accepts the keys name, image, disk_size, storage, memory, memory_target_mib, vcpus,
     /// kernel, initrd, cmdline, possible_owners, priority, restart, cpu, oem_strings, preferred_owners, failback,
-    /// anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
+    /// affinity, anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
     /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
     /// burst_ms, slot) and nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot). Options on
@@ -98,7 +98,8 @@ pub enum VmCommand {
     /// Power a VM off immediately, without shutting the guest down
     ///
     /// This is like pulling the power plug: data that the guest has not written to disk is lost. For a graceful
-    /// shutdown, use `bell vm shutdown`.
+    /// shutdown, use `bell vm shutdown`. A migration of the VM is cancelled; if it is too late for that, the VM is
+    /// stopped as soon as the migration has ended.
     #[command(after_help = "Example:\n  bell vm stop web-1 --yes")]
     Stop(ConfirmedSelection),
     /// Shut a VM down and start it again
@@ -127,7 +128,7 @@ pub enum VmCommand {
     ///
     /// By default, memory is copied through the shared storage while the guest runs (pre-copy). The guest is then
     /// paused briefly and resumes on the destination node. To tune this, see --pre-copy and --downtime-ms in `bell
-    /// vm set --help`.
+    /// vm set --help`. A paused VM stays paused. `bell task cancel` cancels a migration while memory is being copied.
     #[command(after_help = "Examples:\n  bell vm migrate web-1 --to n3\n  \
         bell vm migrate web-1 --dry-run")]
     Migrate {

@@ -4,6 +4,7 @@ mod batch;
 mod configure;
 mod create;
 mod delete;
+mod disk_move;
 mod list;
 mod power;
 pub(super) mod resolve;
@@ -193,7 +194,8 @@ fn number(tasks: &[u64]) -> String {
 fn summary(vm: &v1::Vm, task: Option<&v1::Task>) -> String {
     let place = if vm.node.is_empty() { String::new() } else { format!(" on {}", vm.node) };
     match task {
-        Some(task) if task.kind == "migrate" => migration(task),
+        // A migration that a stop had to wait for ends with that stop.
+        Some(task) if task.kind == "migrate" && task.step != "release" => migration(task),
         Some(task) if task.kind.ends_with("checkpoint") => checkpoint_summary(task),
         _ => format!("VM {} is {}{place}", name_of(vm), vm.state),
     }

@@ -67,6 +67,7 @@ impl ToJson for v1::BackupProgress {
             freed_bytes,
             vm_id,
             notes,
+            task: _,
         } = self;
         json!({
             "step": step, "bytes": bytes, "total_bytes": total_bytes, "done": done,

@@ -295,6 +295,13 @@ impl Admin for MockAdmin {
         Ok(Response::new(task(request.get_ref().id, "seal", "running")))
     }
 
+    async fn cancel_task(&self, request: Request<TaskRequest>) -> Answer<CancelTaskReply> {
+        let id = request.get_ref().id;
+        self.enter(format!("cancel-task {id}")).await?;
+        let (task, note) = (Some(task(id, "abandon", "running")), "the drain waits".into());
+        Ok(Response::new(CancelTaskReply { task, note }))
+    }
+
     type WatchTaskStream = Stream_<Task>;
     async fn watch_task(&self, request: Request<TaskRequest>) -> Answer<Self::WatchTaskStream> {
         let id = request.get_ref().id;

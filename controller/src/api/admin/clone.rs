@@ -13,6 +13,7 @@ use bellwether_types::{Mac, TaskId, VmSpec};
 use futures::StreamExt;
 use tonic::Status;
 
+use super::copy_task::cancelled;
 use super::provision::{new_id, placeholder};
 use super::volumes::at_rest;
 use super::work::{self, NewVolumes, Progress, Work};
@@ -38,7 +39,8 @@ impl AdminApi {
         let network = request.network.clone().unwrap_or_default();
         cloud_init::identity(&self.controller.state(), &clone, &network)?;
         self.check_clone_allowed(&source, &clone, &request)?;
-        Ok(self.work(|api, progress| async move {
+        let subject = format!("clone of VM {} as {}", source.spec.name, clone.spec.name);
+        Ok(self.copying(Some(subject), clone.profile.pool.clone(), |api, progress| async move {
             if source.place.runner().is_none() {
                 let from = Source::Disks(at_rest(&source)?);
                 return api.copy_vm(&source, clone, from, &request, &progress).await;
@@ -101,6 +103,7 @@ impl AdminApi {
             heartbeat_restart_s: old.heartbeat_restart_s,
             cpu_weight: old.cpu_weight,
             cpu_limit_percent: old.cpu_limit_percent,
+            affinity: old.affinity.clone(),
             firewalls: firewalls.filter(|(_, rules)| !rules.is_empty()).collect(),
             quarantine: old.quarantine.clone(),
             pool: old.pool.clone(),
@@ -127,7 +130,15 @@ impl AdminApi {
         let Outcome::Task(task) = begun else {
             return Err(Status::internal("no checkpoint was begun"));
         };
-        self.await_task(task, "taking a checkpoint of the running VM", progress).await?;
+        tokio::select! {
+            taken = self.await_task(task, "taking a checkpoint of the running VM", progress) => taken?,
+            by = progress.cancellation() => {
+                let error = cancelled(&by);
+                // The leader deletes a checkpoint that was complete first.
+                let _refused_then = commit(&self.controller, Change::CancelTask { task, by }).await;
+                return Err(error);
+            }
+        }
         let now = self.find_vm(&vm.id.to_string())?;
         let taken =
             now.checkpoints.iter().find(|it| it.task == task).and_then(|it| it.taken.as_ref());

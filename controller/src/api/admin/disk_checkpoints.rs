@@ -70,7 +70,8 @@ impl AdminApi {
         self.controller.state().check_disk_checkpoint(&vm, &name, vm.epoch).map_err(refusal)?;
         let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
         self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
-        Ok(self.work(|api, progress| async move {
+        let subject = format!("checkpoint {name} of VM {}", vm.spec.name);
+        Ok(self.copying(Some(subject), vm.profile.pool.clone(), |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let taken = async {
                 let copies = api.copy_disks(&mut new, &vm, &progress).await?;
@@ -120,7 +121,8 @@ impl AdminApi {
                 vm.spec.name
             ))
         })?;
-        Ok(self.work(|api, progress| async move {
+        let subject = format!("revert of VM {} to checkpoint {name}", vm.spec.name);
+        Ok(self.copying(Some(subject), vm.profile.pool.clone(), |api, progress| async move {
             let mut staged = StagedCopies { copies: Vec::new(), hold: Some(hold) };
             api.revert(&vm, name, &mut staged.copies, &progress).await?;
             staged.copies.clear();
@@ -139,7 +141,7 @@ impl AdminApi {
         for (disk, source) in copies {
             let (worker, file) = self.worker_for(&disk, Some(&vm.spec)).await?;
             let file = v1::FileRef { path: staged_path(&disk), ..file };
-            let request = v1::CreateFileRequest { file: Some(file.clone()), source, bytes: 0 };
+            let request = v1::CreateFileRequest { file: Some(file.clone()), source, ..Default::default() };
             progress
                 .follow(&copying(&disk), &worker, worker.client.clone().create_file(request).await)
                 .await?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bellwether_core::cluster_task::AnyTask;
 use bellwether_core::explain;
 use bellwether_core::forecast::{Forecast, Pace, Scenario, forecast, without_quorum};
 use bellwether_core::voters::{Quorum, Voters};
@@ -46,8 +47,9 @@ impl AdminApi {
             ([], [], None, true) => self.domain_down(&site_down, &rack_down),
             ([], [], Some(new), false) => {
                 let spec = self.spec(new.spec)?;
-                let rules = self.rules(new.rules.unwrap_or_default())?;
-                Ok((Scenario::AddVm(Box::new((spec, rules))), None))
+                let mut changes = new.rules.unwrap_or_default();
+                let affinity = self.affinity(&mut changes)?.unwrap_or_default();
+                Ok((Scenario::AddVm(Box::new((spec, self.rules(changes)?, affinity))), None))
             }
             _ => Err(Status::invalid_argument(
                 "specify exactly one of: nodes that are down, a site or rack that is down, nodes to drain, or a VM to add",
@@ -104,8 +106,13 @@ impl AdminApi {
     ) -> Result<v1::TaskExplanation, Status> {
         let task = Some(self.censor_task(self.task(id)?));
         let state = self.controller.state();
-        let related = explain::events_of(&state, self.scope.find_task(&state, id)?);
-        let events = seen_events(&self.scope, &state, related);
+        let events = match self.scope.find_task(&state, id)? {
+            AnyTask::Vm(task) => seen_events(&self.scope, &state, explain::events_of(&state, task)),
+            AnyTask::Cluster(task) => {
+                let own = state.events.iter().filter(|event| event.task == Some(task.id));
+                seen_events(&self.scope, &state, own)
+            }
+        };
         Ok(v1::TaskExplanation { task, events })
     }
 }

@@ -73,7 +73,9 @@ impl AdminApi {
         }
         self.controller.state().check_new_vm(&vm).map_err(refusal)?;
         self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
-        Ok(self.work(|api, progress| async move {
+        let has_image = new_disks.iter().any(|disk| !disk.image.is_empty());
+        let subject = has_image.then(|| format!("creation of VM {}", vm.spec.name));
+        Ok(self.copying(subject, vm.profile.pool.clone(), |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let disks = places.into_iter().zip(new_disks).collect();
             let created = api.provision(&mut new, vm, disks, seed, &progress).await;
@@ -88,11 +90,13 @@ impl AdminApi {
         new_places: &[usize],
     ) -> Result<Vm, Status> {
         let spec = self.spec(request.spec)?;
-        let rules = self.rules(request.rules.unwrap_or_default())?;
+        let mut changes = request.rules.unwrap_or_default();
+        let affinity = self.affinity(&mut changes)?.unwrap_or_default();
+        let rules = self.rules(changes)?;
         let arbiter = hardware::arbiter(&request.arbiter)?.unwrap_or(Arbiter::Storage);
         let state = self.controller.state();
         let pool = self.scope.pool_for_new(&state, &request.pool)?;
-        let profile = Profile { pool, ..Profile::default() };
+        let profile = Profile { pool, affinity, ..Profile::default() };
         let vm = Vm { arbiter, profile, ..Vm::new(new_id(), spec, rules, 0) };
         let mut given = vm.clone();
         for place in new_places.iter().rev() {

@@ -48,7 +48,7 @@ impl AdminApi {
     ) -> Result<Self, Status> {
         let permission = permission_of(service, handler)
             .ok_or_else(|| Status::internal(format!("{service}.{handler} has no permission")))?;
-        Ok(Self { scope: Scope::new(caller, permission), ..self.clone() })
+        Ok(Self { scope: Scope::new(caller, permission), by: caller.by(), ..self.clone() })
     }
 
     pub(super) fn censor(&self, status: Status) -> Status {

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tonic::Status;
 
 use super::AdminApi;
-use super::work::{self, Work};
+use super::work::Work;
 use crate::api::refusal;
 use crate::files::{self, CALL_TIMEOUT, Worker};
 use crate::lead::orders::within;
@@ -35,7 +35,7 @@ impl AdminApi {
     }
 
     /// A storage as every online node sees it.
-    async fn checked(&self, name: &str, storage: &Storage) -> v1::Storage {
+    pub(super) async fn checked(&self, name: &str, storage: &Storage) -> v1::Storage {
         let nodes = files::workers(&self.controller.state());
         let check = async |node: &Node| Worker::on(&self.controller, node)?.check(storage).await;
         let answers = join_all(nodes.iter().map(check)).await;
@@ -103,8 +103,9 @@ impl AdminApi {
             state.check_default_movable(&to).map_err(refusal)?;
             (state.storage(DEFAULT_STORAGE).map_err(refusal)?.path, state.next_event)
         };
-        let (worker, api) = (self.first_worker()?, self.clone());
-        Ok(work::run(|progress| async move {
+        let worker = self.first_worker()?;
+        let subject = format!("move of the default storage to {}", to.display());
+        Ok(self.copying(Some(subject), String::new(), move |api, progress| async move {
             let (from, target) = (from.display().to_string(), to.display().to_string());
             let request = v1::CopyStorageRequest { from, to: target };
             let started = worker.client.clone().copy_storage(request).await;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::State;
+use bellwether_core::cluster_task::AnyTask;
 use bellwether_core::state::Event;
 use bellwether_core::task::Measures;
-use bellwether_core::{State, Task};
 use bellwether_proto::v1;
 use bellwether_raft::StateView;
 use bellwether_types::TaskId;
@@ -28,10 +29,11 @@ impl AdminApi {
         v1::ListTasksRequest { all }: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksReply, Status> {
         let state = self.controller.state();
-        let wanted = |task: &&Task| (all || task.outcome.is_none()) && self.scope.sees(&task.pool);
-        let tasks = state.tasks.values().filter(wanted).map(|task| view::task(&state, task));
+        let wanted = |task: &AnyTask<'_>| (all || !task.has_ended()) && self.scope.sees(task.pool());
+        let tasks = state.all_tasks().filter(wanted).map(|task| view::any_task(&state, task));
         let censor = self.scope.censoring(&state);
-        let tasks = tasks.map(|task| censor.task(task)).collect();
+        let mut tasks: Vec<v1::Task> = tasks.map(|task| censor.task(task)).collect();
+        tasks.sort_by_key(|task| task.id);
         Ok(v1::ListTasksReply { tasks })
     }
 
@@ -47,7 +49,7 @@ impl AdminApi {
     pub(super) fn task(&self, id: u64) -> Result<v1::Task, Status> {
         let state = self.controller.state();
         let task = self.scope.find_task(&state, id)?;
-        Ok(with_progress(view::task(&state, task), &self.controller.watch_progress().borrow()))
+        Ok(with_progress(view::any_task(&state, task), &self.controller.watch_progress().borrow()))
     }
 
     /// The task now and after each change, until it has ended.
@@ -150,7 +152,7 @@ async fn next_of(
     loop {
         let task = {
             let state = &states.borrow_and_update().state;
-            let task = view::task(state, state.tasks.get(&TaskId(id))?);
+            let task = view::any_task(state, state.any_task(TaskId(id))?);
             with_progress(task, &progress.borrow_and_update())
         };
         if task != *last {

@@ -10,6 +10,7 @@ use bellwether_core::{Place, State, Vm, check_size};
 use bellwether_proto::v1;
 use bellwether_types::VmSpec;
 use bellwether_types::size::describe;
+use bellwether_types::text::excerpt;
 use tonic::Status;
 
 use super::listing::COMPLETE_LISTS;
@@ -83,7 +84,9 @@ impl AdminApi {
         self.require_catalog()?;
         disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
         self.scope.place_disk(&self.controller.state(), &mut disk)?;
-        Ok(self.work(|api, progress| async move {
+        let subject = (!disk.image.is_empty())
+            .then(|| format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name)));
+        Ok(self.copying(subject, disk.pool.clone(), |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let created = async {
                 api.write_disk(&mut new, &disk, None, &progress).await?;

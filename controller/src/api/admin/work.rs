@@ -6,6 +6,7 @@ use bellwether_core::Vm;
 use bellwether_core::catalog::{
     CatalogChange, DEFAULT_STORAGE, Finished, Volume, VolumeKind, VolumeState,
 };
+use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::VmSpec;
 use futures::stream;
@@ -14,6 +15,7 @@ use tonic::{Response, Status, Streaming};
 use uuid::Uuid;
 
 use super::BoxStream;
+use super::copy_task::CopyTask;
 use crate::api::refusal;
 use crate::controller::Controller;
 use crate::files::{self, Worker};
@@ -24,7 +26,10 @@ const SECTOR_BYTES: u64 = 512;
 pub(super) type Work = BoxStream<v1::WorkProgress>;
 
 /// Where work reports how far it is. Reports that the client is too slow for are dropped.
-pub struct Progress(mpsc::Sender<v1::WorkProgress>);
+pub struct Progress {
+    reports: mpsc::Sender<v1::WorkProgress>,
+    task: Option<Arc<CopyTask>>,
+}
 
 /// Runs `work` while the stream is read, so that a client that goes away cancels it.
 pub(super) fn run<F>(work: impl FnOnce(Progress) -> F) -> Work
@@ -32,7 +37,7 @@ where
     F: Future<Output = Result<v1::WorkProgress, Status>> + Send + 'static,
 {
     let (sender, reports) = mpsc::channel(8);
-    let running = Some((Box::pin(work(Progress(sender))), reports));
+    let running = Some((Box::pin(work(Progress { reports: sender, task: None })), reports));
     Box::pin(stream::unfold(running, |running| async move {
         let (mut work, mut reports) = running?;
         tokio::select! {
@@ -44,18 +49,48 @@ where
 
 impl Progress {
     pub fn report(&self, step: &str, bytes: u64, total_bytes: u64) {
-        let report =
+        let mut report =
             v1::WorkProgress { step: step.into(), bytes, total_bytes, ..Default::default() };
-        let _dropped_if_full = self.0.try_send(report);
+        if let Some(task) = &self.task {
+            task.note_progress(bytes, total_bytes);
+            report.task = task.id.0;
+        }
+        let _dropped_if_full = self.reports.try_send(report);
     }
 
-    /// Passes a node's copy on as `step`, and returns the size of the result.
+    pub(super) fn of_task(self, task: Arc<CopyTask>) -> Self {
+        Self { task: Some(task), ..self }
+    }
+
+    /// Waits until the request's task is cancelled, and returns who did that.
+    pub(super) async fn cancellation(&self) -> String {
+        match &self.task {
+            Some(task) => task.cancellation().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Passes a node's copy on as `step`, and returns the size of the result. Cancelling the task ends the copy.
     pub async fn follow(
         &self,
         step: &str,
         worker: &Worker,
         started: Result<Response<Streaming<v1::FileProgress>>, Status>,
     ) -> Result<u64, Status> {
+        let copy = self.relay(step, worker, started);
+        match &self.task {
+            Some(task) => task.unless_cancelled(copy).await,
+            None => copy.await,
+        }
+    }
+
+    async fn relay(
+        &self,
+        step: &str,
+        worker: &Worker,
+        started: Result<Response<Streaming<v1::FileProgress>>, Status>,
+    ) -> Result<u64, Status> {
+        failpoint::hold("copy.begun").await;
         let mut copy = started.map_err(|status| worker.failed(&status))?.into_inner();
         while let Some(report) = copy.message().await.map_err(|status| worker.failed(&status))? {
             if report.done {
@@ -73,6 +108,8 @@ pub struct NewVolumes {
     added: Vec<(String, Hold)>,
     /// Those whose files are complete.
     pub finished: Finished,
+    /// The bandwidth limit of their copies; 0 for none.
+    pub bytes_per_s: u64,
 }
 
 /// A volume that is recorded and has no file yet, and the node that is to write it.
@@ -108,14 +145,24 @@ pub fn random_suffix() -> String {
 
 impl NewVolumes {
     pub fn new(controller: &Arc<Controller>) -> Self {
-        Self { controller: Arc::clone(controller), added: Vec::new(), finished: Finished::new() }
+        Self { controller: Arc::clone(controller), added: Vec::new(), finished: Finished::new(), bytes_per_s: 0 }
     }
 
     /// Records a volume, for a VM if one is given.
     pub async fn add(&mut self, volume: Volume, vm: Option<&VmSpec>) -> Result<Target, Status> {
+        self.add_as(&volume.name.clone(), volume, vm).await
+    }
+
+    /// The same for a volume whose file is named after `stem`.
+    pub async fn add_as(
+        &mut self,
+        stem: &str,
+        volume: Volume,
+        vm: Option<&VmSpec>,
+    ) -> Result<Target, Status> {
         let storage = self.controller.state().storage(&volume.storage).map_err(refusal)?;
         let worker = Worker::find(&self.controller, &storage, vm).await?;
-        let file = format!("{}s/{}-{}.raw", volume.kind.as_str(), volume.name, random_suffix());
+        let file = format!("{}s/{stem}-{}.raw", volume.kind.as_str(), random_suffix());
         let path = storage.path.join(file).display().to_string();
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
         files::change(&self.controller, CatalogChange::AddVolume { path: path.clone(), volume })
@@ -135,7 +182,7 @@ impl NewVolumes {
         progress: &Progress,
     ) -> Result<String, Status> {
         let path = file.path.clone();
-        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), bytes };
+        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), bytes, bytes_per_s: self.bytes_per_s };
         progress.report(step, 0, 0);
         let bytes = progress
             .follow(step, &worker, worker.client.clone().create_file(request).await)

@@ -134,11 +134,17 @@ impl AdminApi {
         self.find_originals(&mut restore).await?;
         self.check_restore(&restore)?;
         let mut new = NewVolumes::new(&self.controller);
-        let committed = match self.write_files(&mut restore, &mut new, progress).await {
+        let Restore { vm, backup, .. } = &restore;
+        let subject = format!("restore of VM {} from backup {}", vm.spec.name, backup.id);
+        let task = self.begin_copy(subject, vm.profile.pool.clone()).await?;
+        progress.set_task(task.id);
+        let written = self.write_files(&mut restore, &mut new, progress);
+        let committed = match task.unless_cancelled(written).await {
             Ok(()) => self.commit_restore(&mut restore, &new).await,
             Err(status) => Err(status),
         };
-        new.settle(committed).await?;
+        task.end(new.settle(committed).await).await?;
+        progress.set_task(TaskId(0));
         drop(pin);
         let Restore { request, backup, vm, notes, .. } = restore;
         if vm.profile.restoring.is_none() {
@@ -272,7 +278,7 @@ impl AdminApi {
                 "no online node that may run the VM supports instant restore; upgrade one, or use --copy-first",
             ));
         }
-        if request.start { self.admit(vm.id, &vm.spec, &vm.rules) } else { Ok(()) }
+        if request.start { self.admit(vm) } else { Ok(()) }
     }
 
     /// Records a volume for each file that is not reused, and has one mover write them all.
