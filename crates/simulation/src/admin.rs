@@ -1,8 +1,11 @@
 //! The simulated administrator: sends requests to any controller and records the replies.
 
 use bellwether_core::command::Change;
+use bellwether_core::placement::PlacementChange;
+use bellwether_core::policy::PolicyPatch;
+use bellwether_core::profile::Profile;
 use bellwether_core::state::{Member, Node};
-use bellwether_core::{Outcome, Place, TaskKind, Vm};
+use bellwether_core::{Outcome, Place, TaskKind, Vm, version};
 use bellwether_types::{
     Arbiter, ClusterId, ClusterPatch, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, VmId,
     VmRules, VmSpec,
@@ -33,6 +36,11 @@ pub enum Told {
 
 /// Asks until some controller has begun it. Each try is an operation of its own.
 pub async fn ask(world: &Shared, call: ApiCall) -> Told {
+    if let ApiCall::Change(change) = &call
+        && world.committed(|state| state.version < change.min_version())
+    {
+        return Told::Refused("this request needs a higher cluster version".into());
+    }
     for _ in 0..TRIES {
         let controller = world.chance.borrow_mut().within(1, world.cluster.controllers);
         let operation = world.oracle.borrow_mut().order.called();
@@ -113,6 +121,12 @@ pub async fn found(world: &Shared, wait: bool) {
     if patch != ClusterPatch::default() {
         insist(world, Change::SetCluster { patch }).await;
     }
+    while world.cluster.is_latest && world.committed(|state| state.version < version::LATEST) {
+        world.sleep(HOST, 100 * MS).await;
+    }
+    if world.cluster.policy != PolicyPatch::default() {
+        insist(world, Change::Placement(PlacementChange::SetPolicy(world.cluster.policy))).await;
+    }
     if wait {
         settle_nodes(world).await;
     }
@@ -176,7 +190,13 @@ async fn create(world: &Shared, setup: &VmSetup) -> Told {
     let mut rules = VmRules::default();
     rules.change(patch);
     let arbiter = if setup.lease_arbiter { Arbiter::Lease } else { Arbiter::Storage };
-    let change = Change::CreateVm { id, spec, rules, arbiter };
+    let change = match setup.rules.affinity.clone() {
+        None => Change::CreateVm { id, spec, rules, arbiter },
+        Some(affinity) => {
+            let (profile, volumes) = (Profile { affinity, ..Profile::default() }, <_>::default());
+            Change::Provision { id, spec, rules, arbiter, profile, volumes, copied: None }
+        }
+    };
     let created = ask(world, ApiCall::Change(change)).await;
     if setup.start && matches!(created, Told::Done(_)) {
         return ask(
@@ -197,6 +217,8 @@ pub async fn request(world: Shared, request: Request) {
     let told = match call(&world, &request) {
         Some(call) => ask(&world, call).await,
         None => match &request {
+            Request::Balance => crate::availability::balance(&world).await,
+            Request::MoveDisk { vm } => crate::disk_move::move_disk(&world, vm).await,
             Request::Create { vm } => create(&world, vm).await,
             _ => Told::Refused("there is no such VM".into()),
         },
@@ -232,16 +254,35 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
         Request::Migrate { vm, node } => begin(vm, TaskKind::Migrate, *node),
         Request::Save { vm } => begin(vm, TaskKind::Save, None),
         Request::Restore { vm } => begin(vm, TaskKind::Restore, None),
+        Request::MoveDisk { .. } => None,
         Request::Discard { vm } => begin(vm, TaskKind::Discard, None),
         Request::Delete { vm } => begin(vm, TaskKind::Delete, None),
         Request::Show { vm } => Some(ApiCall::Show { vm: world.find_vm(vm)? }),
         Request::Pause { vm } => paused(vm, true),
         Request::Resume { vm } => paused(vm, false),
+        Request::Cancel { vm } => {
+            let id = world.find_vm(vm)?;
+            let task = world.committed(|state| {
+                state.tasks.values().rev().find(|task| task.vm == id).map(|task| task.id)
+            })?;
+            Some(ApiCall::Change(Change::CancelTask { task, by: "admin".into() }))
+        }
+        Request::ShutDownCluster { mode } => Some(ApiCall::Change(crate::shutdown::stop(*mode))),
+        Request::StartCluster => Some(ApiCall::Change(crate::shutdown::start())),
         Request::Drain { node } => cordon(*node, true),
         Request::Undrain { node } => cordon(*node, false),
         Request::ConfirmDown { node } => {
             let who = "admin".to_owned();
             Some(ApiCall::Change(Change::ConfirmDown { node: NodeId(*node), who }))
+        }
+        Request::Maintain(request) => Some(ApiCall::Change(request.change(world))),
+        Request::Balance => None,
+        Request::Ha { vm, off_for_ms } => {
+            let vm = match vm {
+                Some(name) => Some(world.find_vm(name)?),
+                None => None,
+            };
+            Some(ApiCall::Change(crate::availability::change(vm, *off_for_ms)))
         }
         Request::Unquarantine { node } => {
             let by = "admin".to_owned();
@@ -250,10 +291,26 @@ fn call(world: &Shared, request: &Request) -> Option<ApiCall> {
         Request::SetVm { vm, rules, size } => {
             let patch = rules.patch(|name| world.find_vm(name));
             let (vm, hardware) = (world.find_vm(vm)?, size.changes());
-            Some(ApiCall::Change(match hardware.is_empty() {
-                true => Change::SetVm { vm, patch },
-                false => Change::Reconfigure { vm, name: None, patch, hardware },
+            let (name, plug) = (None, None);
+            Some(ApiCall::Change(match rules.affinity.clone() {
+                None if hardware.is_empty() => Change::SetVm { vm, patch },
+                None => Change::Reconfigure { vm, name, patch, hardware },
+                Some(affinity) => Change::Placement(PlacementChange::Reconfigure {
+                    vm,
+                    affinity,
+                    name,
+                    patch,
+                    hardware,
+                    plug,
+                }),
             }))
+        }
+        Request::SetPolicy { patch } => {
+            Some(ApiCall::Change(Change::Placement(PlacementChange::SetPolicy(*patch))))
+        }
+        Request::ResumeNode { node, return_vms } => {
+            let resume = PlacementChange::Resume { node: NodeId(*node), return_vms: *return_vms };
+            Some(ApiCall::Change(Change::Placement(resume)))
         }
         Request::SetCluster { patch } => {
             Some(ApiCall::Change(Change::SetCluster { patch: *patch }))

@@ -81,6 +81,20 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
     ),
     ("proof", &["released", "rebooted", "storage", "handed-over", "operator", "watchdog", "power"]),
     (
+        "disk-move",
+        &[
+            "begin",
+            "cancel",
+            "done in switch-disk",
+            "done in abort-move",
+            "runner lost in copy-disk",
+            "runner lost in switch-disk",
+            "VMM ended in copy-disk",
+            "resumed in switch-disk",
+            "resumed in abort-move",
+        ],
+    ),
+    (
         "provisioning",
         &[
             "create-network",
@@ -135,6 +149,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "token",
         ],
     ),
+    ("availability", &["suspend", "suspend-vm", "resume", "balance"]),
     ("isolation", &["in-touch", "blind", "no-quorum", "cut-off"]),
     (
         "fault",
@@ -217,6 +232,10 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
     ),
     ("admin", &["done", "refused", "unknown", "read"]),
     (crate::sites::GROUP, crate::sites::CASES),
+    (crate::maintain::GROUP, crate::maintain::CASES),
+    (crate::cancel::GROUP, crate::cancel::CASES),
+    (crate::placement::GROUP, crate::placement::CASES),
+    (crate::shutdown::GROUP, crate::shutdown::CASES),
 ];
 
 impl Coverage {

@@ -80,6 +80,8 @@ pub fn name(event: &StepEvent) -> &'static str {
         StepEvent::Purged => "purged",
         StepEvent::Plugged { .. } => "plugged",
         StepEvent::Kept { .. } => "kept",
+        StepEvent::DiskCopied { .. } => "disk-copied",
+        StepEvent::DiskSettled => "disk-settled",
         StepEvent::BroughtBack => "brought-back",
         StepEvent::NotBroughtBack { .. } => "not-brought-back",
         StepEvent::Failed { .. } => "failed",
@@ -89,6 +91,9 @@ pub fn name(event: &StepEvent) -> &'static str {
 }
 
 fn count(world: &World, after: &State, change: &Change) {
+    crate::cancel::count(world, after, change);
+    crate::placement::count(world, change);
+    crate::disk_move::count(world, after, change);
     match change {
         Change::Advance { event, task, step_no } => {
             world.hit("event", name(event));

@@ -52,6 +52,9 @@ impl Scenario {
         failing_disks(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         resizes(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         ownership(seed, &mut cluster, &mut events, (calm_ms, heal_at_ms));
+        crate::cancel::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        crate::shutdown::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        crate::placement::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         events.sort_by_key(|timed| timed.at_ms);
         let (opening, settle_ms_max) = (Opening::AtOnce, Some(240_000));
         Self { seed, cluster, events, opening, heal_at_ms, settle_ms_max }
@@ -302,6 +305,8 @@ fn cluster(rng: &mut Rng) -> Cluster {
         size: NodeSize { memory_mib: rng.within(2, 4) * 512, vcpus: 64 },
         other_sizes: Default::default(),
         settings: ClusterPatch { reserve_nodes, ..ClusterPatch::default() },
+        policy: Default::default(),
+        is_latest: false,
         handover_after_ms: rng.within(1_000, 8_000),
         drift_ppm: i64::try_from(rng.below(500)).unwrap_or(0),
         equipment: Equipment::default(),

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::HardwareChange;
+use bellwether_core::policy::PolicyPatch;
+use bellwether_core::shutdown::ShutdownMode;
 use bellwether_types::{
     ClusterPatch, Failback, NodeId, PreCopy, RestartLimit, RestartPolicy, Strength, VmId, VmPatch,
 };
@@ -54,6 +56,9 @@ pub struct Cluster {
     /// Nodes that are not of that size.
     pub other_sizes: BTreeMap<u64, NodeSize>,
     pub settings: ClusterPatch,
+    pub policy: PolicyPatch,
+    /// Whether all hosts begin with the latest release instead of the first.
+    pub is_latest: bool,
     /// So long a node may be cut off before it hands its VMs over; 0 for never.
     pub handover_after_ms: u64,
     /// How far the hosts' clocks are wrong, parts per million, either way.
@@ -120,6 +125,8 @@ impl Cluster {
             size: NodeSize { memory_mib: 4_096, vcpus: 64 },
             other_sizes: BTreeMap::new(),
             settings: ClusterPatch::default(),
+            policy: PolicyPatch::default(),
+            is_latest: false,
             handover_after_ms: HANDOVER_AFTER_MS,
             drift_ppm: 0,
             equipment: Equipment::default(),
@@ -189,6 +196,7 @@ pub struct Rules {
     pub prefer: Option<Vec<u64>>,
     pub failback: Option<Failback>,
     pub apart: Option<BTreeMap<String, Strength>>,
+    pub affinity: Option<BTreeMap<String, Strength>>,
     pub after: Option<Vec<String>>,
     /// `Some(None)` takes the limit away.
     pub restarts: Option<Option<RestartLimit>>,
@@ -254,16 +262,26 @@ pub enum Request {
     Save { vm: String },
     Restore { vm: String },
     Discard { vm: String },
+    MoveDisk { vm: String },
     Delete { vm: String },
     Show { vm: String },
     Pause { vm: String },
     Resume { vm: String },
+    // Cancels the VM's latest task.
+    Cancel { vm: String },
     Drain { node: u64 },
     Undrain { node: u64 },
+    ResumeNode { node: u64, return_vms: bool },
     ConfirmDown { node: u64 },
+    Ha { vm: Option<String>, off_for_ms: Option<u64> },
+    Balance,
     Unquarantine { node: u64 },
+    Maintain(crate::Maintain),
     SetVm { vm: String, rules: Rules, size: Resize },
     SetCluster { patch: ClusterPatch },
+    SetPolicy { patch: PolicyPatch },
+    ShutDownCluster { mode: ShutdownMode },
+    StartCluster,
 }
 
 /// What goes wrong, and for how long.
@@ -271,6 +289,11 @@ pub enum Request {
 pub enum Fault {
     /// The host loses power, with everything on it.
     Power {
+        node: u64,
+        for_ms: u64,
+    },
+    /// The host waits for its VMs to leave, and is then off for that long.
+    ShutDown {
         node: u64,
         for_ms: u64,
     },
@@ -387,6 +410,7 @@ impl Fault {
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Power { .. } => "power",
+            Self::ShutDown { .. } => "shut-down",
             Self::Freeze { .. } => "freeze",
             Self::Suspend { .. } => "suspend",
             Self::KillAgent { .. } => "kill-agent",

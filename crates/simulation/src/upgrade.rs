@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bellwether_core::version::{self, Support};
-use bellwether_types::capability::{NETWORKS, STATE_DISK_FILES};
+use bellwether_types::capability::{NETWORKS, PAUSED_START, STATE_DISK_FILES};
 
 use crate::kernel::{HostId, MS};
 use crate::net::Address;
@@ -37,7 +37,8 @@ pub fn plan(world: &Shared) {
 impl World {
     fn installed_on(&self, host: u64) -> u32 {
         // The first release cannot fence by ownership.
-        let is_new = self.cluster.ownership_nodes > 0 && self.cluster.installs.is_empty();
+        let is_new = self.cluster.ownership_nodes > 0 || self.cluster.is_latest;
+        let is_new = is_new && self.cluster.installs.is_empty();
         let initial = if is_new { version::LATEST } else { version::FIRST };
         self.installed.borrow().get(&host).copied().unwrap_or(initial)
     }
@@ -53,7 +54,7 @@ impl World {
 
     pub fn capabilities_of(&self, host: u64) -> BTreeSet<String> {
         let is_new = self.installed_on(host) > version::FIRST;
-        [STATE_DISK_FILES, NETWORKS].into_iter().filter(|_| is_new).map(String::from).collect()
+        [STATE_DISK_FILES, PAUSED_START, NETWORKS].into_iter().filter(|_| is_new).map(String::from).collect()
     }
 
     /// No controller may be left with a log that it cannot read.

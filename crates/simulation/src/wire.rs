@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_agent_core::{Answer, Stamped, VmmSight};
 pub use bellwether_agent_steps::{Code, Status};
 use bellwether_core::command::{Change, Registration};
+use bellwether_core::disk_move::MoveVerb;
 use bellwether_core::fence::Promise;
 use bellwether_core::observe::VmReport;
 use bellwether_core::storage_fencing::Terms;
@@ -41,6 +42,7 @@ pub enum Request {
     Api(Box<Api>),
     Order(Box<Order>),
     Vmm(VmmCall),
+    Recovery(crate::recovery::agent::Call),
 }
 
 impl Request {
@@ -58,6 +60,7 @@ pub enum Response {
     Api(ApiReply),
     Order(OrderReply),
     Vmm(VmmReply),
+    Recovery(crate::recovery::agent::Reply),
 }
 
 /// A request at a controller's API port.
@@ -118,6 +121,7 @@ pub enum ApiReply {
         term: u64,
         /// The leader's clock when a quorum had confirmed it.
         pulse_ms: u64,
+        hold: bellwether_core::ha::HandoverHold,
         grants: Vec<(VmId, Epoch)>,
         register: bool,
     },
@@ -165,6 +169,7 @@ pub enum Details {
     Prepare {
         memory_mib: u64,
         terms: Terms,
+        disk: String,
     },
     TakeOver {
         wait_ms: u64,
@@ -174,6 +179,7 @@ pub enum Details {
     },
     Activate {
         wait_ms: u64,
+        paused: bool,
     },
     Seal,
     ClaimBack {
@@ -186,6 +192,10 @@ pub enum Details {
     PreCopy {
         may_give_up: bool,
     },
+    MoveDisk {
+        to: String,
+        verb: MoveVerb,
+    },
     Plain,
 }
 
@@ -193,7 +203,7 @@ impl Details {
     /// How long the order may wait for the locks.
     pub const fn wait_ms(&self) -> u64 {
         match self {
-            Self::TakeOver { wait_ms } | Self::Activate { wait_ms } => *wait_ms,
+            Self::TakeOver { wait_ms } | Self::Activate { wait_ms, .. } => *wait_ms,
             _ => 0,
         }
     }
@@ -212,6 +222,8 @@ pub enum OrderReply {
     },
     Removed,
     Copied(Copied),
+    /// The target of a disk move is complete.
+    DiskReady,
 }
 
 /// How a pre-copy has ended, and what it has measured, bytes a second.
@@ -230,6 +242,7 @@ pub enum VmmCall {
         memory_mib: u64,
         /// 0 if it does not use ownership.
         pause_ms: u32,
+        disk: String,
     },
     Lock {
         epoch: Epoch,
@@ -242,6 +255,7 @@ pub enum VmmCall {
         epoch: Epoch,
         wait_ms: u64,
         consume: bool,
+        paused: bool,
     },
     Pause,
     Resume,
@@ -251,6 +265,10 @@ pub enum VmmCall {
     },
     Save {
         generation: u64,
+    },
+    MoveDisk {
+        to: String,
+        verb: MoveVerb,
     },
     /// Record in the claim that what was sealed is let go.
     HandOver,
@@ -266,6 +284,7 @@ pub enum VmmReply {
     Status(VmmSight),
     Saved { file: StateFileRef },
     Copied(Copied),
+    DiskReady,
 }
 
 /// The path of a VM's claim on the storage.
@@ -273,9 +292,16 @@ pub fn claim_path(vm: VmId) -> String {
     format!("claims/{vm}.claim")
 }
 
-/// The path of a VM's only disk.
+/// The path of a VM's only disk, until that is moved.
 pub fn disk_path(vm: VmId) -> String {
     format!("disks/{vm}.raw")
+}
+
+/// The path of the disk that a VM's specification names.
+pub fn disk_of(vm: &Vm) -> String {
+    let named = vm.spec.disks.first().and_then(|disk| disk.path.to_str()?.strip_prefix("/s/"));
+    let moved = named.filter(|path| path.starts_with(&format!("disks/{}.", vm.id)));
+    moved.map_or_else(|| disk_path(vm.id), str::to_owned)
 }
 
 /// The path of a sealed state, named as the product names it.

@@ -26,6 +26,7 @@ use crate::world::Record;
 
 const STATUS_MAX: Nanos = 2 * SECOND;
 const CREATE_MAX: Nanos = 20 * SECOND;
+const CHANGE_MAX: Nanos = 10 * SECOND;
 const PRE_COPY_MAX: Nanos = 60 * SECOND;
 const REAP_MAX: Nanos = 10 * SECOND;
 const STORAGE_MAX: Nanos = 15 * SECOND;
@@ -260,7 +261,7 @@ impl Host for VmHost {
     }
 
     async fn create(&mut self, order: &Order, arbiter: Arbiter) -> Result<(), Failure> {
-        let Details::Prepare { memory_mib, terms } = order.details else {
+        let Details::Prepare { memory_mib, terms, disk } = order.details.clone() else {
             return Err(Failure::internal("a prepare without its details"));
         };
         let (agent, vm, epoch) = (self.agent.clone(), self.vm, order.stamped.epoch);
@@ -269,7 +270,7 @@ impl Host for VmHost {
         if pause_ms != 0 && terms.may_shut_out {
             // After a timeout, a change of owner that is under way still arrives.
             let _takeover_tells =
-                self.within(STORAGE_MAX, agent.shut_out(vm, epoch, pause_ms)).await;
+                self.within(STORAGE_MAX, agent.shut_out((vm, &disk), epoch, pause_ms)).await;
         }
         let record = Record {
             home: epoch,
@@ -312,7 +313,7 @@ impl Host for VmHost {
         agent.world.runtime(agent.node, |runtime| {
             runtime.incarnations.insert((vm, epoch), record);
         });
-        let create = VmmCall::Create { arbiter, memory_mib, pause_ms };
+        let create = VmmCall::Create { arbiter, memory_mib, pause_ms, disk };
         Ok(self.call(create, CREATE_MAX, Some(&order.stamped)).await.map(drop)?)
     }
 
@@ -401,8 +402,9 @@ impl Host for VmHost {
         at_most: Duration,
     ) -> Result<ActivateTimings, VmmError> {
         let (epoch, wait_ms) = (order.stamped.epoch, order.details.wait_ms());
-        self.call(VmmCall::Start { epoch, wait_ms, consume }, nanos(at_most), Some(&order.stamped))
-            .await?;
+        let paused = matches!(order.details, Details::Activate { paused: true, .. });
+        let call = VmmCall::Start { epoch, wait_ms, consume, paused };
+        self.call(call, nanos(at_most), Some(&order.stamped)).await?;
         Ok(ActivateTimings::default())
     }
 
@@ -431,6 +433,12 @@ impl Host for VmHost {
     /// A real owner hands out the connection for a pre-copy and goes on; this one waits for it. Nothing depends
     /// on what is loaded ahead, so that is only admitted.
     async fn pass_on(&self, order: &Order) -> Result<Done<OrderReply>, Failure> {
+        if let Details::MoveDisk { to, verb } = order.details.clone() {
+            let call = self.call(VmmCall::MoveDisk { to, verb }, CHANGE_MAX, Some(&order.stamped));
+            if matches!(call.await?, VmmReply::DiskReady) {
+                return Ok(Done::Other(OrderReply::DiskReady));
+            }
+        }
         if let Details::PreCopy { may_give_up } = order.details
             && let VmmReply::Copied(copied) = self
                 .call(VmmCall::PreCopy { may_give_up }, PRE_COPY_MAX, Some(&order.stamped))

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bellwether_agent_core::{Answer, Order as What, Stamped};
 use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
 use bellwether_core::answer::{self, Failure, Kind};
+use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::state::Runner;
 use bellwether_core::storage_fencing::Terms;
 use bellwether_core::task::{Measures, Retry};
@@ -14,9 +15,9 @@ use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId,
 
 use super::lead::Leadership;
 use super::{Controller, This};
-use crate::kernel::{Nanos, SECOND};
+use crate::kernel::{MS, Nanos, SECOND};
 use crate::net::Address;
-use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status};
+use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status, disk_of};
 
 pub const SHORT: Nanos = 15 * SECOND;
 const SEAL: Nanos = 600 * SECOND;
@@ -39,7 +40,7 @@ impl Agents for Orders {
 
     async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
         let vm = self.vm()?;
-        let details = Details::Prepare { memory_mib: vm.spec.memory_mib, terms };
+        let details = Details::Prepare { memory_mib: vm.spec.memory_mib, disk: disk_of(vm), terms };
         self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
         // The reply only adds a line to the task's log.
         Ok(false)
@@ -105,7 +106,9 @@ impl Agents for Orders {
     }
 
     async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent> {
-        let details = Details::Activate { wait_ms: self.controller.world.timing.lock_wait_ms };
+        let wait_ms = self.controller.world.timing.lock_wait_ms;
+        let paused = file.is_some() && self.vm()?.stays_paused();
+        let details = Details::Activate { wait_ms, paused };
         let what = What::Activate { hash: file.map(|file| file.hash) };
         match self.give(attempt, what, details).await {
             Ok(_) => Ok(StepEvent::Activated { measures: Measures::new() }),
@@ -138,6 +141,25 @@ impl Agents for Orders {
 
     async fn shut_down(&self, runner: &Runner) -> Result<()> {
         self.ask(of(runner), What::Shutdown, Details::Plain).await.map(drop)
+    }
+
+    async fn move_disk(
+        &self,
+        runner: &Runner,
+        (disk, verb): (&Relocation, MoveVerb),
+        _: &Progress,
+    ) -> Result<StepEvent> {
+        let to = disk.to.trim_start_matches("/s/").to_owned();
+        let details = Details::MoveDisk { to, verb };
+        loop {
+            match (self.ask(of(runner), What::Adjust, details.clone()).await?, verb) {
+                (OrderReply::DiskReady, _) => {
+                    return Ok(StepEvent::DiskCopied { bytes: crate::provisioning::VOLUME_BYTES });
+                }
+                (_, MoveVerb::Switch | MoveVerb::Abort) => return Ok(StepEvent::DiskSettled),
+                _ => self.controller.world.sleep(self.controller.host(), 200 * MS).await,
+            }
+        }
     }
 
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()> {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::policy::{HostShutdown, Policy, PolicyPatch};
+use bellwether_core::shutdown::ShutdownMode;
 use bellwether_types::{ClusterPatch, Failback, PreCopy, RestartLimit, RestartPolicy, Strength};
 
 use super::lines::Known;
@@ -10,7 +12,7 @@ use crate::raft::DiskFault;
 use crate::scenario::{Event, Fault, Request, Resize, Rules, VmSetup};
 
 /// What may follow the time on an `at` line, for error messages.
-pub const DEEDS: &str = "bell …, power off, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
+pub const DEEDS: &str = "bell …, power off, shut down, freeze, suspend, cut, kill, hang, crash guest, halt guest, \
                          fill, break, jump clock, bad network, lose answers, disarm";
 
 /// Reads what happens, up to the end of the line.
@@ -32,6 +34,10 @@ fn fault(verb: &str, words: &mut Words<'_>, known: &Known) -> Result<Fault> {
             words.must("off")?;
             let (node, for_ms) = host(words)?;
             Ok(Fault::Power { node, for_ms })
+        }
+        "shut" => {
+            words.must("down")?;
+            host(words).map(|(node, for_ms)| Fault::ShutDown { node, for_ms })
         }
         "freeze" => host(words).map(|(node, for_ms)| Fault::Freeze { node, for_ms }),
         "suspend" => host(words).map(|(node, for_ms)| Fault::Suspend { node, for_ms }),
@@ -191,6 +197,12 @@ fn request(words: &mut Words<'_>, known: &mut Known) -> Result<Request> {
             }
             match verb {
                 "drain" => Ok(Request::Drain { node }),
+                "resume" if words.eat("--return") => {
+                    Ok(Request::ResumeNode { node, return_vms: true })
+                }
+                "resume" if words.eat("--no-return") => {
+                    Ok(Request::ResumeNode { node, return_vms: false })
+                }
                 "resume" => Ok(Request::Undrain { node }),
                 "confirm-down" => Ok(Request::ConfirmDown { node }),
                 "unquarantine" => Ok(Request::Unquarantine { node }),
@@ -200,14 +212,53 @@ fn request(words: &mut Words<'_>, known: &mut Known) -> Result<Request> {
                 )),
             }
         }
-        ("cluster", "set") => Ok(Request::SetCluster { patch: settings(words)? }),
+        ("task", "cancel") => Ok(Request::Cancel { vm: known.vm(words.take("the task's VM")?)? }),
+        ("cluster", "shutdown") => cluster_shutdown(words),
+        ("cluster", "start") => Ok(Request::StartCluster),
+        ("cluster", "maintain") => crate::Maintain::parse(words).map(Request::Maintain),
+        ("cluster", "set") => match settings(words)? {
+            (patch, policy) if policy == PolicyPatch::default() => Ok(Request::SetCluster { patch }),
+            (other, patch) if other == ClusterPatch::default() => Ok(Request::SetPolicy { patch }),
+            _ => Err("set the reserve and the quarantine on a line of their own".to_owned()),
+        },
+        ("cluster", "balance") => Ok(Request::Balance),
+        ("cluster", "ha") => ha_request(words, known),
         (noun, verb) => Err(format!(
-            "`bell {noun} {verb}` is not simulated; supported: bell vm …, bell node …, bell cluster set"
+            "`bell {noun} {verb}` is not simulated; supported: bell vm …, bell node …, bell cluster …"
         )),
     }
 }
 
+fn cluster_shutdown(words: &mut Words<'_>) -> Result<Request> {
+    words.eat("--yes");
+    let mode = match if words.eat("--mode") { words.take("a mode")? } else { "save" } {
+        "save" => ShutdownMode::Save,
+        "shutdown" => ShutdownMode::ShutDown,
+        other => return Err(format!("`{other}` is not a mode; write save or shutdown")),
+    };
+    words.eat("--yes");
+    Ok(Request::ShutDownCluster { mode })
+}
+
+fn ha_request(words: &mut Words<'_>, known: &Known) -> Result<Request> {
+    let (how, mut vm, mut off_for_ms) = (words.take("`off` or `on`")?, None, None);
+    while let Some(word) = words.next() {
+        match word {
+            "--vm" => vm = Some(known.vm(words.take("a VM")?)?),
+            "--for" => off_for_ms = Some(duration_ms(words.take("a duration")?)?),
+            other => return Err(format!("`bell cluster ha` has no option `{other}`")),
+        }
+    }
+    match (how, off_for_ms) {
+        ("off", Some(_)) | ("on", None) => Ok(Request::Ha { vm, off_for_ms }),
+        _ => Err("write `bell cluster ha off --for 2h` or `bell cluster ha on`".to_owned()),
+    }
+}
+
 fn vm_request(verb: &str, words: &mut Words<'_>, known: &mut Known) -> Result<Request> {
+    if verb == "disk" && words.eat("move") {
+        return Ok(Request::MoveDisk { vm: known.vm(words.take("a VM")?)? });
+    }
     let name = words.take("a VM")?;
     if verb == "create" {
         let mut vm = VmSetup { start: false, ..VmSetup::new(known.new_vm(name)?) };
@@ -260,7 +311,7 @@ fn vm_request(verb: &str, words: &mut Words<'_>, known: &mut Known) -> Result<Re
         "resume" => Ok(Request::Resume { vm }),
         other => Err(format!(
             "`bell vm {other}` is not simulated; supported: create, set, start, stop, shutdown, \
-             migrate, save, restore, discard, delete, show, pause, resume"
+             migrate, save, restore, discard, disk move, delete, show, pause, resume"
         )),
     }
 }
@@ -292,7 +343,12 @@ pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Know
             let bad = || format!("`{value}`: write never, immediately, or hours in UTC like 22-6");
             rules.failback = Some(Failback::from_word(value).ok_or_else(bad)?);
         }
-        "apart" => rules.apart = Some(groups(value)?),
+        "apart" => rules.apart = Some(groups(list(value))?),
+        "affinity" => {
+            let whole = |item: &str| if item.contains(':') { item.into() } else { format!("{item}:hard") };
+            let items: Vec<String> = list(value).into_iter().map(whole).collect();
+            rules.affinity = Some(groups(items.iter().map(String::as_str).collect())?);
+        }
         "after" => {
             let names = list(value).into_iter().map(|name| known.vm(name));
             rules.after = Some(names.collect::<Result<_>>()?);
@@ -305,7 +361,7 @@ pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Know
         other => {
             return Err(format!(
                 "`{other}` is not a rule of a VM; supported: priority, restart, owner, prefer, \
-                 failback, apart, after, restarts, pre-copy"
+                 failback, apart, affinity, after, restarts, pre-copy"
             ));
         }
     }
@@ -313,8 +369,8 @@ pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Know
 }
 
 /// Settings of the cluster, as options of `bell cluster set`.
-pub fn settings(words: &mut Words<'_>) -> Result<ClusterPatch> {
-    let mut patch = ClusterPatch::default();
+pub fn settings(words: &mut Words<'_>) -> Result<(ClusterPatch, PolicyPatch)> {
+    let (mut patch, mut policy) = (ClusterPatch::default(), PolicyPatch::default());
     while let Some(word) = words.next() {
         let value = words.take("a value")?;
         match word.trim_start_matches("--") {
@@ -322,22 +378,39 @@ pub fn settings(words: &mut Words<'_>) -> Result<ClusterPatch> {
             "quarantine-after" => patch.quarantine_exits = Some(number(value)?),
             "quarantine-window" => patch.quarantine_window_s = Some(duration_ms(value)? / 1_000),
             "quarantine-time" => patch.quarantine_s = Some(duration_ms(value)? / 1_000),
+            "return-after-drain" => policy.return_after_drain = Some(on_off(value)?),
+            "enforce-rules" => policy.enforce_rules = Some(on_off(value)?),
+            "balance" => policy.balance = Some(on_off(value)?),
+            "balance-threshold" => policy.balance_threshold_percent = Some(number(value)?),
+            "host-shutdown" => {
+                let bad = || format!("`{value}`: write stop, migrate-or-save or migrate-or-shut-down");
+                policy.host_shutdown = Some(HostShutdown::from_word(value).ok_or_else(bad)?);
+            }
             other => {
                 return Err(format!(
                     "`{other}` is not a setting; supported: reserve-nodes, quarantine-after, \
-                     quarantine-window, quarantine-time"
+                     quarantine-window, quarantine-time, return-after-drain, enforce-rules, balance, \
+                     balance-threshold, host-shutdown"
                 ));
             }
         }
     }
-    Ok(patch)
+    Policy::default().patched(policy).map_err(|refusal| refusal.text)?;
+    Ok((patch, policy))
+}
+
+fn on_off(word: &str) -> Result<bool> {
+    match word {
+        "on" | "off" => Ok(word == "on"),
+        _ => Err(format!("`{word}`: write on or off")),
+    }
 }
 
 fn list(text: &str) -> Vec<&str> {
     if text == "none" { Vec::new() } else { text.split(',').collect() }
 }
 
-fn groups(text: &str) -> Result<BTreeMap<String, Strength>> {
+fn groups(items: Vec<&str>) -> Result<BTreeMap<String, Strength>> {
     let group = |item: &str| {
         let (group, how) = item.split_once(':').unwrap_or((item, ""));
         let strength = Strength::from_word(how).filter(|_| !group.is_empty());
@@ -346,7 +419,7 @@ fn groups(text: &str) -> Result<BTreeMap<String, Strength>> {
         })?;
         Ok((group.to_owned(), strength))
     };
-    list(text).into_iter().map(group).collect()
+    items.into_iter().map(group).collect()
 }
 
 fn restarts(text: &str) -> Result<Option<RestartLimit>> {

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use bellwether_core::policy::PolicyPatch;
+use bellwether_core::shutdown::ShutdownMode;
 use bellwether_types::{ClusterPatch, RestartPolicy};
 
 use super::words::{FOREVER_MS, duration, memory};
@@ -35,15 +37,32 @@ impl fmt::Display for Request {
             Self::Save { vm } => write!(f, "bell vm save {vm}"),
             Self::Restore { vm } => write!(f, "bell vm restore {vm}"),
             Self::Discard { vm } => write!(f, "bell vm discard {vm}"),
+            Self::MoveDisk { vm } => write!(f, "bell vm disk move {vm}"),
             Self::Delete { vm } => write!(f, "bell vm delete {vm}"),
             Self::Show { vm } => write!(f, "bell vm show {vm}"),
             Self::Pause { vm } => write!(f, "bell vm pause {vm}"),
             Self::Resume { vm } => write!(f, "bell vm resume {vm}"),
+            Self::Cancel { vm } => write!(f, "bell task cancel {vm}"),
             Self::SetVm { vm, rules, size } => write!(f, "bell vm set {vm}{size}{rules}"),
             Self::Drain { node } => write!(f, "bell node drain n{node}"),
             Self::Undrain { node } => write!(f, "bell node resume n{node}"),
+            Self::ResumeNode { node, return_vms } => {
+                let option = if *return_vms { "--return" } else { "--no-return" };
+                write!(f, "bell node resume n{node} {option}")
+            }
+            Self::SetPolicy { patch } => write!(f, "bell cluster set{}", policy(patch)),
             Self::ConfirmDown { node } => write!(f, "bell node confirm-down n{node}"),
+            Self::Maintain(request) => write!(f, "{request}"),
+            Self::Balance => write!(f, "bell cluster balance"),
+            Self::Ha { vm, off_for_ms } => {
+                let how = off_for_ms.map_or("on".into(), |ms| format!("off --for {}", duration(ms)));
+                let vm = vm.as_ref().map(|vm| format!(" --vm {vm}")).unwrap_or_default();
+                write!(f, "bell cluster ha {how}{vm}")
+            }
             Self::Unquarantine { node } => write!(f, "bell node unquarantine n{node}"),
+            Self::ShutDownCluster { mode: ShutdownMode::Save } => write!(f, "bell cluster shutdown"),
+            Self::ShutDownCluster { .. } => write!(f, "bell cluster shutdown --mode shutdown"),
+            Self::StartCluster => write!(f, "bell cluster start"),
             Self::SetCluster { patch } => write!(f, "bell cluster set{}", settings(patch)),
         }
     }
@@ -69,6 +88,18 @@ fn settings(patch: &ClusterPatch) -> String {
         time("quarantine-time", patch.quarantine_s),
     ]
     .concat()
+}
+
+fn policy(patch: &PolicyPatch) -> String {
+    let on_off = |value: Option<bool>| value.map(|on| if on { "on" } else { "off" }.to_owned());
+    let options = [
+        ("return-after-drain", on_off(patch.return_after_drain)),
+        ("enforce-rules", on_off(patch.enforce_rules)),
+        ("balance", on_off(patch.balance)),
+        ("balance-threshold", patch.balance_threshold_percent.map(|it| it.to_string())),
+        ("host-shutdown", patch.host_shutdown.map(|it| it.as_str().to_owned())),
+    ];
+    options.into_iter().filter_map(|(name, value)| Some(format!(" --{name} {}", value?))).collect()
 }
 
 fn listed(items: impl Iterator<Item = String>) -> String {
@@ -104,9 +135,10 @@ impl fmt::Display for Rules {
         if let Some(failback) = self.failback {
             write!(f, " --failback {failback}")?;
         }
-        if let Some(apart) = &self.apart {
-            let groups = apart.iter().map(|(group, how)| format!("{group}:{}", how.as_str()));
-            write!(f, " --apart {}", listed(groups))?;
+        for (option, groups) in [("apart", &self.apart), ("affinity", &self.affinity)] {
+            let Some(groups) = groups else { continue };
+            let groups = groups.iter().map(|(group, how)| format!("{group}:{}", how.as_str()));
+            write!(f, " --{option} {}", listed(groups))?;
         }
         if let Some(after) = &self.after {
             write!(f, " --after {}", listed(after.iter().cloned()))?;
@@ -135,6 +167,7 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Power { node, for_ms } => write!(f, "power off n{node}{}", lasting(*for_ms)),
+            Self::ShutDown { node, for_ms } => write!(f, "shut down n{node}{}", lasting(*for_ms)),
             Self::Freeze { node, for_ms } => write!(f, "freeze n{node}{}", lasting(*for_ms)),
             Self::Suspend { node, for_ms } => write!(f, "suspend n{node}{}", lasting(*for_ms)),
             Self::CutStorage { node, for_ms } => {

@@ -7,7 +7,6 @@ use super::{GUEST_PACE, Hold, PAGE_POLL, PAGE_POLL_EXPIRED, Phase, This, Vmm, la
 use crate::kernel::{MS, Nanos};
 use crate::oracle::NET_MAX;
 use crate::storage::{DiskRecord, IoError};
-use crate::wire::disk_path;
 
 impl Vmm {
     pub(super) fn page(&self) -> LeaseView {
@@ -86,9 +85,13 @@ pub(super) async fn guest(this: This) {
         }
         this.world.take_writes();
         this.world.oracle.borrow_mut().instruction(this.process);
+        if this.must_not_run.get() {
+            let name = this.world.kernel.name_of(this.process);
+            this.world.oracle.borrow_mut().fail(format!("the guest of {name} runs, but is paused"));
+        }
         // Each submission asks for leave.
         let permitted = matches!(this.enforce(), Verdict::Valid { .. });
-        if permitted && !this.state.borrow().broken {
+        if permitted && !this.state.borrow().broken && !this.holds_disk() {
             this.check_deadline();
             write(&this).await;
         }
@@ -126,7 +129,7 @@ async fn write(this: &This) {
         (record, stamp, if leased { NET_MAX } else { Nanos::MAX })
     };
     this.note_busy(true);
-    let target = (disk_path(this.vm), stamp);
+    let target = (this.disk(), stamp);
     let written = this.world.storage.write_disk(this.host(), target, record, under_way).await;
     this.world.take_writes();
     match written {

@@ -5,6 +5,7 @@
 //! acknowledged after a flush. So the next write reveals a disk that lost data, or memory that is older than its
 //! disk.
 
+mod disk_move;
 mod guest;
 mod lapse;
 mod locks;
@@ -25,7 +26,7 @@ use crate::oracle::Fact;
 use crate::storage::{IoError, StateFile};
 use crate::sync::{Queue, Signal};
 use crate::wire::{
-    Code, Copied, Request, Response, Status, VmmCall, VmmReply, disk_path, state_path,
+    Code, Copied, Request, Response, Status, VmmCall, VmmReply, state_path,
 };
 use crate::world::Shared;
 
@@ -89,6 +90,7 @@ struct State {
     /// A flush has failed: nothing is acknowledged any more.
     broken: bool,
     writing: bool,
+    disk: disk_move::DiskFile,
     loaded: Option<StateFileRef>,
     memory_complete: bool,
     consume: bool,
@@ -104,6 +106,8 @@ struct Vmm {
     state: RefCell<State>,
     gate: Signal,
     stopping: Cell<bool>,
+    /// For the oracle: an operator has paused the guest, here or before its migration, and has not resumed it.
+    must_not_run: Cell<bool>,
     driver_busy: Cell<bool>,
     claim_busy: Cell<bool>,
     driver: Queue<(VmmCall, Responder)>,
@@ -133,6 +137,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         is_revoked: false,
         broken: false,
         writing: false,
+        disk: disk_move::DiskFile::default(),
         loaded: None,
         memory_complete: true,
         consume: false,
@@ -147,6 +152,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         state: RefCell::new(state),
         gate: Signal::new(kernel),
         stopping: Cell::new(false),
+        must_not_run: Cell::new(false),
         driver_busy: Cell::new(false),
         claim_busy: Cell::new(false),
         driver: Queue::new(kernel),
@@ -248,7 +254,7 @@ impl Vmm {
 
     async fn serve(self: &Rc<Self>, call: VmmCall) -> Result<VmmReply, Status> {
         match call {
-            VmmCall::Create { arbiter, memory_mib, pause_ms } => {
+            VmmCall::Create { arbiter, memory_mib, pause_ms, disk } => {
                 let phase = self.next(Verb::Create)?;
                 self.takes(5 * MS, 40 * MS).await;
                 if pause_ms != 0 {
@@ -259,6 +265,7 @@ impl Vmm {
                 let mut state = self.state.borrow_mut();
                 (state.arbiter, state.memory_mib, state.phase) = (arbiter, memory_mib, phase);
                 state.pause_ms = pause_ms;
+                state.disk.path = disk;
                 Ok(VmmReply::Done)
             }
             VmmCall::Lock { epoch, wait_ms } => {
@@ -267,10 +274,13 @@ impl Vmm {
                 Ok(VmmReply::Status(self.sight()))
             }
             VmmCall::Load { file } => self.load(file).await,
-            VmmCall::Start { epoch, wait_ms, consume } => self.start(epoch, wait_ms, consume).await,
+            VmmCall::Start { epoch, wait_ms, consume, paused } => {
+                self.start(epoch, wait_ms, consume, paused).await
+            }
             VmmCall::Pause => self.pause(true).await,
             VmmCall::Resume => self.pause(false).await,
             VmmCall::Save { generation } => self.save(generation).await,
+            VmmCall::MoveDisk { to, verb } => self.move_disk(to, verb).await,
             VmmCall::HandOver => self.hand_over().await,
             VmmCall::Shutdown => self.shutdown(),
             VmmCall::PreCopy { .. } | VmmCall::Stop | VmmCall::Status => Ok(VmmReply::Done),
@@ -357,6 +367,7 @@ impl Vmm {
         epoch: Epoch,
         wait_ms: u64,
         consume: bool,
+        paused: bool,
     ) -> Result<VmmReply, Status> {
         let next = self.next(Verb::Start)?;
         let (phase, held) = {
@@ -381,6 +392,13 @@ impl Vmm {
             self.give_back(had_locks);
             return Err(error);
         }
+        if paused {
+            self.world.hit(crate::cancel::GROUP, "paused start");
+            self.set_hold(Hold::Administrator, true);
+        }
+        if phase == Phase::Loaded && self.migrates_paused() {
+            self.must_not_run.set(true);
+        }
         self.run(file);
         let sealed = {
             let mut state = self.state.borrow_mut();
@@ -397,9 +415,18 @@ impl Vmm {
         Ok(VmmReply::Done)
     }
 
+    /// For the oracle, which does not take the start command's word for it.
+    fn migrates_paused(&self) -> bool {
+        self.world.committed(|state| {
+            let vm = state.vms.get(&self.vm).filter(|vm| vm.paused);
+            let task = vm.and_then(|vm| state.tasks.get(&vm.task?));
+            task.is_some_and(|task| task.kind == bellwether_core::TaskKind::Migrate)
+        })
+    }
+
     /// A guest that boots reads its disk.
     async fn boot(&self, had_locks: bool) -> Result<(), Status> {
-        let read = self.world.storage.read_disk(self.host(), disk_path(self.vm)).await;
+        let read = self.world.storage.read_disk(self.host(), self.disk()).await;
         match read {
             Ok(top) => {
                 self.state.borrow_mut().counter = top;
@@ -448,6 +475,7 @@ impl Vmm {
     async fn pause(&self, paused: bool) -> Result<VmmReply, Status> {
         self.next(if paused { Verb::Pause } else { Verb::Resume })?;
         self.set_hold(Hold::Administrator, paused);
+        self.must_not_run.set(paused);
         Ok(VmmReply::Done)
     }
 
@@ -512,6 +540,7 @@ impl Vmm {
 
     async fn save(self: &Rc<Self>, generation: u64) -> Result<VmmReply, Status> {
         let phase = self.next(Verb::Save)?;
+        self.interrupt_move()?;
         self.take_back().await?;
         if let Some((file, sealed)) = self.state.borrow().sealed.clone() {
             return match sealed == generation {
