@@ -261,6 +261,13 @@ impl Vmm for StandIn {
         Err(Status::unimplemented("the stand-in opens no disks"))
     }
 
+    async fn mirror_disk(
+        &self,
+        _: Request<v1::MirrorDiskRequest>,
+    ) -> Answered<v1::MirrorDiskReply> {
+        Err(Status::unimplemented("the stand-in opens no disks"))
+    }
+
     async fn sample_dirty_rate(
         &self,
         _: Request<v1::SampleDirtyRateRequest>,

@@ -170,12 +170,12 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CreateFileRequest>,
     ) -> Answered<Self::CreateFileStream> {
-        let v1::CreateFileRequest { file, source, bytes } = request.into_inner();
+        let v1::CreateFileRequest { file, source, bytes, bytes_per_s } = request.into_inner();
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
         let read = source.clone();
         let create = move |target: &Target, _: Report| {
-            volume::create(target, source.as_deref(), bytes, &progress)
+            volume::create_limited(target, source.as_deref(), (bytes, bytes_per_s), &progress)
         };
         let work = async move { this.on_file_from(file, read, create).await };
         Ok(Response::new(streams::with_progress(work, reports)))

@@ -65,7 +65,7 @@ impl Host {
     }
 
     async fn create(&self, file: v1::FileRef, source: &str) -> Result<u64, Status> {
-        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), bytes: 0 };
+        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), ..Default::default() };
         let replies = self.client.clone().create_file(request).await?.into_inner();
         let last = replies.try_collect::<Vec<_>>().await?.pop().unwrap();
         assert!(last.done);
@@ -216,7 +216,7 @@ fn a_hung_storage_times_out_and_holds_one_thread() {
         rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
         let check = async |name| host.client.clone().check_storage(host.storage(name)).await;
         let file = v1::FileRef { storage: Some(host.storage("empty")), path: host.text("empty/a") };
-        let request = v1::CreateFileRequest { file: Some(file), source: String::new(), bytes: MIB };
+        let request = v1::CreateFileRequest { file: Some(file), bytes: MIB, ..Default::default() };
         let replies = host.client.clone().create_file(request).await.unwrap().into_inner();
         let checks = future::join_all(["empty"; 4].map(check));
         let (checks, mut replies) = tokio::join!(checks, replies.collect::<Vec<_>>());

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use bellwether_claim::identity::LocalId;
 
@@ -16,12 +17,24 @@ use crate::{Progress, Report};
 
 /// How much is copied between two reports, and so between two chances to cancel.
 const CHUNK_BYTES: u64 = 8 << 20;
+const LIMITED_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Creates or replaces a file, and returns its size. With `bytes` 0, it has the size of the source.
 ///
 /// The source is a file or a block device, and is not locked.
 pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report) -> Result<u64> {
+    create_limited(target, source, (bytes, 0), report)
+}
+
+/// [`create`] with a limit on what is copied per second; 0 for none.
+pub fn create_limited(
+    target: &Target,
+    source: Option<&Path>,
+    (bytes, bytes_per_s): (u64, u64),
+    report: Report,
+) -> Result<u64> {
     let source = source.map(|path| open_source(path, target)).transpose()?;
+    let source = source.map(|source| Source { bytes_per_s, ..source });
     let total_bytes = source.as_ref().map_or(0, |source| source.bytes);
     let bytes = if bytes == 0 { total_bytes } else { bytes };
     if let Some(source) = &source {
@@ -93,12 +106,17 @@ pub(crate) fn copy(
     writer.set_len(source.bytes)?;
     // `copy_file_range` would fill the holes that the source does not report.
     let mut offloads = !source.hides_holes()?;
-    source.for_each_chunk(CHUNK_BYTES, |mut chunk| {
+    let chunk_bytes = if source.bytes_per_s == 0 { CHUNK_BYTES } else { LIMITED_CHUNK_BYTES };
+    source.for_each_chunk(chunk_bytes, |mut chunk| {
+        let price_us = ((chunk.end - chunk.start) * 1_000_000).checked_div(source.bytes_per_s);
+        let paid_at = Instant::now() + Duration::from_micros(price_us.unwrap_or(0));
         if offloads {
             chunk.start = writer.offload(source, chunk.clone())?;
             offloads = chunk.is_empty();
         }
         writer.write(chunk.start, &source.read(chunk.clone())?)?;
+        #[expect(clippy::disallowed_methods, reason = "a bandwidth limit waits for time to pass")]
+        std::thread::sleep(paid_at.saturating_duration_since(Instant::now()));
         reached(chunk.end)
     })
 }

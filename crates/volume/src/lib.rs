@@ -23,7 +23,7 @@ mod transfer;
 mod tree;
 mod writer;
 
-pub use copy::{Draft, create};
+pub use copy::{Draft, create, create_limited};
 pub use disk::{grow, lock_until, remove, replace, require_complete};
 pub use error::{Context, Result, VolumeError, if_found};
 pub use part::part_path;

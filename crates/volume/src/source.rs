@@ -21,6 +21,8 @@ pub struct Source {
     pub path: PathBuf,
     pub(crate) metadata: Metadata,
     pub bytes: u64,
+    /// The most that a copy reads per second; 0 for no limit.
+    pub(crate) bytes_per_s: u64,
 }
 
 impl Source {
@@ -35,7 +37,7 @@ impl Source {
         let file = DiskLock::open(path, true, 0).context("open", path)?;
         let metadata = file.metadata().context("read the size of", path)?;
         let bytes = seek(&file, SeekFrom::End(0)).context("read the size of", path)?;
-        Ok(Self { file, path: path.into(), metadata, bytes })
+        Ok(Self { file, path: path.into(), metadata, bytes, bytes_per_s: 0 })
     }
 
     /// The first range of data at or after `offset`.

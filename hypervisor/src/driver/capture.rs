@@ -24,9 +24,10 @@ impl Driver {
         Ok((point, pause))
     }
 
-    /// Ends the checkpoint and the points that are reading the disks. `why` completes "the point was interrupted".
+    /// Ends the checkpoint, the move and the points that are reading the disks. `why` completes "the point was interrupted".
     pub(super) fn end_copies(&mut self, why: &'static str) {
         self.taking = None;
+        self.interrupt_move(why);
         for point in self.points.iter().filter_map(std::sync::Weak::upgrade) {
             point.fail(PointError::Aborted(why));
         }

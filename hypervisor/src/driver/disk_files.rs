@@ -192,7 +192,7 @@ impl Driver {
 }
 
 /// Moves the device's state to a new device on the new file, as a migration would.
-fn replace_unit(
+pub(super) fn replace_unit(
     machine: &Machine,
     old: &Unit<Block>,
     disk: Disk,

@@ -9,6 +9,7 @@ use bellwether_memory::{AheadError, PreCopyError, RestoreError, SaveError as Mem
 use bellwether_statefile::StateFileError;
 
 use super::disk_files::DiskFileError;
+use super::disk_move::MoveError;
 use crate::boot::BootError;
 use crate::devices::block::DiskError;
 use crate::kvm::KvmError;
@@ -85,6 +86,8 @@ pub enum VmmError {
     #[error(transparent)]
     DiskFile(#[from] DiskFileError),
     #[error(transparent)]
+    DiskMove(#[from] MoveError),
+    #[error(transparent)]
     Lock(#[from] LockError),
     #[error(transparent)]
     Lease(#[from] LeaseError),
@@ -122,7 +125,7 @@ impl VmmError {
                 Kind::DataLoss
             }
             Self::DiskFile(DiskFileError::Examine(error)) => io_kind(&error.source),
-            Self::DiskFile(_) => Kind::Precondition,
+            Self::DiskFile(_) | Self::DiskMove(_) => Kind::Precondition,
             Self::Lock(error) => lock_kind(error),
             Self::Lease(LeaseError::Io { source, .. }) => io_kind(source),
             Self::Lease(_) => Kind::DataLoss,

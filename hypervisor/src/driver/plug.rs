@@ -64,6 +64,7 @@ impl Driver {
     /// Makes a disk larger, if it is ours to change, and tells the guest.
     pub(crate) fn resize(&mut self, path: &Path, bytes: u64) -> Result<(), VmmError> {
         self.next(Verb::Resize)?;
+        self.interrupt_move("a disk was resized");
         let machine = self.owned()?;
         if self.locks.is_none() || machine.gate.is_held(Hold::Lease) {
             return Err(VmmError::Unlocked);

@@ -10,6 +10,7 @@ use bellwether_agent_steps::{Code, Failure};
 use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
 use bellwether_claim::claim_path;
 use bellwether_proto::v1;
+use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
 
 use super::files::on_storage;
@@ -91,6 +92,35 @@ pub(super) async fn allow_devices(host: &VmHost, wanted: &Devices) -> Result<(),
 /// compromised already can keep the descriptor until it exits, even if another VM gets the disk.
 pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(), Failure> {
     update(host, |grants| withdraw(grants, has))
+}
+
+/// Before a disk is copied. Only the first request of a jailed VMM's move examines the target, so that a storage which
+/// hangs later does not delay the others.
+pub(super) async fn allow_target(
+    host: &VmHost,
+    request: &v1::MirrorDiskRequest,
+) -> Result<(), Failure> {
+    let mut is_granted = false;
+    update(host, |it| is_granted = it.disks.iter().any(|disk| disk.path == Path::new(&request.to)))?;
+    if is_granted || request.verb() != Verb::Copy {
+        return Ok(());
+    }
+    allow_devices(host, &Devices { disks: vec![DiskSpec::raw(&request.to)], nics: Vec::new() }).await
+}
+
+/// After the decision on a move: withdraws the file that it leaves behind, unless the VMM says that it is a disk.
+pub(super) fn withdraw_unused(
+    host: &VmHost,
+    request: &v1::MirrorDiskRequest,
+    reply: &v1::MirrorDiskReply,
+) -> Result<(), Failure> {
+    let unused = match request.verb() {
+        Verb::Copy => return Ok(()),
+        Verb::Switch => Path::new(&request.from),
+        Verb::Abort => Path::new(&request.to),
+    };
+    let is_used = reply.disks.iter().any(|path| Path::new(path) == unused);
+    update(host, |grants| grants.disks.retain(|disk| is_used || disk.path != unused))
 }
 
 fn add(grants: &mut Grants, vm: VmId, disks: &[DiskSpec], nics: &[NicSpec]) {

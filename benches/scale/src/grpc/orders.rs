@@ -198,6 +198,13 @@ impl Agent for Host {
         absent("disks")
     }
 
+    async fn mirror_vm_disk(
+        &self,
+        _: Request<v1::MirrorVmDiskRequest>,
+    ) -> Answered<v1::MirrorDiskReply> {
+        absent("disks")
+    }
+
     async fn accept_saved_disk(
         &self,
         _: Request<v1::AcceptSavedDiskRequest>,

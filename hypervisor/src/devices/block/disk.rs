@@ -20,6 +20,7 @@ use bellwether_types::{Discard, DiskFormat, DiskSpec};
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
 use super::filling::Filling;
+use super::mirror::Mirror;
 use super::old::{OldContent, data_from};
 use super::preserved::Preserved;
 
@@ -110,6 +111,8 @@ pub struct Disk {
     old: RwLock<Option<Arc<OldContent>>>,
     /// The same for the points of backups and replicas.
     preserved: RwLock<Vec<Weak<Preserved>>>,
+    /// Set while the disk is being moved.
+    mirror: RwLock<Option<Arc<Mirror>>>,
     written_bytes: AtomicU64,
     tracker: Tracker,
     filling: Filling,
@@ -172,6 +175,7 @@ impl Disk {
             has_lost: AtomicBool::new(false),
             old: RwLock::default(),
             preserved: RwLock::default(),
+            mirror: RwLock::default(),
             written_bytes: AtomicU64::new(0),
         })
     }
@@ -332,6 +336,15 @@ impl Disk {
         let mut points = self.preserved.write().unwrap_or_else(PoisonError::into_inner);
         points.retain(|it| it.strong_count() > 0);
         points.push(Arc::downgrade(preserved));
+    }
+
+    /// Reports the writes that end from now on to a mirror, or to none.
+    pub fn set_mirror(&self, mirror: Option<Arc<Mirror>>) {
+        *self.mirror.write().unwrap_or_else(PoisonError::into_inner) = mirror;
+    }
+
+    pub(super) fn mirror(&self) -> Option<Arc<Mirror>> {
+        self.mirror.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// About how much the guest has written in this VMM.

@@ -154,6 +154,11 @@ impl<'a> Executor<'a> {
 
     /// Takes in what has become of a submission.
     pub fn done(&mut self, job: &mut Job, io: Io, outcome: io::Result<usize>) -> Result<(), Fault> {
+        match (&io, self.shared.disk.mirror()) {
+            (Io::Write(part), Some(it)) => it.mark(&(part.offset..part.offset + part.len as u64)),
+            (Io::Allocate { range, .. }, Some(it)) => it.mark(range),
+            _ => {}
+        }
         let outcome = match outcome.and_then(|moved| self.take_in(job, &io, moved)) {
             // The storage cannot make holes or zeroes, or not there: zeroes are written, and advice is not taken.
             Err(error) if job.is_allocating() && cannot_allocate(&error) => {

@@ -11,11 +11,13 @@
 //! | worker | the queues during a pass through the gate | when nothing is left to do, the gate closes or the device is reset |
 //! | [`Block::save`] | the queues of a worker outside the gate | |
 
+mod copier;
 mod disk;
 mod execute;
 mod fault;
 mod filling;
 mod limits;
+mod mirror;
 mod old;
 mod preserved;
 mod request;
@@ -25,8 +27,10 @@ mod saved;
 mod submit;
 mod worker;
 
+pub use copier::Copier;
 pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 pub use fault::DiskFaults;
+pub use mirror::{Mirror, Stage};
 pub use old::{OldContent, data_from, is_zero};
 pub use preserved::Preserved;
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
@@ -173,6 +177,11 @@ impl Block {
 
     pub fn disk(&self) -> &Disk {
         &self.shared.disk
+    }
+
+    /// Waits until the requests that are in flight have ended.
+    pub fn drain(&self) {
+        drop(self.shared.active());
     }
 
     fn queues(&self) -> usize {

@@ -33,8 +33,8 @@ use crate::gate::Hold;
 /// Between two tries of a request that the storage refuses.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Between two looks whether the blocks that a request waits for have been restored.
-const FILL_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Between two checks whether a request still has to wait for a restore or a move.
+const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How a pass through the gate ended. Nothing is under way after it.
 enum Pass {
@@ -210,11 +210,13 @@ impl<'a> Worker<'a> {
         None
     }
 
-    /// How long a request waits, because its blocks are not restored yet or its change cannot be tracked.
+    /// How long a request waits, because the disk is being moved, its blocks are not restored yet, or its change
+    /// cannot be tracked.
     fn delay_of(&self, request: &Request) -> Option<Duration> {
         let (disk, range) = (&self.shared.disk, request.range());
-        if !disk.filling().has_or_awaits(&range) {
-            return Some(FILL_POLL_INTERVAL);
+        let is_held = disk.mirror().is_some_and(|it| it.delays(request.kind.is_change()));
+        if is_held || !disk.filling().has_or_awaits(&range) {
+            return Some(DELAY_POLL_INTERVAL);
         }
         (request.kind.is_change() && !disk.track(&range)).then_some(RETRY_INTERVAL)
     }

@@ -1,0 +1,224 @@
+//! What a disk's worker shares with the thread that copies the disk to another file (ADR 0049).
+//!
+//! ```text
+//!   Copying --little is left--> Holding --copied, synced--> Synced --the driver reports it--> Promised
+//!      ^                           |                          |
+//!      +------ after HOLD_MAX -----+--------------------------+             any of them --> Failed
+//! ```
+//!
+//! The worker never touches the target: it only marks what it has written. So the target can delay the guest's
+//! requests for a bounded time, but never fail one. Only `Promised` holds them for as long as it takes.
+
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bellwether_tracking::{BLOCK_BYTES, Bitmap};
+
+/// The longest that requests are held for a copy that has not been reported as complete.
+const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Writes are not throttled for a copy that has made no progress for this long.
+const THROTTLE_STALL_MAX: Duration = Duration::from_secs(1);
+/// After this long without progress, the copy has failed.
+const STALL_MAX: Duration = Duration::from_secs(120);
+/// Requests are held or throttled only while somebody has asked for the copy this recently.
+const ASKED_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stage {
+    Copying,
+    Holding,
+    Synced,
+    Promised,
+    Failed(String),
+}
+
+pub struct Mirror(Mutex<State>);
+
+struct State {
+    stage: Stage,
+    /// Written since they were last read.
+    dirty: Bitmap,
+    dirty_bytes: u64,
+    /// What the first pass has not reached yet.
+    unread_bytes: u64,
+    /// Writes wait while this much is dirty. It falls by half of what is copied, so the copy converges.
+    ceiling_bytes: Option<u64>,
+    held_at: Instant,
+    advanced_at: Instant,
+    asked_at: Instant,
+}
+
+impl Mirror {
+    pub fn new(disk_bytes: u64) -> Self {
+        let now = Instant::now();
+        Self(Mutex::new(State {
+            stage: Stage::Copying,
+            dirty: Bitmap::new(BLOCK_BYTES),
+            dirty_bytes: 0,
+            unread_bytes: disk_bytes,
+            ceiling_bytes: None,
+            held_at: now,
+            advanced_at: now,
+            asked_at: now,
+        }))
+    }
+
+    /// Call this after a write has ended, however it has. An earlier mark could be cleared before the data is there.
+    pub(super) fn mark(&self, range: &Range<u64>) {
+        let mut state = self.state();
+        let new = blocks(range).filter(|block| state.dirty.set(block)).count();
+        state.dirty_bytes += new as u64 * BLOCK_BYTES;
+    }
+
+    /// Whether a request has to wait.
+    pub(super) fn delays(&self, is_change: bool) -> bool {
+        let state = self.state();
+        match state.stage {
+            Stage::Copying => {
+                is_change
+                    && state.ceiling_bytes.is_some_and(|ceiling| state.dirty_bytes >= ceiling)
+                    && state.advanced_at.elapsed() < THROTTLE_STALL_MAX
+            }
+            Stage::Holding | Stage::Synced | Stage::Promised => true,
+            Stage::Failed(_) => false,
+        }
+    }
+
+    pub fn stage(&self) -> Stage {
+        self.state().stage.clone()
+    }
+
+    /// Notes that somebody waits for the copy, and returns how much is left.
+    pub fn ask(&self) -> u64 {
+        let mut state = self.state();
+        state.asked_at = Instant::now();
+        if state.stage == Stage::Copying && state.advanced_at.elapsed() > STALL_MAX {
+            let why = format!("a storage has not answered for {} s", STALL_MAX.as_secs());
+            state.stage = Stage::Failed(why);
+        }
+        state.dirty_bytes + state.unread_bytes
+    }
+
+    /// Makes the hold permanent if the copy is complete, and returns whether it is.
+    pub fn promise(&self) -> bool {
+        self.pass(&Stage::Synced, Stage::Promised)
+    }
+
+    /// Ends the copy, and releases the requests.
+    pub fn fail(&self, why: String) {
+        let mut state = self.state();
+        if !matches!(state.stage, Stage::Failed(_)) {
+            state.stage = Stage::Failed(why);
+        }
+    }
+
+    /// Goes from one stage to the next, and returns whether it is in the latter.
+    pub(super) fn pass(&self, from: &Stage, to: Stage) -> bool {
+        let mut state = self.state();
+        if state.stage == *from {
+            if to == Stage::Holding {
+                (state.held_at, state.ceiling_bytes) = (Instant::now(), None);
+            }
+            state.stage = to;
+            return true;
+        }
+        state.stage == to
+    }
+
+    pub(super) fn is_awaited(&self) -> bool {
+        self.state().asked_at.elapsed() < ASKED_WITHIN
+    }
+
+    pub(super) fn dirty_bytes(&self) -> u64 {
+        self.state().dirty_bytes
+    }
+
+    pub(super) fn throttle(&self, is_on: bool) {
+        let mut state = self.state();
+        state.ceiling_bytes = is_on.then_some(state.ceiling_bytes.unwrap_or(state.dirty_bytes));
+    }
+
+    /// The first run of dirty blocks from `offset` on, of at most `bytes_max`.
+    pub(super) fn next_dirty(&self, offset: u64, bytes_max: u64) -> Option<Range<u64>> {
+        let state = self.state();
+        let mut run = state.dirty.blocks_from(offset).next()?;
+        while run.end - run.start < bytes_max && state.dirty.any(&(run.end..run.end + 1)) {
+            run.end += BLOCK_BYTES;
+        }
+        Some(run)
+    }
+
+    /// Call this before the range is read.
+    pub(super) fn unmark(&self, range: &Range<u64>) {
+        let mut state = self.state();
+        let marked = blocks(range).filter(|block| state.dirty.any(block)).count();
+        state.dirty_bytes -= marked as u64 * BLOCK_BYTES;
+        state.dirty.clear(range);
+    }
+
+    pub(super) fn set_unread(&self, bytes: u64) {
+        self.state().unread_bytes = bytes;
+    }
+
+    /// Notes progress, in which this much was copied.
+    pub(super) fn advance(&self, bytes: u64) {
+        let mut state = self.state();
+        // What the guest wrote during a stall must not make it wait until all of that is copied.
+        let has_stalled = state.advanced_at.elapsed() >= THROTTLE_STALL_MAX;
+        let floor = if has_stalled { state.dirty_bytes } else { 0 };
+        state.ceiling_bytes = state.ceiling_bytes.map(|it| it.max(floor).saturating_sub(bytes / 2));
+        state.advanced_at = Instant::now();
+    }
+
+    /// Whoever looks first ends a hold that has expired, so it cannot be promised afterwards.
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if matches!(state.stage, Stage::Holding | Stage::Synced)
+            && state.held_at.elapsed() > HOLD_MAX
+        {
+            state.stage = Stage::Copying;
+        }
+        state
+    }
+}
+
+/// The first byte of each block that a range touches.
+fn blocks(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+    let end = if range.is_empty() { 0 } else { range.end.div_ceil(BLOCK_BYTES) };
+    (range.start / BLOCK_BYTES..end).map(|block| block * BLOCK_BYTES..block * BLOCK_BYTES + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_throttled_guest_gets_half_of_what_is_copied_and_nothing_waits_for_a_stalled_copy() {
+        let mirror = Mirror::new(0);
+        mirror.mark(&(512..4 * BLOCK_BYTES));
+        mirror.throttle(true);
+        assert!(mirror.delays(true) && !mirror.delays(false));
+        let run = mirror.next_dirty(0, 2 * BLOCK_BYTES).unwrap();
+        assert_eq!(run, 0..2 * BLOCK_BYTES);
+        mirror.unmark(&run);
+        mirror.advance(run.end);
+        assert!(!mirror.delays(true));
+        mirror.mark(&(0..1));
+        assert!(mirror.delays(true));
+        mirror.state().advanced_at -= THROTTLE_STALL_MAX;
+        assert!(!mirror.delays(true));
+    }
+
+    #[test]
+    fn a_hold_expires_unless_it_was_promised() {
+        for is_promised in [false, true] {
+            let mirror = Mirror::new(0);
+            assert!(mirror.pass(&Stage::Copying, Stage::Holding) && !mirror.promise());
+            assert!(mirror.pass(&Stage::Holding, Stage::Synced) && mirror.delays(false));
+            assert!(!is_promised || mirror.promise());
+            mirror.state().held_at -= 2 * HOLD_MAX;
+            assert_eq!((mirror.delays(true), mirror.promise()), (is_promised, is_promised));
+        }
+    }
+}
