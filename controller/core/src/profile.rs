@@ -11,6 +11,7 @@ use bellwether_types::{Epoch, Mac};
 use crate::backup::{LastBackup, Restoring};
 use crate::catalog::Finished;
 use crate::command::Rejection;
+use crate::disk_move::DiskMove;
 
 /// The most tags, and the most values for the guest, of one VM.
 pub const PAIRS_MAX: usize = 64;
@@ -47,6 +48,7 @@ pub struct Profile {
     /// Why its last backup failed, if it did.
     pub backup_error: Option<String>,
     pub restoring: Option<Restoring>,
+    pub disk_move: Option<DiskMove>,
     /// Whether the last event about a thaw said that it was overdue.
     pub thaw_overdue: bool,
     /// The name of its pool; empty for none.
@@ -57,6 +59,8 @@ pub struct Profile {
     pub cpu_weight: u32,
     /// The most CPU time that it gets, in percent of one host CPU; 0 for no limit.
     pub cpu_limit_percent: u32,
+    /// Groups whose members are kept on one node.
+    pub affinity: crate::affinity::Groups,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

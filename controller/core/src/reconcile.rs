@@ -6,6 +6,7 @@ mod placing;
 
 use std::collections::BTreeSet;
 
+pub(crate) use moves::why_not_enforced;
 pub(crate) use moves::{too_fast, why_it_stays};
 
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
@@ -34,12 +35,16 @@ pub fn plan(
     leading_since: u64,
     now: u64,
 ) -> Vec<Change> {
+    if state.is_recovering() {
+        return Vec::new();
+    }
     let mut changes: Vec<Change> = state
         .nodes
         .values()
         .filter_map(|n| silence(observed, timing, leading_since, now, n))
         .collect();
     changes.extend(state.nodes.values().filter_map(|node| served(state, node, now)));
+    changes.extend(crate::ha::expiries(state, now));
     changes.extend(access::news(state, observed, leading_since, now));
     let idle = candidates(state, observed).into_iter().filter_map(|id| state.vms.get(&id));
     let need = |vm| needed(state, observed, vm, leading_since, now).map(|need| (vm, need));
@@ -48,6 +53,7 @@ pub fn plan(
     needs.sort_by_key(|(vm, _)| (std::cmp::Reverse(vm.spec.priority), vm.id));
     changes.extend(needs.into_iter().map(|(vm, need)| begin(vm, need, None)));
     changes.extend(observed.held().filter_map(|(node, vm, why)| held(state, node, vm, why)));
+    changes.extend(crate::shutdown::plan(state, now));
     changes.extend(moves::moves(state, timing, now));
     changes.extend(crate::network::gateway_moves(state, now));
     changes.extend(placing::placements(state, observed, now));
@@ -134,10 +140,15 @@ fn needed(
     now: u64,
 ) -> Option<Need> {
     match &vm.place {
+        Place::Runner(runner) if state.awaits_runner(vm.id, runner) => None,
         Place::Runner(runner) => match is_lost(state, runner) {
             true => Some(Need::new(TaskKind::Failover, loss(state, runner))),
             // What the guest has not on its disk by now it will not have either.
-            false if has_lost_storage(state, runner) && vm.desired == Desired::Running => {
+            false
+                if has_lost_storage(state, runner)
+                    && vm.desired == Desired::Running
+                    && !state.holds_failover(vm.id, runner) =>
+            {
                 let node = state.node_name(runner.node);
                 Some(Need::new(TaskKind::Failover, format!("{node} cannot reach shared storage")))
             }
@@ -145,12 +156,16 @@ fn needed(
             false if vm.desired == Desired::Stopped => {
                 Some(Need::new(TaskKind::Stop, "it should be stopped, but is running"))
             }
+            false if crate::disk_move::awaits_decision(state, observed, vm) => {
+                Some(Need::new(TaskKind::MoveDisk, "an interrupted move has to be concluded"))
+            }
             false => ended(observed, vm, runner, leading_since, now).then(|| {
                 let node = state.node_name(runner.node);
                 Need::new(TaskKind::Settle, format!("{node} reports that its VMM has exited"))
             }),
         },
         Place::Revoked(runner) => Some(Need::new(TaskKind::Failover, loss(state, runner))),
+        Place::Stopped | Place::Sealed { .. } if state.is_shut_down() => None,
         Place::Stopped if vm.desired == Desired::Running && is_due(vm.retry_at, now) => {
             Some(Need::new(TaskKind::Start, "it should be running, but is stopped"))
         }
@@ -178,11 +193,11 @@ fn loss(state: &State, runner: &Runner) -> String {
 }
 
 /// The runner's node is not heard from, is fenced, or has rebooted since.
-fn is_lost(state: &State, runner: &Runner) -> bool {
+pub(crate) fn is_lost(state: &State, runner: &Runner) -> bool {
     is_lost_boot(state, runner.node, runner.boot_id)
 }
 
-fn has_lost_storage(state: &State, runner: &Runner) -> bool {
+pub(crate) fn has_lost_storage(state: &State, runner: &Runner) -> bool {
     state.nodes.get(&runner.node).is_some_and(Node::has_lost_storage)
 }
 
@@ -215,7 +230,7 @@ pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)
         Some(runner) if runner.boot_id == boot_id => Some((vm.id, runner.epoch)),
         _ => None,
     };
-    state.vms_of(node).filter_map(runs).collect()
+    state.vms_of(node).filter(|_| !state.is_recovering()).filter_map(runs).collect()
 }
 
 /// An incarnation that nobody counts on: left over from an abandoned attempt or a lost node.
@@ -234,6 +249,7 @@ pub fn strays(state: &State, observed: &Observed) -> Vec<Stray> {
     let still = |stray: &Stray| {
         observed.report(stray.node, stray.vm, stray.epoch).is_some()
             && !is_expected(state, stray.node, stray.vm, stray.epoch)
+            && !state.spares(stray.node, stray.vm)
     };
     surplus.filter(still).collect()
 }

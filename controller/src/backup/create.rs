@@ -35,7 +35,7 @@ const RETRIES_MAX: u32 = 3;
 /// Doubles with each retry. It lets the leader notice a lost node or VMM before the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a backup waits for a task that copies a VM's memory, and for anything else.
+/// How long a backup waits for a task that copies a VM's memory or disks, and for anything else.
 const COPY_WAIT_MAX: Duration = Duration::from_secs(900);
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
@@ -257,8 +257,8 @@ fn obstacle(state: &State, vm: &Vm) -> Option<(String, Duration)> {
     if let Some(task) = vm.task.and_then(|id| state.tasks.get(&id))
         && !is_pending(&task.step)
     {
-        use TaskKind::{Checkpoint, Migrate, Save, SavePacked};
-        let copies = matches!(task.kind, Migrate | Save | SavePacked | Checkpoint);
+        use TaskKind::{Checkpoint, Migrate, MoveDisk, Save, SavePacked};
+        let copies = matches!(task.kind, Migrate | Save | SavePacked | Checkpoint | MoveDisk);
         let why = format!("VM {name} is busy with task {} ({})", task.id, task.kind.as_str());
         return Some((why, if copies { COPY_WAIT_MAX } else { WAIT_MAX }));
     }

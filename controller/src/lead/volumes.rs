@@ -54,7 +54,8 @@ fn abandoned_volumes(controller: &Controller) -> Vec<(String, VolumeState)> {
     // Read again: a request releases a volume only after the commit that completes it.
     let state = controller.state();
     let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
-    paths.into_iter().filter_map(with_state).filter(|(_, it)| *it != VolumeState::Ready).collect()
+    let paths = paths.into_iter().filter(|path| !state.is_being_moved(path));
+    paths.filter_map(with_state).filter(|(_, it)| *it != VolumeState::Ready).collect()
 }
 
 fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bellwether_core::answer::Failure;
 use bellwether_core::command::Change;
+use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::reconcile::Stray;
 use bellwether_core::storage_fencing::Terms;
 use bellwether_core::task::Measures;
@@ -92,6 +93,13 @@ pub trait Agents {
     async fn shut_down(&self, runner: &Runner) -> Result<()>;
     /// Removes state files up to an epoch, and checkpoints that do not count. A purge also removes the claim.
     async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()>;
+    /// Follows the copy of a disk until it is complete, or delivers the decision on it.
+    async fn move_disk(
+        &self,
+        runner: &Runner,
+        order: (&Relocation, MoveVerb),
+        progress: &Progress,
+    ) -> Result<StepEvent>;
 
     // The simulator's guests have no devices to change or to keep, so it leaves the rest as it is.
 

@@ -38,6 +38,18 @@ pub enum DiskCommand {
         #[arg(value_name = "SIZE", value_parser = parse::disk_bytes)]
         bytes: u64,
     },
+    /// Move a disk to another storage, whether the VM is running or stopped
+    ///
+    /// A running guest keeps running and sees no change. After a failure or a crash at any point, the VM has
+    /// either the old disk or the complete new one. The new disk is a managed disk. A managed source is deleted
+    /// afterwards, and any other file is left in place. `bell task cancel` cancels the copy.
+    ///
+    /// The VM must not be saved or replicated, or have checkpoints. Read-only disks and block devices are not
+    /// moved. The next backup reads the whole disk.
+    #[command(after_help = "Examples:\n  bell vm disk move web-1 web-1-0 --to fast\n  \
+        bell vm disk move web-1 --all --to fast --bandwidth 100M\n  \
+        bell vm disk move web-1 /srv/bellwether/web-1.raw --to fast --no-wait")]
+    Move(DiskMoveArgs),
     /// Accept a disk file that was replaced or changed on purpose
     ///
     /// A running VM cannot be saved or migrated once a disk's path names another file than the one it has open.
@@ -69,6 +81,29 @@ pub enum DiskCommand {
         /// Name or path of the disk, as listed by `bell vm show`
         disk: String,
     },
+}
+
+#[derive(Args, Debug)]
+pub struct DiskMoveArgs {
+    /// VM name or ID
+    pub vm: String,
+    /// Name or path of the disk, as listed by `bell vm show`
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    pub disk: Option<String>,
+    /// Move every writable disk file that is not on the target yet
+    #[arg(long)]
+    pub all: bool,
+    /// The target storage, as listed by `bell storage list`
+    #[arg(long, value_name = "STORAGE")]
+    pub to: String,
+    /// Keep a managed source as an unattached disk
+    #[arg(long)]
+    pub keep_source: bool,
+    /// Limit the copy, in bytes per second: 50M is 50 MiB/s; at least 1M [default: no limit]
+    ///
+    /// The limit is lifted at the end if the guest writes too fast for the copy to catch up.
+    #[arg(long, value_name = "RATE", value_parser = parse::bytes_per_s)]
+    pub bandwidth: Option<u64>,
 }
 
 #[derive(Args, Debug)]

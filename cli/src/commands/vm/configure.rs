@@ -9,7 +9,7 @@ use crate::args::{ConfirmArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, SetAr
 use crate::client::{Client, Cluster, Machines, Storages};
 use crate::commands::{Session, check_tasks, work};
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{ToJson, escape};
+use crate::output::{ToJson, escape, violation};
 use crate::parse::{DiskArg, DiskSource};
 
 pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
@@ -37,6 +37,17 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
             set_vm(&cluster, request).await.map_err(|failure| failure.details([done.into()]))?
         }
     };
+    let now = reply.vm.clone().unwrap_or_default();
+    // An older leader ignores the field.
+    let groups = now.rules.unwrap_or_default().affinity;
+    if args.changes().affinity.is_some_and(|wanted| wanted.groups != groups) {
+        let message = "the leader is too old for --affinity; it applied only the other changes";
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
+    }
+    let name = now.spec.unwrap_or_default().name;
+    for broken in &now.violations {
+        session.output.warning(&escape(&format!("VM {name} violates {}", violation(broken))));
+    }
     conclude(session, &cluster, reply).await
 }
 
@@ -118,6 +129,7 @@ pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Fai
                     .await?;
             return finish(session, cluster, reply).await;
         }
+        DiskCommand::Move(args) => return super::disk_move::run(session, cluster, args).await,
         DiskCommand::Accept { vm, disk } => return accept_disk(session, cluster, vm, disk).await,
     };
     conclude(session, cluster, set_hardware(cluster, vm, hardware).await?).await

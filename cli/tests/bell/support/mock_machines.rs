@@ -85,6 +85,10 @@ impl Machines for MockMachines {
         let call = format!("edit {} {:?} {:?}", edit.vm, edit.remove_tags, edit.remove_values);
         self.answer(call, VmReply { vm: Some(edited), task: 0 })
     }
+    type MoveDiskStream = Work;
+    async fn move_disk(&self, request: Request<MoveDiskRequest>) -> Answer<Work> {
+        self.work(format!("move disk {}", request.get_ref().disk), "")
+    }
     type TakeDiskCheckpointStream = Work;
     async fn take_disk_checkpoint(&self, request: Request<CheckpointRequest>) -> Answer<Work> {
         self.work(format!("disks take {}", request.get_ref().name), "")

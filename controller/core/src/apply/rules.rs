@@ -31,6 +31,7 @@ impl State {
         let mut next = hardware::changed(&ruled(vm, patch), &immediate);
         self.check_nodes_known(&vm.spec.name, &next.spec.possible_owners)?;
         self.check_rules(id, &vm.spec.name, &next.rules)?;
+        self.check_affinity(&next)?;
         if let Some(name) = name.filter(|name| *name != vm.spec.name) {
             self.check_name_free(&name)?;
             next.spec.name = name;
@@ -70,6 +71,7 @@ impl State {
         }
         let next = Vm { changes: changes.clone(), ..vm.clone() };
         self.check_addresses(&next)?;
+        vm.check_not_moving()?;
         vm.check_not_reverting()?;
         let spec = hardware::changed(vm, &changes).spec;
         if vm.profile.restoring.as_ref().is_some_and(|it| !it.fits(&spec.disks)) {
@@ -198,6 +200,11 @@ impl State {
     pub(super) fn check_begin(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
         let by_person = request.by != BY_CLUSTER;
+        let ends_move = [TaskKind::Stop, TaskKind::Settle, TaskKind::Failover, TaskKind::MoveDisk];
+        if !ends_move.contains(&request.kind) {
+            vm.check_not_moving()?;
+        }
+        self.check_not_shut_down(vm, request.kind)?;
         if matches!(request.kind, TaskKind::Start | TaskKind::Restore) {
             vm.check_not_reverting()?;
         }

@@ -251,6 +251,11 @@ impl State {
                 vm.spec.name
             )));
         }
+        if self.is_being_moved(path) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: a disk move uses it; wait for that, or cancel it (see `bell task list`)"
+            )));
+        }
         if let Some(replication) = self.replica_with(|file| file.path == path) {
             return Err(Rejection::conflict(format!(
                 "cannot delete {kind} {name}: it is part of the replica of {}; disable that replication first",

@@ -197,6 +197,7 @@ impl State {
             last_backups: kept.last_backups,
             backup_error: kept.backup_error,
             reverting: None,
+            disk_move: None,
             restoring: None,
             heartbeat_lost: false,
             thaw_overdue: false,

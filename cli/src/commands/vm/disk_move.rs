@@ -1,0 +1,35 @@
+//! `bell vm disk move`.
+
+use bellwether_proto::v1;
+
+use super::{finish_with, get, name_of};
+use crate::args::DiskMoveArgs;
+use crate::client::{Cluster, Machines};
+use crate::commands::{Session, work};
+use crate::exit::{Failure, Subject};
+use crate::output::escape;
+
+pub async fn run(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    DiskMoveArgs { vm, disk, all, to, keep_source, bandwidth }: DiskMoveArgs,
+) -> Result<(), Failure> {
+    let (what, subject) = (format!("move a disk of VM {vm}"), Subject::Vm(vm.clone()));
+    let (disk, bytes_per_s) = (disk.unwrap_or_default(), bandwidth.unwrap_or(0));
+    let request = v1::MoveDiskRequest { vm, disk, all, storage: to, keep_source, bytes_per_s };
+    let call = async |mut client: Machines| client.move_disk(request.clone()).await;
+    let stream = cluster.change(&what, &subject, call).await?;
+    let done = work::follow(session, &what, &subject, stream).await?;
+    let reply = v1::VmReply { vm: Some(get(cluster, &done.vm_id).await?), task: done.move_task };
+    finish_with(session, cluster, reply, |vm, task| summary(vm, task, &done.move_notes)).await
+}
+
+/// One line for each disk.
+fn summary(vm: &v1::Vm, task: Option<&v1::Task>, notes: &[String]) -> String {
+    let log = task.iter().flat_map(|task| &task.log).map(|line| &line.text);
+    let lines = log.filter(|text| text.starts_with("disk /")).chain(notes);
+    match Vec::from_iter(lines.map(|line| escape(line))).join("\n") {
+        none if none.is_empty() => format!("VM {} has no disks", name_of(vm)),
+        text => text,
+    }
+}
