@@ -9,6 +9,7 @@ use bellwether_claim::record;
 use bellwether_core::command::Change;
 use bellwether_core::dr::DrChange;
 use bellwether_core::fence::Promise;
+use bellwether_core::recovery::RecoveryChange;
 use bellwether_core::{Attempt, Desired, Outcome, Place, State, Step, StepEvent, Task, Vm};
 use bellwether_types::{BootId, Epoch, FenceProof, NodeId, VmId};
 
@@ -16,7 +17,7 @@ use crate::kernel::{HostId, Kernel, MS, Nanos, ProcId, SECOND};
 use crate::linear::{Checked, Order};
 use crate::raft::Applied;
 use crate::storage::{DiskRecord, Storage};
-use crate::wire::{claim_path, disk_path};
+use crate::wire::{claim_path, disk_of, disk_path};
 
 /// A pulse counts for 15 s by the clock of the node that sees it, which looks every second and gives
 /// the storage five.
@@ -77,6 +78,8 @@ pub struct Oracle {
     leaders: BTreeMap<u64, Nanos>,
     /// What callers of the API were told.
     pub order: Order,
+    /// A recovery has lost a part of the log, and with it the order of the API.
+    is_recovered: bool,
 }
 
 impl Oracle {
@@ -99,6 +102,7 @@ impl Oracle {
             begun: Vec::new(),
             leaders: BTreeMap::new(),
             order: Order::default(),
+            is_recovered: false,
         }
     }
 
@@ -125,7 +129,47 @@ impl Oracle {
         self.reference.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.spec.name.clone())
     }
 
+    /// The file that a VM would boot from now.
+    fn disk(&self, vm: VmId) -> String {
+        self.reference.vms.get(&vm).map_or_else(|| disk_path(vm), disk_of)
+    }
+
+    /// A commit that switches a disk must not leave an acknowledged record behind.
+    fn check_moved_disks(&mut self, after: &State) {
+        for vm in after.vms.values().filter(|vm| vm.profile.disk_move.is_some()) {
+            let top = self.storage.server(|server| server.top_of(&disk_of(vm)));
+            let (name, kept) = (&vm.spec.name, self.acknowledged.get(&vm.id).copied().unwrap_or(0));
+            self.check(top >= kept, || {
+                format!("2: the moved disk of {name} ends at {top}, but {kept} was acknowledged")
+            });
+        }
+    }
+
     // --- the log ---
+
+    /// The log continues from the state of a recovery.
+    pub fn recovered(&mut self, state: State) {
+        (self.reference, self.is_recovered) = (state, true);
+        self.committed.clear();
+    }
+
+    /// The lost controllers have chosen a runner, which an agent obeys until it knows of the recovery.
+    pub fn allow(&mut self, vm: VmId, runner: &bellwether_core::Runner) {
+        self.allowed.insert((vm, runner.node, runner.epoch));
+    }
+
+    /// A recovery keeps every guest that runs, and never takes a place that could start a second one.
+    fn check_verdict(&mut self, verdict: &bellwether_core::recovery::Verdict) {
+        let runs = |(process, fact): (&ProcId, &Fact)| {
+            let is_it = fact.vm == verdict.vm && fact.open && self.kernel.lives(*process);
+            (is_it && self.writes(verdict.vm, *process)).then_some(fact.epoch)
+        };
+        let Some(epoch) = self.vmms.iter().filter_map(runs).max() else { return };
+        let is_kept =
+            matches!(&verdict.place, Place::Runner(it) | Place::Revoked(it) if it.epoch >= epoch);
+        let name = self.name(verdict.vm);
+        self.check(is_kept, || format!("4: {name} runs under epoch {epoch}, but {verdict:?}"));
+    }
 
     /// Some controller has applied an entry. Answers whether it is the first to.
     pub fn applied(&mut self, it: &Applied<'_>) -> bool {
@@ -150,9 +194,20 @@ impl Oracle {
         if let Err(broken) = crate::access::check(&self.reference, it.after) {
             self.fail(format!("2: {broken}"));
         }
-        self.check_places(it);
+        if let Err(broken) = crate::availability::check(&self.reference, it.after) {
+            self.fail(format!("4: {broken}"));
+        }
+        match change {
+            Some(Change::Recovery(RecoveryChange::Settle(verdict))) => {
+                if *it.outcome == Outcome::Done {
+                    self.check_verdict(verdict);
+                }
+            }
+            _ => self.check_places(it),
+        }
         self.check_step(it);
         self.check_power(it);
+        self.check_moved_disks(it.after);
         self.leaders.entry(it.entry.term).or_insert(self.kernel.now());
         let committed =
             Committed { term: it.entry.term, change: change.cloned(), outcome: it.outcome.clone() };
@@ -180,7 +235,7 @@ impl Oracle {
 
     /// Takes note of what the order of the API says is wrong.
     pub fn in_order(&mut self, checked: Checked) {
-        if let Err(what) = checked {
+        if let (Err(what), false) = (checked, self.is_recovered) {
             self.fail(format!("2: {what}"));
         }
     }
@@ -188,7 +243,7 @@ impl Oracle {
     /// The API has acknowledged a command.
     pub fn told(&mut self, index: u64, outcome: &Outcome) {
         let kept = self.committed.get(&index).is_some_and(|known| known.outcome == *outcome);
-        self.check(kept, || {
+        self.check(kept || self.is_recovered, || {
             format!(
                 "2: the API reported {outcome:?} for entry {index}, which does not match the log"
             )
@@ -295,7 +350,7 @@ impl Oracle {
     }
 
     fn writes(&self, vm: VmId, process: ProcId) -> bool {
-        self.storage.server(|server| server.holds(process, &disk_path(vm)))
+        self.storage.server(|server| server.holds(process, &self.disk(vm)))
     }
 
     /// Whoever takes the claim finds what was handed over in it: a VM that is to run keeps its memory.
@@ -346,7 +401,7 @@ impl Oracle {
         self.began.insert(vm, epoch.max(began));
         self.begun.push((self.kernel.now(), vm, fact.node, file.is_some()));
         self.check_claim(vm, epoch);
-        let top = self.storage.server(|server| server.top_of(&disk_path(vm)));
+        let top = self.storage.server(|server| server.top_of(&self.disk(vm)));
         let kept = self.acknowledged.get(&vm).copied().unwrap_or(0);
         self.check(top >= kept, || {
             format!("2: the disk of {name} ends at {top}, but {kept} was acknowledged")
@@ -437,7 +492,7 @@ impl Oracle {
 
     /// The guest's flush was acknowledged.
     pub fn acknowledged(&mut self, vm: VmId, number: u64) {
-        let top = self.storage.server(|server| server.top_of(&disk_path(vm)));
+        let top = self.storage.server(|server| server.top_of(&self.disk(vm)));
         let name = self.name(vm);
         self.check(top >= number, || {
             format!("2: {name}: {number} acknowledged, disk ends at {top}")

@@ -60,14 +60,14 @@ pub async fn send(
     }
 }
 
-/// Why the networks are not at rest, if they are not.
+/// Why the networks or the disks are not at rest, if they are not.
 pub fn unrest(state: &State) -> Option<String> {
     let is_served = |overlay: &Overlay| {
         overlay.gateway.and_then(|node| state.nodes.get(&node)).is_some_and(|node| node.is_online())
     };
     let mut networks = state.catalog.networks.iter();
     let unserved = networks.find(|(_, network)| !network.overlay.as_ref().is_none_or(is_served));
-    unserved.map(|(name, _)| format!("network {name} has no gateway"))
+    unserved.map(|(name, _)| format!("network {name} has no gateway")).or_else(|| crate::disk_move::unrest(state))
 }
 
 pub fn any_volume(state: &State, rng: &mut Rng) -> Option<String> {

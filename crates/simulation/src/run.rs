@@ -65,10 +65,14 @@ pub struct Run {
 
 /// Runs a scenario to its end.
 pub fn run(scenario: &Scenario) -> Run {
-    let world = World::new(scenario.seed, &scenario.cluster);
+    run_in(World::new(scenario.seed, &scenario.cluster), scenario, |_| ())
+}
+
+/// `plan` adds events when the scenario's times begin.
+pub(crate) fn run_in(world: Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
     let mut timeline = Timeline::default();
     begin(&world, scenario);
-    let opened = open(&world, scenario);
+    let opened = open(&world, scenario, plan);
     let broken = opened.and_then(|()| drive(&world, scenario, &mut timeline)).err();
     timeline.begun = begun(&world);
     let verdict = match broken {
@@ -120,7 +124,7 @@ pub(crate) fn begin(world: &Shared, scenario: &Scenario) {
 }
 
 /// Waits for the moment at which the scenario's times begin, and plans its events.
-fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
+fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Result<(), String> {
     if scenario.opening == Opening::WhenReady {
         while !world.founded.get() {
             step(world)?;
@@ -137,13 +141,22 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
         world.kernel.at(world.opened_at.get() + timed.at_ms * MS, move |_| happen(&there, event));
     }
     crate::upgrade::plan(world);
+    plan(world);
+    // The background requests need the latest version, and the whole log for their checks.
+    let is_busy = scenario.cluster.installs.is_empty() && !world.recovery.borrow().is_planned;
     if scenario.settle_ms_max.is_some() {
-        if provisioning::takes_part(scenario.seed) && scenario.cluster.installs.is_empty() {
+        if crate::disk_move::takes_part(scenario.seed) && is_busy {
+            spawn_admin(world, crate::disk_move::run(Rc::clone(world), scenario.heal_at_ms));
+        }
+        if provisioning::takes_part(scenario.seed) && is_busy {
+            crate::maintain::plan(world, scenario.seed, scenario.heal_at_ms);
             spawn_admin(world, provisioning::run(Rc::clone(world), scenario.heal_at_ms));
             let (there, until_ms) = (Rc::clone(world), scenario.heal_at_ms);
             spawn_admin(world, provisioning::send(there, until_ms, "backups", backups::request));
             let there = Rc::clone(world);
             spawn_admin(world, provisioning::send(there, until_ms, "access", access::request));
+            let (there, request) = (Rc::clone(world), crate::availability::request);
+            spawn_admin(world, provisioning::send(there, until_ms, "availability", request));
         }
         let there = Rc::clone(world);
         world.kernel.at(scenario.heal_at_ms * MS, move |_| {
@@ -160,6 +173,7 @@ fn open(world: &Shared, scenario: &Scenario) -> Result<(), String> {
             let there = Rc::clone(world);
             world.kernel.at((scenario.heal_at_ms + after_ms) * MS, move |_| {
                 ask_for_each_node(&there, |node| Request::Unquarantine { node });
+                crate::shutdown::start_if_down(&there);
             });
         }
     }
@@ -291,6 +305,9 @@ fn step(world: &Shared) -> Result<(), String> {
 pub(crate) fn unrest(world: &Shared) -> Option<String> {
     let oracle = world.oracle.borrow();
     let state = oracle.reference();
+    if state.is_recovering() {
+        return Some("the cluster is recovering".into());
+    }
     let works = |task: &&Task| !state.vms.get(&task.vm).is_some_and(|vm| waits(state, vm));
     if let Some(task) = state.active_tasks().find(works) {
         return Some(format!(
@@ -302,6 +319,9 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
             task.log.last()
         ));
     }
+    if let Some(why) = crate::maintain::unrest(state) {
+        return Some(why);
+    }
     if let Some(node) = state.nodes.values().find(|node| !node.is_online()) {
         return Some(format!("{} is {:?}", node.name, node.liveness));
     }
@@ -309,6 +329,8 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
     vms.filter_map(|vm| unrest_of(world, &oracle, vm))
         .next()
         .or_else(|| together(state))
+        .or_else(|| crate::placement::unrest(state))
+        .or_else(|| crate::shutdown::unrest(state))
         .or_else(|| leftovers(world, &oracle))
 }
 
@@ -381,7 +403,8 @@ fn leftovers(world: &Shared, oracle: &crate::oracle::Oracle) -> Option<String> {
     }
     let gone = world.storage.server(|server| {
         let mut files = server.states.values();
-        files.find(|file| !state.vms.contains_key(&file.vm)).cloned()
+        // A recovery leaves the files of the VMs that it does not know.
+        files.find(|file| !state.vms.contains_key(&file.vm) && state.recovery.term == 0).cloned()
     });
     gone.map(|file| format!("a state file of a VM that was deleted: {file:?}"))
 }

@@ -304,7 +304,7 @@ impl Storage {
     }
 
     /// An operation whose caller waits for its result.
-    async fn ask<T: 'static>(
+    pub async fn ask<T: 'static>(
         &self,
         host: HostId,
         work: impl FnOnce(&mut Server) -> T + 'static,
@@ -408,6 +408,23 @@ impl Storage {
         self.ask(host, move |server| {
             server.check()?;
             Ok(server.top(&path))
+        })
+        .await
+    }
+
+    /// Replaces the records of a locked disk with those of another.
+    pub async fn copy_disk(
+        &self,
+        host: HostId,
+        from: String,
+        (to, stamp): (String, u64),
+    ) -> Result<(), IoError> {
+        self.ask(host, move |server| {
+            server.check_space()?;
+            server.check_lock(&to, stamp)?;
+            let records = server.disks.get(&from).cloned().unwrap_or_default();
+            server.disks.insert(to, records);
+            Ok(())
         })
         .await
     }

@@ -103,8 +103,10 @@ pub struct World {
     pub leader: std::cell::Cell<Option<u64>>,
     /// The highest cluster version that each host supports, if it was ever changed.
     pub installed: RefCell<BTreeMap<u64, u32>>,
+    pub host_commands: RefCell<crate::maintain::Started>,
     /// The pair of sites that this world belongs to, and its index there.
     pub pair: RefCell<Option<(Rc<crate::sites::Pair>, usize)>>,
+    pub recovery: RefCell<crate::recovery::Recovery>,
     seed: u64,
 }
 
@@ -136,6 +138,7 @@ impl World {
             healed: std::cell::Cell::default(),
             switched_off: RefCell::default(),
             installed: RefCell::default(),
+            host_commands: RefCell::default(),
             fencers: RefCell::default(),
             watchdogs: RefCell::default(),
             leases_sent: RefCell::default(),
@@ -144,6 +147,7 @@ impl World {
             founded: std::cell::Cell::default(),
             leader: std::cell::Cell::default(),
             pair: RefCell::default(),
+            recovery: RefCell::default(),
             seed,
             kernel,
         };
@@ -210,9 +214,13 @@ impl World {
 
     /// A controller has applied an entry.
     pub fn applied(&self, applied: &Applied<'_>) {
+        if self.is_lost_entry(applied) {
+            return;
+        }
         let first = self.oracle.borrow_mut().applied(applied);
         if first {
             self.check_version(applied);
+            crate::shutdown::check(self, applied);
             crate::narrate::applied(self, applied);
         }
     }
@@ -288,7 +296,7 @@ impl World {
         let writes = self.storage.server(|server| std::mem::take(&mut server.applied));
         let mut oracle = self.oracle.borrow_mut();
         for (path, record, top) in writes {
-            let name = path.trim_start_matches("disks/").trim_end_matches(".raw");
+            let name = path.trim_start_matches("disks/").split('.').next().unwrap_or_default();
             if let Ok(vm) = name.parse() {
                 oracle.written(vm, record, top);
             }

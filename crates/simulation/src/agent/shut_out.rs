@@ -6,12 +6,12 @@ use bellwether_types::{Epoch, VmId};
 use super::Agent;
 use crate::kernel::MS;
 use crate::storage::IoError;
-use crate::wire::{claim_path, disk_path};
+use crate::wire::claim_path;
 
 impl Agent {
     pub(super) async fn shut_out(
         &self,
-        vm: VmId,
+        (vm, disk): (VmId, &str),
         epoch: Epoch,
         pause_ms: u32,
     ) -> Result<(), IoError> {
@@ -37,7 +37,7 @@ impl Agent {
                 Holder::Quiet => break,
             }
         }
-        for path in [disk_path(vm), claim_path(vm)] {
+        for path in [disk.to_owned(), claim_path(vm)] {
             world.storage.change_owner(host, path).await?;
         }
         world.hit("ownership", "shut out");

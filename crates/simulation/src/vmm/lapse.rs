@@ -9,7 +9,7 @@ use bellwether_types::{Arbiter, Epoch};
 
 use super::{Hold, Locks, Phase, This, Vmm, io, status};
 use crate::storage::IoError;
-use crate::wire::{Code, Status, claim_path, disk_path};
+use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
     /// The epoch of the locks, held or let go; 0 before.
@@ -91,7 +91,7 @@ impl Vmm {
             return Err(status(Code::Aborted, format!("claim-lost: {}", slot.record)));
         }
         let (slot, index) = self.put_claim(slot, index, claim, ours).await?;
-        let disk = self.take(disk_path(self.vm), 0).await?;
+        let disk = self.take(self.disk(), 0).await?;
         Ok(Locks { epoch, claim, disk, slot, index })
     }
 }

@@ -6,7 +6,7 @@ use bellwether_types::{Epoch, Handover};
 use super::{LOCK_SLICE, Locks, Vmm, io, status};
 use crate::kernel::{MS, Nanos};
 use crate::storage::IoError;
-use crate::wire::{Code, Status, claim_path, disk_path};
+use crate::wire::{Code, Status, claim_path};
 
 impl Vmm {
     /// Takes the locks, or raises the epoch of those that are held.
@@ -50,7 +50,7 @@ impl Vmm {
                 return Err(error);
             }
         };
-        let disk = match self.take(disk_path(self.vm), deadline).await {
+        let disk = match self.take(self.disk(), deadline).await {
             Ok(disk) => disk,
             Err(error) => {
                 self.unlock();

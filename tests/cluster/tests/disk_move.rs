@@ -1,0 +1,162 @@
+//! A guest's disk moves between two storages and keeps every record, whichever process is killed at which step.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::journal::Journal;
+use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
+
+const SOON: Duration = Duration::from_secs(40);
+const CONFLICT: i32 = 4;
+const NOT_FOUND: i32 = 3;
+const VM: &str = "web";
+/// The VMM has reported the copy as ready, and nothing is committed.
+const READY: &str = "task.move-disk.copy-disk.after";
+/// The target is committed, and the VMM does not know that.
+const COMMITTED: &str = "task.move-disk.switch-disk.before";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Victim {
+    Leader,
+    Agent,
+    Vmm,
+}
+
+#[tokio::test]
+async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result<()> {
+    let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
+    let fast = cluster.root().join("fast");
+    std::fs::create_dir(&fast)?;
+    let watch = cluster.run(&cluster.guest(VM)?).await?;
+    let add = ["storage", "add", "fast", "--path", &fast.display().to_string()];
+    wait_for("cluster version 2", SOON, async || Ok(cluster.bell().text(&add).await.ok())).await?;
+    let mut cases = Cases::new();
+    cases.run("moves, migrates and is saved", moves(&cluster, &watch)).await;
+    cases.run("is cancelled", cancelled(&cluster, &watch)).await;
+    for (victim, point) in [
+        (Victim::Leader, READY),
+        (Victim::Agent, COMMITTED),
+        (Victim::Vmm, "task.move-disk.copy-disk.before"),
+        (Victim::Vmm, COMMITTED),
+    ] {
+        let name = format!("{victim:?} dies at {point}");
+        cases.run(&name, crash(&mut cluster, &watch, victim, point)).await;
+    }
+    cases.run("moves while stopped", stopped(&cluster, &watch)).await;
+    cases.finish()?;
+    drop(watch);
+    cluster.finish()
+}
+
+async fn disk(cluster: &Cluster) -> Result<PathBuf> {
+    let spec = cluster.admin().vm(VM).await?.spec.context("the VM has no specification")?;
+    Ok(spec.disks.first().context("the VM has no disk")?.path.clone().into())
+}
+
+async fn other_storage(cluster: &Cluster) -> Result<&'static str> {
+    Ok(if disk(cluster).await?.starts_with(cluster.root().join("fast")) {
+        "default"
+    } else {
+        "fast"
+    })
+}
+
+async fn begin(cluster: &Cluster) -> Result<u64> {
+    let to = other_storage(cluster).await?;
+    let words = ["vm", "disk", "move", VM, "--all", "--to", to, "--no-wait"];
+    Ok(cluster.bell().text(&words).await?.trim().parse()?)
+}
+
+/// The guest writes, the VM's disk has all that was acknowledged, and no other managed disk is left.
+async fn intact(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    cluster.admin().settled(VM, &["running"], SOON).await?;
+    let before = watch.acknowledged();
+    let written = async || Ok(Some(watch.acknowledged()).filter(|now| *now > before + 2));
+    let acknowledged = wait_for("records on the disk", SOON, written).await?;
+    let path = disk(cluster).await?;
+    let lost = Journal::scan(&path)?.lost(acknowledged);
+    ensure!(lost == 0, "{} lacks {lost} records", path.display());
+    wait_for("the removal of the unused file", SOON, async || {
+        let directories = [cluster.storage().join("disks"), cluster.root().join("fast/disks")];
+        let entries = directories.iter().filter_map(|it| it.read_dir().ok()).flatten().flatten();
+        let mut managed = entries.filter(|it| it.file_name().to_string_lossy().starts_with("web-"));
+        Ok(managed.all(|entry| entry.path() == path).then_some(()))
+    })
+    .await?;
+    watch.check()
+}
+
+async fn moves(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    let (bell, source) = (cluster.bell(), disk(cluster).await?);
+    let to = |disk, storage| ["vm", "disk", "move", VM, disk, "--to", storage];
+    bell.refused(&to("--all", "nowhere"), NOT_FOUND, &["no storage"]).await?;
+    bell.refused(&to("nothing", "fast"), NOT_FOUND, &["no disk"]).await?;
+    let said = bell.text(&to("--all", "fast")).await?;
+    ensure!(said.contains("left in place") && source.exists(), "{said}");
+    let (old, new) = (source.metadata()?, disk(cluster).await?.metadata()?);
+    ensure!(new.len() == old.len() && new.blocks() * 512 < new.len(), "not sparse: {new:?}");
+    intact(cluster, watch).await?;
+    ensure!(bell.text(&to("--all", "fast")).await?.contains("already on storage fast"));
+    cluster.migrate(VM, cluster.other_than(&[cluster.home_of(VM).await?])?).await?;
+    bell.text(&["vm", "save", VM]).await?;
+    bell.refused(&to("--all", "default"), CONFLICT, &["bell vm restore"]).await?;
+    bell.text(&["vm", "restore", VM]).await?;
+    intact(cluster, watch).await
+}
+
+async fn cancelled(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    let (source, hold) = (disk(cluster).await?, cluster.failpoints()?.hold(READY)?);
+    let task = begin(cluster).await?;
+    hold.wait_reached(SOON).await?;
+    cluster.bell().text(&["task", "cancel", &task.to_string(), "--no-wait"]).await?;
+    hold.let_go();
+    let ended = cluster.admin().task_ended(task, SOON).await?;
+    ensure!(ended.error.contains("cancelled") && disk(cluster).await? == source, "{ended:?}");
+    intact(cluster, watch).await
+}
+
+async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str) -> Result<()> {
+    let (source, home) = (disk(cluster).await?, cluster.home_of(VM).await?);
+    let leader = cluster.leader().await?;
+    let boots = watch.record().boots();
+    let hold = cluster.failpoints()?.hold(point)?;
+    let task = begin(cluster).await?;
+    hold.wait_reached(SOON).await?;
+    match victim {
+        Victim::Leader => cluster.node(leader).kill_controller(),
+        Victim::Agent => cluster.node(home).kill_agent(),
+        Victim::Vmm => ensure!(cluster.kill_vmm(home, watch.vm_id()) > 0, "there is no VMM"),
+    }
+    hold.let_go();
+    // Without its agent the runner is revoked, so another task has to deliver the decision.
+    cluster.admin().task_ended(task, SOON).await?;
+    match victim {
+        Victim::Leader => cluster.node(leader).start_controller()?,
+        Victim::Agent => cluster.node(home).start_agent()?,
+        Victim::Vmm => {
+            let booted = async || Ok((watch.record().boots() > boots).then_some(()));
+            wait_for("the restart of the guest", SOON, booted).await?;
+        }
+    }
+    cluster.wait_whole().await?;
+    intact(cluster, watch).await?;
+    let is_moved = disk(cluster).await? != source;
+    ensure!(is_moved == (victim == Victim::Leader || point == COMMITTED), "moved: {is_moved}");
+    ensure!(victim == Victim::Vmm || watch.record().boots() == boots, "the guest was restarted");
+    Ok(())
+}
+
+async fn stopped(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    let (bell, to) = (cluster.bell(), other_storage(cluster).await?);
+    cluster.admin().task_done(cluster.admin().stop(VM).await?, SOON).await?;
+    let source = disk(cluster).await?;
+    let words =
+        ["vm", "disk", "move", VM, "--all", "--to", to, "--keep-source", "--bandwidth", "50M"];
+    let (said, target) = (bell.text(&words).await?, disk(cluster).await?);
+    ensure!(said.contains("was kept as disk") && target != source, "{said}");
+    ensure!(std::fs::read(&source)? == std::fs::read(&target)?, "the copy differs");
+    ensure!(Journal::scan(&target)?.lost(watch.acknowledged()) == 0, "records were lost");
+    Ok(())
+}
