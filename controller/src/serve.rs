@@ -8,9 +8,9 @@ use std::time::Duration;
 use anyhow::Context;
 use bellwether_core::Member;
 use bellwether_core::command::Change;
-use bellwether_member::{MemberConfig, MemberRole, open_member};
+use bellwether_member::{AddressNews, LiveIdentity, MemberConfig, MemberRole, open_member};
 use bellwether_pki::{
-    API_PORT_ROLES, CONNECTION_WINDOW_BYTES, ChannelTimes, IdentityFiles, RAFT_PORT_ROLES,
+    API_PORT_ROLES, CONNECTION_WINDOW_BYTES, ChannelTimes, RAFT_PORT_ROLES,
     SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming, caller,
     join_server_config, serve_tls, server_config,
 };
@@ -33,6 +33,7 @@ use crate::dr::link;
 use crate::forward::ForwardLayer;
 use crate::guard::GuardLayer;
 use crate::links::Links;
+use crate::recovery::shut_out;
 use crate::{api, audit, lead, web};
 
 /// A host that lost its power leaves connections behind that nobody would close.
@@ -60,22 +61,28 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
         "{} is the data directory of an agent; start it with bellwether-agent",
         data_dir.display()
     );
+    if shut_out::is_marked(data_dir) {
+        return Err(Removed { data_dir: data_dir.to_owned() }.into());
+    }
     let config = ControllerConfig::load(data_dir)?;
+    member.require_address(data_dir)?;
     let ports = Listeners::bind(&member).await?;
-    let raft = start_raft(data_dir, &member, &config, &files).await?;
-    let links = Links::new(&files)?;
+    let identity = LiveIdentity::new(data_dir, files);
+    let links = Links::new(&identity)?;
+    let raft = start_raft(data_dir, &member, &config, links.clone()).await?;
     let settings = Settings {
         timing: config.timing.clone(),
         watchdog: config.watchdog_timing(),
         data_dir: data_dir.to_owned(),
     };
-    let controller = Arc::new(Controller::new(member, files, settings, raft, links));
+    let controller = Arc::new(Controller::new(member, identity, settings, raft, links));
 
     let mut tasks = JoinSet::new();
     let api = api_stack(&controller);
     ports.serve(&controller, api.clone(), &mut tasks)?;
     bootstrap(&controller).await?;
     tasks.spawn(link::watch_quorum(Arc::clone(&controller)));
+    tasks.spawn(crate::addresses::keep(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
     tasks.spawn(audit::keep(Arc::clone(&controller)));
     tasks.spawn(web::run(Arc::clone(&controller), config.web, api));
@@ -85,6 +92,7 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     let ended = tokio::select! {
         signal = stop_signal() => signal.map(|name| tracing::info!(signal = name, "stopping")),
         () = removal(&controller) => Ok(()),
+        () = shut_out::watch(&controller) => Ok(()),
         reason = controller.raft.stopped() => Err(anyhow::anyhow!("raft has stopped: {reason}")),
         Some(done) = tasks.join_next() => done.context("a controller task panicked")?,
     };
@@ -94,7 +102,7 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     tasks.abort_all();
     controller.raft.shutdown().await.context("stop raft")?;
     ended?;
-    match is_removed(&controller) {
+    match is_removed(&controller) || shut_out::is_marked(data_dir) {
         true => Err(Removed { data_dir: data_dir.to_owned() }.into()),
         false => Ok(()),
     }
@@ -125,11 +133,17 @@ async fn removal(controller: &Controller) {
 /// A leader that stops or leaves lets the one lead that has the most of the log, so that nobody has
 /// to wait for an election. Whether it works or not, the leader goes.
 pub async fn hand_over(raft: &RaftHandle) {
+    hand_over_to(raft, |_| true).await;
+}
+
+/// The same, to one of the controllers whose ID is eligible.
+pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) {
     let status = raft.status();
     if !status.is_leader() {
         return;
     }
     let others = status.replicated.iter().filter(|(id, _)| status.voters.contains_key(id));
+    let others = others.filter(|(id, _)| is_eligible(**id));
     let next = others.filter(|(id, _)| **id != status.node_id).max_by_key(|(id, at)| (**at, **id));
     let Some((to, _)) = next else { return };
     match raft.transfer_leadership(*to).await {
@@ -142,7 +156,7 @@ async fn start_raft(
     data_dir: &Path,
     member: &MemberConfig,
     config: &ControllerConfig,
-    files: &IdentityFiles,
+    links: Links,
 ) -> anyhow::Result<RaftHandle> {
     let mut raft_config = RaftConfig::new(member.id.0, data_dir);
     raft_config.cluster_name = member.cluster_id.to_string();
@@ -150,7 +164,6 @@ async fn start_raft(
     if let Some(limit) = config.max_cluster_version {
         raft_config.max_cluster_version = raft_config.max_cluster_version.min(limit.get());
     }
-    let links = Arc::new(Links::new(files)?);
     let connect = move |id: u64, node: ControllerNode| {
         let channel = links.raft(id, &node);
         async move { channel }
@@ -223,15 +236,23 @@ impl Listeners {
         api: web::Api,
         tasks: &mut JoinSet<anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let files = &controller.files;
+        let (identity, links) = (&controller.identity, controller.links.clone());
+        let own = identity.server(move |news| {
+            if let AddressNews::Announced { controller, address } = news {
+                links.note_announced(controller, address);
+            }
+        });
+        let own = InterceptedService::new(own, refuse_removed(Arc::clone(controller)));
         let raft = controller.raft.service().into_server();
         let raft = InterceptedService::new(raft, refuse_removed(Arc::clone(controller)));
         let heartbeats = MapRequestLayer::new(note_heartbeats(Arc::clone(controller)));
-        let raft = server().layer(heartbeats).add_service(raft);
-        let incoming = serve_tls(self.raft, server_config(files, RAFT_PORT_ROLES)?, limits());
+        let raft = server().layer(heartbeats).add_service(raft).add_service(own);
+        let tls = identity.tls(|files| server_config(files, RAFT_PORT_ROLES))?;
+        let incoming = serve_tls(self.raft, tls, limits());
         tasks.spawn(async move { Ok(raft.serve_with_incoming(incoming).await?) });
         let port = server().initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let incoming = serve_tls(self.api, server_config(files, API_PORT_ROLES)?, limits());
+        let tls = identity.tls(|files| server_config(files, API_PORT_ROLES))?;
+        let incoming = serve_tls(self.api, tls, limits());
         tasks.spawn(async move { Ok(port.serve_with_incoming(api, incoming).await?) });
         serve_join_port(controller, tasks, self.join)
     }
@@ -261,7 +282,7 @@ fn serve_join_port(
         sender
     });
     let limits = ServeLimits { stay: Some(JOIN_STAY), ..limits() };
-    let (tls, controller) = (join_server_config(&controller.files)?, Arc::clone(controller));
+    let (tls, controller) = (controller.identity.tls(join_server_config)?, Arc::clone(controller));
     let mut incoming = TlsIncoming::new(listener, tls, limits)
         .exempting(move |peer| link::admit(&controller, peer));
     tasks.spawn(async move {
@@ -280,10 +301,11 @@ fn refuse_removed(controller: Arc<Controller>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = caller(&request)?.id;
         match controller.was_removed(MemberRole::Controller, id) {
-            true => Err(Status::permission_denied(
-                "the calling controller was removed from the cluster",
-            )),
-            false => Ok(request),
+            true => Err(Status::permission_denied(shut_out::REFUSAL)),
+            false => {
+                shut_out::hear(&controller, &request);
+                Ok(request)
+            }
         }
     }
 }

@@ -27,6 +27,10 @@ pub struct RuleArgs {
     /// `GROUP:soft`
     #[arg(long, value_name = "GROUP:HOW,..", value_delimiter = ',', value_parser = parse::apart)]
     pub apart: Option<Vec<(String, String)>>,
+    /// Affinity groups, whose VMs run on the same node: always with `GROUP` or `GROUP:hard`, where possible with
+    /// `GROUP:soft`. Migrating one VM of a hard group migrates all of them
+    #[arg(long, value_name = "GROUP[:HOW],..", value_delimiter = ',', value_parser = parse::affinity)]
+    pub affinity: Option<Vec<(String, String)>>,
     /// Start order: VMs that must be running before this one starts
     #[arg(long, value_name = "VM,..", value_delimiter = ',')]
     pub after: Option<Vec<String>>,
@@ -57,6 +61,7 @@ impl RuleArgs {
             preferred_owners: self.prefer.as_deref().map(nodes),
             failback: self.failback.map(|failback| failback.to_string()).unwrap_or_default(),
             anti_affinity: self.apart.as_ref().map(groups),
+            affinity: self.affinity.as_ref().map(groups),
             start_after: self.after.as_deref().map(|vms| v1::VmNames { vms: listed(vms) }),
             restart_limit: self
                 .restarts
@@ -200,6 +205,21 @@ pub struct ClusterSet {
     /// setting (2 by default), regardless of how many are running.
     #[arg(long, value_name = "MIB")]
     pub pre_copy_mib_s: Option<u32>,
+    /// Migrate drained VMs back when their node is resumed, unless `bell node resume` is given --no-return
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub return_after_drain: Option<bool>,
+    /// Migrate running VMs that violate a hard affinity or anti-affinity rule, or their possible owners
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub enforce_rules: Option<bool>,
+    /// Even out the nodes' CPU and memory load automatically; see `bell cluster balance`
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub balance: Option<bool>,
+    /// Balance when the nodes' loads differ by more than N percentage points, from 5 to 90; 0 selects the default
+    #[arg(long, value_name = "N")]
+    pub balance_threshold: Option<u32>,
+    /// What happens to the VMs of a host that is shut down or rebooted without a drain
+    #[arg(long, value_name = "POLICY", value_parser = ["stop", "migrate-or-save", "migrate-or-shut-down"])]
+    pub host_shutdown: Option<String>,
 }
 
 impl ClusterSet {
@@ -211,6 +231,11 @@ impl ClusterSet {
             quarantine_window_s: self.quarantine_window.map(|time| time.as_secs()),
             quarantine_s: self.quarantine_time.map(|time| time.as_secs()),
             pre_copy_mib_s: self.pre_copy_mib_s,
+            return_after_drain: self.return_after_drain,
+            enforce_rules: self.enforce_rules,
+            balance: self.balance,
+            balance_threshold_percent: self.balance_threshold,
+            host_shutdown: self.host_shutdown.clone(),
         }
     }
 }

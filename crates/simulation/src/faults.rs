@@ -14,11 +14,17 @@ use crate::{agent, controller, fencer, vmm};
 pub fn inject(world: &Shared, fault: &Fault) {
     world.hit("fault", fault.kind());
     world.say("fault", fault.to_string());
+    cause(world, fault);
+}
+
+/// The same for what is the intended effect of an operation, and so is not logged as a fault.
+pub fn cause(world: &Shared, fault: &Fault) {
     match fault.clone() {
         Fault::Power { node, for_ms } => {
             power_off(world, node);
             later(world, for_ms, move |world| power_on(world, node));
         }
+        Fault::ShutDown { node, for_ms } => crate::shutdown::shut_host_down(world, node, for_ms),
         Fault::Freeze { node, for_ms } => freeze(world, node, for_ms, false),
         Fault::Suspend { node, for_ms } => freeze(world, node, for_ms, true),
         Fault::KillAgent { node, for_ms } => {

@@ -26,7 +26,7 @@ use crate::args::{JoinRole, SetupArgs};
 use crate::client::Cluster;
 use crate::command_line::cluster_options;
 use crate::commands::cluster::{cluster_status, create_token, member_failure};
-use crate::commands::{Session, node};
+use crate::commands::{Session, node, recovery};
 use crate::contexts::Context;
 use crate::exit::{Failure, Subject};
 
@@ -49,6 +49,8 @@ struct Ready {
     storage: String,
     network: Option<v1::Network>,
     console: Console,
+    /// Only if this run has created it.
+    recovery_key: Option<String>,
 }
 
 pub async fn setup(session: &Session<'_>, args: SetupArgs) -> Result<(), Failure> {
@@ -148,6 +150,9 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     run.start(Agent).await?;
     let node = run.wait(Agent, async || online(&cluster, &agent, plan.is_finished).await).await?;
     let is_supported = status.cluster_version >= CLUSTER_VERSION;
+    if is_supported && !plan.is_finished {
+        set_policy(&cluster).await?;
+    }
     let network = match is_supported && !plan.args.no_network {
         true => ensure_network(run, plan, &node, open).await?,
         false => None,
@@ -156,7 +161,26 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
         true => console::prepare(&cluster, controller.id.0, !plan.is_finished).await?,
         false => Console::default(),
     };
-    Ok(Ready { controller, context, storage: status.storage, network, console })
+    // An unfinished run may have created a key without showing it.
+    let recovery_key = match is_supported && !plan.is_finished {
+        true => Some(recovery::create_key(&cluster, true).await?),
+        false => None,
+    };
+    Ok(Ready { controller, context, storage: status.storage, network, console, recovery_key })
+}
+
+/// Turns on what is off by default only because existing clusters must not change their behaviour.
+async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
+    let request = v1::SetClusterRequest {
+        return_after_drain: Some(true),
+        enforce_rules: Some(true),
+        host_shutdown: Some("migrate-or-save".into()),
+        ..Default::default()
+    };
+    let set = cluster.act("change the cluster's settings", &Subject::Cluster, async |mut client| {
+        client.set_cluster(request.clone()).await
+    });
+    set.await.map(drop)
 }
 
 fn create_cluster(run: &mut Run<'_>, plan: &Plan) -> Result<MemberConfig, Failure> {
@@ -279,7 +303,7 @@ async fn ensure_network(
 }
 
 fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
-    let Ready { controller, context, storage, network, console } = ready;
+    let Ready { controller, context, storage, network, console, recovery_key } = ready;
     let (output, file) = (run.session.output, run.session.contexts()?);
     let sudo = if admin::sudo_user().is_some() { "sudo " } else { "" };
     let bell = format!("{sudo}bell {}", cluster_options(run.session.global));
@@ -296,14 +320,17 @@ fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
         "services": run.services.kind(), "identity": context.identity,
         "context": plan.context_name, "config": file.path(), "changed": !plan.is_finished,
         "next": next, "web_url": console.url, "user": console.password.as_ref().map(|_| ADMIN_NAME),
-        "password": console.password,
+        "password": console.password, "recovery_key": recovery_key,
     });
     output.result(&json, || {
         let state = if plan.is_finished { "was already set up, and is" } else { "is" };
+        let key = recovery_key
+            .as_ref()
+            .map(|key| format!("  recovery key   {key}\n\n{}\n", recovery::KEY_ADVICE));
         let network =
             network.as_ref().map(|it| format!("  network        default, {}\n", it.subnet));
         format!(
-            "{} {state} running at {}.\n  storage        {}\n{}  administrator  {}\n{}\n\
+            "{} {state} running at {}.\n  storage        {}\n{}  administrator  {}\n{}{}\n\
              Create a VM from a cloud image:\n  {}",
             controller.name,
             controller.address,
@@ -311,6 +338,7 @@ fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
             network.unwrap_or_default(),
             Escaped(context.identity.display()),
             console.describe(&bell),
+            key.unwrap_or_default(),
             next.join("\n  "),
         )
     })?;

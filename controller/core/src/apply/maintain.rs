@@ -147,7 +147,6 @@ impl State {
         self.log_host(at, &it, &text);
         if step == HostStep::Drain && !is_cordoned && self.cordon(at, id, true).is_ok() {
             it.drained = Some(id);
-            self.note_drain(id, true);
         }
         it.drained = it.drained.filter(|_| step != HostStep::Return || !is_ours);
         self.maintenance = Some(it);

@@ -108,10 +108,13 @@ impl AdminApi {
             vms_total: state.vms.len() as u64,
             settings: Some(v1::ClusterSettings {
                 reserve_domain: state.topology.reserve.map_or("none", DomainKind::as_str).into(),
-                ..v1::ClusterSettings::from(state.settings)
+                ..super::placement::settings(&state)
             }),
             cluster_version: state.version,
+            recovery: Some(crate::recovery::status(&state)),
             node_releases: node_releases(&state),
+            failover_suspensions: view::suspensions(&state),
+            shutdown: super::shutdown::status(&state),
         }
     }
 
@@ -135,7 +138,7 @@ impl AdminApi {
         if ports.is_empty() {
             return Err(not_started("the cluster is still being initialised"));
         }
-        let token = JoinToken::generate(role.into(), self.controller.files.ca_pin(), ports)
+        let token = JoinToken::generate(role.into(), self.controller.ca_pin(), ports)
             .map_err(|error| Status::internal(format!("create a join token: {error}")))?;
         let text = token.to_text().map_err(|error| Status::internal(error.to_string()))?;
         let expires_at = self.controller.clock.now_ms() + request.ttl_s * 1_000;

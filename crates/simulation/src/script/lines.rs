@@ -176,7 +176,7 @@ impl Reader {
                 self.cluster.ownership_nodes =
                     if is_nfs && words.eat("ownership") { u64::MAX } else { 0 };
             }
-            "cluster" => self.cluster.settings = settings(&mut words)?,
+            "cluster" => (self.cluster.settings, self.cluster.policy) = settings(&mut words)?,
             "handover-after" => {
                 self.cluster.handover_after_ms = duration_ms(words.take("a time")?)?;
             }
@@ -266,6 +266,7 @@ impl Reader {
         if let Some(late) = self.expectations.iter().find(|it| it.latest_ms() > until_ms) {
             return Err(format!("`{}` refers to a time after the end; raise `until`", late.text));
         }
+        self.cluster.is_latest |= crate::placement::needs_latest(&self.cluster, &self.events);
         let scenario = Scenario {
             seed: self.seed,
             cluster: self.cluster,
@@ -293,6 +294,7 @@ fn ends_at(timed: &Timed) -> u64 {
 fn lasts(fault: &Fault) -> u64 {
     match fault {
         Fault::Power { for_ms, .. }
+        | Fault::ShutDown { for_ms, .. }
         | Fault::Freeze { for_ms, .. }
         | Fault::Suspend { for_ms, .. }
         | Fault::KillAgent { for_ms, .. }
