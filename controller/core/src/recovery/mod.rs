@@ -1,0 +1,167 @@
+//! Recovery from a lost quorum, and the record of configuration backups (ADR 0051).
+//!
+//! ```text
+//!   old state -- begin_recovery, offline --> recovering -- Settle for each VM, then Surveyed --> running
+//!                                                                                                 |   ^
+//!                                             a node that was away: Settle, Surveyed for that node \--/
+//! ```
+//!
+//! The old state may be arbitrarily far behind. The leader first shuts the lost controllers out, then collects a
+//! [`Survey`] of the nodes and the storage, and commits what [`reconcile`] makes of it. After a crash it starts over:
+//! a VM that is settled twice gets the same place again.
+
+mod survey;
+mod verdict;
+
+use std::collections::BTreeSet;
+
+use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmSpec};
+pub use survey::{
+    ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey, Survey, is_overdue, is_ready,
+    nodes_to_survey,
+};
+pub use verdict::reconcile;
+
+use crate::auth::Secret;
+use crate::command::{Change, Rejection};
+use crate::state::{Desired, Place, State};
+
+/// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
+/// uses about one per second. A LUN reservation has 32 bits for the epoch.
+pub const EPOCH_MARGIN: u64 = 1_000_000;
+/// The same for the numbers of tasks, members and networks.
+pub const TASK_MARGIN: u64 = 1_000_000;
+pub const MEMBER_MARGIN: u64 = 1_000;
+pub const NETWORK_MARGIN: u32 = 100;
+/// The length of a recovery key.
+pub const KEY_BYTES: usize = 32;
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Recovery {
+    /// Encrypts the configuration backups.
+    pub key: Option<Secret>,
+    /// When the last backup under this key was written to the storage; 0 for never.
+    pub backup_at: u64,
+    /// Why the attempts since then have failed.
+    pub backup_error: Option<String>,
+    /// The Raft term with which the last recovery began; 0 if there was none. Every lower term is shut out.
+    pub term: u64,
+    pub began_at: u64,
+    pub is_under_way: bool,
+    /// A node with a lower number may have joined in the lost part of the log.
+    pub members_below: u64,
+    /// The controllers that were given up: their numbers, and `ADDRESS:PORT` of their Raft service.
+    pub lost: BTreeSet<(u64, String)>,
+    /// The nodes that may run VMs of which the state knows nothing.
+    pub unsurveyed: BTreeSet<NodeId>,
+    /// Running VMs that could not be adopted. They are not released as strays.
+    pub spared: BTreeSet<VmId>,
+    /// Checkpoints on the storage that the state does not know. They are not removed.
+    pub kept_checkpoints: BTreeSet<(VmId, TaskId)>,
+    /// What the last recovery found.
+    pub summary: String,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub enum RecoveryChange {
+    SetKey {
+        key: Secret,
+        by: String,
+    },
+    NoteBackup {
+        error: Option<String>,
+    },
+    Settle(Box<Verdict>),
+    /// All VMs on these nodes are settled. The first such command ends the recovery.
+    Surveyed {
+        nodes: BTreeSet<NodeId>,
+        spared: BTreeSet<VmId>,
+        next_task: u64,
+        summary: String,
+    },
+}
+
+/// What a VM is, by the evidence.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Verdict {
+    pub vm: VmId,
+    pub epoch: Epoch,
+    pub place: Place,
+    pub desired: Desired,
+    pub paused: bool,
+    pub arbiter: Arbiter,
+    /// What its agent has built it from, if the state says otherwise or does not know the VM.
+    pub spec: Option<VmSpec>,
+    /// It was claimed under an epoch of which the state did not know the outcome.
+    pub has_run: bool,
+    /// The tasks whose checkpoints of it are on the storage.
+    pub checkpoints: BTreeSet<TaskId>,
+    /// For an event; empty if the state was right.
+    pub note: String,
+}
+
+impl RecoveryChange {
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Settle(verdict) => Some(verdict.vm),
+            Self::SetKey { .. } | Self::NoteBackup { .. } | Self::Surveyed { .. } => None,
+        }
+    }
+}
+
+/// A term above all that the lost controllers had or can reach. The clock orders recoveries that start from the same
+/// old state. It stays below 2^53, and so exact in JSON, for another two centuries.
+pub fn term_after(old: u64, unix_s: u64) -> u64 {
+    old.saturating_add(1 << 24).max(unix_s.saturating_mul(1 << 20))
+}
+
+impl State {
+    /// Whether the state may be out of date. Until it is reconciled with the agents and the claims, nothing is
+    /// planned, executed, released or cleaned up.
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.is_under_way
+    }
+
+    /// Whether a VMM that the state has no place for must be left running all the same.
+    pub(crate) fn spares(&self, node: NodeId, vm: VmId) -> bool {
+        self.is_recovering()
+            || self.recovery.unsurveyed.contains(&node)
+            || self.recovery.spared.contains(&vm)
+    }
+
+    /// The checkpoints of a VM that only the lost part of the log knew.
+    pub fn unknown_checkpoints(&self, vm: VmId) -> impl Iterator<Item = TaskId> {
+        let of_vm = (vm, TaskId(0))..=(vm, TaskId(u64::MAX));
+        self.recovery.kept_checkpoints.range(of_vm).map(|(_, task)| *task)
+    }
+
+    /// Refuses what would act on an outdated state. Members can still join, and users log in.
+    pub(crate) fn check_recovered(&self, change: &Change) -> Result<(), Rejection> {
+        let is_harmless = || {
+            matches!(
+                change,
+                Change::Recovery(_)
+                    | Change::CreateToken { .. }
+                    | Change::RedeemToken { .. }
+                    | Change::RegisterNode(_)
+                    | Change::NodeUnknown { .. }
+                    | Change::NodeOnline { .. }
+                    | Change::ConfirmDown { .. }
+                    | Change::NoteWatchdog { .. }
+                    | Change::NoteProcessor { .. }
+                    | Change::NoteCapabilities { .. }
+                    | Change::Auth(_)
+                    | Change::Audit(_)
+                    | Change::Ha(_)
+                    | Change::Identity(_)
+            )
+        };
+        if !self.is_recovering() || is_harmless() {
+            return Ok(());
+        }
+        Err(Rejection::conflict(
+            "the cluster is recovering, and accepts no changes until it has compared its state with the nodes; \
+             see `bell cluster status`",
+        ))
+    }
+}

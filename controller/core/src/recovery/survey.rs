@@ -1,0 +1,112 @@
+//! The evidence for a recovery, and when to collect it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use bellwether_types::{
+    Arbiter, BootId, Epoch, Handover, NodeId, StateFileRef, TaskId, VmId, VmSpec, VmState,
+};
+
+use crate::config::Timing;
+use crate::observe::NodeReport;
+use crate::state::{Liveness, Runner, State};
+
+/// After this many leases every agent that reaches the storage has read that the lost controllers are shut out, and
+/// every pause promise to them has run out.
+const SHUT_OUT_LEASES: u64 = 2;
+/// After this many leases the recovery continues without the nodes that have not answered.
+const NODES_LEASES_MAX: u64 = 5;
+
+/// The nodes are asked first and the storage last, so that a claim is never older than a node's answer.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct Survey {
+    pub nodes: BTreeMap<NodeId, NodeSurvey>,
+    pub storage: StorageSurvey,
+}
+
+/// What one agent knows.
+#[derive(Clone, PartialEq, Debug)]
+pub struct NodeSurvey {
+    pub boot_id: BootId,
+    pub incarnations: BTreeMap<VmId, Incarnation>,
+    /// The highest epoch that this boot has released of each VM.
+    pub floors: BTreeMap<VmId, Epoch>,
+    /// The highest task number that it has stored.
+    pub last_task: u64,
+}
+
+/// One VMM.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Incarnation {
+    pub epoch: Epoch,
+    pub state: VmState,
+    pub reason: String,
+    /// It was told to run its guest.
+    pub may_have_run: bool,
+    /// Its state file, if the guest has not resumed since.
+    pub sealed: Option<StateFileRef>,
+    pub arbiter: Option<Arbiter>,
+    /// None if an agent of an earlier release has started it.
+    pub spec: Option<VmSpec>,
+}
+
+/// What is in the directories `claims` and `state`.
+#[derive(Clone, Default, PartialEq, Debug)]
+pub struct StorageSurvey {
+    pub claims: BTreeMap<VmId, ClaimSeen>,
+    pub state_files: BTreeSet<PathBuf>,
+    pub checkpoints: BTreeSet<(VmId, TaskId)>,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub enum ClaimSeen {
+    Unclaimed,
+    Damaged,
+    Claimed(Claimed),
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct Claimed {
+    pub by: Runner,
+    pub is_locked: bool,
+    pub handover: Option<Handover>,
+}
+
+impl NodeSurvey {
+    /// For an agent of an earlier release, which tells no more than its report.
+    pub fn of_report(report: &NodeReport) -> Self {
+        let incarnations = report.vms.iter().map(|seen| {
+            let incarnation = Incarnation {
+                epoch: seen.epoch,
+                state: seen.state,
+                reason: seen.reason.clone(),
+                may_have_run: !matches!(seen.state, VmState::Starting | VmState::Restoring),
+                sealed: None,
+                arbiter: None,
+                spec: None,
+            };
+            (seen.vm, incarnation)
+        });
+        let incarnations = incarnations.collect();
+        Self { boot_id: report.boot_id, incarnations, floors: BTreeMap::new(), last_task: 0 }
+    }
+}
+
+/// Whether to survey now. `shut_out_ms` is the time since an agent recorded the recovery on the storage.
+pub fn is_ready(state: &State, timing: &Timing, shut_out_ms: u64) -> bool {
+    let is_awaited = |liveness: &Liveness| matches!(liveness, Liveness::Unknown { .. });
+    let are_all_here = !state.nodes.values().any(|node| is_awaited(&node.liveness));
+    is_overdue(timing, shut_out_ms)
+        || are_all_here && shut_out_ms >= SHUT_OUT_LEASES * timing.lease_ms
+}
+
+/// Whether to continue without the nodes that have not answered.
+pub fn is_overdue(timing: &Timing, shut_out_ms: u64) -> bool {
+    shut_out_ms >= NODES_LEASES_MAX * timing.lease_ms
+}
+
+/// The nodes that can be surveyed now, and have not been.
+pub fn nodes_to_survey(state: &State) -> Vec<NodeId> {
+    let is_online = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.is_online());
+    state.recovery.unsurveyed.iter().copied().filter(is_online).collect()
+}

@@ -1,0 +1,336 @@
+//! Decides where each VM is, from an outdated state and a survey.
+//!
+//! A claim is written before a guest runs, so it names the last runner. The first matching line applies:
+//!
+//! ```text
+//!   a VMM with the claim's epoch: its guest runs or is paused ---> Runner
+//!                                 it has sealed its guest -------> Sealed
+//!                                 it is between two states ------> Revoked: the failover asks it again
+//!   the claim names a state file, which exists ------------------> Sealed
+//!   saved, the file exists, and nobody has claimed the VM since -> Sealed
+//!   the last runner's node has released it ----------------------> Stopped, and it stays so
+//!   there is a last runner --------------------------------------> Revoked: it needs a fence proof
+//!   otherwise ---------------------------------------------------> Stopped
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmSpec, VmState};
+
+use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
+use super::{EPOCH_MARGIN, RecoveryChange, Verdict};
+use crate::command::Change;
+use crate::state::{Desired, Place, Runner, State, Vm};
+use crate::state_file;
+use crate::task::{Step, Task};
+
+/// The commands that bring the state in line with a survey. The last one must be committed after all others.
+///
+/// Once the recovery has ended, only the VMs that run on the surveyed nodes are looked at.
+pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
+    let mut traces = traces(survey);
+    if state.is_recovering() {
+        for id in state.vms.keys() {
+            traces.entry(*id).or_default();
+        }
+    }
+    let (mut verdicts, mut spared) = (Vec::new(), BTreeSet::new());
+    for (id, traces) in &traces {
+        let evidence = Evidence::new(state, survey, *id, traces);
+        match state.vms.get(id) {
+            Some(vm) if state.is_recovering() => verdicts.push(evidence.judge(vm)),
+            Some(vm) => verdicts.extend(evidence.judge_late(vm)),
+            None => match evidence.adopt() {
+                Some(verdict) => verdicts.push(verdict),
+                None => spared.extend(evidence.last_vmm().map(|_| *id)),
+            },
+        }
+    }
+    let checkpoints = survey.storage.checkpoints.iter().map(|(_, task)| task.0);
+    let last_task = survey.nodes.values().map(|node| node.last_task).chain(checkpoints).max();
+    let surveyed = RecoveryChange::Surveyed {
+        nodes: survey.nodes.keys().copied().collect(),
+        summary: summary(state, survey, &verdicts),
+        next_task: last_task.unwrap_or(0).saturating_add(1),
+        spared,
+    };
+    let settled = verdicts.into_iter().map(|verdict| RecoveryChange::Settle(Box::new(verdict)));
+    settled.chain([surveyed]).map(Change::Recovery).collect()
+}
+
+/// What the nodes know of one VM.
+#[derive(Default)]
+struct Traces<'a> {
+    vmms: Vec<(Runner, &'a Incarnation)>,
+    highest: Option<Epoch>,
+}
+
+fn traces(survey: &Survey) -> BTreeMap<VmId, Traces<'_>> {
+    let mut all: BTreeMap<VmId, Traces<'_>> = BTreeMap::new();
+    for (node, seen) in &survey.nodes {
+        for (vm, it) in &seen.incarnations {
+            let traces = all.entry(*vm).or_default();
+            traces.vmms.push((Runner { node: *node, epoch: it.epoch, boot_id: seen.boot_id }, it));
+            traces.highest = traces.highest.max(Some(it.epoch));
+        }
+        for (vm, floor) in &seen.floors {
+            let traces = all.entry(*vm).or_default();
+            traces.highest = traces.highest.max(Some(*floor));
+        }
+    }
+    all
+}
+
+/// A place, what is to become of the VM, and the end of a sentence if that is news.
+type Finding = (Place, Desired, &'static str);
+
+struct Evidence<'a> {
+    state: &'a State,
+    survey: &'a Survey,
+    id: VmId,
+    traces: &'a Traces<'a>,
+    seen: Option<&'a ClaimSeen>,
+    claim: Option<&'a Claimed>,
+}
+
+impl<'a> Evidence<'a> {
+    fn new(state: &'a State, survey: &'a Survey, id: VmId, traces: &'a Traces<'a>) -> Self {
+        let seen = survey.storage.claims.get(&id);
+        let claim = match seen {
+            Some(ClaimSeen::Claimed(claim)) => Some(claim),
+            _ => None,
+        };
+        Self { state, survey, id, traces, seen, claim }
+    }
+
+    fn judge(&self, vm: &Vm) -> Verdict {
+        let vmm = self.last_vmm();
+        let (place, desired, news) = vmm
+            .map(|(runner, it)| self.by_vmm(vm, runner, it))
+            .or_else(|| self.by_state_file(vm))
+            .unwrap_or_else(|| self.by_last_runner(vm));
+        let holder = match &place {
+            Place::Runner(runner) | Place::Revoked(runner) => self.state.node_name(runner.node),
+            Place::Stopped | Place::Sealed { .. } => String::new(),
+        };
+        let spec = vmm.and_then(|(runner, it)| actual_spec(vm, runner, it));
+        let mut note = news.replace("NODE", &holder);
+        if spec.is_some() && self.state.vms.contains_key(&self.id) {
+            let and = if note.is_empty() { "" } else { "; it " };
+            note = format!("{note}{and}has other hardware than was recorded");
+        }
+        let seen = [Some(vm.epoch), self.traces.highest, self.claim.map(|it| it.by.epoch)];
+        let highest = seen.into_iter().flatten().max().unwrap_or(vm.epoch);
+        let of_vm = (self.id, TaskId(0))..=(self.id, TaskId(u64::MAX));
+        Verdict {
+            vm: self.id,
+            epoch: Epoch(highest.0.saturating_add(EPOCH_MARGIN)),
+            place,
+            desired,
+            paused: vmm.is_some_and(|(_, it)| {
+                it.state == VmState::Paused && it.reason.contains("administrator")
+            }),
+            arbiter: vmm.and_then(|(_, it)| it.arbiter).unwrap_or(vm.arbiter),
+            spec,
+            has_run: self.was_claimed_since(vm)
+                || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm)),
+            checkpoints: self.survey.storage.checkpoints.range(of_vm).map(|it| it.1).collect(),
+            note,
+        }
+    }
+
+    /// A VM that has waited for its runner's node. The failover reinstates the runner.
+    fn judge_late(&self, vm: &Vm) -> Option<Verdict> {
+        let (runner, _) = self.last_vmm()?;
+        let place = Place::Revoked(runner.clone());
+        (vm.place == place).then(|| Verdict { place, epoch: vm.epoch, ..self.judge(vm) })
+    }
+
+    /// A VM that was created in the lost part of the log.
+    fn adopt(&self) -> Option<Verdict> {
+        let spec = self.last_vmm()?.1.spec.clone().filter(|spec| spec.validate().is_ok())?;
+        let vm = Vm::new(self.id, spec.clone(), Default::default(), 0);
+        let note = "was not recorded, and is adopted with default rules and no pool".to_owned();
+        Some(Verdict { spec: Some(spec), note, ..self.judge(&vm) })
+    }
+
+    /// The VMM that has the VM's memory, unless it has been superseded or has given the VM up.
+    fn last_vmm(&self) -> Option<(&'a Runner, &'a Incarnation)> {
+        let counts = |(runner, it): &&(Runner, &Incarnation)| {
+            let is_last = match self.claim {
+                Some(claim) => {
+                    runner.epoch >= claim.by.epoch
+                        && claim.handover.is_none_or(|file| file.epoch < runner.epoch)
+                }
+                // What is left of a deleted VM has lost its claim, and is paused.
+                None => it.state == VmState::Running || self.state.vms.contains_key(&self.id),
+            };
+            let has_ended =
+                matches!(it.state, VmState::Stopped | VmState::Failed | VmState::Stopping);
+            is_last && it.may_have_run && !has_ended
+        };
+        // One that still waits for the locks does not displace a guest that runs.
+        let is_alive = |it: &Incarnation| matches!(it.state, VmState::Running | VmState::Paused);
+        let vmms = self.traces.vmms.iter().filter(counts);
+        let last = vmms.max_by_key(|(runner, it)| (is_alive(it), runner.epoch));
+        last.map(|(runner, it)| (runner, *it))
+    }
+
+    fn by_vmm(&self, vm: &Vm, runner: &Runner, it: &Incarnation) -> Finding {
+        let is_known = vm.place.runner() == Some(runner);
+        // The state knows that this site has given the VM up, and is stopping it.
+        let is_leaving = !self.state.is_owned(vm.id) && runner.epoch < self.horizon(vm);
+        let desired = if is_leaving { vm.desired } else { Desired::Running };
+        let is_valid = |file: &StateFileRef| {
+            let cluster = self.state.cluster.as_ref();
+            cluster.is_some_and(|it| state_file::check(&it.storage, vm.id, runner, file).is_ok())
+        };
+        match (it.state, it.sealed.clone().filter(is_valid)) {
+            (VmState::Running | VmState::Paused, _) => {
+                let news = if is_known { "" } else { "was found running on NODE" };
+                (Place::Runner(runner.clone()), desired, news)
+            }
+            (VmState::Saved, Some(file)) => {
+                let desired = if vm.desired == Desired::Running { desired } else { Desired::Saved };
+                (Place::Sealed { file, sealer: None }, desired, "was found sealed in a state file")
+            }
+            _ => (Place::Revoked(runner.clone()), desired, "was in the middle of a task on NODE"),
+        }
+    }
+
+    fn by_state_file(&self, vm: &Vm) -> Option<Finding> {
+        let sealed = |file: &StateFileRef| Place::Sealed { file: file.clone(), sealer: None };
+        let exists = |file: &StateFileRef| self.survey.storage.state_files.contains(&file.path);
+        let recorded = match (&vm.place, self.task(vm).map(|task| &task.step)) {
+            (Place::Sealed { file, .. }, _)
+            | (_, Some(Step::Activate { file: Some(file), .. } | Step::Resume { file, .. })) => {
+                Some(file)
+            }
+            _ => None,
+        };
+        if let Some(file) = self.handed_over().filter(exists) {
+            if recorded.is_some_and(|it| it.hash == file.hash) && vm.coming_back().is_none() {
+                return Some((sealed(&file), saved_unless_running(vm), ""));
+            }
+            let oldest = match &vm.place {
+                Place::Runner(runner) | Place::Revoked(runner) => runner.epoch,
+                Place::Stopped | Place::Sealed { .. } => self.horizon(vm),
+            };
+            if file.epoch >= oldest {
+                let news = "was found saved; `bell vm restore` resumes it";
+                return Some((sealed(&file), Desired::Saved, news));
+            }
+        }
+        let file = recorded.filter(|_| matches!(vm.place, Place::Sealed { .. }))?;
+        // The file of a checkpoint gets this name only when the disks are reverted.
+        let is_there = exists(file) || vm.coming_back().is_some();
+        (is_there && self.claim.is_some() && !self.was_claimed_since(vm))
+            .then(|| (sealed(file), saved_unless_running(vm), ""))
+    }
+
+    /// The file that the claim names, unless a later VMM holds the claim and cannot be asked.
+    fn handed_over(&self) -> Option<StateFileRef> {
+        let (claim, cluster) = (self.claim?, self.state.cluster.as_ref()?);
+        let handover = claim.handover?;
+        let may_resume = claim.is_locked
+            && claim.by.epoch > handover.epoch
+            && !self.survey.nodes.contains_key(&claim.by.node);
+        (!may_resume).then(|| state_file::handed_over(&cluster.storage, self.id, &handover))
+    }
+
+    fn by_last_runner(&self, vm: &Vm) -> Finding {
+        let stopped = |news| (Place::Stopped, Desired::Stopped, news);
+        let recorded = match &vm.place {
+            Place::Runner(runner) | Place::Revoked(runner) => Some(runner),
+            Place::Stopped | Place::Sealed { .. } => None,
+        };
+        let had_claim = vm.placed.is_some() || recorded.is_some() && vm.task.is_none();
+        let is_deleted = self.seen.is_none() && had_claim;
+        let claim = self.claim.filter(|_| self.was_claimed_since(vm));
+        let last = [recorded, claim.map(|it| &it.by)].into_iter().flatten();
+        let Some(last) = last.max_by_key(|runner| runner.epoch) else {
+            return match &vm.place {
+                _ if is_deleted => stopped(DELETED),
+                Place::Sealed { .. } => {
+                    stopped("has no usable saved state any more, and is stopped")
+                }
+                _ => (Place::Stopped, vm.desired, ""),
+            };
+        };
+        let revoked = |desired, news| (Place::Revoked(last.clone()), desired, news);
+        let node = self.survey.nodes.get(&last.node);
+        let floor =
+            node.filter(|it| it.boot_id == last.boot_id).and_then(|it| it.floors.get(&vm.id));
+        let is_locked = claim.or(self.claim).is_some_and(|it| it.is_locked && it.by == *last);
+        if is_deleted {
+            revoked(Desired::Stopped, DELETED)
+        } else if vm.coming_back().is_some() {
+            let news =
+                "may have partly reverted disks; restore its checkpoint again before it starts";
+            revoked(Desired::Stopped, news)
+        } else if vm.place == Place::Revoked(last.clone()) {
+            revoked(vm.desired, "")
+        } else if floor.is_some_and(|floor| *floor >= last.epoch) {
+            stopped("was found stopped, and stays so")
+        } else if node.is_none() && is_locked {
+            revoked(Desired::Running, "may be running on NODE, which has not answered")
+        } else {
+            let desired = if vm.desired == Desired::Saved { Desired::Stopped } else { vm.desired };
+            revoked(desired, "last ran on NODE, and needs a fence proof")
+        }
+    }
+
+    fn task(&self, vm: &Vm) -> Option<&'a Task> {
+        self.state.tasks.get(&vm.task?)
+    }
+
+    /// The lowest epoch of which the state does not know whether a guest ran under it.
+    fn horizon(&self, vm: &Vm) -> Epoch {
+        let attempt = self.task(vm).and_then(|task| task.step.attempt());
+        attempt.map_or(vm.epoch.next(), |attempt| attempt.epoch)
+    }
+
+    fn was_claimed_since(&self, vm: &Vm) -> bool {
+        self.claim.is_some_and(|claim| claim.by.epoch >= self.horizon(vm))
+    }
+}
+
+const DELETED: &str = "has no claim any more, so it was probably deleted; it stays stopped";
+
+fn saved_unless_running(vm: &Vm) -> Desired {
+    if vm.desired == Desired::Running { Desired::Running } else { Desired::Saved }
+}
+
+/// The specification by the agent, if it differs. Within one epoch only disks and NICs can change.
+fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
+    let built = it.spec.as_ref()?;
+    let mut spec = match vm.place.runner() == Some(runner) {
+        true => VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() },
+        false => vm.spec_of(built),
+    };
+    // A committed switch to a moved disk counts, although the VMM may not have been told yet.
+    let moving =
+        vm.profile.disk_move.as_ref().filter(|it| it.is_switched && it.epoch == runner.epoch);
+    if let Some(moved) = moving.and_then(|it| it.disks.first()) {
+        let old = spec.disks.iter_mut().filter(|disk| disk.path.as_os_str() == moved.from.as_str());
+        old.for_each(|disk| disk.path = moved.to.clone().into());
+    }
+    (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
+}
+
+fn summary(state: &State, survey: &Survey, verdicts: &[Verdict]) -> String {
+    let count = |test: fn(&Place) -> bool| verdicts.iter().filter(|it| test(&it.place)).count();
+    let mut text = format!(
+        "VMs running: {}, saved: {}, stopped: {}, waiting for their node or a fence proof: {}",
+        count(|place| matches!(place, Place::Runner(_))),
+        count(|place| matches!(place, Place::Sealed { .. })),
+        count(|place| matches!(place, Place::Stopped)),
+        count(|place| matches!(place, Place::Revoked(_))),
+    );
+    let settled: BTreeSet<VmId> = verdicts.iter().map(|verdict| verdict.vm).collect();
+    let unknown = survey.storage.claims.keys().filter(|id| !settled.contains(id)).count();
+    if unknown > 0 && state.is_recovering() {
+        text += &format!("; claims of unknown VMs, whose files are left alone: {unknown}");
+    }
+    text
+}

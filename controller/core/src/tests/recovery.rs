@@ -1,0 +1,203 @@
+//! Recovery from a lost quorum: an old state meets what the nodes and the claims say.
+
+use bellwether_types::{
+    BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmSpec, VmState,
+};
+
+use super::model::Model;
+use super::scenarios::running;
+use crate::command::{Change, Registration};
+use crate::recovery::{
+    self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, NodeSurvey, Survey, term_after,
+};
+use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile, state_file};
+
+/// A recovering cluster whose state has one VM, and the evidence that a test adds.
+struct Case {
+    model: Model,
+    vm: VmId,
+    recorded: Runner,
+    survey: Survey,
+}
+
+impl Case {
+    /// The state says that the VM runs.
+    fn new() -> Self {
+        Self::after(|_, _| {})
+    }
+
+    fn after(more: impl FnOnce(&mut Model, VmId)) -> Self {
+        let (mut model, vm, _) = running();
+        let recorded = model.place(vm).runner().unwrap().clone();
+        more(&mut model, vm);
+        let sole =
+            Member { id: 1, name: "n1".into(), address: "a".into(), ports: Ports::default() };
+        model.state.begin_recovery(model.now, sole, 1 << 24);
+        Self { model, vm, recorded, survey: Survey::default() }
+    }
+
+    /// A runner that only the lost part of the log knew.
+    fn later(&self) -> Runner {
+        let (node, host) = self.model.hosts.iter().find(|it| *it.0 != self.recorded.node).unwrap();
+        Runner { node: *node, epoch: Epoch(50), boot_id: host.boot }
+    }
+
+    fn node(&mut self, runner: &Runner) -> &mut NodeSurvey {
+        self.model.apply(Change::NodeOnline { node: runner.node, boot_id: runner.boot_id });
+        self.survey.nodes.entry(runner.node).or_insert(NodeSurvey {
+            boot_id: runner.boot_id,
+            incarnations: Default::default(),
+            floors: Default::default(),
+            last_task: 0,
+        })
+    }
+
+    fn claim(&mut self, vm: VmId, by: &Runner, is_locked: bool, handover: Option<Handover>) {
+        let claim = Claimed { by: by.clone(), is_locked, handover };
+        self.survey.storage.claims.insert(vm, ClaimSeen::Claimed(claim));
+    }
+
+    fn runs(&mut self, vm: VmId, runner: &Runner, spec: Option<VmSpec>) {
+        let incarnation = Incarnation {
+            epoch: runner.epoch,
+            state: VmState::Running,
+            reason: String::new(),
+            may_have_run: true,
+            sealed: None,
+            arbiter: None,
+            spec,
+        };
+        self.node(runner).incarnations.insert(vm, incarnation);
+        self.claim(vm, runner, true, None);
+    }
+
+    fn settle(&mut self) -> (Place, Desired) {
+        for change in recovery::reconcile(&self.model.state, &self.survey) {
+            assert_eq!(self.model.apply(change), Outcome::Done);
+        }
+        assert!(!self.model.state.is_recovering());
+        let vm = &self.model.state.vms[&self.vm];
+        (vm.place.clone(), vm.desired)
+    }
+
+    fn spec(&self) -> VmSpec {
+        self.model.state.vms[&self.vm].spec.clone()
+    }
+}
+
+fn uuid(number: u128) -> uuid::Uuid {
+    uuid::Uuid::from_u128(number)
+}
+
+#[test]
+fn nothing_is_planned_granted_or_begun_while_recovering() {
+    let Case { mut model, vm, recorded, .. } = Case::new();
+    assert_eq!(reconcile::plan(&model.state, &model.observed, &Default::default(), 0, 1 << 40), []);
+    assert_eq!(reconcile::grants(&model.state, recorded.node, recorded.boot_id), []);
+    assert!(matches!(model.begin(vm, TaskKind::Stop), Outcome::Rejected(_)));
+    assert!(
+        model.state.removed.contains(&(MemberRole::Controller, 700)),
+        "it may have joined since"
+    );
+    assert!(!model.state.removed.contains(&(MemberRole::Controller, 1)));
+}
+
+#[test]
+fn a_vm_is_adopted_where_it_runs_with_the_hardware_that_it_has() {
+    let mut case = Case::new();
+    let (later, spec) = (case.later(), VmSpec { memory_mib: 512, ..case.spec() });
+    case.runs(case.vm, &later, Some(spec.clone()));
+    assert_eq!(case.settle(), (Place::Runner(later), Desired::Running));
+    assert_eq!(case.spec(), spec);
+    assert_eq!(case.model.state.vms[&case.vm].epoch, Epoch(50 + EPOCH_MARGIN));
+}
+
+#[test]
+fn a_vm_that_was_stopped_or_deleted_since_is_not_started() {
+    let mut case = Case::new();
+    let (vm, recorded) = (case.vm, case.recorded.clone());
+    case.claim(vm, &recorded, false, None);
+    case.node(&recorded).floors.insert(vm, recorded.epoch);
+    assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+    let mut without_claim = Case::new();
+    assert_eq!(without_claim.settle().1, Desired::Stopped);
+}
+
+#[test]
+fn the_recorded_boot_of_a_silent_node_proves_no_reboot() {
+    let mut case = Case::new();
+    let later = Runner { boot_id: BootId::from_uuid(uuid(77)), ..case.later() };
+    case.claim(case.vm, &later, true, None);
+    assert_eq!(case.settle(), (Place::Revoked(later.clone()), Desired::Running));
+    assert_eq!(case.model.state.nodes[&later.node].boot_id, None);
+}
+
+#[test]
+fn saved_memory_counts_only_if_no_guest_has_run_since() {
+    for has_run in [false, true] {
+        let mut case = Case::after(|model, vm| {
+            model.begin(vm, TaskKind::Save);
+            model.settle(8);
+        });
+        let saved = case.model.place(case.vm).clone();
+        let Place::Sealed { file, .. } = &saved else { panic!("{saved:?}") };
+        case.survey.storage.state_files.insert(file.path.clone());
+        let last = if has_run { case.later() } else { case.recorded.clone() };
+        case.claim(case.vm, &last, false, None);
+        let expected = match has_run {
+            true => (Place::Revoked(last), Desired::Stopped),
+            false => (saved, Desired::Saved),
+        };
+        assert_eq!(case.settle(), expected);
+    }
+}
+
+#[test]
+fn a_newer_state_file_and_an_unknown_checkpoint_are_kept() {
+    let mut case = Case::new();
+    let (vm, later) = (case.vm, case.later());
+    let handover = Handover { epoch: later.epoch, generation: 1, bytes: 9, hash: [7; 32] };
+    let storage = case.model.state.cluster.clone().unwrap().storage;
+    let file = state_file::handed_over(&storage, vm, &handover);
+    case.claim(vm, &later, false, Some(handover));
+    case.survey.storage.state_files.insert(file.path.clone());
+    case.survey.storage.checkpoints.insert((vm, TaskId(5_000_000)));
+    assert_eq!(case.settle(), (Place::Sealed { file, sealer: None }, Desired::Saved));
+    assert!(case.model.state.unknown_checkpoints(vm).eq([TaskId(5_000_000)]));
+    assert!(case.model.state.next_task > 5_000_000);
+}
+
+#[test]
+fn unknown_vms_are_adopted_or_spared_also_on_an_unknown_node_that_comes_late() {
+    let mut case = Case::new();
+    let (known, recorded) = (case.vm, case.recorded.clone());
+    case.runs(known, &recorded, None);
+    case.settle();
+    let stranger = Runner { node: NodeId(9), epoch: Epoch(2), boot_id: BootId::from_uuid(uuid(9)) };
+    let registration = Registration {
+        node: stranger.node,
+        name: "n9".into(),
+        boot_id: stranger.boot_id,
+        replaces: None,
+        ..case.model.registration(recorded.node)
+    };
+    assert_eq!(case.model.apply(Change::RegisterNode(registration)), Outcome::Done);
+    let [twin, opaque] = [1, 2].map(|number| VmId::from_uuid(uuid(0xabc0 + number)));
+    assert!(case.model.state.spares(stranger.node, twin), "it was not surveyed yet");
+    case.survey = Survey::default();
+    case.runs(twin, &stranger, Some(case.spec()));
+    case.runs(opaque, &stranger, None);
+    assert_eq!(case.settle().0, Place::Runner(recorded));
+    let state = &case.model.state;
+    assert_eq!(state.vms[&twin].place, Place::Runner(stranger.clone()));
+    assert_eq!(state.vms[&twin].spec.name, format!("{}-0000abc1", case.spec().name));
+    assert!(state.spares(stranger.node, opaque) && !state.spares(stranger.node, twin));
+}
+
+#[test]
+fn a_later_recovery_outranks_an_earlier_one_and_terms_stay_exact_in_json() {
+    let year_2200_s = 7_258_118_400;
+    let first = term_after(7, year_2200_s);
+    assert!(term_after(7, year_2200_s + 1) > first && term_after(first, 0) > first);
+    assert!(first < 1 << 53);
+}

@@ -1,0 +1,32 @@
+//! Maps a recovery to the messages of `recovery.proto` and `recovery_change.proto`.
+
+use bellwether_core::recovery::{Recovery, RecoveryChange, Verdict};
+use bellwether_types::{TaskId, VmId};
+
+use crate::{Convert, DecodeError, pb};
+
+message!(Recovery => RecoveryState {
+    key, backup_at, backup_error, term, began_at, is_under_way, members_below, unsurveyed, spared,
+    kept_checkpoints, summary, lost,
+});
+pair!((u64, String) => LostController { id, address });
+pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
+message!(Verdict => RecoveryVerdict {
+    vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note,
+});
+oneof!(RecoveryChange => RecoveryChange in recovery_change {
+    SetKey { key, by },
+    NoteBackup { error },
+    Settle(verdict),
+    Surveyed { nodes, spared, next_task, summary },
+});
+
+impl Convert<pb::RecoveryVerdict> for Box<Verdict> {
+    fn to_wire(&self) -> pb::RecoveryVerdict {
+        Convert::<pb::RecoveryVerdict>::to_wire(&**self)
+    }
+
+    fn from_wire(wire: pb::RecoveryVerdict) -> Result<Self, DecodeError> {
+        <Verdict as Convert<pb::RecoveryVerdict>>::from_wire(wire).map(Box::new)
+    }
+}
