@@ -96,6 +96,7 @@ impl OwnFiles {
             (storage::state_dir(storage), "the state files"),
             (heartbeat::heartbeat_dir(storage), "the heartbeats"),
             (storage.join("logs"), "the console logs"),
+            (crate::recovery::backup_dir(storage), "the configuration backups"),
             (storage.join(STORAGE_MARK), "the cluster's ID"),
         ]
     }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bellwether_agent_core::Terms as Known;
 use bellwether_types::ClusterId;
 
+use crate::recovery::notice::Notice;
 use crate::runtime_dir::{RuntimeDir, RuntimeError};
 
 /// The terms of this node's cluster.
@@ -16,13 +17,15 @@ pub struct Terms {
     runtime: Arc<RuntimeDir>,
     cluster: ClusterId,
     known: Mutex<Known>,
+    recovery: Mutex<Notice>,
 }
 
 impl Terms {
     /// Starts from the term that an earlier agent persisted.
     pub fn open(runtime: Arc<RuntimeDir>, cluster: ClusterId) -> Result<Self, RuntimeError> {
         let saved = runtime.term(cluster)?;
-        Ok(Self { runtime, cluster, known: Mutex::new(Known::new(saved)) })
+        let known = Mutex::new(Known::new(saved));
+        Ok(Self { runtime, cluster, known, recovery: Mutex::default() })
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
@@ -38,6 +41,26 @@ impl Terms {
             known.note(highest);
         }
         Ok(known.highest())
+    }
+
+    /// The last recovery of the cluster that this node knows of.
+    pub(crate) fn recovery(&self) -> MutexGuard<'_, Notice> {
+        self.recovery.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A leader of a lower term belongs to the controllers that a recovery has replaced.
+    pub(crate) fn recovery_term(&self) -> u64 {
+        self.recovery().term
+    }
+
+    /// Takes a recovery in; false if it is no news.
+    pub(crate) fn hear_recovery(&self, notice: &Notice) -> bool {
+        let mut known = self.recovery();
+        let is_news = notice.term > known.term;
+        if is_news {
+            known.clone_from(notice);
+        }
+        is_news
     }
 
     /// The highest term seen.

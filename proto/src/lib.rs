@@ -8,6 +8,14 @@ pub mod rules;
 
 pub use convert::{ConvertError, cpu_model, restart_policy};
 
+/// The metadata in which a recovered controller names the term of its recovery, to members that may not know of it.
+pub const RECOVERY_TERM_KEY: &str = "bellwether-recovery-term";
+
+/// The term that a request names under [`RECOVERY_TERM_KEY`].
+pub fn recovery_term<T>(request: &tonic::Request<T>) -> Option<u64> {
+    request.metadata().get(RECOVERY_TERM_KEY)?.to_str().ok()?.parse().ok()
+}
+
 /// The generated code of the package `bellwether.v1`.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 pub mod v1 {
@@ -27,4 +35,5 @@ macro_rules! debug_without_secrets {
     )*};
 }
 
+debug_without_secrets!(InstallIdentityRequest);
 debug_without_secrets!(RepositorySecrets, MemorySealed, MirrorJob, ReceiveJob);

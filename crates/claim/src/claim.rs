@@ -232,10 +232,15 @@ impl Claim {
 
     /// Reads a claim file without taking its lock, for diagnostics and to identify the holder.
     pub fn peek(path: &Path) -> Result<ClaimView, ClaimError> {
+        let (slot, held) = Self::inspect(path)?;
+        Ok(ClaimView { record: slot.claimed.then_some(slot.record), held })
+    }
+
+    /// Reads all that a claim file says, and whether it is locked, without taking the lock.
+    pub fn inspect(path: &Path) -> Result<(crate::record::Slot, bool), ClaimError> {
         let file = open_for_reading(path)?;
         let held = ofd::is_locked(&file, Mode::Write).map_err(io_error("lock test", path))?;
-        let (slot, _) = read_current(path, &file)?;
-        Ok(ClaimView { record: slot.claimed.then_some(slot.record), held })
+        Ok((read_current(path, &file)?.0, held))
     }
 
     /// How often the record in a claim file was written. It grows every second while the guest of whoever holds

@@ -15,6 +15,7 @@ use super::{Devices, Prepare, VmHost, grants, shut_out};
 use crate::jail;
 use crate::node::Node;
 use crate::process::Process;
+use crate::recovery::{hardware, notice};
 
 /// A Prepare whose files were checked.
 pub(super) struct Start<'a> {
@@ -37,9 +38,14 @@ impl<'a> Start<'a> {
             // A change that is only pending must not keep the VM from running.
             after_hotplug.disks.retain(|disk| own.check("disk", &disk.path, &storage).is_ok());
             let limits = jail::limits(&spec, &storage, cpu);
-            Ok((own.problems(&spec, &storage), spec, after_hotplug, limits))
+            let notice = notice::read_shared(&storage);
+            Ok((own.problems(&spec, &storage), spec, after_hotplug, limits, notice))
         };
-        let (problems, spec, after_hotplug, limits) = on_storage(&prepare.storage, look).await?;
+        let (problems, spec, after_hotplug, limits, notice) =
+            on_storage(&prepare.storage, look).await?;
+        // If this leader was replaced by a recovery, its further commands are refused from here on.
+        let heard = notice.map(|notice| notice::hear(node, &notice)).transpose();
+        heard.map_err(|error| Failure::failed(Code::Unavailable, error))?;
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
         match problems.is_empty() {
             true => Ok(Self { prepare, spec, after_hotplug, limits, by_owner }),
@@ -92,6 +98,8 @@ impl<'a> Start<'a> {
 
     pub(super) async fn spawn(&self, node: &Node, vm: VmId, epoch: Epoch) -> io::Result<Process> {
         let home = node.runtime.home(vm, epoch);
+        let Devices { disks, nics } = &self.after_hotplug;
+        hardware::note_start(&home, &self.spec, disks, nics);
         if !node.jail.is_on() {
             return node.launcher.spawn(&home);
         }

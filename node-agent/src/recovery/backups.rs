@@ -1,0 +1,65 @@
+//! Keeps a bounded number of configuration backups on the storage.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use super::{names_in, write_shared};
+use crate::storage::{StorageError, make_dir, remove_state};
+
+const SUFFIX: &str = ".bwconfig";
+/// Kept are this many of the newest, and the last one of each of this many days that have one.
+const NEWEST_KEPT: usize = 10;
+const DAYS_KEPT: usize = 14;
+const DAY_MS: u64 = 86_400_000;
+
+pub fn backup_dir(storage: &Path) -> PathBuf {
+    storage.join("configuration")
+}
+
+/// A file is named after its time in Unix milliseconds, but always sorts after the earlier ones.
+pub fn store(storage: &Path, at_ms: u64, data: &[u8]) -> Result<PathBuf, StorageError> {
+    let dir = backup_dir(storage);
+    make_dir(&dir)?;
+    let file = |at_ms: u64| dir.join(format!("{at_ms:013}{SUFFIX}"));
+    let time = |name: &String| name.strip_suffix(SUFFIX)?.parse().ok();
+    let mut times: BTreeSet<u64> = names_in(&dir)?.iter().filter_map(time).collect();
+    let at_ms = times.last().map_or(at_ms, |last| at_ms.max(last.saturating_add(1)));
+    write_shared(&file(at_ms), data)?;
+    times.insert(at_ms);
+    for at_ms in surplus(&times) {
+        remove_state(&file(at_ms))?;
+    }
+    Ok(file(at_ms))
+}
+
+fn surplus(times: &BTreeSet<u64>) -> Vec<u64> {
+    let mut days = BTreeSet::new();
+    let is_surplus = |(rank, at_ms): &(usize, u64)| {
+        let is_last_of_its_day = days.insert(at_ms / DAY_MS) && days.len() <= DAYS_KEPT;
+        *rank >= NEWEST_KEPT && !is_last_of_its_day
+    };
+    times.iter().copied().rev().enumerate().filter(is_surplus).map(|(_, at_ms)| at_ms).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_backups_and_the_last_of_each_day_are_kept() {
+        let all: BTreeSet<u64> = (0..30 * 24).map(|hour| hour * DAY_MS / 24).collect();
+        let kept = &all - &surplus(&all).into_iter().collect();
+        assert_eq!(kept.len(), NEWEST_KEPT + DAYS_KEPT - 1);
+        assert_eq!(kept.last(), all.last());
+        assert_eq!(kept.first(), Some(&(17 * DAY_MS - DAY_MS / 24)));
+    }
+
+    #[test]
+    fn a_clock_that_goes_back_does_not_make_the_new_backup_the_oldest() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = store(dir.path(), 5_000, b"a").unwrap();
+        let second = store(dir.path(), 1_000, b"b").unwrap();
+        assert!(first < second && first.exists());
+        assert_eq!(std::fs::read(second).unwrap(), b"b");
+    }
+}

@@ -1,0 +1,125 @@
+//! The `HostRecovery` service: what a recovered cluster asks of a node, and the writing of configuration backups.
+
+mod backups;
+pub(crate) mod hardware;
+pub(crate) mod notice;
+mod survey;
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_recovery_server::{HostRecovery, HostRecoveryServer};
+use tonic::{Request, Response, Status};
+
+pub(crate) use self::backups::backup_dir;
+use self::notice::Notice;
+use crate::node::Node;
+use crate::renewal::known_controller;
+use crate::storage::{self, StorageError};
+
+/// A configuration backup holds the whole state.
+const REQUEST_BYTES_MAX: usize = 512 << 20;
+
+type Answered<T> = Result<Response<T>, Status>;
+
+pub fn server(node: Arc<Node>) -> HostRecoveryServer<RecoveryService> {
+    let service = RecoveryService { node, turn: Arc::default() };
+    HostRecoveryServer::new(service).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+pub struct RecoveryService {
+    node: Arc<Node>,
+    /// Held by the thread that works on the storage, so that a hung mount blocks only one.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl RecoveryService {
+    async fn on_storage<T: Send + 'static>(
+        &self,
+        root: String,
+        work: impl FnOnce(PathBuf) -> Result<T, StorageError> + Send + 'static,
+    ) -> Answered<T> {
+        let (turn, cluster) = (Arc::clone(&self.turn).lock_owned().await, self.node.cluster);
+        let done = tokio::task::spawn_blocking(move || {
+            let (_turn, root) = (turn, PathBuf::from(root));
+            storage::check_root(&root)?;
+            storage::require_owner(&root, cluster)?;
+            work(root)
+        });
+        let done = done.await.map_err(|error| Status::internal(error.to_string()))?;
+        done.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+    }
+}
+
+#[tonic::async_trait]
+impl HostRecovery for RecoveryService {
+    async fn announce_recovery(
+        &self,
+        request: Request<v1::RecoveryAnnouncement>,
+    ) -> Answered<v1::Done> {
+        let v1::RecoveryAnnouncement { term, controllers, storage, members_below } =
+            request.into_inner();
+        let controllers = controllers.iter().filter_map(known_controller).collect();
+        let notice = Notice { term, controllers, members_below };
+        let newest = notice::hear(&self.node, &notice).map_err(Status::unavailable)?;
+        if newest > term {
+            return Err(Status::failed_precondition(
+                "the cluster was recovered again since; only its newest recovery counts",
+            ));
+        }
+        self.on_storage(storage, move |root| notice::publish(&root, &notice).map(|()| v1::Done {}))
+            .await
+    }
+
+    async fn survey_node(&self, _: Request<v1::SurveyRequest>) -> Answered<v1::NodeSurvey> {
+        let node = Arc::clone(&self.node);
+        let read = tokio::task::spawn_blocking(move || survey::of_node(&node)).await;
+        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        read.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn survey_storage(
+        &self,
+        request: Request<v1::SurveyRequest>,
+    ) -> Answered<v1::StorageSurvey> {
+        self.on_storage(request.into_inner().storage, |root| survey::of_storage(&root)).await
+    }
+
+    async fn store_configuration(
+        &self,
+        request: Request<v1::StoreConfigurationRequest>,
+    ) -> Answered<v1::ConfigurationBackupPart> {
+        let v1::StoreConfigurationRequest { storage, created_at_ms, data } = request.into_inner();
+        self.on_storage(storage, move |root| {
+            let path = backups::store(&root, created_at_ms, &data)?.display().to_string();
+            Ok(v1::ConfigurationBackupPart { path, data: Vec::new() })
+        })
+        .await
+    }
+}
+
+/// The names in a directory.
+fn names_in(dir: &Path) -> Result<Vec<String>, StorageError> {
+    let failed = |source| StorageError::Io { operation: "read", path: dir.into(), source };
+    let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let entries = std::fs::read_dir(dir).map_err(failed)?;
+    entries.map(|entry| entry.map(name).map_err(failed)).collect()
+}
+
+/// Writes a file on the storage so that it is whole or absent, also if another node writes it at the same time.
+fn write_shared(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+    let scratch = path.with_extension(format!("new-{}", uuid::Uuid::new_v4()));
+    let write = || {
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&scratch)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        std::fs::rename(&scratch, path)?;
+        File::open(path.parent().unwrap_or(path))?.sync_all()
+    };
+    let written = write().inspect_err(|_| drop(std::fs::remove_file(&scratch)));
+    written.map_err(|source| StorageError::Io { operation: "write", path: path.into(), source })
+}

@@ -1,0 +1,141 @@
+//! Shuts out the controllers that a recovery has replaced. They may return and form a quorum of their own.
+//!
+//! The recovered controller announces its term to the agents that it reaches. They keep the notice in their data
+//! directory, where it survives a reboot, and in `claims/recovery.json` on the storage. Every agent reads that file
+//! each second and before it starts a VMM, so one that the lost controllers reach first refuses them too.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_member::{KnownController, write_atomic};
+use serde::{Deserialize, Serialize};
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+use crate::node::Node;
+use crate::runtime_dir::read_tail;
+use crate::storage::StorageError;
+
+pub const REPLACED: &str = "this controller was replaced by a recovery of the cluster; stop it";
+const FILE: &str = "recovery.json";
+const FILE_BYTES_MAX: u64 = 64 << 10;
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The last recovery of the cluster.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Notice {
+    /// Leaders of lower terms are refused.
+    pub term: u64,
+    pub controllers: Vec<KnownController>,
+    /// Every other controller with a lower number was replaced.
+    pub members_below: u64,
+}
+
+impl Notice {
+    fn read(path: &Path) -> Option<Self> {
+        let read = read_tail(path, FILE_BYTES_MAX);
+        match read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(notice) => Some(notice),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::debug!(path = %path.display(), %error, "cannot read the record of a recovery");
+                None
+            }
+        }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// Takes a notice in, durably, if it is news. Returns the term of the newest recovery.
+pub fn hear(node: &Node, notice: &Notice) -> Result<u64, String> {
+    if node.terms.hear_recovery(notice) {
+        tracing::warn!(
+            term = notice.term,
+            "the cluster was recovered; earlier leaders are refused"
+        );
+        node.status_cache.hurry();
+        node.terms.hear(notice.term).map_err(|error| error.to_string())?;
+        let path = node.own_files.data_dir.join(FILE);
+        write_atomic(&path, &notice.encode(), 0o600).map_err(|error| error.to_string())?;
+    }
+    Ok(node.terms.recovery_term())
+}
+
+/// Takes in the notice that an earlier agent has kept.
+pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
+    let Some(notice) = Notice::read(&node.own_files.data_dir.join(FILE)) else { return Ok(()) };
+    node.terms.hear_recovery(&notice);
+    node.terms.hear(notice.term).map(drop)
+}
+
+/// Turns the replaced controllers away. Most requests carry no term, such as those for files and networks.
+pub fn refuse_replaced(node: Arc<Node>) -> impl Interceptor + Clone {
+    move |request: Request<()>| {
+        let id = bellwether_pki::caller(&request)?.id;
+        let notice = node.terms.recovery();
+        let is_member = id >= notice.members_below
+            || notice.controllers.iter().any(|known| known.id.0 == id)
+            || bellwether_proto::recovery_term(&request) > Some(notice.term);
+        match is_member {
+            true => Ok(request),
+            false => Err(Status::permission_denied(REPLACED)),
+        }
+    }
+}
+
+fn shared_path(storage: &Path) -> PathBuf {
+    storage.join("claims").join(FILE)
+}
+
+/// The notice on the storage. It may wait for the storage.
+pub fn read_shared(storage: &Path) -> Option<Notice> {
+    // An NFS client remembers that a name does not exist, until the directory is opened again.
+    drop(std::fs::File::open(storage.join("claims")));
+    Notice::read(&shared_path(storage))
+}
+
+/// Writes the notice to the storage, unless that has it or a newer one.
+pub fn publish(storage: &Path, notice: &Notice) -> Result<(), StorageError> {
+    match read_shared(storage) {
+        Some(known) if known.term >= notice.term => Ok(()),
+        _ => super::write_shared(&shared_path(storage), &notice.encode()),
+    }
+}
+
+/// Reads the storage's notice for as long as the agent runs. `storage` counts until a controller names another.
+pub async fn watch(node: Arc<Node>, storage: PathBuf) {
+    loop {
+        let (node, known) = (Arc::clone(&node), storage.clone());
+        let look = move || {
+            let storage = node.session.storage().unwrap_or(known);
+            let is_ours = || crate::storage::require_owner(&storage, node.cluster).is_ok();
+            let notice = read_shared(&storage).filter(|it| it.term > node.terms.recovery_term());
+            notice.filter(|_| is_ours()).map(|notice| hear(&node, &notice))
+        };
+        if let Ok(Some(Err(error))) = tokio::task::spawn_blocking(look).await {
+            tracing::error!(error, "cannot persist the record of a recovery");
+        }
+        tokio::time::sleep(READ_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_recovery_does_not_replace_a_newer_one() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("claims")).unwrap();
+        assert_eq!(read_shared(dir.path()), None);
+        for term in [5, 9, 7] {
+            publish(dir.path(), &Notice { term, ..Notice::default() }).unwrap();
+        }
+        assert_eq!(read_shared(dir.path()).unwrap().term, 9);
+    }
+}

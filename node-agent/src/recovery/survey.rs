@@ -1,0 +1,74 @@
+//! Collects the evidence for a recovery. It changes nothing.
+
+use std::path::Path;
+
+use bellwether_agent_core::Observation;
+use bellwether_claim::{Claim, ClaimError, claim_path};
+use bellwether_proto::v1;
+use bellwether_types::{Arbiter, VmId};
+
+use super::{hardware, names_in};
+use crate::node::Node;
+use crate::runtime_dir::{Home, IncarnationRecord};
+use crate::storage::{StorageError, state_dir};
+
+pub fn of_node(node: &Node) -> anyhow::Result<v1::NodeSurvey> {
+    let mut survey = v1::NodeSurvey { boot_id: node.boot_id.to_string(), ..Default::default() };
+    let seen: std::collections::BTreeMap<_, _> = node.status_cache.all().into_iter().collect();
+    for name in names_in(&node.runtime.homes())? {
+        let Some((vm, epoch)) = name.split_once('.') else { continue };
+        let (Ok(vm), Ok(epoch)) = (vm.parse(), epoch.parse()) else { continue };
+        let home = node.runtime.home(vm, bellwether_types::Epoch(epoch));
+        if let (Some(record), Some(seen)) = (home.read_record()?, seen.get(&vm)) {
+            anyhow::ensure!(record.epoch == seen.epoch, "VM {vm} is changing its epoch; retry");
+            survey.vmms.push(vmm(&home, &record, seen));
+        }
+    }
+    // After the VMMs: one that is released in between must not be missing from both.
+    for vm in ids_in(&node.runtime.root().join("floors"), ".json")? {
+        let durable = node.runtime.floor(vm)?;
+        survey.floors.insert(vm.to_string(), durable.floor.0);
+        survey.last_task = survey.last_task.max(durable.seal_task);
+    }
+    Ok(survey)
+}
+
+fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::SurveyedVmm {
+    v1::SurveyedVmm {
+        vm_id: record.vm_id.to_string(),
+        epoch: seen.epoch.0,
+        state: seen.state.as_str().to_owned(),
+        reason: seen.reason.clone(),
+        may_have_run: record.may_have_run,
+        sealed: record.sealed.as_ref().filter(|_| record.claiming.is_none()).map(Into::into),
+        is_leased: record.arbiter == Arbiter::Lease,
+        spec: hardware::spec(home),
+    }
+}
+
+pub fn of_storage(storage: &Path) -> Result<v1::StorageSurvey, StorageError> {
+    let ids = ids_in(&storage.join("claims"), ".claim")?;
+    let claims = ids.into_iter().map(|vm| claim(storage, vm)).collect::<Result<_, _>>()?;
+    Ok(v1::StorageSurvey { claims, state_names: names_in(&state_dir(storage))? })
+}
+
+fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {
+    let unclaimed = v1::SurveyedClaim { vm_id: vm.to_string(), ..Default::default() };
+    Ok(match Claim::inspect(&claim_path(storage, vm)) {
+        Ok((slot, _)) if !slot.claimed => unclaimed,
+        Ok((slot, is_locked)) => v1::SurveyedClaim {
+            epoch: slot.record.epoch.0,
+            node: slot.record.node.0,
+            boot_id: slot.record.boot_id.to_string(),
+            is_locked,
+            handover: slot.handover.map(Into::into),
+            ..unclaimed
+        },
+        Err(ClaimError::Damaged { .. }) => v1::SurveyedClaim { is_damaged: true, ..unclaimed },
+        Err(error) => return Err(error.into()),
+    })
+}
+
+fn ids_in(dir: &Path, suffix: &str) -> Result<Vec<VmId>, StorageError> {
+    Ok(names_in(dir)?.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect())
+}
