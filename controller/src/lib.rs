@@ -7,6 +7,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod api;
 mod audit;
 mod backup;
@@ -25,10 +26,12 @@ mod lead;
 mod links;
 mod monitor;
 mod notify;
+mod recovery;
 mod scope;
 mod serve;
 mod storage_probe;
 mod web;
 
 pub use config::{ConfigError, ControllerConfig};
+pub use recovery::cli::{Recover, Restore};
 pub use serve::{Removed, run};

@@ -75,10 +75,12 @@ enum Verb {
     },
     /// Renew a certificate for five years: this controller's, or the one given with --certificate.
     ///
+    /// Certificates renew themselves a year before they expire. Use this for one that could not, or has expired.
+    ///
     /// The key is kept, so only `cert.pem` changes. It is read at start-up, so restart the controller or agent
-    /// afterwards; VMs keep running. Expired certificates can be renewed too. The cluster's CA is valid for ten
-    /// years and cannot be renewed, and no certificate is valid longer than the CA. The renewal of a revoked
-    /// administrator certificate is revoked too; use `admin-identity` to issue a new one.
+    /// afterwards; VMs keep running. No certificate is valid longer than the cluster's CA, which lasts ten years;
+    /// `bell cluster rotate-ca` replaces it. The renewal of a revoked administrator certificate is revoked too;
+    /// use `admin-identity` to issue a new one.
     #[command(after_help = "Examples:\n  \
         bellwether-controller renew --data-dir /var/lib/bellwether/controller\n  \
         bellwether-controller renew --data-dir /var/lib/bellwether/controller \\\n      \
@@ -98,6 +100,24 @@ enum Verb {
         administrator's machine)\n  BELLWETHER_JOIN_TOKEN=bw1.… bellwether-controller join \\\n      \
         --address 192.0.2.12 --data-dir /var/lib/bellwether/controller")]
     Join(Join),
+    /// Make this controller a cluster of one, after a majority of the controllers was lost permanently.
+    ///
+    /// Stop the controller first. The command shows what it will do, and keeps the old database. At its next start
+    /// the controller adopts the running VMs, and shuts the lost controllers out. Changes that it had not received
+    /// are lost; if several controllers survive, choose the one with the highest log entry.
+    ///
+    /// If no controller survives, use `bell cluster restore`.
+    #[command(after_help = "Example:\n  systemctl stop bellwether-controller\n  \
+        bellwether-controller recover --data-dir /var/lib/bellwether/controller\n  \
+        systemctl start bellwether-controller")]
+    Recover(bellwether_controller::Recover),
+    /// Create a controller from a configuration backup. `bell cluster restore` runs this.
+    ///
+    /// The recovery key is read from the environment variable BELLWETHER_RECOVERY_KEY.
+    #[command(after_help = "Example:\n  BELLWETHER_RECOVERY_KEY=bwrk1-… bellwether-controller restore \
+        /srv/bellwether/configuration \\\n      \
+        --name n1 --address 192.0.2.11 --data-dir /var/lib/bellwether/controller")]
+    Restore(bellwether_controller::Restore),
 }
 
 /// Prints the secret and nothing else, so that it can be sent to a file.
@@ -212,6 +232,8 @@ async fn carry_out(command: Verb) -> anyhow::Result<()> {
         Verb::AdminIdentity { data_dir, name, to } => admin_identity(&data_dir, &name, &to),
         Verb::Renew { data_dir, certificate } => renew(&data_dir, certificate.as_deref()),
         Verb::Join(args) => join(args).await,
+        Verb::Recover(args) => args.run(),
+        Verb::Restore(args) => args.run(),
     }
 }
 

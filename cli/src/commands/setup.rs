@@ -21,6 +21,7 @@ mod network;
 mod process;
 mod run;
 mod services;
+mod set_address;
 mod ticket;
 
 use std::path::Path;
@@ -28,6 +29,8 @@ use std::path::Path;
 pub use create::setup;
 pub use host_token::host_token;
 pub use join::join;
+pub use process::require_program;
+pub use set_address::set_address;
 
 use crate::exit::{Exit, Failure};
 

@@ -115,7 +115,7 @@ pub(crate) fn decode_snapshot(bytes: &[u8]) -> Result<State, CodecError> {
     Ok(bellwether_encoding::decode_state(encoding, body)?)
 }
 
-fn split_encoding(bytes: &[u8]) -> Result<(Encoding, &[u8]), CodecError> {
+pub(crate) fn split_encoding(bytes: &[u8]) -> Result<(Encoding, &[u8]), CodecError> {
     let (first, rest) = bytes.split_first().ok_or(CodecError::Short { found: 0, needed: 1 })?;
     Ok((Encoding::from_byte(*first).ok_or(CodecError::Version(*first))?, rest))
 }

@@ -37,6 +37,7 @@ pub use machine::{AppliedAt, StateMachine, StateView};
 pub use network::{Connect, ConnectError};
 pub use server::RaftService;
 pub use status::{RaftStatus, Role, StatusWatch, Stopped};
+pub use store::offline::{OfflineDatabase, SoleVoter, create_database, pack_state, unpack_state};
 pub use store::{DATABASE_FILE, FatalHook, StoreError, abort_process};
 pub use types::{Applied, ControllerNode, Proposal, TypeConfig};
 pub use versions::Release;

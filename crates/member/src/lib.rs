@@ -15,6 +15,7 @@
 //! `.NAME.new-PID`, which nothing reads and which may be removed.
 #![forbid(unsafe_code)]
 
+mod address;
 mod call;
 mod config;
 mod error;
@@ -22,10 +23,13 @@ mod files;
 mod host_token;
 mod init;
 mod join;
+mod live;
+mod restore;
 mod runtime;
 mod storage;
 mod wire;
 
+pub use address::ControllerAddress;
 pub use bellwether_types::{MemberRole, Ports};
 pub use call::{CallFailure, ELECTION_PATIENCE, not_started};
 pub use config::{
@@ -39,5 +43,7 @@ pub use init::{
     make_admin,
 };
 pub use join::{JoinOptions, join};
+pub use restore::restore_controller;
+pub use live::{AddressNews, IdentityService, LiveIdentity};
 pub use runtime::start_runtime;
 pub use storage::{STORAGE_DIRS, STORAGE_MARK, storage_owner};

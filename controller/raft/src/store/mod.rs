@@ -13,6 +13,7 @@
 
 mod error;
 mod log;
+pub(crate) mod offline;
 mod recent;
 mod snapshot;
 mod tables;

@@ -10,7 +10,7 @@ use crate::codec;
 use crate::types::{Snapshot, SnapshotMeta};
 
 /// The size of a row, and how many rows go into one transaction.
-const PIECE_BYTES: usize = 1 << 20;
+pub(super) const PIECE_BYTES: usize = 1 << 20;
 const PIECES_PER_JOB: usize = 4;
 
 impl Store {

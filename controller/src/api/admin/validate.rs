@@ -25,6 +25,7 @@ use crate::certificates::{self, Expiring};
 use crate::controller::Controller;
 use crate::lead::orders::storage;
 use crate::lead::power::{self, Device};
+use crate::recovery::check_backups;
 use crate::storage_probe;
 
 /// The largest tolerated clock offset between hosts. A migration adjusts the guest's clock by the hosts' clocks.
@@ -79,6 +80,9 @@ impl Validation {
             self.report(name, "controller", heard(controller)).await;
         }
         self.check_sites().await;
+        let backups = check_backups(&self.controller.state(), self.controller.clock.now_ms());
+        self.report("", "backup", backups.map_err(Fault::Warning)).await;
+        self.check_suspensions().await;
         let (online, silent): (Vec<&Node>, Vec<&Node>) =
             subject.nodes.iter().partition(|node| node.is_online());
         if subject.nodes.is_empty() {
@@ -115,6 +119,17 @@ impl Validation {
         for node in online {
             self.check_ceph(node).await;
             self.check_fence_proofs(subject.leased.as_deref(), node).await;
+        }
+    }
+
+    async fn check_suspensions(&self) {
+        let texts: Vec<_> = {
+            let (state, now) = (self.controller.state(), self.controller.clock.now_ms());
+            state.ha.all().map(|(vm, it)| state.describe_suspension(vm, it, now)).collect()
+        };
+        for (text, command) in texts {
+            let text = format!("failover {text}; end that with `{command}`");
+            self.report("", "failover", Err(Fault::Warning(text))).await;
         }
     }
 

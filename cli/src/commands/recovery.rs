@@ -1,0 +1,107 @@
+//! `bell cluster recovery-key`, `backup` and `restore`.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use bellwether_member::{MemberConfig, MemberRole, write_atomic};
+use bellwether_proto::v1;
+use bellwether_types::text::{Escaped, shell_word};
+use serde_json::json;
+
+use super::access::read_secret;
+use super::cluster::{host_name, member_failure};
+use super::setup::require_program;
+use super::{Session, check_path};
+use crate::args::{ClusterRecoveryCommand, ClusterRestoreArgs};
+use crate::client::{Cluster, ConfigurationBackups};
+use crate::exit::{Exit, Failure, Subject};
+
+pub const KEY_ADVICE: &str = "Keep the recovery key outside the cluster. It is shown only once, and \
+    `bell cluster restore` needs it if all controllers are lost.";
+
+pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Result<(), Failure> {
+    match command {
+        ClusterRecoveryCommand::RecoveryKey { replace } => {
+            let key = create_key(&session.cluster()?, replace).await?;
+            session.output.result(&json!({ "recovery_key": key }), || key.clone())?;
+            session.output.note(KEY_ADVICE);
+            Ok(())
+        }
+        ClusterRecoveryCommand::Backup { to } => back_up(session, to.as_deref()).await,
+        ClusterRecoveryCommand::Restore(args) => restore(session, args),
+    }
+}
+
+pub async fn create_key(cluster: &Cluster, replace: bool) -> Result<String, Failure> {
+    let request = v1::CreateRecoveryKeyRequest { replace };
+    let call = async |mut client: ConfigurationBackups| client.create_recovery_key(request).await;
+    Ok(cluster.change("create a recovery key", &Subject::Cluster, call).await?.key)
+}
+
+async fn back_up(session: &Session<'_>, to: Option<&Path>) -> Result<(), Failure> {
+    if let Some(path) = to {
+        check_path("--to", path)?;
+        if path.symlink_metadata().is_ok() {
+            let message = format!("{} already exists", path.display());
+            return Err(Failure::new(Exit::Conflict, message).remedy("choose another file name"));
+        }
+    }
+    let request = v1::BackUpConfigurationRequest { to_storage: to.is_none() };
+    let call = async |mut client: ConfigurationBackups| {
+        let mut parts = client.back_up_configuration(request).await?.into_inner();
+        let mut whole = v1::ConfigurationBackupPart::default();
+        while let Some(part) = parts.message().await? {
+            whole.data.extend(part.data);
+            whole.path = part.path;
+        }
+        Ok(tonic::Response::new(whole))
+    };
+    let cluster = session.cluster()?;
+    let mut backup = cluster.query("back up the configuration", &Subject::Cluster, call).await?;
+    if let Some(path) = to {
+        write_atomic(path, &backup.data, 0o600).map_err(|error| member_failure(&error))?;
+        backup.path = path.display().to_string();
+    }
+    let text = || format!("The configuration was saved to {}.", Escaped(&backup.path));
+    session.output.result(&json!({ "path": backup.path }), text)
+}
+
+/// The controller's program does the work, because only it knows the database.
+fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failure> {
+    let program = require_program("bellwether-controller", MemberRole::Controller)?;
+    check_path("--data-dir", &args.data_dir)?;
+    let name = args.name.map_or_else(host_name, Ok)?;
+    let key = read_secret(session, "recovery key", args.key_file.as_deref())?;
+    let mut command = Command::new(&program);
+    command.arg("restore").arg("--data-dir").arg(&args.data_dir).arg(format!("--name={name}"));
+    command.arg(format!("--address={}", args.address));
+    for (port, number) in
+        [("api", args.api_port), ("raft", args.raft_port), ("join", args.join_port)]
+    {
+        command.arg(format!("--{port}-port={number}"));
+    }
+    command.args(args.yes.then_some("--yes")).args(session.output.is_json().then_some("--json"));
+    command.arg("--").arg(&args.backup).env("BELLWETHER_RECOVERY_KEY", key);
+    let ran =
+        command.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output().map_err(|error| {
+            Failure::new(Exit::Refused, format!("cannot run {}: {error}", program.display()))
+        })?;
+    if !ran.status.success() {
+        return Err(Failure::new(Exit::Refused, "the cluster was not restored"));
+    }
+    session.output.bytes(&ran.stdout)?;
+    let member = MemberConfig::load(&args.data_dir).map_err(|error| member_failure(&error))?;
+    session.output.note(&context_advice(&args.data_dir, member.api_addr()));
+    Ok(())
+}
+
+fn context_advice(data_dir: &Path, endpoint: SocketAddr) -> String {
+    format!(
+        "\nExisting logins and identities stay valid. If `bell` does not know this address yet, run:\n  \
+         bell context add restored --endpoint {endpoint} --identity DIR --use\n\
+         If the identity is lost too, create one first:\n  \
+         bellwether-controller admin-identity --data-dir {} --to DIR",
+        shell_word(data_dir)
+    )
+}

@@ -1,0 +1,41 @@
+//! The lines of `bell cluster status` about configuration backups and a recovery.
+
+use bellwether_proto::v1;
+use serde_json::{Value, json};
+
+use super::table::Sheet;
+use super::{ToJson, coarse, now_ms};
+
+/// How long the status shows what a recovery has found.
+const SHOWN_MS: u64 = 7 * 24 * 3_600_000;
+
+pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
+    let age_ms = |at_ms: u64| now_ms().saturating_sub(at_ms);
+    if status.recovering {
+        sheet.add("Recovery", "UNDER WAY: no changes until the nodes were surveyed".to_owned());
+    } else if status.recovered_at_ms > 0 && age_ms(status.recovered_at_ms) < SHOWN_MS {
+        let ago = coarse(age_ms(status.recovered_at_ms));
+        sheet.add("Recovery", format!("{ago} ago; {}", status.summary));
+    }
+    if !status.awaited_nodes.is_empty() {
+        sheet.add("Not surveyed", status.awaited_nodes.join(", "));
+    }
+    let backup = match (status.has_key, status.backup_error.as_str(), status.backup_at_ms) {
+        (false, ..) => "none; see `bell cluster recovery-key`".to_owned(),
+        (true, "", 0) => "none yet".to_owned(),
+        (true, "", at_ms) => format!("{} ago", coarse(age_ms(at_ms))),
+        (true, error, _) => format!("failed: {error}"),
+    };
+    sheet.add("Backup", backup);
+}
+
+impl ToJson for v1::ClusterRecoveryStatus {
+    fn to_json(&self) -> Value {
+        json!({
+            "has_key": self.has_key, "backup_at_ms": self.backup_at_ms,
+            "backup_error": self.backup_error, "recovering": self.recovering,
+            "recovered_at_ms": self.recovered_at_ms, "summary": self.summary,
+            "awaited_nodes": self.awaited_nodes,
+        })
+    }
+}

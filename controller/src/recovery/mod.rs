@@ -1,0 +1,99 @@
+//! Recovery from a lost quorum, and backups of the cluster's configuration (ADR 0051).
+//!
+//! ```text
+//!   the survivor's database --- recover --\                  leader: announce, survey, settle
+//!                                          +--> a cluster of one ---------------------------------> running
+//!   a configuration backup ---- restore --/
+//! ```
+
+mod backups;
+pub mod cli;
+mod file;
+mod offline;
+mod reconcile;
+pub mod shut_out;
+mod survey;
+
+use std::sync::Arc;
+
+pub use backups::keep as keep_backups;
+use bellwether_core::{Node, State};
+use bellwether_proto::v1;
+use bellwether_proto::v1::configuration_backups_server::ConfigurationBackupsServer;
+use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
+pub use reconcile::{finish, survey_late_nodes};
+use tonic::Status;
+use tonic::service::Routes;
+use tonic::transport::Channel;
+
+use crate::controller::Controller;
+use crate::links::Use;
+
+/// A survey names every VM of the cluster.
+const REPLY_BYTES_MAX: usize = 256 << 20;
+
+pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
+    let api = backups::BackupsApi { controller: Arc::clone(controller) };
+    routes.add_service(ConfigurationBackupsServer::new(api))
+}
+
+pub fn status(state: &State) -> v1::ClusterRecoveryStatus {
+    let recovery = &state.recovery;
+    let awaited = recovery.unsurveyed.iter().filter_map(|id| state.nodes.get(id));
+    v1::ClusterRecoveryStatus {
+        has_key: recovery.key.is_some(),
+        backup_at_ms: recovery.backup_at,
+        backup_error: recovery.backup_error.clone().unwrap_or_default(),
+        recovering: recovery.is_under_way,
+        recovered_at_ms: recovery.began_at,
+        summary: recovery.summary.clone(),
+        awaited_nodes: awaited.map(|node| node.name.clone()).collect(),
+    }
+}
+
+/// What `bell cluster validate` says about the backups: that they are fine, or a warning.
+pub fn check_backups(state: &State, now_ms: u64) -> Result<String, String> {
+    let recovery = &state.recovery;
+    let age_ms = now_ms.saturating_sub(recovery.backup_at);
+    if recovery.key.is_none() {
+        Err("the configuration is not backed up; create a key with `bell cluster recovery-key`"
+            .into())
+    } else if let Some(error) = &recovery.backup_error {
+        Err(format!("the last configuration backup failed: {error}"))
+    } else if recovery.backup_at == 0 {
+        Ok("the first backup under the recovery key is about to be written".into())
+    } else if age_ms > 2 * backups::INTERVAL_MS_MAX {
+        let hours = age_ms / 3_600_000;
+        Err(format!(
+            "the last configuration backup is {hours} hours old; run `bell cluster backup`"
+        ))
+    } else {
+        Ok("the configuration is backed up to the shared storage".into())
+    }
+}
+
+fn agent(controller: &Controller, node: &Node) -> Result<HostRecoveryClient<Channel>, Status> {
+    let channel = controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
+    Ok(HostRecoveryClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
+}
+
+/// The answer of the first online node that gives one. `work` must be safe to repeat.
+async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+    controller: &Controller,
+    work: impl Fn(HostRecoveryClient<Channel>) -> F,
+) -> Result<T, Status> {
+    let mut nodes: Vec<Node> =
+        controller.state().nodes.values().filter(|node| node.is_online()).cloned().collect();
+    nodes.sort_by_key(|node| node.storage_refusal().is_some());
+    let mut reason = "no node is online".to_owned();
+    for node in nodes {
+        match work(agent(controller, &node)?).await {
+            Ok(reply) => return Ok(reply.into_inner()),
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                reason = format!("the agent of {} is too old; upgrade it", node.name);
+            }
+            Err(status) => reason = format!("{}: {}", node.name, status.message()),
+        }
+    }
+    Err(Status::failed_precondition(reason))
+}

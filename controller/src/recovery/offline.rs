@@ -1,0 +1,185 @@
+//! Prepares the data directory of a cluster of one, from a survivor's database or from a backup.
+
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use bellwether_core::recovery::term_after;
+use bellwether_core::{Member, State, version};
+use bellwether_member::{
+    KnownController, MemberConfig, MemberRole, Ports, check_data_dir_free, check_place,
+    open_member, restore_controller,
+};
+use bellwether_raft::{DATABASE_FILE, OfflineDatabase, SoleVoter, StoreError, create_database};
+use bellwether_types::NodeId;
+
+use super::file::Contents;
+use super::shut_out;
+use crate::config::ControllerConfig;
+use crate::serve::controller_node;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What is about to be done. Nothing has changed yet.
+pub struct Plan {
+    pub data_dir: PathBuf,
+    pub member: MemberConfig,
+    pub state: State,
+    /// When the state was last changed, in Unix milliseconds.
+    pub as_of_ms: u64,
+    term: u64,
+    pub index: u64,
+    source: Source,
+}
+
+enum Source {
+    Survivor(Box<OfflineDatabase>),
+    Backup(Contents),
+}
+
+/// The part of `claims/recovery.json` that matters here.
+#[derive(serde::Deserialize)]
+struct Notice {
+    term: u64,
+    controllers: Vec<KnownController>,
+}
+
+impl Plan {
+    pub fn of_survivor(data_dir: &Path) -> anyhow::Result<Self> {
+        let (member, _) = open_member(data_dir)?;
+        ensure!(
+            member.role == MemberRole::Controller,
+            "{} is the data directory of an agent, not of a controller",
+            data_dir.display()
+        );
+        let limit = ControllerConfig::load(data_dir)?.max_cluster_version;
+        ensure!(
+            limit.is_none_or(|limit| limit.get() >= version::MAINTENANCE),
+            "a recovery needs cluster version {}; remove max_cluster_version from controller.toml",
+            version::MAINTENANCE
+        );
+        let mut database = match OfflineDatabase::open(data_dir, member.id.0) {
+            Err(StoreError::InUse { .. }) => bail!(
+                "the controller is running; stop it first with `systemctl stop bellwether-controller`"
+            ),
+            opened => opened.context("cannot read the database; try `bell cluster restore`")?,
+        };
+        let state = std::mem::take(&mut database.state);
+        ensure!(
+            state.controllers.contains_key(&member.id.0) && !shut_out::is_marked(data_dir),
+            "this controller was removed from the cluster, or never received its state; recover \
+             another one, or use `bell cluster restore`"
+        );
+        let plan = Self {
+            data_dir: data_dir.to_owned(),
+            as_of_ms: state.events.back().map_or(0, |event| event.at),
+            term: database.term,
+            index: database.last_index,
+            source: Source::Survivor(Box::new(database)),
+            member,
+            state,
+        };
+        let answering = plan.answering();
+        ensure!(
+            answering.is_empty() || 2 * (answering.len() + 1) <= plan.state.controllers.len(),
+            "the quorum is not lost: {} can be reached. Start this controller instead; if they \
+             must be given up, stop them first",
+            answering.join(", ")
+        );
+        plan.after_other_recoveries()
+    }
+
+    pub fn of_backup(
+        data_dir: &Path,
+        contents: Contents,
+        (name, address, ports): (String, IpAddr, Ports),
+    ) -> anyhow::Result<Self> {
+        check_data_dir_free(data_dir)?;
+        let state = bellwether_raft::unpack_state(&contents.state).context("read the backup")?;
+        let cluster = state.cluster.clone().context("the backup holds no cluster")?;
+        let id = NodeId(state.restored_member_id());
+        let member = MemberConfig {
+            cluster_id: cluster.id,
+            cluster_name: cluster.name,
+            role: MemberRole::Controller,
+            storage: cluster.storage,
+            bootstrap: false,
+            controllers: vec![KnownController { id, name: name.clone(), address, ports }],
+            id,
+            name,
+            address,
+            ports,
+        };
+        let plan = Self {
+            data_dir: data_dir.to_owned(),
+            as_of_ms: contents.created_at_ms,
+            term: contents.term,
+            index: contents.index,
+            source: Source::Backup(contents),
+            member,
+            state,
+        };
+        let answering = plan.answering();
+        ensure!(
+            answering.is_empty(),
+            "not all controllers are lost: {} can be reached. A survivor's state is newer than a \
+             backup, so run `bellwether-controller recover` there, or else stop it first",
+            answering.join(", ")
+        );
+        check_place(&plan.member.name, address, &ports)?;
+        plan.after_other_recoveries()
+    }
+
+    /// The controllers that are given up.
+    pub fn lost(&self) -> impl Iterator<Item = &Member> {
+        self.state.controllers.values().filter(|it| it.id != self.member.id.0)
+    }
+
+    fn answering(&self) -> Vec<&str> {
+        let answers = |it: &&Member| {
+            it.address.parse().is_ok_and(|ip| listens(SocketAddr::new(ip, it.ports.raft)))
+        };
+        self.lost().filter(answers).map(|it| it.name.as_str()).collect()
+    }
+
+    /// Takes a recovery into account that this state does not know, if the storage can be read here.
+    fn after_other_recoveries(mut self) -> anyhow::Result<Self> {
+        let storage = self.state.cluster.as_ref().map_or(&self.member.storage, |it| &it.storage);
+        let bytes = std::fs::read(storage.join("claims/recovery.json")).unwrap_or_default();
+        let notice = serde_json::from_slice::<Notice>(&bytes).ok();
+        let Some(notice) = notice.filter(|it| it.term > self.term) else { return Ok(self) };
+        if let Some(other) = notice.controllers.iter().find(|it| listens(it.raft_addr())) {
+            bail!("the cluster has already been recovered on {}; join it instead", other.name);
+        }
+        self.term = notice.term;
+        Ok(self)
+    }
+
+    /// Returns where the old database is kept, if there was one.
+    pub fn carry_out(self) -> anyhow::Result<Option<PathBuf>> {
+        let Self { data_dir, member, mut state, term, index, source, .. } = self;
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_err(|_| anyhow!("the clock is not set"))?;
+        let (id, term) = (member.id.0, term_after(term, now.as_secs()));
+        let (name, address) = (member.name.clone(), member.address.to_string());
+        let sole = Member { id, name, address, ports: member.ports };
+        let voter = SoleVoter { id, node: controller_node(&sole), term, index: index + 1 };
+        state.begin_recovery(u64::try_from(now.as_millis())?, sole, term);
+        match source {
+            Source::Survivor(database) => {
+                let kept = data_dir.join(format!("{DATABASE_FILE}.before-{}", now.as_millis()));
+                database.replace(&state, &voter, &kept)?;
+                Ok(Some(kept))
+            }
+            Source::Backup(contents) => {
+                let files = contents.files.iter().map(|(name, bytes)| (&**name, &**bytes));
+                let fill = |dir: &Path| anyhow::Ok(create_database(dir, &state, &voter)?);
+                restore_controller(&data_dir, &member, files, fill).map(|()| None)
+            }
+        }
+    }
+}
+
+fn listens(address: SocketAddr) -> bool {
+    TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()
+}

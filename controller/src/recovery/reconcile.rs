@@ -1,0 +1,107 @@
+//! The leader's part in a recovery: shuts the lost controllers out, surveys the cluster, and commits the result.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::Node;
+use bellwether_core::recovery::{self, nodes_to_survey};
+use bellwether_proto::v1;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::shut_out::with_term;
+use super::survey;
+use crate::api::{commit, view};
+use crate::controller::Controller;
+use crate::lead::orders::{storage, within};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+const CALLS_AT_ONCE: usize = 64;
+
+/// Returns when the cluster is not recovering.
+pub async fn finish(controller: &Controller) {
+    let mut shut_out_at = None;
+    while controller.state().is_recovering() {
+        // Without a node there is nobody to ask, and without a VM nothing to ask about.
+        let is_empty = {
+            let state = controller.state();
+            state.vms.is_empty() && state.nodes.is_empty()
+        };
+        let is_recorded = announce(controller).await;
+        if is_recorded || is_empty {
+            shut_out_at.get_or_insert_with(Instant::now);
+        }
+        let waited_ms =
+            shut_out_at.map(|at| at.elapsed().as_millis().try_into().unwrap_or(u64::MAX));
+        let is_ready = |ms: &u64| recovery::is_ready(&controller.state(), &controller.timing, *ms);
+        let Some(waited_ms) = waited_ms.filter(is_ready) else {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        };
+        let may_skip = recovery::is_overdue(&controller.timing, waited_ms);
+        if let Err(status) = settle(controller, may_skip).await {
+            tracing::warn!(reason = status.message(), "cannot finish the recovery yet");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Surveys each node that was away during the recovery, when it is back. Runs for as long as the leadership.
+pub async fn survey_late_nodes(controller: Arc<Controller>) {
+    loop {
+        let is_due = !nodes_to_survey(&controller.state()).is_empty();
+        if is_due {
+            announce(&controller).await;
+        }
+        if is_due && let Err(status) = settle(&controller, true).await {
+            tracing::warn!(reason = status.message(), "cannot compare a node with the state yet");
+            sleep(RETRY_DELAY).await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Tells every node, also those that do not know this controller. True if one has written it to the storage.
+async fn announce(controller: &Controller) -> bool {
+    let (nodes, announcement): (Vec<Node>, _) = {
+        let state = controller.state();
+        let controllers = state.controllers.values().map(view::member).collect();
+        let (term, storage) = (state.recovery.term, storage(&state));
+        let members_below = state.recovery.members_below;
+        let announcement = v1::RecoveryAnnouncement { term, controllers, storage, members_below };
+        (state.nodes.values().cloned().collect(), announcement)
+    };
+    let tell = |node: Node| {
+        let agent = super::agent(controller, &node);
+        let request = with_term(within(ANNOUNCE_TIMEOUT, announcement.clone()), announcement.term);
+        async move {
+            let told = async { agent?.announce_recovery(request).await };
+            let Ok(told) = tokio::time::timeout(ANNOUNCE_TIMEOUT, told).await else { return false };
+            if let (Err(status), true) = (&told, node.is_online()) {
+                tracing::warn!(
+                    node = node.name,
+                    reason = status.message(),
+                    "cannot announce the recovery"
+                );
+            }
+            told.is_ok()
+        }
+    };
+    let calls: Vec<_> = nodes.into_iter().map(tell).collect();
+    stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).collect::<Vec<_>>().await.contains(&true)
+}
+
+async fn settle(controller: &Controller, may_skip: bool) -> Result<(), Status> {
+    let survey = survey::collect(controller, may_skip).await?;
+    let mut changes = recovery::reconcile(&controller.state(), &survey);
+    let last = changes.pop();
+    let commits: Vec<_> = changes.into_iter().map(|change| commit(controller, change)).collect();
+    stream::iter(commits).buffered(CALLS_AT_ONCE).try_collect::<Vec<_>>().await?;
+    if let Some(last) = last {
+        commit(controller, last).await?;
+    }
+    Ok(())
+}

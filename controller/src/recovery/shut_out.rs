@@ -1,0 +1,104 @@
+//! Finds out that this controller was removed while it was away, or replaced by a recovery. Its own log never says so.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_proto::v1::RaftEnvelope;
+use bellwether_proto::v1::raft_client::RaftClient;
+use bellwether_proto::{RECOVERY_TERM_KEY, recovery_term};
+use bellwether_raft::ControllerNode;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Request};
+
+use crate::controller::Controller;
+
+/// What a controller answers to the Raft calls of one that was removed.
+pub const REFUSAL: &str = "the calling controller was removed from the cluster";
+const INTERVAL: Duration = Duration::from_secs(1);
+
+fn marker(data_dir: &Path) -> PathBuf {
+    data_dir.join("raft.removed")
+}
+
+/// Whether this controller has learned it before. Then it must not vote again, or two such could form a quorum.
+pub fn is_marked(data_dir: &Path) -> bool {
+    marker(data_dir).exists()
+}
+
+/// Returns when another controller refuses this one as removed.
+pub async fn watch(controller: &Controller) {
+    let mut peers = BTreeMap::new();
+    loop {
+        sleep(INTERVAL).await;
+        let status = controller.raft.status();
+        peers.retain(|id, (node, _)| status.voters.get(id) == Some(&*node));
+        for (id, node) in status.voters.iter().filter(|(id, _)| **id != status.node_id) {
+            if !peers.contains_key(id)
+                && let Ok(channel) = controller.links.raft(*id, node)
+            {
+                peers.insert(*id, (node.clone(), RaftClient::new(channel)));
+            }
+        }
+        // A call without a payload has no effect on a controller that accepts the caller.
+        let calls: Vec<_> = peers
+            .values_mut()
+            .map(|(_, peer)| timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())))
+            .collect();
+        let mut refusals = join_all(calls).await.into_iter().flatten().filter_map(Result::err);
+        if refusals.any(|it| it.code() == Code::PermissionDenied && it.message() == REFUSAL) {
+            return mark(&controller.data_dir);
+        }
+        if is_marked(&controller.data_dir) {
+            return;
+        }
+    }
+}
+
+fn mark(data_dir: &Path) {
+    if let Err(error) = bellwether_member::write_atomic(&marker(data_dir), b"", 0o600) {
+        tracing::error!(%error, "cannot record the removal; do not start this controller again");
+    }
+}
+
+/// Looks at another controller's Raft call for word of a recovery that has replaced this one.
+pub fn hear(controller: &Controller, request: &Request<()>) {
+    if recovery_term(request).is_some_and(|term| term > controller.raft.status().term) {
+        mark(&controller.data_dir);
+    }
+}
+
+/// Tells the lost controllers when they return, because they do not know a restored one. Left alone, they would take
+/// every node for dead and use its fence device. Runs for as long as the leadership.
+pub async fn tell_lost(controller: Arc<Controller>) {
+    loop {
+        let (term, lost): (_, Vec<_>) = {
+            let state = controller.state();
+            let is_reused = |node: &ControllerNode| {
+                let mut members = state.controllers.values();
+                members.any(|it| it.address == node.address && it.ports.raft == node.raft_port)
+            };
+            let lost = state.recovery.lost.iter().filter_map(|(id, address)| {
+                let address: SocketAddr = address.parse().ok()?;
+                let (address, raft_port) = (address.ip().to_string(), address.port());
+                let node = ControllerNode { address, raft_port, ..ControllerNode::default() };
+                (!is_reused(&node)).then(|| controller.links.raft(*id, &node).ok()).flatten()
+            });
+            (state.recovery.term, lost.collect())
+        };
+        let tell = |channel| async move {
+            let request = with_term(Request::new(RaftEnvelope::default()), term);
+            timeout(INTERVAL, RaftClient::new(channel).pre_vote(request)).await.is_ok()
+        };
+        join_all(lost.into_iter().map(tell).collect::<Vec<_>>()).await;
+        sleep(INTERVAL).await;
+    }
+}
+
+pub(super) fn with_term<T>(mut request: Request<T>, term: u64) -> Request<T> {
+    request.metadata_mut().insert(RECOVERY_TERM_KEY, term.into());
+    request
+}

@@ -1,0 +1,114 @@
+//! Asks the agents for the evidence that a recovery needs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use bellwether_core::recovery::{
+    ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
+};
+use bellwether_core::{Node, Runner};
+use bellwether_proto::v1;
+use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
+use futures::{StreamExt, stream};
+use tonic::{Code, Status};
+
+use crate::controller::Controller;
+use crate::lead::orders::{storage, within};
+
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(600);
+const NODES_AT_ONCE: usize = 32;
+
+/// With `may_skip`, a node that fails is left for later, unless all fail.
+pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, Status> {
+    let (nodes, storage): (Vec<Node>, _) = {
+        let state = controller.state();
+        if state.nodes.is_empty() && state.vms.is_empty() {
+            return Ok(Survey::default());
+        }
+        let ids = nodes_to_survey(&state);
+        (ids.iter().filter_map(|id| state.nodes.get(id).cloned()).collect(), storage(&state))
+    };
+    let calls: Vec<_> = nodes.iter().map(|node| of_node(controller, node)).collect();
+    let answers: Vec<_> = stream::iter(calls).buffered(NODES_AT_ONCE).collect().await;
+    let may_skip = may_skip && answers.iter().any(Result::is_ok);
+    let mut surveys = BTreeMap::new();
+    for (node, answer) in nodes.iter().zip(answers) {
+        match answer {
+            Ok(survey) => drop(surveys.insert(node.id, survey)),
+            Err(_) if may_skip => {}
+            Err(it) => return Err(Status::unavailable(format!("{}: {}", node.name, it.message()))),
+        }
+    }
+    let read = super::on_any_node(controller, |mut agent| {
+        let request = within(STORAGE_TIMEOUT, v1::SurveyRequest { storage: storage.clone() });
+        async move { agent.survey_storage(request).await }
+    });
+    Ok(Survey { nodes: surveys, storage: of_storage(Path::new(&storage), read.await?)? })
+}
+
+async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Status> {
+    let request = within(NODE_TIMEOUT, v1::SurveyRequest::default());
+    let survey = match super::agent(controller, node)?.survey_node(request).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            controller.observed().nodes.get(&node.id).map(NodeSurvey::of_report).ok_or(status)?
+        }
+        reply => {
+            let v1::NodeSurvey { boot_id, vmms, floors, last_task } = reply?.into_inner();
+            let floor = |(vm, floor): (String, u64)| Ok((parse(&vm)?, Epoch(floor)));
+            NodeSurvey {
+                boot_id: parse(&boot_id)?,
+                incarnations: vmms.into_iter().map(incarnation).collect::<Result<_, Status>>()?,
+                floors: floors.into_iter().map(floor).collect::<Result<_, Status>>()?,
+                last_task,
+            }
+        }
+    };
+    match node.boot_id == Some(survey.boot_id) {
+        true => Ok(survey),
+        false => Err(Status::unavailable("it has rebooted, and not registered yet")),
+    }
+}
+
+fn incarnation(vmm: v1::SurveyedVmm) -> Result<(VmId, Incarnation), Status> {
+    let incarnation = Incarnation {
+        epoch: Epoch(vmm.epoch),
+        state: VmState::from_word(&vmm.state).unwrap_or(VmState::Unknown),
+        reason: vmm.reason,
+        may_have_run: vmm.may_have_run,
+        sealed: vmm.sealed.map(TryInto::try_into).transpose()?,
+        arbiter: Some(if vmm.is_leased { Arbiter::Lease } else { Arbiter::Storage }),
+        spec: vmm.spec.and_then(|spec| spec.try_into().ok()),
+    };
+    Ok((parse(&vmm.vm_id)?, incarnation))
+}
+
+fn of_storage(storage: &Path, read: v1::StorageSurvey) -> Result<StorageSurvey, Status> {
+    let checkpoint = |name: &String| {
+        let (vm, task) = name.split_once(".checkpoint.")?;
+        Some((vm.parse().ok()?, TaskId(task.parse().ok()?)))
+    };
+    Ok(StorageSurvey {
+        claims: read.claims.into_iter().map(claim).collect::<Result<_, _>>()?,
+        state_files: read.state_names.iter().map(|name| storage.join("state").join(name)).collect(),
+        checkpoints: read.state_names.iter().filter_map(checkpoint).collect(),
+    })
+}
+
+fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Status> {
+    let seen = match (read.is_damaged, Epoch(read.epoch)) {
+        (true, _) => ClaimSeen::Damaged,
+        (false, Epoch(0)) => ClaimSeen::Unclaimed,
+        (false, epoch) => ClaimSeen::Claimed(Claimed {
+            by: Runner { node: NodeId(read.node), epoch, boot_id: parse(&read.boot_id)? },
+            is_locked: read.is_locked,
+            handover: read.handover.map(TryInto::try_into).transpose()?,
+        }),
+    };
+    Ok((parse(&read.vm_id)?, seen))
+}
+
+fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
+    id.parse().map_err(|_| Status::internal("an agent's survey has an ID that is not a UUID"))
+}
