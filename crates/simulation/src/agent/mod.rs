@@ -41,7 +41,7 @@ pub struct Agent {
     pub boot: BootId,
     terms: RefCell<Terms>,
     session: RefCell<NodeSession>,
-    board: RefCell<BTreeMap<VmId, Observation>>,
+    pub board: RefCell<BTreeMap<VmId, Observation>>,
     /// An observation has changed, or a renewal is wanted.
     hurry: Signal,
     answers: Signal,
@@ -59,6 +59,7 @@ struct NodeSession {
     lease_ms: u64,
     /// The last that was heard of a quorum.
     pulse: Option<Pulse>,
+    handover_hold: bellwether_agent_core::HandoverHold,
     /// A registration has told the storage.
     knows_storage: bool,
     grants: BTreeMap<VmId, Epoch>,
@@ -96,6 +97,7 @@ pub fn start(world: &Shared, node: NodeId) {
         heard_at: 0,
         lease_ms: 0,
         pulse: None,
+        handover_hold: Default::default(),
         knows_storage: false,
         grants: BTreeMap::new(),
         asked: 0,
@@ -116,10 +118,15 @@ pub fn start(world: &Shared, node: NodeId) {
     });
     world.kernel.spawn(process, async move {
         // Before anything is served or told: what is answered must include what was left here.
+        agent.hear_recovery(agent.recovery_term()).await;
         adopt(&agent).await;
         listen(&agent);
         let watching = heartbeat::run(Rc::clone(&agent));
         agent.world.kernel.spawn(agent.process, watching);
+        if agent.world.recovery.borrow().is_planned {
+            let watcher = Rc::clone(&agent);
+            agent.world.kernel.spawn(agent.process, async move { watcher.watch_notice().await });
+        }
         renewal::run(agent).await;
     });
 }
@@ -134,9 +141,12 @@ pub fn kill(world: &Shared, node: NodeId) {
 fn listen(agent: &This) {
     let this = Rc::clone(agent);
     let handler = move |request: Request, responder: Responder| {
+        let (kernel, agent) = (&this.world.kernel, Rc::clone(&this));
         if let Request::Order(order) = request {
-            let taking = take(Rc::clone(&this), *order, responder);
-            this.world.kernel.spawn(this.process, taking);
+            kernel.spawn(this.process, take(agent, *order, responder));
+        } else if let Request::Recovery(call) = request {
+            let serving = async move { responder.answer(agent.serve_recovery(call).await) };
+            kernel.spawn(this.process, serving);
         }
     };
     agent.world.net.listen(Address::Agent(agent.node), agent.process, Rc::new(handler));
@@ -146,6 +156,9 @@ fn listen(agent: &This) {
 async fn take(this: This, order: Order, responder: Responder) {
     if let Err(refusal) = order.stamped.check_boot(order.vm, this.boot) {
         return responder.answer(Err(this.refuse(refusal)));
+    }
+    if matches!(order.stamped.order, What::Prepare { .. }) {
+        this.read_notice().await;
     }
     if let Err(status) = this.check_term(&order).await {
         return responder.answer(Err(status));

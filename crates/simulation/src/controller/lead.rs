@@ -45,6 +45,7 @@ pub async fn run(this: This) {
                     observed.leader_timing = Some(leader_timing);
                 });
                 switches::learn(&this);
+                recover(&this, term).await;
                 let mut leader = Leader::new(&this, term);
                 crate::sites::begin(&this.world, &leader.leadership, this.process).await;
                 leader.lead().await;
@@ -56,6 +57,19 @@ pub async fn run(this: This) {
     }
 }
 
+/// Finishes a recovery, if one is under way.
+async fn recover(this: &This, term: u64) {
+    if this.world.recovery.borrow().is_lost(this.id) {
+        return this.world.hit("recovery", "lost leader");
+    }
+    if this.state().recovery.term > 0 {
+        let (world, leader) = (Rc::clone(&this.world), Leadership { this: Rc::clone(this), term });
+        let recoverer = crate::recovery::lead::Recoverer { world, host: this.host(), leader };
+        recoverer.finish().await;
+        this.world.kernel.spawn(this.process, recoverer.survey_late_nodes());
+    }
+}
+
 struct Leader {
     this: This,
     leadership: Leadership,
@@ -64,6 +78,7 @@ struct Leader {
     ended: Queue<TaskId>,
     /// Releases that are under way.
     strays: Rc<RefCell<BTreeSet<Stray>>>,
+    is_maintaining: Rc<std::cell::Cell<bool>>,
 }
 
 impl Leader {
@@ -76,6 +91,7 @@ impl Leader {
             carried: BTreeMap::new(),
             ended: Queue::new(&this.world.kernel),
             strays: Rc::default(),
+            is_maintaining: Rc::default(),
         }
     }
 
@@ -85,8 +101,12 @@ impl Leader {
             if self.rounds.run().await {
                 self.carry_on();
                 self.clear_strays();
-                switches::look(&self.this);
-                evictions::look(&self.this);
+                self.maintain();
+                // In the product a lost controller is told to exit, and agents refuse its evictions.
+                if !self.this.world.recovery.borrow().is_lost(self.this.id) {
+                    switches::look(&self.this);
+                    evictions::look(&self.this);
+                }
             }
             let ended = self.ended.clone();
             let tick = first(news, self.leadership.sleep(TICK));
@@ -120,6 +140,16 @@ impl Leader {
             };
             let no = self.this.world.kernel.spawn(self.this.process, work);
             self.carried.insert(id, no);
+        }
+    }
+
+    fn maintain(&self) {
+        if self.this.state().running_maintenance().is_some() && !self.is_maintaining.replace(true) {
+            let (leadership, is_running) = (self.leadership.clone(), Rc::clone(&self.is_maintaining));
+            self.this.world.kernel.spawn(self.this.process, async move {
+                steps::maintain(&leadership).await;
+                is_running.set(false);
+            });
         }
     }
 

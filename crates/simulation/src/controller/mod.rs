@@ -4,6 +4,7 @@
 
 mod evictions;
 mod lead;
+mod maintenance;
 mod orders;
 mod switches;
 
@@ -50,6 +51,9 @@ type This = Rc<Controller>;
 
 /// Starts a controller from what its disk has.
 pub fn start(world: &Shared, id: u64) {
+    if world.recovery.borrow().is_down(id) {
+        return;
+    }
     let kernel = &world.kernel;
     if world.disk(id).borrow().fault == Some(DiskFault::Failing) {
         // It cannot read what it has written.
@@ -64,7 +68,10 @@ pub fn start(world: &Shared, id: u64) {
     let parts = Parts {
         process,
         me: id,
-        all: (1..=world.cluster.controllers).collect(),
+        all: match world.recovery.borrow().is_survivor(id) {
+            true => vec![id],
+            false => (1..=world.cluster.controllers).collect(),
+        },
         disk: world.disk(id),
         rng: world.rng(&format!("raft {id}")),
         witness: Rc::new(move |applied| witness.applied(applied)),
@@ -129,6 +136,7 @@ fn restart_later(world: &Shared, id: u64) {
 fn listen(controller: &This, inbox: &Queue<Message>) {
     let (this, inbox) = (Rc::clone(controller), inbox.clone());
     let handler = move |request: Request, responder: Responder| match request {
+        Request::Raft(_) if this.world.recovery.borrow().is_survivor(this.id) => {}
         Request::Raft(message) => inbox.push(message),
         Request::Api(api) => {
             let serving = serve(Rc::clone(&this), *api, responder);
@@ -261,8 +269,11 @@ impl Controller {
                     self.commit(change).await?;
                 }
                 let (pulse_ms, leads_in) = (self.now_ms(), self.raft.term());
-                self.world.oracle.borrow_mut().counted(node, leads_in, sent.unwrap_or(0));
-                Ok(ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, grants, register })
+                if !self.world.recovery.borrow().is_lost(self.id) {
+                    self.world.oracle.borrow_mut().counted(node, leads_in, sent.unwrap_or(0));
+                }
+                let hold = self.state().handover_hold(node, pulse_ms);
+                Ok(ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, hold, grants, register })
             }
             ApiCall::Change(change) => self.done(change, operation).await,
             ApiCall::Begin { vm, kind, node } => {

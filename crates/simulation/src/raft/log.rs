@@ -111,3 +111,27 @@ pub(super) fn decode(bytes: &[u8]) -> State {
         failed => unreachable!("a snapshot that cannot be read: {failed:?}"),
     }
 }
+
+impl super::Image {
+    /// The state with the whole log applied, the term, and the last index.
+    pub fn replay(&self) -> (State, u64, u64) {
+        let mut state = self.snapshot.as_ref().map_or_else(State::default, |it| decode(&it.image));
+        for command in self.log.iter().filter_map(|entry| entry.command.as_deref()) {
+            state.apply(command.clone());
+        }
+        let base = self.snapshot.as_ref().map_or(0, |it| it.index);
+        (state, self.term, base + self.log.len() as u64)
+    }
+}
+
+impl super::Disk {
+    pub fn image(&self) -> super::Image {
+        self.synced.clone()
+    }
+
+    /// What `bellwether-controller recover` writes.
+    pub fn replace(&mut self, state: &State, term: u64, index: u64) {
+        let snapshot = Some(Snapshot { index, term, image: encode(state).into() });
+        self.synced = super::Image { term, voted: None, snapshot, log: Vec::new() };
+    }
+}

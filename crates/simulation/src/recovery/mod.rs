@@ -1,0 +1,161 @@
+//! The loss of the quorum: a survivor with an outdated log is recovered, and the lost controllers return.
+//!
+//! It happens in the middle of a random scenario, under its faults and with its oracles. The lost controllers form a
+//! quorum of their own and lead with the ordinary code until all faults have ended.
+
+pub(crate) mod agent;
+pub(crate) mod lead;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bellwether_core::recovery::term_after;
+use bellwether_core::{Member, Place};
+use bellwether_types::{Epoch, NodeId, Ports, VmId, VmSpec};
+
+use crate::kernel::{HostId, MS};
+use crate::raft::{Applied, Image};
+use crate::rng::Rng;
+use crate::run::{Run, run_in};
+use crate::scenario::{Event, Request, Scenario};
+use crate::world::{Shared, World};
+use crate::{controller, faults};
+
+/// When the quorum is lost. Times count like those of the scenario's events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuorumLoss {
+    pub survivor: u64,
+    /// The survivor's log ends here.
+    pub log_until_ms: u64,
+    pub lost_at_ms: u64,
+    pub recovered_at_ms: u64,
+    pub others_return_at_ms: u64,
+}
+
+/// What a world knows of its recovery.
+#[derive(Default)]
+pub struct Recovery {
+    /// Only then do agents watch the storage, so that other runs keep their course.
+    pub is_planned: bool,
+    /// Once it has been recovered.
+    survivor: Option<u64>,
+    /// The controllers that cannot start at present.
+    down: Vec<u64>,
+    /// The term in the storage's notice, and in that of each agent's data directory.
+    on_storage: u64,
+    known: BTreeMap<NodeId, u64>,
+    /// What each VMM was built from.
+    specs: BTreeMap<(VmId, Epoch), VmSpec>,
+}
+
+impl Recovery {
+    pub fn is_lost(&self, controller: u64) -> bool {
+        self.survivor.is_some_and(|survivor| survivor != controller)
+    }
+
+    pub fn is_survivor(&self, controller: u64) -> bool {
+        self.survivor == Some(controller)
+    }
+
+    pub fn is_down(&self, controller: u64) -> bool {
+        self.down.contains(&controller)
+    }
+}
+
+/// The random scenario of a seed, with the loss of its quorum.
+pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
+    let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "quorum loss"));
+    (scenario.cluster.controllers, scenario.cluster.is_latest) = (3, true);
+    // The oracles of these need the whole log.
+    scenario.events.retain(|it| {
+        !matches!(it.event, Event::Request(Request::MoveDisk { .. } | Request::Maintain(_)))
+    });
+    let lost_at_ms = rng.within(16_000, scenario.heal_at_ms - 10_000);
+    let recovered_at_ms = lost_at_ms + rng.within(500, 8_000);
+    let loss = QuorumLoss {
+        survivor: rng.within(1, 3),
+        log_until_ms: rng.within(8_000, lost_at_ms),
+        others_return_at_ms: recovered_at_ms + rng.below(12_000),
+        lost_at_ms,
+        recovered_at_ms,
+    };
+    (scenario, loss)
+}
+
+pub fn run(scenario: &Scenario, loss: QuorumLoss) -> Run {
+    let world = World::new(scenario.seed, &scenario.cluster);
+    world.recovery.borrow_mut().is_planned = true;
+    run_in(world, scenario, |world| {
+        let at = |at_ms: u64, work: Box<dyn FnOnce(&Shared)>| {
+            let there = Rc::clone(world);
+            world.kernel.at(world.opened_at.get() + at_ms * MS, move |_| work(&there));
+        };
+        let end_ms = scenario.heal_at_ms.max(loss.others_return_at_ms) + 20_000;
+        at(loss.log_until_ms, Box::new(move |world| cut_log(world, loss)));
+        at(loss.lost_at_ms, Box::new(|world| lose(world, vec![1, 2, 3])));
+        at(loss.others_return_at_ms + 1, Box::new(bring_back));
+        let others = (1..=3).filter(|id| *id != loss.survivor).collect();
+        at(end_ms, Box::new(|world| lose(world, others)));
+    })
+}
+
+fn cut_log(world: &Shared, loss: QuorumLoss) {
+    let (image, there) = (world.disk(loss.survivor).borrow().image(), Rc::clone(world));
+    let after = (loss.recovered_at_ms - loss.log_until_ms) * MS;
+    world.kernel.after(after, move |_| recover(&there, loss.survivor, &image));
+}
+
+fn lose(world: &Shared, controllers: Vec<u64>) {
+    world.say("fault", format!("controllers {controllers:?} are lost"));
+    controllers.iter().for_each(|id| controller::kill(world, *id));
+    world.recovery.borrow_mut().down = controllers;
+}
+
+fn bring_back(world: &Shared) {
+    world.say("fault", "the lost controllers return");
+    world.recovery.borrow_mut().down.clear();
+    (1..=3).for_each(|id| faults::start_controller(world, id));
+}
+
+fn recover(world: &Shared, id: u64, image: &Image) {
+    let (mut state, term, index) = image.replay();
+    let Some(cluster) = &mut state.cluster else {
+        // `recover` refuses a controller that never got the state.
+        return bring_back(world);
+    };
+    // The simulated storage names its files by relative paths.
+    cluster.storage = "".into();
+    let now_ms = world.kernel.wall_ms(HostId(id));
+    let term = term_after(term, now_ms / 1_000);
+    let (name, address) = (format!("n{id}"), "127.0.0.1".into());
+    state.begin_recovery(now_ms, Member { id, name, address, ports: Ports::default() }, term);
+    world.say("admin", format!("c{id} is recovered from log entry {index}"));
+    world.disk(id).borrow_mut().replace(&state, term, index + 1);
+    world.log_seen.set(state.next_event);
+    world.oracle.borrow_mut().recovered(state);
+    let mut recovery = world.recovery.borrow_mut();
+    recovery.survivor = Some(id);
+    recovery.down.retain(|other| *other != id);
+    drop(recovery);
+    faults::start_controller(world, id);
+}
+
+impl World {
+    /// Notes what any controller has applied. True if it is a lost one, whose log does not count.
+    pub(crate) fn is_lost_entry(&self, applied: &Applied<'_>) -> bool {
+        let mut recovery = self.recovery.borrow_mut();
+        if !recovery.is_planned {
+            return false;
+        }
+        let is_lost = recovery.is_lost(applied.controller);
+        for vm in applied.after.vms.values() {
+            if let Place::Runner(runner) = &vm.place {
+                recovery.specs.entry((vm.id, runner.epoch)).or_insert_with(|| vm.spec.clone());
+                if is_lost {
+                    self.oracle.borrow_mut().allow(vm.id, runner);
+                }
+            }
+        }
+        is_lost
+    }
+}

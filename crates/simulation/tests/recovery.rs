@@ -1,0 +1,52 @@
+//! The recovery from a lost quorum, with a survivor whose log is behind and lost controllers that return.
+
+use bellwether_simulation::recovery::{self, QuorumLoss};
+use bellwether_simulation::{
+    Cluster, Coverage, Event, Fault, Opening, Request, Scenario, Timed, Verdict,
+};
+
+#[test]
+fn under_any_faults_a_recovery_keeps_the_invariants() {
+    let mut coverage = Coverage::default();
+    for seed in 1..=40 {
+        let (scenario, loss) = recovery::random(seed);
+        let result = recovery::run(&scenario, loss);
+        assert_eq!(result.verdict, Verdict::Held, "seed {seed}, {loss:?}");
+        coverage.merge(&result.coverage);
+    }
+    for point in ["as recorded", "running", "revoked", "stopped", "late node", "lost leader"] {
+        assert!(coverage.count("recovery", point) > 0, "no run reached `{point}`");
+    }
+}
+
+#[test]
+fn what_the_survivor_missed_is_found_and_no_guest_restarts() {
+    let cluster = Cluster { is_latest: true, ..Cluster::of(4, &["moved", "saved", "stopped"]) };
+    let mut scenario = Scenario { opening: Opening::WhenReady, ..Scenario::calm(cluster) };
+    let requests = [
+        Request::Migrate { vm: "moved".into(), node: Some(4) },
+        Request::Save { vm: "saved".into() },
+        Request::Stop { vm: "stopped".into() },
+    ];
+    scenario.events = requests.map(|it| Timed { at_ms: 2_000, event: Event::Request(it) }).into();
+    // Only the storage can tell node 4 of the recovery, and the lost controllers reach it first.
+    let cut = Fault::Cut { from: 1, to: 4, both: true, for_ms: 40_000 };
+    scenario.events.push(Timed { at_ms: 15_000, event: Event::Fault(cut) });
+    scenario.heal_at_ms = 70_000;
+    let loss = QuorumLoss {
+        survivor: 1,
+        log_until_ms: 1_000,
+        lost_at_ms: 15_000,
+        recovered_at_ms: 16_000,
+        others_return_at_ms: 20_000,
+    };
+    let result = recovery::run(&scenario, loss);
+    assert_eq!(result.verdict, Verdict::Held);
+    for text in ["moved may be running on n4", "saved was found saved", "stopped was found stopped"]
+    {
+        assert!(result.log.iter().any(|line| line.text.contains(text)), "{text}");
+    }
+    assert!(result.coverage.count("recovery", "notice read from the storage") > 0);
+    let since: Vec<_> = result.timeline.begun.iter().filter(|it| it.at_ms > 15_000).collect();
+    assert!(since.is_empty(), "{since:?}");
+}
