@@ -5,6 +5,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bellwether_types::ClusterId;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -22,12 +24,16 @@ use crate::files::FilesError;
 use crate::identity::{
     Identity, IdentityError, PeerError, Role, ca_identity, ca_uri, check_name, parse, spki_of,
 };
+use crate::trust::TrustedCas;
 
-/// Ten years: a cluster outlives its first administrators, and there is no CA rotation yet.
+/// Ten years: a rotation needs an operator, and new trust in every browser.
 const CA_DAYS: u64 = 3650;
-/// So long before its end a certificate is to be renewed: nobody does it without a person.
+/// Operators are warned this long before a certificate expires, because its automatic renewal has failed.
 const RENEWAL_DAYS: u64 = 90;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// The block after the private key of a successor, with the key of state files in base 64.
+const BEGIN_STATE_KEY: &str = "-----BEGIN BELLWETHER STATE KEY-----";
+const END_STATE_KEY: &str = "-----END BELLWETHER STATE KEY-----";
 
 /// Why a CA cannot be made, read or used.
 #[derive(Debug, thiserror::Error)]
@@ -147,6 +153,8 @@ pub struct Ca {
     name: String,
     pin: CaPin,
     not_after: SystemTime,
+    /// The key of state files of the cluster's first CA, if this is a later one.
+    inherited_state_key: Option<Zeroizing<[u8; 32]>>,
 }
 
 impl fmt::Debug for Ca {
@@ -167,23 +175,35 @@ impl Ca {
         check_name(name)?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
             .map_err(make("generate the CA's key"))?;
-        let mut params = named_params(name)?;
-        // Two clusters of one name must have two subjects, or a certificate of the other one would
-        // be refused for its signature rather than for its issuer.
-        params.distinguished_name.push(DnType::OrganizationalUnitName, cluster.to_string());
-        set_validity(&mut params, Validity::days(now, CA_DAYS))?;
-        params.subject_alt_names = vec![SanType::URI(ia5(ca_uri(cluster, name))?)];
-        // Path length 0: what the CA signs can never sign further certificates.
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let params = ca_params(cluster, name, None, now)?;
         let certificate = params.self_signed(&key).map_err(make("sign the CA's certificate"))?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
+    }
+
+    /// Makes the CA that replaces this one. It has a new private key, and the same key of state files.
+    pub fn successor(&self, now: SystemTime) -> Result<Self, CaError> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+            .map_err(make("generate the CA's key"))?;
+        let pin = CaPin(sha256(&rcgen::PublicKeyData::subject_public_key_info(&key)));
+        let params = ca_params(self.cluster, &self.name, Some(pin), now)?;
+        let certificate = params.self_signed(&key).map_err(make("sign the CA's certificate"))?;
+        let successor = Self::from_pem(&certificate.pem(), &Zeroizing::new(key.serialize_pem()))?;
+        Ok(Self { inherited_state_key: Some(self.state_key()), ..successor })
+    }
+
+    /// A certificate for the key of a successor. With it in the chain, a client that trusts only this CA accepts the
+    /// successor's servers. rustls does not apply the path length of a trust anchor; other libraries do.
+    pub(crate) fn cross_sign(&self, successor: &Self) -> Result<CertificateDer<'static>, CaError> {
+        let params = ca_params(self.cluster, &self.name, Some(successor.pin), SystemTime::now())?;
+        let signed = params.signed_by(successor.issuer.key(), &self.issuer);
+        Ok(signed.map_err(make("sign the next CA's key"))?.der().clone())
     }
 
     /// Takes a CA from its two PEM texts, as the join reply carries them to a controller.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Self, CaError> {
         let certificate = disk::one_certificate(certificate_pem).map_err(CaError::NotCa)?;
         let (cluster, name) = check_ca(&certificate)?;
+        let (key_pem, inherited_state_key) = split_state_key(key_pem)?;
         let key = parse_key(key_pem).map_err(CaError::Key)?;
         if spki_of(&certificate).map_err(CaError::NotCa)?
             != rcgen::PublicKeyData::subject_public_key_info(&key)
@@ -195,11 +215,24 @@ impl Ca {
         let issuer = Issuer::from_ca_cert_der(&certificate, key)
             .map_err(make("read the CA's certificate"))?;
         let certificate_pem = disk::certificate_to_pem(&certificate);
-        Ok(Self { certificate, certificate_pem, issuer, cluster, name, pin, not_after })
+        Ok(Self {
+            certificate,
+            certificate_pem,
+            issuer,
+            cluster,
+            name,
+            pin,
+            not_after,
+            inherited_state_key,
+        })
     }
 
-    /// Reads `ca.pem` and `ca-key.pem` of a directory.
+    /// Reads `ca.pem` and `ca-key.pem` of a directory. During a rotation it is the CA of the directory's certificate.
     pub fn load(dir: &Path) -> Result<Self, FilesError> {
+        if let Some(trusted) = TrustedCas::of_rotation(dir)? {
+            let issuer = trusted.require_issuer(dir, &disk::read_text(dir, disk::CERT)?)?;
+            return issuer.signer().ok_or_else(|| FilesError::Missing { path: dir.join(CA_KEY) });
+        }
         let certificate = disk::read_text(dir, CA_CERT)?;
         let key = disk::read_secret(dir, CA_KEY)?;
         Self::from_pem(&certificate, &key)
@@ -241,8 +274,18 @@ impl Ca {
         certificate_pem: &str,
         validity: Validity,
     ) -> Result<IssuedCertificate, CaError> {
+        self.renew_from(self, certificate_pem, validity)
+    }
+
+    /// Like [`Ca::renew`], for a certificate that `issuer` has issued.
+    pub fn renew_from(
+        &self,
+        issuer: &Self,
+        certificate_pem: &str,
+        validity: Validity,
+    ) -> Result<IssuedCertificate, CaError> {
         let old = disk::one_certificate(certificate_pem).map_err(CaError::NotCa)?;
-        verify_issued(&old, &self.certificate).map_err(CaError::NotCa)?;
+        verify_issued(&old, &issuer.certificate).map_err(CaError::NotCa)?;
         let identity = crate::identity::peer_identity(std::slice::from_ref(&old), self.cluster)
             .map_err(CaError::NotCa)?;
         let key = VerifiedCsr::of_certificate(&old).map_err(CaError::NotCa)?;
@@ -275,7 +318,7 @@ impl Ca {
         common_name: &str,
         validity: Validity,
     ) -> Result<CertificateParams, CaError> {
-        let mut params = named_params(common_name)?;
+        let mut params = named_params(common_name, &self.pin.0[..4])?;
         // A certificate that outlives its CA would fail without its own date saying why.
         let not_after = validity.not_after.min(self.not_after);
         set_validity(&mut params, Validity { not_after, ..validity })?;
@@ -322,19 +365,65 @@ impl Ca {
         &self.certificate_pem
     }
 
-    /// The private key. It goes to controllers that join, over TLS, and to `ca-key.pem`.
+    /// The private key. It goes to controllers that join, over TLS, and to `ca-key.pem`. An inherited key
+    /// of state files is part of the text, so that the two cannot be separated.
     pub fn key_pem(&self) -> Zeroizing<String> {
-        Zeroizing::new(self.issuer.key().serialize_pem())
+        let private = Zeroizing::new(self.issuer.key().serialize_pem());
+        let Some(inherited) = &self.inherited_state_key else { return private };
+        let encoded = Zeroizing::new(STANDARD.encode(inherited.as_slice()));
+        Zeroizing::new(
+            [private.as_str(), BEGIN_STATE_KEY, "\n", encoded.as_str(), "\n", END_STATE_KEY, "\n"]
+                .concat(),
+        )
     }
 
-    /// The secret from which the keys of the cluster's state files come. It follows from the private
-    /// key, so that every controller has it from its joining on, and no file more is to be kept.
+    /// The secret from which the keys of the cluster's state files come. It is derived from the private key of the
+    /// cluster's first CA, and each successor inherits it.
     pub fn state_key(&self) -> Zeroizing<[u8; 32]> {
+        if let Some(inherited) = &self.inherited_state_key {
+            return inherited.clone();
+        }
         let private = Zeroizing::new(self.issuer.key().serialize_der());
         let key = hmac::Key::new(hmac::HMAC_SHA256, &private);
         let tag = hmac::sign(&key, b"bellwether key of state files, 1");
         Zeroizing::new(std::array::from_fn(|at| tag.as_ref()[at]))
     }
+}
+
+type StateKey = Zeroizing<[u8; 32]>;
+
+/// Separates the private key from an inherited key of state files.
+fn split_state_key(text: &str) -> Result<(&str, Option<StateKey>), CaError> {
+    let Some((private, block)) = text.split_once(BEGIN_STATE_KEY) else { return Ok((text, None)) };
+    let encoded = block.split_once(END_STATE_KEY).map_or("", |(encoded, _)| encoded.trim());
+    let mut key = Zeroizing::new([0; 32]);
+    match STANDARD.decode_slice(encoded, key.as_mut_slice()) {
+        Ok(32) => Ok((private, Some(key))),
+        _ => Err(CaError::Key(CsrError::Key(rcgen::Error::CouldNotParseKeyPair))),
+    }
+}
+
+/// `successor` is the pin of a CA that is not the cluster's first.
+fn ca_params(
+    cluster: ClusterId,
+    name: &str,
+    successor: Option<CaPin>,
+    now: SystemTime,
+) -> Result<CertificateParams, CaError> {
+    let mut params = named_params(name, &[])?;
+    // Two CAs must have two subjects, or a certificate of the other one would be refused for its signature rather
+    // than for its issuer.
+    let unit = match successor {
+        Some(pin) => format!("{cluster} {:.16}", pin.to_string()),
+        None => cluster.to_string(),
+    };
+    params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+    set_validity(&mut params, Validity::days(now, CA_DAYS))?;
+    params.subject_alt_names = vec![SanType::URI(ia5(ca_uri(cluster, name))?)];
+    // Path length 0: what the CA signs can never sign further certificates.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
 }
 
 /// Checks that a certificate is a Bellwether CA's, and reads the cluster's identity and name.
@@ -372,7 +461,9 @@ fn system_time(seconds: i64) -> SystemTime {
     UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
 }
 
-fn named_params(common_name: &str) -> Result<CertificateParams, CaError> {
+/// `mark` follows the first byte of the serial number. The start of the issuer's pin there tells the cluster, which
+/// records only serial numbers, whose certificates are still from the old CA.
+fn named_params(common_name: &str, mark: &[u8]) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "Bellwether");
@@ -381,6 +472,7 @@ fn named_params(common_name: &str) -> Result<CertificateParams, CaError> {
     let mut serial = [0u8; 16];
     crate::token::fill_random(&mut serial).map_err(|_| CaError::Random)?;
     serial[0] = (serial[0] & 0x7f) | 0x40;
+    serial[1..][..mark.len()].copy_from_slice(mark);
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(params)
 }

@@ -267,13 +267,20 @@ fn explain(error: &rustls::Error) -> String {
             "the server refused the role of this certificate: this port serves other roles"
         }
         rustls::Error::AlertReceived(Alert::UnknownCA) => {
-            "the server does not know the CA of this certificate: it belongs to another cluster"
+            "the server does not know the CA of this certificate: it belongs to another cluster, or its CA has been \
+             retired"
         }
         rustls::Error::AlertReceived(Alert::CertificateExpired) => {
             "the server refused this certificate as expired or not yet valid: check both clocks"
         }
         rustls::Error::AlertReceived(Alert::CertificateRequired) => {
             "the server requires a client certificate"
+        }
+        rustls::Error::InvalidCertificate(cause @ CertificateError::UnknownIssuer) => {
+            return format!(
+                "the server's certificate was refused: {cause}: it belongs to another cluster, or the cluster's CA \
+                 has been rotated"
+            );
         }
         rustls::Error::InvalidCertificate(cause) => {
             return format!("the server's certificate was refused: {cause}");

@@ -17,6 +17,7 @@ pub(crate) const CA_CERT: &str = "ca.pem";
 pub(crate) const CA_KEY: &str = "ca-key.pem";
 pub(crate) const CERT: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
+pub(crate) const ROTATION: &str = "rotation.pem";
 
 /// No file of ours has more; a device or a log file given by mistake must not fill the memory.
 const FILE_LEN_MAX: u64 = 64 * 1024;
@@ -93,6 +94,18 @@ pub(crate) fn write_secret(dir: &Path, name: &str, contents: &str) -> Result<(),
     write_atomic(dir, name, contents.as_bytes(), 0o600)
 }
 
+pub(crate) fn remove(dir: &Path, name: &str) -> Result<(), FilesError> {
+    let path = dir.join(name);
+    std::fs::remove_file(&path).map_err(|source| FilesError::io("remove", &path, source))?;
+    sync_dir(dir)
+}
+
+/// Keeps other writers out until the result is dropped: several commands may renew one identity at once.
+pub(crate) fn lock(dir: &Path) -> Result<File, FilesError> {
+    let locked = File::open(dir).and_then(|file| file.lock().map(|()| file));
+    locked.map_err(|source| FilesError::io("lock", dir, source))
+}
+
 /// Temporary file, fsync, rename, fsync of the directory: after a power cut the name means the old
 /// file or the new one, never a part of one.
 fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<(), FilesError> {
@@ -111,6 +124,10 @@ fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<()
     };
     write_new(&tmp, contents, mode).map_err(fail)?;
     std::fs::rename(&tmp, &target).map_err(fail)?;
+    sync_dir(dir)
+}
+
+fn sync_dir(dir: &Path) -> Result<(), FilesError> {
     File::open(dir)
         .and_then(|dir| dir.sync_all())
         .map_err(|source| FilesError::io("sync the directory", dir, source))

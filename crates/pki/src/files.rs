@@ -3,6 +3,7 @@
 //! ```text
 //! ca.pem       the cluster's CA
 //! ca-key.pem   its key (0600), on controllers only
+//! rotation.pem both CAs (0600), only while the CA is rotated
 //! key.pem      the key of this process (0600)
 //! cert.pem     the certificate for it, always written last
 //! ```
@@ -23,8 +24,9 @@ use zeroize::Zeroizing;
 
 use crate::ca::{Ca, CaError, CaPin, Validity, check_ca, not_after, not_before, verify_issued};
 use crate::csr::{CsrError, key_der, parse_key};
-use crate::disk::{self, CA_CERT, CA_KEY, CERT, KEY};
+use crate::disk::{self, CA_CERT, CA_KEY, CERT, KEY, ROTATION};
 use crate::identity::{Identity, PeerError, Role, parse, peer_identity, spki_of};
+use crate::trust::{TrustedCa, TrustedCas};
 
 /// What is wrong with which file, and what to do about it.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +86,7 @@ pub struct IdentityFiles {
     cluster_name: String,
     pin: CaPin,
     ca: Option<Ca>,
+    trusted: TrustedCas,
 }
 
 impl fmt::Debug for IdentityFiles {
@@ -111,6 +114,10 @@ impl IdentityFiles {
     pub fn load_at(dir: &Path, now: SystemTime) -> Result<Self, FilesError> {
         // First the file that is written last, so that an interrupted set-up is called by its name.
         let certificate = disk::read_text(dir, CERT)?;
+        if let Some(trusted) = TrustedCas::of_rotation(dir)? {
+            let key = disk::read_secret(dir, KEY)?;
+            return Self::check_trusted(dir, &trusted, &certificate, &key, now);
+        }
         let ca = disk::read_text(dir, CA_CERT)?;
         let key = disk::read_secret(dir, KEY)?;
         let ca_key = match disk::exists(dir, CA_KEY) {
@@ -134,6 +141,29 @@ impl IdentityFiles {
         Self::check(Path::new(""), texts, SystemTime::now())
     }
 
+    /// Like [`IdentityFiles::from_pem`], for a certificate of any of these CAs.
+    pub fn from_trusted(
+        trusted: &TrustedCas,
+        certificate_pem: &str,
+        key_pem: &str,
+    ) -> Result<Self, FilesError> {
+        Self::check_trusted(Path::new(""), trusted, certificate_pem, key_pem, SystemTime::now())
+    }
+
+    fn check_trusted(
+        dir: &Path,
+        trusted: &TrustedCas,
+        certificate: &str,
+        key: &str,
+        now: SystemTime,
+    ) -> Result<Self, FilesError> {
+        let issuer = trusted.require_issuer(dir, certificate)?;
+        let (ca, ca_key) =
+            (issuer.certificate_pem(), issuer.key_pem.as_ref().map(|it| it.as_str()));
+        let files = Self::check(dir, Texts { ca: &ca, certificate, key, ca_key }, now)?;
+        Ok(Self { trusted: trusted.clone(), ..files })
+    }
+
     fn check(dir: &Path, texts: Texts<'_>, now: SystemTime) -> Result<Self, FilesError> {
         let path = |name: &str| dir.join(name);
         let ca_certificate = disk::one_certificate(texts.ca)
@@ -148,7 +178,10 @@ impl IdentityFiles {
         let ca = texts.ca_key.map(|text| check_ca_key(dir, texts.ca, text)).transpose()?;
         let pin = CaPin::of(&ca_certificate)
             .map_err(|source| FilesError::Certificate { path: path(CA_CERT), source })?;
-        Ok(Self { ca_certificate, certificate, key, identity, cluster_name, pin, ca })
+        let key_pem = ca.as_ref().map(Ca::key_pem);
+        let trusted =
+            TrustedCas(vec![TrustedCa { certificate: ca_certificate.clone(), pin, key_pem }]);
+        Ok(Self { ca_certificate, certificate, key, identity, cluster_name, pin, ca, trusted })
     }
 
     /// Writes the identity into a directory that holds none. `cert.pem` comes last.
@@ -160,13 +193,19 @@ impl IdentityFiles {
             Some(ca) => ca.save(dir)?,
             None => disk::write_public(dir, CA_CERT, &self.ca_pem())?,
         }
+        if self.trusted.0.len() > 1 {
+            disk::write_secret(dir, ROTATION, &self.trusted.to_pem(self.role()))?;
+        }
         disk::write_secret(dir, KEY, &self.key_pem())?;
         disk::write_public(dir, CERT, &self.certificate_pem())
     }
 
     /// Replaces `cert.pem` by a newer certificate for the same key and the same identity.
     pub fn renew(dir: &Path, certificate_pem: &str) -> Result<Self, FilesError> {
-        let ca = disk::read_text(dir, CA_CERT)?;
+        let ca = match TrustedCas::of_rotation(dir)? {
+            Some(trusted) => trusted.require_issuer(dir, certificate_pem)?.certificate_pem(),
+            None => disk::read_text(dir, CA_CERT)?,
+        };
         let key = disk::read_secret(dir, KEY)?;
         let new = Self::from_pem(&ca, certificate_pem, &key, None)?;
         let there = disk::read_text(dir, CERT)?;
@@ -196,9 +235,9 @@ impl IdentityFiles {
         disk::exists(dir, CERT)
     }
 
-    /// Refuses an identity of another CA than the one that the join token pins.
+    /// Refuses an identity that does not trust the CA that the join token pins.
     pub fn require_pin(&self, expected: CaPin) -> Result<(), FilesError> {
-        if self.pin == expected {
+        if self.trusted.pins().contains(&expected) {
             return Ok(());
         }
         Err(FilesError::Pin { expected, actual: self.pin })
@@ -232,6 +271,11 @@ impl IdentityFiles {
     /// The CA, where this process may issue certificates.
     pub fn ca(&self) -> Option<&Ca> {
         self.ca.as_ref()
+    }
+
+    /// The CAs whose certificates this process accepts.
+    pub fn trusted(&self) -> &TrustedCas {
+        &self.trusted
     }
 
     /// When the certificate ends.

@@ -1,7 +1,8 @@
 //! Certificates, roles and TLS configuration of a cluster.
 //!
-//! A cluster has one certificate authority ([`Ca`]). Each certificate says in its URI SAN who its
-//! holder is ([`Identity`]): the cluster, the role, the number and the name. Only the web port
+//! A cluster has one certificate authority ([`Ca`]), or two during a rotation ([`TrustedCas`]).
+//! Each certificate says in its URI SAN who its holder
+//! is ([`Identity`]): the cluster, the role, the number and the name. Only the web port
 //! listens without mutual TLS, and each port knows the roles it serves:
 //!
 //! ```text
@@ -27,8 +28,10 @@ mod identity;
 mod require_role;
 mod serve;
 mod site_token;
+mod succession;
 mod tls;
 mod token;
+mod trust;
 mod verify;
 mod web;
 
@@ -43,10 +46,12 @@ pub use identity::{Identity, IdentityError, PeerError, Role, ServerIdentity, pee
 pub use require_role::{RequireRole, RequireRoleService, caller};
 pub use serve::{ConnectInfo, ServeLimits, StayLimits, TlsConnection, TlsIncoming, serve_tls};
 pub use site_token::{SiteToken, SiteTokenError, check_site_addresses};
+pub use succession::{is_renewal_due, observing_client_config, serial_of};
 pub use tls::{
     AGENT_PORT_ROLES, API_PORT_ROLES, RAFT_PORT_ROLES, Reloadable, ServerTls, TlsError,
     client_config, install_crypto_provider, join_client_config, join_server_config, provider,
     server_config,
 };
 pub use token::{JoinSecret, JoinToken, SecretHash, TokenError};
+pub use trust::TrustedCas;
 pub use web::{WEB_CERTIFICATE_DAYS, WebCertificate, WebCertificateError};

@@ -165,7 +165,7 @@ impl TlsIncoming {
             tracing::debug!(%remote, "dropped the oldest handshake for a new one");
             handle.abort();
         }
-        let task = handshake(stream, remote, self.tls.current(), self.limits.handshake_timeout);
+        let task = handshake(stream, remote, self.tls.clone(), self.limits.handshake_timeout);
         let handle = self.handshakes.spawn(task);
         self.oldest.push_back((handle.id(), handle));
     }
@@ -191,9 +191,10 @@ impl TlsIncoming {
 async fn handshake(
     stream: TcpStream,
     remote_addr: SocketAddr,
-    tls: ServerTls,
+    reloadable: Reloadable<ServerTls>,
     limit: Duration,
 ) -> Option<TlsConnection> {
+    let tls = reloadable.current();
     // Commands and heartbeats are small and must not wait for more bytes.
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%remote_addr, %error, "cannot set TCP_NODELAY");
@@ -201,7 +202,14 @@ async fn handshake(
     let acceptor = TlsAcceptor::from(Arc::clone(tls.config()));
     let accepted = acceptor.accept(stream).into_fallible();
     match tokio::time::timeout(limit, accepted).await {
-        Ok(Ok(stream)) => TlsConnection::new(stream, remote_addr, &tls),
+        Ok(Ok(stream)) => {
+            let mut connection = TlsConnection::new(stream, remote_addr, &tls)?;
+            // An open connection must not outlive the retirement of its client's CA.
+            if let Some(client) = tls.proven_cluster().and(connection.info.peer_certs.first()) {
+                connection.cutoff = Cutoff::after(reloadable.distrusted(tls, client.clone()));
+            }
+            Some(connection)
+        }
         Ok(Err((error, stream))) => {
             tracing::debug!(%remote_addr, %error, "the TLS handshake failed");
             // Whoever is refused by mistake should learn why; whoever does not listen is left.

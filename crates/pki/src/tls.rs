@@ -1,7 +1,7 @@
 //! TLS configurations of the ports and of their clients. TLS 1.3 only, ALPN `h2` only.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use bellwether_types::ClusterId;
 use rustls::client::Resumption;
@@ -11,8 +11,9 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::CertificateDer;
+use tokio::sync::watch;
 
-use crate::ca::CaPin;
+use crate::ca::{CaPin, verify_issued};
 use crate::csr::KeyAndCsr;
 use crate::files::IdentityFiles;
 use crate::identity::Role;
@@ -52,6 +53,8 @@ pub fn install_crypto_provider() {
 pub struct ServerTls {
     config: Arc<ServerConfig>,
     proven: Option<ClusterId>,
+    /// The CAs of the clients; none on the join port.
+    cas: Arc<[CertificateDer<'static>]>,
 }
 
 impl ServerTls {
@@ -75,23 +78,34 @@ impl fmt::Debug for ServerTls {
 /// A value that can be replaced while it is in use, so that a renewed certificate needs no restart.
 /// New connections take the new value; those that stand keep what they were made with.
 pub struct Reloadable<T> {
-    current: Arc<RwLock<T>>,
+    current: Arc<watch::Sender<T>>,
 }
 
 impl<T: Clone> Reloadable<T> {
     pub fn new(value: T) -> Self {
-        Self { current: Arc::new(RwLock::new(value)) }
+        Self { current: Arc::new(watch::Sender::new(value)) }
     }
 
     /// What new connections use.
     pub fn current(&self) -> T {
-        // Nothing can panic while the lock is held, so that a poisoned one still holds good data.
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.borrow().clone()
     }
 
     /// Replaces the value for all clones of this.
     pub fn replace(&self, value: T) {
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = value;
+        self.current.send_replace(value);
+    }
+}
+
+impl Reloadable<ServerTls> {
+    /// Waits until the CA of a client is no longer trusted. The client's handshake used `verified_by`.
+    pub(crate) async fn distrusted(self, verified_by: ServerTls, client: CertificateDer<'static>) {
+        let is_distrusted = |tls: &ServerTls| {
+            !Arc::ptr_eq(&tls.cas, &verified_by.cas)
+                && tls.cas.iter().all(|ca| verify_issued(&client, ca).is_err())
+        };
+        // `self` holds the sender, so this cannot fail.
+        let _ = self.current.subscribe().wait_for(is_distrusted).await;
     }
 }
 
@@ -115,8 +129,9 @@ pub fn server_config(files: &IdentityFiles, allowed: &[Role]) -> Result<ServerTl
     let roots = Arc::new(roots_of(files)?);
     let chain = WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?;
     let verifier = RoleVerifier { chain, cluster: files.cluster(), allowed: allowed.into() };
-    let config = build_server(files, vec![files.certificate().clone()], Arc::new(verifier))?;
-    Ok(ServerTls { config: Arc::new(config), proven: Some(files.cluster()) })
+    let config = build_server(files, own_chain(files), Arc::new(verifier))?;
+    let cas = files.trusted().certificates().cloned().collect();
+    Ok(ServerTls { config: Arc::new(config), proven: Some(files.cluster()), cas })
 }
 
 /// The configuration of the join port: any client certificate, and the own chain with the CA in it,
@@ -125,9 +140,18 @@ pub fn join_server_config(files: &IdentityFiles) -> Result<ServerTls, TlsError> 
     if files.role() != Role::Controller {
         return Err(TlsError::JoinRole(files.role()));
     }
-    let chain = vec![files.certificate().clone(), files.ca_certificate().clone()];
+    let mut chain = own_chain(files);
+    chain.extend(files.trusted().certificates().cloned());
     let config = build_server(files, chain, Arc::new(AnyKeyVerifier { provider: provider() }))?;
-    Ok(ServerTls { config: Arc::new(config), proven: None })
+    Ok(ServerTls { config: Arc::new(config), proven: None, cas: Arc::new([]) })
+}
+
+/// A controller with a certificate of the new CA adds a link to the old one, for clients that know only that.
+fn own_chain(files: &IdentityFiles) -> Vec<CertificateDer<'static>> {
+    let cas = files.trusted().oldest_signer().zip(files.ca());
+    let link = cas.filter(|(old, own)| old.pin() != own.pin());
+    let link = link.and_then(|(old, own)| old.cross_sign(own).ok());
+    std::iter::once(files.certificate().clone()).chain(link).collect()
 }
 
 /// The configuration of a member that connects to another member.
@@ -173,9 +197,11 @@ fn harden_client(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-fn roots_of(files: &IdentityFiles) -> Result<RootCertStore, TlsError> {
+pub(crate) fn roots_of(files: &IdentityFiles) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add(files.ca_certificate().clone())?;
+    for ca in files.trusted().certificates() {
+        roots.add(ca.clone())?;
+    }
     Ok(roots)
 }
 
