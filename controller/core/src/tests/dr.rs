@@ -35,7 +35,7 @@ fn cluster(number: u8) -> ClusterId {
     ClusterId::from_uuid(Uuid::from_u128(0xc00 + u128::from(number)))
 }
 
-fn site(number: u8, name: &str) -> Site {
+pub(super) fn site(number: u8, name: &str) -> Site {
     Site {
         id: cluster(number),
         name: name.into(),
