@@ -9,12 +9,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use bellwether_core::State;
 use bellwether_member::CERTIFICATE_DAYS;
-use bellwether_pki::{Ca, IdentityFiles, ServerIdentity, Validity, days_to_renewal};
+use bellwether_pki::{Ca, IdentityFiles, ServerIdentity, TrustedCas, Validity, days_to_renewal};
 use futures::{StreamExt, future, stream};
 
 use crate::controller::Controller;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const NO_CA_KEY: &str = "the leader lacks the CA's key; copy `ca-key.pem` from another controller's data \
+    directory, and restart it";
 
 /// The CA of the cluster, which every controller has.
 pub fn cluster_ca(data_dir: &Path) -> anyhow::Result<Ca> {
@@ -33,11 +35,14 @@ pub fn renew_own(data_dir: &Path) -> anyhow::Result<IdentityFiles> {
 pub fn renewed(data_dir: &Path, certificate: &Path) -> anyhow::Result<String> {
     let old = bellwether_input::read_text(certificate)
         .with_context(|| format!("read {}", certificate.display()))?;
-    let new = cluster_ca(data_dir)?.renew(&old, five_years());
+    let own = cluster_ca(data_dir)?;
+    // During a rotation the holder may trust only the CA that issued it.
+    let issuer = TrustedCas::load(data_dir)?.signer_of(&old);
+    let new = issuer.unwrap_or(own).renew(&old, five_years());
     Ok(new.with_context(|| format!("renew {}", certificate.display()))?.pem().to_owned())
 }
 
-fn five_years() -> Validity {
+pub(crate) fn five_years() -> Validity {
     Validity::days(SystemTime::now(), CERTIFICATE_DAYS)
 }
 
@@ -110,7 +115,7 @@ fn judge(
             format!("expires in {days} days, after which the {whose} cannot connect to the cluster")
         }
     };
-    let remedy = "see `bellwether-controller renew --help`";
+    let remedy = "see `bellwether-controller renew --help`, or `bell cluster rotate-ca --help` if the CA expires too";
     Some(Expiring { name, text: format!("the {whose}'s certificate {what}: {remedy}") })
 }
 

@@ -11,8 +11,8 @@ use bellwether_core::observe::NodeReport;
 use bellwether_core::task::Measures;
 use bellwether_core::version::Support;
 use bellwether_core::{Command, Observed, Outcome, State, Timing};
-use bellwether_member::MemberConfig;
-use bellwether_pki::IdentityFiles;
+use bellwether_member::{LiveIdentity, MemberConfig};
+use bellwether_pki::{CaPin, IdentityFiles};
 use bellwether_raft::{ProposeError, RaftHandle};
 use bellwether_types::{MemberRole, NodeId, TaskId, WatchdogTiming};
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ pub struct Settings {
 /// One controller of the cluster.
 pub struct Controller {
     pub member: MemberConfig,
-    pub files: IdentityFiles,
+    pub identity: Arc<LiveIdentity>,
     pub timing: Timing,
     /// The times of the fence proof `watchdog`, if there is one.
     pub watchdog: Option<WatchdogTiming>,
@@ -84,7 +84,7 @@ impl Deref for StateGuard {
 impl Controller {
     pub fn new(
         member: MemberConfig,
-        files: IdentityFiles,
+        identity: Arc<LiveIdentity>,
         settings: Settings,
         raft: RaftHandle,
         links: Links,
@@ -92,7 +92,7 @@ impl Controller {
         let Settings { timing, watchdog, data_dir } = settings;
         Self {
             member,
-            files,
+            identity,
             timing,
             watchdog,
             data_dir,
@@ -127,11 +127,23 @@ impl Controller {
         self.raft.view().state
     }
 
+    /// The certificate and the CAs in use.
+    pub fn files(&self) -> Arc<IdentityFiles> {
+        self.identity.files()
+    }
+
+    /// The pin for tokens and paired sites: that of the newest CA through which every controller can be verified.
+    pub fn ca_pin(&self) -> CaPin {
+        let files = self.files();
+        let (pins, rotated) = (files.trusted().pins(), self.state().authorities.pin.parse().ok());
+        rotated.filter(|pin| pins.contains(pin)).or(pins.first().copied()).unwrap_or(files.ca_pin())
+    }
+
     /// The cluster's key for state files, or why this controller does not have it.
     pub fn state_key(&self) -> Result<Vec<u8>, &'static str> {
         let missing = "the leader lacks the CA key, from which the state file key is derived; \
             copy `ca-key.pem` from another controller's data directory";
-        Ok(self.files.ca().ok_or(missing)?.state_key().to_vec())
+        Ok(self.files().ca().ok_or(missing)?.state_key().to_vec())
     }
 
     /// Whether a member does not belong to the cluster any more, although its certificate is good.

@@ -4,19 +4,24 @@
 //! delaying a command.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bellwether_core::Node;
+use bellwether_member::LiveIdentity;
 use bellwether_pki::{
-    ChannelTimes, IdentityFiles, ServerIdentity, TlsError, connect_channel, connect_channel_with,
+    ChannelTimes, ServerIdentity, TlsError, connect_channel, connect_channel_with,
 };
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_raft::{ConnectError, ControllerNode};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
+
+/// An announced address counts for this long. A controller repeats it until the cluster has recorded it.
+const ANNOUNCED_FOR: Duration = Duration::from_secs(5);
 
 /// What a connection carries. Bulk data has its own, because a TCP connection delivers in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,23 +32,52 @@ pub enum Use {
     Bulk,
 }
 
-/// The channels of one controller.
+/// The channels of one controller. Clones share them.
+#[derive(Clone)]
 pub struct Links {
     tls: Tls,
-    open: Mutex<BTreeMap<(String, SocketAddr, Use), Channel>>,
+    open: Arc<Mutex<Open>>,
+    /// Where other controllers have last been found; see [`crate::addresses`].
+    announced: Arc<Mutex<BTreeMap<u64, (IpAddr, Instant)>>>,
+}
+
+struct Open {
+    /// The configuration when `channels` was last emptied.
+    tls: Arc<rustls::ClientConfig>,
+    channels: BTreeMap<(String, SocketAddr, Use), Channel>,
 }
 
 impl Links {
-    pub fn new(files: &IdentityFiles) -> Result<Self, TlsError> {
-        let tls = Tls::new(bellwether_pki::client_config(files)?);
-        Ok(Self { tls, open: Mutex::default() })
+    pub fn new(identity: &LiveIdentity) -> Result<Self, TlsError> {
+        let tls = identity.tls(bellwether_pki::client_config)?;
+        let open = Open { tls: tls.current(), channels: BTreeMap::new() };
+        Ok(Self { tls, open: Arc::new(Mutex::new(open)), announced: Arc::default() })
+    }
+
+    pub fn note_announced(&self, controller: u64, address: IpAddr) {
+        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        announced.insert(controller, (address, Instant::now()));
+    }
+
+    pub fn announced(&self, controller: u64) -> Option<IpAddr> {
+        let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCED_FOR).map(|it| it.0)
+    }
+
+    fn locate(&self, id: u64, node: &ControllerNode, port: u16) -> Result<SocketAddr, String> {
+        self.announced(id).map_or_else(|| resolve(&node.address, port), |ip| Ok((ip, port).into()))
     }
 
     fn channel(&self, server: ServerIdentity, addr: SocketAddr, usage: Use) -> Channel {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        // New calls use the new certificate, so that retiring the old CA does not interrupt them.
+        let tls = self.tls.current();
+        if !Arc::ptr_eq(&tls, &open.tls) {
+            *open = Open { tls, channels: BTreeMap::new() };
+        }
         let times = if usage == Use::Bulk { ChannelTimes::bulk() } else { ChannelTimes::default() };
         let made = || connect_channel_with(addr, self.tls.clone(), server, times);
-        open.entry((server.dns_name(), addr, usage)).or_insert_with(made).clone()
+        open.channels.entry((server.dns_name(), addr, usage)).or_insert_with(made).clone()
     }
 
     /// The agent of a node, wherever it registered from.
@@ -62,8 +96,17 @@ impl Links {
 
     /// The API of another controller.
     pub fn api(&self, id: u64, node: &ControllerNode, usage: Use) -> Result<Channel, String> {
-        let addr = resolve(&node.address, node.api_port)?;
+        let addr = self.locate(id, node, node.api_port)?;
         Ok(self.channel(ServerIdentity::Controller(id), addr, usage))
+    }
+
+    /// The Raft port of another controller, for its other services.
+    pub fn peer(&self, id: u64, node: &ControllerNode) -> Result<Channel, String> {
+        Ok(self.peer_at(id, self.locate(id, node, node.raft_port)?))
+    }
+
+    pub fn peer_at(&self, id: u64, addr: SocketAddr) -> Channel {
+        self.channel(ServerIdentity::Controller(id), addr, Use::Commands)
     }
 
     /// When the certificate ends that a member serves with.
@@ -80,7 +123,7 @@ impl Links {
 
     /// A new connection to the Raft port of another controller.
     pub fn raft(&self, id: u64, node: &ControllerNode) -> Result<Channel, ConnectError> {
-        let addr = resolve(&node.address, node.raft_port)?;
+        let addr = self.locate(id, node, node.raft_port)?;
         Ok(connect_channel(addr, self.tls.clone(), ServerIdentity::Controller(id)))
     }
 }

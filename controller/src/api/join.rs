@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bellwether_core::command::Change;
 use bellwether_core::{Outcome, version};
 use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
-use bellwether_pki::{ConnectInfo, Identity, JoinSecret, Validity, VerifiedCsr};
+use bellwether_pki::{ConnectInfo, Identity, IdentityFiles, JoinSecret, Validity, VerifiedCsr};
 use bellwether_proto::v1;
 use bellwether_proto::v1::join_server::Join;
 use bellwether_types::{MemberRole, Ports};
@@ -52,8 +52,12 @@ impl JoinApi {
         }
     }
 
-    fn sign(&self, identity: &Identity, csr: &VerifiedCsr) -> Result<String, Status> {
-        let ca = self.controller.files.ca().ok_or_else(|| {
+    fn sign(
+        files: &IdentityFiles,
+        identity: &Identity,
+        csr: &VerifiedCsr,
+    ) -> Result<String, Status> {
+        let ca = files.ca().ok_or_else(|| {
             Status::internal("this controller does not hold the CA's key; restore ca-key.pem")
         })?;
         let validity = Validity::days(SystemTime::now(), CERTIFICATE_DAYS);
@@ -87,6 +91,14 @@ impl Join for JoinApi {
         let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
         let checked = self.controller.state().check_newcomer(now, &hash, role, &message.name);
         checked.map_err(|refused| rejected(&refused))?;
+        if message.max_cluster_version < version::MAINTENANCE
+            && self.controller.state().authorities.rotation.is_some()
+        {
+            return Err(Status::failed_precondition(format!(
+                "{} is too old to join while the CA is being rotated; upgrade it, and join with the same token",
+                message.name
+            )));
+        }
         let mut _no_raise_meanwhile = None;
         if role == MemberRole::Controller {
             _no_raise_meanwhile = Some(self.controller.version_turn.lock().await);
@@ -116,10 +128,11 @@ impl JoinApi {
     ) -> Result<v1::JoinReply, Status> {
         let member = &self.controller.member;
         let identity = Identity { cluster: member.cluster_id, role: role.into(), id, name };
-        let certificate = self.sign(&identity, csr)?;
+        let files = self.controller.files();
+        let certificate = Self::sign(&files, &identity, csr)?;
         let state = self.controller.state();
         // Every controller signs for later newcomers, so each of them holds the CA's key.
-        let ca_key = match (role, self.controller.files.ca()) {
+        let ca_key = match (role, files.ca()) {
             (MemberRole::Controller, Some(ca)) => ca.key_pem().to_string(),
             _ => String::new(),
         };
@@ -128,7 +141,11 @@ impl JoinApi {
             cluster_name: member.cluster_name.clone(),
             id,
             certificate,
-            ca_certificate: self.controller.files.ca_pem(),
+            ca_certificate: files.ca_pem(),
+            trusted_cas: match files.trusted().pins().len() {
+                1 => String::new(),
+                _ => files.trusted().to_pem(role.into()).to_string(),
+            },
             ca_key,
             controllers: state.controllers.values().map(view::member).collect(),
             storage: state

@@ -92,7 +92,7 @@ impl IdentityApi {
     }
 
     /// Makes sure that the caller's certificate is known, and returns its serial number.
-    async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Status> {
+    pub(super) async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Status> {
         let Credential::Certificate(certificate) = &caller.credential else { return Ok(None) };
         let change = first_use(&self.controller.state(), certificate);
         if let Some(change) = change {

@@ -2,6 +2,7 @@
 
 mod account;
 mod authenticate;
+mod authority;
 mod certificates;
 mod login;
 mod password;
@@ -20,6 +21,7 @@ use std::time::Duration;
 use bellwether_core::auth::AuthChange;
 use bellwether_core::command::Change;
 use bellwether_proto::v1;
+use bellwether_proto::v1::authority_server::AuthorityServer;
 use bellwether_proto::v1::peers_server::PeersServer;
 use bellwether_proto::v1::sessions_server::{Sessions, SessionsServer};
 use bellwether_proto::v1::users_server::{Users, UsersServer};
@@ -106,6 +108,7 @@ pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
     let sessions = SessionsServer::new(api.clone());
     routes
         .add_service(sessions.max_decoding_message_size(SESSION_REQUEST_BYTES_MAX))
+        .add_service(AuthorityServer::new(api.clone()))
         .add_service(UsersServer::new(api.clone()))
         .add_service(PeersServer::new(api))
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
 use bellwether_input::read_text;
-use bellwether_pki::{WEB_CERTIFICATE_DAYS, WebCertificate};
+use bellwether_pki::{CaPin, WEB_CERTIFICATE_DAYS, WebCertificate};
 use rustls::ServerConfig;
 
 use super::{Warning, WebConfig};
@@ -21,6 +21,8 @@ pub struct Certificates<'a> {
     /// The last usable contents of the operator's files.
     own: Option<([String; 2], WebCertificate)>,
     issued: Option<(SystemTime, WebCertificate)>,
+    /// The CAs that were trusted when `issued` was made.
+    issued_under: Vec<CaPin>,
     own_warning: Warning,
     issue_warning: Warning,
 }
@@ -28,7 +30,16 @@ pub struct Certificates<'a> {
 impl<'a> Certificates<'a> {
     pub fn new(controller: &'a Controller, config: &'a WebConfig) -> Self {
         let (own_warning, issue_warning) = Default::default();
-        Self { controller, config, own: None, issued: None, own_warning, issue_warning }
+        let issued_under = Vec::new();
+        Self {
+            controller,
+            config,
+            own: None,
+            issued: None,
+            issued_under,
+            own_warning,
+            issue_warning,
+        }
     }
 
     /// The best certificate that there is now.
@@ -78,15 +89,19 @@ impl<'a> Certificates<'a> {
     fn issue_if_due(&mut self, now: SystemTime) -> anyhow::Result<()> {
         // A certificate is also replaced if the clock was set back to before it was issued.
         let is_fresh = |at: SystemTime| now.duration_since(at).is_ok_and(|age| age < RENEW_AFTER);
-        if self.issued.as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
+        let files = self.controller.files();
+        let pins = files.trusted().pins();
+        if self.issued.as_ref().is_some_and(|(at, _)| is_fresh(*at)) && pins == self.issued_under {
             return Ok(());
         }
-        let ca = self.controller.files.ca().context(
+        // Browsers and logins keep working until the old CA is retired.
+        let ca = files.trusted().oldest_signer().context(
             "the web port has no certificate, because this controller lacks the CA's key; copy `ca-key.pem` from \
              another controller and restart, or set `certificate` and `key` in the section [web] of controller.toml",
         )?;
-        let issued = WebCertificate::issue(ca, &self.names(), now);
+        let issued = WebCertificate::issue(&ca, &self.names(), now);
         self.issued = Some((now, issued.context("cannot issue the web port's certificate")?));
+        self.issued_under = pins;
         Ok(())
     }
 

@@ -275,6 +275,16 @@ mod tests {
     }
 
     #[test]
+    fn a_host_without_its_address_is_told_how_to_change_it() {
+        let mut config = MemberConfig { address: "192.0.2.77".parse().unwrap(), ..config() };
+        let error = config.require_address(Path::new("/data")).unwrap_err().to_string();
+        assert!(error.contains("`bell node set-address NEW_IP --data-dir /data`"), "{error}");
+        assert!(config.set_address("192.0.2.78".parse().unwrap()).is_err());
+        config.set_address("127.0.0.1".parse().unwrap()).unwrap();
+        config.require_address(Path::new("/data")).unwrap();
+    }
+
+    #[test]
     fn a_missing_file_says_how_to_become_a_member() {
         let dir = tempfile::tempdir().unwrap();
         let error = MemberConfig::load(dir.path()).unwrap_err();

@@ -90,7 +90,7 @@ impl MemberError {
             Self::BadToken { .. } => "copy the whole token from `bell cluster join-token`",
             Self::WrongCluster { .. } => {
                 "check that the address belongs to the cluster that you want to join; if that \
-                 cluster was recreated, create a new token"
+                 cluster was recreated or has rotated its CA, create a new token"
             }
             Self::Unreachable { .. } => {
                 "check that a controller runs at one of these addresses and that its join port is open"

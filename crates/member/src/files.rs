@@ -3,17 +3,19 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::MemberError;
 
 /// Writes a file through a temporary sibling, and returns when file and name are on the disk.
 ///
-/// `mode` holds from the first byte on, so a secret is never readable for a moment.
+/// `mode` holds from the first byte on, so a secret is never readable for a moment. A file that root replaces keeps
+/// its owner, so that a service can still read it.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), MemberError> {
     let temporary = sibling(path, "tmp");
     let written = write_new(&temporary, bytes, mode)
+        .and_then(|()| keep_owner(path, &temporary))
         .and_then(|()| std::fs::rename(&temporary, path))
         .map_err(|source| MemberError::io("write", path, source));
     if written.is_err() {
@@ -39,6 +41,16 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
+}
+
+fn keep_owner(old: &Path, new: &Path) -> std::io::Result<()> {
+    let own = new.symlink_metadata()?.uid();
+    match old.symlink_metadata() {
+        Ok(old) if own == 0 && old.uid() != 0 => {
+            std::os::unix::fs::lchown(new, Some(old.uid()), Some(old.gid()))
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn sync_dir(path: &Path) -> Result<(), MemberError> {

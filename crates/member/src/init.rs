@@ -15,8 +15,8 @@ use crate::files::{StagedDir, check_data_dir_free};
 use crate::storage::{Mark, STORAGE_DIRS, check_unowned};
 use crate::{KnownController, MemberConfig, MemberError, MemberRole, Ports, check_name};
 
-/// How long certificates last. Nothing renews them by itself, so that a short time would be a date on which
-/// the cluster stops.
+/// How long certificates last. Members of the first release are not renewed automatically, and a host may be off
+/// for long.
 pub const CERTIFICATE_DAYS: u64 = 5 * 365;
 
 /// What the administrator says about a new cluster.

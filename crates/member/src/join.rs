@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_pki::{
-    IdentityFiles, JoinToken, KeyAndCsr, Role, ServerIdentity, connect_channel, join_client_config,
+    IdentityFiles, JoinToken, KeyAndCsr, Role, ServerIdentity, TrustedCas, connect_channel,
+    join_client_config,
 };
 use bellwether_proto::v1;
 use bellwether_proto::v1::join_client::JoinClient;
@@ -175,9 +176,15 @@ fn accept(
             return Err("it carries the CA's key, which is not for agents".into());
         }
     };
-    let files =
-        IdentityFiles::from_pem(&reply.ca_certificate, &reply.certificate, &key.key_pem(), ca_key)
-            .map_err(|error| error.to_string())?;
+    let (certificate, key) = (&reply.certificate, key.key_pem());
+    let files = match reply.trusted_cas.as_str() {
+        "" => IdentityFiles::from_pem(&reply.ca_certificate, certificate, &key, ca_key),
+        both => {
+            let trusted = TrustedCas::from_pem(both).map_err(|error| error.to_string())?;
+            IdentityFiles::from_trusted(&trusted, certificate, &key)
+        }
+    };
+    let files = files.map_err(|error| error.to_string())?;
     files.require_pin(token.ca_pin).map_err(|error| error.to_string())?;
     let config = config_of(options, &reply)?;
     let given = files.identity();

@@ -60,6 +60,7 @@ impl Desk {
             _ => String::new(),
         };
         v1::JoinReply {
+            trusted_cas: String::new(),
             cluster_id: ca.cluster().to_string(),
             cluster_name: ca.name().to_owned(),
             id: 2,

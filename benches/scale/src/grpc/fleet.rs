@@ -122,7 +122,7 @@ impl Agent {
         let host = Host { node: Arc::clone(&node), claims: Arc::clone(claims), dark: dark.clone() };
         let mut port = JoinSet::new();
         port.spawn(serve(host, &member, &files).await?);
-        let tls = client_config(&files)?;
+        let tls = client_config(&files)?.into();
         let config = AgentConfig::default();
         let renewal = Renewal::new(Arc::clone(&node), config, member, data_dir, CAPACITY, tls);
         let mut renewals = JoinSet::new();

@@ -63,7 +63,7 @@ fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdenti
     Ok(v1::SiteIdentity {
         cluster_id: controller.member.cluster_id.to_string(),
         name: controller.member.cluster_name.clone(),
-        ca_pin: controller.files.ca_pin().to_string(),
+        ca_pin: controller.ca_pin().to_string(),
         public_key: key(controller)?.spki(),
         addresses,
         has_fixed_addresses: !chosen.is_empty(),
@@ -127,7 +127,7 @@ pub async fn invite(
     ensure_key(controller).await?;
     let token = SiteToken {
         cluster: controller.member.cluster_id,
-        ca_pin: controller.files.ca_pin(),
+        ca_pin: controller.ca_pin(),
         secret: JoinSecret::generate().map_err(internal)?,
         addresses: identity(controller, &addresses)?.addresses,
     };

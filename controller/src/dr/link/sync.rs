@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Role, SiteEdit};
 use bellwether_core::{Node, State};
-use bellwether_pki::check_site_addresses;
+use bellwether_pki::{CaPin, check_site_addresses};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use futures::future::join_all;
@@ -53,7 +54,12 @@ fn shared(state: &State, site: ClusterId) -> impl Iterator<Item = &Replication> 
 
 fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
     let replications = shared(state, site).map(view).collect();
-    v1::SiteView { replications, addresses: pairing::own_addresses(state) }
+    v1::SiteView {
+        replications,
+        addresses: pairing::own_addresses(state),
+        ca_pin: state.authorities.pin.clone(),
+        peer_ca_pin: state.dr.sites.get(&site).map(|it| it.ca_pin.clone()).unwrap_or_default(),
+    }
 }
 
 pub(super) async fn keep(controller: Arc<Controller>, term: u64, site: ClusterId) {
@@ -103,6 +109,7 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     }
     let changes = news(&controller.state(), site, &reply, Some(&doubted));
     commit_all(controller, changes).await;
+    follow_rotation(controller, site, &reply).await;
     Ok(round_trip_us)
 }
 
@@ -115,12 +122,25 @@ pub async fn answer_sync(
 ) -> Result<v1::SiteView, Status> {
     let changes = news(&controller.state(), site, request, None);
     commit_all(controller, changes).await;
+    follow_rotation(controller, site, request).await;
     let state = controller.state();
     let mut reply = site_view(&state, site);
     for (view, replication) in reply.replications.iter_mut().zip(shared(&state, site)) {
         view.promise_ms = standby::promise(controller, term, replication)?;
     }
     Ok(reply)
+}
+
+/// Pins a site's new CA, and records that it has pinned that of this cluster.
+async fn follow_rotation(controller: &Controller, site: ClusterId, said: &v1::SiteView) {
+    let own = said.ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
+    let expected = said.peer_ca_pin.parse::<CaPin>().map(|pin| pin.to_string()).unwrap_or_default();
+    let news = controller.state().site_pin_news(site, &own, &expected);
+    if let Some(news) = news
+        && let Err(error) = controller.propose(Change::Identity(news)).await
+    {
+        tracing::debug!(%error, "cannot record a site's CA");
+    }
 }
 
 /// The next exchange repeats what fails.

@@ -1,0 +1,245 @@
+//! Renews the members' certificates, and brings their files to the target of a CA rotation.
+//!
+//! A member keeps its key: the leader reads its certificate, and sends one for the same key. Only members of the
+//! state are asked, so a removed one is never renewed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use bellwether_core::State;
+use bellwether_core::command::Change;
+use bellwether_core::rotation::{IdentityChange, Rotation, RotationPhase};
+use bellwether_pki::{CaPin, TrustedCas, is_renewal_due};
+use bellwether_proto::v1;
+use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
+use bellwether_types::{MemberRole, NodeId, TaskId};
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::api::{confirm, view};
+use crate::certificates::{NO_CA_KEY, five_years};
+use crate::controller::Controller;
+use crate::links::Use;
+use crate::serve::controller_node;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+/// So many members are asked at a time.
+const ASKED_MAX: usize = 32;
+
+type MemberId = (MemberRole, u64);
+type Stage = Option<(TaskId, RotationPhase)>;
+
+fn stage(state: &State) -> Stage {
+    state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
+}
+
+pub async fn keep(controller: Arc<Controller>) {
+    let mut schedule = Schedule::default();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if controller.state().is_recovering() {
+            continue;
+        }
+        let due = schedule.due(&controller.state());
+        let (stage, controllers) = (schedule.stage, schedule.controllers.clone());
+        let checks = due.into_iter().map(|member| {
+            let (controller, controllers) = (Arc::clone(&controller), controllers.clone());
+            async move {
+                let checked =
+                    timeout(MEMBER_TIMEOUT, check(&controller, member, stage, controllers));
+                (member, checked.await.unwrap_or_else(|late| Err(late.into())))
+            }
+        });
+        let results: Vec<_> = stream::iter(checks).buffer_unordered(ASKED_MAX).collect().await;
+        let was_asked = !results.is_empty();
+        let done = schedule.record(results);
+        let change = confirmation(&controller.state(), stage, &done, was_asked);
+        if let Some(change) = change
+            && let Err(error) = controller.propose(Change::Identity(change)).await
+        {
+            tracing::debug!(%error, "cannot record the progress of the CA rotation");
+        }
+    }
+}
+
+/// When each member is checked next.
+#[derive(Default)]
+struct Schedule {
+    /// A change of these two makes all members due.
+    stage: Stage,
+    controllers: Vec<v1::Member>,
+    next: BTreeMap<MemberId, Instant>,
+    /// The last error of each member, so that it is logged once.
+    problems: BTreeMap<MemberId, String>,
+}
+
+impl Schedule {
+    fn due(&mut self, state: &State) -> Vec<MemberId> {
+        let controllers: Vec<_> = state.controllers.values().map(view::member).collect();
+        if (stage(state), &controllers) != (self.stage, &self.controllers) {
+            *self = Self { stage: stage(state), controllers, ..Self::default() };
+        }
+        let (rotation, now) = (state.authorities.rotation.as_ref(), Instant::now());
+        let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
+        let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
+        let is_due = |member: &MemberId| {
+            // The commit of its confirmation may have failed.
+            let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
+            let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
+            self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
+        };
+        // `Ready` can last for long, so members that have confirmed it are still checked.
+        let is_settled = |(role, id): &MemberId| {
+            rotation
+                .is_some_and(|it| it.phase != RotationPhase::Ready && it.has_confirmed(*role, *id))
+        };
+        members.filter(is_due).filter(|member| !is_settled(member)).collect()
+    }
+
+    /// Returns the members that have what they should.
+    fn record(&mut self, results: Vec<(MemberId, anyhow::Result<()>)>) -> Vec<MemberId> {
+        let is_rotating = self.stage.is_some_and(|(_, phase)| phase != RotationPhase::Ready);
+        let mut done = Vec::new();
+        for (member, result) in results {
+            let code = result.as_ref().err().and_then(|it| it.downcast_ref()).map(Status::code);
+            let pause = match &result {
+                _ if is_rotating => ROTATION_RETRY_INTERVAL,
+                // A member of the first release is renewed by hand.
+                Err(_) if code != Some(Code::Unimplemented) => RETRY_INTERVAL,
+                _ => CHECK_INTERVAL,
+            };
+            self.next.insert(member, Instant::now() + pause);
+            match result {
+                Ok(()) => done.push(member),
+                Err(error) if code == Some(Code::FailedPrecondition) => {
+                    let error = format!("{error:#}");
+                    if self.problems.insert(member, error.clone()).as_ref() != Some(&error) {
+                        tracing::warn!(role = %member.0, node_id = member.1, error, "cannot replace a certificate");
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(role = %member.0, node_id = member.1, %error, "cannot check a certificate");
+                }
+            }
+        }
+        done
+    }
+}
+
+/// The command that records a round, if it has anything new.
+fn confirmation(
+    state: &State,
+    asked_in: Stage,
+    done: &[MemberId],
+    was_asked: bool,
+) -> Option<IdentityChange> {
+    let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
+    let new = |role| -> BTreeSet<u64> {
+        let of_role = done.iter().filter(|it| it.0 == role && !rotation.has_confirmed(role, it.1));
+        of_role.map(|it| it.1).collect()
+    };
+    let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
+    let is_needed = match state.rotation_waits_for().is_empty() {
+        // The last member that was missing has been removed.
+        true => rotation.phase != RotationPhase::Ready,
+        false => {
+            !controllers.is_empty()
+                || !agents.is_empty()
+                || (was_asked && rotation.noted.is_empty())
+        }
+    };
+    let Rotation { task, phase, .. } = *rotation;
+    is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })
+}
+
+/// Reads a member's identity, and replaces it if it is not what `asked_in` calls for.
+async fn check(
+    controller: &Controller,
+    member: MemberId,
+    asked_in: Stage,
+    controllers: Vec<v1::Member>,
+) -> anyhow::Result<()> {
+    let mut client = client(controller, member)?;
+    let in_use = match &mut client {
+        Some(client) => client
+            .describe_identity(v1::DescribeIdentityRequest { controllers })
+            .await?
+            .into_inner(),
+        None => controller.identity.in_use(),
+    };
+    let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
+    // A deposed leader would undo a later phase. After this, only a member that has not changed takes the request.
+    confirm(controller).await?;
+    anyhow::ensure!(stage(&controller.state()) == asked_in, "the rotation has moved on");
+    let is_new = request.replaces.as_ref().is_some_and(|it| it.certificate != request.certificate);
+    match &mut client {
+        Some(client) => drop(client.install_identity(request).await?),
+        None => controller.identity.install(request).await?,
+    }
+    if is_new {
+        tracing::info!(role = %member.0, node_id = member.1, "renewed a certificate");
+    }
+    Ok(())
+}
+
+/// `None` for this controller itself.
+fn client(
+    controller: &Controller,
+    (role, id): MemberId,
+) -> anyhow::Result<Option<MemberIdentityClient<Channel>>> {
+    let (state, links) = (controller.state(), &controller.links);
+    let channel = match role {
+        MemberRole::Controller if id == controller.member.id.0 => return Ok(None),
+        MemberRole::Controller => {
+            links.peer(id, &controller_node(state.controllers.get(&id).context("it was removed")?))
+        }
+        MemberRole::Agent => {
+            links.host(state.nodes.get(&NodeId(id)).context("it was removed")?, Use::Commands)
+        }
+    };
+    Ok(Some(MemberIdentityClient::new(channel.map_err(anyhow::Error::msg)?)))
+}
+
+fn replacement(
+    controller: &Controller,
+    role: MemberRole,
+    in_use: v1::IdentityInUse,
+) -> anyhow::Result<Option<v1::InstallIdentityRequest>> {
+    let (state, files) = (controller.state(), controller.files());
+    let rotation = state.authorities.rotation.as_ref();
+    let (trusted, issuer) = match rotation.map(Rotation::target) {
+        Some(target) => {
+            let pem: String = target.trusted.iter().map(|it| it.pem.value.as_str()).collect();
+            let issuer = target.issuer.map(|it| it.pin.parse::<CaPin>()).transpose()?;
+            (TrustedCas::from_pem(&pem)?, issuer)
+        }
+        None => (files.trusted().clone(), None),
+    };
+    let old = &in_use.certificate;
+    let present = trusted.signer_of(old).or_else(|| files.trusted().signer_of(old));
+    let present = present.ok_or_else(|| Status::failed_precondition(NO_CA_KEY))?;
+    let wanted = issuer.and_then(|pin| trusted.signer(pin));
+    let signer = wanted.as_ref().unwrap_or(&present);
+    let is_due = signer.pin() != present.pin()
+        || is_renewal_due(old, signer.certificate_pem(), SystemTime::now());
+    let has_trust =
+        trusted.pins().iter().map(ToString::to_string).eq(in_use.ca_pins.iter().cloned());
+    // Within a phase it is always sent, which completes the writes that a crash has interrupted.
+    if !is_due && has_trust && rotation.is_none_or(|it| it.phase == RotationPhase::Ready) {
+        return Ok(None);
+    }
+    let certificate = match is_due {
+        true => signer.renew_from(&present, old, five_years())?.pem().to_owned(),
+        false => old.clone(),
+    };
+    let trusted_cas = trusted.to_pem(role.into()).to_string();
+    Ok(Some(v1::InstallIdentityRequest { replaces: Some(in_use), certificate, trusted_cas }))
+}

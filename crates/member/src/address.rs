@@ -1,0 +1,106 @@
+//! Changes the addresses in `member.toml`. The member tells the cluster when it starts.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::str::FromStr;
+
+use bellwether_types::NodeId;
+use bellwether_types::text::{excerpt, shell_word};
+
+use crate::config::address_problem;
+use crate::{KnownController, MemberConfig, MemberError, Ports, check_name, check_place};
+
+/// Where a controller is now: `NAME=IP`, or `NAME=IP:PORT` with its API port.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ControllerAddress {
+    pub name: String,
+    pub address: IpAddr,
+    pub api_port: Option<u16>,
+}
+
+impl FromStr for ControllerAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bad = || format!("`{}` is not NAME=IP or NAME=IP:PORT", excerpt(text));
+        let (name, place) = text.split_once('=').ok_or_else(bad)?;
+        check_name(name)?;
+        let (address, api_port) = match place.parse::<SocketAddr>() {
+            Ok(socket) if socket.port() != 0 => (socket.ip(), Some(socket.port())),
+            _ => (place.parse().map_err(|_| bad())?, None),
+        };
+        match address_problem(address) {
+            Some(problem) => Err(problem),
+            None => Ok(Self { name: name.to_owned(), address, api_port }),
+        }
+    }
+}
+
+impl MemberConfig {
+    /// Gives this member another address, which this host must have. The controller of this host moves with it.
+    pub fn set_address(&mut self, address: IpAddr) -> Result<(), MemberError> {
+        check_place(&self.name, address, &self.ports)?;
+        let old = std::mem::replace(&mut self.address, address);
+        for twin in
+            self.controllers.iter_mut().filter(|it| it.name == self.name && it.address == old)
+        {
+            twin.address = address;
+        }
+        Ok(())
+    }
+
+    /// Records where a controller is. An unknown one is added with the ID 0, until the cluster says more.
+    pub fn set_controller_address(&mut self, new: &ControllerAddress) {
+        let ControllerAddress { name, address, api_port } = new;
+        if self.controllers.iter().all(|it| it.name != *name) {
+            let (name, ports) = (name.clone(), Ports::default());
+            self.controllers.push(KnownController {
+                id: NodeId(0),
+                name,
+                address: *address,
+                ports,
+            });
+        }
+        for known in self.controllers.iter_mut().filter(|it| it.name == *name) {
+            known.address = *address;
+            known.ports.api = api_port.unwrap_or(known.ports.api);
+        }
+    }
+
+    /// Refuses to start a member on a host that no longer has its address.
+    pub fn require_address(&self, data_dir: &Path) -> Result<(), MemberError> {
+        let bound = TcpListener::bind((self.address, 0));
+        if !bound.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+            return Ok(());
+        }
+        let option = match data_dir == Path::new("/var/lib/bellwether").join(self.role.as_str()) {
+            true => String::new(),
+            false => format!(" --data-dir {}", shell_word(data_dir)),
+        };
+        Err(MemberError::Refused(format!(
+            "this host no longer has the address {} of the {} {}. If the address has changed, run \
+             `bell node set-address NEW_IP{option}` on this host; add `--controller NAME=IP` for each other \
+             controller that has a new address too",
+            self.address, self.role, self.name
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_controller_is_given_by_name_and_address() {
+        let read = |text: &str| {
+            text.parse::<ControllerAddress>().map(|it| (it.address.to_string(), it.api_port))
+        };
+        assert_eq!(read("n1=10.0.0.1"), Ok(("10.0.0.1".into(), None)));
+        assert_eq!(read("n1=[fd00::1]:7500"), Ok(("fd00::1".into(), Some(7500))));
+        assert_eq!(read("n1=fd00::1"), Ok(("fd00::1".into(), None)));
+        for bad in ["10.0.0.1", "=10.0.0.1", "n1=", "n1=host", "n1=0.0.0.0", "n1=10.0.0.1:0"] {
+            assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+}
