@@ -102,7 +102,7 @@ pub struct Cluster {
     endpoints: Vec<SocketAddr>,
     tls: Reloadable<Arc<rustls::ClientConfig>>,
     /// `None` for a login.
-    renewal: Option<Renewal>,
+    renewal: Option<Box<Renewal>>,
     bearer: Bearer,
     /// When the whole command gives up, if `--timeout` was given.
     deadline: Option<Instant>,
@@ -142,7 +142,7 @@ impl Cluster {
         Ok(Self {
             endpoints: context.endpoints.clone(),
             tls: renewal.tls().map_err(|error| bad(error.to_string()))?.into(),
-            renewal: Some(renewal),
+            renewal: Some(Box::new(renewal)),
             bearer: Bearer::default(),
             deadline: timeout.map(|time| Instant::now() + time),
             days_to_renewal: days_to_renewal(end, SystemTime::now()),

@@ -18,6 +18,16 @@ pub enum NodeCommand {
         after_help = "Examples:\n  bell node set n1 --site east --rack r1\n  bell node set witness --site north"
     )]
     Set(NodeSet),
+    /// Change the address of this host's controller and agent
+    ///
+    /// Run it on the host itself, once that has the new address. It needs no quorum. It updates the data directories
+    /// and this user's contexts, and restarts the systemd services; VMs keep running. The rest of the cluster follows.
+    ///
+    /// If several controllers have new addresses, give them all with --controller, on each of those hosts.
+    #[command(after_help = "Examples:\n  bell node set-address 10.1.0.2\n  \
+        bell node set-address 10.1.0.1 --controller n2=10.1.0.2 --controller n3=10.1.0.3\n  \
+        bell node set-address --controller n1=10.1.0.1")]
+    SetAddress(super::SetAddressArgs),
     /// Put a node into maintenance: migrate its VMs away and place no new ones on it
     ///
     /// Waits until the node is empty, showing which VMs remain and what blocks them. If you interrupt the command
@@ -28,8 +38,14 @@ pub enum NodeCommand {
     )]
     Drain(NodeName),
     /// Take a node out of maintenance, or cancel its drain, so that it can run VMs again
-    #[command(after_help = "Example:\n  bell node resume n1")]
-    Resume(NodeName),
+    ///
+    /// With --return, the VMs that the drain moved away migrate back, and the command waits for them. A VM that an
+    /// operator has migrated or stopped since then stays where it is. If you interrupt the command, the migrations
+    /// continue. `bell cluster set --return-after-drain on` makes --return the default.
+    #[command(
+        after_help = "Examples:\n  bell node resume n1\n  bell node resume n1 --return\n  bell node resume n1 --no-return"
+    )]
+    Resume(NodeResume),
     /// Release a node from quarantine and reset its failure count
     ///
     /// A node that repeatedly becomes unreachable is quarantined: for a while it receives no new VMs, but keeps the
@@ -59,6 +75,18 @@ pub enum NodeCommand {
 pub struct NodeName {
     /// Node name or ID
     pub node: String,
+}
+
+#[derive(Args, Debug)]
+pub struct NodeResume {
+    /// Node name or ID
+    pub node: String,
+    /// Migrate the drained VMs back
+    #[arg(long = "return", conflicts_with = "no_return")]
+    pub return_vms: bool,
+    /// Leave the drained VMs where they are; this also ends a return that is under way
+    #[arg(long)]
+    pub no_return: bool,
 }
 
 #[derive(Args, Debug)]

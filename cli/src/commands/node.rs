@@ -1,6 +1,7 @@
 //! `bell node …`.
 
 mod drain;
+mod resume;
 
 use bellwether_proto::v1;
 use serde_json::json;
@@ -13,8 +14,13 @@ use crate::exit::{Failure, Subject};
 use crate::output::{ToJson, escape, node as node_sheet, nodes as nodes_table};
 
 pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Failure> {
+    // It needs no context.
+    if let NodeCommand::SetAddress(args) = &command {
+        return super::setup::set_address(session, args).await;
+    }
     let cluster = session.cluster()?;
     match command {
+        NodeCommand::SetAddress(_) => Ok(()),
         NodeCommand::List => list(session, &cluster).await,
         NodeCommand::Show(name) => {
             let node = get(&cluster, &name.node).await?;
@@ -22,7 +28,7 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
         }
         NodeCommand::Set(args) => set(session, &cluster, args).await,
         NodeCommand::Drain(name) => {
-            let request = v1::NodeRequest { node: name.node, confirm: String::new() };
+            let request = v1::NodeRequest { node: name.node, ..Default::default() };
             let reply = act(&cluster, "drain", &request, async |mut client, request| {
                 client.drain_node(request).await
             });
@@ -32,15 +38,9 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
                 false => drain::wait(session, &cluster, reply).await,
             }
         }
-        NodeCommand::Resume(name) => {
-            let request = v1::NodeRequest { node: name.node, confirm: String::new() };
-            let reply = act(&cluster, "resume", &request, async |mut client, request| {
-                client.resume_node(request).await
-            });
-            finish(session, &cluster, reply.await?).await
-        }
+        NodeCommand::Resume(args) => resume::run(session, &cluster, args).await,
         NodeCommand::Unquarantine(name) => {
-            let request = v1::NodeRequest { node: name.node, confirm: String::new() };
+            let request = v1::NodeRequest { node: name.node, ..Default::default() };
             let reply = act(&cluster, "end the quarantine of", &request, async |mut c, request| {
                 c.unquarantine_node(request).await
             });
@@ -96,7 +96,7 @@ async fn get(cluster: &Cluster, node: &str) -> Result<v1::Node, Failure> {
 
 /// The node, and the tasks that are migrating its VMs.
 pub(super) async fn look(cluster: &Cluster, node: &str) -> Result<v1::NodeReply, Failure> {
-    let request = v1::NodeRequest { node: node.to_owned(), confirm: String::new() };
+    let request = v1::NodeRequest { node: node.to_owned(), ..Default::default() };
     cluster
         .ask(&format!("show node {node}"), &Subject::Node(node.to_owned()), async |mut client| {
             client.get_node(request.clone()).await
@@ -162,7 +162,7 @@ async fn confirm_down(
         ))
         .remedy(format!("type `{}` if you are certain that the node is powered off", node.name)));
     }
-    let request = v1::NodeRequest { node: args.node, confirm: typed };
+    let request = v1::NodeRequest { node: args.node, confirm: typed, return_vms: None };
     let reply = act(cluster, "confirm the power-off of", &request, async |mut client, request| {
         client.confirm_node_down(request).await
     });

@@ -192,6 +192,13 @@ impl Cluster {
         self.add_agent(number - 1).await
     }
 
+    /// Connects again, after the administrator's identity or the nodes' addresses have changed.
+    pub fn reconnect(&mut self) -> Result<()> {
+        let endpoints: Vec<SocketAddr> = self.nodes.iter().map(Node::api).collect();
+        self.admin = Admin::new(&self.identity, &endpoints)?;
+        Ok(())
+    }
+
     /// A token as an administrator gets one.
     pub async fn join_token(&self, role: &str) -> Result<String> {
         let text = self.bell.text(&["cluster", "join-token", "--role", role]).await?;

@@ -71,6 +71,14 @@ impl Services {
         Ok(())
     }
 
+    /// Restarts a unit that is running. Returns whether there is a unit.
+    pub async fn restart_unit(&self, role: MemberRole) -> Result<bool, Failure> {
+        match self.uses_systemd {
+            true => systemctl("try-restart", role).await.map(|()| true),
+            false => Ok(false),
+        }
+    }
+
     /// Stops a service that this run has started.
     pub async fn stop(&mut self, role: MemberRole) -> Result<(), Failure> {
         if self.uses_systemd {

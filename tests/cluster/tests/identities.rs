@@ -1,0 +1,209 @@
+//! All hosts get new addresses, certificates renew themselves, and the CA is rotated, while a guest keeps running.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::node::join_with;
+use bellwether_cluster_tests::process::Daemon;
+use bellwether_cluster_tests::{Cluster, Options, Watch, wait_for};
+use bellwether_pki::{Ca, IdentityFiles, Validity};
+use serde_json::json;
+
+const SOON: Duration = Duration::from_secs(60);
+const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const CONFLICT: i32 = 4;
+
+#[tokio::test]
+async fn addresses_certificates_and_the_ca_change_under_a_running_guest() -> Result<()> {
+    let mut cluster = Cluster::start(Options::patient(3)).await?;
+    let web = cluster.run(&cluster.guest("web")?).await?;
+    let db = cluster.run(&cluster.guest("db")?).await?.vm_id().to_owned();
+    cluster.bell().text(&["vm", "checkpoint", "create", "db", "--name", "one"]).await?;
+    cluster.bell().text(&["vm", "save", "db"]).await?;
+    let state_key = controller(&cluster, "state-key", &cluster.nodes()[0].controller_dir(), &[])?;
+
+    renumber_and_renew(&mut cluster).await.context("new addresses")?;
+    let pids = |cluster: &mut Cluster| {
+        cluster.ensure_running()?;
+        anyhow::Ok(Vec::from_iter(
+            cluster.nodes().iter().map(|it| (it.controller_pid(), it.agent_pid())),
+        ))
+    };
+    let before = pids(&mut cluster)?;
+    rotate(&mut cluster).await.context("rotate the CA")?;
+
+    let (newcomer, dir) = join_controller(&cluster, 15).await?;
+    for dir in [dir, cluster.nodes()[0].controller_dir()] {
+        ensure!(controller(&cluster, "state-key", &dir, &[])? == state_key, "another state key");
+    }
+    cluster.bell().text(&["vm", "restore", "db"]).await?;
+    resumed(&cluster, &db).await.context("the saved VM")?;
+    cluster.bell().text(&["vm", "checkpoint", "restore", "db", "one", "--stop", "--yes"]).await?;
+    resumed(&cluster, &db).await.context("the checkpoint")?;
+
+    ensure!(pids(&mut cluster)? == before, "a member was restarted");
+    web.ticks_on(SOON).await?;
+    ensure!(web.record().boots() == 1, "the guest rebooted");
+    web.check()?;
+    newcomer.kill();
+    cluster.finish()
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+fn controller(cluster: &Cluster, verb: &str, data_dir: &Path, words: &[&str]) -> Result<Vec<u8>> {
+    let mut command = Command::new(&cluster.binaries().controller);
+    let output = command.args([verb, "--data-dir"]).arg(data_dir).args(words).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(output.stdout)
+}
+
+/// Makes an administrator with a context of the same name, and uses it once.
+async fn administrator(cluster: &Cluster, name: &str) -> Result<PathBuf> {
+    let (dir, first) = (cluster.root().join(name), &cluster.nodes()[0]);
+    let (to, endpoint) = (text(&dir), first.api().to_string());
+    controller(cluster, "admin-identity", &first.controller_dir(), &["--name", name, "--to", &to])?;
+    cluster
+        .bell()
+        .text(&["context", "add", name, "--endpoint", &endpoint, "--identity", &to])
+        .await?;
+    cluster.bell().text(&["--context", name, "certificate", "list"]).await?;
+    Ok(dir)
+}
+
+fn expire_soon(cluster: &Cluster, dir: &Path) -> Result<()> {
+    let ca = Ca::load(&cluster.nodes()[0].controller_dir())?;
+    IdentityFiles::renew_with(&ca, dir, Validity::days(SystemTime::now(), 200))?;
+    Ok(())
+}
+
+fn is_renewed(dir: &Path) -> Result<bool> {
+    Ok(IdentityFiles::load(dir)?.expires_at()? > SystemTime::now() + 4 * YEAR)
+}
+
+/// No controller is at its recorded address, so there is no quorum to change that.
+async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
+    let subnet = cluster.subnet();
+    let hints = [1, 2, 3].map(|it| format!("--controller=node{it}={}", subnet.address(10 + it)));
+    let mut dirs = Vec::new();
+    for number in 1..=3 {
+        let node = cluster.node(number);
+        node.kill_controller();
+        node.kill_agent();
+        node.address = subnet.address(10 + number);
+        let (address, own) = (node.address.to_string(), [node.controller_dir(), node.agent_dir()]);
+        let options = own.each_ref().map(|dir| format!("--data-dir={}", dir.display()));
+        let mut words = vec!["node", "set-address", &address];
+        words.extend(options.iter().chain(&hints).map(String::as_str));
+        cluster.bell().text(&words).await?;
+        dirs.extend(own);
+    }
+    dirs.iter().try_for_each(|dir| expire_soon(cluster, dir))?;
+    for number in 1..=3 {
+        cluster.node(number).start_controller()?;
+        cluster.node(number).start_agent()?;
+    }
+    cluster.reconnect()?;
+    wait_for("the cluster to record the addresses", SOON, async || {
+        let (status, nodes) = (cluster.admin().status().await?, cluster.admin().nodes().await?);
+        let controllers = status.controllers.into_iter().filter_map(|it| Some(it.member?.address));
+        let all: Vec<_> = controllers.chain(nodes.into_iter().map(|it| it.address)).collect();
+        let is_new =
+            |it: &String| (11..=13).any(|new| it.starts_with(&subnet.address(new).to_string()));
+        ensure!(all.iter().all(is_new), "{all:?}");
+        Ok(Some(()))
+    })
+    .await?;
+    cluster.wait_whole().await?;
+    for dir in &dirs {
+        wait_for("a renewal", SOON, async || Ok(is_renewed(dir)?.then_some(()))).await?;
+    }
+    // The context has followed too.
+    cluster.bell().text(&["cluster", "status"]).await.map(drop)
+}
+
+async fn rotate(cluster: &mut Cluster) -> Result<()> {
+    let bell = cluster.bell().clone();
+    let ada = administrator(cluster, "ada").await?;
+    expire_soon(cluster, &ada)?;
+    bell.text(&["--context", "ada", "vm", "list"]).await?;
+    ensure!(is_renewed(&ada)?, "`bell` has not renewed its identity");
+    administrator(cluster, "bob").await?;
+
+    let (token, down) = (cluster.join_token("controller").await?, cluster.root().join("down"));
+    let address = cluster.subnet().address(14);
+    join_with(&cluster.binaries().controller, &token, &down, "down", address).await?;
+    bell.text(&["cluster", "rotate-ca", "--yes", "--no-wait"]).await?;
+    wait_for("the rotation to wait for one member", SOON, async || {
+        let status = bell.json(&["cluster", "rotate-ca", "--status"]).await?;
+        Ok((status["waiting_for"] == json!(["controller down"])).then_some(()))
+    })
+    .await?;
+    bell.text(&["cluster", "remove-controller", "down"]).await?;
+    let ready = bell.json(&["cluster", "rotate-ca"]).await?;
+    ensure!(
+        ready["phase"] == "ready" && ready["old_administrators"] == json!(["ada", "bob"]),
+        "{ready}"
+    );
+
+    bell.text(&["--context", "ada", "vm", "list"]).await?;
+    let finish = ["cluster", "rotate-ca", "--finish", "--yes"];
+    bell.refused(&finish, CONFLICT, &["used by administrator bob."]).await?;
+    let done = bell.json(&[&finish[..], &["--force"]].concat()).await?;
+    ensure!(done["fingerprint"] == ready["fingerprint"] && done["phase"] == "", "{done}");
+    bell.text(&["--context", "ada", "vm", "list"]).await?;
+    let refused = bell.run(&["--context", "bob", "vm", "list"]).await?;
+    ensure!(refused.code != 0 && refused.err.contains("rotated"), "{}", refused.err);
+    old_certificate_is_refused(cluster, &done).await?;
+
+    cluster.reconnect()?;
+    expire_soon(cluster, &ada)?;
+    bell.text(&["certificate", "revoke", "ada", "--yes"]).await?;
+    let refused = bell.run(&["--context", "ada", "vm", "list"]).await?;
+    ensure!(refused.err.contains("revoked") && !is_renewed(&ada)?, "{}", refused.err);
+    for dir in cluster.nodes().iter().flat_map(|it| [it.controller_dir(), it.agent_dir()]) {
+        let pins = IdentityFiles::load(&dir)?.trusted().pins();
+        ensure!(pins.len() == 1 && done["fingerprint"] == pins[0].to_string(), "{pins:?}");
+    }
+    Ok(())
+}
+
+/// Its holder trusts the new CA too, so it is the server that refuses.
+async fn old_certificate_is_refused(cluster: &Cluster, status: &serde_json::Value) -> Result<()> {
+    let dir = cluster.root().join("bob");
+    let old = IdentityFiles::load(&dir)?;
+    let both = old.ca_pem() + status["certificate"].as_str().context("no certificate")?;
+    old.install(&dir, &bellwether_pki::TrustedCas::from_pem(&both)?, &old.certificate_pem())?;
+    let refused = cluster.bell().run(&["--context", "bob", "vm", "list"]).await?;
+    ensure!(refused.code != 0 && refused.err.contains("retired"), "{}", refused.err);
+    Ok(())
+}
+
+async fn join_controller(cluster: &Cluster, host: usize) -> Result<(Daemon, PathBuf)> {
+    let (token, dir) = (cluster.join_token("controller").await?, cluster.root().join("late"));
+    let program = &cluster.binaries().controller;
+    join_with(program, &token, &dir, "late", cluster.subnet().address(host)).await?;
+    let mut command = Command::new(program);
+    let daemon = Daemon::spawn(
+        command.args(["run", "--data-dir"]).arg(&dir),
+        &cluster.root().join("late.log"),
+    )?;
+    wait_for("the newcomer to vote", SOON, async || {
+        let status = cluster.admin().status().await?;
+        Ok((status.controllers.iter().filter(|it| it.voter).count() == 4).then_some(()))
+    })
+    .await?;
+    Ok((daemon, dir))
+}
+
+async fn resumed(cluster: &Cluster, vm_id: &str) -> Result<()> {
+    cluster.admin().settled("db", &["running"], SOON).await?;
+    let watch = Watch::start(cluster.runtime_dirs(), vm_id);
+    watch.ticks_on(SOON).await?;
+    ensure!(watch.record().boots() == 0, "the guest booted");
+    Ok(())
+}
