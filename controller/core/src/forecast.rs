@@ -19,6 +19,7 @@ pub use copy::rate_bytes_per_s;
 pub use migration::{Effort, Plan, migration};
 pub use pace::Pace;
 
+use crate::affinity::Groups;
 use crate::config::Timing;
 use crate::planner::{self, Free};
 use crate::reconcile;
@@ -33,7 +34,7 @@ pub enum Scenario {
     /// These nodes are to be emptied.
     Drain(BTreeSet<NodeId>),
     /// A VM is created and started.
-    AddVm(Box<(VmSpec, VmRules)>),
+    AddVm(Box<(VmSpec, VmRules, Groups)>),
 }
 
 /// What the cluster would make of it. Times are milliseconds from now.

@@ -4,30 +4,37 @@
 //! a hard rule is rejected with a reason. The eligible nodes are ranked as follows, so that the same state always
 //! gives the same answer:
 //!
-//! 1. the fewest VMs of the VM's own anti-affinity groups in its site, then in its rack, then on the node itself,
-//! 2. the highest position among its preferred owners,
-//! 3. the lowest load including the VM: the largest of the memory share, the vCPU share, and the guests' dirty rate
+//! 1. room for the rest of the VM's hard affinity group,
+//! 2. the fewest VMs of its anti-affinity groups in the node's site, then in its rack, then on the node itself,
+//! 3. the most VMs of its soft affinity groups, then room for the rest of them,
+//! 4. the highest position among its preferred owners,
+//! 5. the lowest load including the VM: the largest of the memory share, the vCPU share, and the guests' dirty rate
 //!    as a share of the storage bandwidth,
-//! 4. the fewest VMs, then the lowest node id.
+//! 6. the fewest VMs, then the lowest node id.
 //!
 //! For a takeover, nodes that would wait for the storage server's lease come after all others.
 //!
-//! VMs are never migrated to free up capacity or to balance the load.
+//! VMs are never migrated to free up capacity.
 
 mod reason;
 mod reserve;
 mod spread;
+mod together;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::capability::NETWORKS;
-use bellwether_types::{NodeId, Processor, Strength, TaskId};
+use bellwether_types::{NodeId, Processor, Strength, TaskId, VmId};
 
 pub(crate) use reason::NOT_WANTED;
 pub use reason::{Choice, NoNode, Reason};
 pub use reserve::admit;
+pub(crate) use reserve::keeps_reserve;
 pub use spread::Crowding;
 use spread::Spread;
+pub(crate) use together::destination;
+use together::{Fit, Together};
 
 use crate::processor::Need;
 use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
@@ -95,8 +102,9 @@ pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
 pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
     let node = state.nodes.get(&node)?;
     let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
-    let planner = Planner::of(state, Vec::new());
-    let judged = candidate.judge(&Wish::of(task, vm), &planner.demand(vm));
+    let (planner, wish) = (Planner::of(state, vec![candidate]), Wish::of(task, vm));
+    let (demand, together) = (planner.demand(vm), planner.together(&wish));
+    let judged = planner.rank(planner.nodes.first()?, &wish, &demand, &together);
     judged
         .err()
         .map(|reason| format!("{} was selected, but is no longer eligible ({reason})", node.name))
@@ -105,9 +113,9 @@ pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option
 /// What speaks for or against each node now, for whoever asks why a VM is not elsewhere.
 pub fn judge(state: &State, wish: &Wish<'_>) -> Vec<(NodeId, Result<Free, Reason>)> {
     let planner = Planner::new(state);
-    let demand = planner.demand(wish.vm);
+    let (demand, together) = (planner.demand(wish.vm), planner.together(wish));
     let verdict = |candidate: &Candidate<'_>| {
-        let judged = candidate.judge(wish, &demand);
+        let judged = planner.rank(candidate, wish, &demand, &together);
         (candidate.node.id, judged.map(|_| left(candidate.node, candidate.used)))
     };
     planner.nodes.iter().map(verdict).collect()
@@ -121,8 +129,13 @@ pub struct Planner<'a> {
     placed: BTreeMap<&'a str, BTreeMap<NodeId, Members>>,
     /// Nodes that cannot shut a failed runner out of the storage.
     limited_to_locks: BTreeSet<NodeId>,
+    /// Members of affinity groups whose capacity is reserved on a node, by this round or as followers.
+    going: BTreeMap<VmId, NodeId>,
+    /// Nodes whose loss is being planned for.
+    assumed_lost: BTreeSet<NodeId>,
 }
 
+#[derive(Clone)]
 struct Candidate<'a> {
     node: &'a Node,
     used: NodeLoad,
@@ -150,13 +163,17 @@ struct Demand<'a> {
     dirty_permyriad: u64,
     needs_networks: bool,
     avoided: Option<&'a BTreeSet<NodeId>>,
+    /// The node whose load includes the VM already.
+    reserved_on: Option<NodeId>,
 }
 
 /// Lower is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Rank {
     waits_for_lease: bool,
+    hard_affinity: u8,
     neighbours: Crowding,
+    soft_affinity: (Reverse<usize>, bool),
     preference: usize,
     load_permyriad: u64,
     vms: usize,
@@ -204,7 +221,16 @@ impl<'a> Planner<'a> {
     }
 
     fn of(state: &'a State, nodes: Vec<Candidate<'a>>) -> Self {
-        Self { state, nodes, placed: BTreeMap::new(), limited_to_locks: BTreeSet::new() }
+        let mut planner = Self {
+            state,
+            nodes,
+            placed: BTreeMap::new(),
+            limited_to_locks: BTreeSet::new(),
+            going: BTreeMap::new(),
+            assumed_lost: BTreeSet::new(),
+        };
+        planner.reserve_for_followers();
+        planner
     }
 
     /// Ranks these nodes last for VMs whose runner is revoked.
@@ -221,16 +247,20 @@ impl<'a> Planner<'a> {
         if barred.is_some() || waits_for.is_some() {
             return Err(NoNode { vm: name.clone(), barred, waits_for, reasons: Vec::new() });
         }
-        let demand = self.demand(wish.vm);
+        let (demand, together) = (self.demand(wish.vm), self.together(wish));
         let mut ballot = Ballot::default();
         for (index, candidate) in self.nodes.iter().enumerate() {
-            match candidate.judge(wish, &demand) {
+            match self.rank(candidate, wish, &demand, &together) {
                 Ok(rank) => ballot.stand(rank, index),
                 Err(reason) => ballot.refuse(&candidate.node.name, reason),
             }
         }
         match ballot.best {
-            Some((rank, index)) => Ok(self.explain(wish.vm, rank, index, ballot)),
+            Some((rank, index)) => {
+                let affinity =
+                    together.explain(rank.node, rank.hard_affinity == 0, wish.leaving.is_some());
+                Ok(Choice { affinity, ..self.explain(wish.vm, rank, index, ballot) })
+            }
             None => Err(NoNode {
                 vm: name.clone(),
                 barred: None,
@@ -238,6 +268,22 @@ impl<'a> Planner<'a> {
                 reasons: ballot.refused,
             }),
         }
+    }
+
+    /// How good a node would be for a VM and its affinity groups, or why it will not do.
+    fn rank(
+        &self,
+        candidate: &Candidate<'_>,
+        wish: &Wish<'_>,
+        demand: &Demand<'_>,
+        together: &Together<'_>,
+    ) -> Result<Rank, Reason> {
+        let rank = candidate.judge(wish, demand)?;
+        if together.is_empty() {
+            return Ok(rank);
+        }
+        let Fit { hard, soft } = self.fit(candidate, wish, together)?;
+        Ok(Rank { hard_affinity: hard, soft_affinity: soft, ..rank })
     }
 
     fn explain(&self, vm: &Vm, rank: Rank, index: usize, mut ballot: Ballot) -> Choice {
@@ -253,6 +299,7 @@ impl<'a> Planner<'a> {
             total: (node.memory_mib, node.vcpus),
             preference: vm.rules.preferred_owners.get(rank.preference).map(|_| rank.preference),
             neighbours: rank.neighbours,
+            affinity: String::new(),
             spread_to: is_spread.then(|| self.state.topology.of(&node.name).clone()),
             next_best: ballot.next.map(name),
             others: self.nodes.len() - ballot.refused_count - 1,
@@ -263,22 +310,28 @@ impl<'a> Planner<'a> {
 
     /// The same without words, and without regard to the VMs that have to run before.
     fn choose_place(&self, wish: &Wish<'_>) -> Option<NodeId> {
-        let demand = self.demand(wish.vm);
-        let ranks = self.nodes.iter().filter_map(|candidate| candidate.judge(wish, &demand).ok());
+        let (demand, together) = (self.demand(wish.vm), self.together(wish));
+        let ranks = self.nodes.iter().filter_map(|it| self.rank(it, wish, &demand, &together).ok());
         ranks.min().map(|rank| rank.node)
     }
 
-    /// Reserves a VM's capacity on a node for the rest of the round.
+    /// Reserves the capacity of a VM and its hard affinity group on a node for the rest of the round.
     pub fn take(&mut self, node: NodeId, vm: &'a Vm) {
+        if vm.profile.affinity.is_empty() {
+            return self.reserve(node, vm);
+        }
+        self.take_member(node, vm);
+        for other in self.companions(vm, node, self.running_on(vm).is_some()) {
+            self.take_member(node, other);
+        }
+    }
+
+    fn reserve(&mut self, node: NodeId, vm: &'a Vm) {
         let Ok(index) = self.nodes.binary_search_by_key(&node, |candidate| candidate.node.id)
         else {
             return;
         };
-        let used = &mut self.nodes[index].used;
-        used.memory_mib += vm.spec.memory_mib;
-        used.vcpus += vm.spec.vcpus;
-        used.vms += 1;
-        used.dirty_permyriad += vm.dirty_permyriad();
+        self.nodes[index].add(vm);
         for (group, strength) in &vm.rules.anti_affinity {
             let members = self.placed.entry(group).or_default().entry(node).or_default();
             members.all += 1;
@@ -302,6 +355,7 @@ impl<'a> Planner<'a> {
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
             avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
+            reserved_on: self.going.get(&vm.id).copied(),
         }
     }
 
@@ -315,15 +369,18 @@ impl<'a> Planner<'a> {
         // While a command changes the VM, the index is without it.
         let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
         let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
+        let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));
         for (group, strength) in &vm.rules.anti_affinity {
             let hard = u32::from(*strength == Strength::Hard);
             let known = self.state.index.members(group).into_iter().flatten();
-            let known = known.map(|(node, members)| match own.contains(node) {
-                true => (*node, Members { all: members.all - 1, hard: members.hard - hard }),
-                false => (*node, *members),
-            });
+            let without = |is_own: bool, members: &Members| match is_own {
+                true => Members { all: members.all - 1, hard: members.hard - hard },
+                false => *members,
+            };
+            let known = known.map(|(node, members)| (*node, without(own.contains(node), members)));
             let placed = self.placed.get(group.as_str()).into_iter().flatten();
-            for (node, members) in known.chain(placed.map(|(node, members)| (*node, *members))) {
+            let placed = placed.map(|(node, it)| (*node, without(reserved == Some(node), it)));
+            for (node, members) in known.chain(placed) {
                 let entry = near.entry(node).or_default();
                 entry.others += members.all;
                 if members.all > 0 && (hard > 0 || members.hard > 0) {
@@ -339,6 +396,13 @@ impl<'a> Candidate<'a> {
     fn new(node: &'a Node, used: NodeLoad, position: Position) -> Self {
         let (no_storage, processor) = (node.storage_refusal(), node.processor.as_ref());
         Self { node, used, position, no_storage, processor }
+    }
+
+    fn add(&mut self, vm: &Vm) {
+        self.used.memory_mib += vm.spec.memory_mib;
+        self.used.vcpus += vm.spec.vcpus;
+        self.used.vms += 1;
+        self.used.dirty_permyriad += vm.dirty_permyriad();
     }
 
     /// How good this node would be, or why it will not do.
@@ -361,8 +425,10 @@ impl<'a> Candidate<'a> {
         if let Some(group) = near.hard {
             return Err(Reason::Apart { group: group.to_owned() });
         }
-        let (memory_mib, vcpus) =
-            (self.used.memory_mib + spec.memory_mib, self.used.vcpus + spec.vcpus);
+        let (memory_mib, vcpus) = match demand.reserved_on == Some(node.id) {
+            true => (self.used.memory_mib, self.used.vcpus),
+            false => (self.used.memory_mib + spec.memory_mib, self.used.vcpus + spec.vcpus),
+        };
         let free = left(node, self.used);
         if memory_mib > node.memory_mib {
             return Err(Reason::Memory { free_mib: free.memory_mib, needed_mib: spec.memory_mib });
@@ -375,7 +441,9 @@ impl<'a> Candidate<'a> {
         let dirty_share = self.used.dirty_permyriad + demand.dirty_permyriad;
         Ok(Rank {
             waits_for_lease: demand.avoided.is_some_and(|nodes| nodes.contains(&node.id)),
+            hard_affinity: 0,
             neighbours: demand.spread.at(self.position, near.others),
+            soft_affinity: Default::default(),
             preference: wish.vm.rules.preference(node.id),
             load_permyriad: memory_share.max(vcpu_share).max(dirty_share),
             vms: self.used.vms,
@@ -386,7 +454,6 @@ impl<'a> Candidate<'a> {
 
 /// What needs no numbers.
 fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
-    let owners = &wish.vm.spec.possible_owners;
     if wish.wanted.is_some_and(|wanted| wanted != node.id) {
         return Err(Reason::NotWanted);
     }
@@ -399,7 +466,7 @@ fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
     if node.quarantined_until.is_some() {
         return Err(Reason::Quarantined);
     }
-    if !owners.is_empty() && !owners.contains(&node.id) {
+    if !wish.vm.may_run_on(node.id) {
         return Err(Reason::NotAnOwner);
     }
     if wish.leaving == Some(node.id) {
@@ -413,7 +480,6 @@ fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
 
 /// Who is placed first: the higher priority, then the larger VM, because it fits in fewer places.
 pub fn urgency(vm: &Vm) -> impl Ord + use<> {
-    use std::cmp::Reverse;
     let size = Reverse((vm.spec.memory_mib, vm.spec.vcpus));
     (Reverse(vm.spec.priority), size, vm.id)
 }

@@ -78,6 +78,9 @@ impl State {
 
     fn forget_node(&mut self, id: NodeId) {
         self.nodes.remove(&id);
+        self.forget_origins(|_, origin| origin == id);
+        self.placement.not_returned.retain(|it| it.node != id);
+        self.placement.followers.retain(|_, follower| follower.node != id);
         for vm in self.vms.values_mut() {
             vm.spec.possible_owners.remove(&id);
             vm.rules.preferred_owners.retain(|owner| *owner != id);

@@ -26,6 +26,8 @@ pub enum Reason {
     TooOld { capability: String },
     NoNetworks,
     Apart { group: String },
+    Together { vm: String, node: String },
+    Member { vm: String, why: Box<Reason> },
     Memory { free_mib: u64, needed_mib: u64 },
     Vcpus { free: u32, needed: u32 },
 }
@@ -52,6 +54,12 @@ impl fmt::Display for Reason {
             ),
             Self::Apart { group } => {
                 write!(f, "has a VM of anti-affinity group {group}")
+            }
+            Self::Together { vm, node } => {
+                write!(f, "VM {vm} of its hard affinity group is on {node}")
+            }
+            Self::Member { vm, why } => {
+                write!(f, "cannot also take VM {vm} of its hard affinity group: {why}")
             }
             Self::Memory { free_mib, needed_mib } => {
                 write!(f, "{free_mib} MiB of memory free, {needed_mib} MiB needed")
@@ -88,6 +96,11 @@ impl fmt::Display for NoNode {
 }
 
 impl NoNode {
+    /// Whether a node would do if the VM's hard affinity group were not on another one.
+    pub(crate) fn is_pinned(&self) -> bool {
+        self.reasons.iter().any(|(_, reason)| matches!(reason, Reason::Together { .. }))
+    }
+
     /// The reasons alone.
     pub fn why(&self) -> String {
         if let Some(why) = &self.barred {
@@ -101,7 +114,17 @@ impl NoNode {
         }
         let named = self.reasons.len().min(REFUSED_MAX);
         let list = list_reasons(&self.reasons[..named], self.reasons.len());
-        format!("no node is eligible: {list}")
+        let by_group = |(_, it): &(String, Reason)| {
+            matches!(it, Reason::Together { .. } | Reason::Member { .. })
+        };
+        let remedy = match self.reasons.iter().any(by_group) {
+            true => {
+                "; a hard affinity group runs on one node: make room for all of it, or change the group \
+                     with `bell vm set --affinity`"
+            }
+            false => "",
+        };
+        format!("no node is eligible: {list}{remedy}")
     }
 }
 
@@ -128,6 +151,8 @@ pub struct Choice {
     pub preference: Option<usize>,
     /// VMs of the VM's own anti-affinity groups there.
     pub neighbours: Crowding,
+    /// What its affinity groups had to do with it; empty, or sentences after a space.
+    pub affinity: String,
     /// Its labels, if the VM has an anti-affinity group and the cluster has labelled nodes.
     pub spread_to: Option<Labels>,
     pub next_best: Option<String>,
@@ -166,6 +191,7 @@ impl fmt::Display for Choice {
             1 => write!(f, " It had 1 VM of the same anti-affinity groups.")?,
             many => write!(f, " It had {many} VMs of the same anti-affinity groups.")?,
         }
+        f.write_str(&self.affinity)?;
         match (&self.next_best, self.others) {
             (Some(next), 0 | 1) => write!(f, " Also eligible: {next}.")?,
             (Some(next), others) => {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
 
+use super::rule_index::RuleIndex;
 use super::{Place, State, Vm};
 use crate::dr::{Replication, ReplicationId};
 use crate::pools::Usage;
@@ -69,6 +70,7 @@ pub struct Index {
     /// The replication of each VM, even of one that has no `Vm` at this site.
     replicated: BTreeMap<VmId, ReplicationId>,
     pub(crate) pools: Usage,
+    pub(crate) rules: RuleIndex,
 }
 
 /// The nodes on which a VM takes room: where it runs or may still run, and where it is going.
@@ -117,6 +119,7 @@ impl Index {
     /// Adds what follows from a VM and its task.
     pub(crate) fn put_in(&mut self, vm: &Vm, state: &State) {
         self.names.insert(vm.spec.name.clone(), vm.id);
+        self.rules.put_in(vm);
         self.referrers.extend(vm.referenced_files().into_iter().map(|path| (path.into(), vm.id)));
         for disk in vm.all_disks() {
             self.disks.entry(disk.path.clone()).or_default().insert(vm.id);
@@ -158,6 +161,7 @@ impl Index {
                 let members = nodes.entry(node).or_default();
                 members.all += 1;
                 members.hard += u32::from(*strength == Strength::Hard);
+                self.rules.note_anti_affinity(group, node, *members);
             }
         }
     }
@@ -165,6 +169,7 @@ impl Index {
     /// Takes out again what [`Index::put_in`] has added.
     pub(crate) fn take_out(&mut self, vm: &Vm, state: &State) {
         self.names.remove(&vm.spec.name);
+        self.rules.take_out(vm);
         for path in vm.referenced_files() {
             self.referrers.remove(&(path.into(), vm.id));
         }
@@ -227,6 +232,7 @@ impl Index {
         if let Some(members) = nodes.get_mut(&node) {
             members.all -= 1;
             members.hard -= u32::from(strength == Strength::Hard);
+            self.rules.note_anti_affinity(group, node, *members);
             if members.all == 0 {
                 nodes.remove(&node);
             }

@@ -175,7 +175,7 @@ fn a_vm_that_is_to_be_added_is_placed_or_refused() {
     let mut spec = model.state.vms[&vms[0]].spec.clone();
     spec.name = "new".into();
     let add = |spec: &bellwether_types::VmSpec| {
-        Scenario::AddVm(Box::new((spec.clone(), VmRules::default())))
+        Scenario::AddVm(Box::new((spec.clone(), VmRules::default(), <_>::default())))
     };
     let told = of(&model, add(&spec));
     assert_eq!((told.moves[0].vm.as_str(), told.moves[0].from), ("new", None));

@@ -1,0 +1,146 @@
+//! Migrates running VMs that violate a hard rule, if the policy says so.
+//!
+//! The planner accepts only a node where all hard rules hold, so each migration leaves fewer violations and none is
+//! ever undone. VMs that are already leaving do not count. After a failure, `Vm::retry_at` delays the next one.
+
+use std::cmp::Reverse;
+
+use bellwether_types::{NodeId, Strength};
+
+use super::{Round, Target, obstacle};
+use crate::command::Change;
+use crate::planner::NoNode;
+use crate::state::{Desired, State, Vm};
+use crate::violations::{Rule, Violation};
+
+/// A VM, where it is to go, and the rule that it violates.
+type Correction<'a> = (&'a Vm, Target, Violation);
+
+pub(super) fn is_needed(state: &State) -> bool {
+    let index = &state.index.rules;
+    let is_clean = index.split.is_empty() && index.misplaced.is_empty() && index.crowded.is_empty();
+    state.policy.enforce_rules && (!is_clean || waiting_members(state).next().is_some())
+}
+
+/// Members of affinity groups that should run, and have not found a node.
+fn waiting_members(state: &State) -> impl Iterator<Item = &Vm> {
+    let waiting = state.active_tasks().filter(|task| task.is_waiting());
+    waiting.filter_map(|task| state.vms.get(&task.vm)).filter(|vm| {
+        !vm.profile.affinity.is_empty()
+            && vm.pending.is_some()
+            && vm.runs_on().is_none()
+            && vm.desired == Desired::Running
+    })
+}
+
+/// Why no migration can correct a VM's violation of a hard rule, or `None` if one can or is under way.
+pub(crate) fn why_not_enforced(
+    state: &State,
+    vm: &Vm,
+    violation: &Violation,
+    now: u64,
+) -> Option<String> {
+    let round = Round::new(state, usize::MAX, now);
+    let movable = match violation.rule {
+        Rule::Owners => vec![vm],
+        Rule::AntiAffinity => state.sharing(vm.runs_on()?, &violation.group),
+        Rule::Affinity => running_group(state, vm),
+    };
+    let why_not = |vm: &Vm| {
+        let held = obstacle(state, vm, now).or_else(|| round.group_obstacle(vm));
+        held.or_else(|| Some(round.anywhere(vm).err()?.why()))
+    };
+    let can_move = |vm: &&Vm| round.group_is_moving(vm) || why_not(vm).is_none();
+    if movable.iter().any(can_move) { None } else { why_not(vm) }
+}
+
+/// A VM and the other members of its hard affinity group that run.
+fn running_group<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
+    state.bound_to(vm).into_iter().chain([vm]).filter(|vm| vm.runs_on().is_some()).collect()
+}
+
+fn hard(rule: Rule, group: &str) -> Violation {
+    Violation { rule, group: group.to_owned(), strength: Strength::Hard }
+}
+
+impl<'a> Round<'a> {
+    /// Possible owners come before anti-affinity, because a VM that must leave anyway may correct both.
+    pub(super) fn enforce(&mut self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        let state = self.state;
+        if !is_needed(state) {
+            return changes;
+        }
+        for group in &state.index.rules.split {
+            changes.extend(self.gather(group).map(|it| self.correct(it)));
+        }
+        for vm in state.index.rules.misplaced.iter().filter_map(|id| state.vms.get(id)) {
+            changes.extend(self.leave(vm, hard(Rule::Owners, "")).map(|it| self.correct(it)));
+        }
+        for (node, group) in &state.index.rules.crowded {
+            changes.extend(self.separate(*node, group).map(|it| self.correct(it)));
+        }
+        changes.extend(waiting_members(state).filter_map(|vm| self.make_room_for(vm)));
+        changes
+    }
+
+    /// Moves a hard affinity group away from a node that cannot take a member which is waiting to start.
+    fn make_room_for(&mut self, waiting: &Vm) -> Option<Change> {
+        self.choose(waiting, None).err().filter(NoNode::is_pinned)?;
+        let vm = self.state.bound_to(waiting).into_iter().find(|vm| self.may_begin(vm))?;
+        let (to, name) = (self.anywhere(vm).ok()?, &waiting.spec.name);
+        let because = format!("its node cannot take VM {name} of its hard affinity group");
+        Some(self.begin(vm, to, because))
+    }
+
+    fn correct(&mut self, (vm, to, violation): Correction<'a>) -> Change {
+        self.begin(vm, to, format!("it violates {violation}"))
+    }
+
+    fn leave(&self, vm: &'a Vm, violation: Violation) -> Option<Correction<'a>> {
+        if !self.may_begin(vm) {
+            return None;
+        }
+        Some((vm, self.anywhere(vm).ok()?, violation))
+    }
+
+    /// Moves one member away: the one that corrects most, takes the fewest others with it, and matters least.
+    fn separate(&self, node: NodeId, group: &str) -> Option<Correction<'a>> {
+        let mut members = self.state.sharing(node, group);
+        let is_soft = |vm: &Vm| vm.rules.anti_affinity.get(group) == Some(&Strength::Soft);
+        members.retain(|vm| !self.group_is_moving(vm));
+        if members.len() < 2 || members.iter().all(|vm| is_soft(vm)) {
+            return None;
+        }
+        members.sort_by_cached_key(|vm| {
+            let violations = self.state.violations(vm);
+            let hard = violations.iter().filter(|it| it.strength == Strength::Hard).count();
+            let size = (vm.spec.priority, vm.spec.memory_mib, vm.id);
+            (Reverse(hard), running_group(self.state, vm).len(), is_soft(vm), size)
+        });
+        members.into_iter().find_map(|vm| self.leave(vm, hard(Rule::AntiAffinity, group)))
+    }
+
+    /// Brings a group together on the node that has most of it; the others follow the first one. Among equals the
+    /// node of the latest arrival wins, so that a migration is not undone because another one has failed.
+    fn gather(&self, group: &str) -> Option<Correction<'a>> {
+        let state = self.state;
+        let first = state.index.rules.members(group).find_map(|id| state.vms.get(&id))?;
+        let members = running_group(state, first);
+        if !members.iter().all(|vm| self.may_begin(vm)) {
+            return None;
+        }
+        let on = |node: NodeId| members.iter().filter(move |vm| vm.runs_on() == Some(node));
+        let mut nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
+        nodes.retain(|node| members.iter().all(|vm| vm.may_run_on(*node)));
+        nodes.sort_by_cached_key(|node| {
+            let latest = on(*node).filter_map(|vm| Some(vm.placed.as_ref()?.task)).max();
+            Reverse((on(*node).count(), latest))
+        });
+        let (vm, node) = nodes.into_iter().find_map(|node| {
+            let vm = members.iter().find(|vm| vm.runs_on() != Some(node))?;
+            self.choose(vm, Some(node)).is_ok().then_some((*vm, node))
+        })?;
+        (!self.is_busy(node)).then(|| (vm, Target::named(node), hard(Rule::Affinity, group)))
+    }
+}

@@ -1,0 +1,93 @@
+//! Migrations to a node that the state has recorded: returns after a drain, and members of a hard affinity group that
+//! follow another one. Each of them either happens or is given up with a reason.
+
+use bellwether_types::{NodeId, VmId};
+
+use super::{Round, Target, may_move, obstacle};
+use crate::command::Change;
+use crate::placement::{Follower, PlacementChange};
+use crate::planner::{Reason, destination};
+use crate::state::Vm;
+
+/// For how long after the last progress an obstacle is waited for, milliseconds. It is longer than the pauses after
+/// a failed migration, and than the lease of an NFS server.
+const PATIENCE_MS: u64 = 180_000;
+
+impl<'a> Round<'a> {
+    /// A follower begins when its leader has arrived, so that a failure of the leader leaves the group together.
+    pub(super) fn followers(&mut self) -> Vec<Change> {
+        let state = self.state;
+        let follow = |(id, follower): (&VmId, &Follower)| {
+            let (vm, leader) = (state.vms.get(id)?, state.vms.get(&follower.leader)?);
+            if destination(state, leader).is_some() || destination(state, vm).is_some() {
+                return None;
+            }
+            let because = format!("it follows VM {} of its hard affinity group", leader.spec.name);
+            let is_free = may_move(state, vm, self.now);
+            self.owed(vm, follower.node, follower.since, is_free, because)
+        };
+        state.placement.followers.iter().filter_map(follow).collect()
+    }
+
+    pub(super) fn returns(&mut self) -> Vec<Change> {
+        let state = self.state;
+        let due = |id: &VmId| Some((state.vms.get(id)?, state.return_due(*id)?));
+        let mut due: Vec<(&Vm, NodeId)> = state.placement.origins.keys().filter_map(due).collect();
+        due.sort_by_key(|(vm, _)| (std::cmp::Reverse(vm.spec.priority), vm.id));
+        let go_back = |(vm, node): (&'a Vm, NodeId)| {
+            if self.group_is_moving(vm) {
+                return None;
+            }
+            let because = format!("it returns to {}, which was drained", state.node_name(node));
+            let is_free = self.group_may_move(vm);
+            self.owed(vm, node, state.placement.progress_at, is_free, because)
+        };
+        due.into_iter().filter_map(go_back).collect()
+    }
+
+    /// Begins the migration, waits, or gives up.
+    fn owed(
+        &mut self,
+        vm: &'a Vm,
+        node: NodeId,
+        since: u64,
+        is_free: bool,
+        because: String,
+    ) -> Option<Change> {
+        let has_slot = !vm.runs_on().into_iter().chain([node]).any(|node| self.is_busy(node));
+        if !has_slot || self.is_moving(vm) {
+            return None;
+        }
+        let (why, is_final) = match is_free.then(|| self.choose(vm, Some(node))) {
+            Some(Ok(_)) => return Some(self.begin(vm, Target::named(node), because)),
+            Some(Err(none)) => {
+                let name = self.state.node_name(node);
+                let is_quiet = self.moving.values().all(|moving| *moving == 0);
+                match none.reasons.iter().find(|(refused, _)| *refused == name) {
+                    Some((_, why)) => (format!("{name}: {why}"), is_quiet && !is_transient(why)),
+                    None => (none.why(), true),
+                }
+            }
+            None => match obstacle(self.state, vm, self.now).or_else(|| self.group_obstacle(vm)) {
+                Some(why) => (why, true),
+                None => (self.why_not_free(vm), false),
+            },
+        };
+        // Another leader's clock may have written the time.
+        let gives_up = is_final || self.now.abs_diff(since) > PATIENCE_MS;
+        gives_up.then_some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
+    }
+
+    fn why_not_free(&self, vm: &Vm) -> String {
+        match vm.task.and_then(|id| self.state.tasks.get(&id)) {
+            Some(task) => format!("it is busy with task {} ({})", task.id, task.kind.as_str()),
+            None if vm.runs_on().is_none() => "it is not running".to_owned(),
+            None => "it, or another VM of its hard affinity group, cannot migrate now".to_owned(),
+        }
+    }
+}
+
+/// Whether a node may soon be eligible without any change of rules or load, as after a reboot.
+fn is_transient(reason: &Reason) -> bool {
+    matches!(reason, Reason::NotOnline(_) | Reason::NoStorage { .. } | Reason::NoNetworks)
+}

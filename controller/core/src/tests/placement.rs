@@ -1,0 +1,199 @@
+//! Returns after a drain, affinity groups, violations and their enforcement.
+
+use bellwether_types::{NodeId, Strength, VmId, VmPatch};
+
+use super::model::Model;
+use crate::affinity::MEMBERS_MAX;
+use crate::command::Change;
+use crate::placement::{Placement, PlacementChange};
+use crate::policy::PolicyPatch;
+use crate::task::TaskRequest;
+use crate::violations::Rule;
+use crate::{Outcome, TaskKind, Timing, version};
+
+const N1: NodeId = NodeId(1);
+
+fn cluster() -> Model {
+    let mut model = Model::new(3);
+    model.apply(Change::RaiseVersion { to: version::MAINTENANCE, supported_by: [1].into() });
+    model
+}
+
+fn begin_on(model: &mut Model, vm: VmId, kind: TaskKind, node: u64) {
+    let request = TaskRequest { vm, kind, node: Some(NodeId(node)), by: "admin".into() };
+    assert!(matches!(model.apply(Change::BeginTask(request)), Outcome::Task(_)));
+}
+
+fn running_on(model: &mut Model, name: &str, node: u64) -> VmId {
+    let vm = model.create(name);
+    begin_on(model, vm, TaskKind::Start, node);
+    model.settle(3);
+    vm
+}
+
+fn nodes_of(model: &Model, vms: &[VmId]) -> Vec<u64> {
+    vms.iter().map(|vm| model.state.vms[vm].runs_on().map_or(0, |node| node.0)).collect()
+}
+
+fn join(model: &mut Model, vm: VmId, groups: &[&str], patch: VmPatch) -> Outcome {
+    let affinity = groups.iter().map(|group| ((*group).to_owned(), Strength::Hard)).collect();
+    let (name, hardware, plug) = (None, Vec::new(), None);
+    let change = PlacementChange::Reconfigure { vm, affinity, name, patch, hardware, plug };
+    model.apply(Change::Placement(change))
+}
+
+fn apart() -> VmPatch {
+    VmPatch { anti_affinity: Some([("tier".into(), Strength::Hard)].into()), ..VmPatch::default() }
+}
+
+fn drain(model: &mut Model) {
+    model.apply(Change::Cordon { node: N1, cordoned: true });
+    model.settle(10);
+    assert_eq!(model.state.load_of(N1), 0);
+}
+
+fn resume(model: &mut Model) {
+    model.apply(Change::Placement(PlacementChange::Resume { node: N1, return_vms: true }));
+}
+
+fn enforce(model: &mut Model) {
+    let patch = PolicyPatch { enforce_rules: Some(true), ..PolicyPatch::default() };
+    assert_eq!(model.apply(Change::Placement(PlacementChange::SetPolicy(patch))), Outcome::Done);
+}
+
+fn migrations(model: &Model) -> usize {
+    model.state.tasks.values().filter(|task| task.kind == TaskKind::Migrate).count()
+}
+
+#[test]
+fn drained_vms_return_a_few_at_a_time_and_leave_no_record() {
+    let mut model = cluster();
+    let vms = ["a", "b", "c"].map(|name| running_on(&mut model, name, 1));
+    drain(&mut model);
+    assert_eq!(model.state.returning_to(N1), vms);
+    resume(&mut model);
+    model.plan();
+    assert_eq!(model.state.active_tasks().count(), Timing::default().drain_parallel);
+    model.settle(10);
+    assert_eq!(nodes_of(&model, &vms), [1, 1, 1]);
+    assert_eq!(model.state.placement, Placement::default());
+}
+
+#[test]
+fn the_first_cluster_version_records_no_origins() {
+    let mut model = Model::new(3);
+    running_on(&mut model, "a", 1);
+    drain(&mut model);
+    assert_eq!(model.state.placement, Placement::default());
+}
+
+#[test]
+fn a_return_that_a_rule_forbids_is_given_up_until_the_next_drain() {
+    let mut model = cluster();
+    let vm = running_on(&mut model, "a", 1);
+    drain(&mut model);
+    let possible_owners = Some([NodeId(2), NodeId(3)].into());
+    model.apply(Change::SetVm { vm, patch: VmPatch { possible_owners, ..VmPatch::default() } });
+    resume(&mut model);
+    model.settle(2);
+    let why = "n1: not among the VM's possible owners".to_owned();
+    assert_eq!(
+        (model.state.returning_to(N1), model.state.not_returned(N1)),
+        (vec![], vec![(vm, why)])
+    );
+    drain(&mut model);
+    assert_eq!(model.state.not_returned(N1), []);
+}
+
+#[test]
+fn a_group_that_an_operator_has_moved_does_not_return() {
+    let mut model = cluster();
+    let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    for vm in vms {
+        assert_eq!(join(&mut model, vm, &["shop"], VmPatch::default()), Outcome::Done);
+    }
+    drain(&mut model);
+    assert_eq!(nodes_of(&model, &vms), [2, 2]);
+    begin_on(&mut model, vms[0], TaskKind::Migrate, 3);
+    model.settle(5);
+    resume(&mut model);
+    model.settle(5);
+    assert_eq!(nodes_of(&model, &vms), [3, 3]);
+    assert_eq!(model.state.placement, Placement::default());
+}
+
+#[test]
+fn capacity_is_reserved_for_a_follower_from_the_choice_of_its_leaders_node() {
+    let mut model = cluster();
+    let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    for vm in vms {
+        join(&mut model, vm, &["shop"], VmPatch::default());
+    }
+    let rest_mib = model.state.nodes[&NodeId(2)].memory_mib - 256;
+    let other = model.create_of("other", rest_mib, 1);
+    begin_on(&mut model, vms[0], TaskKind::Migrate, 2);
+    model.plan();
+    begin_on(&mut model, other, TaskKind::Start, 2);
+    model.settle(5);
+    assert_eq!(nodes_of(&model, &[vms[0], vms[1], other]), [2, 2, 0]);
+}
+
+#[test]
+fn a_contradiction_through_two_groups_is_refused_and_changes_nothing() {
+    let mut model = cluster();
+    let [a, b, link] = ["a", "b", "link"].map(|name| model.create(name));
+    assert_eq!(join(&mut model, a, &["left"], apart()), Outcome::Done);
+    assert_eq!(join(&mut model, b, &["right"], apart()), Outcome::Done);
+    let before = model.state.clone();
+    let outcome = join(&mut model, link, &["left", "right"], VmPatch::default());
+    assert!(
+        matches!(outcome, Outcome::Rejected(it) if it.text.contains("anti-affinity group tier"))
+    );
+    assert_eq!(model.state, before);
+    assert_eq!(join(&mut model, link, &["left"], VmPatch::default()), Outcome::Done);
+    let outcome = model.apply(Change::SetVm { vm: link, patch: apart() });
+    assert!(matches!(outcome, Outcome::Rejected(_)), "the other order: {outcome:?}");
+}
+
+#[test]
+fn a_group_has_a_valid_name_and_a_limited_size() {
+    let mut model = cluster();
+    let vms: Vec<VmId> = (0..=MEMBERS_MAX).map(|it| model.create(&format!("vm-{it}"))).collect();
+    assert!(matches!(join(&mut model, vms[0], &["a b"], VmPatch::default()), Outcome::Rejected(_)));
+    let joins = |vm: &&VmId| join(&mut model, **vm, &["all"], VmPatch::default()) == Outcome::Done;
+    assert_eq!(vms.iter().filter(joins).count(), MEMBERS_MAX);
+}
+
+#[test]
+fn violations_are_listed_and_one_migration_corrects_two() {
+    let mut model = cluster();
+    let [a, b] = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    model.apply(Change::SetVm { vm: a, patch: apart() });
+    let possible_owners = Some([NodeId(3)].into());
+    model.apply(Change::SetVm { vm: b, patch: VmPatch { possible_owners, ..apart() } });
+    model.settle(3);
+    let rules = |model: &Model, vm: VmId| -> Vec<Rule> {
+        model.state.violations(&model.state.vms[&vm]).iter().map(|it| it.rule).collect()
+    };
+    assert_eq!(rules(&model, a), [Rule::AntiAffinity]);
+    assert_eq!(rules(&model, b), [Rule::Owners, Rule::AntiAffinity]);
+    enforce(&mut model);
+    model.settle(20);
+    assert_eq!((nodes_of(&model, &[a, b]), migrations(&model)), (vec![1, 3], 1));
+    assert!(rules(&model, a).is_empty() && rules(&model, b).is_empty());
+}
+
+#[test]
+fn a_violation_that_cannot_be_corrected_begins_no_migration_and_says_why() {
+    let mut model = cluster();
+    let vm = running_on(&mut model, "a", 1);
+    enforce(&mut model);
+    model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
+    let possible_owners = Some([NodeId(3)].into());
+    model.apply(Change::SetVm { vm, patch: VmPatch { possible_owners, ..VmPatch::default() } });
+    model.settle(5);
+    assert_eq!(migrations(&model), 0);
+    let (state, vm) = (&model.state, &model.state.vms[&vm]);
+    let remedy = state.remedy_for(vm, &state.violations(vm)[0], true, model.now);
+    assert!(remedy.contains("n3 (draining or in maintenance)"), "{remedy}");
+}
