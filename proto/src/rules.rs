@@ -22,6 +22,7 @@ impl From<ClusterSettings> for v1::ClusterSettings {
             quarantine_s,
             pre_copy_mib_s,
             reserve_domain: "none".to_owned(),
+            ..Self::default()
         }
     }
 }
@@ -34,8 +35,8 @@ impl From<v1::SetClusterRequest> for ClusterPatch {
             quarantine_window_s,
             quarantine_s,
             pre_copy_mib_s,
-            // The controller keeps it with the labels.
-            reserve_domain: _,
+            // The controller keeps the others with the labels and in its policy.
+            ..
         } = request;
         Self { reserve_nodes, quarantine_exits, quarantine_window_s, quarantine_s, pre_copy_mib_s }
     }
@@ -65,14 +66,24 @@ pub fn pre_copy(word: &str) -> Result<Option<PreCopy>, ConvertError> {
     })
 }
 
+/// Parses anti-affinity groups.
 pub fn groups(groups: v1::Groups) -> Result<BTreeMap<String, Strength>, ConvertError> {
+    groups_of("anti_affinity", groups)
+}
+
+pub fn affinity(groups: v1::Groups) -> Result<BTreeMap<String, Strength>, ConvertError> {
+    groups_of("affinity", groups)
+}
+
+fn groups_of(
+    field: &'static str,
+    groups: v1::Groups,
+) -> Result<BTreeMap<String, Strength>, ConvertError> {
     let strength = |(group, word): (String, String)| match Strength::from_word(&word) {
         Some(strength) => Ok((group, strength)),
-        None => Err(ConvertError::Invalid {
-            field: "anti_affinity",
-            value: word,
-            expected: "a group is soft or hard",
-        }),
+        None => {
+            Err(ConvertError::Invalid { field, value: word, expected: "a group is soft or hard" })
+        }
     };
     groups.groups.into_iter().map(strength).collect()
 }

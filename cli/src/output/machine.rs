@@ -1,5 +1,6 @@
 //! Renders VMs and their checkpoints.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use bellwether_proto::v1;
@@ -35,7 +36,9 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
         ];
         row.extend(has_pools.then(|| or_dash(&vm.pool)));
         row.extend(has_tags.then(|| or_dash(&tags(vm).join(","))));
-        row.push(note(vm));
+        let suspended = vm.failover_suspension.as_ref().map(|_| "failover suspended".to_owned());
+        let notes = [note(vm)].into_iter().chain(suspended).filter(|note| !note.is_empty());
+        row.push(notes.collect::<Vec<_>>().join("; "));
         table.row(row);
     }
     table
@@ -62,6 +65,10 @@ fn note(vm: &v1::Vm) -> String {
         ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.heartbeat == "lost") => {
             "heartbeat lost".to_owned()
         }
+        ("", 0, "") if !vm.violations.is_empty() => {
+            let rules: Vec<&str> = vm.violations.iter().map(|it| it.text.as_str()).collect();
+            format!("violates {}", rules.join(", "))
+        }
         ("", 0, reason) => reason.to_owned(),
         ("", task, _) => format!("task {task}"),
         (pending, _, _) => pending.to_owned(),
@@ -86,6 +93,10 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
         .add("Node", or_dash(&vm.node))
         .add("Task", if vm.task == 0 { String::new() } else { vm.task.to_string() })
         .add("Address", ip_addresses(vm).map(|it| it.to_string()).collect::<Vec<_>>().join(", "));
+    if let Some(suspension) = &vm.failover_suspension {
+        let until = super::availability::until(suspension, now_ms());
+        sheet.add("Failover", format!("SUSPENDED {until}"));
+    }
     hardware(&mut sheet, vm, &spec);
     devices(&mut sheet, vm, &spec);
     for change in &vm.next_changes {
@@ -96,6 +107,9 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
         .add("Priority", spec.priority.to_string())
         .add("Restart", spec.restart.clone());
     rules(&mut sheet, &vm.rules.clone().unwrap_or_default(), nodes);
+    for broken in &vm.violations {
+        sheet.add("Violates", violation(broken));
+    }
     sheet
         .add("Arbiter", vm.arbiter.clone())
         .add("Epoch", vm.epoch.to_string())
@@ -296,11 +310,20 @@ fn names(numbers: &[u64], nodes: &[v1::Node]) -> String {
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
+/// The rule, how it is violated, and what follows.
+pub fn violation(v1::RuleViolation { text, cause, remedy, .. }: &v1::RuleViolation) -> String {
+    match cause.is_empty() {
+        true => format!("{text}; {remedy}"),
+        false => format!("{text}: {cause}; {remedy}"),
+    }
+}
+
 /// The rules that say something.
 fn rules(sheet: &mut Sheet, rules: &v1::VmRules, nodes: &[v1::Node]) {
     let preferred = names(&rules.preferred_owners, nodes);
-    let groups: Vec<_> =
-        rules.anti_affinity.iter().map(|(group, how)| format!("{group} ({how})")).collect();
+    let groups = |groups: &BTreeMap<String, String>| {
+        Vec::from_iter(groups.iter().map(|(group, how)| format!("{group} ({how})"))).join(", ")
+    };
     let has_preferred = !preferred.is_empty();
     sheet.add("Preferred nodes", preferred);
     if has_preferred {
@@ -308,7 +331,10 @@ fn rules(sheet: &mut Sheet, rules: &v1::VmRules, nodes: &[v1::Node]) {
         let unit = if hours { " o'clock UTC" } else { "" };
         sheet.add("Failback", format!("{}{unit}", rules.failback));
     }
-    sheet.add("Anti-affinity", groups.join(", ")).add("Starts after", rules.start_after.join(", "));
+    sheet
+        .add("Affinity", groups(&rules.affinity))
+        .add("Anti-affinity", groups(&rules.anti_affinity))
+        .add("Starts after", rules.start_after.join(", "));
     if rules.restarts_max > 0 {
         let period = coarse(rules.restarts_period_s * 1_000);
         sheet.add("Restart limit", format!("at most {} within {period}", rules.restarts_max));

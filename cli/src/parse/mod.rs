@@ -229,6 +229,22 @@ pub fn apart(text: &str) -> Result<(String, String), String> {
     }
 }
 
+/// A group and how it is kept together, from `shop`, which is hard, `shop:soft`, or `none`.
+pub fn affinity(text: &str) -> Result<(String, String), String> {
+    let whole = if text == "none" || text.contains(':') { text } else { &format!("{text}:hard") };
+    apart(whole).map_err(|_| {
+        format!("`{}` is not an affinity rule; use GROUP, GROUP:hard or GROUP:soft", excerpt(text))
+    })
+}
+
+pub fn on_off(word: &str) -> Result<bool, String> {
+    match word {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("use on or off".to_owned()),
+    }
+}
+
 /// A number of restarts in a time, from `3/10m`, or `none`.
 pub fn restarts(text: &str) -> Result<(u32, Duration), String> {
     if text == "none" {

@@ -42,6 +42,7 @@ pub struct SpecFile {
     pub failback: Option<String>,
     /// Groups, each with `hard` or `soft`.
     pub anti_affinity: Option<BTreeMap<String, String>>,
+    pub affinity: Option<BTreeMap<String, String>>,
     pub start_after: Option<Vec<String>>,
     /// Like on the command line: `3/10m`.
     pub restarts: Option<String>,

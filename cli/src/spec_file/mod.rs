@@ -7,6 +7,7 @@ mod ssh_keys;
 mod tests;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -241,7 +242,7 @@ fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(),
         .iter()
         .chain(rules.preferred_owners.iter().flat_map(|list| &list.nodes))
         .chain(rules.start_after.iter().flat_map(|list| &list.vms))
-        .chain(rules.anti_affinity.iter().flat_map(|list| list.groups.keys()));
+        .chain(rules.anti_affinity.iter().chain(&rules.affinity).flat_map(|list| list.groups.keys()));
     match paths.chain(names.map(Cow::from)).find(|value| value.len() > VALUE_BYTES_MAX) {
         Some(value) => Err(Failure::usage(format!(
             "`{}` is too long; the limit for a path or name is {VALUE_BYTES_MAX} bytes",
@@ -266,19 +267,19 @@ fn given(path: Option<PathBuf>) -> Option<PathBuf> {
 
 /// The rules of the file in the words of the command line, under the options.
 fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
-    let apart = |(group, how): (&String, &String)| parse::apart(&format!("{group}:{how}"));
+    let groups = |groups: &Option<BTreeMap<String, String>>, read: fn(&str) -> Result<_, String>| {
+        let one = |(group, how): (&String, &String)| read(&format!("{group}:{how}"));
+        let all = groups.as_ref().map(|it| it.iter().map(one).collect::<Result<Vec<_>, _>>());
+        all.transpose().map_err(Failure::usage)
+    };
     let from_file = RuleArgs {
         prefer: file
             .preferred_owners
             .as_ref()
             .map(|all| all.iter().map(NumberOrText::word).collect()),
         failback: word(file.failback.as_deref(), parse::failback)?,
-        apart: file
-            .anti_affinity
-            .as_ref()
-            .map(|groups| groups.iter().map(apart).collect())
-            .transpose()
-            .map_err(Failure::usage)?,
+        apart: groups(&file.anti_affinity, parse::apart)?,
+        affinity: groups(&file.affinity, parse::affinity)?,
         after: file.start_after.clone(),
         restarts: word(file.restarts.as_deref(), parse::restarts)?,
         pre_copy: word(file.pre_copy.as_deref(), parse::pre_copy)?,
@@ -289,6 +290,7 @@ fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
         preferred_owners: given.preferred_owners.or(file.preferred_owners),
         failback: if given.failback.is_empty() { file.failback } else { given.failback },
         anti_affinity: given.anti_affinity.or(file.anti_affinity),
+        affinity: given.affinity.or(file.affinity),
         start_after: given.start_after.or(file.start_after),
         restart_limit: given.restart_limit.or(file.restart_limit),
         pre_copy: if given.pre_copy.is_empty() { file.pre_copy } else { given.pre_copy },

@@ -59,7 +59,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     });
     v1::BackedUpVm {
         spec: Some((&vm.spec).into()),
-        rules: Some(view::rules(state, &vm.rules)),
+        rules: Some(view::rules(state, vm)),
         arbiter: vm.arbiter.to_string(),
         tags: profile.tags.clone(),
         description: profile.description.clone(),
@@ -129,7 +129,13 @@ pub fn revive(
     profile.firewalls.sort_by_key(|(mac, _)| *mac);
     let arbiter =
         Arbiter::from_word(&record.arbiter).ok_or_else(|| Status::data_loss("unknown arbiter"))?;
-    Ok((Vm { arbiter, profile, ..Vm::new(id, spec, rules, 0) }, notes))
+    profile.affinity = rules::affinity(v1::Groups { groups: old_rules.affinity })?;
+    let mut vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, 0) };
+    if state.check_affinity(&vm).is_err() {
+        vm.profile.affinity.clear();
+        notes.push("affinity groups that conflict with the rules of other VMs were dropped".into());
+    }
+    Ok((vm, notes))
 }
 
 fn revive_rules(state: &State, old: &v1::VmRules) -> Result<VmRules, Status> {

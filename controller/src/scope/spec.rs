@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use bellwether_core::affinity::Groups;
 use bellwether_core::auth::Permission;
 use bellwether_core::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
 use bellwether_core::profile::{Edit, Profile};
@@ -178,17 +179,21 @@ impl Scope {
             return Err(not_in_a_pool("choose the arbiter of a VM", "leave it as it is"));
         }
         let pool = &after.profile.pool;
-        let is_foreign = |(group, strength): (&String, _)| {
-            before.is_none_or(|vm| vm.rules.anti_affinity.get(group) != Some(strength))
-                && pool_of_group(state, group) != Some(pool.as_str())
+        let check = |kind: &str, old: Option<&Groups>, new: &Groups| {
+            let is_foreign = |(group, strength): (&String, _)| {
+                old.is_none_or(|old| old.get(group) != Some(strength))
+                    && pool_of_group(state, group) != Some(pool.as_str())
+            };
+            match new.iter().any(is_foreign) {
+                false => Ok(()),
+                true => Err(not_in_a_pool(
+                    &format!("use an {kind} group that other VMs may be in"),
+                    &format!("begin its name with `{pool}-`"),
+                )),
+            }
         };
-        match after.rules.anti_affinity.iter().any(is_foreign) {
-            false => Ok(()),
-            true => Err(not_in_a_pool(
-                "use an anti-affinity group that other VMs may be in",
-                &format!("begin its name with `{pool}-`"),
-            )),
-        }
+        check("affinity", before.map(|vm| &vm.profile.affinity), &after.profile.affinity)?;
+        check("anti-affinity", before.map(|vm| &vm.rules.anti_affinity), &after.rules.anti_affinity)
     }
 
     /// Replaces the name of each NIC's network with its bridge and VLAN.

@@ -127,7 +127,7 @@ fn group(vm: &mut Vm, name: &str) {
 }
 
 /// Each edit, and whether the pool's operator and the cluster's operator may make it.
-const EDITS: [(Edit, [bool; 2]); 20] = [
+const EDITS: [(Edit, [bool; 2]); 21] = [
     (|vm| disk(vm, "/s/own", DiskFormat::Raw), [true, true]),
     (|vm| disk(vm, "/s/debian", DiskFormat::Raw), [true, true]),
     (|vm| disk(vm, "/s/theirs", DiskFormat::Raw), [false, true]),
@@ -148,6 +148,7 @@ const EDITS: [(Edit, [bool; 2]); 20] = [
     (|vm| vm.rules.preferred_owners = vec![NodeId(1)], [false, true]),
     (|vm| group(vm, "dev-web"), [true, true]),
     (|vm| group(vm, "dev-eu-web"), [false, true]),
+    (|vm| vm.profile.affinity = [("theirs".into(), Strength::Hard)].into(), [false, true]),
 ];
 
 #[test]

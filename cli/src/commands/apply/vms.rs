@@ -176,6 +176,7 @@ fn rules(
     let preferred = owner_numbers(&wanted.preferred_owners.unwrap_or_default().nodes, nodes)?;
     let after = sorted(wanted.start_after.unwrap_or_default().vms);
     let groups = wanted.anti_affinity.unwrap_or_default().groups;
+    let affinity = wanted.affinity.unwrap_or_default().groups;
     let limit = v1::RestartLimit { times: is.restarts_max, period_s: is.restarts_period_s };
     let wanted_limit = wanted.restart_limit.filter(|it| it.times > 0).unwrap_or_default();
     let show_limit = |it: &v1::RestartLimit| match it.times {
@@ -191,6 +192,9 @@ fn rules(
         failback: found.of("failback", is.failback, failback).unwrap_or_default(),
         anti_affinity: found
             .shown_as("anti_affinity", is.anti_affinity, groups, pairs)
+            .map(|groups| v1::Groups { groups }),
+        affinity: found
+            .shown_as("affinity", is.affinity, affinity, pairs)
             .map(|groups| v1::Groups { groups }),
         start_after: found
             .of_lists("start_after", sorted(is.start_after), after)

@@ -142,6 +142,7 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
     let heartbeat = format!("{}s", vm.heartbeat_restart_s);
     let cpu_limit = format!("{}%", vm.cpu_limit_percent);
     for (key, value) in [
+        ("affinity", json!((!rules.affinity.is_empty()).then_some(&rules.affinity))),
         ("anti_affinity", json!(rules.anti_affinity)),
         ("start_after", json!(rules.start_after)),
         ("restarts", json!((rules.restarts_max > 0).then_some(restarts))),

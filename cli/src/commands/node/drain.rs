@@ -18,7 +18,7 @@ use crate::output::{Progress, ToJson};
 use crate::watch::{RECONNECT_TIMEOUT, before};
 
 /// The interval between polls of the node.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Shows how far the drain is until the node is empty.
 pub async fn wait(
@@ -62,12 +62,16 @@ async fn watch(
         let so_far = drain.so_far(&node, under_way_mib, drain.begun.elapsed());
         progress.show_text(&line(&node, &so_far));
         sleep(POLL_INTERVAL).await;
-        reply = poll_node(cluster, &node.name).await?;
+        reply = poll_node(cluster, &node.name, stopped_waiting).await?;
     }
 }
 
 /// The node, from whichever controller is heard first; without one for a while, a failure.
-async fn poll_node(cluster: &Cluster, name: &str) -> Result<v1::NodeReply, Failure> {
+pub(super) async fn poll_node(
+    cluster: &Cluster,
+    name: &str,
+    stopped_waiting: fn(&str, &str) -> Failure,
+) -> Result<v1::NodeReply, Failure> {
     let since = Instant::now();
     loop {
         match look(cluster, name).await {

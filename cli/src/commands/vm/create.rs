@@ -29,6 +29,11 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
         let reply =
             cluster.act(&what, &subject, async |mut c| c.create_vm(request.clone()).await).await?;
+        // An older leader ignores the field.
+        let rules = reply.vm.as_ref().and_then(|vm| vm.rules.clone()).unwrap_or_default();
+        if draft.rules.affinity.is_some_and(|wanted| wanted.groups != rules.affinity) {
+            session.output.warning("the leader is too old for affinity groups; the VM has none");
+        }
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();

@@ -44,6 +44,8 @@ impl ToJson for v1::Vm {
             pool,
             cpu_weight,
             cpu_limit_percent,
+            violations,
+            failover_suspension,
         } = self;
         json!({
             "id": id, "spec": spec.to_json(), "desired": desired, "state": state,
@@ -59,6 +61,18 @@ impl ToJson for v1::Vm {
             "managed_disks": managed_disks, "seed": seed, "last_backup_ms": last_backup_ms,
             "last_backup_repository": last_backup_repository, "restoring_backup": restoring_backup,
             "pool": pool, "cpu_weight": cpu_weight, "cpu_limit_percent": cpu_limit_percent,
+            "violations": violations.to_json(),
+            "failover_suspension": failover_suspension.to_json(),
+        })
+    }
+}
+
+impl ToJson for v1::RuleViolation {
+    fn to_json(&self) -> Value {
+        let Self { rule, group, strength, text, cause, remedy } = self;
+        json!({
+            "rule": rule, "group": group, "strength": strength, "text": text, "cause": cause,
+            "remedy": remedy,
         })
     }
 }
@@ -115,6 +129,7 @@ impl ToJson for v1::VmRules {
             preferred_owners,
             failback,
             anti_affinity,
+            affinity,
             start_after,
             restarts_max,
             restarts_period_s,
@@ -123,7 +138,7 @@ impl ToJson for v1::VmRules {
         } = self;
         json!({
             "preferred_owners": preferred_owners, "failback": failback,
-            "anti_affinity": anti_affinity, "start_after": start_after,
+            "anti_affinity": anti_affinity, "affinity": affinity, "start_after": start_after,
             "restarts_max": restarts_max, "restarts_period_s": restarts_period_s,
             "pre_copy": pre_copy, "downtime_ms": downtime_ms,
         })

@@ -1,10 +1,12 @@
 //! RPCs for nodes: list, label, drain, resume, and an operator's confirmation that a node is down.
 
-use bellwether_core::Timing;
+use bellwether_core::cancel::is_cancellation;
 use bellwether_core::command::Change;
+use bellwether_core::placement::PlacementChange;
 use bellwether_core::topology::{Labels, TopologyChange};
+use bellwether_core::{Step, Task, Timing, version};
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
+use bellwether_types::{NodeId, TaskId};
 use tonic::Status;
 
 use super::AdminApi;
@@ -53,14 +55,30 @@ impl AdminApi {
         &self,
         request: v1::NodeRequest,
     ) -> Result<v1::NodeReply, Status> {
-        self.cordon(&request.node, true).await
+        let node = self.find_node(&request.node)?.id;
+        commit(&self.controller, Change::Cordon { node, cordoned: true }).await?;
+        self.node(&request.node)
     }
 
     pub(super) async fn resume_node(
         &self,
         request: v1::NodeRequest,
     ) -> Result<v1::NodeReply, Status> {
-        self.cordon(&request.node, false).await
+        let node = self.find_node(&request.node)?.id;
+        // Before its version has returns, a cluster resumes without them.
+        let has_returns = self.controller.state().version >= version::MAINTENANCE;
+        let change = match request.return_vms.filter(|wanted| *wanted || has_returns) {
+            Some(return_vms) => Change::Placement(PlacementChange::Resume { node, return_vms }),
+            None => Change::Cordon { node, cordoned: false },
+        };
+        commit(&self.controller, change).await?;
+        let mut reply = self.node(&request.node)?;
+        // A client waits for these tasks, and would take a cancelled migration for a failure of the resume.
+        let state = self.controller.state();
+        let is_cancelled =
+            |task: &Task| matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error));
+        reply.tasks.retain(|id| !state.tasks.get(&TaskId(*id)).is_some_and(is_cancelled));
+        Ok(reply)
     }
 
     pub(super) fn node(&self, name: &str) -> Result<v1::NodeReply, Status> {
@@ -79,12 +97,6 @@ impl AdminApi {
 
     fn times(&self) -> (u64, &Timing) {
         (self.controller.clock.now_ms(), &self.controller.timing)
-    }
-
-    async fn cordon(&self, name: &str, cordoned: bool) -> Result<v1::NodeReply, Status> {
-        let node = self.find_node(name)?.id;
-        commit(&self.controller, Change::Cordon { node, cordoned }).await?;
-        self.node(name)
     }
 
     pub(super) async fn confirm_node_down(

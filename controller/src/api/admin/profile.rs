@@ -80,6 +80,7 @@ impl AdminApi {
             pool: profile.pool.clone(),
             cpu_weight: profile.cpu_weight,
             cpu_limit_percent: profile.cpu_limit_percent,
+            violations: self.violations(state, vm),
             ..view::vm(state, vm, report.as_ref())
         };
         shown.checkpoints.extend(profile.checkpoints.iter().map(|it| checkpoint(state, vm, it)));

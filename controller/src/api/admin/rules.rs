@@ -1,12 +1,14 @@
 //! RPCs that change VM rules and cluster settings, and lift a node's quarantine.
 
+use bellwether_core::affinity::Groups;
 use bellwether_core::command::Change;
 use bellwether_core::hardware::changed;
+use bellwether_core::placement::PlacementChange;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::topology::{DomainKind, TopologyChange};
-use bellwether_core::{HardwareChange, Outcome, State, TaskKind, Vm, planner, ruled};
+use bellwether_core::{HardwareChange, Outcome, TaskKind, Vm, planner, ruled};
 use bellwether_proto::{restart_policy, rules, v1};
-use bellwether_types::{NodeId, VmId, VmPatch, VmRules, VmSpec};
+use bellwether_types::{NodeId, VmId, VmPatch, VmRules};
 use tonic::Status;
 
 use super::AdminApi;
@@ -18,12 +20,16 @@ impl AdminApi {
         request: v1::SetClusterRequest,
     ) -> Result<v1::ClusterStatus, Status> {
         let reserve = request.reserve_domain.as_deref().map(domain_kind).transpose()?;
+        let policy = self.checked_policy(&request)?;
         let patch = request.into();
         let change = match reserve {
             Some(kind) => Change::Topology(TopologyChange::Reserve { kind, patch }),
             None => Change::SetCluster { patch },
         };
         commit(&self.controller, change).await?;
+        if let Some(patch) = policy {
+            commit(&self.controller, Change::Placement(PlacementChange::SetPolicy(patch))).await?;
+        }
         Ok(self.cluster_status())
     }
 
@@ -44,11 +50,12 @@ impl AdminApi {
         by: String,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let changes = request.changes.unwrap_or_default();
+        let mut changes = request.changes.unwrap_or_default();
+        let affinity = self.affinity(&mut changes)?;
         let target = changes.memory_target_mib;
         let patch = self.patch(changes)?;
         let mut hardware = self.hardware_changes(request.hardware.unwrap_or_default())?;
-        self.check_allowed(&vm, patch.clone(), &hardware)?;
+        self.check_allowed(&vm, patch.clone(), affinity.as_ref(), &hardware)?;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let mut _requested = None;
         if !hardware.is_empty() {
@@ -60,13 +67,20 @@ impl AdminApi {
         hardware.extend(target.map(HardwareChange::MemoryTarget));
         let id = vm.id;
         let runs = vm.place.runner().is_some();
-        let change = match (&name, hardware.is_empty()) {
+        let plugs = runs && hardware.iter().any(|change| change.is_pluggable(&vm));
+        let plug = plugs.then_some(TaskRequest { vm: id, kind: TaskKind::Plug, node: None, by });
+        let change = match (affinity.filter(|groups| *groups != vm.profile.affinity), plug) {
+            (Some(affinity), plug) => Change::Placement(PlacementChange::Reconfigure {
+                vm: id,
+                affinity,
+                name,
+                patch,
+                hardware,
+                plug,
+            }),
+            (None, Some(request)) => Change::ReconfigureNow { request, name, patch, hardware },
             // Controllers of the release before know this one.
-            (None, true) => Change::SetVm { vm: id, patch },
-            _ if runs && hardware.iter().any(|change| change.is_pluggable(&vm)) => {
-                let request = TaskRequest { vm: id, kind: TaskKind::Plug, node: None, by };
-                Change::ReconfigureNow { request, name, patch, hardware }
-            }
+            _ if name.is_none() && hardware.is_empty() => Change::SetVm { vm: id, patch },
             _ => Change::Reconfigure { vm: id, name, patch, hardware },
         };
         let task = match commit(&self.controller, change).await? {
@@ -91,9 +105,11 @@ impl AdminApi {
         &self,
         vm: &Vm,
         patch: VmPatch,
+        affinity: Option<&Groups>,
         wanted: &[HardwareChange],
     ) -> Result<(), Status> {
-        let next = ruled(vm, patch);
+        let mut next = ruled(vm, patch);
+        next.profile.affinity.clone_from(affinity.unwrap_or(&vm.profile.affinity));
         let spec = next.spec_with(wanted).map_err(refusal)?;
         let arbiter = changed(vm, &[vm.changes.as_slice(), wanted].concat()).arbiter;
         let after = Vm { spec, arbiter, changes: Vec::new(), ..next };
@@ -139,10 +155,8 @@ impl AdminApi {
 
     /// Refuses a VM that is to start at once and must not, before it is created. The start itself
     /// is checked again: only there is it certain.
-    pub(super) fn admit(&self, id: VmId, spec: &VmSpec, rules: &VmRules) -> Result<(), Status> {
-        let state = self.controller.state();
-        let vm = Vm::new(id, spec.clone(), rules.clone(), 0);
-        admit(&state, &vm)
+    pub(super) fn admit(&self, vm: &Vm) -> Result<(), Status> {
+        planner::admit(&self.controller.state(), vm).map_err(Status::failed_precondition)
     }
 }
 
@@ -155,8 +169,4 @@ fn domain_kind(word: &str) -> Result<Option<DomainKind>, Status> {
             "`{word}` is not a failure domain; give site, rack or none"
         ))),
     }
-}
-
-fn admit(state: &State, vm: &Vm) -> Result<(), Status> {
-    planner::admit(state, vm).map_err(Status::failed_precondition)
 }

@@ -40,19 +40,20 @@ impl AdminApi {
         who: String,
     ) -> Result<v1::VmReply, Status> {
         let start = request.start;
-        let Vm { id, spec, rules, arbiter, profile, .. } = self.draft(request, &[])?;
-        self.scope.check_start(start, &profile.pool)?;
-        self.inspect(&spec, None).await?;
+        let vm = self.draft(request, &[])?;
+        self.scope.check_start(start, &vm.profile.pool)?;
+        self.inspect(&vm.spec, None).await?;
         if start {
-            self.admit(id, &spec, &rules)?;
+            self.admit(&vm)?;
         }
+        let Vm { id, spec, rules, arbiter, profile, .. } = vm;
         // A repeated command is to be told of its name, not of its disks.
         let name = &spec.name;
         if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
         let _requested = self.check_unshared(id, &spec).await?;
-        let change = if profile.pool.is_empty() {
+        let change = if profile.pool.is_empty() && profile.affinity.is_empty() {
             // Controllers of the first release know only this one.
             Change::CreateVm { id, spec, rules, arbiter }
         } else {

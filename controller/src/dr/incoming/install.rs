@@ -89,6 +89,7 @@ pub(super) fn build(
         heartbeat_restart_s: profile.heartbeat_restart_s,
         cpu_weight: profile.cpu_weight,
         cpu_limit_percent: profile.cpu_limit_percent,
+        affinity: profile.affinity,
         attachments: profile.attachments,
         firewalls: profile.firewalls,
         ..state.vms.get(&id).map(|vm| vm.profile.clone()).unwrap_or_default()

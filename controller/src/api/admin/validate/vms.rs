@@ -10,6 +10,9 @@ use crate::api::admin::vms::possible_node;
 use crate::api::admin::{DISK_FILE_WARNING, why};
 use crate::lead::orders;
 
+/// How many violations of placement rules get a finding of their own.
+const VIOLATIONS_MAX: usize = 100;
+
 impl Validation {
     /// `node` compares the disk files.
     pub(super) async fn check_vms(&self, node: Option<&Node>) {
@@ -27,6 +30,7 @@ impl Validation {
             )
         });
         self.warn_of("mac", shared.collect(), "no two VMs have the same MAC address").await;
+        self.warn_of("placement", self.violations(), "no VM violates a placement rule").await;
         if let Some(node) = node {
             self.check_disks(node, &uses).await;
         }
@@ -71,6 +75,22 @@ impl Validation {
         for warning in warnings {
             self.report("", check, Err(Fault::Warning(warning))).await;
         }
+    }
+
+    fn violations(&self) -> Vec<String> {
+        let (state, now) = (self.controller.state(), self.controller.clock.now_ms());
+        let mut all = state.vms.values().flat_map(|vm| {
+            state.violations(vm).into_iter().map(move |violation| (vm, violation))
+        });
+        let named = all.by_ref().take(VIOLATIONS_MAX).map(|(vm, violation)| {
+            let cause = state.cause_of(vm, &violation);
+            let remedy = state.remedy_for(vm, &violation, true, now);
+            format!("VM {} violates {violation}: {cause}; {remedy}", vm.spec.name)
+        });
+        let mut warnings: Vec<String> = named.collect();
+        let more = all.count();
+        warnings.extend((more > 0).then(|| format!("{more} more violations; see `bell vm list`")));
+        warnings
     }
 
     /// The node and the warning of each running VM whose disk file was deleted or replaced.

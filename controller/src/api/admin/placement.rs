@@ -1,0 +1,84 @@
+//! The policy, affinity groups and violations of placement rules, between the API and the core.
+
+use bellwether_core::affinity::Groups;
+use bellwether_core::policy::{HostShutdown, Policy, PolicyPatch};
+use bellwether_core::violations::Violation;
+use bellwether_core::{State, Vm, version};
+use bellwether_proto::{rules, v1};
+use bellwether_types::text::excerpt;
+use tonic::Status;
+
+use super::AdminApi;
+use crate::api::refusal;
+
+impl AdminApi {
+    /// The request's changes to the policy, if it has any. They are checked here, so that a request that is refused
+    /// changes no other setting either.
+    pub(super) fn checked_policy(
+        &self,
+        request: &v1::SetClusterRequest,
+    ) -> Result<Option<PolicyPatch>, Status> {
+        let patch = PolicyPatch {
+            return_after_drain: request.return_after_drain,
+            enforce_rules: request.enforce_rules,
+            balance: request.balance,
+            balance_threshold_percent: request.balance_threshold_percent,
+            host_shutdown: request.host_shutdown.as_deref().map(host_shutdown).transpose()?,
+        };
+        if patch == PolicyPatch::default() {
+            return Ok(None);
+        }
+        Policy::default().patched(patch).map_err(refusal)?;
+        self.require_placement().map(|()| Some(patch))
+    }
+
+    /// Takes the affinity groups out of the changes to a VM.
+    pub(super) fn affinity(&self, changes: &mut v1::VmChanges) -> Result<Option<Groups>, Status> {
+        let groups = changes.affinity.take().map(rules::affinity).transpose()?;
+        if groups.as_ref().is_some_and(|groups| !groups.is_empty()) {
+            self.require_placement()?;
+        }
+        Ok(groups)
+    }
+
+    fn require_placement(&self) -> Result<(), Status> {
+        let support = self.controller.support(None);
+        version::require(&self.controller.state(), &support, version::MAINTENANCE).map_err(refusal)
+    }
+
+    /// Causes name nodes and other VMs, so only a caller who sees all VMs gets them.
+    pub(super) fn violations(&self, state: &State, vm: &Vm) -> Vec<v1::RuleViolation> {
+        let (sees_all, now) = (self.scope.sees(""), self.controller.clock.now_ms());
+        let shown = |violation: Violation| v1::RuleViolation {
+            rule: violation.rule.as_str().into(),
+            strength: violation.strength.as_str().into(),
+            text: violation.to_string(),
+            cause: if sees_all { state.cause_of(vm, &violation) } else { String::new() },
+            remedy: state.remedy_for(vm, &violation, sees_all, now),
+            group: violation.group,
+        };
+        state.violations(vm).into_iter().map(shown).collect()
+    }
+}
+
+/// The cluster settings and the policy, without the reserved failure domain.
+pub(super) fn settings(state: &State) -> v1::ClusterSettings {
+    let policy = state.policy;
+    v1::ClusterSettings {
+        return_after_drain: policy.return_after_drain,
+        enforce_rules: policy.enforce_rules,
+        balance: policy.balance,
+        balance_threshold_percent: policy.balance_threshold(),
+        host_shutdown: policy.host_shutdown.as_str().into(),
+        ..state.settings.into()
+    }
+}
+
+fn host_shutdown(word: &str) -> Result<HostShutdown, Status> {
+    HostShutdown::from_word(word).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "`{}` is not a host shutdown policy; give stop, migrate-or-save or migrate-or-shut-down",
+            excerpt(word)
+        ))
+    })
+}
