@@ -18,7 +18,7 @@ mod display;
 mod expect;
 mod lines;
 mod released;
-mod words;
+pub(crate) mod words;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

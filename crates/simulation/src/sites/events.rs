@@ -17,6 +17,7 @@ pub const VM: &str = "web";
 
 /// What happens at one site.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a run has few events")]
 pub enum Event {
     Local(scenario::Event),
     Switchover {
