@@ -42,8 +42,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Only the encoded form keeps custom options.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
-    let secrets = ["InstallIdentityRequest", "RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
-        .map(|name| format!(".bellwether.v1.{name}"));
+    let secrets =
+        ["InstallIdentityRequest", "RepositorySecrets", "MemorySealed", "MirrorJob", "ReceiveJob"]
+            .map(|name| format!(".bellwether.v1.{name}"));
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(secrets);

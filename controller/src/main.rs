@@ -114,9 +114,11 @@ enum Verb {
     /// Create a controller from a configuration backup. `bell cluster restore` runs this.
     ///
     /// The recovery key is read from the environment variable BELLWETHER_RECOVERY_KEY.
-    #[command(after_help = "Example:\n  BELLWETHER_RECOVERY_KEY=bwrk1-… bellwether-controller restore \
+    #[command(
+        after_help = "Example:\n  BELLWETHER_RECOVERY_KEY=bwrk1-… bellwether-controller restore \
         /srv/bellwether/configuration \\\n      \
-        --name n1 --address 192.0.2.11 --data-dir /var/lib/bellwether/controller")]
+        --name n1 --address 192.0.2.11 --data-dir /var/lib/bellwether/controller"
+    )]
     Restore(bellwether_controller::Restore),
 }
 

@@ -194,7 +194,8 @@ impl Agent for AgentService {
 
     async fn activate(&self, request: Request<v1::ActivateRequest>) -> Answered<v1::ActivateReply> {
         let request = request.into_inner();
-        let details = Details::Activate { lock_wait: wait_of(request.lock_wait_ms), paused: request.paused };
+        let details =
+            Details::Activate { lock_wait: wait_of(request.lock_wait_ms), paused: request.paused };
         let what = Order::Activate { hash: wire::state_hash(&request.state_hash)? };
         match self.order(request.order, what, details).await? {
             Reply::Answer(Answer::Activated(timings)) => {

@@ -65,7 +65,8 @@ impl Host {
     }
 
     async fn create(&self, file: v1::FileRef, source: &str) -> Result<u64, Status> {
-        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), ..Default::default() };
+        let request =
+            v1::CreateFileRequest { file: Some(file), source: source.into(), ..Default::default() };
         let replies = self.client.clone().create_file(request).await?.into_inner();
         let last = replies.try_collect::<Vec<_>>().await?.pop().unwrap();
         assert!(last.done);

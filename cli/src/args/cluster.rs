@@ -47,7 +47,10 @@ pub enum ClusterCommand {
         bell cluster set --quarantine-after 3 --quarantine-window 1h --quarantine-time 1h")]
     Set(ClusterSet),
     /// Suspend failover and fencing during work on the network, or end that
-    #[command(subcommand, after_help = "Examples:\n  bell cluster ha off --for 2h\n  bell cluster ha on")]
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  bell cluster ha off --for 2h\n  bell cluster ha on"
+    )]
     Ha(super::HaCommand),
     /// Migrate VMs to even out the nodes' CPU and memory load
     ///
@@ -68,10 +71,12 @@ pub enum ClusterCommand {
     ///
     /// The task continues if `bell` or the leader stops. It stops at the first failure, and leaves that host
     /// drained: fix the cause, and continue with --resume. `bell task cancel` stops it early.
-    #[command(after_help = "Examples:\n  bell cluster maintain --run upgrade --reboot --dry-run\n  \
+    #[command(
+        after_help = "Examples:\n  bell cluster maintain --run upgrade --reboot --dry-run\n  \
         bell cluster maintain --run upgrade --reboot\n  \
         bell cluster maintain --reboot --nodes n2,n3 --yes --no-wait\n  \
-        bell cluster maintain --resume")]
+        bell cluster maintain --resume"
+    )]
     Maintain(super::MaintainArgs),
     /// Remove a controller from the cluster permanently
     ///
@@ -92,8 +97,10 @@ pub enum ClusterCommand {
     ///
     /// Each administrator identity then renews itself with its next `bell` command. When --status lists nobody who
     /// uses the old CA, retire it with --finish. Browsers and `bell login` must then trust the new CA.
-    #[command(after_help = "Examples:\n  bell cluster rotate-ca\n  bell cluster rotate-ca --status\n  \
-        bell cluster rotate-ca --finish")]
+    #[command(
+        after_help = "Examples:\n  bell cluster rotate-ca\n  bell cluster rotate-ca --status\n  \
+        bell cluster rotate-ca --finish"
+    )]
     RotateCa(super::RotateCaArgs),
     /// Test what failover depends on: controllers, storage, locks, clocks, watchdogs, fence devices
     ///
@@ -122,7 +129,9 @@ pub enum ClusterCommand {
     /// ones stay paused. A shutdown that is still under way is ended.
     ///
     /// The exit code is 1 if a VM does not come up; the error names it and the reason.
-    #[command(after_help = "Examples:\n  bell cluster start\n  bell cluster start --node-timeout 10m")]
+    #[command(
+        after_help = "Examples:\n  bell cluster start\n  bell cluster start --node-timeout 10m"
+    )]
     Start(super::ClusterStartArgs),
     /// Show the controllers, the leader, and how many nodes and VMs are up
     #[command(after_help = "Example:\n  bell cluster status")]

@@ -311,7 +311,11 @@ async fn follow(
         if progress.done || is_enough(&progress) {
             return Ok(progress);
         }
-        meter.show(&work::of_task(progress.task, &progress.step), progress.bytes, progress.total_bytes);
+        meter.show(
+            &work::of_task(progress.task, &progress.step),
+            progress.bytes,
+            progress.total_bytes,
+        );
     }
     Err(failed(Status::unknown("the call ended early")))
 }

@@ -76,7 +76,9 @@ pub(super) fn measure(key: &str, value: u64) -> (&str, String) {
 pub fn copied(task: &v1::Task) -> String {
     let part = |name: &str| task.measures.get(name).copied();
     let disks = (part("disk_bytes"), part("disk_total_bytes"));
-    if let ("checkpoint" | "bring-back" | "copy-disk" | "copy", (Some(bytes), Some(total))) = (task.step.as_str(), disks) {
+    if let ("checkpoint" | "bring-back" | "copy-disk" | "copy", (Some(bytes), Some(total))) =
+        (task.step.as_str(), disks)
+    {
         return format!(", {} of {} of disk data copied", mebibytes(bytes), mebibytes(total));
     }
     let told = (part("precopy_rounds"), part("precopy_bytes"), part("predicted_outage_us"));

@@ -242,7 +242,9 @@ fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(),
         .iter()
         .chain(rules.preferred_owners.iter().flat_map(|list| &list.nodes))
         .chain(rules.start_after.iter().flat_map(|list| &list.vms))
-        .chain(rules.anti_affinity.iter().chain(&rules.affinity).flat_map(|list| list.groups.keys()));
+        .chain(
+            rules.anti_affinity.iter().chain(&rules.affinity).flat_map(|list| list.groups.keys()),
+        );
     match paths.chain(names.map(Cow::from)).find(|value| value.len() > VALUE_BYTES_MAX) {
         Some(value) => Err(Failure::usage(format!(
             "`{}` is too long; the limit for a path or name is {VALUE_BYTES_MAX} bytes",
@@ -267,7 +269,8 @@ fn given(path: Option<PathBuf>) -> Option<PathBuf> {
 
 /// The rules of the file in the words of the command line, under the options.
 fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
-    let groups = |groups: &Option<BTreeMap<String, String>>, read: fn(&str) -> Result<_, String>| {
+    let groups = |groups: &Option<BTreeMap<String, String>>,
+                  read: fn(&str) -> Result<_, String>| {
         let one = |(group, how): (&String, &String)| read(&format!("{group}:{how}"));
         let all = groups.as_ref().map(|it| it.iter().map(one).collect::<Result<Vec<_>, _>>());
         all.transpose().map_err(Failure::usage)

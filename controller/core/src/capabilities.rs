@@ -27,7 +27,8 @@ impl Vm {
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
         // `needs` has it only once the migration has begun.
         let is_paused = self.paused && self.place.runner().is_some();
-        let for_pause = (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
+        let for_pause =
+            (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
         lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
     }
 

@@ -26,8 +26,8 @@ mod placement;
 mod pools;
 mod postcard;
 mod recovery;
-mod shutdown;
 mod rotation;
+mod shutdown;
 mod state;
 mod tables;
 

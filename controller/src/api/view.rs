@@ -65,7 +65,11 @@ pub fn node(
         proofs: fence::yields(observed, node, timing).into_iter().map(proof).collect(),
         fencing: fencing(state, observed, timing, node),
         vms_waiting_for_lease: waiting.into_iter().map(|vm| vm.spec.name.clone()).collect(),
-        returning_vms: state.returning_to(node.id).into_iter().map(|vm| state.vm_name(vm)).collect(),
+        returning_vms: state
+            .returning_to(node.id)
+            .into_iter()
+            .map(|vm| state.vm_name(vm))
+            .collect(),
         not_returned: not_returned.map(|(vm, why)| (state.vm_name(vm), why)).collect(),
     }
 }

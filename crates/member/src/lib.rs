@@ -43,7 +43,7 @@ pub use init::{
     make_admin,
 };
 pub use join::{JoinOptions, join};
-pub use restore::restore_controller;
 pub use live::{AddressNews, IdentityService, LiveIdentity};
+pub use restore::restore_controller;
 pub use runtime::start_runtime;
 pub use storage::{STORAGE_DIRS, STORAGE_MARK, storage_owner};

@@ -67,7 +67,9 @@ pub fn unrest(state: &State) -> Option<String> {
     };
     let mut networks = state.catalog.networks.iter();
     let unserved = networks.find(|(_, network)| !network.overlay.as_ref().is_none_or(is_served));
-    unserved.map(|(name, _)| format!("network {name} has no gateway")).or_else(|| crate::disk_move::unrest(state))
+    unserved
+        .map(|(name, _)| format!("network {name} has no gateway"))
+        .or_else(|| crate::disk_move::unrest(state))
 }
 
 pub fn any_volume(state: &State, rng: &mut Rng) -> Option<String> {

@@ -54,7 +54,11 @@ impl World {
 
     pub fn capabilities_of(&self, host: u64) -> BTreeSet<String> {
         let is_new = self.installed_on(host) > version::FIRST;
-        [STATE_DISK_FILES, PAUSED_START, NETWORKS].into_iter().filter(|_| is_new).map(String::from).collect()
+        [STATE_DISK_FILES, PAUSED_START, NETWORKS]
+            .into_iter()
+            .filter(|_| is_new)
+            .map(String::from)
+            .collect()
     }
 
     /// No controller may be left with a log that it cannot read.

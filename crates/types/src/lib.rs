@@ -6,10 +6,10 @@
 
 pub mod audit;
 pub mod capability;
-pub mod host_command;
 pub mod cpu;
 pub mod disk;
 pub mod feature;
+pub mod host_command;
 pub mod ids;
 pub mod member;
 pub mod network;

@@ -13,10 +13,10 @@ use bellwether_proto::v1::{
     AbortPreCopyRequest, AcknowledgeReply, AcknowledgeRequest, AdjustRequest, AgentInfo,
     AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
     DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
-    LockRequest, MirrorDiskReply, MirrorDiskRequest, PauseRequest, PlugReply, PlugRequest, PreCopyProgress, PreCopyRequest,
-    ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest,
-    SetBalloonRequest, ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply,
-    StopRequest, TakeCheckpointRequest, VmmStatus,
+    LockRequest, MirrorDiskReply, MirrorDiskRequest, PauseRequest, PlugReply, PlugRequest,
+    PreCopyProgress, PreCopyRequest, ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest,
+    SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest, StartReply, StartRequest,
+    StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::{Epoch, StateFileRef, VmSpec};
 use tokio::sync::{Mutex, mpsc};

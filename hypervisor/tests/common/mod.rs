@@ -163,7 +163,8 @@ impl Vmm {
         lock_wait_ms: u64,
         consume: bool,
     ) -> Result<StartReply, Status> {
-        let request = StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused: false };
+        let request =
+            StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused: false };
         Ok(self.client.start(request).await?.into_inner())
     }
 

@@ -101,11 +101,14 @@ pub(super) async fn allow_target(
     request: &v1::MirrorDiskRequest,
 ) -> Result<(), Failure> {
     let mut is_granted = false;
-    update(host, |it| is_granted = it.disks.iter().any(|disk| disk.path == Path::new(&request.to)))?;
+    update(host, |it| {
+        is_granted = it.disks.iter().any(|disk| disk.path == Path::new(&request.to))
+    })?;
     if is_granted || request.verb() != Verb::Copy {
         return Ok(());
     }
-    allow_devices(host, &Devices { disks: vec![DiskSpec::raw(&request.to)], nics: Vec::new() }).await
+    allow_devices(host, &Devices { disks: vec![DiskSpec::raw(&request.to)], nics: Vec::new() })
+        .await
 }
 
 /// After the decision on a move: withdraws the file that it leaves behind, unless the VMM says that it is a disk.

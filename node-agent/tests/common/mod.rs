@@ -54,7 +54,10 @@ pub struct Controller {
 
 #[tonic::async_trait]
 impl Nodes for Controller {
-    async fn leave(&self, _: Request<v1::LeaveRequest>) -> Result<Response<v1::LeaveReply>, Status> {
+    async fn leave(
+        &self,
+        _: Request<v1::LeaveRequest>,
+    ) -> Result<Response<v1::LeaveReply>, Status> {
         Err(Status::unimplemented("as in the first release"))
     }
 

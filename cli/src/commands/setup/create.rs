@@ -177,9 +177,10 @@ async fn set_policy(cluster: &Cluster) -> Result<(), Failure> {
         host_shutdown: Some("migrate-or-save".into()),
         ..Default::default()
     };
-    let set = cluster.act("change the cluster's settings", &Subject::Cluster, async |mut client| {
-        client.set_cluster(request.clone()).await
-    });
+    let set =
+        cluster.act("change the cluster's settings", &Subject::Cluster, async |mut client| {
+            client.set_cluster(request.clone()).await
+        });
     set.await.map(drop)
 }
 

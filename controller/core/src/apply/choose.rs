@@ -18,9 +18,7 @@ impl Transition<'_> {
         }
         match event {
             // It was planned just before failover was suspended.
-            StepEvent::Chosen { .. }
-                if matches!(&self.vm.place, Place::Revoked(old) if self.state.holds_failover(self.vm.id, old)) =>
-            {
+            StepEvent::Chosen { .. } if matches!(&self.vm.place, Place::Revoked(old) if self.state.holds_failover(self.vm.id, old)) => {
                 Next::Ignore
             }
             StepEvent::Chosen { node } if self.task.kind.only_removes() => {

@@ -341,7 +341,9 @@ impl State {
                 (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
                 vm.end_return();
             }
-            TaskKind::Migrate | TaskKind::Save if vm.paused => _ = vm.needs.insert(PAUSED_START.into()),
+            TaskKind::Migrate | TaskKind::Save if vm.paused => {
+                _ = vm.needs.insert(PAUSED_START.into())
+            }
             // The claim cannot be removed while somebody holds it.
             TaskKind::Delete => vm.place.forget_sealer(),
             _ => {}

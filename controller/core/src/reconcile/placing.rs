@@ -60,7 +60,8 @@ fn place<'a>(
 ) -> Option<Change> {
     let wish = Wish::of(task, vm);
     let former = state.former_node(vm).filter(|_| wish.wanted.is_none());
-    let former = former.filter(|it| planner.choose(&Wish { wanted: Some(*it), ..wish.clone() }).is_ok());
+    let former =
+        former.filter(|it| planner.choose(&Wish { wanted: Some(*it), ..wish.clone() }).is_ok());
     let event = match (former, planner.choose(&wish)) {
         (Some(node), _) => {
             planner.take(node, vm);

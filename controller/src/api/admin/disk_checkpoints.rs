@@ -141,7 +141,8 @@ impl AdminApi {
         for (disk, source) in copies {
             let (worker, file) = self.worker_for(&disk, Some(&vm.spec)).await?;
             let file = v1::FileRef { path: staged_path(&disk), ..file };
-            let request = v1::CreateFileRequest { file: Some(file.clone()), source, ..Default::default() };
+            let request =
+                v1::CreateFileRequest { file: Some(file.clone()), source, ..Default::default() };
             progress
                 .follow(&copying(&disk), &worker, worker.client.clone().create_file(request).await)
                 .await?;

@@ -75,8 +75,7 @@ impl AdminApi {
         let mut reply = self.node(&request.node)?;
         // A client waits for these tasks, and would take a cancelled migration for a failure of the resume.
         let state = self.controller.state();
-        let is_cancelled =
-            |task: &Task| matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error));
+        let is_cancelled = |task: &Task| matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error));
         reply.tasks.retain(|id| !state.tasks.get(&TaskId(*id)).is_some_and(is_cancelled));
         Ok(reply)
     }

@@ -29,7 +29,8 @@ impl AdminApi {
         v1::ListTasksRequest { all }: v1::ListTasksRequest,
     ) -> Result<v1::ListTasksReply, Status> {
         let state = self.controller.state();
-        let wanted = |task: &AnyTask<'_>| (all || !task.has_ended()) && self.scope.sees(task.pool());
+        let wanted =
+            |task: &AnyTask<'_>| (all || !task.has_ended()) && self.scope.sees(task.pool());
         let tasks = state.all_tasks().filter(wanted).map(|task| view::any_task(&state, task));
         let censor = self.scope.censoring(&state);
         let mut tasks: Vec<v1::Task> = tasks.map(|task| censor.task(task)).collect();

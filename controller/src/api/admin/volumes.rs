@@ -84,8 +84,9 @@ impl AdminApi {
         self.require_catalog()?;
         disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
         self.scope.place_disk(&self.controller.state(), &mut disk)?;
-        let subject = (!disk.image.is_empty())
-            .then(|| format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name)));
+        let subject = (!disk.image.is_empty()).then(|| {
+            format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name))
+        });
         Ok(self.copying(subject, disk.pool.clone(), |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let created = async {

@@ -145,7 +145,12 @@ pub fn random_suffix() -> String {
 
 impl NewVolumes {
     pub fn new(controller: &Arc<Controller>) -> Self {
-        Self { controller: Arc::clone(controller), added: Vec::new(), finished: Finished::new(), bytes_per_s: 0 }
+        Self {
+            controller: Arc::clone(controller),
+            added: Vec::new(),
+            finished: Finished::new(),
+            bytes_per_s: 0,
+        }
     }
 
     /// Records a volume, for a VM if one is given.
@@ -182,7 +187,12 @@ impl NewVolumes {
         progress: &Progress,
     ) -> Result<String, Status> {
         let path = file.path.clone();
-        let request = v1::CreateFileRequest { file: Some(file), source: source.into(), bytes, bytes_per_s: self.bytes_per_s };
+        let request = v1::CreateFileRequest {
+            file: Some(file),
+            source: source.into(),
+            bytes,
+            bytes_per_s: self.bytes_per_s,
+        };
         progress.report(step, 0, 0);
         let bytes = progress
             .follow(step, &worker, worker.client.clone().create_file(request).await)

@@ -82,7 +82,9 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             "has joined, but its agent has not registered".to_owned(),
             "Start the bellwether-agent service on it.".to_owned(),
         ),
-        Liveness::Unknown { .. } if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) => {
+        Liveness::Unknown { .. }
+            if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) =>
+        {
             (Info, "is shut down".into(), "It takes VMs again when it has booted.".into())
         }
         Liveness::Online if state.is_leaving(node.id) => (

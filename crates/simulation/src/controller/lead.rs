@@ -145,7 +145,8 @@ impl Leader {
 
     fn maintain(&self) {
         if self.this.state().running_maintenance().is_some() && !self.is_maintaining.replace(true) {
-            let (leadership, is_running) = (self.leadership.clone(), Rc::clone(&self.is_maintaining));
+            let (leadership, is_running) =
+                (self.leadership.clone(), Rc::clone(&self.is_maintaining));
             self.this.world.kernel.spawn(self.this.process, async move {
                 steps::maintain(&leadership).await;
                 is_running.set(false);

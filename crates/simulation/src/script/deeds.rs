@@ -217,7 +217,9 @@ fn request(words: &mut Words<'_>, known: &mut Known) -> Result<Request> {
         ("cluster", "start") => Ok(Request::StartCluster),
         ("cluster", "maintain") => crate::Maintain::parse(words).map(Request::Maintain),
         ("cluster", "set") => match settings(words)? {
-            (patch, policy) if policy == PolicyPatch::default() => Ok(Request::SetCluster { patch }),
+            (patch, policy) if policy == PolicyPatch::default() => {
+                Ok(Request::SetCluster { patch })
+            }
             (other, patch) if other == ClusterPatch::default() => Ok(Request::SetPolicy { patch }),
             _ => Err("set the reserve and the quarantine on a line of their own".to_owned()),
         },
@@ -345,7 +347,8 @@ pub fn rule(rules: &mut Rules, option: &str, words: &mut Words<'_>, known: &Know
         }
         "apart" => rules.apart = Some(groups(list(value))?),
         "affinity" => {
-            let whole = |item: &str| if item.contains(':') { item.into() } else { format!("{item}:hard") };
+            let whole =
+                |item: &str| if item.contains(':') { item.into() } else { format!("{item}:hard") };
             let items: Vec<String> = list(value).into_iter().map(whole).collect();
             rules.affinity = Some(groups(items.iter().map(String::as_str).collect())?);
         }
@@ -383,7 +386,8 @@ pub fn settings(words: &mut Words<'_>) -> Result<(ClusterPatch, PolicyPatch)> {
             "balance" => policy.balance = Some(on_off(value)?),
             "balance-threshold" => policy.balance_threshold_percent = Some(number(value)?),
             "host-shutdown" => {
-                let bad = || format!("`{value}`: write stop, migrate-or-save or migrate-or-shut-down");
+                let bad =
+                    || format!("`{value}`: write stop, migrate-or-save or migrate-or-shut-down");
                 policy.host_shutdown = Some(HostShutdown::from_word(value).ok_or_else(bad)?);
             }
             other => {

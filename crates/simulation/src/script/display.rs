@@ -55,12 +55,15 @@ impl fmt::Display for Request {
             Self::Maintain(request) => write!(f, "{request}"),
             Self::Balance => write!(f, "bell cluster balance"),
             Self::Ha { vm, off_for_ms } => {
-                let how = off_for_ms.map_or("on".into(), |ms| format!("off --for {}", duration(ms)));
+                let how =
+                    off_for_ms.map_or("on".into(), |ms| format!("off --for {}", duration(ms)));
                 let vm = vm.as_ref().map(|vm| format!(" --vm {vm}")).unwrap_or_default();
                 write!(f, "bell cluster ha {how}{vm}")
             }
             Self::Unquarantine { node } => write!(f, "bell node unquarantine n{node}"),
-            Self::ShutDownCluster { mode: ShutdownMode::Save } => write!(f, "bell cluster shutdown"),
+            Self::ShutDownCluster { mode: ShutdownMode::Save } => {
+                write!(f, "bell cluster shutdown")
+            }
             Self::ShutDownCluster { .. } => write!(f, "bell cluster shutdown --mode shutdown"),
             Self::StartCluster => write!(f, "bell cluster start"),
             Self::SetCluster { patch } => write!(f, "bell cluster set{}", settings(patch)),

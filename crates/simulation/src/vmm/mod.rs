@@ -25,9 +25,7 @@ use crate::net::{Address, Responder};
 use crate::oracle::Fact;
 use crate::storage::{IoError, StateFile};
 use crate::sync::{Queue, Signal};
-use crate::wire::{
-    Code, Copied, Request, Response, Status, VmmCall, VmmReply, state_path,
-};
+use crate::wire::{Code, Copied, Request, Response, Status, VmmCall, VmmReply, state_path};
 use crate::world::Shared;
 
 /// How often the page is looked at while nothing is near.

@@ -79,9 +79,10 @@ impl Validation {
 
     fn violations(&self) -> Vec<String> {
         let (state, now) = (self.controller.state(), self.controller.clock.now_ms());
-        let mut all = state.vms.values().flat_map(|vm| {
-            state.violations(vm).into_iter().map(move |violation| (vm, violation))
-        });
+        let mut all = state
+            .vms
+            .values()
+            .flat_map(|vm| state.violations(vm).into_iter().map(move |violation| (vm, violation)));
         let named = all.by_ref().take(VIOLATIONS_MAX).map(|(vm, violation)| {
             let cause = state.cause_of(vm, &violation);
             let remedy = state.remedy_for(vm, &violation, true, now);
