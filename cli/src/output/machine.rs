@@ -37,7 +37,9 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
         row.extend(has_pools.then(|| or_dash(&vm.pool)));
         row.extend(has_tags.then(|| or_dash(&tags(vm).join(","))));
         let suspended = vm.failover_suspension.as_ref().map(|_| "failover suspended".to_owned());
-        let notes = [note(vm)].into_iter().chain(suspended).filter(|note| !note.is_empty());
+        let violated = vm.violations.iter().map(|it| format!("violates {}", it.text));
+        let notes = [note(vm)].into_iter().chain(violated).chain(suspended);
+        let notes = notes.filter(|note| !note.is_empty());
         row.push(notes.collect::<Vec<_>>().join("; "));
         table.row(row);
     }
@@ -64,10 +66,6 @@ fn note(vm: &v1::Vm) -> String {
         ("", 0, "") if !vm.restoring_backup.is_empty() => "restoring from a backup".to_owned(),
         ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.heartbeat == "lost") => {
             "heartbeat lost".to_owned()
-        }
-        ("", 0, "") if !vm.violations.is_empty() => {
-            let rules: Vec<&str> = vm.violations.iter().map(|it| it.text.as_str()).collect();
-            format!("violates {}", rules.join(", "))
         }
         ("", 0, reason) => reason.to_owned(),
         ("", task, _) => format!("task {task}"),

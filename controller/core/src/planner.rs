@@ -287,7 +287,12 @@ impl<'a> Planner<'a> {
     }
 
     fn explain(&self, vm: &Vm, rank: Rank, index: usize, mut ballot: Ballot) -> Choice {
-        let Candidate { node, used, .. } = &self.nodes[index];
+        let Candidate { node, mut used, .. } = self.nodes[index];
+        // What is reserved for the VM itself is free for it.
+        if self.going.get(&vm.id) == Some(&node.id) {
+            used.memory_mib = used.memory_mib.saturating_sub(vm.spec.memory_mib);
+            used.vcpus = used.vcpus.saturating_sub(vm.spec.vcpus);
+        }
         let name = |(_, index): (Rank, usize)| self.nodes[index].node.name.clone();
         ballot.refused.truncate(NAMED_MAX);
         let is_spread =
@@ -295,7 +300,7 @@ impl<'a> Planner<'a> {
         Choice {
             node: node.id,
             name: node.name.clone(),
-            free: left(node, *used),
+            free: left(node, used),
             total: (node.memory_mib, node.vcpus),
             preference: vm.rules.preferred_owners.get(rank.preference).map(|_| rank.preference),
             neighbours: rank.neighbours,

@@ -13,6 +13,12 @@ use crate::task::{Task, TaskKind};
 impl State {
     /// `migration` is the VM's migration that the command has ended, if any.
     pub(super) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
+        // A follower that is sent to another node leads its group there.
+        if let Some(node) = self.vms.get(&id).and_then(|vm| destination(self, vm))
+            && self.placement.followers.get(&id).is_some_and(|follower| follower.node != node)
+        {
+            self.placement.followers.remove(&id);
+        }
         match self.placement.followers.contains_key(&id) {
             true => self.settle_follower(at, id, migration),
             false => self.settle_leader(at, id),

@@ -68,10 +68,10 @@ impl State {
             self.settle_placement(id);
             self.attach(id);
             self.reindex(id, task);
-            self.settle_moves(at, id, task);
             self.delete_unused(volumes);
             self.settle_pool(id, share);
             if !matches!(outcome, Outcome::Rejected(_)) {
+                self.settle_moves(at, id, task);
                 self.move_volumes_to_pool(id);
             }
         }

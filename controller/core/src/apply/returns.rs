@@ -119,6 +119,10 @@ impl State {
             return false;
         }
         self.forget_origins(|other, origin| (other, origin) == (vm, node));
+        // A recovery may have found it there.
+        if self.vms.get(&vm).is_some_and(|vm| vm.runs_on() == Some(node)) {
+            return true;
+        }
         self.placement.not_returned.push(NotReturned { node, vm, why: why.to_owned() });
         let (name, node) = (self.vm_name(vm), self.node_name(node));
         let text = format!("VM {name} does not return to {node}: {why}");

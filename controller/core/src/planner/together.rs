@@ -130,6 +130,19 @@ impl<'a> Planner<'a> {
         Mate { vm, anchor, pins: pins && anchor.is_some(), demand: self.demand(vm) }
     }
 
+    /// Whether a running VM and its hard group can migrate to a node. Unlike `choose`, it judges no other node.
+    pub(crate) fn accepts(&self, vm: &Vm, node: NodeId) -> bool {
+        let Ok(index) = self.nodes.binary_search_by_key(&node, |it| it.node.id) else {
+            return false;
+        };
+        let (candidate, tried) = (&self.nodes[index], BTreeSet::new());
+        let wish =
+            Wish { vm, wanted: Some(node), tried: &tried, leaving: vm.runs_on(), task: None };
+        self.state.barred_in(vm, None).is_none()
+            && candidate.judge(&wish, &self.demand(vm)).is_ok()
+            && self.fit(candidate, &wish, &self.together(&wish)).is_ok()
+    }
+
     /// Judges a node that can take the VM itself.
     pub(super) fn fit(
         &self,

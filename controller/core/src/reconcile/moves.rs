@@ -191,7 +191,7 @@ impl<'a> Round<'a> {
             Err(none) => none,
         };
         let nodes = self.state.nodes.keys().filter(|_| none.is_pinned());
-        let found = nodes.copied().find(|node| self.choose(vm, Some(*node)).is_ok());
+        let found = nodes.copied().find(|node| self.planner.accepts(vm, *node));
         found.map(Target::named).ok_or(none)
     }
 

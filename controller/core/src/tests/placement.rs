@@ -96,7 +96,7 @@ fn a_return_that_a_rule_forbids_is_given_up_until_the_next_drain() {
     model.apply(Change::SetVm { vm, patch: VmPatch { possible_owners, ..VmPatch::default() } });
     resume(&mut model);
     model.settle(2);
-    let why = "n1: not among the VM's possible owners".to_owned();
+    let why = "the node is not eligible (not among the VM's possible owners)".to_owned();
     assert_eq!(
         (model.state.returning_to(N1), model.state.not_returned(N1)),
         (vec![], vec![(vm, why)])
@@ -117,6 +117,22 @@ fn a_group_that_an_operator_has_moved_does_not_return() {
     begin_on(&mut model, vms[0], TaskKind::Migrate, 3);
     model.settle(5);
     resume(&mut model);
+    model.settle(5);
+    assert_eq!(nodes_of(&model, &vms), [3, 3]);
+    assert_eq!(model.state.placement, Placement::default());
+}
+
+#[test]
+fn a_follower_that_an_operator_sends_elsewhere_takes_its_group_there() {
+    let mut model = cluster();
+    let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    for vm in vms {
+        join(&mut model, vm, &["shop"], VmPatch::default());
+    }
+    begin_on(&mut model, vms[0], TaskKind::Migrate, 2);
+    model.settle(1);
+    assert_eq!(nodes_of(&model, &vms), [2, 1]);
+    begin_on(&mut model, vms[1], TaskKind::Migrate, 3);
     model.settle(5);
     assert_eq!(nodes_of(&model, &vms), [3, 3]);
     assert_eq!(model.state.placement, Placement::default());

@@ -139,7 +139,7 @@ impl<'a> Round<'a> {
         });
         let (vm, node) = nodes.into_iter().find_map(|node| {
             let vm = members.iter().find(|vm| vm.runs_on() != Some(node))?;
-            self.choose(vm, Some(node)).is_ok().then_some((*vm, node))
+            self.planner.accepts(vm, node).then_some((*vm, node))
         })?;
         (!self.is_busy(node)).then(|| (vm, Target::named(node), hard(Rule::Affinity, group)))
     }

@@ -64,7 +64,10 @@ impl<'a> Round<'a> {
                 let name = self.state.node_name(node);
                 let is_quiet = self.moving.values().all(|moving| *moving == 0);
                 match none.reasons.iter().find(|(refused, _)| *refused == name) {
-                    Some((_, why)) => (format!("{name}: {why}"), is_quiet && !is_transient(why)),
+                    Some((_, why)) => (
+                        format!("the node is not eligible ({why})"),
+                        is_quiet && !is_transient(why),
+                    ),
                     None => (none.why(), true),
                 }
             }
