@@ -31,8 +31,8 @@ pub enum HaCommand {
     },
     /// End a suspension now
     ///
-    /// The VMs of nodes that are still unreachable fail over at once. Suspensions of single VMs stay until you end
-    /// them with --vm, or they expire.
+    /// The VMs of dead nodes fail over at once. An isolated node cannot learn of the early end, and keeps its VMs
+    /// until the original one. Suspensions of single VMs stay until you end them with --vm, or they expire.
     #[command(after_help = "Examples:\n  bell cluster ha on\n  bell cluster ha on --vm db")]
     On {
         /// End only this VM's own suspension

@@ -164,9 +164,14 @@ fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
 }
 
 fn stuck(before: &State, after: &State) -> Vec<Stuck> {
+    // While failover is suspended, a lost node stays the runner of its VMs.
+    let is_held =
+        |state: &State, vm: &Vm| vm.place.runner().is_some_and(|it| state.awaits_runner(vm.id, it));
     let runs = |state: &State, id: VmId| {
-        state.vms.get(&id).is_some_and(|vm| matches!(vm.place, Place::Runner(_)))
+        let vm = state.vms.get(&id);
+        vm.is_some_and(|vm| matches!(vm.place, Place::Runner(_)) && !is_held(state, vm))
     };
+    let held = |vm: &Vm| is_held(after, vm).then(|| crate::ha::WAITING.to_owned());
     let wanted = after.vms.values().filter(|vm| {
         vm.desired == Desired::Running && !runs(after, vm.id)
             || vm.task.is_some() && !after.is_up(vm.id)
@@ -174,7 +179,7 @@ fn stuck(before: &State, after: &State) -> Vec<Stuck> {
     let mut stuck: Vec<Stuck> = wanted
         .map(|vm| Stuck {
             vm: vm.spec.name.clone(),
-            reason: vm.pending.clone().or(vm.halted.clone()).unwrap_or_else(|| {
+            reason: held(vm).or(vm.pending.clone()).or(vm.halted.clone()).unwrap_or_else(|| {
                 let step = vm.task.and_then(|id| after.tasks.get(&id)).map(|task| task.step.name());
                 format!("its task is stuck at `{}`", step.unwrap_or("the beginning"))
             }),

@@ -25,7 +25,8 @@ use bellwether_types::{NodeId, VmId};
 
 use crate::apply::is_from_another_clock;
 use crate::command::Change;
-use crate::state::{Liveness, Runner, State};
+use crate::dr::Replication;
+use crate::state::{Liveness, Runner, State, Vm};
 
 /// The shortest suspension.
 pub const DURATION_MS_MIN: u64 = 1_000;
@@ -115,6 +116,16 @@ impl State {
     /// Whether the cluster must not act against any unreachable host.
     pub fn fencing_suspended(&self, now: u64) -> bool {
         self.is_shut_down() || self.ha.cluster.as_ref().is_some_and(|it| !it.is_over(now))
+    }
+
+    /// The silence of a guest after which its VMM restarts it; 0 for never.
+    pub fn heartbeat_restart_s(&self, vm: &Vm, now: u64) -> u32 {
+        if self.failover_suspended(vm.id, now) { 0 } else { vm.profile.heartbeat_restart_s }
+    }
+
+    /// Whether this site must not ask the witness for a replication's VMs.
+    pub fn site_failover_suspended(&self, replication: &Replication, now: u64) -> bool {
+        replication.vms.keys().any(|vm| self.failover_suspended(*vm, now))
     }
 
     /// Whether the failover from this runner has to wait. It does until the end of the suspension is committed,

@@ -89,11 +89,10 @@ async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result
 type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
 
 fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
-    let is_suspended = state.failover_suspended(vm.id, now);
     let settings = v1::GuestSettings {
         vm_id: vm.id.to_string(),
         values: vm.profile.values.clone(),
-        heartbeat_restart_s: if is_suspended { 0 } else { vm.profile.heartbeat_restart_s },
+        heartbeat_restart_s: state.heartbeat_restart_s(vm, now),
     };
     Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bellwether_types::NodeId;
 
 use super::{Load, Loads, Mode, Move, NodeBalance, rules};
+use crate::planner;
 use crate::state::{Node, State, Vm};
 
 /// CPU and memory: the indexes of an [`Amounts`].
@@ -171,9 +172,12 @@ impl<'a> Search<'a> {
     fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
         let (source, mut found) = (&self.hosts[from], Vec::new());
         for (to, target) in self.hosts.iter().enumerate() {
-            let movable = source.movable.iter().enumerate();
-            let allowed =
-                movable.filter(|(_, it)| rules::may_go(it.0, source.node.id, self.id(to)));
+            // Idle nodes that are fully allocated would use up the tries.
+            let free = planner::free(&self.draft, target.node);
+            let fits =
+                |vm: &Vm| vm.spec.memory_mib <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
+            let may_go = |vm: &Vm| fits(vm) && rules::may_go(vm, source.node.id, target.node.id);
+            let allowed = source.movable.iter().enumerate().filter(|(_, it)| may_go(it.0));
             found.extend(allowed.filter_map(|(vm, (_, usage))| {
                 Some(Candidate { gain: self.gain(source, target, resource, *usage)?, vm, to })
             }));

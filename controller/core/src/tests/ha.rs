@@ -7,6 +7,7 @@ use super::model::Model;
 use crate::access::AccessNews;
 use crate::command::Change;
 use crate::eviction::{CephChange, CephClient, CephReport};
+use crate::forecast::{Pace, Scenario, forecast};
 use crate::ha::{DURATION_MS_MAX, HaChange, WAITING};
 use crate::power::{PowerSwitch, to_switch_off};
 use crate::{Outcome, Place, TaskKind, Timing, version};
@@ -144,4 +145,25 @@ fn a_suspension_has_limits_and_outlasts_the_expiry_of_an_earlier_one() {
     assert_eq!(model.apply(Change::Ha(HaChange::Expire { vm: None, until })), Outcome::Unchanged);
     assert!(model.state.failover_suspended(vm, until));
     assert!(!model.state.fencing_suspended(model.now - 2 * MINUTE_MS), "a clock far behind");
+}
+
+#[test]
+fn a_silent_guest_is_not_restarted_until_the_suspension_expires() {
+    for is_own in [false, true] {
+        let (mut model, vm, _) = cluster(Arbiter::Storage);
+        model.state.vms.get_mut(&vm).unwrap().profile.heartbeat_restart_s = 30;
+        suspend(&mut model, is_own.then_some(vm), MINUTE_MS);
+        let restart_s = |now| model.state.heartbeat_restart_s(&model.state.vms[&vm], now);
+        assert_eq!((restart_s(model.now), restart_s(model.now + MINUTE_MS)), (0, 30));
+    }
+}
+
+#[test]
+fn a_forecast_names_the_vms_that_would_not_fail_over() {
+    let (mut model, vm, node) = cluster(Arbiter::Storage);
+    suspend(&mut model, Some(vm), MINUTE_MS);
+    let down = Scenario::NodesDown([node].into());
+    let told = forecast(&model.state, &Timing::default(), &Pace::default(), down, model.now);
+    let stuck = Vec::from_iter(told.stuck.iter().map(|it| (it.reason.as_str(), it.before)));
+    assert_eq!((told.moves.len(), stuck), (0, vec![(WAITING, false)]));
 }

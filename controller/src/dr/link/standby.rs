@@ -122,7 +122,7 @@ async fn poll(controller: Arc<Controller>, term: u64, witness: ClusterId) {
 async fn can_fail_over(controller: &Arc<Controller>, own: &Replication) -> bool {
     let has_node = controller.state().nodes.values().any(Node::is_online);
     let now = controller.clock.now_ms();
-    let is_suspended = own.vms.keys().any(|vm| controller.state().failover_suspended(*vm, now));
+    let is_suspended = controller.state().site_failover_suspended(own, now);
     has_node
         && !is_suspended
         && (incoming::status(controller, &own.id).has_point

@@ -193,3 +193,12 @@ fn a_long_task_does_not_delay_the_stop() {
         assert_eq!((a.do_duties(), a.running(vm)), (Duty::Demote, vec![]));
     }
 }
+
+#[test]
+fn a_replica_does_not_fail_over_by_itself_while_its_site_suspends_failover() {
+    let (_, mut b, _) = two_sites();
+    let is_suspended = |b: &Model, now| b.state.site_failover_suspended(b.replication(), now);
+    assert!(!is_suspended(&b, b.now));
+    crate::tests::ha::suspend(&mut b, None, 60_000);
+    assert!(is_suspended(&b, b.now) && !is_suspended(&b, b.now + 60_000));
+}
