@@ -13,7 +13,7 @@
 use bellwether_types::TaskId;
 
 use crate::reconcile::BY_CLUSTER;
-use crate::state::{Place, State, Vm};
+use crate::state::{Desired, Place, State, Vm};
 use crate::task::{Step, Task, TaskKind, Then};
 
 /// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
@@ -61,7 +61,9 @@ pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> 
 fn why_not(task: &Task, vm: &Vm) -> String {
     let name = &vm.spec.name;
     let stop = format!("`bell vm stop {name}`");
-    match task.kind {
+    let ends_with_stop = task.kind == TaskKind::Migrate && vm.desired == Desired::Stopped;
+    let kind = if ends_with_stop { TaskKind::Stop } else { task.kind };
+    match kind {
         TaskKind::Migrate => format!(
             "VM {name} may already be paused for its switch to another node; let the migration finish, and then \
              migrate the VM back"

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bellwether_core::cancel::is_cancellation;
 use bellwether_core::{State, Task, TaskKind};
 use bellwether_types::TaskId;
 use prometheus_client::metrics::histogram::Histogram;
@@ -30,8 +31,8 @@ impl Outcomes {
     }
 
     fn add(&mut self, task: &Task, seconds: Option<f64>) {
-        if task.outcome != Some(Ok(())) {
-            self.failed += 1;
+        if let Some(Err(error)) = &task.outcome {
+            self.failed += u64::from(!is_cancellation(error));
             return;
         }
         self.done += 1;

@@ -58,9 +58,6 @@ impl State {
         if task.kind == TaskKind::MoveDisk {
             return self.cancel_disk_move(at, id, by);
         }
-        if task.kind == TaskKind::MoveDisk {
-            return self.cancel_disk_move(at, id, by);
-        }
         let next = match undo(task, vm, cancelled_by(by)).map_err(|why| refused(id, &why))? {
             Undo::End => Next::Failed(cancelled_by(by)),
             Undo::Nothing => return Ok(Outcome::Unchanged),

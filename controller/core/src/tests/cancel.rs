@@ -127,6 +127,7 @@ fn after_the_seal_a_migration_ends_with_the_stop_whether_or_not_it_succeeds() {
             let (mut model, vm, _) = upgraded();
             let task = begin_until(&mut model, vm, TaskKind::Migrate, step);
             assert_eq!(model.begin(vm, TaskKind::Stop), Outcome::Task(task));
+            assert_refused(cancel(&mut model, task), "bell vm start web");
             model.step(task, fate);
             model.settle(20);
             assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())), "{step} {fate:?}");

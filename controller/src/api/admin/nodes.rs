@@ -1,5 +1,7 @@
 //! RPCs for nodes: list, label, drain, resume, and an operator's confirmation that a node is down.
 
+use std::time::Duration;
+
 use bellwether_core::cancel::is_cancellation;
 use bellwether_core::command::Change;
 use bellwether_core::placement::PlacementChange;
@@ -11,6 +13,9 @@ use tonic::Status;
 
 use super::AdminApi;
 use crate::api::{commit, view};
+
+/// How long a resume waits for the migrations that it has cancelled.
+const CLEAN_UP_MAX: Duration = Duration::from_secs(3);
 
 impl AdminApi {
     pub(super) async fn list_nodes(
@@ -72,10 +77,17 @@ impl AdminApi {
             None => Change::Cordon { node, cordoned: false },
         };
         commit(&self.controller, change).await?;
+        // A client waits for the tasks in the reply, and would take a cancelled migration for a failure of the resume.
+        // So those are awaited here, and their VMs are not busy at the client's next request.
+        let is_cancelled = |task: &Task| {
+            task.source == Some(node)
+                && matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error))
+        };
+        let mut states = self.controller.raft.watch_state();
+        let cleaned_up = states.wait_for(|view| !view.state.active_tasks().any(is_cancelled));
+        let _in_time = tokio::time::timeout(CLEAN_UP_MAX, cleaned_up).await.is_ok();
         let mut reply = self.node(&request.node)?;
-        // A client waits for these tasks, and would take a cancelled migration for a failure of the resume.
         let state = self.controller.state();
-        let is_cancelled = |task: &Task| matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error));
         reply.tasks.retain(|id| !state.tasks.get(&TaskId(*id)).is_some_and(is_cancelled));
         Ok(reply)
     }

@@ -21,7 +21,7 @@ pub fn tasks(page: &mut Page, controller: &Controller) {
         ("failed", migrations.failed, failovers.failed),
     ];
     page.table(&outcomes, |it| vec![("outcome", it.0.into())])
-        .counter("migrations", "Migrations that have ended.", |it| it.1)
+        .counter("migrations", "Migrations that have ended, except cancelled ones.", |it| it.1)
         .counter("failovers", "Failovers that have ended.", |it| it.2);
     page.histogram(
         "migration_downtime_seconds",
