@@ -12,10 +12,16 @@ const TASK_KINDS: Record<string, string> = {
   discard: 'Discard the state of',
   plug: 'Hotplug devices of',
   'delete-checkpoint': 'Delete a checkpoint of',
+  'move-disk': 'Move a disk of',
+  maintain: 'Rolling maintenance',
+  'cluster-shutdown': 'Cluster shutdown',
+  'cluster-start': 'Cluster start',
+  'rotate-ca': 'CA rotation',
 };
 
-export function taskTitle({ kind, vm_name }: Task): string {
-  return `${TASK_KINDS[kind] ?? sentence(kind)} ${vm_name}`;
+export function taskTitle({ kind, vm_name, subject }: Task): string {
+  if (kind === 'copy') return sentence(subject);
+  return `${TASK_KINDS[kind] ?? sentence(kind)} ${vm_name}`.trim();
 }
 
 /** What each kind of fence proof says about the previous runner. */

@@ -23,6 +23,7 @@ export function TaskPage({ id }: { id: number }) {
       description={task && `Task ${id}, requested by ${task.requested_by} on ${dateTime(task.created_at_ms)}`}
       actions={
         task &&
+        task.vm_name !== '' &&
         task.kind !== 'delete' && (
           <Button icon="vm" href={path`/vms/${task.vm_name}`}>
             Open VM
