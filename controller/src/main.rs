@@ -59,7 +59,7 @@ enum Verb {
     /// replace a lost identity.
     ///
     /// Events and tasks record the name of the administrator who requested them. An identity has every permission.
-    /// It is valid for five years, or until `bell certificate revoke` revokes it.
+    /// It is valid for five years, and `bell` renews it until `bell certificate revoke` revokes it.
     #[command(after_help = "Example:\n  bellwether-controller admin-identity --name ada --to ada \
         --data-dir /var/lib/bellwether/controller")]
     AdminIdentity {

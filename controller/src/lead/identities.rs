@@ -11,10 +11,10 @@ use anyhow::Context;
 use bellwether_core::State;
 use bellwether_core::command::Change;
 use bellwether_core::rotation::{IdentityChange, Rotation, RotationPhase};
-use bellwether_pki::{CaPin, TrustedCas, is_renewal_due};
+use bellwether_pki::{CaPin, Role, TrustedCas, identity_of, is_renewal_due};
 use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
-use bellwether_types::{MemberRole, NodeId, TaskId};
+use bellwether_types::{ClusterId, MemberRole, NodeId, TaskId};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -96,12 +96,8 @@ impl Schedule {
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
         };
-        // `Ready` can last for long, so members that have confirmed it are still checked.
-        let is_settled = |(role, id): &MemberId| {
-            rotation
-                .is_some_and(|it| it.phase != RotationPhase::Ready && it.has_confirmed(*role, *id))
-        };
-        members.filter(is_due).filter(|member| !is_settled(member)).collect()
+        // Any phase can last for long, so members that have confirmed it are still checked.
+        members.filter(is_due).collect()
     }
 
     /// Returns the members that have what they should.
@@ -111,7 +107,7 @@ impl Schedule {
         for (member, result) in results {
             let code = result.as_ref().err().and_then(|it| it.downcast_ref()).map(Status::code);
             let pause = match &result {
-                _ if is_rotating => ROTATION_RETRY_INTERVAL,
+                Err(_) if is_rotating => ROTATION_RETRY_INTERVAL,
                 // A member of the first release is renewed by hand.
                 Err(_) if code != Some(Code::Unimplemented) => RETRY_INTERVAL,
                 _ => CHECK_INTERVAL,
@@ -175,6 +171,7 @@ async fn check(
             .into_inner(),
         None => controller.identity.in_use(),
     };
+    require_own(member, controller.member.cluster_id, &in_use.certificate)?;
     let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
     // A deposed leader would undo a later phase. After this, only a member that has not changed takes the request.
     confirm(controller).await?;
@@ -188,6 +185,14 @@ async fn check(
         tracing::info!(role = %member.0, node_id = member.1, "renewed a certificate");
     }
     Ok(())
+}
+
+/// Otherwise an agent could have any certificate of the old CA carried over to the new one.
+fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Status> {
+    match identity_of(certificate, cluster) {
+        Ok(named) if named.role == Role::from(role) && named.id == id => Ok(()),
+        _ => Err(Status::failed_precondition("it has shown a certificate that is not its own")),
+    }
 }
 
 /// `None` for this controller itself.
@@ -242,4 +247,27 @@ fn replacement(
     };
     let trusted_cas = trusted.to_pem(role.into()).to_string();
     Ok(Some(v1::InstallIdentityRequest { replaces: Some(in_use), certificate, trusted_cas }))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_pki::{Ca, Identity, KeyAndCsr, VerifiedCsr};
+
+    use super::*;
+
+    #[test]
+    fn a_member_gets_only_its_own_certificate_renewed() {
+        let cluster = ClusterId::from_uuid(uuid::Uuid::from_u128(1));
+        let ca = Ca::create(cluster, "lab").unwrap();
+        let request = VerifiedCsr::parse(KeyAndCsr::generate("n2").unwrap().csr_pem()).unwrap();
+        let is_accepted = |role, id| {
+            let identity = Identity { cluster, role, id, name: "n2".into() };
+            let shown = ca.issue(&identity, &request, five_years()).unwrap();
+            require_own((MemberRole::Agent, 2), cluster, shown.pem()).is_ok()
+        };
+        assert!(is_accepted(Role::Agent, 2));
+        assert!(!is_accepted(Role::Agent, 3));
+        assert!(!is_accepted(Role::Controller, 2));
+        assert!(!is_accepted(Role::Admin, 0));
+    }
 }

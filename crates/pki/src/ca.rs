@@ -268,7 +268,8 @@ impl Ca {
 
     /// Signs a new certificate for the identity and the key of one that this CA issued before.
     ///
-    /// An administrator's keeps the start of its validity. Revocation goes by that, so a renewal does not undo it.
+    /// It keeps the start of its validity. The revocation of an administrator goes by that, so a renewal does not undo
+    /// it. And a leader whose clock is ahead does not make certificates that are not valid yet.
     pub fn renew(
         &self,
         certificate_pem: &str,
@@ -289,10 +290,7 @@ impl Ca {
         let identity = crate::identity::peer_identity(std::slice::from_ref(&old), self.cluster)
             .map_err(CaError::NotCa)?;
         let key = VerifiedCsr::of_certificate(&old).map_err(CaError::NotCa)?;
-        let not_before = match identity.role {
-            Role::Admin => validity.not_before.min(not_before(&old).map_err(CaError::NotCa)?),
-            Role::Controller | Role::Agent => validity.not_before,
-        };
+        let not_before = validity.not_before.min(not_before(&old).map_err(CaError::NotCa)?);
         self.issue(&identity, &key, Validity { not_before, ..validity })
     }
 

@@ -46,7 +46,7 @@ pub use identity::{Identity, IdentityError, PeerError, Role, ServerIdentity, pee
 pub use require_role::{RequireRole, RequireRoleService, caller};
 pub use serve::{ConnectInfo, ServeLimits, StayLimits, TlsConnection, TlsIncoming, serve_tls};
 pub use site_token::{SiteToken, SiteTokenError, check_site_addresses};
-pub use succession::{is_renewal_due, observing_client_config, serial_of};
+pub use succession::{identity_of, is_renewal_due, observing_client_config, serial_of};
 pub use tls::{
     AGENT_PORT_ROLES, API_PORT_ROLES, RAFT_PORT_ROLES, Reloadable, ServerTls, TlsError,
     client_config, install_crypto_provider, join_client_config, join_server_config, provider,

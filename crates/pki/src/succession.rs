@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
+use bellwether_types::ClusterId;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
@@ -12,7 +13,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::ca::{not_after, verify_issued};
 use crate::disk;
 use crate::files::IdentityFiles;
-use crate::identity::{PeerError, parse};
+use crate::identity::{Identity, PeerError, parse, peer_identity};
 use crate::tls::{TlsError, client_config, provider, roots_of};
 
 /// A certificate is renewed this long before it expires, so that a host can be off for months and still return.
@@ -23,6 +24,11 @@ pub fn is_renewal_due(certificate_pem: &str, ca_pem: &str, now: SystemTime) -> b
     let end = |pem| disk::one_certificate(pem).and_then(|it| not_after(&it)).ok();
     let ends = end(certificate_pem).zip(end(ca_pem));
     ends.is_some_and(|(own, ca)| own < now + RENEW_BEFORE && own < ca)
+}
+
+/// Whom a certificate names. Its signature is not checked.
+pub fn identity_of(certificate_pem: &str, cluster: ClusterId) -> Result<Identity, PeerError> {
+    peer_identity(&[disk::one_certificate(certificate_pem)?], cluster)
 }
 
 /// The serial number of a certificate, in lower-case hexadecimal.

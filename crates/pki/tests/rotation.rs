@@ -78,3 +78,13 @@ fn a_renewal_is_due_in_the_last_year_and_shows_its_ca() {
     assert_eq!(serial_of(renewed(1).pem()).unwrap()[2..10], new.pin().to_string()[..8]);
     assert!(new.renew(&own, Validity::days(now, 1)).is_err());
 }
+
+#[tokio::test]
+async fn a_renewal_by_a_clock_that_is_ahead_is_valid_at_once() {
+    let (ca, place) = (new_ca(), tempfile::tempdir().unwrap());
+    controller(&[&ca]).save(place.path()).unwrap();
+    let ahead = Validity::days(SystemTime::now(), 400).not_after;
+    let renewed = IdentityFiles::renew_with(&ca, place.path(), Validity::days(ahead, 90)).unwrap();
+    let api = serve(server_config(&renewed, API_PORT_ROLES).unwrap()).await;
+    call(api, client_config(&member(&ca, Role::Admin)).unwrap(), ANY).await.unwrap();
+}

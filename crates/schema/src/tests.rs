@@ -21,6 +21,7 @@ const INTERNAL: &[&str] = &[
     "HostReplicas",
     "HostUsage",
     "Join",
+    "MemberIdentity",
     "Nodes",
     "Peers",
     "Raft",

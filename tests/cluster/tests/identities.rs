@@ -34,7 +34,8 @@ async fn addresses_certificates_and_the_ca_change_under_a_running_guest() -> Res
     let before = pids(&mut cluster)?;
     rotate(&mut cluster).await.context("rotate the CA")?;
 
-    let (newcomer, dir) = join_controller(&cluster, 15).await?;
+    let token = cluster.join_token("controller").await?;
+    let (newcomer, dir) = join_controller(&cluster, &token).await?;
     for dir in [dir, cluster.nodes()[0].controller_dir()] {
         ensure!(controller(&cluster, "state-key", &dir, &[])? == state_key, "another state key");
     }
@@ -47,6 +48,36 @@ async fn addresses_certificates_and_the_ca_change_under_a_running_guest() -> Res
     web.ticks_on(SOON).await?;
     ensure!(web.record().boots() == 1, "the guest rebooted");
     web.check()?;
+    newcomer.kill();
+    cluster.finish()
+}
+
+#[tokio::test]
+async fn a_cluster_of_one_gets_a_new_address_and_grows_during_a_rotation() -> Result<()> {
+    let mut cluster = Cluster::start(Options::patient(1)).await?;
+    renumber_and_renew(&mut cluster).await.context("the new address")?;
+    let bell = cluster.bell().clone();
+    let of_old_ca = cluster.join_token("controller").await?;
+    let ready = bell.json(&["cluster", "rotate-ca", "--yes"]).await?;
+    let (newcomer, dir) = join_controller(&cluster, &of_old_ca).await?;
+
+    let (token, idle) = (cluster.join_token("agent").await?, cluster.root().join("idle"));
+    let address = cluster.subnet().address(14);
+    join_with(&cluster.binaries().agent, &token, &idle, "idle", address).await?;
+    let both = std::fs::read_to_string(idle.join("rotation.pem"))?;
+    ensure!(both.matches("BEGIN CERTIFICATE").count() == 2, "the agent lacks a CA");
+    ensure!(!both.contains(" KEY-----"), "the agent has a CA's key");
+    wait_for("the rotation to wait for the agent", SOON, async || {
+        let status = bell.json(&["cluster", "rotate-ca", "--status"]).await?;
+        Ok((status["waiting_for"] == json!(["agent idle"])).then_some(()))
+    })
+    .await?;
+    let finish = ["cluster", "rotate-ca", "--finish", "--yes"];
+    bell.refused(&finish, CONFLICT, &["agent idle"]).await?;
+    bell.text(&["node", "remove", "idle"]).await?;
+    bell.text(&finish).await?;
+    let pins = IdentityFiles::load(&dir)?.trusted().pins();
+    ensure!(pins.len() == 1 && ready["fingerprint"] == pins[0].to_string(), "{pins:?}");
     newcomer.kill();
     cluster.finish()
 }
@@ -88,9 +119,12 @@ fn is_renewed(dir: &Path) -> Result<bool> {
 /// No controller is at its recorded address, so there is no quorum to change that.
 async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
     let subnet = cluster.subnet();
-    let hints = [1, 2, 3].map(|it| format!("--controller=node{it}={}", subnet.address(10 + it)));
+    let numbers = 1..=cluster.nodes().len();
     let mut dirs = Vec::new();
-    for number in 1..=3 {
+    for number in numbers.clone() {
+        let others = numbers.clone().filter(|it| *it != number);
+        let hint = |it: usize| format!("--controller=node{it}={}", subnet.address(10 + it));
+        let hints: Vec<_> = others.map(hint).collect();
         let node = cluster.node(number);
         node.kill_controller();
         node.kill_agent();
@@ -103,7 +137,7 @@ async fn renumber_and_renew(cluster: &mut Cluster) -> Result<()> {
         dirs.extend(own);
     }
     dirs.iter().try_for_each(|dir| expire_soon(cluster, dir))?;
-    for number in 1..=3 {
+    for number in numbers {
         cluster.node(number).start_controller()?;
         cluster.node(number).start_agent()?;
     }
@@ -183,10 +217,9 @@ async fn old_certificate_is_refused(cluster: &Cluster, status: &serde_json::Valu
     Ok(())
 }
 
-async fn join_controller(cluster: &Cluster, host: usize) -> Result<(Daemon, PathBuf)> {
-    let (token, dir) = (cluster.join_token("controller").await?, cluster.root().join("late"));
-    let program = &cluster.binaries().controller;
-    join_with(program, &token, &dir, "late", cluster.subnet().address(host)).await?;
+async fn join_controller(cluster: &Cluster, token: &str) -> Result<(Daemon, PathBuf)> {
+    let (program, dir) = (&cluster.binaries().controller, cluster.root().join("late"));
+    join_with(program, token, &dir, "late", cluster.subnet().address(15)).await?;
     let mut command = Command::new(program);
     let daemon = Daemon::spawn(
         command.args(["run", "--data-dir"]).arg(&dir),
@@ -194,7 +227,8 @@ async fn join_controller(cluster: &Cluster, host: usize) -> Result<(Daemon, Path
     )?;
     wait_for("the newcomer to vote", SOON, async || {
         let status = cluster.admin().status().await?;
-        Ok((status.controllers.iter().filter(|it| it.voter).count() == 4).then_some(()))
+        let voters = status.controllers.iter().filter(|it| it.voter).count();
+        Ok((voters > cluster.nodes().len()).then_some(()))
     })
     .await?;
     Ok((daemon, dir))

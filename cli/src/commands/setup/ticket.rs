@@ -55,7 +55,7 @@ impl Ticket {
             let dir = host.layout.data_dir(role);
             let files = IdentityFiles::load(&dir)
                 .map_err(|error| Failure::new(Exit::Refused, error.to_string()))?;
-            if files.ca_pin() != self.join_token.ca_pin {
+            if files.require_pin(self.join_token.ca_pin).is_err() {
                 return Err(conflict(
                     format!("this host's {role} belongs to another cluster, {}", files.cluster()),
                     format!(
