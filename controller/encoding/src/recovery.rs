@@ -12,7 +12,7 @@ message!(Recovery => RecoveryState {
 pair!((u64, String) => LostController { id, address });
 pair!((VmId, TaskId) => KeptCheckpoint { vm, task });
 message!(Verdict => RecoveryVerdict {
-    vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note,
+    vm, epoch, place, desired, paused, arbiter, spec, has_run, checkpoints, note, disk_move, halts,
 });
 oneof!(RecoveryChange => RecoveryChange in recovery_change {
     SetKey { key, by },

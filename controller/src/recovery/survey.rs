@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::recovery::{
     ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
 };
 use bellwether_core::{Node, Runner};
 use bellwether_proto::v1;
+use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
 use futures::{StreamExt, stream};
 use tonic::{Code, Status};
@@ -80,8 +82,18 @@ fn incarnation(vmm: v1::SurveyedVmm) -> Result<(VmId, Incarnation), Status> {
         sealed: vmm.sealed.map(TryInto::try_into).transpose()?,
         arbiter: Some(if vmm.is_leased { Arbiter::Lease } else { Arbiter::Storage }),
         spec: vmm.spec.and_then(|spec| spec.try_into().ok()),
+        moving: vmm.moving.map(moving),
     };
     Ok((parse(&vmm.vm_id)?, incarnation))
+}
+
+fn moving(request: v1::MirrorDiskRequest) -> (Relocation, MoveVerb) {
+    let verb = match request.verb() {
+        Verb::Copy => MoveVerb::Copy { bytes_per_s: request.bytes_per_s },
+        Verb::Switch => MoveVerb::Switch,
+        Verb::Abort => MoveVerb::Abort,
+    };
+    (Relocation { from: request.from, to: request.to }, verb)
 }
 
 fn of_storage(storage: &Path, read: v1::StorageSurvey) -> Result<StorageSurvey, Status> {

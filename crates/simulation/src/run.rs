@@ -305,7 +305,7 @@ fn step(world: &Shared) -> Result<(), String> {
 pub(crate) fn unrest(world: &Shared) -> Option<String> {
     let oracle = world.oracle.borrow();
     let state = oracle.reference();
-    if state.is_recovering() {
+    if state.is_recovering() || world.recovery.borrow().has_two_clusters() {
         return Some("the cluster is recovering".into());
     }
     let works = |task: &&Task| !state.vms.get(&task.vm).is_some_and(|vm| waits(state, vm));

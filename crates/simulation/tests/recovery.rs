@@ -11,7 +11,7 @@ fn under_any_faults_a_recovery_keeps_the_invariants() {
     for seed in 1..=40 {
         let (scenario, loss) = recovery::random(seed);
         let result = recovery::run(&scenario, loss);
-        assert_eq!(result.verdict, Verdict::Held, "seed {seed}, {loss:?}");
+        assert_eq!(result.verdict, Verdict::Held, "replay: cargo xtask sim --recover {seed}");
         coverage.merge(&result.coverage);
     }
     for point in ["as recorded", "running", "revoked", "stopped", "late node", "lost leader"] {
@@ -30,7 +30,7 @@ fn what_the_survivor_missed_is_found_and_no_guest_restarts() {
     ];
     scenario.events = requests.map(|it| Timed { at_ms: 2_000, event: Event::Request(it) }).into();
     // Only the storage can tell node 4 of the recovery, and the lost controllers reach it first.
-    let cut = Fault::Cut { from: 1, to: 4, both: true, for_ms: 40_000 };
+    let cut = Fault::Cut { from: 1, to: 4, both: true, for_ms: 25_000 };
     scenario.events.push(Timed { at_ms: 15_000, event: Event::Fault(cut) });
     scenario.heal_at_ms = 70_000;
     let loss = QuorumLoss {

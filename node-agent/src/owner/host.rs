@@ -296,14 +296,12 @@ impl Host for VmHost {
             }
             Details::MirrorDisk(request) => {
                 grants::allow_target(self, request).await?;
+                self.record(|home| hardware::note_moving(home, request));
                 let mut client = vmm.client();
                 let call = client.mirror_disk(request.clone());
                 let reply = self.call(order, self.node.allow(CHANGE_MAX), call).await?;
                 grants::withdraw_unused(self, request, &reply)?;
-                if request.verb() == v1::mirror_disk_request::Verb::Switch {
-                    let (from, to) = (Path::new(&request.from), Path::new(&request.to));
-                    self.record(|home| hardware::note_moved(home, from, to));
-                }
+                self.record(|home| hardware::note_moved(home, request));
                 Done::Other(Reply::Mirrored(reply))
             }
             _ if order.order == Order::Console => {

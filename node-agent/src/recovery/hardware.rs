@@ -3,9 +3,10 @@
 //! As with the grants, only the leader's commands add to the record; a VMM's replies can only select from it.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use bellwether_proto::v1;
+use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::{DiskSpec, NicSpec, VmId, VmSpec};
 use prost::Message;
 
@@ -18,6 +19,9 @@ struct Record {
     /// Devices that a hotplug may have added.
     #[prost(message, optional, tag = "2")]
     offered: Option<v1::Devices>,
+    /// The last command of a disk move that has not ended.
+    #[prost(message, optional, tag = "3")]
+    moving: Option<v1::MirrorDiskRequest>,
 }
 
 fn path(home: &Home) -> PathBuf {
@@ -46,14 +50,15 @@ fn edit(home: &Home, change: impl FnOnce(&mut v1::VmSpec, &mut v1::Devices)) {
     save(home, &record);
 }
 
-pub fn spec(home: &Home) -> Option<v1::VmSpec> {
-    load(home)?.spec
+/// The specification, and the last command of a disk move that has not ended.
+pub fn read(home: &Home) -> (Option<v1::VmSpec>, Option<v1::MirrorDiskRequest>) {
+    load(home).map_or((None, None), |record| (record.spec, record.moving))
 }
 
 pub fn note_start(home: &Home, spec: &VmSpec, disks: &[DiskSpec], nics: &[NicSpec]) {
     let disks = disks.iter().map(Into::into).collect();
     let offered = v1::Devices { disks, nics: nics.iter().map(Into::into).collect() };
-    save(home, &Record { spec: Some(spec.into()), offered: Some(offered) });
+    save(home, &Record { spec: Some(spec.into()), offered: Some(offered), moving: None });
 }
 
 pub fn note_adjusted(home: &Home, adjusted: Option<&v1::VmSpec>) {
@@ -79,13 +84,32 @@ pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v
     });
 }
 
-/// After a running VM's disk has moved.
-pub fn note_moved(home: &Home, from: &Path, to: &Path) {
-    edit(home, |spec, _| {
-        for disk in spec.disks.iter_mut().filter(|disk| Path::new(&disk.path) == from) {
-            disk.path = to.display().to_string();
+/// Before a command of a disk move goes to the VMM, which may then wait for a decision, or switch.
+pub fn note_moving(home: &Home, request: &v1::MirrorDiskRequest) {
+    let Some(mut record) = load(home) else { return };
+    let is_over = record.spec.iter().flat_map(|it| &it.disks).any(|disk| disk.path == request.to);
+    let is_known = record.moving.as_ref().is_some_and(|it| it.to == request.to);
+    let is_poll = is_known && request.verb() == Verb::Copy;
+    if !is_over && !is_poll {
+        record.moving = Some(request.clone());
+        save(home, &record);
+    }
+}
+
+/// After the VMM has carried that command out.
+pub fn note_moved(home: &Home, request: &v1::MirrorDiskRequest) {
+    if request.verb() == Verb::Copy {
+        return;
+    }
+    let Some(mut record) = load(home) else { return };
+    if request.verb() == Verb::Switch {
+        let disks = record.spec.iter_mut().flat_map(|it| &mut it.disks);
+        for disk in disks.filter(|disk| disk.path == request.from) {
+            disk.path.clone_from(&request.to);
         }
-    });
+    }
+    record.moving = record.moving.filter(|it| it.to != request.to);
+    save(home, &record);
 }
 
 /// The NICs with the addresses that the VMM gives them, which then no longer depend on their order.
@@ -94,4 +118,37 @@ fn by_mac(vm: VmId, nics: &[v1::Nic]) -> impl Iterator<Item = (String, v1::Nic)>
         let nic = NicSpec::try_from(nic.clone()).ok()?.named_at(vm, index);
         Some((nic.mac?.to_string(), (&nic).into()))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime_dir::RuntimeDir;
+
+    #[test]
+    fn a_disk_move_is_recorded_until_it_is_decided_and_a_late_poll_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let vm = VmId::from_uuid(uuid::Uuid::from_u128(1));
+        let home = RuntimeDir::open(dir.path()).unwrap().home(vm, bellwether_types::Epoch(1));
+        std::fs::create_dir_all(home.dir()).unwrap();
+        let with = |path: &str| {
+            Some(v1::VmSpec { disks: vec![(&DiskSpec::raw(path)).into()], ..Default::default() })
+        };
+        let [copy, switch] = [Verb::Copy, Verb::Switch].map(|verb| v1::MirrorDiskRequest {
+            verb: verb.into(),
+            from: "/a".into(),
+            to: "/b".into(),
+            bytes_per_s: 0,
+        });
+        save(&home, &Record { spec: with("/a"), ..Record::default() });
+        note_moving(&home, &copy);
+        note_moved(&home, &copy);
+        assert_eq!(read(&home), (with("/a"), Some(copy.clone())));
+        note_moving(&home, &switch);
+        note_moving(&home, &copy);
+        assert_eq!(read(&home), (with("/a"), Some(switch.clone())));
+        note_moved(&home, &switch);
+        note_moving(&home, &copy);
+        assert_eq!(read(&home), (with("/b"), None));
+    }
 }

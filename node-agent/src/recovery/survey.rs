@@ -34,6 +34,7 @@ pub fn of_node(node: &Node) -> anyhow::Result<v1::NodeSurvey> {
 }
 
 fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::SurveyedVmm {
+    let (spec, moving) = hardware::read(home);
     v1::SurveyedVmm {
         vm_id: record.vm_id.to_string(),
         epoch: seen.epoch.0,
@@ -42,7 +43,8 @@ fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::Surve
         may_have_run: record.may_have_run,
         sealed: record.sealed.as_ref().filter(|_| record.claiming.is_none()).map(Into::into),
         is_leased: record.arbiter == Arbiter::Lease,
-        spec: hardware::spec(home),
+        spec,
+        moving,
     }
 }
 

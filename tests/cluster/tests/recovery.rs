@@ -99,6 +99,7 @@ async fn a_cluster_survives_the_loss_of_two_controllers_and_then_of_all() -> Res
     ensure!(cluster.home_of("web").await? == away);
     let events = cluster.bell().text(&["event", "list"]).await?;
     ensure!(events.contains("VM db was not recorded, and is adopted"), "{events}");
+    ensure!(!events.contains("other hardware"), "{events}");
 
     cluster.bell().text(&["cluster", "backup"]).await?;
     cluster.node(1).kill_controller();

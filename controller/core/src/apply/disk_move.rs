@@ -237,12 +237,6 @@ impl State {
             if task.is_none_or(|task| task.kind != TaskKind::MoveDisk) {
                 moving.failure.get_or_insert_with(|| "the move was interrupted".into());
             }
-            // After a lost quorum, the recovery may have adopted a disk whose switch this log has missed.
-            let is_adopted =
-                |it: &Relocation| vm.spec.disks.iter().any(|disk| disk.path == Path::new(&it.to));
-            if !moving.is_switched {
-                moving.disks.retain(|it| !is_adopted(it));
-            }
             vm.profile.disk_move = Some(moving).filter(|it| !it.disks.is_empty());
             return;
         }

@@ -54,6 +54,9 @@ impl State {
     /// Applies one command. The same commands in the same order give the same state and outcomes
     /// on every controller; nothing else is read.
     pub fn apply(&mut self, command: Command) -> Outcome {
+        if let Err(rejection) = self.check_recovered(&command.change) {
+            return Outcome::Rejected(rejection);
+        }
         let (at, touched) = (command.at, command.change.vm(self));
         let task = touched.and_then(|id| self.unindex(id));
         let volumes = touched.map(|id| self.dependent_volumes(id)).unwrap_or_default();
@@ -108,7 +111,6 @@ impl State {
 
     fn change(&mut self, command: Command) -> Applied {
         let at = command.at;
-        self.check_recovered(&command.change)?;
         match command.change {
             Change::InitCluster { id, name, storage, first } => {
                 self.init_cluster(at, crate::state::Cluster { id, name, storage }, first)

@@ -13,7 +13,7 @@ use crate::recovery::{
     KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, RecoveryChange, TASK_MARGIN, Verdict,
 };
 use crate::shutdown::ShutdownPhase;
-use crate::state::{Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
+use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
 use crate::topology::positions;
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
@@ -49,7 +49,7 @@ impl State {
             Some((it.id, address.to_string()))
         };
         let others = self.controllers.values().filter(|it| it.id != sole.id);
-        self.recovery.lost = others.filter_map(raft_of).collect();
+        self.recovery.lost.extend(others.filter_map(raft_of));
         self.controllers = [(sole.id, sole)].into();
         // They may have been used.
         self.tokens.clear();
@@ -167,9 +167,7 @@ impl State {
             vm.untouched = None;
             vm.end_return();
         }
-        // A move that has ended since must not delete a disk now.
-        let moves = |epoch| matches!(&verdict.place, Place::Runner(it) | Place::Revoked(it) if it.epoch == epoch);
-        vm.profile.disk_move.take_if(|it| !moves(it.epoch));
+        vm.profile.disk_move.clone_from(&verdict.disk_move);
         self.settle_checkpoints(&mut vm, &verdict);
         if let Place::Runner(runner) | Place::Revoked(runner) = &verdict.place {
             self.expect_runner(at, runner);
@@ -177,11 +175,16 @@ impl State {
                 vm.shown = vm.shown.take().or_else(|| self.plan_processor(&vm.spec, runner.node));
                 vm.needs = self.needs_after_running_on(runner.node);
                 vm.placed = vm.placed.take().filter(|placed| placed.node == runner.node);
-                (vm.profile.reverting, vm.halted) = (None, None);
+                vm.profile.reverting = None;
             }
         }
         let Verdict { epoch, place, desired, paused, arbiter, note, .. } = verdict;
         (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);
+        if verdict.halts {
+            halt(&mut vm);
+        } else if desired == Desired::Running {
+            vm.halted = None;
+        }
         (vm.epoch, vm.changed_at) = (vm.epoch.max(epoch), at);
         (vm.pending, vm.to_place, vm.retry_at) = (None, None, 0);
         let (id, name) = (vm.id, vm.spec.name.clone());
@@ -241,7 +244,7 @@ impl State {
         }
         if matches!(place, Some(Place::Revoked(_))) {
             // It may have left again since.
-            self.vms.entry(id).and_modify(|vm| vm.desired = crate::Desired::Stopped);
+            self.vms.entry(id).and_modify(|vm| vm.desired = Desired::Stopped);
         }
         self.dr.replications.remove(&it.id);
         self.index.remove_replication(&it);
@@ -280,6 +283,18 @@ impl State {
         node.name = name;
         self.recovery.unsurveyed.insert(id);
         self.index.positions = positions(self);
+    }
+}
+
+/// A revoked runner stays wanted, so that it is reinstated if its node returns.
+fn halt(vm: &mut Vm) {
+    vm.halted = Some(format!(
+        "VM {0} may have been stopped or given other disks before the cluster was recovered; check `bell vm show \
+         {0}`, then run `bell vm start {0}` or `bell vm stop {0}`",
+        vm.spec.name
+    ));
+    if vm.place == Place::Stopped {
+        vm.desired = Desired::Stopped;
     }
 }
 

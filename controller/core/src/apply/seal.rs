@@ -62,6 +62,13 @@ impl Transition<'_> {
         self.say(format!("proof: {proof}; the VM's memory is in {}", file.path.display()));
         self.task.proof = Some(proof);
         self.vm.place = Place::Sealed { file, sealer: None };
+        if self.state.is_halted_by_recovery(&self.vm) {
+            let name = &self.vm.spec.name;
+            let error = format!(
+                "VM {name} may have been given other disks before the cluster was recovered, so check them first"
+            );
+            return Next::Step(Step::Abandon { attempt, error, then: Then::Fail });
+        }
         Next::Step(Step::Load(attempt))
     }
 

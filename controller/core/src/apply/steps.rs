@@ -345,6 +345,7 @@ impl Transition<'_> {
     pub(super) fn comes_back(&mut self) -> bool {
         self.vm.desired == Desired::Running
             && self.vm.spec.restart == RestartPolicy::Restart
+            && !self.state.is_halted_by_recovery(&self.vm)
             && may_restart(self.at, &mut self.vm)
     }
 }

@@ -77,6 +77,9 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         vm.changed_at = at;
+        if vm.place.runner().is_some() && self.is_halted_by_recovery(&vm) {
+            vm.halted = None;
+        }
         let gives_up = |old: &Vm| old.halted.is_none() && vm.halted.is_some();
         let halted = self.vms.get(&vm.id).is_some_and(gives_up).then_some(vm.id);
         self.settle(at, task, vm, next);

@@ -227,14 +227,18 @@ impl State {
 
     /// A VM that is off may only wait for its next restart after a crash: a stop calls that off.
     fn stay_off(&mut self, at: u64, request: &TaskRequest) -> Outcome {
+        let is_halted = self.vms.get(&request.vm).is_some_and(|vm| self.is_halted_by_recovery(vm));
         let waits = |vm: &&mut Vm| {
             request.kind == TaskKind::Stop
                 && vm.place == Place::Stopped
-                && vm.desired == Desired::Running
+                && (vm.desired == Desired::Running || is_halted)
         };
         let Some(vm) = self.vms.get_mut(&request.vm).filter(waits) else {
             return Outcome::Unchanged;
         };
+        if is_halted {
+            vm.halted = None;
+        }
         (vm.desired, vm.pending) = (Desired::Stopped, None);
         let text = format!("the restart of VM {} was cancelled by {}", vm.spec.name, request.by);
         self.event(at, Level::Info, About::vm(request.vm), text);

@@ -10,6 +10,7 @@
 //! [`Survey`] of the nodes and the storage, and commits what [`reconcile`] makes of it. After a crash it starts over:
 //! a VM that is settled twice gets the same place again.
 
+mod hardware;
 mod survey;
 mod verdict;
 
@@ -24,7 +25,8 @@ pub use verdict::reconcile;
 
 use crate::auth::Secret;
 use crate::command::{Change, Rejection};
-use crate::state::{Desired, Place, State};
+use crate::disk_move::DiskMove;
+use crate::state::{Desired, Place, State, Vm};
 
 /// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
 /// uses about one per second. A LUN reservation has 32 bits for the epoch.
@@ -92,6 +94,9 @@ pub struct Verdict {
     pub arbiter: Arbiter,
     /// What its agent has built it from, if the state says otherwise or does not know the VM.
     pub spec: Option<VmSpec>,
+    pub disk_move: Option<DiskMove>,
+    /// It is recorded as running, but may have been stopped or given other disks since. Only an operator restarts it.
+    pub halts: bool,
     /// It was claimed under an epoch of which the state did not know the outcome.
     pub has_run: bool,
     /// The tasks whose checkpoints of it are on the storage.
@@ -127,6 +132,11 @@ impl State {
         self.is_recovering()
             || self.recovery.unsurveyed.contains(&node)
             || self.recovery.spared.contains(&vm)
+    }
+
+    /// Whether a failover must leave a VM to an operator; see [`Verdict::halts`].
+    pub(crate) fn is_halted_by_recovery(&self, vm: &Vm) -> bool {
+        self.recovery.term > 0 && vm.halted.is_some()
     }
 
     /// The checkpoints of a VM that only the lost part of the log knew.

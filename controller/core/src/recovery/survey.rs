@@ -8,6 +8,7 @@ use bellwether_types::{
 };
 
 use crate::config::Timing;
+use crate::disk_move::{MoveVerb, Relocation};
 use crate::observe::NodeReport;
 use crate::state::{Liveness, Runner, State};
 
@@ -48,6 +49,8 @@ pub struct Incarnation {
     pub arbiter: Option<Arbiter>,
     /// None if an agent of an earlier release has started it.
     pub spec: Option<VmSpec>,
+    /// The last command of a disk move that has not ended.
+    pub moving: Option<(Relocation, MoveVerb)>,
 }
 
 /// What is in the directories `claims` and `state`.
@@ -84,6 +87,7 @@ impl NodeSurvey {
                 sealed: None,
                 arbiter: None,
                 spec: None,
+                moving: None,
             };
             (seen.vm, incarnation)
         });

@@ -12,11 +12,14 @@
 //!   there is a last runner --------------------------------------> Revoked: it needs a fence proof
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
+//!
+//! A stop and a disk move leave no trace in the claim. So a VM whose VMM was not found is halted instead of restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmSpec, VmState};
+use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState};
 
+use super::hardware::{actual_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
 use super::{EPOCH_MARGIN, RecoveryChange, Verdict};
 use crate::command::Change;
@@ -114,11 +117,14 @@ impl<'a> Evidence<'a> {
             Place::Stopped | Place::Sealed { .. } => String::new(),
         };
         let spec = vmm.and_then(|(runner, it)| actual_spec(vm, runner, it));
-        let mut note = news.replace("NODE", &holder);
-        if spec.is_some() && self.state.vms.contains_key(&self.id) {
-            let and = if note.is_empty() { "" } else { "; it " };
-            note = format!("{note}{and}has other hardware than was recorded");
-        }
+        let is_sealed = matches!(place, Place::Sealed { .. });
+        let halts = vmm.is_none() && desired == Desired::Running && !is_sealed;
+        let notes = [
+            (!news.is_empty()).then(|| news.replace("NODE", &holder)),
+            spec.as_ref().map(|_| "has other hardware than was recorded".to_owned()),
+            halts.then(|| "is restarted only by `bell vm start`".to_owned()),
+        ];
+        let note = Vec::from_iter(notes.into_iter().flatten()).join("; it ");
         let seen = [Some(vm.epoch), self.traces.highest, self.claim.map(|it| it.by.epoch)];
         let highest = seen.into_iter().flatten().max().unwrap_or(vm.epoch);
         let of_vm = (self.id, TaskId(0))..=(self.id, TaskId(u64::MAX));
@@ -132,6 +138,8 @@ impl<'a> Evidence<'a> {
             }),
             arbiter: vmm.and_then(|(_, it)| it.arbiter).unwrap_or(vm.arbiter),
             spec,
+            disk_move: open_move(vm, vmm),
+            halts,
             has_run: self.was_claimed_since(vm)
                 || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm)),
             checkpoints: self.survey.storage.checkpoints.range(of_vm).map(|it| it.1).collect(),
@@ -217,7 +225,7 @@ impl<'a> Evidence<'a> {
                 Place::Stopped | Place::Sealed { .. } => self.horizon(vm),
             };
             if file.epoch >= oldest {
-                let news = "was found saved; `bell vm restore` resumes it";
+                let news = "was found saved; check its disks, then run `bell vm restore`";
                 return Some((sealed(&file), Desired::Saved, news));
             }
         }
@@ -271,7 +279,7 @@ impl<'a> Evidence<'a> {
         } else if vm.place == Place::Revoked(last.clone()) {
             revoked(vm.desired, "")
         } else if floor.is_some_and(|floor| *floor >= last.epoch) {
-            stopped("was found stopped, and stays so")
+            stopped("was found stopped; check its disks before you start it")
         } else if node.is_none() && is_locked {
             revoked(Desired::Running, "may be running on NODE, which has not answered")
         } else {
@@ -299,23 +307,6 @@ const DELETED: &str = "has no claim any more, so it was probably deleted; it sta
 
 fn saved_unless_running(vm: &Vm) -> Desired {
     if vm.desired == Desired::Running { Desired::Running } else { Desired::Saved }
-}
-
-/// The specification by the agent, if it differs. Within one epoch only disks and NICs can change.
-fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
-    let built = it.spec.as_ref()?;
-    let mut spec = match vm.place.runner() == Some(runner) {
-        true => VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() },
-        false => vm.spec_of(built),
-    };
-    // A committed switch to a moved disk counts, although the VMM may not have been told yet.
-    let moving =
-        vm.profile.disk_move.as_ref().filter(|it| it.is_switched && it.epoch == runner.epoch);
-    if let Some(moved) = moving.and_then(|it| it.disks.first()) {
-        let old = spec.disks.iter_mut().filter(|disk| disk.path.as_os_str() == moved.from.as_str());
-        old.for_each(|disk| disk.path = moved.to.clone().into());
-    }
-    (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
 }
 
 fn summary(state: &State, survey: &Survey, verdicts: &[Verdict]) -> String {

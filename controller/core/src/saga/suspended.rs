@@ -19,7 +19,8 @@ pub(super) fn hold(
     if has_rebooted && vm.desired == Desired::Stopped {
         return None;
     }
-    if !has_rebooted && node.is_online() && !asks_claim_first(state, observed, task, vm, old) {
+    let is_back = node.is_online() && !state.recovery.unsurveyed.contains(&node.id);
+    if !has_rebooted && is_back && !asks_claim_first(state, observed, task, vm, old) {
         return Some(ask_living(state, observed, task, vm, old));
     }
     Some(match vm.pending.as_deref() == Some(WAITING) {

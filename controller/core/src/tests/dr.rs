@@ -3,6 +3,7 @@
 mod bars;
 mod failover;
 mod lifecycle;
+mod recovery;
 mod switchover;
 
 use std::collections::BTreeMap;

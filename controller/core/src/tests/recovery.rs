@@ -1,20 +1,22 @@
 //! Recovery from a lost quorum: an old state meets what the nodes and the claims say.
 
 use bellwether_types::{
-    BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmSpec, VmState,
+    BootId, DiskSpec, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmSpec, VmState,
 };
 
 use super::model::Model;
 use super::scenarios::running;
 use crate::command::{Change, Registration};
+use crate::disk_move::{DiskMove, MoveVerb, Relocation};
+use crate::ha::HaChange;
 use crate::recovery::{
     self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, NodeSurvey, Survey, term_after,
 };
 use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile, state_file};
 
 /// A recovering cluster whose state has one VM, and the evidence that a test adds.
-struct Case {
-    model: Model,
+pub struct Case {
+    pub model: Model,
     vm: VmId,
     recorded: Runner,
     survey: Survey,
@@ -30,6 +32,10 @@ impl Case {
         let (mut model, vm, _) = running();
         let recorded = model.place(vm).runner().unwrap().clone();
         more(&mut model, vm);
+        Self::of(model, vm, recorded)
+    }
+
+    pub fn of(mut model: Model, vm: VmId, recorded: Runner) -> Self {
         let sole =
             Member { id: 1, name: "n1".into(), address: "a".into(), ports: Ports::default() };
         model.state.begin_recovery(model.now, sole, 1 << 24);
@@ -52,12 +58,12 @@ impl Case {
         })
     }
 
-    fn claim(&mut self, vm: VmId, by: &Runner, is_locked: bool, handover: Option<Handover>) {
+    pub fn claim(&mut self, vm: VmId, by: &Runner, is_locked: bool, handover: Option<Handover>) {
         let claim = Claimed { by: by.clone(), is_locked, handover };
         self.survey.storage.claims.insert(vm, ClaimSeen::Claimed(claim));
     }
 
-    fn runs(&mut self, vm: VmId, runner: &Runner, spec: Option<VmSpec>) {
+    pub fn runs(&mut self, vm: VmId, runner: &Runner, spec: Option<VmSpec>) {
         let incarnation = Incarnation {
             epoch: runner.epoch,
             state: VmState::Running,
@@ -66,18 +72,29 @@ impl Case {
             sealed: None,
             arbiter: None,
             spec,
+            moving: None,
         };
         self.node(runner).incarnations.insert(vm, incarnation);
         self.claim(vm, runner, true, None);
     }
 
-    fn settle(&mut self) -> (Place, Desired) {
+    pub fn settle(&mut self) -> (Place, Desired) {
         for change in recovery::reconcile(&self.model.state, &self.survey) {
             assert_eq!(self.model.apply(change), Outcome::Done);
         }
         assert!(!self.model.state.is_recovering());
         let vm = &self.model.state.vms[&self.vm];
         (vm.place.clone(), vm.desired)
+    }
+
+    /// The VM's node does not answer, and the claim is as recorded.
+    fn silent() -> Self {
+        let mut case = Self::new();
+        let (vm, recorded) = (case.vm, case.recorded.clone());
+        case.model.hosts.get_mut(&recorded.node).unwrap().connected = false;
+        case.claim(vm, &recorded, true, None);
+        assert_eq!(case.settle(), (Place::Revoked(recorded), Desired::Running));
+        case
     }
 
     fn spec(&self) -> VmSpec {
@@ -130,6 +147,90 @@ fn the_recorded_boot_of_a_silent_node_proves_no_reboot() {
     case.claim(case.vm, &later, true, None);
     assert_eq!(case.settle(), (Place::Revoked(later.clone()), Desired::Running));
     assert_eq!(case.model.state.nodes[&later.node].boot_id, None);
+}
+
+#[test]
+fn the_vm_of_a_dead_node_is_halted_until_an_operator_decides() {
+    for (kind, running) in [(TaskKind::Start, 1), (TaskKind::Stop, 0)] {
+        let Case { mut model, vm, recorded, .. } = Case::silent();
+        model.power_off(recorded.node);
+        model.settle(8);
+        assert_eq!(model.place(vm), &Place::Stopped);
+        assert!(model.state.vms[&vm].halted.as_ref().unwrap().contains("bell vm start web"));
+        model.begin(vm, kind);
+        model.settle(3);
+        assert_eq!((model.running(vm).len(), &model.state.vms[&vm].halted), (running, &None));
+    }
+}
+
+#[test]
+fn memory_that_a_silent_node_hands_over_is_kept_and_not_resumed() {
+    let Case { mut model, vm, recorded, .. } = Case::silent();
+    let memory = model.memory(vm);
+    model.hand_over(recorded.node, vm, recorded.epoch);
+    model.settle(8);
+    assert_eq!((model.state.vms[&vm].desired, model.memory(vm)), (Desired::Saved, None));
+    model.begin(vm, TaskKind::Restore);
+    model.settle(3);
+    assert_eq!(model.memory(vm), memory);
+}
+
+#[test]
+fn a_node_that_returns_is_surveyed_before_its_runner_is_reinstated() {
+    for is_suspended in [false, true] {
+        let mut case = Case::silent();
+        let (vm, recorded) = (case.vm, case.recorded.clone());
+        if is_suspended {
+            let suspend = HaChange::Suspend { vm: None, duration_ms: 60_000, by: "admin".into() };
+            assert_eq!(case.model.apply(Change::Ha(suspend)), Outcome::Done);
+        }
+        case.model.hosts.get_mut(&recorded.node).unwrap().connected = true;
+        case.model.settle(4);
+        let spec = VmSpec { disks: vec![DiskSpec::raw("/s/new.raw")], ..case.spec() };
+        case.runs(vm, &recorded, Some(spec.clone()));
+        assert_eq!(case.settle().0, Place::Revoked(recorded.clone()));
+        case.model.settle(4);
+        let found = &case.model.state.vms[&vm];
+        assert_eq!((found.place.runner(), &found.spec), (Some(&recorded), &spec));
+        assert_eq!(found.halted, None);
+    }
+}
+
+#[test]
+fn a_disk_move_is_concluded_as_far_as_its_agent_has_seen_it() {
+    let disk = Relocation { from: "/s/old.raw".into(), to: "/s/new.raw".into() };
+    let copy = MoveVerb::Copy { bytes_per_s: 0 };
+    for (is_committed, last, decision) in [
+        (false, Some(copy), Some(MoveVerb::Abort)),
+        (false, Some(MoveVerb::Switch), Some(MoveVerb::Switch)),
+        (true, Some(copy), Some(MoveVerb::Switch)),
+        (true, Some(MoveVerb::Abort), Some(MoveVerb::Abort)),
+        (true, None, None),
+    ] {
+        let mut case = Case::after(|model, vm| {
+            let vm = model.state.vms.get_mut(&vm).unwrap();
+            vm.profile.disk_move = is_committed.then(|| DiskMove {
+                epoch: vm.epoch,
+                disks: vec![disk.clone()],
+                keep_source: false,
+                bytes_per_s: 0,
+                is_switched: true,
+                failure: None,
+            });
+        });
+        let (vm, recorded) = (case.vm, case.recorded.clone());
+        let built = VmSpec { disks: vec![DiskSpec::raw(&disk.from)], ..case.spec() };
+        case.runs(vm, &recorded, Some(built));
+        let seen = case.node(&recorded).incarnations.get_mut(&vm).unwrap();
+        seen.moving = last.map(|verb| (disk.clone(), verb));
+        case.settle();
+        let moving = case.model.state.vms[&vm].profile.disk_move.clone();
+        assert_eq!(moving.map(|it| (it.verb(), it.keep_source)), decision.map(|it| (it, true)));
+        case.model.settle(4);
+        let path = if decision == Some(MoveVerb::Switch) { &disk.to } else { &disk.from };
+        assert_eq!(case.spec().disks, [DiskSpec::raw(path)]);
+        assert_eq!(case.model.state.vms[&vm].profile.disk_move, None);
+    }
 }
 
 #[test]

@@ -86,6 +86,7 @@ impl Agent {
                 sealed: record.sealed.clone().filter(|_| record.claiming.is_none()),
                 arbiter: Some(record.arbiter),
                 spec: recovery.specs.get(&(*vm, seen.epoch)).cloned(),
+                moving: None,
             };
             Some((*vm, incarnation))
         });

@@ -57,6 +57,11 @@ impl Recovery {
         self.survivor == Some(controller)
     }
 
+    /// Whether the lost controllers may still take an administrator's requests.
+    pub fn has_two_clusters(&self) -> bool {
+        self.survivor.is_some() && self.down.is_empty()
+    }
+
     pub fn is_down(&self, controller: u64) -> bool {
         self.down.contains(&controller)
     }

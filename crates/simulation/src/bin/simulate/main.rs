@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use bellwether_simulation::search::{Report, Set, minimise, run_caught, run_set, run_sites_caught};
-use bellwether_simulation::{Run, Scenario, Verdict, sites};
+use bellwether_simulation::{Run, Scenario, Verdict, recovery, sites};
 use serde_json::json;
 
 /// A set of at least so many seeds has to meet everything that is expected.
@@ -35,6 +35,7 @@ Options:
                table is a failure
   --from N     First seed (default 1)
   --seed N     Run one seed and print its decision log
+  --recover N  Run one seed with the loss of its quorum, and print its decision log
   --minutes M  Run seeds for M minutes instead of a fixed number of seeds
   --threads N  Seeds to run in parallel (default: one per CPU); does not affect the result
   --stop       Stop at the first seed that fails
@@ -50,6 +51,7 @@ minimal set of events, and the decision log.";
 struct Options {
     set: Set,
     seed: Option<u64>,
+    recover: Option<u64>,
     json: bool,
     /// Scenario files instead of seeds: which, and whether their logs are written anew.
     golden: Option<(Vec<String>, bool)>,
@@ -71,7 +73,7 @@ fn main() -> ExitCode {
 fn options() -> Result<Option<Options>> {
     let threads = std::thread::available_parallelism().map_or(1, |it| it.get() as u64);
     let set = Set { first: 1, count: 2_000, threads, seconds_max: None, stop: false };
-    let mut options = Options { set, seed: None, json: false, golden: None };
+    let mut options = Options { set, seed: None, recover: None, json: false, golden: None };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64> {
@@ -82,6 +84,7 @@ fn options() -> Result<Option<Options>> {
             "--seeds" => options.set.count = number()?,
             "--from" => options.set.first = number()?,
             "--seed" => options.seed = Some(number()?),
+            "--recover" => options.recover = Some(number()?),
             "--threads" => options.set.threads = number()?.max(1),
             "--minutes" => {
                 options.set.seconds_max = Some(number()? * 60);
@@ -108,10 +111,21 @@ fn execute(options: &Options) -> Result<bool> {
     if let Some((files, bless)) = &options.golden {
         return golden::run(files, *bless, options.json);
     }
+    if let Some(seed) = options.recover {
+        return Ok(lose_quorum(seed));
+    }
     match options.seed {
         Some(seed) => one(seed, options.json),
         None => many(options),
     }
+}
+
+fn lose_quorum(seed: u64) -> bool {
+    let (scenario, loss) = recovery::random(seed);
+    let result = recovery::run(&scenario, loss);
+    result.log.iter().for_each(|line| println!("{line}"));
+    println!("\nseed {seed}, {loss:?}: {:?}", result.verdict);
+    result.verdict == Verdict::Held
 }
 
 /// One seed, twice.

@@ -1,0 +1,47 @@
+//! What a running VM is made of, by its agent's record.
+
+use bellwether_types::VmSpec;
+
+use super::survey::Incarnation;
+use crate::disk_move::{DiskMove, MoveVerb};
+use crate::state::{Runner, Vm};
+
+/// The disk move whose decision the runner may be waiting for. It deletes no file.
+pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option<DiskMove> {
+    let recorded = vm.profile.disk_move.as_ref();
+    let Some((runner, it)) = vmm.filter(|(_, it)| it.spec.is_some()) else {
+        return recorded.map(|it| DiskMove { keep_source: true, ..it.clone() });
+    };
+    let (disk, verb) = it.moving.as_ref()?;
+    // Until a VMM is told to switch, the source has every write, whatever the lost controllers have committed.
+    let is_switched = match verb {
+        MoveVerb::Copy { .. } => {
+            recorded.is_some_and(|it| it.is_switched && it.disks.first() == Some(disk))
+        }
+        MoveVerb::Switch => true,
+        MoveVerb::Abort => false,
+    };
+    Some(DiskMove {
+        epoch: runner.epoch,
+        disks: vec![disk.clone()],
+        keep_source: true,
+        bytes_per_s: 0,
+        is_switched,
+        failure: None,
+    })
+}
+
+/// The specification by the agent, if it differs. Within one epoch only disks and NICs can change.
+pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<VmSpec> {
+    let built = it.spec.as_ref()?;
+    let mut spec = match vm.place.runner() == Some(runner) {
+        true => VmSpec { disks: built.disks.clone(), nics: built.nics.clone(), ..vm.spec.clone() },
+        false => vm.spec_of(built),
+    };
+    let switched = open_move(vm, Some((runner, it))).filter(|it| it.is_switched);
+    for moved in switched.iter().flat_map(|it| &it.disks) {
+        let old = spec.disks.iter_mut().filter(|disk| disk.path.as_os_str() == moved.from.as_str());
+        old.for_each(|disk| disk.path = moved.to.clone().into());
+    }
+    (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
+}
