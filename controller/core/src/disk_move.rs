@@ -150,7 +150,7 @@ impl Vm {
 impl State {
     /// Whether a move needs this file, as its source or its target.
     pub fn is_being_moved(&self, path: &str) -> bool {
-        let vms = self.index.unsettled().filter_map(|id| self.vms.get(&id));
+        let vms = self.index.moving_disks().filter_map(|id| self.vms.get(&id));
         let mut disks = vms.filter_map(|vm| vm.profile.disk_move.as_ref()).flat_map(|it| &it.disks);
         disks.any(|disk| disk.from == path || disk.to == path)
     }

@@ -66,6 +66,8 @@ pub struct Index {
     away: BTreeSet<VmId>,
     /// VMs whose disks are being filled from a backup.
     restoring: BTreeSet<VmId>,
+    /// VMs with a disk move, with or without its task.
+    moving_disks: BTreeSet<VmId>,
     sealed: BTreeSet<VmId>,
     /// The replication of each VM, even of one that has no `Vm` at this site.
     replicated: BTreeMap<VmId, ReplicationId>,
@@ -137,6 +139,9 @@ impl Index {
         if vm.is_away() {
             self.away.insert(vm.id);
         }
+        if vm.profile.disk_move.is_some() {
+            self.moving_disks.insert(vm.id);
+        }
         if vm.profile.restoring.is_some() {
             self.restoring.insert(vm.id);
         }
@@ -191,6 +196,7 @@ impl Index {
         self.unsettled.remove(&vm.id);
         self.away.remove(&vm.id);
         self.restoring.remove(&vm.id);
+        self.moving_disks.remove(&vm.id);
         self.sealed.remove(&vm.id);
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         if let Some(node) = held_by(vm) {
@@ -322,6 +328,10 @@ impl Index {
 
     pub(crate) fn restoring(&self) -> impl Iterator<Item = VmId> {
         self.restoring.iter().copied()
+    }
+
+    pub(crate) fn moving_disks(&self) -> impl Iterator<Item = VmId> {
+        self.moving_disks.iter().copied()
     }
 
     pub(crate) fn sealed(&self) -> impl Iterator<Item = VmId> {
