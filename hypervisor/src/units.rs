@@ -232,7 +232,25 @@ impl Plugs {
         Ok(unit)
     }
 
-    /// The same for a NIC, whose cable is not connected yet.
+    /// Puts a disk in the place of a detached one. The order of the disks stays.
+    pub fn replace_disk(
+        &self,
+        slot: usize,
+        disk: Disk,
+        spec: DiskSpec,
+    ) -> Result<Arc<Unit<Block>>, MachineError> {
+        let position = self.lock().disks.iter().position(|unit| unit.slot == slot);
+        self.remove(slot);
+        let unit = self.add_disk(disk, spec)?;
+        if let Some(position) = position {
+            let mut plugged = self.lock();
+            plugged.disks[position..].rotate_right(1);
+            plugged.devices.disks[position..].rotate_right(1);
+        }
+        Ok(unit)
+    }
+
+    /// Puts a NIC onto the bus. Its cable is not connected yet.
     pub fn add_nic(&self, spec: NicSpec) -> Result<Arc<Unit<Net>>, MachineError> {
         let slot = spec.slot_at(0);
         self.check_free(layout::SLOT_NICS, slot, NICS_MAX)?;

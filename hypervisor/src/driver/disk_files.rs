@@ -200,8 +200,7 @@ pub(super) fn replace_unit(
 ) -> Result<(), VmmError> {
     let state = (old.transport.save(), old.device.save());
     machine.plugs.detach(old).map_err(MachineError::from)?;
-    machine.plugs.remove(old.slot);
-    let new = machine.plugs.add_disk(disk, spec)?;
+    let new = machine.plugs.replace_disk(old.slot, disk, spec)?;
     new.transport.make_way(&state.0).map_err(MachineError::from)?;
     new.restore(&state, None).map_err(LoadError::from)?;
     Ok(machine.vm.irq.commit().map_err(MachineError::from)?)

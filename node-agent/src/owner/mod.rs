@@ -85,6 +85,8 @@ async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     match &result {
         // Hundreds of them in a move, and none changes a state.
         Ok(_) if matches!(order, Order::LoadAhead | Order::Acknowledge) => {}
+        // The leader polls a disk move many times a second, and the VMM logs its steps.
+        Ok(_) if matches!(command.details, Details::MirrorDisk(_)) => {}
         Ok(_) => {
             tracing::info!(vm_id = %vm, %epoch, task, order = order.word(), "command completed")
         }
