@@ -159,7 +159,7 @@ fn plan_text(plan: &v1::MaintenancePlan) -> String {
             _ if host.leader => "leader",
             _ => "",
         };
-        let of_vms = |ms| time((host.vms > 0).then_some(ms));
+        let of_vms = |ms| time((host.migration_ms > 0).then_some(ms));
         let (migrations, downtime) = (of_vms(host.migration_ms), of_vms(host.downtime_ms));
         let (name, vms) = (host.node.clone(), host.vms.to_string());
         table.row(vec![name, vms, migrations, downtime, time(host.command_ms), note.into()]);
@@ -178,7 +178,7 @@ fn plan_text(plan: &v1::MaintenancePlan) -> String {
         table.render(None).trim_end().to_owned(),
         format!("Expected duration: {}{unknown}.", coarse(duration_ms(plan).max(1_000))),
     ];
-    if plan.hosts.iter().any(|host| host.vms > 0) {
+    if plan.hosts.iter().any(|host| host.migration_ms > 0) {
         let longest = measured_ms(downtime_ms(plan));
         lines.push(format!(
             "Expected downtime: two migrations for each VM, of up to {longest} each."

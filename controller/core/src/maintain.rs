@@ -16,7 +16,7 @@ mod plan;
 use bellwether_types::{BootId, NodeId, TaskId};
 
 pub use self::next::{Action, Controllers, next_action};
-pub use self::plan::{HostPlan, check_capacity, check_quorum, order, plan_host};
+pub use self::plan::{HostPlan, check_capacity, check_quorum, order, plan_hosts};
 use crate::command::Rejection;
 use crate::state::State;
 
@@ -96,13 +96,13 @@ pub struct Maintenance {
     pub step: HostStep,
     /// Counts the steps, so that a late result is ignored.
     pub step_no: u32,
-    /// Rises with each resume.
+    /// Counts the attempts on the current host. It rises with each resume.
     pub attempt: u32,
     /// Whether the command has succeeded on the current host.
     pub has_run: bool,
     /// The boot of the current host that its reboot ends.
     pub reboot_from: Option<BootId>,
-    /// The node that this task has drained, and so has to resume.
+    /// The current host, if this task has drained it and so has to resume it.
     pub drained: Option<NodeId>,
     /// Who has asked to stop after the current host.
     pub cancelled_by: Option<String>,

@@ -1,7 +1,8 @@
 //! Rolling maintenance: its requests, and a model of the commands on the hosts.
 //!
 //! Every command takes [`COMMAND_MS`], and restarts the host's agent and controller as a package upgrade does. The
-//! command `flaky` fails in a task's first attempt. No command or reboot may begin on a host that has a VM.
+//! command `flaky` fails in the first attempt on a task's first host. No command or reboot may begin on a host that
+//! has a VM.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -133,13 +134,14 @@ pub fn run_command(
         return Ok(CommandState::Starting);
     };
     let has_ended = world.kernel.now() >= at + COMMAND_MS * MS;
+    let is_first = maintenance.hosts_done == 0 && maintenance.attempt == 1;
     Ok(match name {
         _ if boot != world.boot(node) => CommandState::Interrupted {
             error: "the command was interrupted".into(),
             output: Vec::new(),
         },
         _ if !has_ended => CommandState::Running,
-        Some("flaky") if maintenance.attempt == 1 => CommandState::Failed {
+        Some("flaky") if is_first => CommandState::Failed {
             error: "command flaky exited with status 1".into(),
             output: Vec::new(),
         },

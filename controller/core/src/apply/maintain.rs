@@ -54,9 +54,9 @@ impl State {
         if let Some(id) = hosts.iter().find(|id| !self.nodes.contains_key(id)) {
             return Err(Rejection::not_found(format!("there is no node {id}")));
         }
-        // It replaces one that has failed, and resumes the node which that one left drained.
-        let drained =
-            self.maintenance.take().and_then(|it| it.drained).filter(|it| hosts.contains(it));
+        // It replaces one that has failed. For the host which that one left drained, it is the second attempt.
+        let drained = self.maintenance.take().and_then(|it| it.drained);
+        let drained = drained.filter(|it| hosts.first() == Some(it));
         let task = self.begin_cluster_task(at, ClusterTaskKind::Maintain, work.to_string(), by);
         let maintenance = Maintenance {
             task,
@@ -66,7 +66,7 @@ impl State {
             hosts_done: 0,
             step: HostStep::Check,
             step_no: 0,
-            attempt: 1,
+            attempt: 1 + u32::from(drained.is_some()),
             has_run: false,
             reboot_from: None,
             drained,
@@ -117,6 +117,7 @@ impl State {
     fn next_host(&mut self, at: u64, mut it: Maintenance) {
         it.hosts = it.hosts.into_iter().skip(1).collect();
         (it.hosts_done, it.has_run, it.reboot_from) = (it.hosts_done + 1, false, None);
+        (it.attempt, it.drained) = (1, None);
         let outcome = match &it.cancelled_by {
             Some(by) => Err(crate::cancel::cancelled_by(by)),
             None if it.hosts.is_empty() => Ok(()),

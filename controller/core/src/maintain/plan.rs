@@ -1,12 +1,15 @@
 //! The order of the hosts, whether each can be spared, and what its turn costs.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bellwether_types::{Arbiter, NodeId};
 
 use super::Controllers;
+use crate::command::{Change, Command};
 use crate::config::Timing;
 use crate::forecast::{Forecast, Pace, Scenario, forecast};
+use crate::placement::PlacementChange;
 use crate::state::State;
 
 /// The forecast for one host. It cannot know how long the command and the reboot take.
@@ -22,15 +25,19 @@ pub struct HostPlan {
     pub obstacle: Option<String>,
 }
 
-/// Drained hosts come first, because they need no capacity. The leader's host comes last, so that the leadership
-/// moves only once.
+/// Drained hosts come first, because they need no capacity, beginning with the one that a failed maintenance left.
+/// The leader's host comes last, so that the leadership moves only once.
 pub fn order(state: &State, nodes: &BTreeSet<NodeId>, controllers: &Controllers) -> Vec<NodeId> {
     let mut hosts: Vec<NodeId> = nodes.iter().copied().collect();
     hosts.sort_by_key(|id| {
         let is_drained = state.nodes.get(id).is_some_and(|node| node.cordoned);
-        (!is_drained, controllers.leads(*id))
+        (left_drained(state) != Some(*id), !is_drained, controllers.leads(*id))
     });
     hosts
+}
+
+fn left_drained(state: &State) -> Option<NodeId> {
+    state.maintenance.as_ref()?.drained
 }
 
 /// Whether the controller on a host may go down.
@@ -71,7 +78,26 @@ pub fn check_capacity(
     plan_host(state, timing, node, now).obstacle.map_or(Ok(()), Err)
 }
 
-pub fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan {
+/// The forecasts for these hosts, each computed when it is asked for. A host that a failed maintenance left drained
+/// can take VMs again after its turn.
+pub fn plan_hosts(
+    state: &State,
+    timing: &Timing,
+    hosts: &[NodeId],
+    now: u64,
+) -> impl Iterator<Item = HostPlan> {
+    let mut state = Cow::Borrowed(state);
+    hosts.iter().map(move |&node| {
+        let plan = plan_host(&state, timing, node, now);
+        if left_drained(&state) == Some(node) {
+            let change = Change::Placement(PlacementChange::Resume { node, return_vms: true });
+            state.to_mut().apply(Command { at: now, change });
+        }
+        plan
+    })
+}
+
+fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan {
     if state.load_of(node) == 0 {
         return HostPlan::default();
     }

@@ -6,7 +6,7 @@ use super::model::Model;
 use crate::command::{Change, Outcome};
 use crate::maintain::{
     Action, Controllers, HostEvent, HostStep, HostWork, MaintainChange, Maintenance,
-    check_capacity, check_quorum, next_action, order,
+    check_capacity, check_quorum, next_action, order, plan_hosts,
 };
 use crate::voters::Voters;
 use crate::{TaskKind, Timing, version};
@@ -77,6 +77,16 @@ fn reboot(model: &mut Model) {
     model.register(FIRST);
 }
 
+fn fail(model: &mut Model) {
+    let it = current(model);
+    report(model, &it, HostEvent::Failed { error: "late".into(), output: vec![] });
+}
+
+fn resume(model: &mut Model) -> Outcome {
+    let resume = MaintainChange::Resume { step_timeout_ms: None, by: "kim".into() };
+    model.apply(Change::Maintain(resume))
+}
+
 fn cancel(model: &mut Model, task: TaskId) {
     assert_eq!(model.apply(Change::CancelTask { task, by: "kim".into() }), Outcome::Done);
 }
@@ -106,14 +116,11 @@ fn a_host_is_drained_and_rebooted_and_gets_its_vm_back() {
 fn a_resume_repeats_neither_a_command_nor_a_reboot_that_succeeded() {
     let (mut model, _, task) = begun();
     pass_until(&mut model, HostStep::Reboot);
-    let (it, failed) =
-        (current(&model), HostEvent::Failed { error: "late".into(), output: vec![] });
-    report(&mut model, &it, failed);
+    fail(&mut model);
     assert_eq!(model.state.cluster_tasks[&task].outcome, Some(Err("n1, step reboot: late".into())));
     assert!(model.state.nodes[&FIRST].cordoned);
     reboot(&mut model);
-    let resume = MaintainChange::Resume { step_timeout_ms: None, by: "kim".into() };
-    assert_eq!(model.apply(Change::Maintain(resume)), Outcome::Task(task));
+    assert_eq!(resume(&mut model), Outcome::Task(task));
     pass_until(&mut model, HostStep::Drain);
     assert_eq!((pass(&mut model), current(&model).attempt), (HostStep::Validate, 2));
 }
@@ -126,6 +133,46 @@ fn a_cancellation_undoes_a_drain() {
     cancel(&mut model, task);
     model.settle(20);
     assert_eq!((home(&model, vm), model.state.maintenance), (FIRST, None));
+}
+
+#[test]
+fn a_cancellation_undoes_a_drain_after_another_host_was_resumed() {
+    let (mut model, _, task) = begun();
+    fail(&mut model);
+    resume(&mut model);
+    pass_until(&mut model, HostStep::Reboot);
+    reboot(&mut model);
+    pass_until(&mut model, HostStep::Check);
+    pass_until(&mut model, HostStep::Drain);
+    assert!(model.state.nodes[&NodeId(2)].cordoned);
+    cancel(&mut model, task);
+    assert!(!model.state.nodes[&NodeId(2)].cordoned);
+}
+
+#[test]
+fn a_host_whose_command_failed_stays_drained_if_the_next_maintenance_is_cancelled() {
+    let (mut model, ..) = begun();
+    pass_until(&mut model, HostStep::Run);
+    fail(&mut model);
+    let Outcome::Task(task) = begin(&mut model) else { panic!("it was refused") };
+    pass_until(&mut model, HostStep::Drain);
+    cancel(&mut model, task);
+    assert!(model.state.nodes[&FIRST].cordoned);
+}
+
+#[test]
+fn the_plan_for_a_resume_counts_on_the_host_that_was_left_drained() {
+    let (mut model, vm, _) = begun();
+    let second = NodeId(2);
+    let patch = VmPatch { possible_owners: Some([FIRST, second].into()), ..VmPatch::default() };
+    model.apply(Change::SetVm { vm, patch });
+    pass_until(&mut model, HostStep::Run);
+    fail(&mut model);
+    let (state, timing) = (&model.state, Timing::default());
+    let last = |hosts: &[NodeId]| plan_hosts(state, &timing, hosts, model.now).last().unwrap();
+    assert!(last(&[second]).obstacle.is_some());
+    let plan = last(&[FIRST, second]);
+    assert_eq!((plan.vms, plan.obstacle), (1, None));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The `Maintenance` service: plans a rolling maintenance, and begins or resumes its task.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use bellwether_core::command::Change;
 use bellwether_core::maintain::{
@@ -21,6 +22,8 @@ use crate::api::{commit, refusal};
 use crate::lead::maintenance::{controllers, list_commands};
 
 const AGENTS_AT_ONCE: usize = 64;
+/// No further host's drain is forecast after this time, so that the plan of a large cluster arrives in time.
+const FORECASTS_TIME: Duration = Duration::from_secs(2);
 
 serve! {
     impl Service for AdminApi {
@@ -45,7 +48,7 @@ impl AdminApi {
         request: v1::MaintenanceRequest,
     ) -> Result<v1::MaintenancePlan, Status> {
         let wanted = self.wanted_maintenance(request)?;
-        self.maintenance_plan(&wanted, true).await
+        self.maintenance_plan(&wanted, FORECASTS_TIME).await
     }
 
     async fn start_maintenance(
@@ -54,7 +57,7 @@ impl AdminApi {
         by: String,
     ) -> Result<v1::MaintenancePlan, Status> {
         let wanted = self.wanted_maintenance(request)?;
-        let plan = self.maintenance_plan(&wanted, false).await?;
+        let plan = self.maintenance_plan(&wanted, Duration::ZERO).await?;
         if let Some(host) = plan.hosts.iter().find(|host| !host.obstacles.is_empty()) {
             let text = format!("{}: {}", host.node, host.obstacles.join("; "));
             return Err(Status::failed_precondition(text));
@@ -119,28 +122,43 @@ impl AdminApi {
         }
     }
 
-    /// Without `forecasts` only the first host's drain is forecast. The task checks the others in their turn.
+    /// Forecasts the first host's drain, and as many others as `time` allows. The task checks each in its turn.
     async fn maintenance_plan(
         &self,
         wanted: &Wanted,
-        forecasts: bool,
+        time: Duration,
     ) -> Result<v1::MaintenancePlan, Status> {
         let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
         let nodes: Vec<Node> =
             wanted.hosts.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
-        let warnings = self.maintenance_warnings(&state, wanted);
+        let mut warnings = self.maintenance_warnings(&state, wanted);
         let (ids, now): (Vec<_>, _) =
             (nodes.iter().map(|it| it.id).collect(), self.controller.clock.now_ms());
         let drains = tokio::task::spawn_blocking(move || {
-            let plan = |(index, id)| match forecasts || index == 0 {
-                true => maintain::plan_host(&state, &timing, id, now),
-                false => HostPlan::default(),
-            };
-            ids.into_iter().enumerate().map(plan).collect::<Vec<_>>()
+            let (begun, mut drains) = (Instant::now(), Vec::new());
+            for drain in maintain::plan_hosts(&state, &timing, &ids, now) {
+                drains.push(drain);
+                if begun.elapsed() >= time {
+                    break;
+                }
+            }
+            drains
         });
-        let drains = drains
+        let mut drains = drains
             .await
             .map_err(|error| Status::internal(format!("compute the forecast: {error}")))?;
+        if drains.len() < nodes.len() {
+            warnings.push(format!(
+                "the forecast covers only {} of {} hosts; the capacity for each of the others is checked in \
+                 its turn",
+                drains.len(),
+                nodes.len()
+            ));
+        }
+        for node in nodes.iter().skip(drains.len()) {
+            let vms = self.controller.state().load_of(node.id);
+            drains.push(HostPlan { vms, ..HostPlan::default() });
+        }
         let mut asked = Vec::new();
         for (node, drain) in nodes.iter().zip(drains) {
             asked.push(self.maintenance_host(wanted, node, drain));
