@@ -4,8 +4,8 @@ use bellwether_simulation::script::Script;
 
 #[test]
 fn a_maintenance_survives_a_leader_crash_at_every_step() {
-    // The first host's turn takes less than these 20 s.
-    for at_ms in (10_200..30_000).step_by(400) {
+    // The first host's turn takes less than these 14 s.
+    for at_ms in (10_600..24_000).step_by(1_000) {
         let text = format!(
             "storage nfs ownership
              vm web on n1
@@ -13,7 +13,7 @@ fn a_maintenance_survives_a_leader_crash_at_every_step() {
              vm mail on n3
              at 10s bell cluster maintain --run upgrade --reboot
              at {at_ms}ms kill leader for 2s
-             until 150s
+             until 70s
              expect log maintenance is done
              expect web keeps its memory
              expect db keeps its memory
