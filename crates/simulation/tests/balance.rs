@@ -253,15 +253,17 @@ fn days_of_changing_load_are_evened_out_with_few_migrations_and_no_broken_rule()
     let (before, after) = (unbalanced.imbalance, balanced.imbalance);
     assert!(after <= 20 && after * 2 < before, "the imbalance went from {before} to {after}");
     let count = balanced.migrations.len() as u64;
-    assert!(count <= VMS * DAYS, "{count} migrations are more than one a day for each VM");
+    println!("imbalance {before} without and {after} with balancing; {count} migrations");
+    assert!(count <= VMS * DAYS / 2, "{count} migrations are more than one per VM in two days");
 }
 
 #[test]
 fn a_steady_load_is_evened_out_once_and_then_causes_no_migration() {
     let Run { imbalance, migrations } = run(true, steady, 2);
+    println!("imbalance {imbalance}; migrations at minutes {migrations:?}");
     assert!((1..=6).contains(&migrations.len()), "{migrations:?}");
     assert!(migrations.iter().all(|minute| *minute < 120), "{migrations:?}");
-    assert!(imbalance <= 25, "{imbalance}");
+    assert!(imbalance <= 10, "{imbalance}");
 }
 
 #[test]

@@ -51,7 +51,7 @@ async fn balance(cluster: &Cluster) -> Result<()> {
 
 async fn one_vm(cluster: &Cluster) -> Result<()> {
     let bell = cluster.bell();
-    bell.refused(&["cluster", "ha", "off", "--for", "2d"], 2, &["24 h"]).await?;
+    bell.refused(&["cluster", "ha", "off", "--for", "2d"], 1, &["24 h"]).await?;
     let missing = bell.run(&["cluster", "ha", "off", "--for", "1h", "--vm", "nobody"]).await?;
     ensure!(missing.code != 0 && missing.err.contains("nobody"), "{missing:?}");
     bell.text(&["cluster", "ha", "off", "--for", "1h", "--vm", "db"]).await?;
