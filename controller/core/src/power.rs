@@ -250,7 +250,6 @@ fn awaited(state: &State, observed: &Observed, now: u64) -> BTreeSet<(NodeId, Bo
         let helps = |old: &Runner| vm.arbiter() == Arbiter::Lease || frees_locks(task.vm, old);
         match &vm.place {
             Place::Revoked(old) if state.holds_failover(vm.id, old) => None,
-            Place::Revoked(old) if state.is_leaving(old.node) => None,
             Place::Revoked(old) if task.proof.is_none() && helps(old) => {
                 Some((old.node, old.boot_id))
             }

@@ -225,6 +225,7 @@ impl State {
 /// The commands that advance the shutdowns under way.
 pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
     let mut changes: Vec<_> = host::returns(state, now).into_iter().map(Change::Shutdown).collect();
+    changes.extend(host::cancellations(state));
     match &state.shutdown.cluster {
         Some(shutdown) => changes.extend(cluster::plan(state, shutdown, now)),
         None => changes.extend(host::plan(state, now).into_iter().map(Change::Shutdown)),

@@ -246,6 +246,10 @@ impl State {
             self.event(at, Level::Info, About::node(&name), text);
             return Ok(Outcome::Done);
         }
+        if (self.is_shut_down() || self.is_leaving(id)) && self.used_on(id).vms == 0 {
+            self.event(at, Level::Info, About::node(&name), format!("{name} is shut down"));
+            return Ok(Outcome::Done);
+        }
         let text = format!("{name} is unreachable; it may still be running its VMs");
         self.event(at, Level::Warn, About::node(&name), text);
         if !self.fencing_suspended(at) && !self.is_leaving(id) {

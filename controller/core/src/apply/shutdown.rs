@@ -108,7 +108,8 @@ impl State {
     fn parked(&self, vm: &Vm) -> Parked {
         let known = self.shutdown.parked.get(&vm.id);
         let task = vm.task.and_then(|id| self.tasks.get(&id));
-        let takes_down = |kind: TaskKind| kind.is_save() || kind == TaskKind::Shutdown;
+        let takes_down =
+            |kind: TaskKind| kind.is_save() || matches!(kind, TaskKind::Shutdown | TaskKind::Stop);
         let is_wanted_down = task.is_some_and(|it| takes_down(it.kind) && it.by != BY_CLUSTER);
         let node = match &vm.place {
             Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
@@ -117,11 +118,12 @@ impl State {
         let is_parking =
             |it: &&Parked| task.is_some() && it.stage.task(vm) == task.map(|it| it.kind);
         let stage = known.filter(is_parking).filter(|it| it.stage != ParkStage::Starting);
+        // An earlier shutdown's power-off has changed what is desired.
+        let is_wanted = vm.desired == Desired::Running || known.is_some_and(|it| it.returns);
         Parked {
             vm: vm.id,
             node,
-            returns: stage
-                .map_or(vm.desired == Desired::Running && !is_wanted_down, |it| it.returns),
+            returns: stage.map_or(is_wanted && !is_wanted_down, |it| it.returns),
             stage: stage.map_or(ParkStage::Waiting, |it| it.stage.clone()),
         }
     }

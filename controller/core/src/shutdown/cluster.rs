@@ -11,7 +11,6 @@ use super::{
 use crate::cancel::{self, Undo};
 use crate::command::Change;
 use crate::reconcile::{BY_CLUSTER, is_lost};
-use crate::saga;
 use crate::state::{Desired, Liveness, Place, Runner, State, Vm};
 use crate::task::{Step, Task, TaskKind};
 
@@ -73,8 +72,8 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
     let task = task_of(state, vm);
     match &vm.place {
         Place::Stopped | Place::Sealed { .. } => {
-            // A task that waits for a node gets none, unless its VM can resume on the node that sealed it.
-            let is_idle = |task: &Task| task.is_waiting() && saga::live_sealer(state, vm).is_none();
+            // A task that waits for a node gets none, except a migration that can still end.
+            let is_idle = |it: &Task| it.is_waiting() && state.is_kept_down(vm, Some(it.kind));
             if task.is_none_or(is_idle) { Verdict::Enter(ParkStage::Done) } else { Verdict::Busy }
         }
         Place::Revoked(runner) => without_runner(state, vm, runner, now),

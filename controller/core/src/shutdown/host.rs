@@ -5,10 +5,11 @@ use bellwether_types::NodeId;
 use super::{
     Leaving, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownMode, ShutdownPhase, has_passed,
 };
+use crate::command::Change;
 use crate::policy::HostShutdown;
-use crate::reconcile::why_it_stays;
+use crate::reconcile::{BY_CLUSTER, why_it_stays};
 use crate::state::{Desired, Node, Place, State, Vm};
-use crate::task::TaskKind;
+use crate::task::{Step, TaskKind};
 use crate::voters::controller_on;
 
 /// No VM leaves for this long after a host's announcement. Hosts that shut down together announce it within that
@@ -37,7 +38,8 @@ impl State {
         let has_controller = controller_on(self, node.id).is_some();
         if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
-            let others = open.filter(|it| has_controller && it.node != Some(node.id)).count();
+            let elsewhere = open.filter(|it| it.node != Some(node.id));
+            let others = if has_controller { elsewhere.count() } else { 0 };
             return match shutdown.phase == ShutdownPhase::Stopping && own + others > 0 {
                 true => Departure::Waiting { own, others },
                 false => Departure::Free("the cluster is shut down"),
@@ -78,6 +80,14 @@ pub(super) fn returns(state: &State, now: u64) -> Vec<ShutdownChange> {
     };
     let back = state.shutdown.leaving.values().filter(is_back);
     back.map(|it| ShutdownChange::Back { node: it.node, boot_id: it.boot_id }).collect()
+}
+
+/// Cancels the disk moves on leaving hosts. A copy may outlast the timeout, and its VM cannot leave meanwhile.
+pub(super) fn cancellations(state: &State) -> Vec<Change> {
+    let vms = leaving(state).flat_map(|mark| state.vms_of(mark.node));
+    let copying = vms.filter_map(|vm| state.tasks.get(&vm.task?));
+    let copying = copying.filter(|task| task.step == Step::CopyDisk);
+    copying.map(|task| Change::CancelTask { task: task.id, by: BY_CLUSTER.into() }).collect()
 }
 
 pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
@@ -131,6 +141,7 @@ fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<Park
     let has_to_go = |node| leaving(state).any(|it| it.node == node);
     Some(match &vm.place {
         _ if parked.stage == ParkStage::Starting || parked.stage.is_final() => ParkStage::Done,
+        _ if !parked.returns => ParkStage::Done,
         Place::Stopped | Place::Sealed { .. } => ParkStage::Starting,
         Place::Runner(runner) if has_to_go(runner.node) => parked.stage.escalated(vm, mode),
         // Its host is gone or stays, so it is a VM like any other.

@@ -6,7 +6,7 @@ use super::model::{Fate, Model};
 use super::scenarios::until;
 use crate::command::Change;
 use crate::policy::HostShutdown;
-use crate::shutdown::{Departure, PARALLEL, ShutdownChange, ShutdownMode};
+use crate::shutdown::{Departure, PARALLEL, ParkStage, ShutdownChange, ShutdownMode};
 use crate::task::TaskRequest;
 use crate::{Outcome, Place, Step, StepEvent, TaskKind, version};
 
@@ -192,6 +192,33 @@ fn a_start_and_a_shutdown_can_interrupt_each_other() {
     }
     let task = start(&mut model);
     assert_eq!((finish(&mut model, task), model.memory(vm)), (Ok(()), memory));
+}
+
+#[test]
+fn a_vm_that_is_being_powered_off_returns_after_a_second_shutdown() {
+    let mut model = cluster(HostShutdown::Stop);
+    let vm = run_on(&mut model, "web", N1);
+    let (task, stage) = (Some(shut_down(&mut model, ShutdownMode::Save)), ParkStage::PoweringOff);
+    model.apply(Change::Shutdown(ShutdownChange::Step { task, vm, stage }));
+    start(&mut model);
+    let task = shut_down(&mut model, ShutdownMode::Save);
+    assert_eq!((finish(&mut model, task), node_of(&model, vm)), (Ok(()), None));
+    let task = start(&mut model);
+    assert_eq!((finish(&mut model, task), node_of(&model, vm)), (Ok(()), Some(N1)));
+}
+
+#[test]
+fn a_late_step_does_not_start_a_vm_that_an_operator_has_stopped() {
+    let mut model = cluster(HostShutdown::MigrateOrSave);
+    let vm = run_on(&mut model, "web", N2);
+    leave(&mut model, N2);
+    model.begin(vm, TaskKind::Stop);
+    model.settle(2);
+    let stage = ParkStage::Saving;
+    model.apply(Change::Shutdown(ShutdownChange::Step { task: None, vm, stage }));
+    model.settle(20);
+    assert_eq!(*model.place(vm), Place::Stopped);
+    assert!(model.state.shutdown.parked.is_empty());
 }
 
 #[test]
