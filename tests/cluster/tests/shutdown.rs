@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use bellwether_cluster_tests::{Cluster, Options};
 
 const SOON: Duration = Duration::from_secs(40);
+const REFUSED: i32 = 1;
 const USAGE: i32 = 2;
 const CONFLICT: i32 = 4;
 
@@ -34,7 +35,7 @@ async fn whole_cluster(cluster: &mut Cluster) -> Result<()> {
     let homes = [cluster.home_of("db").await?, cluster.home_of("web").await?];
     let bell = cluster.bell();
     bell.refused(&["cluster", "shutdown"], USAGE, &["--yes"]).await?;
-    bell.refused(&["cluster", "shutdown", "-y", "--guest-timeout", "2h"], USAGE, &["one hour"])
+    bell.refused(&["cluster", "shutdown", "-y", "--guest-timeout", "2h"], REFUSED, &["one hour"])
         .await?;
     ensure!(bell.text(&["cluster", "start"]).await?.contains("not shut down"));
     bell.text(&["cluster", "shutdown", "--yes"]).await?;
