@@ -43,7 +43,8 @@ impl AdminApi {
             let Some(subject) = subject else { return work(api, progress).await };
             let task = Arc::new(api.begin_copy(subject, pool).await?);
             let result = work(api, progress.of_task(Arc::clone(&task))).await;
-            task.end(result).await.map(|last| v1::WorkProgress { task: task.id.0, ..last })
+            // The last message names no task: REST would answer 202, as if the work were still under way.
+            task.end(result).await
         })
     }
 
