@@ -1,4 +1,4 @@
-//! Moves disks to another storage (ADR 0049).
+//! Moves disks to another storage (ADR 0048).
 //!
 //! A task moves the disks of a running VM one after the other. Each target is an incomplete volume with an empty file.
 //!

@@ -1,4 +1,4 @@
-//! Recovery from a lost quorum, and backups of the cluster's configuration (ADR 0051).
+//! Recovery from a lost quorum, and backups of the cluster's configuration (ADR 0049).
 //!
 //! ```text
 //!   the survivor's database --- recover --\                  leader: announce, survey, settle

@@ -1,4 +1,4 @@
-//! Moves a disk of a running guest to another file (ADR 0049).
+//! Moves a disk of a running guest to another file (ADR 0048).
 //!
 //! Until the driver has reported the copy as ready, any command may end it. From then on only the cluster knows which
 //! file is the disk. So its requests stay held, and the VM cannot be saved, until `switch` or `abort` arrives.

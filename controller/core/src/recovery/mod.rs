@@ -1,4 +1,4 @@
-//! Recovery from a lost quorum, and the record of configuration backups (ADR 0051).
+//! Recovery from a lost quorum, and the record of configuration backups (ADR 0049).
 //!
 //! ```text
 //!   old state -- begin_recovery, offline --> recovering -- Settle for each VM, then Surveyed --> running

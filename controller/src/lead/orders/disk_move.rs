@@ -1,4 +1,4 @@
-//! The steps of a disk move: polls the runner until its copy is ready, and delivers the decision (ADR 0049).
+//! The steps of a disk move: polls the runner until its copy is ready, and delivers the decision (ADR 0048).
 
 use std::time::Duration;
 

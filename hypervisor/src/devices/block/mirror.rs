@@ -1,4 +1,4 @@
-//! What a disk's worker shares with the thread that copies the disk to another file (ADR 0049).
+//! What a disk's worker shares with the thread that copies the disk to another file (ADR 0048).
 //!
 //! ```text
 //!   Copying --little is left--> Holding --copied, synced--> Synced --the driver reports it--> Promised
