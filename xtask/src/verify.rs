@@ -74,6 +74,10 @@ const SLOW_TESTS: &str = "\
     | test(change_places::vms_change_places_and_a_node_is_emptied) \
     | test(backup::a_point_is_consistent_and_says_how_far) \
     | test(backup_faults::a_backup_can_be_disturbed_and_damage_is_found) \
+    | test(cancel::tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate) \
+    | test(availability::load_is_balanced_and_failover_is_suspended) \
+    | test(under_any_faults_a_recovery_keeps_the_invariants) \
+    | test(a_maintenance_survives_a_leader_crash_at_every_step) \
     | test(torture::half_a_minute_of_torture)";
 
 /// In the names of the tests that need the programs of `cargo xtask setup --servers`.
