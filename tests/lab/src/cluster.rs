@@ -15,6 +15,10 @@ pub(crate) const DATA: &str = "/var/lib/bellwether";
 /// The same directory on the storage host.
 const EXPORT: &str = "/export";
 pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
+/// The name of a storage that a scenario may add, and of its directory in the export.
+const SECOND: &str = "second";
+/// The nodes' link to that directory, because the path of a storage cannot be inside another.
+const SECOND_PATH: &str = "/srv/second";
 /// One command of an administrator; TLS is slow under emulation.
 /// Starting a VM can take a minute on hosts that run the debug build.
 pub(crate) const COMMAND: Duration = Duration::from_secs(150);
@@ -288,10 +292,42 @@ pub fn stop_vm(lab: &mut Lab, name: &str) -> Result<()> {
     bell_within(lab, &from, &["vm", "stop", name, "--yes"], Duration::from_secs(120)).map(drop)
 }
 
+fn has_second_storage(lab: &Lab) -> Result<bool> {
+    Ok(lab.exec(STORAGE, &["test", "-d", &format!("{EXPORT}/{SECOND}")], "", COMMAND)?.code == 0)
+}
+
+/// Removes the second storage, if the scenario has added it. Its VMs must have been deleted.
+pub fn remove_second_storage(lab: &mut Lab) -> Result<()> {
+    if !has_second_storage(lab)? {
+        return Ok(());
+    }
+    let from = any_well(lab)?;
+    let lab = &*lab;
+    // The files of deleted disks are removed in the background.
+    retry(&lab.timeline, "the removal of the second storage", COMMAND, || {
+        if bell(lab, &from, &["storage", "list"])?.contains(SECOND_PATH) {
+            bell(lab, &from, &["storage", "remove", SECOND])?;
+        }
+        Ok(Some(()))
+    })?;
+    lab.exec_ok(&from, &["rm", "-r", &format!("{STORAGE_PATH}/{SECOND}")], COMMAND).map(drop)
+}
+
+/// The path of a VM's disk on the storage host. The cluster is asked only if the disk can have moved, so that other
+/// disks can be checked while it is down.
+fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
+    if !has_second_storage(lab)? {
+        return Ok(format!("{EXPORT}/{name}.raw"));
+    }
+    let shown = vm(lab, name)?;
+    let path = shown["spec"]["disks"][0]["path"].as_str().context("the VM has no disk")?;
+    Ok(path.replace(STORAGE_PATH, EXPORT).replace(SECOND_PATH, &format!("{EXPORT}/{SECOND}")))
+}
+
 /// The journal of a VM, as the storage host has it.
-pub fn read_journal(lab: &Lab, name: &str) -> Result<Vec<u8>> {
+pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
-    let read = format!("head -c {bytes} {EXPORT}/{name}.raw | base64 -w0");
+    let read = format!("head -c {bytes} {} | base64 -w0", exported_disk(lab, name)?);
     let text = lab.exec_ok(STORAGE, &["sh", "-c", &read], COMMAND)?;
     let sectors = base64::engine::general_purpose::STANDARD.decode(text.trim());
     let sectors = sectors.context("read the disk")?;

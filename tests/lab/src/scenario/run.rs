@@ -163,6 +163,7 @@ impl<'a> Runner<'a> {
         let judged = vms.iter().map(|vm| self.judge(vm, reports)).fold(Ok(()), Result::and);
         // One that failed, or could not even be made, must not stand in the way of the next scenario.
         let cleared = cluster::delete_vms(self.lab).and(self.clear_cloud());
+        let cleared = cleared.and(cluster::remove_second_storage(self.lab));
         healed.and(measured).and(judged).and(cleared)?;
         // Not before: a fencer disarms no watchdog on which a VM depends.
         let nodes = self.lab.nodes();
@@ -224,7 +225,7 @@ impl<'a> Runner<'a> {
         stopped
     }
 
-    fn judge_journal(&self, vm: &str) -> Result<DiskVerdict> {
+    fn judge_journal(&mut self, vm: &str) -> Result<DiskVerdict> {
         let sectors = cluster::read_journal(self.lab, vm)?;
         let acknowledged = self.lab.watch.vm(&self.vms[vm].id).acknowledged;
         let journal = Journal::judge(&sectors, acknowledged);
