@@ -183,6 +183,41 @@ step('a drain shows its forecast before anything happens', async () => {
   await status(admin, 'Online').waitFor();
 });
 
+step('a resumed node gets its drained VM back', async () => {
+  const node = await vmNode(admin);
+  await bell('node', 'drain', `node${node}`);
+  await visit(admin, `/nodes/node${node}`);
+  await status(admin, 'Maintenance').waitFor();
+  await button(admin, 'Resume…').click();
+  await dialog(admin).getByLabel('Return the VMs').check();
+  await submit(admin, 'Resume');
+  await eventually(async () => assert.equal(await vmNode(admin), node));
+});
+
+step('a migration is cancelled from the page of its task', async () => {
+  const node = await vmNode(admin);
+  await bell('cluster', 'set', '--pre-copy-mib-s', '1');
+  const task = await eventually(() => bell('vm', 'migrate', VM, '--no-wait'));
+  await visit(admin, `/tasks/${task.trim()}`);
+  await button(admin, 'Cancel task…').click();
+  await submit(admin, 'Cancel task');
+  await status(admin, 'Failed').waitFor();
+  assert.equal(await vmNode(admin), node);
+  await bell('cluster', 'set', '--pre-copy-mib-s', '0');
+});
+
+step('a banner shows for as long as HA is off', async () => {
+  const banner = admin.getByRole('region', { name: 'Failover', exact: true });
+  await bell('cluster', 'ha', 'off', '--for', '1h', '--vm', VM);
+  await banner.getByText('HA is off for 1 VM').waitFor();
+  await bell('cluster', 'ha', 'off', '--for', '1h');
+  await banner.getByText('HA is off', { exact: true }).waitFor();
+  assert.deepEqual(await inaccessible(admin), []);
+  await bell('cluster', 'ha', 'on');
+  await bell('cluster', 'ha', 'on', '--vm', VM);
+  await banner.waitFor({ state: 'detached' });
+});
+
 step('a viewer sees no forbidden action', async () => {
   await rest(admin, 'POST', '/users', { name: 'watcher', password: PASSWORD, role: 'viewer' });
   const page = await logIn(browser, 1, 'watcher', PASSWORD);

@@ -7,7 +7,7 @@ import { useStore } from '../state/store';
 import { dismissToast, toasts } from '../state/toasts';
 import { Button, Dialogs, ErrorNotice, Icon, Loading, Notice, Page } from '../ui';
 import { Gate, Login, OidcCallback } from '../views/login';
-import { Banner, Outage } from './banner';
+import { Banner, FailoverBanner, Outage } from './banner';
 import { useShortcuts } from './palette';
 import { View } from './routes';
 import { Sidebar } from './sidebar';
@@ -60,6 +60,7 @@ function Console() {
       <Sidebar current={segments[0] ?? ''} onToggle={() => setNavigating(!navigating)} />
       <div class="workspace">
         <Banner />
+        <FailoverBanner />
         <main id="main" ref={main} tabIndex={-1}>
           <Guarded key={segments[0]} name={segments[0] ?? ''} />
         </main>

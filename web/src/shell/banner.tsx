@@ -1,7 +1,10 @@
-import { words } from '../format';
+import { api, ok } from '../api/client';
+import type { Schema } from '../api/types';
+import { dateTime, plural, words } from '../format';
 import { connection } from '../state/live';
+import { useQuery } from '../state/query';
 import { savedStore } from '../state/saved';
-import { session } from '../state/session';
+import { can, session } from '../state/session';
 import { useStore } from '../state/store';
 import { Notice } from '../ui';
 
@@ -35,5 +38,60 @@ export function Banner() {
     <section class="banner" aria-label="Connection">
       <Outage code={state} />
     </section>
+  );
+}
+
+/** Says on every view that the cluster is shut down, or that failover is suspended. */
+export function FailoverBanner() {
+  const { data } = useQuery(can('cluster.view') && (() => ok(api.GET('/cluster'))));
+  if (!data || (!data.shutdown && data.failover_suspensions.length === 0)) return null;
+  return (
+    <section class="banner" aria-label="Failover">
+      {data.shutdown && <Shutdown status={data.shutdown} />}
+      <Suspensions all={data.failover_suspensions} />
+    </section>
+  );
+}
+
+function Shutdown({ status: { phase, task, by, since_ms } }: { status: Schema<'ShutdownStatus'> }) {
+  const request = (
+    <>
+      Requested by {by} on {dateTime(since_ms)}, in <a href={`/tasks/${task}`}>task {task}</a>.
+    </>
+  );
+  if (phase === 'starting') {
+    return (
+      <Notice tone="warn" title="The cluster is starting its VMs">
+        {request}
+      </Notice>
+    );
+  }
+  return (
+    <Notice tone="error" title={phase === 'down' ? 'The cluster is shut down' : 'The cluster is shutting down'}>
+      No VM starts or fails over. {request} To bring the VMs back, run <code>bell cluster start</code>.
+    </Notice>
+  );
+}
+
+const NAMED_MAX = 5;
+
+function Suspensions({ all }: { all: Schema<'FailoverSuspension'>[] }) {
+  const cluster = all.find((it) => it.vm === '');
+  if (cluster) {
+    return (
+      <Notice tone="warn" title="HA is off">
+        {cluster.requested_by} suspended failover and fencing until {dateTime(cluster.until_ms)}. To resume them sooner,
+        run <code>bell cluster ha on</code>.
+      </Notice>
+    );
+  }
+  if (all.length === 0) return null;
+  const named = all.slice(0, NAMED_MAX).map(({ vm, until_ms }) => `${vm} until ${dateTime(until_ms)}`);
+  return (
+    <Notice tone="warn" title={`HA is off for ${plural(all.length, 'VM')}`}>
+      Failover is suspended for {named.join(', ')}
+      {all.length > NAMED_MAX && ` and ${all.length - NAMED_MAX} more`}. To resume it sooner, run{' '}
+      <code>bell cluster ha on --vm VM</code>.
+    </Notice>
   );
 }

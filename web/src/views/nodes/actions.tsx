@@ -1,3 +1,4 @@
+import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Node } from '../../api/types';
 import { plural, sentence } from '../../format';
@@ -6,6 +7,7 @@ import { can } from '../../state/session';
 import { act, toast } from '../../state/toasts';
 import {
   Badge,
+  Checkbox,
   Confirm,
   Dialog,
   FormDialog,
@@ -36,9 +38,9 @@ export function nodeActions(node: Node): (MenuItem | false)[] {
       phase === 'online' && { label: 'Drain…', icon: 'migrate', onSelect: () => openDialog(<Drain node={node} />) },
     maintains &&
       ['draining', 'maintenance'].includes(phase) && {
-        label: 'Resume',
+        label: 'Resume…',
         icon: 'play',
-        onSelect: () => act(() => api.POST('/nodes/{node}/resume', about(node)), `${name} takes VMs again`),
+        onSelect: () => openDialog(<Resume node={node} />),
       },
     maintains &&
       node.quarantine_left_s > 0 && {
@@ -77,6 +79,34 @@ function Drain({ node }: { node: Node }) {
     >
       <p class="muted">Its VMs migrate away, and it gets no new ones until you resume it. This is what would happen:</p>
       <Loaded query={forecast}>{(data) => <ForecastView forecast={data} />}</Loaded>
+    </FormDialog>
+  );
+}
+
+function Resume({ node }: { node: Node }) {
+  const cluster = useQuery(() => ok(api.GET('/cluster')), [], { live: false });
+  const [choice, setChoice] = useState<boolean>();
+  const drained = node.returning_vms.length;
+  const resume = async () => {
+    // Without a choice, the cluster's setting decides.
+    await api.POST('/nodes/{node}/resume', { ...about(node), body: { return_vms: choice } });
+    toast(`${node.name} takes VMs again`);
+  };
+  return (
+    <FormDialog title={`Resume ${node.name}`} action="Resume" disabled={cluster.loading} onSubmit={resume}>
+      <p class="muted">This ends the drain, and VMs can be placed on the node again.</p>
+      {drained > 0 && (
+        <Loaded query={cluster}>
+          {({ settings }) => (
+            <Checkbox
+              label="Return the VMs"
+              hint={`Migrates the ${plural(drained, 'drained VM')} back to ${node.name}.`}
+              value={choice ?? !!settings?.return_after_drain}
+              onChange={setChoice}
+            />
+          )}
+        </Loaded>
+      )}
     </FormDialog>
   );
 }

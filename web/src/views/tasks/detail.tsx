@@ -8,6 +8,7 @@ import { now } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { Button, Card, Facts, Loaded, Notice, Page, Stat } from '../../ui';
+import { CancelButton } from './cancel';
 import { Downtime, Timeline } from './timeline';
 
 export function TaskPage({ id }: { id: number }) {
@@ -22,12 +23,15 @@ export function TaskPage({ id }: { id: number }) {
       badge={task && <Outcome outcome={task.outcome} />}
       description={task && `Task ${id}, requested by ${task.requested_by} on ${dateTime(task.created_at_ms)}`}
       actions={
-        task &&
-        task.vm_name !== '' &&
-        task.kind !== 'delete' && (
-          <Button icon="vm" href={path`/vms/${task.vm_name}`}>
-            Open VM
-          </Button>
+        task && (
+          <>
+            <CancelButton task={task} />
+            {task.vm_name !== '' && task.kind !== 'delete' && (
+              <Button icon="vm" href={path`/vms/${task.vm_name}`}>
+                Open VM
+              </Button>
+            )}
+          </>
         )
       }
     >
