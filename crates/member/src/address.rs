@@ -1,5 +1,6 @@
 //! Changes the addresses in `member.toml`. The member tells the cluster when it starts.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -9,7 +10,9 @@ use bellwether_types::NodeId;
 use bellwether_types::text::{excerpt, shell_word};
 
 use crate::config::address_problem;
-use crate::{KnownController, MemberConfig, MemberError, Ports, check_name, check_place};
+use crate::{
+    KnownController, MemberConfig, MemberError, MemberRole, Ports, check_name, check_place,
+};
 
 /// Where a controller is now: `NAME=IP`, or `NAME=IP:PORT` with its API port.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,6 +37,31 @@ impl FromStr for ControllerAddress {
             Some(problem) => Err(problem),
             None => Ok(Self { name: name.to_owned(), address, api_port }),
         }
+    }
+}
+
+impl ControllerAddress {
+    /// Refuses a name that none of a host's members knows. Only an agent keeps its list up to date, so on a host
+    /// without one the answer is a warning.
+    pub fn check_known(&self, members: &[&MemberConfig]) -> Result<Option<String>, MemberError> {
+        let listed = members.iter().flat_map(|it| &it.controllers).filter(|it| it.id != NodeId(0));
+        let own = members.iter().filter(|it| it.role == MemberRole::Controller);
+        let known: BTreeSet<&str> =
+            listed.map(|it| it.name.as_str()).chain(own.map(|it| it.name.as_str())).collect();
+        if known.contains(self.name.as_str()) {
+            return Ok(None);
+        }
+        let (name, known) = (&self.name, Vec::from_iter(known).join(", "));
+        let problem = format!("this host knows no controller `{name}`, only {known}");
+        if members.iter().all(|it| it.role == MemberRole::Controller) {
+            return Ok(Some(format!(
+                "Check the name: {problem}. Without an agent, it does not list those that joined later"
+            )));
+        }
+        Err(MemberError::Refused(format!(
+            "{problem}; correct the name. If that controller joined while this host was away, add it to \
+             `controllers` in the agent's member.toml"
+        )))
     }
 }
 

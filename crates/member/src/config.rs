@@ -285,6 +285,19 @@ mod tests {
     }
 
     #[test]
+    fn a_mistyped_controller_is_refused_wherever_the_list_is_complete() {
+        let first = MemberConfig { role: MemberRole::Controller, name: "c1".into(), ..config() };
+        let agent = MemberConfig { controllers: vec![first.as_controller()], ..config() };
+        let check = |text: &str, member: &MemberConfig| {
+            text.parse::<crate::ControllerAddress>().unwrap().check_known(&[member])
+        };
+        assert_eq!(check("c1=10.0.0.9", &agent).unwrap(), None);
+        let error = check("cl=10.0.0.9", &agent).unwrap_err().to_string();
+        assert!(error.contains("no controller `cl`, only c1"), "{error}");
+        assert!(check("c2=10.0.0.9", &first).unwrap().unwrap().contains("`c2`"));
+    }
+
+    #[test]
     fn a_missing_file_says_how_to_become_a_member() {
         let dir = tempfile::tempdir().unwrap();
         let error = MemberConfig::load(dir.path()).unwrap_err();

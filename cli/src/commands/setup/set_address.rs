@@ -27,6 +27,12 @@ pub async fn set_address(session: &Session<'_>, args: &SetAddressArgs) -> Result
     let layout = Layout::new(None)?;
     let edits = data_dirs(&layout, args)?.into_iter().map(|data_dir| edit(data_dir, args));
     let edits = edits.collect::<Result<Vec<_>, _>>()?;
+    let members = Vec::from_iter(edits.iter().map(|edit| &edit.old));
+    for controller in &args.controllers {
+        if let Some(doubt) = controller.check_known(&members).map_err(|it| member_failure(&it))? {
+            session.output.warning(&doubt);
+        }
+    }
     for edit in &edits {
         edit.new.save(&edit.data_dir).map_err(|error| member_failure(&error))?;
     }
