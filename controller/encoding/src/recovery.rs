@@ -18,7 +18,7 @@ oneof!(RecoveryChange => RecoveryChange in recovery_change {
     SetKey { key, by },
     NoteBackup { error },
     Settle(verdict),
-    Surveyed { nodes, spared, next_task, summary },
+    Surveyed { nodes, spared, arrived, next_task, summary },
 });
 
 impl Convert<pb::RecoveryVerdict> for Box<Verdict> {

@@ -9,6 +9,7 @@
 mod backups;
 pub mod cli;
 mod file;
+pub mod moves;
 mod offline;
 mod reconcile;
 pub mod shut_out;

@@ -19,6 +19,7 @@ use crate::controller::Controller;
 /// What a controller answers to the Raft calls of one that was removed.
 pub const REFUSAL: &str = "the calling controller was removed from the cluster";
 const INTERVAL: Duration = Duration::from_secs(1);
+const DAY_MS: u64 = 86_400_000;
 
 fn marker(data_dir: &Path) -> PathBuf {
     data_dir.join("raft.removed")
@@ -72,11 +73,13 @@ pub fn hear(controller: &Controller, request: &Request<()>) {
 }
 
 /// Tells the lost controllers when they return, because they do not know a restored one. Left alone, they would take
-/// every node for dead and use its fence device. Runs for as long as the leadership.
+/// every node for dead and use its fence device.
 pub async fn tell_lost(controller: Arc<Controller>) {
     loop {
-        let (term, lost): (_, Vec<_>) = {
+        let (term, pause, lost): (_, _, Vec<_>) = {
             let state = controller.state();
+            let age_ms = controller.clock.now_ms().saturating_sub(state.recovery.began_at);
+            let Some(pause) = pause_between_calls(age_ms) else { return };
             let is_reused = |node: &ControllerNode| {
                 let mut members = state.controllers.values();
                 members.any(|it| it.address == node.address && it.ports.raft == node.raft_port)
@@ -87,18 +90,38 @@ pub async fn tell_lost(controller: Arc<Controller>) {
                 let node = ControllerNode { address, raft_port, ..ControllerNode::default() };
                 (!is_reused(&node)).then(|| controller.links.raft(*id, &node).ok()).flatten()
             });
-            (state.recovery.term, lost.collect())
+            (state.recovery.term, pause, lost.collect())
         };
         let tell = |channel| async move {
             let request = with_term(Request::new(RaftEnvelope::default()), term);
             timeout(INTERVAL, RaftClient::new(channel).pre_vote(request)).await.is_ok()
         };
         join_all(lost.into_iter().map(tell).collect::<Vec<_>>()).await;
-        sleep(INTERVAL).await;
+        sleep(pause).await;
+    }
+}
+
+/// By the age of the recovery. In the end the calls cease, because the addresses may belong to other hosts by then.
+fn pause_between_calls(age_ms: u64) -> Option<Duration> {
+    match age_ms / DAY_MS {
+        0 => Some(INTERVAL),
+        1..30 => Some(5 * INTERVAL),
+        _ => None,
     }
 }
 
 pub(super) fn with_term<T>(mut request: Request<T>, term: u64) -> Request<T> {
     request.metadata_mut().insert(RECOVERY_TERM_KEY, term.into());
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_controllers_are_called_less_often_after_a_day_and_not_after_a_month() {
+        let pauses = [0, DAY_MS, 30 * DAY_MS - 1, 30 * DAY_MS].map(pause_between_calls);
+        assert_eq!(pauses.map(|it| it.map(|it| it.as_secs())), [Some(1), Some(5), Some(5), None]);
+    }
 }

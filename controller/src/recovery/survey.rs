@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::recovery::{
-    ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
+    ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
 };
 use bellwether_core::{Node, Runner};
 use bellwether_proto::v1;
@@ -101,7 +101,13 @@ fn of_storage(storage: &Path, read: v1::StorageSurvey) -> Result<StorageSurvey, 
         let (vm, task) = name.split_once(".checkpoint.")?;
         Some((vm.parse().ok()?, TaskId(task.parse().ok()?)))
     };
+    let mut moves: BTreeMap<VmId, Vec<Moved>> = BTreeMap::new();
+    for v1::RecordedDiskMove { vm_id, epoch, from, to } in read.moves {
+        let moved = Moved { epoch: Epoch(epoch), disk: Relocation { from, to } };
+        moves.entry(parse(&vm_id)?).or_default().push(moved);
+    }
     Ok(StorageSurvey {
+        moves,
         claims: read.claims.into_iter().map(claim).collect::<Result<_, _>>()?,
         state_files: read.state_names.iter().map(|name| storage.join("state").join(name)).collect(),
         checkpoints: read.state_names.iter().filter_map(checkpoint).collect(),

@@ -89,7 +89,7 @@ fn a_replica_of_the_first_format_gives_all_its_points() {
         );
     }
     let directory = Directory::new(&golden, "golden").unwrap();
-    let points = Points { record: directory.read().unwrap(), directory };
+    let points = Points { record: directory.read().unwrap(), directory, is_taken_over: false };
     assert_eq!(points.record.generation, 2);
     assert!(points.record.is_pending(4));
     assert!(points.record.files.values().map(|it| it.token.as_str()).eq(["token-4"]));

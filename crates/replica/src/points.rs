@@ -14,6 +14,8 @@ pub struct Points {
     pub(crate) directory: Directory,
     /// It has no points if the journal is not that of the replication's generation.
     pub(crate) record: Record,
+    /// This site has become the owner of a later generation than its cluster knows.
+    pub(crate) is_taken_over: bool,
 }
 
 impl Points {
@@ -29,7 +31,8 @@ impl Points {
         if !is_replica(&record) || record.is_stale(generation) {
             record.drop_points();
         }
-        Ok(Self { directory, record })
+        let is_taken_over = record.is_taken_over(generation);
+        Ok(Self { directory, record, is_taken_over })
     }
 
     /// The oldest first.
@@ -46,6 +49,14 @@ impl Points {
 
     /// The point with its paths and its summary.
     pub fn choose(&self, choice: &v1::PointChoice) -> Result<v1::ReplicaPoint> {
+        if self.is_taken_over {
+            return Err(Error::Refused(format!(
+                "this site has already taken the VMs over, so their disks are no replica. If the cluster was \
+                 recovered since, run `bell replication disable --force` here, which keeps the disks, and create \
+                 the VMs again from them: {}",
+                Vec::from_iter(self.record.own.keys().map(String::as_str)).join(", ")
+            )));
+        }
         self.find(choice).map(|point| restored(&self.directory, &point))
     }
 

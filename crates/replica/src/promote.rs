@@ -46,7 +46,8 @@ impl Store {
         if self.record.is_stale(generation) {
             self.record.drop_points();
         }
-        let points = Points { directory: self.directory.clone(), record: self.record.clone() };
+        let (directory, record) = (self.directory.clone(), self.record.clone());
+        let points = Points { directory, record, is_taken_over: false };
         let point = points.find(&v1::PointChoice { number, ..<_>::default() })?;
         if point.copies.is_empty() {
             // Damage that is found halfway would cost the newer points too.

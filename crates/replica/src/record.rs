@@ -201,6 +201,12 @@ impl Record {
         self.is_final && self.is_in_doubt && generation.saturating_sub(self.generation) > 1
     }
 
+    /// Whether the files have become the disks of this site's VMs after `generation`. A cluster that was recovered
+    /// from an old state does not know that.
+    pub fn is_taken_over(&self, generation: u64) -> bool {
+        self.is_owner && self.generation > generation
+    }
+
     pub fn drop_points(&mut self) {
         if self.pending.take().is_some() {
             // The files may hold parts of two points.

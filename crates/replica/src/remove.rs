@@ -44,7 +44,7 @@ pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<(
 }
 
 pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
-    let (directory, _) = Directory::of(job.replica.as_ref())?;
+    let (directory, generation) = Directory::of(job.replica.as_ref())?;
     if job.number != 0 {
         return kept::delete(&directory, job.number)?.then_some(()).ok_or_else(|| {
             Error::NotFound(format!(
@@ -54,6 +54,7 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
         });
     }
     let lock = match Store::lock(directory.clone(), LOCK_WAIT) {
+        Ok(store) if store.record.is_taken_over(generation) => return Ok(()),
         Ok(store) => (Some(remove_unlisted(store)?), None),
         // A damaged replica must be removable too.
         Err(Error::Damaged(_)) => {

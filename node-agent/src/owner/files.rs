@@ -6,17 +6,20 @@ use std::time::Duration;
 use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::{Code, Failure};
 use bellwether_claim::{Claim, ClaimRecord, claim_path, console_log};
+use bellwether_proto::v1;
+use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::{ClusterId, Epoch, VmId};
 
 use super::{Command, Details, Reply, VmHost};
+use crate::recovery::moves;
 use crate::storage::{self, StorageError};
 
 /// Storage that does not answer must not hold up the agent: its calls run on threads of their own,
 /// and are waited for only so long.
 const STORAGE_MAX: Duration = Duration::from_secs(15);
 
-/// Removes old state files; `purge` also removes the claim, the console log and the tracking of a VM that is being
-/// deleted.
+/// Removes old state files; `purge` also removes the claim, the console log, the tracking and the recorded disk moves of
+/// a VM that is being deleted.
 pub(super) async fn remove_state(
     host: &VmHost,
     command: &Command,
@@ -44,10 +47,26 @@ pub(super) async fn remove_state(
                 let (operation, path) = ("remove the tracking files in", root.join("claims"));
                 StorageError::Io { operation, path, source }
             })?;
+            moves::remove(&root, vm)?;
         }
         Ok(states + u64::from(claim.unwrap_or(false)))
     };
     Ok(Reply::Removed { files: on_storage(storage, remove).await? })
+}
+
+/// Records on the storage that a disk move is committed, before the guest can write its target.
+pub(super) async fn confirm_switch(
+    host: &VmHost,
+    request: &v1::MirrorDiskRequest,
+) -> Result<(), Failure> {
+    if request.verb() != Verb::Switch {
+        return Ok(());
+    }
+    let storage = host.node.session.storage().ok_or_else(|| {
+        Failure::failed(Code::Unavailable, "the node has not registered yet; retry".to_owned())
+    })?;
+    let (root, vm, target) = (storage.clone(), host.vm, PathBuf::from(&request.to));
+    on_storage(&storage, move || moves::confirm(&root, vm, [target.as_path()])).await
 }
 
 pub(super) async fn remove_claimed(vm: VmId, file: &Path) {

@@ -28,7 +28,7 @@ pub(super) async fn create(
 ) -> Result<(), Failure> {
     let Details::Prepare(details) = &command.details else { return Err(command.without_details()) };
     let Prepare { spec, storage, processor, fill_bytes_per_s_max, .. } = details.as_ref();
-    let start = Start::check(&host.node, details).await?;
+    let start = Start::check(&host.node, host.vm, details).await?;
     start.require_promise(&host.node, arbiter).await?;
     start.shut_out_predecessor(host, &command.stamped).await?;
     let epoch = command.stamped.epoch;

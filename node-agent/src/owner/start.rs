@@ -15,7 +15,7 @@ use super::{Devices, Prepare, VmHost, grants, shut_out};
 use crate::jail;
 use crate::node::Node;
 use crate::process::Process;
-use crate::recovery::{hardware, notice};
+use crate::recovery::{hardware, moves, notice};
 
 /// A Prepare whose files were checked.
 pub(super) struct Start<'a> {
@@ -29,7 +29,11 @@ pub(super) struct Start<'a> {
 
 impl<'a> Start<'a> {
     /// Refuses a VM that has one of the cluster's own files, with or without a jail.
-    pub(super) async fn check(node: &Node, prepare: &'a Prepare) -> Result<Self, Failure> {
+    pub(super) async fn check(
+        node: &Node,
+        vm: VmId,
+        prepare: &'a Prepare,
+    ) -> Result<Self, Failure> {
         let spec = VmSpec::try_from(prepare.spec.clone())
             .map_err(|error| Failure::failed(Code::InvalidArgument, error.to_string()))?;
         let (own, storage, cpu) = (node.own_files.clone(), prepare.storage.clone(), prepare.cpu);
@@ -37,6 +41,7 @@ impl<'a> Start<'a> {
         let look = move || {
             // A change that is only pending must not keep the VM from running.
             after_hotplug.disks.retain(|disk| own.check("disk", &disk.path, &storage).is_ok());
+            moves::confirm(&storage, vm, spec.disks.iter().map(|disk| disk.path.as_path()))?;
             let limits = jail::limits(&spec, &storage, cpu);
             let notice = notice::read_shared(&storage);
             Ok((own.problems(&spec, &storage), spec, after_hotplug, limits, notice))

@@ -2,6 +2,7 @@
 
 mod backups;
 pub(crate) mod hardware;
+pub(crate) mod moves;
 pub(crate) mod notice;
 mod survey;
 
@@ -99,6 +100,20 @@ impl HostRecovery for RecoveryService {
             Ok(v1::ConfigurationBackupPart { path, data: Vec::new() })
         })
         .await
+    }
+
+    async fn record_disk_move(
+        &self,
+        request: Request<v1::RecordDiskMoveRequest>,
+    ) -> Answered<v1::Done> {
+        let v1::RecordDiskMoveRequest { storage, disk, is_committed } = request.into_inner();
+        let disk = disk.unwrap_or_default();
+        let vm = crate::wire::vm_id(&disk.vm_id)?;
+        let record = move |root: PathBuf| match is_committed {
+            true => moves::confirm(&root, vm, [Path::new(&disk.to)]),
+            false => moves::begin(&root, vm, &disk),
+        };
+        self.on_storage(storage, move |root| record(root).map(|()| v1::Done {})).await
     }
 }
 

@@ -7,7 +7,7 @@ use bellwether_claim::{Claim, ClaimError, claim_path};
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, VmId};
 
-use super::{hardware, names_in};
+use super::{hardware, moves, names_in};
 use crate::node::Node;
 use crate::runtime_dir::{Home, IncarnationRecord};
 use crate::storage::{StorageError, state_dir};
@@ -51,7 +51,11 @@ fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::Surve
 pub fn of_storage(storage: &Path) -> Result<v1::StorageSurvey, StorageError> {
     let ids = ids_in(&storage.join("claims"), ".claim")?;
     let claims = ids.into_iter().map(|vm| claim(storage, vm)).collect::<Result<_, _>>()?;
-    Ok(v1::StorageSurvey { claims, state_names: names_in(&state_dir(storage))? })
+    let mut moves = Vec::new();
+    for vm in ids_in(&storage.join("claims"), ".moves")? {
+        moves.extend(moves::committed(storage, vm)?);
+    }
+    Ok(v1::StorageSurvey { claims, state_names: names_in(&state_dir(storage))?, moves })
 }
 
 fn claim(storage: &Path, vm: VmId) -> Result<v1::SurveyedClaim, StorageError> {

@@ -70,20 +70,39 @@ async fn restore(cluster: &mut Cluster, key: &Path) -> Result<()> {
     cluster.node(2).start_controller()
 }
 
+/// Moves the disk of the VM `idle` while it runs, and again once it is stopped. Returns its disks.
+async fn move_and_stop(cluster: &Cluster) -> Result<Vec<String>> {
+    let fast = cluster.root().join("fast");
+    std::fs::create_dir(&fast)?;
+    cluster.bell().text(&["storage", "add", "fast", "--path", &fast.display().to_string()]).await?;
+    let to = |storage| ["vm", "disk", "move", "idle", "--all", "--keep-source", "--to", storage];
+    cluster.bell().text(&to("fast")).await?;
+    cluster.admin().task_done(cluster.admin().stop("idle").await?, SOON).await?;
+    cluster.bell().text(&to("default")).await?;
+    disks(cluster, "idle").await
+}
+
+async fn disks(cluster: &Cluster, vm: &str) -> Result<Vec<String>> {
+    let spec = cluster.admin().vm(vm).await?.spec.context("the VM has no specification")?;
+    Ok(spec.disks.into_iter().map(|disk| disk.path).collect())
+}
+
 #[tokio::test]
 async fn a_cluster_survives_the_loss_of_two_controllers_and_then_of_all() -> Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     let web = cluster.run(&cluster.guest("web")?).await?;
+    drop(cluster.run(&cluster.guest("idle")?).await?);
     let key = cluster.root().join("recovery.key");
     std::fs::write(&key, cluster.bell().text(&["cluster", "recovery-key"]).await?)?;
     refused(&cluster, &["--yes"], "the controller is running").await?;
 
-    // The survivor misses a migration and a new VM.
+    // The survivor misses a migration, a new VM and two disk moves.
     cluster.node(1).kill_controller();
     refused(&cluster, &["--yes"], "the quorum is not lost").await?;
     let away = cluster.other_than(&[cluster.home_of("web").await?])?;
     cluster.migrate("web", away).await?;
     let db = cluster.run(&cluster.guest("db")?).await?;
+    let moved = move_and_stop(&cluster).await?;
     let boots = (web.record().boots(), db.record().boots());
     (2..=3).for_each(|number| cluster.node(number).kill_controller());
     refused(&cluster, &[], "--yes").await?;
@@ -100,6 +119,7 @@ async fn a_cluster_survives_the_loss_of_two_controllers_and_then_of_all() -> Res
     let events = cluster.bell().text(&["event", "list"]).await?;
     ensure!(events.contains("VM db was not recorded, and is adopted"), "{events}");
     ensure!(!events.contains("other hardware"), "{events}");
+    ensure!(disks(&cluster, "idle").await? == moved, "{events}");
 
     cluster.bell().text(&["cluster", "backup"]).await?;
     cluster.node(1).kill_controller();

@@ -100,7 +100,8 @@ impl State {
             }
             RecoveryChange::NoteBackup { error } => self.note_configuration_backup(at, error),
             RecoveryChange::Settle(verdict) => return Ok(self.settle_recovered(at, *verdict)),
-            RecoveryChange::Surveyed { nodes, spared, next_task, summary } => {
+            RecoveryChange::Surveyed { nodes, spared, arrived, next_task, summary } => {
+                arrived.into_iter().for_each(|vm| self.end_outdated_replication(at, vm));
                 self.next_task = self.next_task.max(next_task);
                 self.spare(at, spared);
                 self.surveyed(at, &nodes, summary);
@@ -192,7 +193,9 @@ impl State {
         if !note.is_empty() {
             self.event(at, Level::Warn, About::vm(id), format!("recovery: VM {name} {note}"));
         }
-        self.settle_replication(at, id, verdict.has_run);
+        if verdict.has_run {
+            self.end_outdated_replication(at, id);
+        }
         Outcome::Done
     }
 
@@ -230,18 +233,13 @@ impl State {
         }
     }
 
-    /// The VMs of a replication have arrived here in the lost part of the log. Its record would stop them, or revert
-    /// their disks to a recovery point.
-    fn settle_replication(&mut self, at: u64, id: VmId, has_run: bool) {
+    /// For a VM that has run here in the lost part of the log. A replication that takes it for the other site's would
+    /// stop it, and revert, overwrite or delete its disks.
+    fn end_outdated_replication(&mut self, at: u64, id: VmId) {
         let Some(it) = self.replication_of(id).filter(|it| !it.may_run(id)).cloned() else {
             return;
         };
         let place = self.vms.get(&id).map(|vm| &vm.place);
-        let may_be_running = matches!(place, Some(Place::Runner(_) | Place::Revoked(_)));
-        let is_arriving = matches!(it.role, Role::Arriving { .. });
-        if !(has_run && (may_be_running || is_arriving)) {
-            return;
-        }
         if matches!(place, Some(Place::Revoked(_))) {
             // It may have left again since.
             self.vms.entry(id).and_modify(|vm| vm.desired = Desired::Stopped);
@@ -255,6 +253,18 @@ impl State {
             self.site_name(it.peer)
         );
         self.event(at, Level::Error, About::vm(id), text);
+        for (id, vm) in &it.vms {
+            if !self.vms.contains_key(id) {
+                let paths = Vec::from_iter(vm.files.values().map(|file| file.path.as_str()));
+                let text = format!(
+                    "recovery: the files of VM {0} are no replica any more: {1}; unless `bell vm list` shows {0}, \
+                     create it again from them",
+                    vm.name,
+                    paths.join(", ")
+                );
+                self.event(at, Level::Error, About::default(), text);
+            }
+        }
     }
 
     /// Takes in a node that joined in the lost part of the log. Its certificate shows that it did.

@@ -1,8 +1,10 @@
-//! What a running VM is made of, by its agent's record.
+//! What a VM is made of, by its agent's record or by the disk moves that the storage records.
+
+use std::path::Path;
 
 use bellwether_types::VmSpec;
 
-use super::survey::Incarnation;
+use super::survey::{Incarnation, Moved};
 use crate::disk_move::{DiskMove, MoveVerb};
 use crate::state::{Runner, Vm};
 
@@ -44,4 +46,25 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
         old.for_each(|disk| disk.path = moved.to.clone().into());
     }
     (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
+}
+
+/// The specification after the moves that the state does not know, if there are any, and a note that names them.
+pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
+    // A source that is attached beside its target was attached again after the move.
+    let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
+    let is_news = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
+    let next = |path: &Path| {
+        let from_here = moves.iter().filter(is_news).filter(|it| Path::new(&it.disk.from) == path);
+        from_here.max_by_key(|it| it.epoch).map(|it| Path::new(&it.disk.to))
+    };
+    let (mut spec, mut notes) = (vm.spec.clone(), Vec::new());
+    for disk in &mut spec.disks {
+        let targets = std::iter::successors(next(&disk.path), |path| next(path));
+        if let Some(last) = targets.take(moves.len()).last() {
+            notes.push(format!("{} to {}", disk.path.display(), last.display()));
+            disk.path = last.to_owned();
+        }
+    }
+    let note = format!("follows the move of disk {}", notes.join(", and of "));
+    (!notes.is_empty()).then_some((spec, note))
 }

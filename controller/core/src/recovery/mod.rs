@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmSpec};
 pub use survey::{
-    ClaimSeen, Claimed, Incarnation, NodeSurvey, StorageSurvey, Survey, is_overdue, is_ready,
-    nodes_to_survey,
+    ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
+    is_ready, nodes_to_survey,
 };
 pub use verdict::reconcile;
 
@@ -78,6 +78,8 @@ pub enum RecoveryChange {
     Surveyed {
         nodes: BTreeSet<NodeId>,
         spared: BTreeSet<VmId>,
+        /// VMs of replications whose claims show that they may have run at this site, and whose verdicts do not.
+        arrived: BTreeSet<VmId>,
         next_task: u64,
         summary: String,
     },
@@ -92,7 +94,7 @@ pub struct Verdict {
     pub desired: Desired,
     pub paused: bool,
     pub arbiter: Arbiter,
-    /// What its agent has built it from, if the state says otherwise or does not know the VM.
+    /// Its hardware by its agent or by the recorded disk moves, if the state says otherwise or does not know the VM.
     pub spec: Option<VmSpec>,
     pub disk_move: Option<DiskMove>,
     /// It is recorded as running, but may have been stopped or given other disks since. Only an operator restarts it.

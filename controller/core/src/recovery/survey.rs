@@ -59,6 +59,15 @@ pub struct StorageSurvey {
     pub claims: BTreeMap<VmId, ClaimSeen>,
     pub state_files: BTreeSet<PathBuf>,
     pub checkpoints: BTreeSet<(VmId, TaskId)>,
+    pub moves: BTreeMap<VmId, Vec<Moved>>,
+}
+
+/// A disk move that was committed.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Moved {
+    /// The VM's epoch when it began. A state with a higher one knows the move.
+    pub epoch: Epoch,
+    pub disk: Relocation,
 }
 
 #[derive(Clone, PartialEq, Debug)]

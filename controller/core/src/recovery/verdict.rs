@@ -13,16 +13,17 @@
 //!   otherwise ---------------------------------------------------> Stopped
 //! ```
 //!
-//! A stop and a disk move leave no trace in the claim. So a VM whose VMM was not found is halted instead of restarted.
+//! A stop and a change of hardware leave no trace in the claim. So a VM whose VMM was not found is halted instead of restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState};
+use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmSpec, VmState};
 
-use super::hardware::{actual_spec, open_move};
+use super::hardware::{actual_spec, moved_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
 use super::{EPOCH_MARGIN, RecoveryChange, Verdict};
 use crate::command::Change;
+use crate::dr::Role;
 use crate::state::{Desired, Place, Runner, State, Vm};
 use crate::state_file;
 use crate::task::{Step, Task};
@@ -56,9 +57,25 @@ pub fn reconcile(state: &State, survey: &Survey) -> Vec<Change> {
         summary: summary(state, survey, &verdicts),
         next_task: last_task.unwrap_or(0).saturating_add(1),
         spared,
+        arrived: arrived(state, survey),
     };
     let settled = verdicts.into_iter().map(|verdict| RecoveryChange::Settle(Box::new(verdict)));
     settled.chain([surveyed]).map(Change::Recovery).collect()
+}
+
+/// A site has a claim for a replicated VM only once it has owned it. A damaged claim does not say when that was.
+fn arrived(state: &State, survey: &Survey) -> BTreeSet<VmId> {
+    let may_have_run = |(id, seen): &(&VmId, &ClaimSeen)| {
+        let Some(replication) = state.replication_of(**id) else { return false };
+        let is_kept = state.vms.contains_key(*id);
+        match seen {
+            ClaimSeen::Unclaimed => false,
+            ClaimSeen::Claimed(_) => !is_kept,
+            ClaimSeen::Damaged => !is_kept || replication.role == Role::Replica,
+        }
+    };
+    let claims = survey.storage.claims.iter().filter(|_| state.is_recovering());
+    claims.filter(may_have_run).map(|(id, _)| *id).collect()
 }
 
 /// What the nodes know of one VM.
@@ -116,12 +133,12 @@ impl<'a> Evidence<'a> {
             Place::Runner(runner) | Place::Revoked(runner) => self.state.node_name(runner.node),
             Place::Stopped | Place::Sealed { .. } => String::new(),
         };
-        let spec = vmm.and_then(|(runner, it)| actual_spec(vm, runner, it));
+        let (spec, hardware_news) = self.hardware(vm).unzip();
         let is_sealed = matches!(place, Place::Sealed { .. });
         let halts = vmm.is_none() && desired == Desired::Running && !is_sealed;
         let notes = [
             (!news.is_empty()).then(|| news.replace("NODE", &holder)),
-            spec.as_ref().map(|_| "has other hardware than was recorded".to_owned()),
+            hardware_news,
             halts.then(|| "is restarted only by `bell vm start`".to_owned()),
         ];
         let note = Vec::from_iter(notes.into_iter().flatten()).join("; it ");
@@ -144,6 +161,15 @@ impl<'a> Evidence<'a> {
                 || vmm.is_some_and(|(runner, _)| runner.epoch >= self.horizon(vm)),
             checkpoints: self.survey.storage.checkpoints.range(of_vm).map(|it| it.1).collect(),
             note,
+        }
+    }
+
+    /// The specification and a note, if the state's is out of date.
+    fn hardware(&self, vm: &Vm) -> Option<(VmSpec, String)> {
+        match self.last_vmm().filter(|(_, it)| it.spec.is_some()) {
+            Some((runner, it)) => actual_spec(vm, runner, it)
+                .map(|spec| (spec, "has other hardware than was recorded".to_owned())),
+            None => moved_spec(vm, self.survey.storage.moves.get(&self.id)?),
         }
     }
 

@@ -10,7 +10,7 @@ use crate::command::{Change, Registration};
 use crate::disk_move::{DiskMove, MoveVerb, Relocation};
 use crate::ha::HaChange;
 use crate::recovery::{
-    self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, NodeSurvey, Survey, term_after,
+    self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, Moved, NodeSurvey, Survey, term_after,
 };
 use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile, state_file};
 
@@ -19,7 +19,7 @@ pub struct Case {
     pub model: Model,
     vm: VmId,
     recorded: Runner,
-    survey: Survey,
+    pub survey: Survey,
 }
 
 impl Case {
@@ -48,7 +48,7 @@ impl Case {
         Runner { node: *node, epoch: Epoch(50), boot_id: host.boot }
     }
 
-    fn node(&mut self, runner: &Runner) -> &mut NodeSurvey {
+    pub fn node(&mut self, runner: &Runner) -> &mut NodeSurvey {
         self.model.apply(Change::NodeOnline { node: runner.node, boot_id: runner.boot_id });
         self.survey.nodes.entry(runner.node).or_insert(NodeSurvey {
             boot_id: runner.boot_id,
@@ -230,6 +230,36 @@ fn a_disk_move_is_concluded_as_far_as_its_agent_has_seen_it() {
         let path = if decision == Some(MoveVerb::Switch) { &disk.to } else { &disk.from };
         assert_eq!(case.spec().disks, [DiskSpec::raw(path)]);
         assert_eq!(case.model.state.vms[&vm].profile.disk_move, None);
+    }
+}
+
+#[test]
+fn a_vm_that_is_not_running_follows_the_disk_moves_that_the_state_does_not_know() {
+    for (recorded, are_known, expected) in [
+        (&["/s/a", "/s/x"][..], false, &["/s/c", "/s/x"][..]),
+        (&["/s/b"], false, &["/s/c"]),
+        // An operator has attached a source again.
+        (&["/s/a"], true, &["/s/a"]),
+        (&["/s/c", "/s/b"], false, &["/s/c", "/s/b"]),
+    ] {
+        let disks = |paths: &[&str]| Vec::from_iter(paths.iter().map(|path| DiskSpec::raw(*path)));
+        let mut case = Case::new();
+        let (vm, runner) = (case.vm, case.recorded.clone());
+        let record = case.model.state.vms.get_mut(&vm).unwrap();
+        let epoch = record.epoch;
+        record.spec.disks = disks(recorded);
+        record.epoch = if are_known { epoch.next() } else { epoch };
+        let moves = [("/s/b", "/s/c"), ("/s/a", "/s/b")].map(|(from, to)| Moved {
+            epoch,
+            disk: Relocation { from: from.into(), to: to.into() },
+        });
+        case.survey.storage.moves.insert(vm, moves.into());
+        case.claim(vm, &runner, false, None);
+        case.node(&runner).floors.insert(vm, runner.epoch);
+        assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+        assert_eq!(case.spec().disks, disks(expected));
+        let notes = case.model.state.events.iter().filter(|it| it.text.contains(" to /s/c"));
+        assert_eq!(notes.count(), usize::from(recorded != expected));
     }
 }
 

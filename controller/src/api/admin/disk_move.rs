@@ -16,6 +16,7 @@ use tonic::Status;
 use super::AdminApi;
 use super::work::{self, NewVolumes, Progress, Target, Work};
 use crate::api::{commit, refusal};
+use crate::recovery::moves;
 
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// The size of a new target: a VMM opens no empty file, and sets the length itself.
@@ -48,7 +49,7 @@ impl AdminApi {
         Ok(self.copying(subject, plan.vm.profile.pool.clone(), |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let moved = match plan.vm.place.runner().filter(|_| !plan.sources.is_empty()) {
-                Some(_) => api.begin_move(&mut new, &plan, by, &progress).await,
+                Some(_) => api.begin_move(&mut new, &plan, by, &mut notes, &progress).await,
                 None => api.move_stopped(&mut new, &plan, &mut notes, &progress).await.map(|()| 0),
             };
             let (move_task, vm_id) = (new.settle(moved).await?, plan.vm.id.to_string());
@@ -114,6 +115,7 @@ impl AdminApi {
         new: &mut NewVolumes,
         plan: &Plan,
         by: String,
+        notes: &mut Vec<String>,
         progress: &Progress,
     ) -> Result<u64, Status> {
         let mut disks = Vec::new();
@@ -121,6 +123,9 @@ impl AdminApi {
             let target = self.add_target(new, plan, &from).await?;
             let to = new.fill(target, ("", PLACEHOLDER_BYTES), "", progress).await?;
             disks.push(Relocation { from, to });
+        }
+        for disk in &disks {
+            notes.extend(moves::begin(&self.controller, plan.vm.id, disk).await?);
         }
         let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
         let begin = DiskMoveChange::Begin { vm: plan.vm.id, disks, keep_source, bytes_per_s, by };
@@ -147,8 +152,11 @@ impl AdminApi {
             let to = new.fill(target, (from, 0), &step, progress).await?;
             let bytes = new.finished.get(&to).copied().unwrap_or_default();
             let disk = Relocation { from: from.clone(), to };
-            let copied = DiskMoveChange::Copied { vm, epoch, disk, bytes, keep_source };
+            notes.extend(moves::begin(&self.controller, vm, &disk).await?);
+            let copied =
+                DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
             commit(&self.controller, Change::DiskMove(copied)).await?;
+            moves::confirm(&self.controller, vm, &disk).await;
             // As the commit has raised it.
             epoch = epoch.next();
             let state = self.controller.state();

@@ -165,6 +165,11 @@ fn a_promotion_tracks_the_disks_bars_the_old_generation_and_can_be_repeated() {
     assert!(site.numbers().is_empty());
     site.generation = 1;
     assert!(matches!(site.open(), Err(Error::Refused(_))));
+    let refusal = site.points().choose(&<_>::default()).unwrap_err().to_string();
+    assert!(refusal.contains("already taken") && refusal.ends_with("disk-0"), "{refusal}");
+    let files = vec![site.file("disk-0")];
+    remove(&v1::RemoveReplicaJob { replica: site.replica(), files, number: 0 }).unwrap();
+    assert!(site.path("disk-0").exists());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::dr::Role;
+use crate::recovery::{ClaimSeen, reconcile};
 use crate::tests::recovery::Case;
 use crate::{Desired, Runner};
 
@@ -43,6 +44,46 @@ fn a_vm_that_has_arrived_since_is_adopted_and_its_disks_are_no_replica_any_more(
     assert_eq!(case.settle(), (Place::Runner(runner), Desired::Running));
     assert!(case.model.state.dr.replications.is_empty());
     assert_eq!(case.model.events(Level::Error, "no longer replicated"), 1);
+}
+
+#[test]
+fn a_replica_whose_vm_has_run_here_and_is_not_running_cannot_be_failed_over_to() {
+    for has_run in [false, true] {
+        let (a, mut b, vm) = two_sites();
+        let old = b.state.clone();
+        take_over(&a, &mut b, vm);
+        let runner = runner(&b, vm);
+        b.state = old;
+        let mut case = Case::of(b, vm, runner.clone());
+        if has_run {
+            case.claim(vm, &runner, false, None);
+        }
+        for change in reconcile(&case.model.state, &case.survey) {
+            case.model.apply(change);
+        }
+        assert_eq!(case.model.state.dr.replications.is_empty(), has_run);
+        assert_eq!(case.model.events(Level::Error, DISK_AT_B), usize::from(has_run));
+    }
+}
+
+#[test]
+fn a_vm_that_came_back_to_its_former_owner_and_was_stopped_keeps_its_disks() {
+    for is_damaged in [false, true] {
+        let (mut a, mut b, vm) = two_sites();
+        switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+        let old = a.state.clone();
+        switch(&mut b, &mut a, vm, [DISK_AT_B, DISK_AT_A]);
+        let last = runner(&a, vm);
+        a.state = old;
+        let mut case = Case::of(a, vm, last.clone());
+        case.claim(vm, &last, false, None);
+        case.node(&last).floors.insert(vm, last.epoch);
+        if is_damaged {
+            case.survey.storage.claims.insert(vm, ClaimSeen::Damaged);
+        }
+        assert_eq!(case.settle(), (Place::Stopped, Desired::Stopped));
+        assert!(case.model.state.dr.replications.is_empty());
+    }
 }
 
 #[test]

@@ -1,0 +1,120 @@
+//! Records disk moves on the storage, so that a recovery from an older state does not start a VM on the source.
+//!
+//! ```text
+//!   the leader, before the move --> claims/VM.moves/TARGET.begun -- the move is committed --> TARGET.done
+//! ```
+//!
+//! A command that gives a VMM the target proves the commit, so the record is done before a guest writes that file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bellwether_claim::claim_path;
+use bellwether_claim::identity::refresh_name;
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use prost::Message;
+
+use super::{names_in, write_shared};
+use crate::storage::{StorageError, make_dir};
+
+const BEGUN: &str = "begun";
+const DONE: &str = "done";
+
+fn directory(storage: &Path, vm: VmId) -> PathBuf {
+    claim_path(storage, vm).with_extension("moves")
+}
+
+/// The name of a target has a random part, so it identifies the move.
+fn record_path(directory: &Path, target: &Path, stage: &str) -> PathBuf {
+    directory.join(format!("{}.{stage}", target.file_name().unwrap_or_default().display()))
+}
+
+pub fn begin(storage: &Path, vm: VmId, disk: &v1::RecordedDiskMove) -> Result<(), StorageError> {
+    let directory = directory(storage, vm);
+    make_dir(&directory)?;
+    write_shared(&record_path(&directory, Path::new(&disk.to), BEGUN), &disk.encode_to_vec())
+}
+
+/// Marks the moves to any of these disks as committed. It needs no free space.
+pub fn confirm<'a>(
+    storage: &Path,
+    vm: VmId,
+    disks: impl IntoIterator<Item = &'a Path>,
+) -> Result<(), StorageError> {
+    let directory = directory(storage, vm);
+    refresh_name(&directory);
+    let rename = || {
+        let opened = std::fs::File::open(&directory)?;
+        for disk in disks {
+            let [begun, done] = [BEGUN, DONE].map(|stage| record_path(&directory, disk, stage));
+            refresh_name(&begun);
+            unless_absent(std::fs::rename(begun, done))?;
+        }
+        opened.sync_all()
+    };
+    let (renamed, operation) = (unless_absent(rename()), "record a disk move in");
+    renamed.map_err(|source| StorageError::Io { operation, path: directory, source })
+}
+
+/// The committed moves of a VM that has records.
+pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, StorageError> {
+    let directory = directory(storage, vm);
+    refresh_name(directory.join(DONE));
+    let read = |name: &String| {
+        let path = directory.join(name);
+        let decode =
+            |bytes: Vec<u8>| v1::RecordedDiskMove::decode(&*bytes).map_err(io::Error::other);
+        let read = std::fs::read(&path).and_then(decode);
+        read.map_err(|source| StorageError::Io { operation: "read", path, source })
+    };
+    let is_done = |name: &&String| name.rsplit('.').next() == Some(DONE);
+    names_in(&directory)?.iter().filter(is_done).map(read).collect()
+}
+
+/// For a VM that is being deleted.
+pub fn remove(storage: &Path, vm: VmId) -> Result<(), StorageError> {
+    let path = directory(storage, vm);
+    let removed = unless_absent(std::fs::remove_dir_all(&path));
+    removed.map_err(|source| StorageError::Io { operation: "remove", path, source })
+}
+
+fn unless_absent(result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recovery::survey::of_storage;
+
+    #[test]
+    fn a_survey_finds_a_move_only_once_its_target_has_been_a_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let (storage, vm) = (dir.path(), VmId::from_uuid(uuid::Uuid::from_u128(1)));
+        for name in ["claims", "state"] {
+            std::fs::create_dir(storage.join(name)).unwrap();
+        }
+        let found_after_start_on = |disk: &str| {
+            confirm(storage, vm, [Path::new(disk)]).unwrap();
+            of_storage(storage).unwrap().moves
+        };
+        assert_eq!(found_after_start_on("/a/old.raw"), []);
+        let [aborted, moved] = ["/b/web-1.raw", "/b/web-2.raw"].map(|to| v1::RecordedDiskMove {
+            vm_id: vm.to_string(),
+            epoch: 3,
+            from: "/a/old.raw".into(),
+            to: to.into(),
+        });
+        for disk in [&aborted, &moved] {
+            begin(storage, vm, disk).unwrap();
+        }
+        assert_eq!(found_after_start_on("/a/old.raw"), []);
+        for _ in 0..2 {
+            assert_eq!(found_after_start_on(&moved.to), std::slice::from_ref(&moved));
+        }
+        remove(storage, vm).unwrap();
+        assert_eq!(found_after_start_on(&moved.to), []);
+    }
+}
