@@ -232,10 +232,6 @@ impl Locks {
         Ok(())
     }
 
-    pub fn has(&self, path: &Path) -> bool {
-        self.disks.iter().any(|(held, _)| held == path)
-    }
-
     /// Releases a disk that nobody writes any more.
     pub fn let_go(&mut self, path: &Path) {
         self.disks.retain(|(held, _)| held != path);

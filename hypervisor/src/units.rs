@@ -9,7 +9,7 @@ use bellwether_types::{DISKS_MAX, DiskSpec, Mac, NICS_MAX, NicSpec, VmId, VmSpec
 use serde::{Deserialize, Serialize};
 
 use crate::devices::balloon::{self, Balloon};
-use crate::devices::block::{self, Block, Caching, Disk, DiskError, DiskFaults};
+use crate::devices::block::{self, Backend, Block, Caching, Disk, DiskError, DiskFaults};
 use crate::devices::net::{self, Net, Tap};
 use crate::devices::pci::{PciBus, PciDevice, PlugPorts};
 use crate::devices::ports::Ports;
@@ -69,10 +69,14 @@ impl Host {
     }
 
     pub fn disk(&self, disk: Disk, spec: &DiskSpec) -> Result<Unit<Block>, MachineError> {
+        self.block(Backend::new(disk, spec.options.cache), spec)
+    }
+
+    fn block(&self, backend: Backend, spec: &DiskSpec) -> Result<Unit<Block>, MachineError> {
         let link = self.link(self.vcpus.min(block::QUEUES_MAX))?;
-        let slot = layout::SLOT_DISKS + disk.index();
+        let slot = layout::SLOT_DISKS + backend.disk().index();
         let (memory, faults) = (self.ram.memory().clone(), Arc::clone(&self.disk_faults));
-        let block = Block::new(disk, &spec.options, memory, faults, Arc::clone(&link));
+        let block = Block::on(backend, &spec.options, memory, faults, Arc::clone(&link));
         let device = Arc::new(block.map_err(host("start a disk's worker"))?);
         let transport = self.transport(Arc::clone(&device) as _, link);
         Ok(Unit { device, transport, slot })
@@ -216,6 +220,10 @@ impl Plugs {
         disks.chain(plugged.nics.iter().map(|unit| Arc::clone(&unit.transport))).collect()
     }
 
+    pub fn caching(&self) -> Caching {
+        self.host.caching
+    }
+
     /// Opens a disk for the slot that it names. The guest does not see it yet.
     pub fn open(&self, spec: &DiskSpec) -> Result<Disk, DiskError> {
         Disk::open(spec.slot_at(0), spec, self.host.caching)
@@ -224,24 +232,28 @@ impl Plugs {
     /// Puts a disk onto the bus, as it is after power-on.
     pub fn add_disk(&self, disk: Disk, spec: DiskSpec) -> Result<Arc<Unit<Block>>, MachineError> {
         self.check_free(layout::SLOT_DISKS, disk.index(), DISKS_MAX)?;
-        let unit = Arc::new(self.host.disk(disk, &spec)?);
+        Ok(self.attach_disk(self.host.disk(disk, &spec)?, spec))
+    }
+
+    fn attach_disk(&self, unit: Unit<Block>, spec: DiskSpec) -> Arc<Unit<Block>> {
+        let unit = Arc::new(unit);
         self.pci.set(unit.slot, Some(Arc::clone(&unit.transport) as _));
         let mut plugged = self.lock();
         plugged.devices.disks.push(spec);
         plugged.disks.push(Arc::clone(&unit));
-        Ok(unit)
+        unit
     }
 
     /// Puts a disk in the place of a detached one. The order of the disks stays.
     pub fn replace_disk(
         &self,
         slot: usize,
-        disk: Disk,
+        backend: Backend,
         spec: DiskSpec,
     ) -> Result<Arc<Unit<Block>>, MachineError> {
         let position = self.lock().disks.iter().position(|unit| unit.slot == slot);
         self.remove(slot);
-        let unit = self.add_disk(disk, spec)?;
+        let unit = self.attach_disk(self.host.block(backend, &spec)?, spec);
         if let Some(position) = position {
             let mut plugged = self.lock();
             plugged.disks[position..].rotate_right(1);

@@ -12,6 +12,7 @@ mod cpu_reset;
 mod dirty_log;
 mod disk_errors;
 mod disk_files;
+mod disk_move;
 mod disk_queue;
 mod driver;
 mod fencing;

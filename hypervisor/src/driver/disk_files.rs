@@ -15,7 +15,7 @@ use bellwether_claim::identity::{Naming, refresh_name};
 use bellwether_types::text::shell_word;
 
 use super::{Driver, VmmError};
-use crate::devices::block::{Block, Disk};
+use crate::devices::block::{Backend, Block, Disk};
 use crate::devices::saved::SavedDevice;
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
@@ -174,6 +174,7 @@ impl Driver {
         self.end_copies("a disk file was replaced");
         let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
         let lock = locks.lock_disk(&new)?;
+        let new = Backend::replacement(new, spec.options.cache);
         machine.gate.hold(Hold::Save);
         if let Err(error) = machine.wait_still() {
             machine.gate.release(Hold::Save);
@@ -195,12 +196,12 @@ impl Driver {
 pub(super) fn replace_unit(
     machine: &Machine,
     old: &Unit<Block>,
-    disk: Disk,
+    backend: Backend,
     spec: bellwether_types::DiskSpec,
 ) -> Result<(), VmmError> {
     let state = (old.transport.save(), old.device.save());
     machine.plugs.detach(old).map_err(MachineError::from)?;
-    let new = machine.plugs.replace_disk(old.slot, disk, spec)?;
+    let new = machine.plugs.replace_disk(old.slot, backend, spec)?;
     new.transport.make_way(&state.0).map_err(MachineError::from)?;
     new.restore(&state, None).map_err(LoadError::from)?;
     Ok(machine.vm.irq.commit().map_err(MachineError::from)?)

@@ -2,26 +2,32 @@
 //!
 //! Until the driver has reported the copy as ready, any command may end it. From then on only the cluster knows which
 //! file is the disk. So its requests stay held, and the VM cannot be saved, until `switch` or `abort` arrives.
+//!
+//! The driver does no I/O on the target; see [`super::move_target`].
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
-use bellwether_claim::identity::refresh_name;
+use bellwether_claim::DiskLock;
 use bellwether_tracking::Doubt;
 use bellwether_types::DiskSpec;
 
 use super::disk_files::replace_unit;
+use super::move_target::{self, Target};
 use super::{Driver, VmmError};
-use crate::devices::block::{Block, Copier, Disk, Mirror, Stage};
+use crate::devices::block::{Backend, Block, Caching, Copier, Mirror, Stage};
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
+use crate::locks::LockError;
 use crate::machine::MachineError;
 use crate::units::Unit;
 
 /// How many moves are remembered, so that a late request does not begin one of them again.
 const ENDED_MAX: usize = 256;
+/// The longest that a command waits for the target's storage.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MoveError {
@@ -31,6 +37,8 @@ pub enum MoveError {
     Undecided,
     #[error("cannot switch to {0}: it is not a complete copy of a disk of this VM")]
     NotReady(PathBuf),
+    #[error("cannot switch to {0} yet: its storage does not answer; check its mount on this node")]
+    Hung(PathBuf),
     #[error("cannot abort the move to {0}: the guest already uses that file")]
     Switched(PathBuf),
 }
@@ -52,17 +60,21 @@ pub(super) struct Moves {
 
 struct Moving {
     source: Arc<Unit<Block>>,
-    target: Arc<Disk>,
+    target: Target,
     /// The source's, with the target's path.
     spec: DiskSpec,
     mirror: Arc<Mirror>,
-    copier: JoinHandle<()>,
 }
 
 impl Moves {
     /// Whether a copy has been reported as ready, and no decision has arrived.
     pub fn is_undecided(&self) -> bool {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)
+    }
+
+    /// The target of an undecided move may be the disk by now, so a successor needs its lock.
+    pub fn unlock_target(&mut self) {
+        self.current.iter_mut().for_each(|it| it.target.unlock());
     }
 
     fn to(&self, target: &Path) -> Option<&Moving> {
@@ -114,28 +126,24 @@ impl Driver {
             let why = "it is read-only, a block device, or still being restored from a backup";
             return Err(MoveError::Failed(why.into()).into());
         }
-        refresh_name(to);
+        if self.locks.is_none() {
+            return Err(VmmError::Unlocked);
+        }
         let spec = DiskSpec { path: to.to_owned(), ..spec };
-        let target = Arc::new(machine.plugs.open(&spec).map_err(MachineError::from)?);
-        // The lock also keeps a disk of this VM or of another one from being overwritten.
-        let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
-        let lock = locks.lock_disk(&target)?;
         let mirror = Arc::new(Mirror::new(disk.bytes()));
         disk.set_mirror(Some(Arc::clone(&mirror)));
-        let shared = (Arc::clone(&source), Arc::clone(&target), Arc::clone(&mirror));
-        let copier = thread::Builder::new().name("disk-move".into()).spawn(move || {
-            bellwether_schedule::be_ordinary();
-            let (source, target, mirror) = &shared;
-            Copier::new(source.device.disk(), target, mirror, bytes_per_s)
-                .run(|| source.device.drain());
+        let shared = (Arc::clone(&source), spec.clone(), Arc::clone(&mirror));
+        let caching = machine.plugs.caching();
+        let target = Target::spawn(move || {
+            let (source, spec, mirror) = &shared;
+            fill(&source.device, (spec, caching), mirror, bytes_per_s)
         });
-        let copier = copier.map_err(|source| {
+        let target = target.map_err(|source| {
             disk.set_mirror(None);
             VmmError::Host { what: "start the copy of a disk", source }
         })?;
-        locks.replace(lock);
         tracing::info!(from = %from.display(), to = %to.display(), "moving a disk");
-        self.moves.current = Some(Moving { source, target, spec, mirror, copier });
+        self.moves.current = Some(Moving { source, target, spec, mirror });
         Ok(())
     }
 
@@ -148,29 +156,31 @@ impl Driver {
         }
         let not_ready = || MoveError::NotReady(to.to_owned());
         let machine = self.owned()?;
-        let moving =
-            self.moves.to(to).filter(|_| self.moves.is_undecided()).ok_or_else(not_ready)?;
-        let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
-        // Locks that were taken back after a lapse cover only the attached disks.
-        if !locks.has(to) {
-            locks.add(&moving.target)?;
+        let is_ready =
+            |it: &&mut Moving| it.spec.path == to && it.mirror.stage() == Stage::Promised;
+        let moving = self.moves.current.as_mut().filter(is_ready).ok_or_else(not_ready)?;
+        if self.locks.is_none() {
+            return Err(VmmError::Unlocked);
         }
+        let locked = moving.target.lock(TARGET_TIMEOUT);
+        locked.ok_or_else(|| MoveError::Hung(to.to_owned()))?.map_err(LockError::from)?;
         machine.gate.hold(Hold::Save);
         if let Err(error) = machine.wait_still() {
             machine.gate.release(Hold::Save);
             return Err(error.into());
         }
-        let Moving { source, target, spec, copier, .. } =
+        let Moving { source, target, spec, .. } =
             self.moves.current.take().ok_or_else(not_ready)?;
         self.moves.remember(to, "the move has ended");
         self.end_copies("a disk was moved");
-        let _has_ended_with_the_promise = copier.join();
         let old = source.device.disk();
         // After a failure the guest has lost its device, so it stays paused.
-        let target = Arc::into_inner(target).ok_or_else(|| not_ready().into());
-        target
-            .and_then(|target| replace_unit(&machine, &source, target, spec))
-            .inspect_err(|_| self.is_spoiled = true)?;
+        let (backend, lock) =
+            target.hand_over().ok_or_else(not_ready).inspect_err(|_| self.is_spoiled = true)?;
+        if let Some(locks) = &mut self.locks {
+            locks.replace((to.to_owned(), lock));
+        }
+        replace_unit(&machine, &source, backend, spec).inspect_err(|_| self.is_spoiled = true)?;
         // Tracking is bound to the path and the inode, so the next backup compares the disk.
         old.tracker().forget(Doubt::Replaced);
         self.own_disks();
@@ -186,9 +196,11 @@ impl Driver {
         if self.machine()?.plugs.devices().has_disk(to) {
             return Err(MoveError::Switched(to.to_owned()).into());
         }
-        match self.moves.to(to) {
-            Some(_) => self.drop_move("the move was aborted"),
-            None => self.moves.remember(to, "the move was aborted"),
+        if self.moves.to(to).is_none() {
+            self.moves.remember(to, "the move was aborted");
+        } else if let Some(target) = self.drop_move("the move was aborted") {
+            // The cluster deletes the file next, which needs its lock.
+            target.close(TARGET_TIMEOUT);
         }
         Ok(())
     }
@@ -200,18 +212,33 @@ impl Driver {
         }
     }
 
-    /// Does not wait for the copier, which a hung target may block.
-    fn drop_move(&mut self, why: &str) {
-        let Some(Moving { source, spec, mirror, .. }) = self.moves.current.take() else { return };
+    fn drop_move(&mut self, why: &str) -> Option<Target> {
+        let Moving { source, target, spec, mirror } = self.moves.current.take()?;
         mirror.fail(why.to_owned());
         source.device.disk().set_mirror(None);
         self.moves.remember(&spec.path, why);
-        self.locks.iter_mut().for_each(|locks| locks.let_go(&spec.path));
         tracing::info!(to = %spec.path.display(), why, "disk move ended");
+        Some(target)
     }
 
     pub(crate) fn disk_paths(&self) -> Vec<PathBuf> {
         let disks = self.machine.iter().flat_map(|machine| machine.plugs.devices().disks);
         disks.map(|disk| disk.path).collect()
     }
+}
+
+/// Copies the source to the target, on the target's thread. Returns the target once the copy is promised.
+fn fill(
+    source: &Block,
+    (spec, caching): (&DiskSpec, Caching),
+    mirror: &Mirror,
+    bytes_per_s: u64,
+) -> Option<(Backend, DiskLock)> {
+    let (target, lock) = move_target::open(spec, caching).map_err(|why| mirror.fail(why)).ok()?;
+    // The move may have ended while the storage hung.
+    if mirror.stage() == Stage::Copying {
+        Copier::new(source.disk(), &target, mirror, bytes_per_s).run(|| source.drain());
+    }
+    let is_promised = mirror.stage() == Stage::Promised;
+    is_promised.then(|| (Backend::replacement(target, spec.options.cache), lock))
 }

@@ -64,6 +64,7 @@ impl Driver {
         }
         // Whoever takes the disks may write them.
         self.end_copies("the VM has lost its locks");
+        self.moves.unlock_target();
         self.unlocked = self.locks.take().map(|locks| locks.epoch());
         self.status_cache.update(|view| view.locked = false);
         tracing::warn!(epoch = self.unlocked, why, "locks released");

@@ -11,6 +11,7 @@ mod disk_files;
 mod disk_move;
 mod error;
 mod lapse;
+mod move_target;
 mod plug;
 mod precopy;
 mod run;

@@ -94,7 +94,10 @@ impl Mirror {
         let mut state = self.state();
         state.asked_at = Instant::now();
         if state.stage == Stage::Copying && state.advanced_at.elapsed() > STALL_MAX {
-            let why = format!("a storage has not answered for {} s", STALL_MAX.as_secs());
+            let why = format!(
+                "a storage has not answered for {} s; check its mount on this node",
+                STALL_MAX.as_secs()
+            );
             state.stage = Stage::Failed(why);
         }
         state.dirty_bytes + state.unread_bytes

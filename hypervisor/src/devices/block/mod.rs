@@ -43,7 +43,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use bellwether_types::{DiskErrorPolicy, DiskOptions};
+use bellwether_types::{DiskCache, DiskErrorPolicy, DiskOptions};
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
@@ -118,9 +118,33 @@ impl Active {
     }
 }
 
+/// A disk, and the way to submit its requests. Creating it reads the disk.
+pub struct Backend {
+    disk: Disk,
+    way: Way,
+    is_measured: bool,
+}
+
+impl Backend {
+    pub fn new(disk: Disk, cache: DiskCache) -> Self {
+        Self { way: Way::choose(&disk, cache), disk, is_measured: false }
+    }
+
+    /// For a file of known length that replaces a running guest's disk. The exchange does no I/O on it.
+    pub fn replacement(disk: Disk, cache: DiskCache) -> Self {
+        Self { is_measured: true, ..Self::new(disk, cache) }
+    }
+
+    pub fn disk(&self) -> &Disk {
+        &self.disk
+    }
+}
+
 /// What the worker and the device share.
 struct Shared {
     disk: Disk,
+    /// No other runner can have resized the disk since it was opened.
+    is_measured: bool,
     on_error: DiskErrorPolicy,
     limits: Mutex<Limits>,
     memory: GuestMemory,
@@ -152,13 +176,24 @@ impl Block {
         faults: Arc<DiskFaults>,
         link: Arc<Link>,
     ) -> io::Result<Self> {
+        Self::on(Backend::new(disk, options.cache), options, memory, faults, link)
+    }
+
+    /// The same without I/O on the disk.
+    pub fn on(
+        Backend { disk, way, is_measured }: Backend,
+        options: &DiskOptions,
+        memory: GuestMemory,
+        faults: Arc<DiskFaults>,
+        link: Arc<Link>,
+    ) -> io::Result<Self> {
         // Blocking: its reader is the worker, which has nothing else to do.
         let doorbell = EventFd::new(0)?;
         let queues = link.queues().min(QUEUES_MAX);
         let doorbells = (0..queues).map(|_| doorbell.try_clone()).collect::<Result<_, _>>()?;
-        let way = Way::choose(&disk, options.cache);
         let shared = Arc::new(Shared {
             disk,
+            is_measured,
             on_error: options.on_error,
             limits: Mutex::new(Limits::new(options.limits)),
             memory,
@@ -223,7 +258,9 @@ impl SavedDevice for Block {
     /// Takes the state over; the disk must be the one that it was saved with.
     fn restore(&self, state: &BlockV2) -> Result<(), String> {
         let disk = &self.shared.disk;
-        disk.measure().map_err(|error| error.to_string())?;
+        if !self.shared.is_measured {
+            disk.measure().map_err(|error| error.to_string())?;
+        }
         if state.read_only != disk.is_read_only() || !disk.keep_length(state.sectors) {
             return Err(format!(
                 "the VM was saved with {} sectors (read-only: {}), {} has {} (read-only: {})",

@@ -1,0 +1,172 @@
+//! The thread that owns the target of a disk move until the guest switches to it (ADR 0048).
+//!
+//! Any operation on a hung storage blocks, even an unlock or a close. So only this thread touches the target, and the
+//! driver waits for it for a limited time.
+//!
+//! ```text
+//!   open, lock, copy --promised--> probe direct I/O --> take orders --HandOver--> the driver has the file
+//!          \--failed--> unlock, close <--the driver drops its handle--/
+//! ```
+
+use std::io;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use bellwether_claim::identity::refresh_name;
+use bellwether_claim::{DiskLock, DiskLockError};
+use bellwether_schedule::{be_ordinary, be_prompt};
+use bellwether_types::DiskSpec;
+
+use crate::devices::block::{Backend, Caching, Disk};
+
+type Locked = Result<(), DiskLockError>;
+
+/// The driver's handle. Dropping it does not wait for the thread.
+pub(super) struct Target {
+    orders: Sender<Order>,
+    /// The reply to a `Lock` that has timed out.
+    locking: Option<Receiver<Locked>>,
+    /// Disconnects when the thread has closed the file.
+    closed: Receiver<()>,
+    thread: JoinHandle<Option<(Backend, DiskLock)>>,
+}
+
+enum Order {
+    Lock(Sender<Locked>),
+    Unlock,
+    HandOver,
+}
+
+impl Target {
+    /// `fill` runs on the thread, and returns the locked file if it has become a complete copy.
+    pub fn spawn(
+        fill: impl FnOnce() -> Option<(Backend, DiskLock)> + Send + 'static,
+    ) -> io::Result<Self> {
+        let ((orders, received), (open, closed)) = (channel(), channel());
+        let thread = thread::Builder::new().name("disk-move".into()).spawn(move || {
+            let _open: Sender<()> = open;
+            be_ordinary();
+            let (backend, lock) = fill()?;
+            // The guest is paused during the handover.
+            be_prompt();
+            serve(backend, lock, &received)
+        })?;
+        Ok(Self { orders, locking: None, closed, thread })
+    }
+
+    /// Makes sure that the complete copy is locked. `None` if the thread has not replied in time.
+    pub fn lock(&mut self, timeout: Duration) -> Option<Locked> {
+        let locking = self.locking.take().unwrap_or_else(|| {
+            let (reply, locking) = channel();
+            self.order(Order::Lock(reply));
+            locking
+        });
+        let locked = locking.recv_timeout(timeout).ok();
+        self.locking = locked.is_none().then_some(locking);
+        locked
+    }
+
+    /// Has the lock released as soon as the storage allows it.
+    pub fn unlock(&mut self) {
+        self.locking = None;
+        self.order(Order::Unlock);
+    }
+
+    /// Call this only after [`Self::lock`] has succeeded: the thread is then idle.
+    pub fn hand_over(self) -> Option<(Backend, DiskLock)> {
+        self.order(Order::HandOver);
+        self.thread.join().ok().flatten()
+    }
+
+    /// Waits at most `timeout` until the file is unlocked and closed.
+    pub fn close(self, timeout: Duration) {
+        drop(self.orders);
+        let _closed_or_hung = self.closed.recv_timeout(timeout);
+    }
+
+    fn order(&self, order: Order) {
+        let _ended_after_a_failure = self.orders.send(order);
+    }
+}
+
+/// Opens and locks the target. The lock keeps a disk of this VM or of another one from being overwritten.
+pub(super) fn open(spec: &DiskSpec, caching: Caching) -> Result<(Disk, DiskLock), String> {
+    refresh_name(&spec.path);
+    let disk = Disk::open(spec.slot_at(0), spec, caching).map_err(|error| error.to_string())?;
+    if disk.is_device() {
+        return Err("the target is a block device; give a file".into());
+    }
+    let lock = acquire(&disk).map_err(|error| error.to_string())?;
+    Ok((disk, lock))
+}
+
+fn acquire(disk: &Disk) -> Result<DiskLock, DiskLockError> {
+    // Only a device needs a reservation key.
+    DiskLock::acquire(disk.file(), disk.path(), false, None)
+}
+
+fn serve(
+    backend: Backend,
+    lock: DiskLock,
+    orders: &Receiver<Order>,
+) -> Option<(Backend, DiskLock)> {
+    let mut lock = Some(lock);
+    loop {
+        match orders.recv().ok()? {
+            Order::Lock(reply) => {
+                let held = lock.take().map_or_else(|| acquire(backend.disk()), Ok);
+                let _no_longer_awaited = reply.send(held.map(|held| lock = Some(held)));
+            }
+            Order::Unlock => lock = None,
+            Order::HandOver => return Some((backend, lock?)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::DiskCache;
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    /// A target that hangs after its copy, until the sender is dropped.
+    fn hung(spec: &DiskSpec) -> (Target, Sender<()>) {
+        std::fs::write(&spec.path, [0; 512]).unwrap();
+        let (disk, lock) = open(spec, Caching::UntilFlush).unwrap();
+        let (hang, hanging) = channel::<()>();
+        let fill = move || {
+            hanging.recv().unwrap_err();
+            Some((Backend::replacement(disk, DiskCache::Host), lock))
+        };
+        (Target::spawn(fill).unwrap(), hang)
+    }
+
+    #[test]
+    fn a_hung_target_is_handed_over_once_it_answers_and_is_locked_again_after_a_lapse() {
+        let directory = tempfile::tempdir().unwrap();
+        let spec = DiskSpec::raw(directory.path().join("target"));
+        let (mut target, hang) = hung(&spec);
+        assert!(target.lock(Duration::from_millis(1)).is_none());
+        target.unlock();
+        drop(hang);
+        target.lock(LONG).unwrap().unwrap();
+        let handed_over = target.hand_over().unwrap();
+        assert!(open(&spec, Caching::UntilFlush).is_err_and(|why| why.contains("in use")));
+        drop(handed_over);
+    }
+
+    #[test]
+    fn closing_unlocks_the_target_and_does_not_wait_for_one_that_hangs() {
+        for hangs in [true, false] {
+            let directory = tempfile::tempdir().unwrap();
+            let spec = DiskSpec::raw(directory.path().join("target"));
+            let (target, hang) = hung(&spec);
+            let _hang = hangs.then_some(hang);
+            target.close(if hangs { Duration::from_millis(1) } else { LONG });
+            assert_eq!(open(&spec, Caching::UntilFlush).is_err(), hangs);
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! A guest's disk moves to another file, and a target that hangs delays no command.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bellwether_proto::v1::mirror_disk_request::Verb;
+use bellwether_proto::v1::{MirrorDiskReply, MirrorDiskRequest, PauseRequest, ResumeRequest};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use tempfile::tempdir;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use crate::common::{Config, LONG, Vmm, assert_refused, disk};
+
+const BYTES: u64 = 8 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+async fn mirror(vmm: &mut Vmm, verb: Verb, paths: [&Path; 2]) -> Result<MirrorDiskReply, Status> {
+    let [from, to] = paths.map(|path| path.display().to_string());
+    let request = MirrorDiskRequest { verb: verb.into(), from, to, bytes_per_s: 0 };
+    let reply = timeout(LONG, vmm.client.mirror_disk(request)).await.expect("the driver hangs");
+    reply.map(tonic::Response::into_inner)
+}
+
+async fn copy(vmm: &mut Vmm, paths: [&Path; 2]) -> Result<(), Status> {
+    let ready = async {
+        while !mirror(vmm, Verb::Copy, paths).await?.ready {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    timeout(LONG, ready).await.expect("the copy does not end")
+}
+
+/// The guest writes its second disk.
+fn config(first: &Path, second: &Path) -> Config {
+    let mut config = Config::new().with_disk(first).with_disk(second);
+    config.spec().cmdline += " device=1";
+    config
+}
+
+#[tokio::test]
+async fn the_second_disk_moves_after_a_target_that_hangs_and_one_that_is_in_use() {
+    let directory = tempdir().unwrap();
+    let [first, second, hung, target] =
+        ["first", "second", "hung", "target"].map(|name| disk(directory.path(), name, BYTES));
+    let mut config = config(&first, &second);
+    let mut vmm = Vmm::running(directory.path(), &config, 1).await;
+    let mut console = vmm.console().await;
+    console.wait_for("journal 2").await;
+
+    // Opening a disk reads its restore map, and nobody writes this one.
+    mkfifoat(CWD, hung.with_extension("restoring"), Mode::RUSR | Mode::WUSR).unwrap();
+    assert!(!mirror(&mut vmm, Verb::Copy, [&second, &hung]).await.unwrap().ready);
+    vmm.client.pause(PauseRequest::default()).await.unwrap();
+    vmm.client.resume(ResumeRequest::default()).await.unwrap();
+    console.wait_for("journal 20").await;
+    mirror(&mut vmm, Verb::Abort, [&second, &hung]).await.unwrap();
+
+    assert_refused(copy(&mut vmm, [&second, &first]).await, Code::FailedPrecondition, &["in use"]);
+
+    copy(&mut vmm, [&second, &target]).await.unwrap();
+    let switched = mirror(&mut vmm, Verb::Switch, [&second, &target]).await.unwrap();
+    assert_eq!(switched.disks, [&first, &target].map(|path| path.display().to_string()));
+    let left = std::fs::read(&second).unwrap();
+    config.spec().disks[1].path = target.display().to_string();
+    let mut next = vmm.moved(directory.path(), &config).await;
+    next.console().await.wait_for("journal ").await;
+    assert!(std::fs::read(&second).unwrap() == left && std::fs::read(&target).unwrap() != left);
+    assert!(std::fs::read(&first).unwrap().iter().all(|byte| *byte == 0));
+}
