@@ -19,7 +19,7 @@ const AFTER_A_CRASH_BYTES: u64 = u64::MAX;
 async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     let timing = vec![("suspect_after_ms", 3_000)];
     let mut site = Site::start(Options { timing, ..Options::default() }).await?;
-    let web = Subject::run(&site, "web").await?;
+    let mut web = Subject::run(&site, "web").await?;
     let mut cases = Cases::new();
     cases.run("the first backup", first_backup(&site, &web)).await;
     cases.run("no event", tracks(&site, &web, FEW_BYTES, async || Ok(()))).await;
@@ -43,6 +43,7 @@ async fn backups_stay_incremental_whatever_happens_to_the_vm() -> Result<()> {
     let grow = async || site.bell(&resize).await.map(drop);
     cases.run("growth", tracks(&site, &web, FEW_BYTES + (4 << 20), grow)).await;
     cases.run("a stopped VM", stopped(&site, &web)).await;
+    cases.run("a disk move", moves_disk(&site, &mut web)).await;
     cases.run("a host failover", fails_over(&mut site, &web)).await;
     cases.finish()?;
     web.noticed_nothing()?;
@@ -111,6 +112,22 @@ async fn is_incremental(site: &Site, web: &Subject, read_bytes_max: u64) -> Resu
     backup.expect("file-system", "tracked")?;
     ensure!(backup.number("read_bytes")? <= read_bytes_max, "it read too much: {}", backup.0);
     Ok(())
+}
+
+/// The first backup of the new file compares it, and tracking then continues across a migration.
+async fn moves_disk(site: &Site, web: &mut Subject) -> Result<()> {
+    let fast = site.cluster.root().join("fast");
+    fs::create_dir(&fast)?;
+    site.bell(&format!("storage add fast --path {}", fast.display())).await?;
+    web.change(site, 1).await?;
+    site.bell("vm disk move web --all --to fast").await?;
+    let spec = site.cluster.admin().vm("web").await?.spec.unwrap_or_default();
+    web.disk = spec.disks[0].path.clone().into();
+    ensure!(web.disk.starts_with(&fast), "the disk is {}", web.disk.display());
+    let backup = site.back_up_exactly(web).await?;
+    backup.expect("file-system", "compared")?;
+    ensure!(backup.number("stored_bytes")? <= FEW_BYTES, "it stored too much: {}", backup.0);
+    tracks(site, web, FEW_BYTES, async || site.bell("vm migrate web").await.map(drop)).await
 }
 
 async fn fails_over(site: &mut Site, web: &Subject) -> Result<()> {

@@ -1,12 +1,13 @@
-//! A guest's disk moves between two storages and keeps every record, whichever process is killed at which step.
+//! A guest's second disk moves between two storages and keeps every record, whichever process is killed at which step.
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::journal::Journal;
 use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
+use bellwether_proto::v1;
 
 const SOON: Duration = Duration::from_secs(40);
 const CONFLICT: i32 = 4;
@@ -29,7 +30,7 @@ async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result
     let mut cluster = Cluster::start(Options { failpoints: true, ..Options::default() }).await?;
     let fast = cluster.root().join("fast");
     std::fs::create_dir(&fast)?;
-    let watch = cluster.run(&cluster.guest(VM)?).await?;
+    let mut watch = run(&cluster).await?;
     let add = ["storage", "add", "fast", "--path", &fast.display().to_string()];
     wait_for("cluster version 2", SOON, async || Ok(cluster.bell().text(&add).await.ok())).await?;
     let mut cases = Cases::new();
@@ -44,15 +45,32 @@ async fn a_disk_moves_to_another_storage_and_no_crash_loses_a_record() -> Result
         let name = format!("{victim:?} dies at {point}");
         cases.run(&name, crash(&mut cluster, &watch, victim, point)).await;
     }
+    cases.run("is reverted to a checkpoint", reverts(&cluster, &mut watch)).await;
     cases.run("moves while stopped", stopped(&cluster, &watch)).await;
     cases.finish()?;
     drop(watch);
     cluster.finish()
 }
 
+/// The guest writes its second disk. The first is read-only, so `--all` leaves it out.
+async fn run(cluster: &Cluster) -> Result<Watch> {
+    let (mut spec, first) = (cluster.guest(VM)?.spec(), cluster.storage().join("first.raw"));
+    std::fs::write(&first, [0; 4096])?;
+    // Leaves room behind the journal.
+    std::fs::File::options().write(true).open(&spec.disks[0].path)?.set_len(5 << 20)?;
+    let path = first.display().to_string();
+    spec.disks.insert(0, v1::Disk { path, read_only: true, ..spec.disks[0].clone() });
+    spec.cmdline += " device=1";
+    let created = cluster.admin().create_vm(&spec, true).await?;
+    let watch = Watch::start(cluster.runtime_dirs(), &created.vm.context("no VM was created")?.id);
+    cluster.admin().settled(VM, &["running"], SOON).await?;
+    watch.ticks_on(SOON).await?;
+    Ok(watch)
+}
+
 async fn disk(cluster: &Cluster) -> Result<PathBuf> {
     let spec = cluster.admin().vm(VM).await?.spec.context("the VM has no specification")?;
-    Ok(spec.disks.first().context("the VM has no disk")?.path.clone().into())
+    Ok(spec.disks.get(1).context("the VM has no second disk")?.path.clone().into())
 }
 
 async fn other_storage(cluster: &Cluster) -> Result<&'static str> {
@@ -146,6 +164,25 @@ async fn crash(cluster: &mut Cluster, watch: &Watch, victim: Victim, point: &str
     ensure!(is_moved == (victim == Victim::Leader || point == COMMITTED), "moved: {is_moved}");
     ensure!(victim == Victim::Vmm || watch.record().boots() == boots, "the guest was restarted");
     Ok(())
+}
+
+/// The VMM that has switched to the file takes the checkpoint.
+async fn reverts(cluster: &Cluster, watch: &mut Watch) -> Result<()> {
+    let bell = cluster.bell();
+    cluster.admin().task_done(begin(cluster).await?, SOON).await?;
+    bell.text(&["vm", "checkpoint", "create", VM, "--name", "moved"]).await?;
+    intact(cluster, watch).await?;
+    let path = disk(cluster).await?;
+    // The last byte is behind the journal.
+    let file = std::fs::File::options().write(true).open(&path)?;
+    file.write_all_at(&[1], file.metadata()?.len() - 1)?;
+    bell.text(&["vm", "checkpoint", "restore", VM, "moved", "--stop", "--yes"]).await?;
+    // The guest's ticks and records have gone back.
+    *watch = Watch::start(cluster.runtime_dirs(), watch.vm_id());
+    bell.text(&["vm", "checkpoint", "delete", VM, "moved", "--yes"]).await?;
+    let is_reverted = disk(cluster).await? == path && std::fs::read(&path)?.ends_with(&[0]);
+    ensure!(is_reverted, "{} was not reverted", path.display());
+    intact(cluster, watch).await
 }
 
 async fn stopped(cluster: &Cluster, watch: &Watch) -> Result<()> {
