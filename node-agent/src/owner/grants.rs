@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bellwether_agent_steps::{Code, Failure};
 use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
@@ -16,6 +17,9 @@ use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
 use super::files::on_storage;
 use super::{Body, Prepare, VmHost};
 use crate::node::Node;
+
+/// The longest that the VM's other commands wait while the target of a disk move is examined.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Disks and NICs that the leader has named.
 #[derive(Clone, Debug, Default)]
@@ -94,21 +98,35 @@ pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(),
     update(host, |grants| withdraw(grants, has))
 }
 
-/// Before a disk is copied. Only the first request of a jailed VMM's move examines the target, so that a storage which
-/// hangs later does not delay the others.
+/// Before a disk is copied. Only the first request of a move examines the target, so that a storage which hangs later
+/// does not delay the others.
 pub(super) async fn allow_target(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
 ) -> Result<(), Failure> {
-    let mut is_granted = false;
-    update(host, |it| {
-        is_granted = it.disks.iter().any(|disk| disk.path == Path::new(&request.to))
-    })?;
-    if is_granted || request.verb() != Verb::Copy {
+    let mut allowed = host.move_target.lock().await;
+    if *allowed == request.to || request.verb() != Verb::Copy {
         return Ok(());
     }
-    allow_devices(host, &Devices { disks: vec![DiskSpec::raw(&request.to)], nics: Vec::new() })
-        .await
+    let target = Devices { disks: vec![DiskSpec::raw(&request.to)], nics: Vec::new() };
+    unless_hung(TARGET_TIMEOUT, &request.to, allow_devices(host, &target)).await?;
+    allowed.clone_from(&request.to);
+    Ok(())
+}
+
+/// A timeout fails the move. The leader would repeat an unknown outcome for as long as the storage hangs.
+async fn unless_hung(
+    timeout: Duration,
+    target: &str,
+    check: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    tokio::time::timeout(timeout, check).await.unwrap_or_else(|_| {
+        let text = format!(
+            "cannot examine `{target}`: a storage has not answered for {} s; check its mount on this node",
+            timeout.as_secs()
+        );
+        Err(Failure::failed(Code::FailedPrecondition, text))
+    })
 }
 
 /// After the decision on a move: withdraws the file that it leaves behind, unless the VMM says that it is a disk.
@@ -191,6 +209,12 @@ mod tests {
             nics: (0..nics).map(|index| Mac::of(vm(), index).to_string()).collect(),
             ..Default::default()
         }
+    }
+
+    #[tokio::test]
+    async fn a_target_that_hangs_is_refused_and_not_retried() {
+        let hung = unless_hung(Duration::ZERO, "/s/a", std::future::pending()).await.unwrap_err();
+        assert_eq!((hung.status.code, hung.unknown), (Code::FailedPrecondition, false));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use bellwether_agent_core::{
 use bellwether_agent_steps::{Code, Command as _, Done, Failure, Host, Verb, VmmError};
 use bellwether_proto::{ConvertError, v1};
 use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use super::body::{Body, exit_of};
@@ -31,6 +31,8 @@ pub struct VmHost {
     pub(super) body: Option<Body>,
     releases: watch::Receiver<LastRelease>,
     made_at: Instant,
+    /// The target of the latest disk move, once it has been checked and granted.
+    pub(super) move_target: Mutex<String>,
 }
 
 impl VmHost {
@@ -42,7 +44,8 @@ impl VmHost {
     }
 
     pub fn new(node: Arc<Node>, vm: VmId, releases: watch::Receiver<LastRelease>) -> Self {
-        Self { node, vm, body: None, releases, made_at: Instant::now() }
+        let (made_at, move_target) = (Instant::now(), Mutex::default());
+        Self { node, vm, body: None, releases, made_at, move_target }
     }
 
     pub(super) fn connection(&self) -> Result<&Vmm, VmmError> {
@@ -297,6 +300,7 @@ impl Host for VmHost {
             Details::MirrorDisk(request) => {
                 grants::allow_target(self, request).await?;
                 self.record(|home| hardware::note_moving(home, request));
+                files::confirm_switch(self, request).await?;
                 let mut client = vmm.client();
                 let call = client.mirror_disk(request.clone());
                 let reply = self.call(order, self.node.allow(CHANGE_MAX), call).await?;
