@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::rules::GROUPS_MAX;
+use bellwether_types::rules::{GROUPS_MAX, is_group_name};
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
 use bellwether_types::{NodeId, Strength, VmId};
 
 use crate::command::Rejection;
 use crate::state::{State, Vm};
+use crate::text::list_some;
 
 /// The most VMs in an affinity group, and in hard groups that share members.
 pub const MEMBERS_MAX: usize = 32;
@@ -114,11 +115,7 @@ fn check_groups(groups: &Groups) -> Result<(), String> {
     if groups.len() > GROUPS_MAX {
         return Err(format!("{} affinity groups; the maximum is {GROUPS_MAX}", groups.len()));
     }
-    let is_valid = |name: &String| {
-        (1..=NAME_LEN_MAX).contains(&name.len())
-            && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '-')
-    };
-    groups.keys().find(|name| !is_valid(name)).map_or(Ok(()), |name| {
+    groups.keys().find(|name| !is_group_name(name)).map_or(Ok(()), |name| {
         Err(format!(
             "invalid affinity group name `{}`: use 1 to {NAME_LEN_MAX} letters, digits and hyphens",
             excerpt(name)
@@ -142,8 +139,5 @@ pub(crate) fn names_of(vms: &[&Vm]) -> String {
     const NAMED_MAX: usize = 4;
     let mut names: Vec<String> = vms.iter().map(|vm| format!("VM {}", vm.spec.name)).collect();
     names.sort_unstable();
-    match names.len() > NAMED_MAX {
-        true => format!("{} and {} more", names[..NAMED_MAX].join(", "), names.len() - NAMED_MAX),
-        false => names.join(", "),
-    }
+    list_some(names.iter().take(NAMED_MAX), names.len(), ", ")
 }

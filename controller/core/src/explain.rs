@@ -15,7 +15,7 @@ const BEFORE_MS: u64 = 60_000;
 /// come there.
 pub fn nodes_for(state: &State, vm: &Vm) -> Vec<(NodeId, Result<Free, Reason>)> {
     let tried = BTreeSet::new();
-    let leaving = vm.place.runner().map(|runner| runner.node);
+    let leaving = vm.runs_on();
     let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
     planner::judge(state, &wish)
 }
@@ -24,7 +24,7 @@ pub fn nodes_for(state: &State, vm: &Vm) -> Vec<(NodeId, Result<Free, Reason>)> 
 pub fn next_place(state: &State, id: VmId) -> Option<String> {
     let vm = state.vms.get(&id)?;
     let tried = BTreeSet::new();
-    let leaving = vm.place.runner().map(|runner| runner.node);
+    let leaving = vm.runs_on();
     let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
     Some(match planner::choose(state, &wish) {
         Ok(choice) => format!("it would be placed on {}. {choice}", choice.name),

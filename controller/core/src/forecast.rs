@@ -119,7 +119,7 @@ pub fn forecast(
 /// What follows if these nodes fail together with the controllers' quorum: nothing is decided any more.
 pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
     let stops = |vm: &Vm| {
-        let reason = match lost.contains(&vm.place.runner()?.node) {
+        let reason = match lost.contains(&vm.runs_on()?) {
             true => "its node is down, and no failover begins without quorum",
             false if vm.arbiter == Arbiter::Lease => "its lease is not renewed without quorum",
             false => return None,

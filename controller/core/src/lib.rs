@@ -61,6 +61,7 @@ pub mod state;
 pub mod state_file;
 pub mod storage_fencing;
 pub mod task;
+mod text;
 pub mod topology;
 pub mod version;
 pub mod violations;

@@ -62,7 +62,7 @@ impl<'a> Wish<'a> {
     /// The wish of a task that needs a node for its VM.
     pub fn of(task: &'a Task, vm: &'a Vm) -> Self {
         let leaving = match task.kind {
-            TaskKind::Migrate => vm.place.runner().map(|runner| runner.node),
+            TaskKind::Migrate => vm.runs_on(),
             _ => None,
         };
         Self { vm, wanted: task.wanted, tried: &task.tried, leaving, task: Some(task.id) }

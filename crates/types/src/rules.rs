@@ -236,7 +236,7 @@ impl VmRules {
         if self.anti_affinity.len() > GROUPS_MAX {
             return Err(RuleError::TooManyGroups(self.anti_affinity.len()));
         }
-        if let Some(group) = self.anti_affinity.keys().find(|group| !is_group(group)) {
+        if let Some(group) = self.anti_affinity.keys().find(|group| !is_group_name(group)) {
             return Err(RuleError::Group(group.clone()));
         }
         let preferred = &self.preferred_owners;
@@ -316,7 +316,8 @@ fn replace<T>(old: &mut T, new: Option<T>) {
     }
 }
 
-fn is_group(text: &str) -> bool {
+/// Whether a text is a valid name for an affinity or anti-affinity group.
+pub fn is_group_name(text: &str) -> bool {
     (1..=NAME_LEN_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
 }

@@ -1,4 +1,4 @@
-//! When the balancer stands still, and which VMs it may migrate where.
+//! When the balancer is paused, and which VMs it may migrate where.
 
 use std::collections::BTreeSet;
 

@@ -60,7 +60,7 @@ pub fn migration(
 ) -> Plan {
     let Some(vm) = state.vms.get(&request.vm) else { return Plan::default() };
     let effort = vm.place.runner().map(|_| effort(state, timing, pace, vm, sampled));
-    let from = vm.place.runner().map(|runner| runner.node);
+    let from = vm.runs_on();
     let plan = Plan { from, effort, ..Plan::default() };
     match choose(state, request, now) {
         Ok((to, why)) => {

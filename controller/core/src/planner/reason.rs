@@ -5,6 +5,7 @@ use std::fmt;
 use bellwether_types::NodeId;
 
 use super::{Crowding, Free};
+use crate::text::list_some;
 use crate::topology::Labels;
 
 /// How a decision describes every other node when an operator named one. Stored decisions contain this text, and
@@ -131,11 +132,7 @@ impl NoNode {
 /// Formats `n1 (reason), n2 (reason)`, and counts those of the `total` nodes that are not listed.
 fn list_reasons(reasons: &[(String, Reason)], total: usize) -> String {
     let list = reasons.iter().map(|(node, reason)| format!("{node} ({reason})"));
-    let list = list.collect::<Vec<_>>().join(", ");
-    match total.saturating_sub(reasons.len()) {
-        0 => list,
-        more => format!("{list} and {more} more"),
-    }
+    list_some(list, total, ", ")
 }
 
 /// A node that was chosen, with what spoke for it and against the others.

@@ -27,7 +27,7 @@ pub(super) fn moves(state: &State, timing: &Timing, now: u64) -> Vec<Change> {
         return Vec::new();
     }
     let draining = state.nodes.values().filter(|node| node.cordoned && node.is_online());
-    let draining = draining.filter(|node| !state.delays_drain(node.id, now));
+    let draining = draining.filter(|node| !state.holds_drain(node.id, now));
     let mut leaving: Vec<&Vm> = draining.flat_map(|node| state.vms_of(node.id)).collect();
     let mut returning: Vec<&Vm> = state
         .index
@@ -65,7 +65,7 @@ fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
 
 /// Why a drain cannot migrate a running VM off its node, or `None` if it can.
 pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
-    let (tried, leaving) = (BTreeSet::new(), vm.place.runner().map(|runner| runner.node));
+    let (tried, leaving) = (BTreeSet::new(), vm.runs_on());
     let wish = Wish { vm, wanted: None, tried: &tried, leaving, task: vm.task };
     obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&wish).err()?.why()))
 }
@@ -81,7 +81,7 @@ pub(crate) fn too_fast(vm: &Vm) -> String {
 
 /// Says why a VM does not leave, if that was not said.
 fn stays(vm: &Vm, why: String) -> Option<Change> {
-    let node = vm.place.runner()?.node;
+    let node = vm.runs_on()?;
     let is_news = vm.task.is_none() && vm.pending.is_none();
     is_news.then_some(Change::Stays { vm: vm.id, node, why })
 }

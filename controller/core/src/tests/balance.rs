@@ -98,7 +98,7 @@ fn the_only_room_for_the_failover_of_a_large_vm_is_kept() {
 }
 
 #[test]
-fn it_stands_still_during_a_drain_or_a_suspension_and_without_measurements() {
+fn it_is_paused_during_a_drain_or_a_suspension_and_without_measurements() {
     let cluster = || Cluster::of(3, &[(1, 64, 30), (1, 64, 30)]);
     let (mut drained, mut suspended, stale) = (cluster(), cluster(), cluster());
     drained.model.apply(Change::Cordon { node: NodeId(3), cordoned: true });

@@ -1,0 +1,26 @@
+//! Formats the lists in messages.
+
+/// Formats `a, b and 3 more`: joins the `named` items, and counts the rest of the `total`.
+pub(crate) fn list_some(
+    named: impl Iterator<Item = impl ToString>,
+    total: usize,
+    separator: &str,
+) -> String {
+    let named: Vec<_> = named.map(|item| item.to_string()).collect();
+    let list = named.join(separator);
+    match total.saturating_sub(named.len()) {
+        0 => list,
+        more => format!("{list} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_items_that_are_not_named_are_counted() {
+        assert_eq!(list_some(["a", "b"].iter(), 2, ", "), "a, b");
+        assert_eq!(list_some(["a", "b"].iter(), 5, "; "), "a; b and 3 more");
+    }
+}
