@@ -21,8 +21,8 @@ use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tonic::service::InterceptorLayer;
 use tonic::service::interceptor::InterceptedService;
+use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::Server;
 
 use crate::backups::BackupsService;
@@ -86,49 +86,22 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
             tell.send_replace(controllers);
         }
     });
-    let networks = HostNetworksServer::new(NetworksService::new(Arc::clone(&node)))
-        .max_decoding_message_size(NETWORK_CONFIG_BYTES_MAX);
-    let host_files = FilesService::new(Arc::clone(&node));
-    let backups = BackupsService::new(Arc::clone(&node), host_files.clone());
     let ceph = Ceph::new(&config);
-    let commands = CommandsService::new(Arc::clone(&node), &config, data_dir);
+    let services = services(&node, &registry, &ceph, &config, data_dir);
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .layer(InterceptorLayer::new(crate::recovery::notice::refuse_replaced(Arc::clone(&node))))
-        .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(&registry)))))
-        .add_service(guarded(HostFilesServer::new(host_files)))
-        .add_service(guarded(
-            HostBackupsServer::new(backups)
-                .max_decoding_message_size(bellwether_mover::pipe::MESSAGE_BYTES_MAX as usize),
-        ))
-        .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(&registry)))))
-        .add_service(guarded(crate::recovery::server(Arc::clone(&node))))
-        .add_service(guarded(networks))
+        .add_routes(services)
         .add_service(guarded(own_identity))
-        .add_service(guarded(HostCommandsServer::new(commands)))
-        .add_service(guarded(HostCephServer::new(CephService(Arc::clone(&ceph)))))
-        .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
         .serve_with_incoming(serve_tls(listener, tls, ServeLimits::default()));
     let client_tls = identity.tls(client_config).context("set up TLS")?;
     let handover_after = Duration::from_millis(config.handover_after_ms);
     let handover_after = Some(handover_after).filter(|after| !after.is_zero());
     let heartbeat = HeartbeatTask::new(Arc::clone(&node), registry, handover_after);
     let processor = capacity::processor(&node.launcher.vmm).await;
-    let services = [
-        capability::VOLUMES,
-        capability::GUEST_SERVICES,
-        capability::BACKUPS,
-        capability::REPLICATION,
-        capability::IDENTITY,
-        capability::HANDOVER_HOLD,
-        capability::HOST_COMMANDS,
-    ];
-    capabilities.extend(services.map(String::from));
-    capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
-    let has_networks = config.manage_networks && networks::is_supported();
-    capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
+    capabilities.extend(own_capabilities(&config));
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
         .with_told_controllers(told)
@@ -146,6 +119,52 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
             Ok(())
         }
     }
+}
+
+/// The services that work on this host and its VMs.
+fn services(
+    node: &Arc<Node>,
+    registry: &Arc<Registry>,
+    ceph: &Arc<Ceph>,
+    config: &AgentConfig,
+    data_dir: &Path,
+) -> Routes {
+    let networks = HostNetworksServer::new(NetworksService::new(Arc::clone(node)))
+        .max_decoding_message_size(NETWORK_CONFIG_BYTES_MAX);
+    let host_files = FilesService::new(Arc::clone(node));
+    let backups = BackupsService::new(Arc::clone(node), host_files.clone());
+    let commands = CommandsService::new(Arc::clone(node), config, data_dir);
+    Routes::default()
+        .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
+        .add_service(guarded(HostFilesServer::new(host_files)))
+        .add_service(guarded(
+            HostBackupsServer::new(backups)
+                .max_decoding_message_size(bellwether_mover::pipe::MESSAGE_BYTES_MAX as usize),
+        ))
+        .add_service(guarded(HostGuestsServer::new(GuestsService::new(Arc::clone(registry)))))
+        .add_service(guarded(crate::recovery::server(Arc::clone(node))))
+        .add_service(guarded(networks))
+        .add_service(guarded(HostCommandsServer::new(commands)))
+        .add_service(guarded(HostCephServer::new(CephService(Arc::clone(ceph)))))
+        .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
+}
+
+/// What the agent offers in addition to its VMM.
+fn own_capabilities(config: &AgentConfig) -> Vec<String> {
+    let always = [
+        capability::VOLUMES,
+        capability::GUEST_SERVICES,
+        capability::BACKUPS,
+        capability::REPLICATION,
+        capability::IDENTITY,
+        capability::HANDOVER_HOLD,
+        capability::HOST_COMMANDS,
+    ];
+    let mut capabilities = Vec::from(always.map(String::from));
+    capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
+    let has_networks = config.manage_networks && networks::is_supported();
+    capabilities.extend(has_networks.then(|| capability::NETWORKS.into()));
+    capabilities
 }
 
 fn guarded<S>(service: S) -> InterceptedService<S, RequireRole> {
