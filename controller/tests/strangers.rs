@@ -50,21 +50,41 @@ async fn last_entry(cluster: &Cluster) -> u64 {
     cluster.status().await.unwrap().controllers[0].matched
 }
 
-#[tokio::test]
-async fn a_newcomer_that_is_refused_leaves_nothing_in_the_log() {
-    let cluster = Cluster::start().await;
-    let join = |name, token: &String| cluster.join(MemberRole::Agent, name, 2, token.clone());
+/// Admits a host, and has two others refused. Returns how many entries the log gained during the refusals.
+async fn entries_during_refusals(cluster: &Cluster, round: u8) -> u64 {
+    let (member, newcomer) = (format!("member{round}"), format!("newcomer{round}"));
+    let number = 2 + 2 * round;
+    let join =
+        |name, number, token: &String| cluster.join(MemberRole::Agent, name, number, token.clone());
     let (used, good) =
         (cluster.token(MemberRole::Agent).await, cluster.token(MemberRole::Agent).await);
-    join("beta", &used).await.unwrap();
-    let before = last_entry(&cluster).await;
+    join(&member, number, &used).await.unwrap();
+    let before = last_entry(cluster).await;
 
-    let refused = join("gamma", &used).await.unwrap_err();
-    assert!(refused.to_string().contains("already used by beta"), "{refused}");
-    std::fs::remove_dir_all(cluster.path("beta")).unwrap();
-    let refused = join("beta", &good).await.unwrap_err();
-    assert!(refused.to_string().contains("already named beta"), "{refused}");
-    assert_eq!(last_entry(&cluster).await, before);
-    join("gamma", &good).await.unwrap();
-    assert!(last_entry(&cluster).await > before);
+    let refused = join(&newcomer, number + 1, &used).await.unwrap_err();
+    assert!(refused.to_string().contains(&format!("already used by {member}")), "{refused}");
+    std::fs::remove_dir_all(cluster.path(&member)).unwrap();
+    let refused = join(&member, number + 1, &good).await.unwrap_err();
+    assert!(refused.to_string().contains(&format!("already named {member}")), "{refused}");
+    let after = last_entry(cluster).await;
+
+    join(&newcomer, number + 1, &good).await.unwrap();
+    assert!(last_entry(cluster).await > after);
+    after - before
+}
+
+/// A new leader commits a few entries of its own, such as its console's URL, and each of them falls into at most one
+/// round. A refusal that wrote to the log would do so in every round, because no round repeats a name or a token.
+#[tokio::test]
+async fn a_newcomer_that_is_refused_leaves_nothing_in_the_log() {
+    const ROUNDS_MAX: u8 = 10;
+    let cluster = Cluster::start().await;
+    let mut gained = Vec::new();
+    for round in 0..ROUNDS_MAX {
+        match entries_during_refusals(&cluster, round).await {
+            0 => return,
+            entries => gained.push(entries),
+        }
+    }
+    panic!("the log grew in every round, by {gained:?} entries");
 }
