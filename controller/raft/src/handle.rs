@@ -10,7 +10,7 @@ use bellwether_encoding::{Convert, Encoding, pb};
 use openraft::LinearizerOption;
 use openraft::error::{InitializeError as OpenraftInitializeError, RaftError};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::config::RaftConfig;
 use crate::error::{
@@ -152,7 +152,7 @@ impl RaftHandle {
             if !settling || Instant::now() >= patience.min(deadline) {
                 return Err(error);
             }
-            self.wait_for_news().await;
+            self.pause_before_retry().await;
         }
     }
 
@@ -184,12 +184,10 @@ impl RaftHandle {
         leader.as_ref().is_none_or(|(id, _)| *id == self.config.node_id)
     }
 
-    /// Waits until the metrics change, but not long: not everything that matters shows there.
-    pub(crate) async fn wait_for_news(&self) {
-        let mut status = self.watch_status();
-        let patience = self.config.timers.heartbeat_interval / 4;
-        // Both ends of the wait lead to the same next question.
-        let _ = timeout(patience, status.changed()).await;
+    /// The pause before a refused write is repeated. A change of the metrics must not end it, because Raft publishes
+    /// them after every request, also after the refused one.
+    pub(crate) async fn pause_before_retry(&self) {
+        sleep(self.config.timers.heartbeat_interval / 4).await;
     }
 
     /// Asks a quorum, after this call began, whether this controller still leads, and waits until

@@ -103,7 +103,7 @@ impl RaftHandle {
             if !settling || Instant::now() >= patience {
                 return Err(error);
             }
-            self.wait_for_news().await;
+            self.pause_before_retry().await;
         }
     }
 }

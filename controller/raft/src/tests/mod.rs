@@ -145,7 +145,14 @@ async fn an_isolated_leader_confirms_nothing_and_its_writes_are_unknown() {
     let new = cluster[leader].confirm_leadership().await.unwrap();
     assert!(new.term > old.term);
     assert!(cluster[1].confirm_leadership().await.is_err());
-    assert!(cluster[1].propose(command(99)).await.is_err());
+    // The write is refused and repeated for an election timeout, with pauses.
+    let (mut write, mut polls) = (Box::pin(cluster[1].propose(command(99))), 0);
+    let counted = std::future::poll_fn(|context| {
+        polls += 1;
+        write.as_mut().poll(context)
+    });
+    assert!(counted.await.is_err());
+    assert!(polls < 300, "a leader without a quorum spins: {polls} polls");
     cluster.propose(leader, 5..10).await;
     cluster.isolate(1, false);
     cluster.applied(1, 0..10).await;
