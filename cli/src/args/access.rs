@@ -251,7 +251,7 @@ pub enum CertificateCommand {
     /// List the administrator certificates that have been used or revoked
     #[command(after_help = "Example:\n  bell certificate list")]
     List,
-    /// Revoke administrator certificates, with their renewals
+    /// Revoke administrator certificates, with their renewals and tokens
     ///
     /// This cannot be undone. Root on a controller host can issue a new certificate, also for the same name, with
     /// `bellwether-controller admin-identity`.

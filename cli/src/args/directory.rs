@@ -32,7 +32,7 @@ pub enum DirectoryCommand {
         #[arg(long)]
         user: Option<String>,
     },
-    /// Remove a directory with the grants and sessions of its users and groups
+    /// Remove a directory with the grants, sessions and tokens of its users and groups
     #[command(after_help = "Example:\n  bell directory remove corp")]
     Remove {
         /// The directory's name

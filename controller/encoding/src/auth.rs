@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bellwether_core::auth::{
-    AdminCertificate, ApiToken, Auth, AuthChange, CustomRole, Grant, LoginMethod, PasswordHash,
-    PasswordProof, RevokedName, Secret, Session, Shared, User,
+    AdminCertificate, ApiToken, Auth, AuthChange, CertificateId, CustomRole, Grant, LoginMethod,
+    PasswordHash, PasswordProof, RevokedName, Secret, Session, Shared, User,
 };
 
 use crate::{Convert, DecodeError, pb};
@@ -66,7 +66,10 @@ message!(CustomRole => CustomRole { description, permissions });
 message!(Grant => RoleGrant { is_group, subject, role, pool });
 enumeration!(LoginMethod { Local, Ldap, Oidc });
 message!(Session => LoginSession { user, method, groups, expires_ms });
-message!(ApiToken => ApiToken { name, role, pool, created_by, owner, ceiling, created_at_ms, expires_ms });
+message!(ApiToken => ApiToken {
+    name, role, pool, created_by, owner, groups, certificate, ceiling, created_at_ms, expires_ms,
+});
+message!(CertificateId => CertificateId { name, not_before_ms });
 message!(AdminCertificate => AdminCertificate { name, not_before_ms, not_after_ms, first_used_ms, revoked_ms });
 message!(RevokedName => RevokedName { not_before_ms, revoked_ms });
 message!(PasswordProof => PasswordProof { salt, totp_step });
@@ -112,6 +115,8 @@ mod tests {
             name: "ci".into(),
             role: "viewer".into(),
             owner: Some(name()),
+            groups: vec!["team@corp".into()],
+            certificate: Some(CertificateId { name: "root".into(), not_before_ms: 2 }),
             ceiling: role.permissions.clone(),
             expires_ms: 9,
             ..ApiToken::default()

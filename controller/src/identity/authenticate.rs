@@ -39,7 +39,7 @@ impl<'a> Holder<'a> {
                 )
             }
             Some(token) => match &token.owner {
-                Some(owner) if auth.users.get(owner).is_none_or(|user| user.disabled) => format!(
+                Some(owner) if auth.users.get(owner).is_some_and(|user| user.disabled) => format!(
                     "the token's owner is disabled; an administrator can run `bell user set {owner} --enable`"
                 ),
                 _ => return Ok(Self::Token(token)),

@@ -1,6 +1,8 @@
 //! Creating, listing and revoking API tokens.
 
-use bellwether_core::auth::{ApiToken, Auth, AuthChange, Permission, TOKEN_DEFAULT_MS};
+use bellwether_core::auth::{
+    ApiToken, Auth, AuthChange, CertificateId, Permission, TOKEN_DEFAULT_MS,
+};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use tonic::Status;
@@ -9,7 +11,7 @@ use super::authenticate::Holder;
 use super::secret::{TOKEN_PREFIX, generate, key_of};
 use super::{IdentityApi, non_empty};
 use crate::api::refusal;
-use crate::guard::{Caller, CallerKind};
+use crate::guard::{Caller, CallerKind, Credential};
 
 impl IdentityApi {
     pub(super) async fn list_tokens(
@@ -58,8 +60,9 @@ impl IdentityApi {
 fn may_manage(caller: &Caller, token: &ApiToken) -> bool {
     caller.rights.has(Permission::AccessManage)
         || match caller.kind {
-            CallerKind::Local => token.owner.as_ref() == Some(&caller.name),
-            CallerKind::Ldap | CallerKind::Oidc => token.created_by == caller.name,
+            CallerKind::Local | CallerKind::Ldap | CallerKind::Oidc => {
+                token.owner.as_ref() == Some(&caller.name)
+            }
             CallerKind::Token => caller.name.strip_prefix("token:") == Some(token.name.as_str()),
             CallerKind::Anonymous | CallerKind::Certificate => false,
         }
@@ -92,10 +95,8 @@ fn new_token(
     }
     let ceiling =
         Permission::ALL.iter().filter(|it| holds(it)).map(|it| it.name().to_owned()).collect();
-    let (owner, latest_ms) = match Holder::of(auth, caller, now_ms)? {
-        Some(Holder::Token(parent)) => (parent.owner.clone(), parent.expires_ms),
-        _ => ((caller.kind == CallerKind::Local).then(|| caller.name.clone()), u64::MAX),
-    };
+    let inherited = inherited(auth, caller, now_ms)?;
+    let latest_ms = inherited.expires_ms;
     let expires_ms = match valid_s {
         0 => latest_ms.min(now_ms + TOKEN_DEFAULT_MS),
         _ => now_ms.saturating_add(valid_s.saturating_mul(1000)),
@@ -106,7 +107,33 @@ fn new_token(
         ));
     }
     let created_by = caller.name.clone();
-    Ok(ApiToken { name, role, pool, created_by, owner, ceiling, created_at_ms: now_ms, expires_ms })
+    Ok(ApiToken {
+        name,
+        role,
+        pool,
+        created_by,
+        ceiling,
+        created_at_ms: now_ms,
+        expires_ms,
+        ..inherited
+    })
+}
+
+/// What ties a new token to its creator, and the latest time at which it may expire.
+fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Status> {
+    let mut token = ApiToken { expires_ms: u64::MAX, ..ApiToken::default() };
+    match Holder::of(auth, caller, now_ms)? {
+        Some(Holder::Token(parent)) => return Ok(parent.clone()),
+        Some(Holder::Session(session)) => {
+            (token.owner, token.groups) = (Some(session.user.clone()), session.groups.clone());
+        }
+        None => {}
+    }
+    if let Credential::Certificate(it) = &caller.credential {
+        token.certificate =
+            Some(CertificateId { name: it.name.clone(), not_before_ms: it.not_before_ms });
+    }
+    Ok(token)
 }
 
 fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
@@ -118,5 +145,54 @@ fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
         created_at_ms: token.created_at_ms,
         expires_ms: token.expires_ms,
         expired: token.expires_ms <= now_ms,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bellwether_core::auth::{LoginMethod, Rights, Session};
+
+    use super::super::secret::SESSION_PREFIX;
+    use super::*;
+    use crate::guard::Certificate;
+
+    fn create(auth: &Auth, kind: CallerKind, credential: Credential) -> ApiToken {
+        let (rights, address) = (Arc::new(Rights::all()), [127, 0, 0, 1].into());
+        let caller = Caller { name: "creator".into(), kind, rights, credential, address };
+        let request = v1::CreateTokenRequest { role: "admin".into(), ..Default::default() };
+        new_token(auth, &caller, request, 1).unwrap()
+    }
+
+    #[test]
+    fn a_token_and_those_that_it_creates_are_tied_to_its_creator() {
+        let (mut auth, secret) = (Auth::default(), format!("{SESSION_PREFIX}1"));
+        let (user, groups) = ("bob@corp".to_owned(), vec!["team@corp".to_owned()]);
+        let of_user = (Some(user.clone()), groups.clone(), None);
+        let session = Session { user, method: LoginMethod::Ldap, groups, expires_ms: 9 };
+        auth.sessions.insert(key_of(&secret), session);
+        let certificate = Certificate {
+            name: "root".into(),
+            serial: "a1".into(),
+            not_before_ms: 7,
+            not_after_ms: 9,
+        };
+        let id = CertificateId { name: "root".into(), not_before_ms: 7 };
+        for (kind, credential, expected) in [
+            (CallerKind::Ldap, Credential::Bearer(secret), of_user),
+            (
+                CallerKind::Certificate,
+                Credential::Certificate(certificate),
+                (None, vec![], Some(id)),
+            ),
+        ] {
+            let (parent, secret) = (create(&auth, kind, credential), format!("{TOKEN_PREFIX}1"));
+            auth.tokens.insert(key_of(&secret), parent.clone());
+            let child = create(&auth, CallerKind::Token, Credential::Bearer(secret));
+            for token in [parent, child] {
+                assert_eq!((token.owner, token.groups, token.certificate), expected);
+            }
+        }
     }
 }

@@ -139,6 +139,8 @@ fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)>
                 pool,
                 created_by: name.clone(),
                 owner: Some(name),
+                groups: Vec::new(),
+                certificate: None,
                 ceiling: Permission::ALL.iter().map(|it| it.name().to_owned()).collect(),
                 created_at_ms: 0,
                 expires_ms: state.events.back()?.at + 60_000,

@@ -76,7 +76,9 @@ pub async fn certificate(
                     format!("the certificate {serial}"),
                 ),
             };
-            let question = escape(&format!("Revoke {what}? This cannot be undone."));
+            let question = escape(&format!(
+                "Revoke {what}? Dependent API tokens are deleted too. This cannot be undone."
+            ));
             let instead = "`bell certificate list` shows the certificates";
             session.confirm(yes, &format!("certificate revoke {words}"), &question, instead)?;
             let request = v1::RevokeCertificateRequest { name, serial };

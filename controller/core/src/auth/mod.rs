@@ -152,8 +152,12 @@ pub struct ApiToken {
     pub role: String,
     pub pool: Option<String>,
     pub created_by: String,
-    /// The local user whose current rights limit it, and with whom it is deleted.
+    /// The local user or `USER@DIRECTORY` whose current rights limit it. It is deleted with the user or directory.
     pub owner: Option<String>,
+    /// The owner's directory groups at their last login.
+    pub groups: Vec<String>,
+    /// The certificate whose revocation deletes it.
+    pub certificate: Option<CertificateId>,
     /// The permissions that its creator had there. It gains no others when its role grows.
     pub ceiling: BTreeSet<String>,
     pub created_at_ms: u64,
@@ -161,6 +165,13 @@ pub struct ApiToken {
 }
 
 /// A renewal keeps the name and the start of validity, so these two identify a certificate with all its renewals.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CertificateId {
+    pub name: String,
+    pub not_before_ms: u64,
+}
+
+/// An administrator certificate that has been used.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct AdminCertificate {
     pub name: String,
@@ -185,11 +196,12 @@ pub fn directory_of(subject: &str) -> Option<&str> {
 }
 
 impl Auth {
-    /// Removes the grants and sessions of a directory's users and groups.
+    /// Removes the grants, sessions and tokens of a directory's users and groups.
     pub fn forget_directory(&mut self, name: &str) {
         let is_in = |it: &str| directory_of(it).is_some_and(|it| it.eq_ignore_ascii_case(name));
         self.grants.retain(|grant| !is_in(&grant.subject));
         self.sessions.retain(|_, session| !is_in(&session.user));
+        self.tokens.retain(|_, token| !token.owner.as_deref().is_some_and(is_in));
     }
 
     /// Removes the grants and tokens on a pool.

@@ -56,7 +56,7 @@ impl Auth {
     /// The permissions of the token's role that its creator had, and that its owner still has.
     pub fn rights_of_token(&self, token: &ApiToken) -> Rights {
         let pool = token.pool.as_deref();
-        let owner = token.owner.as_ref().map(|name| self.rights_of(name, &[]));
+        let owner = token.owner.as_ref().map(|name| self.rights_of(name, &token.groups));
         let mut permissions = self.role(&token.role).unwrap_or_default();
         permissions.retain(|it| {
             token.ceiling.contains(it.name())
@@ -78,6 +78,11 @@ impl Auth {
         let mut same = known.filter(|it| it.not_before_ms == not_before_ms && it.name == name);
         let by_name = self.revoked_names.get(name).filter(|it| not_before_ms <= it.not_before_ms);
         same.find_map(|it| it.revoked_ms).or(by_name.map(|it| it.revoked_ms))
+    }
+
+    pub(crate) fn has_revoked_creator(&self, token: &ApiToken) -> bool {
+        let certificate = token.certificate.as_ref();
+        certificate.is_some_and(|it| self.revoked_ms(&it.name, it.not_before_ms).is_some())
     }
 
     /// Whether a local user or a known certificate can manage access. Tokens expire and directories fail, so they

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use super::model::Model;
 use crate::auth::{
-    AdminCertificate, ApiToken, AuthChange, BuiltInRole, CustomRole, Grant, LoginMethod,
-    PasswordHash, PasswordProof, Permission, SESSION_MS, SESSIONS_PER_USER_MAX, Secret,
+    AdminCertificate, ApiToken, AuthChange, BuiltInRole, CertificateId, CustomRole, Grant,
+    LoginMethod, PasswordHash, PasswordProof, Permission, SESSION_MS, SESSIONS_PER_USER_MAX,
+    Secret,
 };
 use crate::command::Change;
+use crate::directories::{Directory, DirectoryChange, LdapSettings, Source};
 use crate::{Command, Outcome, RejectionKind, State};
 
 fn apply(state: &mut State, at: u64, change: AuthChange) -> Result<(), RejectionKind> {
@@ -187,6 +189,70 @@ fn a_revocation_covers_renewals_and_spares_later_certificates() {
     let revoked = [99, 200, 201, 900].map(|start| state.auth.revoked_ms("bob", start));
     assert_eq!(revoked, [Some(6), Some(6), None, Some(6)]);
     assert_eq!(state.auth.revoked_ms("eve", 100), None);
+}
+
+fn viewer_token(name: &str) -> ApiToken {
+    let ceiling = ["vm.view".to_owned()].into();
+    ApiToken { name: name.into(), role: "viewer".into(), ceiling, ..ApiToken::default() }
+}
+
+#[test]
+fn a_revoked_certificate_takes_its_tokens_with_it() {
+    let mut state = with_ada("admin");
+    let create = |key: &str, name: &str, not_before_ms| {
+        let certificate = Some(CertificateId { name: name.into(), not_before_ms });
+        let token = ApiToken { certificate, ..viewer_token(key) };
+        AuthChange::CreateToken { key: key.into(), token }
+    };
+    for (key, name, start) in [("a", "bob", 100), ("b", "bob", 200), ("c", "eve", 100)] {
+        apply(&mut state, 1, create(key, name, start)).unwrap();
+    }
+    note(&mut state, "a1", "bob", 100);
+    apply(&mut state, 2, AuthChange::RevokeSerial { serial: "a1".into(), current: None }).unwrap();
+    assert_eq!(Vec::from_iter(state.auth.tokens.keys()), ["b", "c"]);
+    let by_name = AuthChange::RevokeName { name: "bob".into(), not_before_ms: 200, current: None };
+    apply(&mut state, 3, by_name).unwrap();
+    assert_eq!(Vec::from_iter(state.auth.tokens.keys()), ["c"]);
+    assert_eq!(apply(&mut state, 4, create("d", "bob", 200)), Err(RejectionKind::Denied));
+    apply(&mut state, 5, create("d", "bob", 201)).unwrap();
+}
+
+#[test]
+fn a_directory_users_token_follows_their_grants_groups_and_directory() {
+    let mut state = with_ada("admin");
+    let corp = Directory { source: Source::Ldap(LdapSettings::default()), ca_pem: String::new() };
+    state.directories.all.insert("corp".into(), corp);
+    let team = || Grant { is_group: true, ..grant("team@corp", "viewer") };
+    let create = || {
+        let (owner, groups) = (Some("bob@corp".into()), vec!["team@corp".into()]);
+        let token = ApiToken { owner, groups, ..viewer_token("ci") };
+        AuthChange::CreateToken { key: "k".into(), token }
+    };
+    let log_in = |user: &str| AuthChange::OpenSession {
+        key: user.into(),
+        user: user.into(),
+        method: LoginMethod::Ldap,
+        groups: vec!["other@corp".into()],
+        proof: None,
+    };
+    apply(&mut state, 1, create()).unwrap();
+    apply(&mut state, 1, helpdesk(&["vm.power"])).unwrap();
+    for (change, may_view) in [
+        (AuthChange::AddGrant(team()), true),
+        (AuthChange::RemoveGrant(team()), false),
+        (AuthChange::AddGrant(team()), true),
+        (AuthChange::AddGrant(Grant { is_group: true, ..grant("other@corp", "helpdesk") }), true),
+        (log_in("eve@corp"), true),
+        (log_in("bob@corp"), false),
+    ] {
+        apply(&mut state, 2, change).unwrap();
+        let rights = state.auth.rights_of_token(&state.auth.tokens["k"]);
+        assert_eq!(rights.has(Permission::VmView), may_view);
+    }
+    let change = Change::Directory(DirectoryChange::Delete { name: "corp".into() });
+    assert_eq!(state.apply(Command { at: 3, change }), Outcome::Done);
+    assert!(state.auth.tokens.is_empty());
+    assert_eq!(apply(&mut state, 4, create()), Err(RejectionKind::NotFound));
 }
 
 #[test]

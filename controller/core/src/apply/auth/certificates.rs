@@ -26,7 +26,8 @@ impl Auth {
         Outcome::Done
     }
 
-    /// Makes a revocation, unless it covers the caller's certificate and leaves no administrator.
+    /// Makes a revocation, unless it covers the caller's certificate and leaves no administrator. It deletes the
+    /// tokens of the certificates that it covers.
     pub(super) fn revoke(
         &mut self,
         at: u64,
@@ -44,7 +45,8 @@ impl Auth {
                  `bell user create NAME --role admin`",
             ));
         }
-        *self = after;
+        *self = after.clone();
+        self.tokens.retain(|_, token| !after.has_revoked_creator(token));
         Ok(Outcome::Done)
     }
 

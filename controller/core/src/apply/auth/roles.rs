@@ -120,8 +120,17 @@ impl State {
         }
         let others = || self.auth.tokens.values().filter(|it| it.name != token.name);
         check_count("API tokens", others().count(), TOKENS_MAX)?;
+        if self.auth.has_revoked_creator(&token) {
+            return Err(Rejection::denied(
+                "the creator's certificate has just been revoked; create the token as another administrator",
+            ));
+        }
         if let Some(owner) = &token.owner {
-            self.auth.user(owner)?;
+            if owner.contains('@') {
+                self.check_directory_subject(owner)?;
+            } else {
+                self.auth.user(owner)?;
+            }
             let owned = others().filter(|it| it.owner == token.owner).count();
             check_count("API tokens for each user", owned, TOKENS_PER_USER_MAX)?;
         }

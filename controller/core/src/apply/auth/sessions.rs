@@ -2,8 +2,8 @@
 
 use super::Applied;
 use crate::auth::{
-    Auth, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SESSIONS_MAX, SESSIONS_PER_USER_MAX,
-    Session,
+    ApiToken, Auth, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SESSIONS_MAX,
+    SESSIONS_PER_USER_MAX, Session,
 };
 use crate::command::{Outcome, Rejection};
 use crate::state::State;
@@ -18,7 +18,10 @@ impl State {
     ) -> Applied {
         match session.method {
             LoginMethod::Local => self.auth.accept_proof(at, &session.user, proof)?,
-            LoginMethod::Ldap | LoginMethod::Oidc => self.check_directory_login(&session)?,
+            LoginMethod::Ldap | LoginMethod::Oidc => {
+                self.check_directory_login(&session)?;
+                self.auth.update_groups_of_tokens(&session);
+            }
         }
         self.auth.end_oldest_session(SESSIONS_PER_USER_MAX, |it| it.user == session.user);
         self.auth.end_oldest_session(SESSIONS_MAX, |_| true);
@@ -63,6 +66,18 @@ impl Auth {
         user.totp_step = proof.totp_step.unwrap_or(user.totp_step);
         user.last_login_ms = at;
         Ok(())
+    }
+
+    /// A login is the only time at which the cluster learns a directory user's groups.
+    fn update_groups_of_tokens(&mut self, login: &Session) {
+        let is_stale =
+            |it: &ApiToken| it.owner.as_ref() == Some(&login.user) && it.groups != login.groups;
+        // A mutable borrow copies the shared table.
+        if self.tokens.values().any(is_stale) {
+            for token in self.tokens.values_mut().filter(|token| is_stale(token)) {
+                token.groups.clone_from(&login.groups);
+            }
+        }
     }
 
     /// Makes room for one more among the selected sessions.
