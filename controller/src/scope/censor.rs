@@ -1,16 +1,19 @@
-//! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, and other pools' VMs.
+//! Removes from replies and errors what a caller is not to know: a VM's secrets, nodes, host paths, and other
+//! pools' VMs.
 //!
 //! Reasons, logs and events are stored as finished sentences, so names are found in their text.
 
 use std::cell::OnceCell;
 use std::collections::HashSet;
+use std::path::Path;
 
 use bellwether_core::State;
 use bellwether_core::auth::Permission;
+use bellwether_core::catalog::VolumeKind;
 use bellwether_proto::v1;
 use tonic::{Code, Status};
 
-use super::Scope;
+use super::{Scope, paths};
 
 /// What follows one of these phrases describes the nodes and their load.
 const PLACEMENT_DETAILS: [&str; 2] =
@@ -42,6 +45,9 @@ impl Scope {
             }
             vm.reason = self.censor(state, &vm.reason, "");
             vm.pending = self.censor(state, &vm.pending, "");
+            for line in vm.checkpoints.iter_mut().flat_map(|it| &mut it.restore_changes) {
+                *line = self.without_paths(state, line);
+            }
         }
         if !self.sees_nodes() {
             vm.node.clear();
@@ -54,21 +60,38 @@ impl Scope {
     }
 
     pub fn censor_error(&self, state: &State, status: Status) -> Status {
-        // These repeat the caller's own words, and must read the same whether or not those name something.
+        if self.sees("") {
+            return status;
+        }
+        // These repeat the caller's own words, and must read the same whether or not those name something hidden.
         let is_echo = matches!(
             status.code(),
             Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
         );
-        if is_echo || self.sees("") {
-            return status;
-        }
-        let text = self.censor(state, status.message(), "");
+        let text = match is_echo {
+            true => self.without_paths(state, status.message()),
+            false => self.censor(state, status.message(), ""),
+        };
         Status::with_metadata(status.code(), text, status.metadata().clone())
     }
 
     /// [`Censor::text`] for a single text.
     pub fn censor(&self, state: &State, text: &str, subject: &str) -> String {
         self.censoring(state).text(text, subject)
+    }
+
+    /// Names the managed disks and images that the caller sees, and hides every other path.
+    fn without_paths(&self, state: &State, text: &str) -> String {
+        if self.may_use_host_paths() {
+            return text.to_owned();
+        }
+        paths::replace(text, |path| {
+            let named = state.volume_at(Path::new(path)).filter(|it| {
+                matches!(it.kind, VolumeKind::Disk | VolumeKind::Image)
+                    && self.sees_volume(state, it)
+            });
+            named.map_or(HIDDEN, |volume| volume.name.as_str())
+        })
     }
 
     fn hides_vm(&self, state: &State, name: &str) -> bool {
@@ -89,6 +112,7 @@ impl Censor<'_> {
         for text in task.log.iter_mut().map(|line| &mut line.text).chain([&mut task.error]) {
             *text = self.text(text, &task.vm_name);
         }
+        task.subject = self.text(&task.subject, "");
         if !self.scope.sees_nodes() {
             (task.source, task.destination) = (String::new(), String::new());
         }
@@ -106,7 +130,9 @@ impl Censor<'_> {
         if self.scope.sees("") {
             return text.to_owned();
         }
-        let mut rest = if self.scope.sees_nodes() { text } else { without_placement(text) };
+        let text = if self.scope.sees_nodes() { text } else { without_placement(text) };
+        let text = self.scope.without_paths(self.state, text);
+        let mut rest = text.as_str();
         let (mut shown, mut is_in_list) = (String::new(), false);
         let is_in_name = |it: char| it.is_ascii_alphanumeric() || it == '-';
         while let Some(start) = rest.find(is_in_name) {

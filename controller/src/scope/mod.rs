@@ -12,6 +12,7 @@
 
 mod censor;
 mod check;
+mod paths;
 mod service;
 mod spec;
 #[cfg(test)]

@@ -255,3 +255,25 @@ fn texts_name_no_node_and_no_vm_of_another_pool() {
     let reused = "VM secret was deleted";
     assert_eq!(scope.censor(&state, reused, "secret"), reused);
 }
+
+#[test]
+fn texts_and_errors_name_disks_and_show_no_host_path() {
+    let (state, scope) = (cluster(), operator(Some("dev"), Permission::VmView));
+    let no_path = "10.0.0.0/24, a /24, 5 MiB/s, https://example.com/a, I/O, 1 / 2";
+    for (text, shown) in [
+        ("add disk /s/own, remove disk /s/debian.", "add disk own, remove disk debian."),
+        ("/s/theirs /s/windows /s/snapshot /s/none", "(hidden) (hidden) (hidden) (hidden)"),
+        ("sealed in /s/state/ü.1 (7 bytes)", "sealed in (hidden) (7 bytes)"),
+        ("open /dev/disk/by-path/ip-1:3260: I/O error", "open (hidden): I/O error"),
+        ("`/srv/a b` or \"/s/own\" (/srv/my disks/a)", "`(hidden)` or \"own\" ((hidden))"),
+        ("run `bell x path=/s/own`", "run `bell x path=own`"),
+        (no_path, no_path),
+    ] {
+        let event = v1::Event { text: text.into(), ..Default::default() };
+        assert_eq!(scope.censoring(&state).event(event).text, shown);
+        for code in [Code::NotFound, Code::FailedPrecondition] {
+            assert_eq!(scope.censor_error(&state, Status::new(code, text)).message(), shown);
+        }
+        assert_eq!(operator(None, Permission::VmView).censor(&state, text, ""), text);
+    }
+}
