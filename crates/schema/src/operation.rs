@@ -144,10 +144,12 @@ impl Operation {
         }
     }
 
-    /// The field of the reply that names the tasks which the request started.
+    /// The field of the reply that names the tasks which the request started. A stream has none: its reply lasts
+    /// until the work is done.
     pub fn task_field(&self) -> Option<FieldDescriptor> {
         self.method.output().fields().find(|field| {
             !self.read_only
+                && !self.method.is_server_streaming()
                 && matches!(field.name(), "task" | "tasks")
                 && field.kind() == Kind::Uint64
         })

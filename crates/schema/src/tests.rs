@@ -111,6 +111,12 @@ fn the_openapi_file_is_current() {
 }
 
 #[test]
+fn only_a_reply_that_precedes_the_work_names_a_task_to_wait_for() {
+    assert!(named("StartVm").task_field().is_some());
+    assert!(named("CloneVm").task_field().is_none());
+}
+
+#[test]
 fn json_has_every_field_and_reads_back() {
     let vm = v1::Vm {
         epoch: u64::MAX,
