@@ -104,7 +104,7 @@ impl Failure {
             "" => status.code().description(),
             message => message,
         };
-        let said = said.strip_prefix(&format!("cannot {what}: ")).unwrap_or(said);
+        let said = &without_repeats(what, said);
         let is_rate_limited =
             status.metadata().get(CODE_HEADER).is_some_and(|it| it == "rate_limited");
         match exit {
@@ -123,6 +123,14 @@ impl Failure {
             },
         }
     }
+}
+
+/// Removes what `cannot {what}: ` already says: itself, and the `VM NAME: ` before each problem.
+fn without_repeats(what: &str, said: &str) -> String {
+    let said = said.strip_prefix(&format!("cannot {what}: ")).unwrap_or(said);
+    let Some((_, name)) = what.rsplit_once(" VM ") else { return said.to_owned() };
+    let label = format!("VM {name}: ");
+    said.strip_prefix(&label).unwrap_or(said).replace(&format!("; {label}"), "; ")
 }
 
 /// What a command is about, so that a remedy can name the next command.
@@ -247,6 +255,18 @@ mod tests {
             Failure::from_status("migrate VM web-1", &Subject::Vm("web-1".into()), &status);
         assert_eq!(failure.message, "cannot migrate VM web-1: VM web-1 is already on node n1");
         assert!(failure.remedy.unwrap().contains("bell vm show web-1"));
+    }
+
+    #[test]
+    fn a_refusal_names_its_vm_once() {
+        for (said, expected) in [
+            ("VM web: no kernel; VM web: no disk", "cannot create VM web: no kernel; no disk"),
+            ("VM web-2: no kernel", "cannot create VM web: VM web-2: no kernel"),
+        ] {
+            let status = Status::invalid_argument(said);
+            let failure = Failure::from_status("create VM web", &Subject::Cluster, &status);
+            assert_eq!(failure.message, expected);
+        }
     }
 
     #[test]

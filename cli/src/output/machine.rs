@@ -67,6 +67,7 @@ fn note(vm: &v1::Vm) -> String {
         ("", 0, "") if vm.guest.as_ref().is_some_and(|guest| guest.heartbeat == "lost") => {
             "heartbeat lost".to_owned()
         }
+        ("", 0, "administrator") => "paused by an administrator".to_owned(),
         ("", 0, reason) => reason.to_owned(),
         ("", task, _) => format!("task {task}"),
         (pending, _, _) => pending.to_owned(),

@@ -85,6 +85,13 @@ fn vms_say_what_keeps_them() {
 }
 
 #[test]
+fn a_paused_vm_says_who_paused_it() {
+    let paused = v1::Vm { reason: "administrator".into(), ..vm_of("a", "paused", "n1") };
+    let table = vms(&[paused]).render(None);
+    assert!(table.contains("paused by an administrator"), "{table}");
+}
+
+#[test]
 fn a_long_note_is_folded_at_a_terminal_and_whole_for_a_program() {
     let pending = "n1: 128 MiB left, 256 wanted; n2: draining; n3: unknown since 12:00; ".repeat(3);
     let vms = vms(&[v1::Vm { pending: pending.clone(), ..vm_of("web-1", "stopped", "") }]);
