@@ -38,11 +38,7 @@ async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(),
         .await?;
     let ended = session.wait(cluster, &[id]).await?.and_then(|mut tasks| tasks.pop());
     let task = ended.or(task).unwrap_or_default();
-    if task.outcome == "done" {
-        let message = format!("task {id} completed before it could be cancelled");
-        let remedy = format!("see its result with `bell task show {id}`");
-        return Err(Failure::new(Exit::Conflict, message).remedy(remedy));
-    }
+    check_in_time(&task)?;
     let json = json!({ "task": task.to_json(), "note": note });
     session.output.result(&json, || {
         let state = if task.outcome == "running" { "is being" } else { "was" };
@@ -51,10 +47,46 @@ async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(),
     })
 }
 
+/// Fails if a task has ended in another way than by its cancellation.
+fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
+    let v1::Task { id, error, .. } = task;
+    let message = match task.outcome.as_str() {
+        "done" => format!("task {id} completed before it could be cancelled"),
+        "failed" if !was_cancelled(task) => {
+            format!("task {id} failed before it could be cancelled: {error}")
+        }
+        _ => return Ok(()),
+    };
+    let remedy = format!("see its result with `bell task show {id}`");
+    Err(Failure::new(Exit::Conflict, message).remedy(remedy))
+}
+
+/// The API marks a cancelled task by the beginning of its error.
+pub(super) fn was_cancelled(task: &v1::Task) -> bool {
+    task.error.starts_with("cancelled by ")
+}
+
 pub(super) async fn get(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {
     cluster
         .ask(&format!("show task {id}"), &Subject::Task(id), async |mut client| {
             client.get_task(v1::TaskRequest { id }).await
         })
         .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_that_failed_for_another_reason_was_not_cancelled() {
+        let failed = |error: &str| {
+            let (outcome, error) = ("failed".into(), error.into());
+            check_in_time(&v1::Task { id: 7, outcome, error, ..Default::default() })
+        };
+        assert!(failed("cancelled by ann").is_ok());
+        let failure = failed("no space left").unwrap_err();
+        assert_eq!(failure.exit, Exit::Conflict);
+        assert_eq!(failure.message, "task 7 failed before it could be cancelled: no space left");
+    }
 }

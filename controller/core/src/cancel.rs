@@ -19,16 +19,10 @@ use crate::task::{Step, Task, TaskKind, Then};
 /// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
 /// pause would be taken for a time from another leader's clock.
 pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::apply::BACKOFF_MS_MAX;
-/// How the error of every cancelled task begins.
-const CANCELLED_BY: &str = "cancelled by ";
 
-/// The error with which a cancelled task ends.
+/// The error with which a cancelled task ends. Clients recognise it by its first two words.
 pub fn cancelled_by(who: &str) -> String {
-    format!("{CANCELLED_BY}{who}")
-}
-
-pub fn is_cancellation(error: &str) -> bool {
-    error.starts_with(CANCELLED_BY)
+    format!("cancelled by {who}")
 }
 
 /// How a task is cancelled.
@@ -55,6 +49,20 @@ pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> 
         (_, Step::PreCopy(None) | Step::Checkpoint, _) => Ok(Undo::Through(Step::Cancel(error))),
         _ => Err(why_not(task, vm)),
     }
+}
+
+/// Whether a task only delays a shutdown, and can be cancelled.
+pub(crate) fn yields_to_shutdown(task: &Task, vm: &Vm) -> bool {
+    match task.kind {
+        TaskKind::Migrate | TaskKind::Checkpoint => can_interrupt(task, vm),
+        TaskKind::MoveDisk => task.step == Step::CopyDisk,
+        _ => false,
+    }
+}
+
+/// Whether a task can be cancelled, and is not cleaning up already.
+pub(crate) fn can_interrupt(task: &Task, vm: &Vm) -> bool {
+    undo(task, vm, String::new()).is_ok_and(|it| !matches!(it, Undo::Nothing))
 }
 
 /// Why a task is not cancelled, and what to do instead.

@@ -16,6 +16,9 @@
 //! | has rebooted | the failover waits, unless the VM is to be stopped |
 //! | is fenced | the failover goes ahead: an operator has confirmed it, or it was already powered off |
 //!
+//! A migration whose destination is lost after the seal resumes at the source, unless the destination may have been
+//! told to run. Then only fencing can make it safe, and the migration waits.
+//!
 //! A failover that is under way finishes its current attempt, which may have shut the old runner out already, and
 //! begins no other. If the old runner returns, it is reinstated.
 
@@ -37,6 +40,8 @@ pub const VMS_MAX: usize = 1_000;
 
 /// Why a failover that has begun does not continue.
 pub(crate) const WAITING: &str = "failover is suspended; `bell cluster status` shows until when";
+/// How the reason begins for which a migration waits for its unreachable destination.
+pub(crate) const STRANDED: &str = "the migration cannot finish or be undone: ";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Suspension {

@@ -90,6 +90,7 @@ use bellwether_types::{
 
 pub use self::proof_only::proof_only_spec;
 pub(crate) use self::proof_only::without_placement;
+pub(crate) use self::suspended::is_stranded;
 use self::unresumed::asks_claim_first;
 pub use self::unresumed::held_with;
 use crate::apply::is_due;
@@ -175,7 +176,7 @@ pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) ->
     };
     if let Some(lost) = lost_runner(state, vm) {
         return match state.awaits_runner(vm.id, lost) {
-            true => Action::Wait { until: u64::MAX },
+            true => suspended::await_runner(state, task, vm, lost),
             false => Action::Advance(StepEvent::RunnerLost { node: lost.node }),
         };
     }
@@ -229,6 +230,7 @@ pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -
         // It was proposed behind a step whose commit is under way.
         Ordering::Less => false,
         Ordering::Greater => true,
+        Ordering::Equal if is_stranded(state, current) => true,
         Ordering::Equal => matches!(
             next_action(state, observed, current, now),
             Action::Advance(StepEvent::RunnerLost { .. } | StepEvent::Failed { .. })
@@ -552,6 +554,8 @@ fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Ru
 pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> {
     let vm = state.vms.get(&task.vm)?;
     match (&task.step, &vm.place) {
+        // The leader that asks has not told the destination to run, so the source can resume without fencing.
+        (Step::Resume { .. }, _) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
         (_, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => None,
         (Step::Choose, Place::Revoked(old)) if state.holds_failover(vm.id, old) => None,
         // No answer proves nothing, so the locks have to: they are busy for as long as it lives.
@@ -565,8 +569,6 @@ pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> 
             Step::Prepare(_)
             | Step::TakeOver(_)
             | Step::Load(_)
-            // Who asks under it has not told anybody to run yet.
-            | Step::Resume { .. }
             | Step::Purge(_)
             | Step::PreCopy(_)
             | Step::CopyDisk

@@ -104,13 +104,29 @@ pub struct Leaving {
     pub is_drained: bool,
 }
 
+impl Leaving {
+    /// The second half of the timeout is left for parking.
+    fn is_too_late_to_migrate(&self, now: u64) -> bool {
+        has_passed(self.since, self.timeout_ms / 2, now)
+    }
+
+    fn guest_timeout_ms(&self) -> u64 {
+        GUEST_TIMEOUT_MS.min(self.timeout_ms / 4)
+    }
+
+    /// Whether a guest has just the time left to shut down.
+    fn is_too_late_to_save(&self, now: u64) -> bool {
+        has_passed(self.since, self.timeout_ms - self.guest_timeout_ms(), now)
+    }
+}
+
 /// A VM that a shutdown takes down.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Parked {
     pub vm: VmId,
     /// Where it ran; none if it was waiting for a node.
     pub node: Option<NodeId>,
-    /// False if an operator was already stopping or saving it.
+    /// False if an operator was already stopping or saving it, or has asked for that since.
     pub returns: bool,
     pub stage: ParkStage,
 }
@@ -214,7 +230,7 @@ impl State {
         let parked = self.shutdown.parked.get(&vm)?;
         let of_host = || {
             let leaving = parked.node.and_then(|node| self.shutdown.leaving.get(&node));
-            leaving.map_or(GUEST_TIMEOUT_MS, |it| GUEST_TIMEOUT_MS.min(it.timeout_ms / 4))
+            leaving.map_or(GUEST_TIMEOUT_MS, Leaving::guest_timeout_ms)
         };
         let timeout_ms =
             self.shutdown.cluster.as_ref().map_or_else(of_host, |it| it.guest_timeout_ms);
@@ -225,7 +241,7 @@ impl State {
 /// The commands that advance the shutdowns under way.
 pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
     let mut changes: Vec<_> = host::returns(state, now).into_iter().map(Change::Shutdown).collect();
-    changes.extend(host::cancellations(state));
+    changes.extend(host::cancellations(state, now));
     match &state.shutdown.cluster {
         Some(shutdown) => changes.extend(cluster::plan(state, shutdown, now)),
         None => changes.extend(host::plan(state, now).into_iter().map(Change::Shutdown)),

@@ -390,6 +390,8 @@ pub struct Task {
     pub log: Vec<(u64, String)>,
     /// The pool that its VM was in; empty for none.
     pub pool: String,
+    /// It has ended, or is cleaning up, because it was cancelled, and not because something failed.
+    pub is_cancelled: bool,
 }
 
 /// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.

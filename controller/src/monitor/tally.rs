@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bellwether_core::cancel::is_cancellation;
 use bellwether_core::{State, Task, TaskKind};
 use bellwether_types::TaskId;
 use prometheus_client::metrics::histogram::Histogram;
@@ -31,8 +30,8 @@ impl Outcomes {
     }
 
     fn add(&mut self, task: &Task, seconds: Option<f64>) {
-        if let Some(Err(error)) = &task.outcome {
-            self.failed += u64::from(!is_cancellation(error));
+        if let Some(Err(_)) = &task.outcome {
+            self.failed += u64::from(!task.is_cancelled);
             return;
         }
         self.done += 1;

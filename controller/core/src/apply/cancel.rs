@@ -1,10 +1,10 @@
 //! Cancels tasks. [`crate::cancel`] has the rules for those of VMs.
 
-use bellwether_types::TaskId;
+use bellwether_types::{TaskId, VmId};
 
 use super::Applied;
 use super::transition::{Next, Transition};
-use crate::cancel::{MIGRATION_PAUSE_MS, Undo, cancelled_by, is_cancellation, undo};
+use crate::cancel::{MIGRATION_PAUSE_MS, Undo, cancelled_by, undo};
 use crate::cluster_task::ClusterTaskKind;
 use crate::command::{Outcome, Rejection};
 use crate::state::{Desired, Place, State};
@@ -12,6 +12,8 @@ use crate::task::{Step, Task, TaskKind, TaskRequest};
 use crate::version::MAINTENANCE;
 
 pub(super) const ENDED: &str = "it has already ended";
+pub(super) const FAILING: &str =
+    "it has already failed, and is cleaning up; `bell task show` has the reason when it has ended";
 
 impl State {
     pub(super) fn cancel_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
@@ -32,17 +34,9 @@ impl State {
         }
     }
 
-    /// Cancels a migration if that is still safe, and says whether it did. It updates the index itself, so it is for
-    /// commands that name no VM in `Change::vm`.
-    pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, by: &str) -> bool {
-        let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
-        let Some(vm) = migration.map(|task| task.vm) else { return false };
-        let before = self.unindex(vm);
-        let is_cancelled = self.cancel_vm_task(at, id, by).is_ok();
-        self.forget_processors(vm);
-        self.settle_placement(vm);
-        self.reindex(vm, before);
-        is_cancelled
+    /// Cancels a VM's migration if that is still safe. Only for commands that name no VM in `Change::vm`.
+    pub(super) fn cancel_migration(&mut self, at: u64, id: TaskId, vm: VmId, by: &str) {
+        let _too_late = self.change_and_settle(at, Some(vm), |it| it.cancel_vm_task(at, id, by));
     }
 
     fn cancel_vm_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
@@ -50,21 +44,19 @@ impl State {
             return Err(Rejection::not_found(format!("there is no task {id}")));
         };
         let Some(vm) = self.vms.get(&task.vm).filter(|_| task.outcome.is_none()) else {
-            return match &task.outcome {
-                Some(Err(error)) if is_cancellation(error) => Ok(Outcome::Unchanged),
-                _ => Err(refused(id, ENDED)),
-            };
+            return already(task, ENDED);
         };
         if task.kind == TaskKind::MoveDisk {
             return self.cancel_disk_move(at, id, by);
         }
         let next = match undo(task, vm, cancelled_by(by)).map_err(|why| refused(id, &why))? {
             Undo::End => Next::Failed(cancelled_by(by)),
-            Undo::Nothing => return Ok(Outcome::Unchanged),
+            Undo::Nothing => return already(task, FAILING),
             Undo::Through(step) => Next::Step(step),
         };
         let (mut task, vm) = (task.clone(), vm.clone());
         task.say(at, format!("{by} asked to cancel the task"));
+        task.is_cancelled = true;
         self.settle(at, task, vm, next);
         Ok(Outcome::Done)
     }
@@ -98,6 +90,7 @@ impl State {
         let (mut task, mut vm) = (task.clone(), vm.clone());
         task.say(at, format!("{} asked to stop the VM", request.by));
         if undo(&task, &vm, error.clone()).is_ok() {
+            task.is_cancelled = true;
             self.settle(at, task, vm, Next::Failed(error));
             return Ok(None);
         }
@@ -133,6 +126,11 @@ impl Transition<'_> {
             (next, _) => next,
         }
     }
+}
+
+/// The reply for a task that has nothing left to cancel. Only a repeated cancellation succeeds.
+pub(super) fn already(task: &Task, why: &str) -> Applied {
+    if task.is_cancelled { Ok(Outcome::Unchanged) } else { Err(refused(task.id, why)) }
 }
 
 pub(super) fn refused(id: TaskId, why: &str) -> Rejection {

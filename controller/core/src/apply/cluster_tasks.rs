@@ -3,6 +3,7 @@
 use bellwether_types::TaskId;
 
 use super::{About, Applied};
+use crate::cancel::cancelled_by;
 use crate::cluster_task::{COPIES_MAX, ClusterTask, ClusterTaskKind, CopyChange, ENDED_MAX};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
@@ -40,12 +41,25 @@ impl State {
 
     /// Ends a task under way, with a line in its log and an event.
     pub(crate) fn end_cluster_task(&mut self, at: u64, id: TaskId, outcome: Result<(), String>) {
+        self.close_cluster_task(at, id, outcome, false);
+    }
+
+    /// The same for a task that ends because it was cancelled.
+    pub(super) fn end_as_cancelled(&mut self, at: u64, id: TaskId, by: &str) {
+        self.close_cluster_task(at, id, Err(cancelled_by(by)), true);
+    }
+
+    fn close_cluster_task(
+        &mut self,
+        at: u64,
+        id: TaskId,
+        outcome: Result<(), String>,
+        is_cancelled: bool,
+    ) {
         let Some(task) = self.active_cluster_task(id) else { return };
         let (level, text) = match &outcome {
             Ok(()) => (Level::Info, "is done".to_owned()),
-            Err(error) if crate::cancel::is_cancellation(error) => {
-                (Level::Info, format!("was {error}"))
-            }
+            Err(error) if is_cancelled => (Level::Info, format!("was {error}")),
             Err(error) => (Level::Error, format!("failed: {error}")),
         };
         (task.outcome, task.ended_at) = (Some(outcome), at);
@@ -54,7 +68,7 @@ impl State {
         self.trim_cluster_tasks(is_copy);
     }
 
-    /// Lets a task that has ended go on.
+    /// Resumes a task that has ended.
     pub(crate) fn reopen_cluster_task(&mut self, at: u64, id: TaskId) {
         let Some(task) = self.cluster_tasks.get_mut(&id) else { return };
         if task.outcome.take().is_some() {
@@ -80,10 +94,14 @@ impl State {
                 Ok(Outcome::Task(id))
             }
             CopyChange::End { task, outcome } => {
-                if self.active_cluster_task(task).is_none_or(|it| it.copy.is_none()) {
+                let Some(copy) = self.active_cluster_task(task).and_then(|it| it.copy.as_ref())
+                else {
                     return Ok(Outcome::Unchanged);
-                }
-                self.end_cluster_task(at, task, outcome);
+                };
+                // The request may have failed before it noticed the cancellation.
+                let asked = copy.cancelled_by.as_deref().map(cancelled_by);
+                let is_cancelled = asked.is_some_and(|error| outcome == Err(error));
+                self.close_cluster_task(at, task, outcome, is_cancelled);
                 Ok(Outcome::Done)
             }
         }

@@ -5,6 +5,8 @@ use std::path::Path;
 use bellwether_types::size::describe;
 use bellwether_types::{TaskId, VmId};
 
+use super::cancel::{FAILING, already, refused};
+use super::profile::no_vm;
 use super::transition::Next;
 use super::{About, Applied, check_size};
 use crate::catalog::{CopiedAt, VolumeKind, VolumeState};
@@ -18,8 +20,7 @@ use crate::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
 impl State {
     pub(super) fn change_disk_move(&mut self, at: u64, change: DiskMoveChange) -> Applied {
         let id = change.vm();
-        let gone = || Rejection::not_found(format!("there is no VM {id}"));
-        let mut vm = self.vms.get(&id).cloned().ok_or_else(gone)?;
+        let mut vm = self.vms.get(&id).cloned().ok_or_else(|| no_vm(id))?;
         match change {
             DiskMoveChange::Begin { disks, keep_source, bytes_per_s, by, .. } => {
                 let sources = Vec::from_iter(disks.iter().map(|disk| disk.from.as_str()));
@@ -140,6 +141,8 @@ impl State {
             self.settle(at, task, vm, Next::Done("no disk is left to move".into()));
             return Ok(Outcome::Done);
         };
+        // These end the task with an error of their own.
+        task.is_cancelled &= !matches!(event, StepEvent::GuestEnded | StepEvent::TimedOut);
         let next = match (task.step.clone(), event) {
             (_, StepEvent::GuestEnded) => {
                 Next::Failed(format!("VM {} has stopped during its disk move", vm.spec.name))
@@ -207,24 +210,23 @@ impl State {
 
     /// Cancels the copy under way and those that wait. A disk that was switched stays on its target.
     pub(super) fn cancel_disk_move(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
-        let Some(task) = self.tasks.get(&id) else { return Ok(Outcome::Unchanged) };
+        let Some(task) = self.tasks.get_mut(&id) else { return Ok(Outcome::Unchanged) };
         let error = crate::cancel::cancelled_by(by);
         if task.step == Step::CopyDisk {
+            task.is_cancelled = true;
             let step_no = task.step_no;
             return self.advance(at, id, step_no, StepEvent::Failed { error, retry: Retry::Never });
         }
         match self.vms.get_mut(&task.vm).and_then(|vm| vm.profile.disk_move.as_mut()) {
-            Some(moving) if moving.is_switched && moving.disks.len() == 1 => {
-                Err(Rejection::conflict(format!(
-                    "cannot cancel task {id}: the disk has already been switched to its target; to move it \
-                     back, run `bell vm disk move` again"
-                )))
-            }
+            Some(moving) if moving.is_switched && moving.disks.len() == 1 => Err(refused(
+                id,
+                "the disk has already been switched to its target; to move it back, run `bell vm disk move` again",
+            )),
             Some(moving) if moving.failure.is_none() => {
-                moving.failure = Some(error);
+                (moving.failure, task.is_cancelled) = (Some(error), true);
                 Ok(Outcome::Done)
             }
-            _ => Ok(Outcome::Unchanged),
+            _ => already(task, FAILING),
         }
     }
 

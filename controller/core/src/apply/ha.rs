@@ -2,6 +2,7 @@
 
 use bellwether_types::VmId;
 
+use super::profile::no_vm;
 use super::{About, Applied};
 use crate::command::{Outcome, Rejection};
 use crate::ha::{DURATION_MS_MAX, DURATION_MS_MIN, HaChange, Suspension, VMS_MAX, WAITING};
@@ -29,7 +30,7 @@ impl State {
         }
         if let Some(id) = vm {
             if !self.vms.contains_key(&id) {
-                return Err(Rejection::not_found(format!("there is no VM {id}")));
+                return Err(no_vm(id));
             }
             if self.ha.vms.len() >= VMS_MAX && !self.ha.vms.contains_key(&id) {
                 return Err(Rejection::conflict(format!(

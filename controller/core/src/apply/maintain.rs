@@ -118,13 +118,12 @@ impl State {
         it.hosts = it.hosts.into_iter().skip(1).collect();
         (it.hosts_done, it.has_run, it.reboot_from) = (it.hosts_done + 1, false, None);
         (it.attempt, it.drained) = (1, None);
-        let outcome = match &it.cancelled_by {
-            Some(by) => Err(crate::cancel::cancelled_by(by)),
-            None if it.hosts.is_empty() => Ok(()),
+        match &it.cancelled_by {
+            Some(by) => self.end_as_cancelled(at, it.task, by),
+            None if it.hosts.is_empty() => self.end_cluster_task(at, it.task, Ok(())),
             None => return self.enter_step(at, it, HostStep::Check),
-        };
+        }
         self.maintenance = None;
-        self.end_cluster_task(at, it.task, outcome);
     }
 
     fn enter_step(&mut self, at: u64, mut it: Maintenance, step: HostStep) {
@@ -196,7 +195,7 @@ impl State {
                 return Ok(Outcome::Done);
             }
         }
-        self.end_cluster_task(at, id, Err(crate::cancel::cancelled_by(by)));
+        self.end_as_cancelled(at, id, by);
         Ok(Outcome::Done)
     }
 

@@ -58,10 +58,22 @@ impl State {
             return Outcome::Rejected(rejection);
         }
         let (at, touched) = (command.at, command.change.vm(self));
+        let outcome = self.change_and_settle(at, touched, |state| state.change(command));
+        debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
+        outcome
+    }
+
+    /// Makes a change, and then updates everything that depends on the VM that it touches.
+    fn change_and_settle(
+        &mut self,
+        at: u64,
+        touched: Option<VmId>,
+        change: impl FnOnce(&mut Self) -> Applied,
+    ) -> Outcome {
         let task = touched.and_then(|id| self.unindex(id));
         let volumes = touched.map(|id| self.dependent_volumes(id)).unwrap_or_default();
         let share = touched.and_then(|id| self.pool_share(id));
-        let outcome = self.change(command).unwrap_or_else(Outcome::Rejected);
+        let outcome = change(self).unwrap_or_else(Outcome::Rejected);
         if let Some(id) = touched {
             self.settle_disk_move(at, id);
             self.undo_restore(id);
@@ -78,7 +90,6 @@ impl State {
                 self.move_volumes_to_pool(id);
             }
         }
-        debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
     }
 
@@ -135,7 +146,9 @@ impl State {
             Change::CreateVm { id, spec, rules, arbiter } => {
                 self.create_vm(at, Vm { arbiter, ..Vm::new(id, spec, rules, at) })
             }
-            Change::BeginTask(request) => self.begin_task(at, request, None),
+            Change::BeginTask(request) => self
+                .begin_task(at, request.clone(), None)
+                .map(|it| self.keep_down(at, &request, it)),
             Change::Advance { task, step_no, event } => self.advance(at, task, step_no, event),
             Change::SetPaused { vm, paused } => self.set_paused(at, vm, paused),
             Change::SwitchedOff { node, boot_id, device } => {

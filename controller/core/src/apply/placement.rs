@@ -5,7 +5,6 @@ use bellwether_types::{TaskId, VmId};
 use super::profile::no_vm;
 use super::{About, Applied};
 use crate::affinity::Groups;
-use crate::cancel::is_cancellation;
 use crate::command::Outcome;
 use crate::placement::PlacementChange;
 use crate::policy::PolicyPatch;
@@ -83,7 +82,7 @@ impl State {
 pub(super) fn count_failure(migration: &Task, failures: &mut u32) -> Option<String> {
     let error = migration.outcome.as_ref()?.as_ref().err()?;
     *failures += 1;
-    if is_cancellation(error) {
+    if migration.is_cancelled {
         return Some(format!("its migration was {error}"));
     }
     (*failures >= FAILURES_MAX).then(|| format!("{failures} migrations failed, the last: {error}"))

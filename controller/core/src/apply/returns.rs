@@ -35,7 +35,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// A VM whose hard affinity group has already left goes on, so that the group ends up on one node.
+    /// A VM whose hard affinity group has already left keeps migrating, so that the group ends up on one node.
     fn cancel_drain(&mut self, at: u64, node: NodeId) {
         let drains = |task: &&Task| {
             (task.kind, task.source, task.by.as_str())
@@ -45,9 +45,7 @@ impl State {
         let tasks: Vec<_> = self.active_tasks().filter(drains).map(|it| (it.id, it.vm)).collect();
         let by = format!("the resume of {}", self.node_name(node));
         for (task, vm) in tasks {
-            if self.cancel_migration(at, task, &by) {
-                self.settle_moves(at, vm, Some(task));
-            }
+            self.cancel_migration(at, task, vm, &by);
         }
     }
 
@@ -97,9 +95,11 @@ impl State {
 
     /// Forgets all but the first `count` origins of a VM.
     fn keep_origins(&mut self, vm: VmId, count: usize) {
-        if let Some(origins) = self.placement.origins.get_mut(&vm) {
-            origins.truncate(count);
-            self.forget_origins(|_, _| false);
+        let Some(origins) = self.placement.origins.get_mut(&vm) else { return };
+        origins.truncate(count);
+        if origins.is_empty() {
+            self.placement.origins.remove(&vm);
+            self.reset_progress_if_done();
         }
     }
 
@@ -108,6 +108,10 @@ impl State {
             origins.retain(|origin| !is_forgotten(*vm, origin.node));
             !origins.is_empty()
         });
+        self.reset_progress_if_done();
+    }
+
+    fn reset_progress_if_done(&mut self) {
         if self.placement.origins.is_empty() {
             self.placement.progress_at = 0;
         }

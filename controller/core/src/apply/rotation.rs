@@ -9,6 +9,7 @@ use crate::cluster_task::ClusterTaskKind;
 use crate::command::{Outcome, Rejection};
 use crate::rotation::{Authority, IdentityChange, Rotation, RotationPhase as Phase};
 use crate::state::{Level, State};
+use crate::text::list_some;
 
 /// So many names are in one message.
 const NAMES_MAX: usize = 10;
@@ -118,7 +119,7 @@ impl State {
     fn end_rotation(&mut self, at: u64) {
         let Some(rotation) = self.authorities.rotation.take() else { return };
         if rotation.phase == Phase::Retire {
-            // A revocation must go on covering the renewals.
+            // A revocation must continue to cover the renewals.
             let certificates = &mut self.auth.certificates;
             certificates
                 .retain(|serial, it| it.revoked_ms.is_some() || rotation.has_issued(serial));
@@ -162,7 +163,7 @@ impl State {
         match self.authorities.rotation.as_ref().filter(|it| it.task == id).map(|it| it.phase) {
             Some(Phase::Trust) => {
                 self.enter_phase(at, Phase::Withdraw, "members forget the new CA");
-                self.end_cluster_task(at, id, Err(crate::cancel::cancelled_by(by)));
+                self.end_as_cancelled(at, id, by);
                 Ok(Outcome::Done)
             }
             None | Some(Phase::Withdraw) => Ok(Outcome::Unchanged),
@@ -200,10 +201,5 @@ impl State {
 }
 
 fn names(all: &[String]) -> String {
-    match all.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", first.join(", "), rest.len())
-        }
-        _ => all.join(", "),
-    }
+    list_some(all.iter().take(NAMES_MAX), all.len(), ", ")
 }

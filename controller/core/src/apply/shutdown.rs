@@ -2,8 +2,8 @@
 
 use bellwether_types::{BootId, NodeId, TaskId, VmId};
 
+use super::cancel::{ENDED, refused};
 use super::{About, Applied};
-use crate::cancel::cancelled_by;
 use crate::cluster_task::ClusterTaskKind;
 use crate::command::{Outcome, Rejection};
 use crate::reconcile::BY_CLUSTER;
@@ -13,6 +13,7 @@ use crate::shutdown::{
 };
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::task::{TaskKind, TaskRequest};
+use crate::text::list_some;
 
 /// How many VMs the error of a task names; it counts the others.
 const NAMED_MAX: usize = 10;
@@ -52,10 +53,28 @@ impl State {
     /// remaining VMs as they are.
     pub(super) fn cancel_cluster_shutdown(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         if self.shutdown_task() != Some(id) {
-            return Err(Rejection::conflict(format!("cannot cancel task {id}: it has ended")));
+            return Err(refused(id, ENDED));
         }
-        self.end_shutdown_task(at, id, Err(cancelled_by(by)));
+        self.end_as_cancelled(at, id, by);
+        self.end_shutdown_phase();
         Ok(Outcome::Done)
+    }
+
+    /// An operator's request to take a parked VM down outlasts the shutdown, even if the VM is down already.
+    pub(super) fn keep_down(
+        &mut self,
+        at: u64,
+        request: &TaskRequest,
+        outcome: Outcome,
+    ) -> Outcome {
+        let TaskRequest { vm, kind, by, .. } = request;
+        let applies = |it: &&mut Parked| it.returns && is_operators_stop(*kind, by);
+        let Some(parked) = self.shutdown.parked.get_mut(vm).filter(applies) else { return outcome };
+        parked.returns = false;
+        let (name, kind) = (self.vm_name(*vm), kind.noun());
+        let text = format!("VM {name} stays down after the shutdown: {by} requested a {kind}");
+        self.event(at, Level::Info, About::vm(*vm), text);
+        if outcome == Outcome::Unchanged { Outcome::Done } else { outcome }
     }
 
     /// The shutdown or start that is under way.
@@ -79,7 +98,7 @@ impl State {
             if self.is_shut_down() {
                 return Ok(Outcome::Task(task));
             }
-            self.end_cluster_task(at, task, Err(cancelled_by(&by)));
+            self.end_as_cancelled(at, task, &by);
             self.shutdown.parked.retain(|_, it| it.stage != ParkStage::Done);
         }
         let is_live = |vm: &&Vm| {
@@ -108,9 +127,7 @@ impl State {
     fn parked(&self, vm: &Vm) -> Parked {
         let known = self.shutdown.parked.get(&vm.id);
         let task = vm.task.and_then(|id| self.tasks.get(&id));
-        let takes_down =
-            |kind: TaskKind| kind.is_save() || matches!(kind, TaskKind::Shutdown | TaskKind::Stop);
-        let is_wanted_down = task.is_some_and(|it| takes_down(it.kind) && it.by != BY_CLUSTER);
+        let is_wanted_down = task.is_some_and(|it| is_operators_stop(it.kind, &it.by));
         let node = match &vm.place {
             Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
             Place::Stopped | Place::Sealed { .. } => known.and_then(|it| it.node),
@@ -133,7 +150,7 @@ impl State {
         if before.phase == ShutdownPhase::Starting {
             return Ok(Outcome::Task(before.task));
         }
-        self.end_cluster_task(at, before.task, Err(cancelled_by(&by)));
+        self.end_as_cancelled(at, before.task, &by);
         self.shutdown.parked.retain(|_, it| it.returns);
         // A guest that was asked to shut down keeps its timeout.
         let reset =
@@ -162,7 +179,10 @@ impl State {
         let vm = self.vms.get(&id);
         let kind = vm.and_then(|vm| stage.task(vm));
         let is_busy = kind.is_some() && vm.is_some_and(|vm| !self.is_free(vm));
-        if !is_current || is_busy || known.is_some_and(|it| it.stage == stage) {
+        // An operator may have stopped the VM since its start was planned.
+        let is_late =
+            |it: &Parked| it.stage == stage || stage == ParkStage::Starting && !it.returns;
+        if !is_current || is_busy || known.is_some_and(is_late) {
             return Outcome::Unchanged;
         }
         if task.is_none() && stage.is_final() {
@@ -246,18 +266,15 @@ impl State {
         });
         let total = failed.clone().count();
         let named = failed.take(NAMED_MAX).map(|(vm, why)| format!("{} ({why})", self.vm_name(vm)));
-        let mut list = named.collect::<Vec<_>>().join("; ");
-        if total > NAMED_MAX {
-            list = format!("{list}; and {} more", total - NAMED_MAX);
-        }
+        let list = list_some(named, total, "; ");
         let verb = if self.is_shut_down() { "stop" } else { "start" };
         let error = format!("{} did not {verb}: {list}", count(total));
-        self.end_shutdown_task(at, task, if total == 0 { Ok(()) } else { Err(error) });
+        self.end_cluster_task(at, task, if total == 0 { Ok(()) } else { Err(error) });
+        self.end_shutdown_phase();
         Outcome::Done
     }
 
-    fn end_shutdown_task(&mut self, at: u64, task: TaskId, outcome: Result<(), String>) {
-        self.end_cluster_task(at, task, outcome);
+    fn end_shutdown_phase(&mut self) {
         match &mut self.shutdown.cluster {
             Some(it) if it.phase == ShutdownPhase::Stopping => it.phase = ShutdownPhase::Down,
             _ => {
@@ -303,6 +320,12 @@ impl State {
     pub(super) fn note_drain(&mut self, node: NodeId, is_drained: bool) {
         self.shutdown.leaving.entry(node).and_modify(|it| it.is_drained = is_drained);
     }
+}
+
+/// Whether a task means that an operator does not want its VM to run.
+fn is_operators_stop(kind: TaskKind, by: &str) -> bool {
+    let stops = matches!(kind, TaskKind::Shutdown | TaskKind::Stop | TaskKind::Discard);
+    (stops || kind.is_save()) && by != BY_CLUSTER
 }
 
 fn checked(timeout_ms: u64) -> Result<u64, Rejection> {

@@ -4,6 +4,7 @@ use bellwether_types::{FenceProof, NodeId, RestartPolicy, StateFileRef};
 
 use super::rules::may_restart;
 use super::transition::{Next, Transition, backoff_ms};
+use crate::ha::STRANDED;
 use crate::saga;
 use crate::state::{Desired, Place, Runner};
 use crate::task::{Attempt, Step, StepEvent, TaskKind, Then};
@@ -13,11 +14,16 @@ const RAN_WELL_MS: u64 = 300_000;
 
 impl Transition<'_> {
     pub(super) fn take(&mut self, event: StepEvent) -> Next {
+        // Any event that counts ends that wait.
+        self.vm.pending.take_if(|reason| reason.starts_with(STRANDED));
         if let StepEvent::RunnerLost { node } = event {
             return self.runner_lost(node);
         }
         match (self.task.step.clone(), event) {
             (Step::Choose, event) => self.choose(event),
+            (_, StepEvent::NoNode { reason }) if saga::is_stranded(self.state, &self.task) => {
+                Next::Later(reason)
+            }
             (Step::Prepare(attempt), event) => self.prepared(attempt, event),
             (Step::TakeOver(attempt), event) => self.taken_over(attempt, event),
             (Step::PreCopy(attempt), StepEvent::PreCopied { measures }) => {
@@ -233,6 +239,7 @@ impl Transition<'_> {
             Place::Runner(runner) if self.state.awaits_runner(self.vm.id, runner) => Next::Ignore,
             Place::Runner(runner) if runner.node == node => {
                 self.vm.place = Place::Revoked(runner.clone());
+                self.task.is_cancelled = false;
                 let step = self.task.step.name();
                 Next::Failed(format!("{name} was lost during `{step}`; a failover follows"))
             }

@@ -4,11 +4,9 @@
 use bellwether_types::{TaskId, VmId};
 
 use super::{About, Applied};
-use crate::cancel::is_cancellation;
 use crate::command::Outcome;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::task::{Step, StepEvent, Task, TaskKind};
-use crate::version::MAINTENANCE;
 
 // These times are constants and not configuration: every controller must come to the same state.
 
@@ -109,7 +107,7 @@ impl State {
                 news = Some((Level::Info, text.clone()));
                 end(at, &mut task, &mut vm, Ok(()), text);
             }
-            Next::Failed(text) if self.version >= MAINTENANCE && is_cancellation(&text) => {
+            Next::Failed(text) if task.is_cancelled => {
                 let what = format!("{} of VM {} was {text}", task.kind.noun(), vm.spec.name);
                 news = Some((Level::Info, what.clone()));
                 end(at, &mut task, &mut vm, Err(text), what);

@@ -266,6 +266,7 @@ impl State {
         };
         task.say(at, &text);
         task.outcome = Some(if is_done { Ok(()) } else { Err(text) });
+        task.is_cancelled = !is_done && self.version >= crate::version::MAINTENANCE;
         task.ended_at = at;
     }
 
@@ -317,6 +318,7 @@ impl State {
         let text = format!("cancelled by {}", request.by);
         task.say(at, &text);
         task.outcome = Some(Err(text));
+        task.is_cancelled = self.version >= crate::version::MAINTENANCE;
         task.ended_at = at;
         (vm.task, vm.pending) = (None, None);
         Ok((request.kind == TaskKind::Stop).then_some(Outcome::Unchanged))
@@ -388,6 +390,7 @@ impl State {
             measures: Measures::new(),
             log: Vec::new(),
             pool,
+            is_cancelled: false,
         };
         task.say(at, &text);
         self.tasks.insert(id, task);

@@ -1,10 +1,11 @@
-//! What a failover without a fence proof does while failover is suspended ([`crate::ha`]).
+//! What a failover without a fence proof, and a migration without its destination, do while failover is suspended
+//! ([`crate::ha`]).
 
 use super::{Action, ask_living, asks_claim_first};
-use crate::ha::WAITING;
+use crate::ha::{STRANDED, WAITING};
 use crate::observe::Observed;
 use crate::state::{Desired, Runner, State, Vm};
-use crate::task::{StepEvent, Task};
+use crate::task::{Step, StepEvent, Task, TaskKind};
 
 /// The failover's next action, or `None` if no suspension is in its way.
 pub(super) fn hold(
@@ -23,8 +24,40 @@ pub(super) fn hold(
     if !has_rebooted && is_back && !asks_claim_first(state, observed, task, vm, old) {
         return Some(ask_living(state, observed, task, vm, old));
     }
-    Some(match vm.pending.as_deref() == Some(WAITING) {
+    Some(wait_because(vm, WAITING.into()))
+}
+
+/// Whether a migration has made its destination the runner, and that is unreachable and is not failed over.
+pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
+    let runner = state.vms.get(&task.vm).and_then(|vm| vm.place.runner());
+    task.kind == TaskKind::Migrate
+        && matches!(task.step, Step::Resume { .. } | Step::Activate { .. })
+        && runner.is_some_and(|runner| state.awaits_runner(task.vm, runner))
+}
+
+/// Waits for an unreachable runner. The guest of a stranded migration may be paused meanwhile, so that says why.
+pub(super) fn await_runner(state: &State, task: &Task, vm: &Vm, lost: &Runner) -> Action {
+    if !is_stranded(state, task) {
+        return Action::Wait { until: u64::MAX };
+    }
+    let commands = [
+        state.is_shut_down().then(|| "`bell cluster start`".to_owned()),
+        state.ha.get(None).map(|_| "`bell cluster ha on`".to_owned()),
+        state.ha.get(Some(vm.id)).map(|_| format!("`bell cluster ha on --vm {}`", vm.spec.name)),
+    ];
+    let commands = Vec::from_iter(commands.into_iter().flatten()).join(" and ");
+    let node = state.node_name(lost.node);
+    let reason = format!(
+        "{STRANDED}{node} is unreachable and may have resumed the guest, so no other node can run it without \
+         fencing, and failover is suspended. Reconnect {node}, or allow the failover with {commands}"
+    );
+    wait_because(vm, reason)
+}
+
+/// Records the reason once, and then waits.
+fn wait_because(vm: &Vm, reason: String) -> Action {
+    match vm.pending.as_ref() == Some(&reason) {
         true => Action::Wait { until: u64::MAX },
-        false => Action::Advance(StepEvent::NoNode { reason: WAITING.into() }),
-    })
+        false => Action::Advance(StepEvent::NoNode { reason }),
+    }
 }

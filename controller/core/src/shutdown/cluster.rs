@@ -8,11 +8,11 @@ use bellwether_types::{NodeId, TaskId, VmId};
 use super::{
     ClusterShutdown, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownPhase, has_passed,
 };
-use crate::cancel::{self, Undo};
+use crate::cancel::yields_to_shutdown;
 use crate::command::Change;
 use crate::reconcile::{BY_CLUSTER, is_lost};
 use crate::state::{Desired, Liveness, Place, Runner, State, Vm};
-use crate::task::{Step, Task, TaskKind};
+use crate::task::Task;
 
 /// How long a shutdown waits for an unreachable node.
 const LOST_NODE_MS: u64 = 15_000;
@@ -79,23 +79,11 @@ fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now
         Place::Revoked(runner) => without_runner(state, vm, runner, now),
         Place::Runner(runner) if is_lost(state, runner) => without_runner(state, vm, runner, now),
         Place::Runner(_) => match task {
-            Some(task) if can_cancel(task, vm) => Verdict::Cancel(task.id),
+            Some(task) if yields_to_shutdown(task, vm) => Verdict::Cancel(task.id),
             Some(_) => Verdict::Busy,
             None if state.index.dependents(vm.id).any(|it| is_open(state, it)) => Verdict::Wait,
             None => Verdict::Enter(parked.stage.escalated(vm, shutdown.mode)),
         },
-    }
-}
-
-/// Whether a task only delays the shutdown, and can be cancelled.
-fn can_cancel(task: &Task, vm: &Vm) -> bool {
-    let undo = || cancel::undo(task, vm, String::new());
-    match task.kind {
-        TaskKind::Migrate | TaskKind::Checkpoint => {
-            undo().is_ok_and(|it| !matches!(it, Undo::Nothing))
-        }
-        TaskKind::MoveDisk => task.step == Step::CopyDisk,
-        _ => false,
     }
 }
 

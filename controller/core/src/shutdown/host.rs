@@ -5,11 +5,12 @@ use bellwether_types::NodeId;
 use super::{
     Leaving, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownMode, ShutdownPhase, has_passed,
 };
+use crate::cancel::{can_interrupt, yields_to_shutdown};
 use crate::command::Change;
 use crate::policy::HostShutdown;
 use crate::reconcile::{BY_CLUSTER, why_it_stays};
 use crate::state::{Desired, Node, Place, State, Vm};
-use crate::task::{Step, TaskKind};
+use crate::task::{Task, TaskKind};
 use crate::voters::controller_on;
 
 /// No VM leaves for this long after a host's announcement. Hosts that shut down together announce it within that
@@ -58,11 +59,16 @@ impl State {
         }
     }
 
-    /// Whether the drain of a leaving node has to wait for other hosts' announcements.
-    pub(crate) fn delays_drain(&self, node: NodeId, now: u64) -> bool {
-        let mark = self.shutdown.leaving.get(&node).filter(|it| !it.is_drained);
-        mark.is_some_and(|it| !has_passed(it.since, SETTLE_MS, now))
+    /// Whether it is too early or too late for the drain of a leaving node to begin a migration.
+    pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
+        let mark = self.shutdown.leaving.get(&node);
+        mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
     }
+}
+
+/// Whether a host has to wait for other hosts' announcements.
+fn is_settling(mark: &Leaving, now: u64) -> bool {
+    !mark.is_drained && !has_passed(mark.since, SETTLE_MS, now)
 }
 
 /// The marks of the nodes that are still up, and that no operator has resumed.
@@ -82,12 +88,27 @@ pub(super) fn returns(state: &State, now: u64) -> Vec<ShutdownChange> {
     back.map(|it| ShutdownChange::Back { node: it.node, boot_id: it.boot_id }).collect()
 }
 
-/// Cancels the disk moves on leaving hosts. A copy may outlast the timeout, and its VM cannot leave meanwhile.
-pub(super) fn cancellations(state: &State) -> Vec<Change> {
-    let vms = leaving(state).flat_map(|mark| state.vms_of(mark.node));
-    let copying = vms.filter_map(|vm| state.tasks.get(&vm.task?));
-    let copying = copying.filter(|task| task.step == Step::CopyDisk);
-    copying.map(|task| Change::CancelTask { task: task.id, by: BY_CLUSTER.into() }).collect()
+/// Cancels the tasks on leaving hosts that may outlast the timeout, after which their VMs would lose power.
+pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
+    let vms = leaving(state).flat_map(|mark| state.vms_of(mark.node).map(move |vm| (mark, vm)));
+    let late = vms.filter_map(|(mark, vm)| {
+        state.tasks.get(&vm.task?).filter(|task| is_too_slow(state, mark, task, vm, now))
+    });
+    late.map(|task| Change::CancelTask { task: task.id, by: BY_CLUSTER.into() }).collect()
+}
+
+fn is_too_slow(state: &State, mark: &Leaving, task: &Task, vm: &Vm, now: u64) -> bool {
+    match task.kind {
+        TaskKind::MoveDisk => yields_to_shutdown(task, vm),
+        // A shutdown of the guest follows, unless it is paused or the save began too late for that.
+        TaskKind::Save if task.by == BY_CLUSTER && state.shutdown.cluster.is_none() => {
+            mark.is_too_late_to_save(now)
+                && !mark.is_too_late_to_save(task.created_at)
+                && !vm.paused
+                && can_interrupt(task, vm)
+        }
+        _ => mark.is_too_late_to_migrate(now) && yields_to_shutdown(task, vm),
+    }
 }
 
 pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
@@ -98,7 +119,7 @@ pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
     let parked = &state.shutdown.parked;
     let mut steps: Vec<_> =
         parked.values().filter_map(|it| Some((it.vm, next_stage(state, it, mode)?))).collect();
-    for mark in leaving(state).filter(|it| !state.delays_drain(it.node, now)) {
+    for mark in leaving(state).filter(|it| !is_settling(it, now)) {
         let (busy, others): (Vec<&Vm>, Vec<&Vm>) =
             state.vms_of(mark.node).partition(|vm| parked.contains_key(&vm.id));
         let staying = others.into_iter().filter(|vm| must_park(state, mark, vm, now));
@@ -108,7 +129,7 @@ pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
     steps.into_iter().map(|(vm, stage)| ShutdownChange::Step { task: None, vm, stage }).collect()
 }
 
-/// Whether a VM cannot migrate, or not in time. The second half of the timeout is left for parking.
+/// Whether a VM cannot migrate, or not in time.
 fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
     let runs_here = |id| {
         let runner = state.vms.get(&id).and_then(|vm| vm.place.runner());
@@ -117,7 +138,7 @@ fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
     state.is_free(vm)
         && vm.desired == Desired::Running
         && !state.index.dependents(vm.id).any(runs_here)
-        && (has_passed(mark.since, mark.timeout_ms / 2, now)
+        && (mark.is_too_late_to_migrate(now)
             || keeps_failing(state, mark, vm)
             || why_it_stays(state, vm, now).is_some())
 }

@@ -8,7 +8,7 @@ use super::scenarios::{running, until};
 use crate::cancel::MIGRATION_PAUSE_MS;
 use crate::cluster_task::{ClusterTaskKind, CopyChange, Copying, ENDED_MAX};
 use crate::command::Change;
-use crate::task::{Measures, TaskRequest};
+use crate::task::{Measures, Retry, TaskRequest};
 use crate::{Desired, Outcome, Place, StepEvent, TaskKind, version};
 
 fn upgraded() -> (Model, VmId, NodeId) {
@@ -29,6 +29,7 @@ fn cancel(model: &mut Model, task: TaskId) -> Outcome {
 
 fn assert_cancelled(model: &Model, task: TaskId, by: &str) {
     assert_eq!(model.state.tasks[&task].outcome, Some(Err(format!("cancelled by {by}"))));
+    assert!(model.state.tasks[&task].is_cancelled);
 }
 
 fn assert_refused(outcome: Outcome, words: &str) {
@@ -73,6 +74,18 @@ fn once_the_seal_may_be_ordered_the_task_is_not_cancelled() {
         assert_eq!(model.state.tasks[&task].outcome, Some(Ok(())));
         assert_refused(cancel(&mut model, task), "already ended");
     }
+}
+
+#[test]
+fn a_task_that_is_failing_is_not_cancelled_whatever_its_error_says() {
+    let (mut model, vm, _) = upgraded();
+    let task = begin_until(&mut model, vm, TaskKind::Migrate, "pre-copy");
+    let step_no = model.state.tasks[&task].step_no;
+    let event = StepEvent::Failed { error: "cancelled by the kernel".into(), retry: Retry::Never };
+    model.apply(Change::Advance { task, step_no, event });
+    assert_refused(cancel(&mut model, task), "already failed");
+    model.settle(4);
+    assert_refused(cancel(&mut model, task), "already ended");
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
         assert_eq!(cancel(&mut model, task), Outcome::Done);
         model.settle(1);
         let error = model.state.tasks[&task].outcome.clone().unwrap().unwrap_err();
-        assert!(crate::cancel::is_cancellation(&error), "{error}");
+        assert!(model.state.tasks[&task].is_cancelled, "{error}");
         for (index, Relocation { from, to }) in disks.iter().enumerate() {
             let (used, unused) = if index < moved { (to, from) } else { (from, to) };
             assert_eq!((paths(&model, vm)[index], state_of(&model, unused)), (&**used, Deleting));
@@ -104,6 +104,10 @@ fn a_cancellation_keeps_what_was_switched_and_drops_the_other_targets() {
     let task = begin(&mut model, vm, &disks[..1]);
     model.step(task, Fate::Done);
     assert_refused(cancel(&mut model, task), "already been switched");
+    let (mut model, vm, disks) = setup(true);
+    let task = begin(&mut model, vm, &disks);
+    model.step(task, Fate::Refused);
+    assert_refused(cancel(&mut model, task), "already failed");
 }
 
 #[test]

@@ -1,15 +1,17 @@
 //! What a suspension of failover withholds, and how it ends.
 
-use bellwether_types::{Arbiter, NodeId, VmId};
+use bellwether_types::{Arbiter, NodeId, TaskId, VmId};
 
 use super::fence::{BOUND, running};
-use super::model::Model;
+use super::model::{Fate, Model};
+use super::scenarios::until;
 use crate::access::AccessNews;
 use crate::command::Change;
 use crate::eviction::{CephChange, CephClient, CephReport};
 use crate::forecast::{Pace, Scenario, forecast};
 use crate::ha::{DURATION_MS_MAX, HaChange, WAITING};
 use crate::power::{PowerSwitch, to_switch_off};
+use crate::saga::{given_up, is_overtaken};
 use crate::{Outcome, Place, TaskKind, Timing, version};
 
 const MINUTE_MS: u64 = 60_000;
@@ -70,6 +72,55 @@ fn a_task_waits_for_its_unreachable_runner_and_then_continues() {
     connect(&mut model, node, true);
     model.settle(10);
     assert!(runs_elsewhere(&model, vm, node) && model.memory(vm) == memory);
+}
+
+/// A migration whose destination has become its runner, and is then lost, while failover is suspended.
+fn lose_destination(model: &mut Model, vm: VmId, is_adopted: bool) -> (TaskId, NodeId) {
+    suspend(model, None, 10 * MINUTE_MS);
+    let Outcome::Task(task) = model.begin(vm, TaskKind::Migrate) else { panic!() };
+    until(model, vm, "resume");
+    if is_adopted {
+        model.step(task, Fate::Slow);
+    }
+    let node = model.state.vms[&vm].runs_on().unwrap();
+    connect(model, node, false);
+    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot });
+    (task, node)
+}
+
+#[test]
+fn a_guest_resumes_at_the_source_if_its_lost_destination_was_not_told_to_run() {
+    let (mut model, vm, source) = cluster(Arbiter::Storage);
+    let memory = model.memory(vm);
+    let (task, _) = lose_destination(&mut model, vm, false);
+    let current = &model.state.tasks[&task];
+    assert!(is_overtaken(&model.state, &model.observed, current, model.now));
+    let event = given_up(&model.state, current, "no reply".into()).unwrap();
+    model.apply(Change::Advance { task, step_no: current.step_no, event });
+    model.settle(4);
+    assert_eq!((model.state.vms[&vm].runs_on(), model.memory(vm)), (Some(source), memory));
+}
+
+#[test]
+fn a_migration_says_why_it_waits_for_a_destination_that_may_run_the_guest() {
+    for returns in [true, false] {
+        let (mut model, vm, _) = cluster(Arbiter::Storage);
+        let (task, node) = lose_destination(&mut model, vm, true);
+        model.settle(200);
+        let why = model.state.vms[&vm].pending.clone().unwrap();
+        assert!(why.contains("without fencing") && why.ends_with("`bell cluster ha on`"), "{why}");
+        assert_eq!(model.state.events.iter().filter(|event| event.text == why).count(), 1);
+        assert!(model.running(vm).is_empty());
+        match returns {
+            true => connect(&mut model, node, true),
+            false => _ = model.apply(Change::Ha(HaChange::Resume { vm: None, by: "ann".into() })),
+        }
+        model.report(node);
+        model.step(task, Fate::Done);
+        assert_eq!(model.state.vms[&vm].pending, None);
+        model.settle(40);
+        assert_eq!(model.running(vm).len(), 1, "{returns}");
+    }
 }
 
 #[test]

@@ -114,6 +114,29 @@ fn a_start_brings_back_exactly_what_ran_in_order_with_its_memory() {
 }
 
 #[test]
+fn a_start_leaves_alone_what_an_operator_has_taken_down_since_the_shutdown_began() {
+    for (mode, kind, is_down) in [
+        (ShutdownMode::Save, TaskKind::Stop, false),
+        (ShutdownMode::Save, TaskKind::Shutdown, false),
+        (ShutdownMode::Save, TaskKind::Save, false),
+        (ShutdownMode::Save, TaskKind::Discard, true),
+        (ShutdownMode::ShutDown, TaskKind::Stop, true),
+    ] {
+        let mut model = cluster(HostShutdown::Stop);
+        let vms = [run_on(&mut model, "unwanted", N1), run_on(&mut model, "other", N1)];
+        let task = shut_down(&mut model, mode);
+        if is_down {
+            assert_eq!(finish(&mut model, task), Ok(()));
+        }
+        assert!(matches!(model.begin(vms[0], kind), Outcome::Task(_) | Outcome::Done));
+        assert_eq!(finish(&mut model, task), Ok(()));
+        let task = start(&mut model);
+        assert_eq!(finish(&mut model, task), Ok(()));
+        assert_eq!(vms.map(|vm| node_of(&model, vm)), [None, Some(N1)], "{kind:?}");
+    }
+}
+
+#[test]
 fn only_a_few_vms_of_a_node_are_saved_at_a_time() {
     let mut model = cluster(HostShutdown::Stop);
     for number in 0..PARALLEL + 2 {
@@ -241,6 +264,37 @@ fn a_leaving_host_migrates_what_it_can_and_parks_the_rest() {
         assert_eq!(model.memory(pinned) == memory[1], policy == HostShutdown::MigrateOrSave);
         assert_eq!(model.state.shutdown, Default::default());
     }
+}
+
+/// Plans at a time after the announcement of n2, and returns the VM's task. No task advances meanwhile.
+fn task_after(model: &mut Model, vm: VmId, after_ms: u64) -> (TaskKind, &'static str) {
+    model.now = model.state.shutdown.leaving[&N2].since + after_ms;
+    [N1, N2, NodeId(3)].into_iter().for_each(|node| model.report(node));
+    model.plan();
+    let task = &model.state.tasks[&model.state.vms[&vm].task.unwrap()];
+    (task.kind, task.step.name())
+}
+
+#[test]
+fn a_slow_migration_gives_way_to_a_save_and_a_slow_save_to_a_shutdown() {
+    let mut model = cluster(HostShutdown::MigrateOrSave);
+    let vm = run_on(&mut model, "web", N2);
+    let clean_up = |model: &mut Model| model.step(model.state.vms[&vm].task.unwrap(), Fate::Done);
+    leave(&mut model, N2);
+    task_after(&mut model, vm, 3_000);
+    until(&mut model, vm, "pre-copy");
+    assert_eq!(task_after(&mut model, vm, 299_000), (TaskKind::Migrate, "pre-copy"));
+    assert_eq!(task_after(&mut model, vm, 300_000), (TaskKind::Migrate, "abandon"));
+    clean_up(&mut model);
+    assert!(model.state.holds_drain(N2, model.now));
+    assert_eq!(task_after(&mut model, vm, 301_000), (TaskKind::Save, "pre-copy"));
+    assert_eq!(task_after(&mut model, vm, 479_000), (TaskKind::Save, "pre-copy"));
+    assert_eq!(task_after(&mut model, vm, 480_000), (TaskKind::Save, "cancel"));
+    clean_up(&mut model);
+    assert_eq!(task_after(&mut model, vm, 481_000), (TaskKind::Shutdown, "ask-guest"));
+    model.settle(12);
+    assert!(matches!(departure(&model, N2), Departure::Free(_)));
+    assert!(node_of(&model, vm).is_some_and(|node| node != N2));
 }
 
 #[test]

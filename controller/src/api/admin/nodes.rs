@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use bellwether_core::cancel::is_cancellation;
 use bellwether_core::command::Change;
 use bellwether_core::placement::PlacementChange;
 use bellwether_core::topology::{Labels, TopologyChange};
-use bellwether_core::{Step, Task, Timing, version};
+use bellwether_core::{Task, Timing, version};
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, TaskId};
 use tonic::Status;
@@ -79,10 +78,7 @@ impl AdminApi {
         commit(&self.controller, change).await?;
         // A client waits for the tasks in the reply, and would take a cancelled migration for a failure of the resume.
         // So those are awaited here, and their VMs are not busy at the client's next request.
-        let is_cancelled = |task: &Task| {
-            task.source == Some(node)
-                && matches!(&task.step, Step::Abandon { error, .. } if is_cancellation(error))
-        };
+        let is_cancelled = |task: &Task| task.source == Some(node) && task.is_cancelled;
         let mut states = self.controller.raft.watch_state();
         let cleaned_up = states.wait_for(|view| !view.state.active_tasks().any(is_cancelled));
         let _in_time = tokio::time::timeout(CLEAN_UP_MAX, cleaned_up).await.is_ok();
