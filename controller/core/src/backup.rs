@@ -4,6 +4,10 @@
 //! repository's `revision` rises. The leader then lists the repository and corrects the VMs' last good backups, so
 //! that an interrupted deletion leaves no wrong record behind.
 //!
+//! A data mover deletes only backups that are in the repository's `deleting`, and no backup is both there and the
+//! source of an instant restore. A mover can outlive its request and its leader, so an ID leaves `deleting` only when
+//! the backup is gone.
+//!
 //! A policy has two jobs, each with its own [`Runs`]. The leader computes the times, and [`Runs::next_step`] decides:
 //!
 //! ```text
@@ -61,6 +65,8 @@ pub struct Repository {
     pub revision: u64,
     /// The revision for which the VMs' last good backups were last corrected.
     pub checked_revision: u64,
+    /// The IDs of the backups that a data mover was allowed to delete, and that are not known to be gone.
+    pub deleting: BTreeSet<String>,
 }
 
 /// Exactly one of `path` and `s3_url` is set.
@@ -152,7 +158,8 @@ pub enum RunStep {
     Rewind,
 }
 
-/// A VM's newest backup in one repository that is not known to be damaged.
+/// A VM's newest backup in one repository that is not known to be damaged. Until a restored VM has one of its own,
+/// this is the backup that it was restored from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastBackup {
     pub id: String,
@@ -188,6 +195,8 @@ pub struct Replacement {
     pub cmdline: String,
     pub volumes: Finished,
     pub restoring: Option<Restoring>,
+    /// The backup, by the name of its repository. It becomes the last good one if the VM has none there.
+    pub source: BTreeMap<String, LastBackup>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -199,15 +208,18 @@ pub enum BackupChange {
     RemoveRepository {
         name: String,
     },
-    /// Backups are about to be deleted.
+    /// These backups are about to be deleted. Refused if an instant restore reads one of them.
     BeginDeletion {
         repository: String,
+        backups: BTreeSet<String>,
     },
     /// The result of listing a repository. Ignored if its revision has risen since.
     CorrectLast {
         repository: String,
         revision: u64,
         corrections: Vec<Correction>,
+        /// Those of [`Repository::deleting`] that the listing lacks.
+        deleted: BTreeSet<String>,
     },
     /// The result of verifying `count` backups, which were all of them if `is_complete`.
     NoteVerified {
@@ -268,6 +280,17 @@ impl BackupChange {
 }
 
 impl Repository {
+    /// Refuses an instant restore from a backup that may disappear under the guest.
+    pub fn check_not_deleting(&self, backup: &str) -> Result<(), Rejection> {
+        match self.deleting.contains(backup) {
+            true => Err(Rejection::conflict(format!(
+                "cannot restore backup {backup} instantly: its deletion has begun; choose another backup, or use \
+                 --copy-first"
+            ))),
+            false => Ok(()),
+        }
+    }
+
     /// Checks the location and the secrets. No error quotes the URL, which may hold a credential by mistake.
     pub fn check(&self) -> Result<(), Rejection> {
         let (Location { path, s3_url, s3_region, s3_ca_pem }, secrets) =

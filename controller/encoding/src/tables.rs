@@ -109,7 +109,7 @@ enumeration!(TaskKind {
 // backup.proto
 
 message!(Backups => Backups { repositories, policies });
-message!(Repository => Repository { id, location, secrets, damaged, revision, checked_revision });
+message!(Repository => Repository { id, location, secrets, damaged, revision, checked_revision, deleting });
 message!(Location => Location { path, s3_url, s3_region, s3_ca_pem });
 message!(Secrets => Secrets { key, s3_access_key_id, s3_secret_access_key });
 message!(Policy => Policy { settings, backups, verifications });
@@ -123,12 +123,12 @@ oneof!(RunStep => RunStep in run_step { Begin, End { error }, Miss, Interrupt, R
 message!(LastBackup => LastBackup { id, at, consistency });
 message!(Correction => Correction { vm, from, to });
 message!(Restoring => Restoring { repository, backup, files, error });
-message!(Replacement => Replacement { disks, kernel, initrd, cmdline, volumes, restoring });
+message!(Replacement => Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source });
 oneof!(BackupChange => BackupChange in backup_change {
     AddRepository { name, repository },
     RemoveRepository { name },
-    BeginDeletion { repository },
-    CorrectLast { repository, revision, corrections },
+    BeginDeletion { repository, backups },
+    CorrectLast { repository, revision, corrections, deleted },
     NoteVerified { repository, count, damaged, is_complete },
     SetPolicy { name, settings, now },
     DeletePolicy { name },

@@ -1,14 +1,15 @@
 //! Listing, verifying and pruning a repository, and keeping the VMs' last good backups true.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bellwether_core::State;
 use bellwether_core::backup::{BackupChange, Correction, LastBackup, Retention};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
-use super::mover::{Access, Job, Mover, Output};
+use super::mover::{Access, Input, Job, Mover, Output};
 use super::{Progress, change, record};
 use crate::controller::Controller;
 
@@ -67,7 +68,7 @@ pub async fn verify(
     Ok(result)
 }
 
-/// Waits until nothing is being deleted in the repository. No deletion begins until the result is dropped.
+/// Waits until no prune of this leader is under way in the repository. None begins until the result is dropped.
 pub async fn take_turn(
     controller: &Controller,
     repository: &str,
@@ -96,17 +97,38 @@ pub async fn prune(
             job.delete_id
         )));
     }
-    if !job.dry_run {
-        change(controller, BackupChange::BeginDeletion { repository: name.clone() }).await?;
-    }
     // As they are now, because this may have waited for its turn.
     let damaged = Access::to(controller, name)?.repository.damaged.into_iter().collect();
     let cluster_id = record::cluster_id(&controller.state());
     let job = Job::Prune(v1::PruneJob { pinned, damaged, cluster_id, ..job });
-    let result = Mover::anywhere(controller, access, job).await?.finish(progress).await?;
+    let mover = Mover::anywhere(controller, access, job).await?;
+    let result = follow_prune(controller, name, mover, progress).await?;
     drop(turn);
     let _left_to_the_leader = correct_last(controller, name).await;
     Ok(result)
+}
+
+/// The mover names the backups that it would delete, and may do so once the state has recorded them.
+async fn follow_prune(
+    controller: &Controller,
+    repository: &str,
+    mut mover: Mover,
+    progress: &Progress,
+) -> Result<v1::BackupProgress, Status> {
+    let mut doomed = BTreeSet::new();
+    loop {
+        match mover.next().await? {
+            Output::Listed(backup) => drop(doomed.insert(backup.id)),
+            Output::Waiting(stage) => {
+                let (repository, backups) = (repository.into(), std::mem::take(&mut doomed));
+                change(controller, BackupChange::BeginDeletion { repository, backups }).await?;
+                mover.send(Input::Proceed(stage)).await;
+            }
+            Output::Progress(last) if last.done => return Ok(last),
+            Output::Progress(report) => progress.report(report),
+            _ => {}
+        }
+    }
 }
 
 fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
@@ -127,26 +149,55 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
     if is_deleting || revision == access.repository.checked_revision {
         return Ok(());
     }
-    let mut corrections: BTreeMap<VmId, Correction> = {
-        let state = controller.state();
-        let known =
-            state.vms.values().map(|vm| (vm.id, vm.profile.last_backups.get(name).cloned()));
-        known.map(|(vm, from)| (vm, Correction { vm, from, to: None })).collect()
-    };
+    let mut corrections = Corrections::new(&controller.state(), name);
+    let mut deleted = access.repository.deleting.clone();
     let note = |backup: v1::Backup| {
-        let is_good = !access.repository.damaged.contains(&backup.id);
-        let vm = backup.vm_id.parse::<VmId>().ok().filter(|_| is_good);
-        if let Some(Correction { to, .. }) = vm.and_then(|vm| corrections.get_mut(&vm))
-            && to.as_ref().is_none_or(|newest| newest.at <= backup.at_ms)
-        {
-            *to = Some(last_backup(&backup));
+        deleted.remove(&backup.id);
+        if backup.problem.is_empty() && !access.repository.damaged.contains(&backup.id) {
+            corrections.note(&backup);
         }
     };
     list(controller, &access, note).await?;
-    let corrections = corrections.into_values().filter(|it| it.from != it.to).collect();
-    let repository = access.name;
-    change(controller, BackupChange::CorrectLast { repository, revision, corrections }).await?;
-    Ok(())
+    let (repository, corrections) = (access.name, corrections.into_changes());
+    let listed = BackupChange::CorrectLast { repository, revision, corrections, deleted };
+    change(controller, listed).await.map(drop)
+}
+
+/// Finds the VMs' last good backups in the listing of one repository.
+struct Corrections {
+    by_vm: BTreeMap<VmId, Correction>,
+    /// The VMs by the ID of their last good backup, which for a restored VM may be that of another VM.
+    holders: BTreeMap<String, Vec<VmId>>,
+}
+
+impl Corrections {
+    fn new(state: &State, repository: &str) -> Self {
+        let (mut by_vm, mut holders) = (BTreeMap::new(), BTreeMap::<String, Vec<VmId>>::new());
+        for vm in state.vms.values() {
+            let from = vm.profile.last_backups.get(repository).cloned();
+            if let Some(last) = &from {
+                holders.entry(last.id.clone()).or_default().push(vm.id);
+            }
+            by_vm.insert(vm.id, Correction { vm: vm.id, from, to: None });
+        }
+        Self { by_vm, holders }
+    }
+
+    /// Takes note of a good backup.
+    fn note(&mut self, backup: &v1::Backup) {
+        let holders = self.holders.get(&backup.id).into_iter().flatten().copied();
+        for vm in holders.chain(backup.vm_id.parse::<VmId>().ok()) {
+            if let Some(Correction { to, .. }) = self.by_vm.get_mut(&vm)
+                && to.as_ref().is_none_or(|newest| newest.at <= backup.at_ms)
+            {
+                *to = Some(last_backup(backup));
+            }
+        }
+    }
+
+    fn into_changes(self) -> Vec<Correction> {
+        self.by_vm.into_values().filter(|it| it.from != it.to).collect()
+    }
 }
 
 pub fn last_backup(backup: &v1::Backup) -> LastBackup {
@@ -161,4 +212,34 @@ pub fn retention_to_wire(keep: Retention) -> v1::Retention {
 pub fn retention(keep: Option<v1::Retention>) -> Retention {
     let v1::Retention { last, hourly, daily, weekly, monthly } = keep.unwrap_or_default();
     Retention { last, hourly, daily, weekly, monthly }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::Vm;
+    use bellwether_types::VmRules;
+
+    use super::*;
+
+    #[test]
+    fn a_restored_vm_keeps_its_source_until_that_is_gone_or_it_has_a_newer_backup() {
+        let [old, new] = [1, 2].map(|n| VmId::from_uuid(uuid::Uuid::from_u128(n)));
+        let [source, sibling, own] = [(old, 10), (old, 20), (new, 30)].map(|(vm, at_ms)| {
+            v1::Backup { id: at_ms.to_string(), vm_id: vm.to_string(), at_ms, ..Default::default() }
+        });
+        let (name, kernel) = ("web".into(), "/k".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let mut vm = Vm::new(new, spec.try_into().unwrap(), VmRules::default(), 0);
+        vm.profile.last_backups.insert("nas".into(), last_backup(&source));
+        let mut state = State::default();
+        state.vms.insert(new, vm);
+        let changes = |listing: &[&v1::Backup]| {
+            let mut corrections = Corrections::new(&state, "nas");
+            listing.iter().for_each(|backup| corrections.note(backup));
+            Vec::from_iter(corrections.into_changes().into_iter().map(|it| it.to))
+        };
+        assert_eq!(changes(&[&source, &sibling]), []);
+        assert_eq!(changes(&[&sibling]), [None]);
+        assert_eq!(changes(&[&source, &own]), [Some(last_backup(&own))]);
+    }
 }

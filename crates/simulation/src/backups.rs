@@ -76,12 +76,16 @@ fn add_repository(name: String) -> BackupChange {
 /// The next step of a deletion of the VM's backups.
 fn prune(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
     let &Repository { revision, checked_revision, .. } = state.repository(&repository).ok()?.1;
+    let backups = [BACKUP.to_owned()].into();
     if revision == checked_revision {
-        return Some(("begin-deletion", BackupChange::BeginDeletion { repository }));
+        return Some(("begin-deletion", BackupChange::BeginDeletion { repository, backups }));
     }
     let from = vm.profile.last_backups.get(&repository).cloned();
     let corrections = vec![Correction { vm: vm.id, from, to: None }];
-    Some(("correct", BackupChange::CorrectLast { repository, revision, corrections }))
+    Some((
+        "correct",
+        BackupChange::CorrectLast { repository, revision, corrections, deleted: backups },
+    ))
 }
 
 /// The next step of an instant restore.
@@ -98,6 +102,7 @@ fn restore(vm: &Vm, repository: String, path: String) -> (&'static str, BackupCh
         cmdline: String::new(),
         volumes: [(path, VOLUME_BYTES)].into(),
         restoring: Some(Restoring { repository, backup, files, error: None }),
+        source: Default::default(),
     };
     ("begin-restore", BackupChange::ReplaceDisks { vm: vm.id, replacement })
 }

@@ -1,13 +1,13 @@
 //! The backups of a repository: choosing, listing, verifying and deleting them.
 
 use bellwether_backup::{Damage, Location, Manifest, Repository, Retention, S3Location, time_zone};
-use bellwether_proto::v1::{self, mover_job, mover_output};
+use bellwether_proto::v1::{self, BackupStage, mover_input, mover_job, mover_output};
 use bellwether_types::text::excerpt;
 use prost::Message;
 use tonic::Status;
 
 use crate::failure::Result;
-use crate::link::Link;
+use crate::link::{Inputs, Link};
 
 /// Keeps a result within the size of a gRPC message.
 const REPORTED_MAX: usize = 1000;
@@ -103,7 +103,12 @@ impl Catalog {
         })
     }
 
-    pub fn prune(&self, job: &v1::PruneJob, link: &Link) -> Result<v1::BackupProgress> {
+    pub fn prune(
+        &self,
+        job: &v1::PruneJob,
+        inputs: Inputs,
+        link: &Link,
+    ) -> Result<v1::BackupProgress> {
         link.meter.begin(format!("pruning {}", self.name), 0);
         let (pinned, doomed): (Vec<_>, Vec<_>) =
             self.select(job)?.into_iter().partition(|it| job.pinned.contains(&it.id));
@@ -115,6 +120,7 @@ impl Catalog {
         if job.dry_run {
             return Ok(self.result(&doomed, notes));
         }
+        ask_to_delete(&doomed, inputs, link)?;
         for backup in &doomed {
             link.check()?;
             self.repository.delete(&backup.id)?;
@@ -193,6 +199,21 @@ impl Catalog {
             repository: self.name.clone(),
             problem: String::new(),
         }
+    }
+}
+
+/// Names the backups to the leader, and waits until it has recorded them. From then on no instant restore reads them,
+/// however late this mover deletes them.
+fn ask_to_delete(backups: &[Manifest], mut inputs: Inputs, link: &Link) -> Result<()> {
+    for backup in backups {
+        let named = v1::Backup { id: backup.id.clone(), ..<_>::default() };
+        link.send(mover_output::Kind::Listed(named))?;
+    }
+    let stage = i32::from(BackupStage::Prepared);
+    link.send(mover_output::Kind::Waiting(stage))?;
+    match link.receive(&mut inputs)? {
+        mover_input::Kind::Proceed(passed) if passed == stage => Ok(()),
+        _ => Err(Status::invalid_argument("the prune waits for permission to delete").into()),
     }
 }
 

@@ -108,7 +108,7 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         Kind::Backup(backup) => backup::run(&catalog()?, backup, &job.vmm_socket, inputs, link),
         Kind::List(list) => catalog()?.list(list, link),
         Kind::Verify(verify) => catalog()?.verify(verify, link),
-        Kind::Prune(prune) => catalog()?.prune(prune, link),
+        Kind::Prune(prune) => catalog()?.prune(prune, inputs, link),
         Kind::Restore(restore) => restore::run(&catalog()?, restore, link),
         Kind::Feed(feed) => feed::run(&catalog()?, feed, &job.vmm_socket, link),
         Kind::Read(read) => read::run(&catalog()?, read, inputs, link),

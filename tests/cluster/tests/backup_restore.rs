@@ -36,6 +36,7 @@ async fn as_copy(site: &Site, backup: &Backup, expected: &[u8]) -> Result<()> {
     site.refused("backup restore web --latest", "--as").await?;
     site.bell(&format!("backup restore web --id {} --as old", backup.id())).await?;
     ensure!(site.cluster.admin().vm("old").await?.state == "stopped");
+    ensure!(site.status("old").await?["last_at_ms"] == backup.0["at_ms"]);
     same_bytes(&Subject::restored(site, "old").await?.read()?, expected)
 }
 
@@ -119,6 +120,9 @@ async fn instantly(site: &mut Site, expected: &[u8]) -> Result<()> {
     let map = fast.disk.with_added_extension("restoring");
     ensure!(map.exists(), "the restore has ended already");
     site.refused("vm delete fast", "--delete-disks").await?;
+    let source = site.list("web").await?.pop().context("no backup")?;
+    site.refused(&format!("backup delete {} --yes", source.id()), "being restored").await?;
+    ensure!(site.status("fast").await?["last_at_ms"] == source.0["at_ms"]);
 
     let (home, mark) = (site.cluster.home_of("fast").await?, fast.watch.mark());
     site.cluster.node(home).power_off();

@@ -26,12 +26,9 @@ impl State {
         match change {
             To::AddRepository { name, repository } => self.add_repository(at, name, repository),
             To::RemoveRepository { name } => self.remove_repository(at, &name),
-            To::BeginDeletion { repository } => {
-                self.repository_mut(&repository)?.revision += 1;
-                Ok(Outcome::Done)
-            }
-            To::CorrectLast { repository, revision, corrections } => {
-                self.correct_last(&repository, revision, corrections)
+            To::BeginDeletion { repository, backups } => self.begin_deletion(&repository, backups),
+            To::CorrectLast { repository, revision, corrections, deleted } => {
+                self.correct_last(&repository, revision, corrections, &deleted)
             }
             To::NoteVerified { repository, count, damaged, is_complete } => {
                 self.note_verified(at, &repository, count, damaged, is_complete)
@@ -133,12 +130,34 @@ impl State {
         self.done(at, format!("backup repository {name} was removed; its contents stay"))
     }
 
-    fn correct_last(&mut self, name: &str, revision: u64, corrections: Vec<Correction>) -> Applied {
+    fn begin_deletion(&mut self, name: &str, backups: BTreeSet<String>) -> Applied {
+        let needs = |it: &Restoring| it.repository == name && backups.contains(&it.backup);
+        if let Some((vm, restoring)) = self.restoring().find(|(_, it)| needs(it)) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete backup {}: VM {} is being restored from it; wait for that, and see `bell backup \
+                 status`",
+                restoring.backup, vm.spec.name
+            )));
+        }
+        let repository = self.repository_mut(name)?;
+        repository.deleting.extend(backups);
+        repository.revision += 1;
+        Ok(Outcome::Done)
+    }
+
+    fn correct_last(
+        &mut self,
+        name: &str,
+        revision: u64,
+        corrections: Vec<Correction>,
+        deleted: &BTreeSet<String>,
+    ) -> Applied {
         let repository = self.repository_mut(name)?;
         if repository.revision != revision || repository.checked_revision == revision {
             return Ok(Outcome::Unchanged);
         }
         repository.checked_revision = revision;
+        repository.deleting.retain(|id| !deleted.contains(id));
         for Correction { vm, from, to } in corrections {
             let known = self.vms.get_mut(&vm).map(|vm| &mut vm.profile.last_backups);
             if let Some(known) = known.filter(|known| known.get(name) == from.as_ref()) {
@@ -297,13 +316,17 @@ impl State {
 
     /// Swaps the disks and completes their volumes, or does neither. Disks that still lack blocks are deleted.
     fn replace_disks(&mut self, at: u64, id: VmId, replacement: Replacement) -> Applied {
-        let Replacement { disks, kernel, initrd, cmdline, volumes, restoring } = replacement;
+        let Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source } =
+            replacement;
         let no_vm = || Rejection::not_found(format!("there is no VM {id}"));
         let mut vm = self.vms.get(&id).ok_or_else(no_vm)?.clone();
         self.check_replaceable(&vm)?;
         vm.spec = VmSpec { disks, kernel, initrd, cmdline, ..vm.spec };
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         vm.profile.restoring = restoring;
+        for (repository, backup) in source {
+            vm.profile.last_backups.entry(repository).or_insert(backup);
+        }
         // No copy of the old disks that is under way may count.
         vm.next_epoch();
         self.with_finished(&volumes, |state| {
@@ -317,10 +340,13 @@ impl State {
         })
     }
 
-    /// A restore needs its repository, and fills only managed disks, which can be deleted with the VM.
+    /// A restore needs its repository and its backup, and fills only managed disks, which can be deleted with the VM.
     pub(super) fn check_restoring(&self, vm: &Vm) -> Result<(), Rejection> {
+        vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
         let Some(restoring) = &vm.profile.restoring else { return Ok(()) };
-        self.check_repository_known(&restoring.repository)?;
+        let name = &restoring.repository;
+        let repository = self.backups.repositories.get(name).ok_or_else(|| no_repository(name))?;
+        repository.check_not_deleting(&restoring.backup)?;
         let is_managed = |path: &String| {
             let volume = self.volume_at(Path::new(path));
             volume.is_some_and(|it| (it.kind, it.state) == (VolumeKind::Disk, VolumeState::Ready))

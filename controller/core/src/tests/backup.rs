@@ -86,6 +86,7 @@ fn replacement(path: &str) -> Replacement {
             files,
             error: None,
         }),
+        source: [(NAS.to_owned(), backup(5))].into(),
     }
 }
 
@@ -95,6 +96,11 @@ fn restoring(model: &mut Model) -> (VmId, String) {
     let replaced = BackupChange::ReplaceDisks { vm, replacement: replacement(&disk) };
     assert_eq!(change(model, replaced), Outcome::Done);
     (vm, disk)
+}
+
+fn begin_deletion(model: &mut Model, backup: &str) -> Outcome {
+    let backups = [backup.to_owned()].into();
+    change(model, BackupChange::BeginDeletion { repository: NAS.into(), backups })
 }
 
 fn upgrade(model: &mut Model, node: u64, names: &[&str]) {
@@ -175,12 +181,51 @@ fn a_correction_yields_to_a_later_deletion_and_a_later_backup() {
         repository: NAS.into(),
         revision,
         corrections: [a, b].map(|vm| Correction { vm, from: Some(backup(10)), to: None }).into(),
+        deleted: [].into(),
     };
-    change(&mut model, BackupChange::BeginDeletion { repository: NAS.into() });
+    begin_deletion(&mut model, "b1");
     assert_eq!(change(&mut model, correct(1)), Outcome::Unchanged);
     note_backup(&mut model, b, NAS, 20);
     assert_eq!(change(&mut model, correct(2)), Outcome::Done);
     assert_eq!((last_at(&model, a), last_at(&model, b)), (None, Some(20)));
+}
+
+#[test]
+fn a_backup_is_not_deleted_while_an_instant_restore_reads_it() {
+    let mut model = with_repository(1);
+    let (vm, _) = restoring(&mut model);
+    assert_refused(begin_deletion(&mut model, "b1"), "VM web is being restored from it");
+    assert_eq!(begin_deletion(&mut model, "b2"), Outcome::Done);
+    change(&mut model, BackupChange::EndRestore { vm, backup: "b1".into() });
+    assert_eq!(begin_deletion(&mut model, "b1"), Outcome::Done);
+}
+
+#[test]
+fn a_backup_that_outlasts_an_interrupted_deletion_is_restored_only_as_a_copy() {
+    let mut model = with_repository(1);
+    let (vm, disk) = (model.create("web"), add_volume(&mut model, VolumeKind::Disk, "new"));
+    begin_deletion(&mut model, "b1");
+    begin_deletion(&mut model, "b2");
+    let (repository, deleted) = (NAS.into(), ["b2".to_owned()].into());
+    let listed =
+        BackupChange::CorrectLast { repository, revision: 3, corrections: vec![], deleted };
+    assert_eq!(change(&mut model, listed), Outcome::Done);
+    assert!(model.state.backups.repositories[NAS].deleting.iter().eq(["b1"]));
+    let mut replace =
+        |replacement| change(&mut model, BackupChange::ReplaceDisks { vm, replacement });
+    assert_refused(replace(replacement(&disk)), "its deletion has begun");
+    assert_eq!(replace(Replacement { restoring: None, ..replacement(&disk) }), Outcome::Done);
+}
+
+#[test]
+fn the_source_of_a_restore_is_the_last_backup_of_a_vm_that_has_none() {
+    let mut model = with_repository(1);
+    let (vm, _) = restoring(&mut model);
+    assert_eq!(last_at(&model, vm), Some(5));
+    note_backup(&mut model, vm, NAS, 10);
+    let replacement = replacement(&add_volume(&mut model, VolumeKind::Disk, "again"));
+    assert_eq!(change(&mut model, BackupChange::ReplaceDisks { vm, replacement }), Outcome::Done);
+    assert_eq!(last_at(&model, vm), Some(10));
 }
 
 #[test]

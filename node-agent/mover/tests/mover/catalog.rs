@@ -31,6 +31,12 @@ async fn a_prune_keeps_what_is_pinned_or_of_another_policy() {
     let prune = |job| site.run(Job::Prune(job));
     let dry = prune(v1::PruneJob { dry_run: true, ..keep_last(1) }).await.unwrap();
     assert_eq!(dry.backups, backups[..3]);
+    // Nothing is deleted until the leader has allowed it.
+    let mut unanswered = site.start(Job::Prune(keep_last(3)));
+    let named = v1::Backup { id: backups[0].id.clone(), ..<_>::default() };
+    assert_eq!(unanswered.next().await.unwrap(), Output::Listed(named));
+    unanswered.pass_until(BackupStage::Prepared).await;
+    unanswered.close().await.unwrap_err();
     assert_eq!(site.list(VM_ID).await, backups);
     assert_eq!(site.list("db").await, []);
 

@@ -70,12 +70,15 @@ impl Running {
         }
     }
 
-    /// Passes all stages. What was listed is in the result's `backups`.
+    /// Passes all stages. What was listed after the last one is in the result's `backups`.
     async fn finish(mut self) -> Result<v1::BackupProgress, Status> {
         let mut listed = Vec::new();
         loop {
             match self.next().await? {
-                Output::Waiting(stage) => self.send(Input::Proceed(stage)).await,
+                Output::Waiting(stage) => {
+                    listed.clear();
+                    self.send(Input::Proceed(stage)).await;
+                }
                 Output::Listed(backup) => listed.push(backup),
                 Output::Progress(mut last) => {
                     last.backups.extend(listed);

@@ -3,10 +3,11 @@
 //! For an instant restore the disks are almost empty at that commit, which therefore also marks the VM as restoring.
 //! From then on the leader fills them (`lead/restores.rs`), and this request only watches.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use bellwether_core::backup::{BackupChange, Replacement, Restoring};
+use bellwether_core::backup::{BackupChange, LastBackup, Replacement, Restoring};
 use bellwether_core::catalog::VolumeKind;
 use bellwether_core::{Desired, Node, State, Vm};
 use bellwether_proto::v1;
@@ -20,7 +21,7 @@ use super::{AdminApi, Reports};
 use crate::api::admin::provision::{new_id, placeholder};
 use crate::api::admin::vms::possible_node;
 use crate::api::admin::work::{self, NewVolumes};
-use crate::api::refusal;
+use crate::api::{confirm, refusal};
 use crate::backup::mover::{self, Access, Job, Mover};
 use crate::backup::record::{self, INITRD, KERNEL, Nics, WITHOUT_NICS, paths};
 use crate::backup::{self, Progress, repository};
@@ -57,6 +58,26 @@ struct File {
 
 fn is_instant(request: &v1::RestoreBackupRequest) -> bool {
     request.start && !request.copy_first
+}
+
+/// Refuses a damaged backup that was not chosen by its ID, and an instant restore from one that may disappear.
+fn check_source(
+    Access { repository, .. }: &Access,
+    request: &v1::RestoreBackupRequest,
+    backup: &v1::Backup,
+) -> Result<(), Status> {
+    let is_named = request.choice.as_ref().is_some_and(|choice| !choice.id.is_empty());
+    if !is_named && repository.damaged.contains(&backup.id) {
+        return Err(Status::failed_precondition(format!(
+            "the last verification found backup {0} damaged; choose another with --id from `bell backup list {1}`, \
+             or insist with --id {0}",
+            backup.id, backup.vm
+        )));
+    }
+    match is_instant(request) {
+        true => repository.check_not_deleting(&backup.id).map_err(refusal),
+        false => Ok(()),
+    }
 }
 
 fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
@@ -110,17 +131,14 @@ impl AdminApi {
             true => Some(repository::take_turn(&self.controller, &access.name, progress).await),
             false => None,
         };
+        // Read before the backup is opened, because the state forgets a deletion once the backup is gone. The
+        // confirmation ensures that it has those of earlier leaders.
+        confirm(&self.controller).await?;
+        let access = Access::to(&self.controller, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();
-        let is_named = !choice.id.is_empty();
         let (mover, opened) = repository::open(&self.controller, &access, choice, true).await?;
         let backup = opened.backup.unwrap_or_default();
-        if !is_named && access.repository.damaged.contains(&backup.id) {
-            return Err(Status::failed_precondition(format!(
-                "the last verification found backup {0} damaged; choose another with --id from `bell backup list \
-                 {1}`, or insist with --id {0}",
-                backup.id, backup.vm
-            )));
-        }
+        check_source(&access, &request, &backup)?;
         let pin = self.controller.backups.pin(&access.name, &backup.id);
         drop((mover, turn));
         let record = v1::BackedUpVm::decode(opened.specification.as_slice());
@@ -331,8 +349,9 @@ impl AdminApi {
     }
 
     async fn commit_restore(&self, restore: &mut Restore, new: &NewVolumes) -> Result<(), Status> {
-        let vm = restore.vm.clone();
+        let (mut vm, source) = (restore.vm.clone(), self.source(restore));
         if !restore.is_replacing {
+            vm.profile.last_backups = source;
             return self.commit_provision(vm, new, None).await.map(drop);
         }
         let old = self.find_vm(&vm.id.to_string())?;
@@ -341,10 +360,19 @@ impl AdminApi {
         restore.notes.extend(detached(&self.controller.state(), &old, &vm.spec));
         let VmSpec { disks, kernel, initrd, cmdline, .. } = vm.spec.clone();
         let (volumes, restoring) = (new.finished.clone(), vm.profile.restoring.clone());
-        let replacement = Replacement { disks, kernel, initrd, cmdline, volumes, restoring };
+        let replacement =
+            Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source };
         backup::change(&self.controller, BackupChange::ReplaceDisks { vm: vm.id, replacement })
             .await
             .map(drop)
+    }
+
+    /// The backup by the name of its repository, if it can count as the restored VM's last good one.
+    fn source(&self, Restore { access, backup, .. }: &Restore) -> BTreeMap<String, LastBackup> {
+        let (state, id) = (self.controller.state(), &backup.id);
+        let known = state.backups.repositories.get(&access.name);
+        let good = known.filter(|it| !it.damaged.contains(id) && !it.deleting.contains(id));
+        BTreeMap::from_iter(good.map(|_| (access.name.clone(), repository::last_backup(backup))))
     }
 
     /// Starts the VM, and waits until it runs and its disks are complete.
