@@ -249,6 +249,7 @@ fn a_vm_that_is_not_running_follows_the_disk_moves_that_the_state_does_not_know(
         let epoch = record.epoch;
         record.spec.disks = disks(recorded);
         record.epoch = if are_known { epoch.next() } else { epoch };
+        case.model.state.index = crate::state::Index::of(&case.model.state);
         let moves = [("/s/b", "/s/c"), ("/s/a", "/s/b")].map(|(from, to)| Moved {
             epoch,
             disk: Relocation { from: from.into(), to: to.into() },
