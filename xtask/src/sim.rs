@@ -43,7 +43,7 @@ fn openraft(arguments: &[&str]) -> Result<()> {
     run(command.env("BELLWETHER_CHAOS_SEED", seed.to_string()))
 }
 
-/// Runs our scenario files, those of the last release, and this many seeds.
+/// Runs our scenario files, those of the last release, the crashes at each step, and this many seeds.
 pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
     sim(&["--golden"])?;
     let mut released = Vec::new();
@@ -51,6 +51,7 @@ pub fn seeds_and_scenarios(seeds: u32) -> Result<()> {
         released.push(entry?.path().display().to_string());
     }
     sim(&["--golden"].into_iter().chain(released.iter().map(String::as_str)).collect::<Vec<_>>())?;
+    sim(&["--crashes"])?;
     sim(&["--seeds", &seeds.to_string()])
 }
 

@@ -12,7 +12,7 @@ use crate::{check_deps, cluster, lab, linux, prerequisites, setup, sim, upgrade,
 /// Set up, build, and run all tests.
 ///
 /// Runs the tests of all crates and of the test guest, clusters of real processes on /dev/kvm, and the
-/// simulator's scenarios and 2000 seeds. Installs missing packages first. Uses cargo-nextest if it is
+/// simulator's scenarios, crashes and 2000 seeds. Installs missing packages first. Uses cargo-nextest if it is
 /// installed. A test that needs something which this machine lacks, such as loop devices, is listed as SKIPPED.
 ///
 /// Without /dev/kvm, the lab's standard scenarios on emulated hosts take the place of the clusters.
@@ -77,7 +77,6 @@ const SLOW_TESTS: &str = "\
     | test(cancel::tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate) \
     | test(availability::load_is_balanced_and_failover_is_suspended) \
     | test(under_any_faults_a_recovery_keeps_the_invariants) \
-    | test(a_maintenance_survives_a_leader_crash_at_every_step) \
     | test(torture::half_a_minute_of_torture)";
 
 /// In the names of the tests that need the programs of `cargo xtask setup --servers`.

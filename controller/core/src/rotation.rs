@@ -141,6 +141,40 @@ pub enum IdentityChange {
     },
 }
 
+pub type MemberId = (MemberRole, u64);
+/// The rotation that is under way, and its phase.
+pub type Stage = Option<(TaskId, RotationPhase)>;
+
+pub fn stage(state: &State) -> Stage {
+    state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
+}
+
+/// The command that records a leader's round over the members, if it has anything new.
+pub fn confirmation(
+    state: &State,
+    asked_in: Stage,
+    done: &[MemberId],
+    was_asked: bool,
+) -> Option<IdentityChange> {
+    let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
+    let new = |role| -> BTreeSet<u64> {
+        let of_role = done.iter().filter(|it| it.0 == role && !rotation.has_confirmed(role, it.1));
+        of_role.map(|it| it.1).collect()
+    };
+    let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
+    let is_needed = match state.rotation_waits_for().is_empty() {
+        // The last member that was missing has been removed.
+        true => rotation.phase != RotationPhase::Ready,
+        false => {
+            !controllers.is_empty()
+                || !agents.is_empty()
+                || (was_asked && rotation.noted.is_empty())
+        }
+    };
+    let Rotation { task, phase, .. } = *rotation;
+    is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })
+}
+
 impl State {
     /// The members that have not confirmed the present phase, such as `agent n2`.
     pub fn rotation_waits_for(&self) -> Vec<String> {

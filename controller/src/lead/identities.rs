@@ -3,18 +3,18 @@
 //! A member keeps its key: the leader reads its certificate, and sends one for the same key. Only members of the
 //! state are asked, so a removed one is never renewed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use bellwether_core::State;
 use bellwether_core::command::Change;
-use bellwether_core::rotation::{IdentityChange, Rotation, RotationPhase};
+use bellwether_core::rotation::{MemberId, Rotation, RotationPhase, Stage, confirmation, stage};
 use bellwether_pki::{CaPin, Role, TrustedCas, identity_of, is_renewal_due};
 use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
-use bellwether_types::{ClusterId, MemberRole, NodeId, TaskId};
+use bellwether_types::{ClusterId, MemberRole, NodeId};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -33,13 +33,6 @@ const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 /// So many members are asked at a time.
 const ASKED_MAX: usize = 32;
-
-type MemberId = (MemberRole, u64);
-type Stage = Option<(TaskId, RotationPhase)>;
-
-fn stage(state: &State) -> Stage {
-    state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
-}
 
 pub async fn keep(controller: Arc<Controller>) {
     let mut schedule = Schedule::default();
@@ -128,32 +121,6 @@ impl Schedule {
         }
         done
     }
-}
-
-/// The command that records a round, if it has anything new.
-fn confirmation(
-    state: &State,
-    asked_in: Stage,
-    done: &[MemberId],
-    was_asked: bool,
-) -> Option<IdentityChange> {
-    let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
-    let new = |role| -> BTreeSet<u64> {
-        let of_role = done.iter().filter(|it| it.0 == role && !rotation.has_confirmed(role, it.1));
-        of_role.map(|it| it.1).collect()
-    };
-    let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
-    let is_needed = match state.rotation_waits_for().is_empty() {
-        // The last member that was missing has been removed.
-        true => rotation.phase != RotationPhase::Ready,
-        false => {
-            !controllers.is_empty()
-                || !agents.is_empty()
-                || (was_asked && rotation.noted.is_empty())
-        }
-    };
-    let Rotation { task, phase, .. } = *rotation;
-    is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })
 }
 
 /// Reads a member's identity, and replaces it if it is not what `asked_in` calls for.

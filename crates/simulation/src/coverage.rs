@@ -237,6 +237,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
     (crate::cancel::GROUP, crate::cancel::CASES),
     (crate::placement::GROUP, crate::placement::CASES),
     (crate::shutdown::GROUP, crate::shutdown::CASES),
+    (crate::rotation::GROUP, crate::rotation::CASES),
 ];
 
 impl Coverage {

@@ -158,20 +158,20 @@ fn open(world: &Shared, scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Resu
             let (there, request) = (Rc::clone(world), crate::availability::request);
             spawn_admin(world, provisioning::send(there, until_ms, "availability", request));
         }
-        let there = Rc::clone(world);
-        world.kernel.at(scenario.heal_at_ms * MS, move |_| {
+        let (there, heal_at) = (Rc::clone(world), world.opened_at.get() + scenario.heal_at_ms * MS);
+        world.kernel.at(heal_at, move |_| {
             faults::heal(&there);
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
         // Again, because that request can be lost, or be overtaken by a drain that was under way.
         let there = Rc::clone(world);
-        world.kernel.at((scenario.heal_at_ms + 60_000) * MS, move |_| {
+        world.kernel.at(heal_at + 60_000 * MS, move |_| {
             ask_for_each_node(&there, |node| Request::Undrain { node });
         });
         // Nodes that were lost too often, with the last of what was under way.
         for after_ms in [1_000, 60_000] {
             let there = Rc::clone(world);
-            world.kernel.at((scenario.heal_at_ms + after_ms) * MS, move |_| {
+            world.kernel.at(heal_at + after_ms * MS, move |_| {
                 ask_for_each_node(&there, |node| Request::Unquarantine { node });
                 crate::shutdown::start_if_down(&there);
             });
@@ -331,6 +331,7 @@ pub(crate) fn unrest(world: &Shared) -> Option<String> {
         .or_else(|| together(state))
         .or_else(|| crate::placement::unrest(state))
         .or_else(|| crate::shutdown::unrest(state))
+        .or_else(|| crate::rotation::unrest(world, state))
         .or_else(|| leftovers(world, &oracle))
 }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::coverage::Coverage;
 use crate::run::{Run, Verdict, run};
 use crate::scenario::{Scenario, Timed};
-use crate::sites;
+use crate::{rotation, sites};
 
 /// How many runs a minimisation may take.
 const MINIMISE_RUNS_MAX: u32 = 400;
@@ -19,12 +19,16 @@ pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
 
-/// The same for the two sites of a seed.
-pub fn run_sites_caught(seed: u64) -> Run {
-    caught("sites: panic", || sites::run(seed))
+/// The second run that some seeds have, and its name: two sites, or a rotation of the CA.
+pub fn run_second_caught(seed: u64) -> Option<(&'static str, Run)> {
+    if sites::takes_part(seed) {
+        return Some(("two sites", caught("sites: panic", || sites::run(seed))));
+    }
+    let run = || caught("rotation: panic", || rotation::run(seed));
+    rotation::takes_part(seed).then(|| ("CA rotation", run()))
 }
 
-fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
+pub(crate) fn caught(class: &str, run: impl FnOnce() -> Run) -> Run {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
@@ -161,10 +165,11 @@ pub fn run_set(set: &Set) -> Report {
                 let what = "determinism: the same seed gave two different runs".to_owned();
                 result.verdict = Verdict::Broken { at_ms: 0, what };
             }
-            if sites::takes_part(seed) && result.verdict == Verdict::Held {
-                let two = run_sites_caught(seed);
-                result.coverage.merge(&two.coverage);
-                result.verdict = two.verdict;
+            if result.verdict == Verdict::Held
+                && let Some((_, second)) = run_second_caught(seed)
+            {
+                result.coverage.merge(&second.coverage);
+                result.verdict = second.verdict;
             }
             report.take(seed, &result);
             if set.stop && !report.failures.is_empty() {

@@ -165,7 +165,7 @@ pub fn check(world: &World, applied: &Applied<'_>) {
     }
 }
 
-fn case(change: &ShutdownChange) -> &'static str {
+pub fn case(change: &ShutdownChange) -> &'static str {
     match change {
         ShutdownChange::Stop { .. } => "stop",
         ShutdownChange::Start { .. } => "start",

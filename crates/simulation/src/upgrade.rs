@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bellwether_core::version::{self, Support};
-use bellwether_types::capability::{NETWORKS, PAUSED_START, STATE_DISK_FILES};
+use bellwether_types::capability::{IDENTITY, NETWORKS, PAUSED_START, STATE_DISK_FILES};
 
 use crate::kernel::{HostId, MS};
 use crate::net::Address;
@@ -56,6 +56,7 @@ impl World {
         let is_new = self.installed_on(host) > version::FIRST;
         [STATE_DISK_FILES, PAUSED_START, NETWORKS]
             .into_iter()
+            .chain(self.identities.borrow().is_some().then_some(IDENTITY))
             .filter(|_| is_new)
             .map(String::from)
             .collect()

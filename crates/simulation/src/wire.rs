@@ -43,6 +43,7 @@ pub enum Request {
     Order(Box<Order>),
     Vmm(VmmCall),
     Recovery(crate::recovery::agent::Call),
+    Identity(crate::rotation::member::Call),
 }
 
 impl Request {
@@ -61,6 +62,7 @@ pub enum Response {
     Order(OrderReply),
     Vmm(VmmReply),
     Recovery(crate::recovery::agent::Reply),
+    Identity(crate::rotation::member::Identity),
 }
 
 /// A request at a controller's API port.
@@ -99,6 +101,10 @@ pub enum ApiCall {
     SetPaused {
         vm: VmId,
         paused: bool,
+    },
+    /// Begins a rotation of the CA with this pin.
+    RotateCa {
+        old: String,
     },
     /// How a VM is.
     Show {

@@ -107,6 +107,10 @@ pub struct World {
     /// The pair of sites that this world belongs to, and its index there.
     pub pair: RefCell<Option<(Rc<crate::sites::Pair>, usize)>>,
     pub recovery: RefCell<crate::recovery::Recovery>,
+    /// Only in a run that rotates the CA.
+    pub identities: RefCell<Option<crate::rotation::Identities>>,
+    /// Only in a run that crashes at a step.
+    pub(crate) trigger: RefCell<Option<crate::crashes::Trigger>>,
     seed: u64,
 }
 
@@ -148,6 +152,8 @@ impl World {
             leader: std::cell::Cell::default(),
             pair: RefCell::default(),
             recovery: RefCell::default(),
+            identities: RefCell::default(),
+            trigger: RefCell::default(),
             seed,
             kernel,
         };
@@ -213,7 +219,7 @@ impl World {
     }
 
     /// A controller has applied an entry.
-    pub fn applied(&self, applied: &Applied<'_>) {
+    pub fn applied(self: &Rc<Self>, applied: &Applied<'_>) {
         if self.is_lost_entry(applied) {
             return;
         }
@@ -222,6 +228,7 @@ impl World {
             self.check_version(applied);
             crate::shutdown::check(self, applied);
             crate::narrate::applied(self, applied);
+            crate::rotation::applied(self, applied.after);
         }
     }
 

@@ -20,7 +20,7 @@ use bellwether_agent_core::{
 };
 use bellwether_core::fence::Promise;
 use bellwether_lease::{Grant, LeaseView, grant};
-use bellwether_types::{BootId, Epoch, NodeId, VmId};
+use bellwether_types::{BootId, Epoch, MemberRole, NodeId, VmId};
 
 use crate::kernel::{HostId, MS, Nanos, ProcId};
 use crate::net::{Address, Responder};
@@ -147,6 +147,9 @@ fn listen(agent: &This) {
         } else if let Request::Recovery(call) = request {
             let serving = async move { responder.answer(agent.serve_recovery(call).await) };
             kernel.spawn(this.process, serving);
+        } else if let Request::Identity(call) = request {
+            let member = (MemberRole::Agent, this.node.0);
+            crate::rotation::member::serve(&this.world, member, this.process, call, responder);
         }
     };
     agent.world.net.listen(Address::Agent(agent.node), agent.process, Rc::new(handler));

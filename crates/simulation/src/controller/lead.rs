@@ -47,6 +47,12 @@ pub async fn run(this: This) {
                 switches::learn(&this);
                 recover(&this, term).await;
                 let mut leader = Leader::new(&this, term);
+                crate::rotation::lead::start(
+                    &this.world,
+                    &leader.leadership,
+                    this.id,
+                    this.process,
+                );
                 crate::sites::begin(&this.world, &leader.leadership, this.process).await;
                 leader.lead().await;
                 leader.end();

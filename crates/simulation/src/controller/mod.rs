@@ -16,16 +16,16 @@ use bellwether_core::contact::{Contact, Next};
 use bellwether_core::observe::NodeReport;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Command, Observed, Outcome, Place, State};
-use bellwether_types::{BootId, NodeId, VmId};
+use bellwether_types::{BootId, MemberRole, NodeId, VmId};
 pub use lead::Leadership;
 
-use crate::faults;
 use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
 use crate::net::{Address, Responder};
 use crate::raft::{DiskFault, Message, Parts, ProposeError, Raft};
 use crate::sync::{Queue, Signal, within};
 use crate::wire::{Api, ApiCall, ApiReply, Code, Details, Order, Request, Response, Status};
 use crate::world::Shared;
+use crate::{crashes, faults, rotation};
 
 /// How long a request waits for an election to end.
 const ELECTION_WAIT_MAX: Nanos = 5 * SECOND;
@@ -142,6 +142,10 @@ fn listen(controller: &This, inbox: &Queue<Message>) {
             let serving = serve(Rc::clone(&this), *api, responder);
             this.world.kernel.spawn(this.process, serving);
         }
+        Request::Identity(call) => {
+            let member = (MemberRole::Controller, this.id);
+            rotation::member::serve(&this.world, member, this.process, call, responder);
+        }
         _ => {}
     };
     let address = Address::Controller(controller.id);
@@ -215,8 +219,10 @@ impl Controller {
         change: Change,
         operation: Option<u64>,
     ) -> Result<(Outcome, u64), ProposeError> {
+        let crash = crashes::due(&self.world, &self.state(), &change, operation.is_some());
         let command = Command { at: self.now_ms(), change };
-        let proposed = self.raft.propose(command, operation).await;
+        let commit = self.raft.propose(command, operation);
+        let proposed = crashes::around(&self.world, self.id, crash, commit).await;
         if proposed == Err(ProposeError::Unknown) {
             self.world.hit("raft", "unknown proposal");
         }
@@ -282,6 +288,9 @@ impl Controller {
                 self.done(change, operation).await
             }
             ApiCall::SetPaused { vm, paused } => self.set_paused(vm, paused).await,
+            ApiCall::RotateCa { old } => {
+                self.done(rotation::lead::begin(&self.world, self.id, &old)?, operation).await
+            }
             ApiCall::Show { vm } => self.show(vm).await,
         }
     }

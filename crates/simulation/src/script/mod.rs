@@ -26,7 +26,7 @@ use std::fmt::Write;
 pub use expect::Expectation;
 pub use lines::ParseError;
 
-use crate::run::{Line, Verdict};
+use crate::run::{Line, Run, Verdict};
 use crate::scenario::Scenario;
 use crate::search::run_caught;
 use expect::Evidence;
@@ -96,7 +96,10 @@ impl Script {
 
     /// Runs it and holds the file against what came of it.
     pub fn play(&self) -> Played {
-        let run = run_caught(&self.scenario);
+        self.judge(&run_caught(&self.scenario))
+    }
+
+    pub(crate) fn judge(&self, run: &Run) -> Played {
         let entries = without_repetitions(run.log.iter().filter_map(told));
         let log: Vec<String> = entries.iter().map(written).collect();
         let until_ms = self.scenario.heal_at_ms;

@@ -10,7 +10,7 @@ use serde_json::json;
 
 /// Runs files, or all of the crate's own; true when each of them held.
 pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
-    let paths = chosen(names)?;
+    let paths = chosen(names, "golden")?;
     let mut results = Vec::new();
     for path in &paths {
         let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
@@ -38,18 +38,19 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     Ok(failed == 0)
 }
 
-fn chosen(names: &[String]) -> Result<Vec<PathBuf>> {
+/// The named files, or else all in this directory of the crate.
+pub fn chosen(names: &[String], directory: &str) -> Result<Vec<PathBuf>> {
     if !names.is_empty() {
         return Ok(names.iter().map(PathBuf::from).collect());
     }
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
-    let entries = fs::read_dir(&directory).context("read crates/simulation/golden")?;
+    let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory))
+        .with_context(|| format!("read crates/simulation/{directory}"))?;
     let mut paths: Vec<PathBuf> =
         entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.retain(|path| has_extension(path, "scenario"));
     paths.sort();
     match paths.is_empty() {
-        true => bail!("there is no scenario in {}", directory.display()),
+        true => bail!("there is no scenario in crates/simulation/{directory}"),
         false => Ok(paths),
     }
 }

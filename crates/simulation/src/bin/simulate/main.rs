@@ -3,13 +3,16 @@
 // A person reads what this prints.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod crashes;
 mod golden;
 
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use bellwether_simulation::search::{Report, Set, minimise, run_caught, run_set, run_sites_caught};
-use bellwether_simulation::{Run, Scenario, Verdict, recovery, sites};
+use bellwether_simulation::search::{
+    Report, Set, minimise, run_caught, run_second_caught, run_set,
+};
+use bellwether_simulation::{Run, Scenario, Verdict, recovery, rotation, sites};
 use serde_json::json;
 
 /// A set of at least so many seeds has to meet everything that is expected.
@@ -21,21 +24,24 @@ Deterministic fault simulation of the real decision code.
 Usage: cargo xtask sim [--seeds N] [--from N] [--seed N] [--minutes M] [--stop] [--json]
        cargo xtask sim --golden [FILE ...] [--json]
        cargo xtask sim --bless [FILE ...]
+       cargo xtask sim --crashes [FILE ...]
+       cargo xtask sim --recover N
        cargo xtask sim --openraft [--minutes M] [--seed N]
 
 Each seed generates a cluster of three or four nodes with VMs, and a minute or two of faults: hosts
 lose power, freeze and are partitioned, processes are killed and stopped, and shared storage fails,
 while administrators send requests. The invariants of docs/dev/simulation.md are checked at every event.
 Then all faults end, and every VM must reach its desired state within four minutes of virtual time.
-Every 16th seed also runs two sites that switch and fail over. The same seed gives the same run, bit
-for bit.
+Every 16th seed also runs two sites that switch and fail over, and every 32nd a cluster that rotates
+its CA. The same seed gives the same run, bit for bit.
 
 Options:
   --seeds N    Number of seeds to run (default 2000); with 1000 or more, a zero in the coverage
                table is a failure
   --from N     First seed (default 1)
   --seed N     Run one seed and print its decision log
-  --recover N  Run one seed with the loss of its quorum, and print its decision log
+  --recover N  Run one seed with the loss of its quorum, and print its decision log. The other
+               options never simulate a recovery
   --minutes M  Run seeds for M minutes instead of a fixed number of seeds
   --threads N  Seeds to run in parallel (default: one per CPU); does not affect the result
   --stop       Stop at the first seed that fails
@@ -43,6 +49,8 @@ Options:
   --golden     Run the scenarios of crates/simulation/golden, or these files, and compare their logs
   --bless      Run the scenarios and re-record the logs of those that meet their expectations.
                Review the diff: each changed line is a changed decision
+  --crashes    Run the scenarios of crates/simulation/crashes, or these files, with each kind of
+               crash at each step
   --openraft   Instead, test openraft itself on Bellwether's log store, in a simulated network
 
 For the first seed that fails, prints the violated invariant, the command that replays it, the
@@ -53,8 +61,15 @@ struct Options {
     seed: Option<u64>,
     recover: Option<u64>,
     json: bool,
-    /// Scenario files instead of seeds: which, and whether their logs are written anew.
-    golden: Option<(Vec<String>, bool)>,
+    /// Scenario files instead of seeds.
+    files: Option<(Vec<String>, Play)>,
+}
+
+#[derive(Clone, Copy)]
+enum Play {
+    Compare,
+    Bless,
+    Crash,
 }
 
 fn main() -> ExitCode {
@@ -73,7 +88,7 @@ fn main() -> ExitCode {
 fn options() -> Result<Option<Options>> {
     let threads = std::thread::available_parallelism().map_or(1, |it| it.get() as u64);
     let set = Set { first: 1, count: 2_000, threads, seconds_max: None, stop: false };
-    let mut options = Options { set, seed: None, recover: None, json: false, golden: None };
+    let mut options = Options { set, seed: None, recover: None, json: false, files: None };
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut number = || -> Result<u64> {
@@ -92,13 +107,14 @@ fn options() -> Result<Option<Options>> {
             }
             "--stop" => options.set.stop = true,
             "--json" => options.json = true,
-            "--golden" => options.golden = Some((Vec::new(), false)),
-            "--bless" => options.golden = Some((Vec::new(), true)),
+            "--golden" => options.files = Some((Vec::new(), Play::Compare)),
+            "--bless" => options.files = Some((Vec::new(), Play::Bless)),
+            "--crashes" => options.files = Some((Vec::new(), Play::Crash)),
             "--help" | "-h" => {
                 println!("{HELP}");
                 return Ok(None);
             }
-            other => match &mut options.golden {
+            other => match &mut options.files {
                 Some((files, _)) if !other.starts_with('-') => files.push(other.to_owned()),
                 _ => bail!("unknown option `{other}`\n\n{HELP}"),
             },
@@ -108,8 +124,13 @@ fn options() -> Result<Option<Options>> {
 }
 
 fn execute(options: &Options) -> Result<bool> {
-    if let Some((files, bless)) = &options.golden {
-        return golden::run(files, *bless, options.json);
+    if let Some((files, play)) = &options.files {
+        return match play {
+            Play::Compare => golden::run(files, false, options.json),
+            Play::Bless => golden::run(files, true, options.json),
+            Play::Crash if options.json => bail!("--crashes has no JSON output; leave out --json"),
+            Play::Crash => crashes::run(files),
+        };
     }
     if let Some(seed) = options.recover {
         return Ok(lose_quorum(seed));
@@ -140,9 +161,10 @@ fn one(seed: u64, json: bool) -> Result<bool> {
         );
     }
     let held = first.verdict == Verdict::Held;
-    let two_sites = (held && sites::takes_part(seed)).then(|| run_sites_caught(seed));
+    let second = held.then(|| run_second_caught(seed)).flatten();
     if json {
-        let result = two_sites.filter(|two| two.verdict != Verdict::Held).unwrap_or(first);
+        let second = second.map(|(_, run)| run);
+        let result = second.filter(|it| it.verdict != Verdict::Held).unwrap_or(first);
         println!("{}", describe(seed, &result));
         return Ok(result.verdict == Verdict::Held);
     }
@@ -157,12 +179,12 @@ fn one(seed: u64, json: bool) -> Result<bool> {
         true => println!("all invariants held"),
         false => explain(seed),
     }
-    Ok(two_sites.map_or(held, |result| print_sites(seed, &result)))
+    Ok(second.map_or(held, |(name, result)| print_second(seed, name, &result)))
 }
 
-/// Prints the decision log of two sites, and returns whether all held.
-fn print_sites(seed: u64, result: &Run) -> bool {
-    println!("\nseed {seed}, two sites:");
+/// Prints the decision log of a seed's second run, and returns whether all held.
+fn print_second(seed: u64, name: &str, result: &Run) -> bool {
+    println!("\nseed {seed}, {name}:");
     result.log.iter().for_each(|line| println!("{line}"));
     match &result.verdict {
         Verdict::Held => println!("all invariants held"),
@@ -219,8 +241,12 @@ fn many(options: &Options) -> Result<bool> {
         println!("seed {seed} fails: {what}");
     }
     match report.failures.first() {
-        Some((seed, what)) if what.starts_with(sites::GROUP) => {
-            print_sites(*seed, &run_sites_caught(*seed));
+        Some((seed, what))
+            if what.starts_with(sites::GROUP) || what.starts_with(rotation::GROUP) =>
+        {
+            if let Some((name, result)) = run_second_caught(*seed) {
+                print_second(*seed, name, &result);
+            }
         }
         Some((seed, _)) => explain(*seed),
         None if held => println!("all invariants held"),
