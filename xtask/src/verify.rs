@@ -77,6 +77,16 @@ const SLOW_TESTS: &str = "\
     | test(cancel::tasks_are_cancelled_where_that_is_safe_and_paused_vms_migrate) \
     | test(availability::load_is_balanced_and_failover_is_suspended) \
     | test(under_any_faults_a_recovery_keeps_the_invariants) \
+    | test(backup_faults::a_killed_process_leaves_the_guest_thawed_and_every_backup_whole) \
+    | test(dr_recovery::with_a_witness_an_isolated_site_stops_before_the_other_takes_over) \
+    | test(dr::replication_resumes_without_a_full_copy_and_follows_the_disks) \
+    | test(dr::a_group_is_seeded_from_backups_and_its_points_boot) \
+    | test(metrics::metrics_charts_and_the_overview_follow_a_guest_across_a_migration) \
+    | test(removal::a_leader_that_is_removed_lets_another_one_lead_and_ends) \
+    | test(boot_loaders::grub_goes_on_behind_a_restore_and_starts_what_it_loads_from_its_disk) \
+    | test(golden_scenarios_are_as_their_files_say) \
+    | test(a_rotation_shuts_nobody_out_and_ends_after_the_faults) \
+    | test(one_seed_is_one_run_bit_for_bit) \
     | test(torture::half_a_minute_of_torture)";
 
 /// In the names of the tests that need the programs of `cargo xtask setup --servers`.
