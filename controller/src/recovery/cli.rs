@@ -110,7 +110,7 @@ fn describe(plan: &Plan) -> String {
     let as_of =
         i64::try_from(plan.as_of_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     format!(
-        "Cluster:      {}, with {} nodes and {} VMs\n\
+        "Cluster:      {} (nodes: {}, VMs: {})\n\
          State as of:  {:.0} (log entry {})\n\
          Controller:   {} ({})\n\
          Removed:      {}\n\n\
