@@ -9,7 +9,7 @@ use crate::controller::Controller;
 use crate::files::CALL_TIMEOUT;
 use crate::lead::orders::{storage, within};
 
-/// Before a move is committed. Returns a warning if the default storage is full, which the move may be meant to cure.
+/// Before a disk move is committed. Returns a warning if the default storage is full: the disk may be moved to free it.
 pub async fn begin(
     controller: &Controller,
     vm: VmId,
@@ -28,7 +28,7 @@ pub async fn begin(
     )))
 }
 
-/// After the move of a stopped VM. If this fails, the VM's next start does it; until then both files are equal.
+/// After a stopped VM's disk was moved. If this fails, the VM's next start does it; until then both files are equal.
 pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
     if let Err(status) = record(controller, vm, disk, true).await {
         tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");

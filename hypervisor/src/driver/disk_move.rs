@@ -235,7 +235,7 @@ fn fill(
     bytes_per_s: u64,
 ) -> Option<(Backend, DiskLock)> {
     let (target, lock) = move_target::open(spec, caching).map_err(|why| mirror.fail(why)).ok()?;
-    // The move may have ended while the storage hung.
+    // The disk move may have ended while the storage hung.
     if mirror.stage() == Stage::Copying {
         Copier::new(source.disk(), &target, mirror, bytes_per_s).run(|| source.drain());
     }

@@ -98,8 +98,8 @@ pub(super) fn withdraw_devices(host: &VmHost, has: &v1::PlugReply) -> Result<(),
     update(host, |grants| withdraw(grants, has))
 }
 
-/// Before a disk is copied. Only the first request of a move examines the target, so that a storage which hangs later
-/// does not delay the others.
+/// Before a disk is copied. Only the first request of a disk move examines the target, so that a storage which hangs
+/// later does not delay the others.
 pub(super) async fn allow_target(
     host: &VmHost,
     request: &v1::MirrorDiskRequest,
@@ -114,7 +114,7 @@ pub(super) async fn allow_target(
     Ok(())
 }
 
-/// A timeout fails the move. The leader would repeat an unknown outcome for as long as the storage hangs.
+/// A timeout fails the disk move. The leader would repeat an unknown outcome for as long as the storage hangs.
 async fn unless_hung(
     timeout: Duration,
     target: &str,

@@ -1,7 +1,7 @@
 //! Records disk moves on the storage, so that a recovery from an older state does not start a VM on the source.
 //!
 //! ```text
-//!   the leader, before the move --> claims/VM.moves/TARGET.begun -- the move is committed --> TARGET.done
+//!   the leader, before the commit --> claims/VM.moves/TARGET.begun -- after the commit --> TARGET.done
 //! ```
 //!
 //! A command that gives a VMM the target proves the commit, so the record is done before a guest writes that file.
@@ -25,7 +25,7 @@ fn directory(storage: &Path, vm: VmId) -> PathBuf {
     claim_path(storage, vm).with_extension("moves")
 }
 
-/// The name of a target has a random part, so it identifies the move.
+/// The name of a target has a random part, so it identifies the disk move.
 fn record_path(directory: &Path, target: &Path, stage: &str) -> PathBuf {
     directory.join(format!("{}.{stage}", target.file_name().unwrap_or_default().display()))
 }
@@ -36,7 +36,7 @@ pub fn begin(storage: &Path, vm: VmId, disk: &v1::RecordedDiskMove) -> Result<()
     write_shared(&record_path(&directory, Path::new(&disk.to), BEGUN), &disk.encode_to_vec())
 }
 
-/// Marks the moves to any of these disks as committed. It needs no free space.
+/// Marks the disk moves to any of these disks as committed. It needs no free space.
 pub fn confirm<'a>(
     storage: &Path,
     vm: VmId,
@@ -57,7 +57,7 @@ pub fn confirm<'a>(
     renamed.map_err(|source| StorageError::Io { operation, path: directory, source })
 }
 
-/// The committed moves of a VM that has records.
+/// The committed disk moves of a VM that has records.
 pub fn committed(storage: &Path, vm: VmId) -> Result<Vec<v1::RecordedDiskMove>, StorageError> {
     let directory = directory(storage, vm);
     refresh_name(directory.join(DONE));

@@ -48,9 +48,9 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
     (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
 }
 
-/// The specification after the moves that the state does not know, if there are any, and a note that names them.
+/// The specification after the disk moves that the state does not know, if there are any, and a note that names them.
 pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(VmSpec, String)> {
-    // A source that is attached beside its target was attached again after the move.
+    // A source that is attached beside its target was attached again after the disk move.
     let is_attached = |path: &str| vm.spec.disks.iter().any(|disk| disk.path == Path::new(path));
     let is_news = |it: &&Moved| it.epoch >= vm.epoch && !is_attached(&it.disk.to);
     let next = |path: &Path| {

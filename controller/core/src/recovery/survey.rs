@@ -65,7 +65,7 @@ pub struct StorageSurvey {
 /// A disk move that was committed.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Moved {
-    /// The VM's epoch when it began. A state with a higher one knows the move.
+    /// The VM's epoch when it began. A state with a higher one knows the disk move.
     pub epoch: Epoch,
     pub disk: Relocation,
 }
