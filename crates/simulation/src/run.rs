@@ -348,7 +348,7 @@ fn together(state: &State) -> Option<String> {
     let homes = state.vms.values().filter(|vm| hard(vm));
     let mut seen = BTreeMap::new();
     for vm in homes {
-        let Some(node) = vm.place.runner().map(|runner| runner.node) else { continue };
+        let Some(node) = vm.runs_on() else { continue };
         for group in vm.rules.anti_affinity.keys() {
             if let Some(other) = seen.insert((node, group), &vm.spec.name) {
                 let name = &vm.spec.name;
