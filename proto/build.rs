@@ -33,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "identity.proto",
         "cluster_recovery.proto",
         "shutdown.proto",
+        "screen.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

@@ -8,8 +8,8 @@ use bellwether_core::command::Change;
 use bellwether_core::{Node, Outcome, State};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
-use bellwether_types::VmSpec;
 use bellwether_types::capability::VOLUMES;
+use bellwether_types::vm::VmSpec;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

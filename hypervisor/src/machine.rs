@@ -13,7 +13,8 @@ use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
 use bellwether_memory::{GuestRam, RamError};
 use bellwether_statefile::StateKey;
-use bellwether_types::{CpuModel, DiskSpec, Processor, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{CpuModel, Processor, VmId};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::boot::{self, Boot, BootError, Entry};

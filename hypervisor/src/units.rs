@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::GuestRam;
-use bellwether_types::{DISKS_MAX, DiskSpec, Mac, NICS_MAX, NicSpec, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{DISKS_MAX, Mac, NICS_MAX, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::devices::balloon::{self, Balloon};

@@ -11,7 +11,8 @@ use bellwether_memory::{
     GuestRam, LazyOptions, LazyRestore, RestoreMode, SaveOptions, save_memory,
 };
 use bellwether_statefile::{Expect, Identity, StateFile, StateFileWriter};
-use bellwether_types::{DiskSpec, Epoch, VmId};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{Epoch, VmId};
 use bellwether_vmm::devices::block::{Block, Caching, Disk, DiskFaults};
 use bellwether_vmm::devices::pci::PciDevice;
 use bellwether_vmm::devices::saved::SavedDevice;

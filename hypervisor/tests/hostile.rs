@@ -12,7 +12,8 @@ use crate::attack::{
     DATA, Descriptor, INDIRECT, NEXT, RAM, TABLE, USED, WRITE, at, queue, used, write_queue,
 };
 use bellwether_memory::GuestRam;
-use bellwether_types::{Discard, DiskLimits, DiskOptions, DiskSpec};
+use bellwether_types::vm::{DiskOptions, DiskSpec};
+use bellwether_types::{Discard, DiskLimits};
 use bellwether_vmm::devices::block::{Block, Caching, Disk, DiskFaults, RequestKind, parse};
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioDevice};
 use bellwether_vmm::gate::{Gate, Hold};

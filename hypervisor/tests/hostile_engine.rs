@@ -15,7 +15,8 @@ use crate::attack::{
 };
 use bellwether_memory::GuestRam;
 use bellwether_test_support::own_network::in_a_network_of_its_own;
-use bellwether_types::{Mac, NicOptions};
+use bellwether_types::Mac;
+use bellwether_types::vm::NicOptions;
 use bellwether_vmm::devices::balloon::{Balloon, QUEUES};
 use bellwether_vmm::devices::net::{Net, Tap, queues_of};
 use bellwether_vmm::devices::ports::Ports;

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::common::{Config, Vmm};
 use crate::plug::{disks, listening, plug, plug_in_the_end};
-use bellwether_types::DiskSpec;
+use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::block::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use tempfile::tempdir;

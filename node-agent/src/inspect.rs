@@ -8,7 +8,8 @@ use std::path::Path;
 use bellwether_claim::DiskLock;
 use bellwether_image::Qcow2;
 use bellwether_types::text::shell_word;
-use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat, DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 
 use crate::own_files::OwnFiles;
 use crate::storage;

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use bellwether_jail::{Cpu, Group, Groups, Limits};
 use bellwether_proto::v1;
-use bellwether_types::{BootId, VmSpec, capability};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{BootId, capability};
 
 use crate::config::AgentConfig;
 use crate::runtime_dir::Home;

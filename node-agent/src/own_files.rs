@@ -9,7 +9,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
-use bellwether_types::{BIOS_PATHS, VmSpec};
+use bellwether_types::BIOS_PATHS;
+use bellwether_types::vm::VmSpec;
 use rustix::fs::{major, minor};
 
 use crate::{heartbeat, storage};

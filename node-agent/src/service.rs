@@ -16,7 +16,8 @@ use std::time::Duration;
 use bellwether_agent_core::{Answer, Order};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_server::Agent;
-use bellwether_types::{ClusterId, VmSpec};
+use bellwether_types::ClusterId;
+use bellwether_types::vm::VmSpec;
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 

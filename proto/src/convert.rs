@@ -3,13 +3,19 @@
 
 use std::path::{Path, PathBuf};
 
+use bellwether_types::vm::{
+    DiskBus, DiskOptions, DiskSpec, Hardware, NicModel, NicOptions, NicSpec, VmOptions, VmSpec,
+};
 use bellwether_types::{
-    Balloon, CpuModel, Discard, DiskCache, DiskErrorPolicy, DiskFormat, DiskLimits, DiskOptions,
-    DiskSpec, Epoch, Features, Handover, LinkState, NicOptions, NicSpec, NodeId, PausePromise,
-    Ports, Processor, RestartPolicy, SpecError, Spoofing, StateFileRef, VmOptions, VmSpec,
+    Balloon, CpuModel, Discard, DiskCache, DiskErrorPolicy, DiskFormat, DiskLimits, Epoch,
+    Features, Handover, LinkState, NodeId, PausePromise, Ports, Processor, RestartPolicy,
+    SpecError, Spoofing, StateFileRef,
 };
 
 use crate::v1;
+
+mod first_release;
+mod hardware;
 
 /// Why a message is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -42,6 +48,7 @@ impl From<&DiskSpec> for v1::Disk {
             iops: disk.options.limits.iops,
             burst_ms: disk.options.limits.burst_ms,
             slot: disk.options.slot.map(u32::from),
+            bus: unless_default(disk.options.bus),
         }
     }
 }
@@ -57,7 +64,7 @@ impl From<&VmSpec> for v1::Devices {
 
 impl From<&NicSpec> for v1::Nic {
     fn from(nic: &NicSpec) -> Self {
-        let NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot } = &nic.options;
+        let NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot, model } = &nic.options;
         Self {
             bridge: nic.bridge.clone(),
             mac: nic.mac.map(|mac| mac.to_string()).unwrap_or_default(),
@@ -69,6 +76,7 @@ impl From<&NicSpec> for v1::Nic {
             slot: slot.map(u32::from),
             isolated: *isolated,
             network: String::new(),
+            model: unless_default(*model),
         }
     }
 }
@@ -95,8 +103,9 @@ impl TryFrom<v1::Nic> for NicSpec {
         })?;
         let link = word("nics.link", nic.link, "give up or down", LinkState::from_word)?;
         let slot = slot("nics.slot", nic.slot)?;
+        let model = word("nics.model", nic.model, "give virtio or e1000", NicModel::from_word)?;
         let v1::Nic { tap, mbit_s, isolated, .. } = nic;
-        let options = NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot };
+        let options = NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot, model };
         Ok(Self { bridge: nic.bridge, mac, options })
     }
 }
@@ -124,6 +133,7 @@ impl TryFrom<v1::Disk> for DiskSpec {
             limits: DiskLimits { mib_s, iops, burst_ms },
             cache: word("disk.cache", disk.cache, "give none or host", DiskCache::from_word)?,
             slot: slot("disk.slot", disk.slot)?,
+            bus: word("disk.bus", disk.bus, "give virtio, sata or cdrom", DiskBus::from_word)?,
         };
         let path = PathBuf::from(disk.path);
         let disk = Self { path, format, read_only: disk.read_only, options };
@@ -152,6 +162,11 @@ fn word<T: Default>(
         "" => Ok(T::default()),
         text => from_word(text).ok_or(ConvertError::Invalid { field, value: word, expected }),
     }
+}
+
+/// The word for a value; the default has none.
+fn unless_default<T: Default + PartialEq + ToString>(value: T) -> String {
+    if value == T::default() { String::new() } else { value.to_string() }
 }
 
 /// No path is an empty text.
@@ -183,6 +198,8 @@ impl From<&VmSpec> for v1::VmSpec {
             cpu: spec.options.cpu.to_string(),
             oem_strings: spec.options.oem_strings.clone(),
             memory_target_mib: spec.options.memory_target_mib.unwrap_or(0),
+            hardware: (spec.options.hardware != Hardware::default())
+                .then(|| (&spec.options.hardware).into()),
         }
     }
 }
@@ -207,6 +224,7 @@ impl TryFrom<v1::VmSpec> for VmSpec {
                 cpu: cpu_model(spec.cpu)?,
                 oem_strings: spec.oem_strings,
                 memory_target_mib: Some(spec.memory_target_mib).filter(|mib| *mib > 0),
+                hardware: spec.hardware.unwrap_or_default().try_into()?,
             },
         };
         spec.validate()?;

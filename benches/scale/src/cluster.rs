@@ -4,9 +4,9 @@ use bellwether_core::command::{Change, Registration};
 use bellwether_core::observe::{NodeReport, VmReport};
 use bellwether_core::task::{Measures, StepEvent};
 use bellwether_core::{Command, Observed, Outcome, Place, State, TaskKind, Timing, reconcile};
+use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{
-    Arbiter, BootId, ClusterId, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules,
-    VmSpec, VmState,
+    Arbiter, BootId, ClusterId, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules, VmState,
 };
 use uuid::Uuid;
 

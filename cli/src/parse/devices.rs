@@ -1,8 +1,9 @@
 //! Disks and NICs as operators write them: with the names of managed disks and networks, which the cluster resolves.
 
 use bellwether_proto::v1;
+use bellwether_types::DiskFormat;
 use bellwether_types::text::excerpt;
-use bellwether_types::{DiskFormat, DiskSpec, NicSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec};
 
 use super::{disk_bytes, name};
 

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use bellwether_input::{from_json, from_toml, has_extension, read_text};
 use bellwether_proto::v1;
-use bellwether_types::{DiskSpec, NicSpec, RestartPolicy};
+use bellwether_types::RestartPolicy;
+use bellwether_types::vm::{DiskSpec, NicSpec};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bellwether_proto::v1;
+use bellwether_types::Arbiter;
 use bellwether_types::text::{excerpt, shorten};
-use bellwether_types::{Arbiter, DiskSpec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmOptions, VmSpec};
 
 pub use self::cloud_init::{seed_warning, static_network};
 use self::file::{DiskEntry, NicEntry, NumberOrText};

@@ -21,8 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
-use bellwether_types::{DiskSpec, VmId};
+use bellwether_types::vm::DiskSpec;
 
 use crate::catalog::Finished;
 use crate::command::Rejection;

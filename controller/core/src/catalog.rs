@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::{Epoch, NodeId, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, NodeId, VmId};
 
 use crate::command::Rejection;
 use crate::hardware::HardwareChange;

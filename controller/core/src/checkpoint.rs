@@ -18,7 +18,8 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{Processor, StateFileRef, TaskId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Processor, StateFileRef, TaskId};
 
 use crate::state::Vm;
 

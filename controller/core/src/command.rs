@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterPatch, LinkState, Mac, MemberRole, NodeId, Ports, Processor,
-    TaskId, VmId, VmPatch, VmRules, VmSpec,
+    TaskId, VmId, VmPatch, VmRules,
 };
 
 use crate::access::AccessNews;

@@ -17,7 +17,8 @@
 
 use std::path::Path;
 
-use bellwether_types::{DiskSpec, Epoch, VmId, VmState};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{Epoch, VmId, VmState};
 
 use crate::command::Rejection;
 use crate::hardware::HardwareChange;

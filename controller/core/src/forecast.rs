@@ -12,7 +12,8 @@ mod run;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{Arbiter, NodeId, NodePhase, VmId, VmRules, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, NodeId, NodePhase, VmId, VmRules};
 
 pub use bellwether_converge::DirtyRate;
 pub use copy::rate_bytes_per_s;

@@ -23,9 +23,8 @@ pub mod sharing;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use bellwether_types::{
-    Arbiter, CpuModel, DISKS_MAX, DiskSpec, Mac, NICS_MAX, NicSpec, VmId, VmSpec,
-};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{Arbiter, CpuModel, DISKS_MAX, Mac, NICS_MAX, VmId};
 
 use crate::command::{Rejection, RejectionKind};
 use crate::state::{Desired, Place, State, Vm};

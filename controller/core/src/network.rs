@@ -11,7 +11,8 @@ use core::net::Ipv4Addr;
 
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::network::{Cidr, FirewallRule};
-use bellwether_types::{NicSpec, NodeId, VmId};
+use bellwether_types::vm::NicSpec;
+use bellwether_types::{NodeId, VmId};
 
 use crate::catalog::CatalogChange;
 use crate::command::{Change, Rejection};

@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bellwether_types::VmId;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
-use bellwether_types::{VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
 
 use crate::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
 use crate::command::Rejection;

@@ -5,7 +5,8 @@
 //! An attempt is prepared before it is known whether the guest will boot or resume in it, so the features for a boot
 //! are kept in [`Vm::to_show`] until then.
 
-use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
 
 use crate::command::{Outcome, Rejection};
 use crate::state::{Place, State, Vm};

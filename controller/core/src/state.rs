@@ -8,9 +8,10 @@ mod rule_index;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterSettings, Epoch, Failback, FenceProof, MemberRole, NodeId,
-    NodePhase, Ports, Processor, StateFileRef, TaskId, VmId, VmRules, VmSpec,
+    NodePhase, Ports, Processor, StateFileRef, TaskId, VmId, VmRules,
 };
 
 pub use dirtying::{ALL, Dirtying};

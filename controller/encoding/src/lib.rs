@@ -20,6 +20,7 @@ mod directories;
 mod disk_move;
 mod dr;
 mod ha;
+mod hardware;
 mod maintain;
 mod notifications;
 mod placement;

@@ -26,11 +26,13 @@ use bellwether_core::{
     Step, StepEvent, Task, TaskKind, Vm,
 };
 use bellwether_types::network::FirewallRule;
+use bellwether_types::vm::{
+    DiskBus, DiskOptions, DiskSpec, NicModel, NicOptions, NicSpec, VmOptions, VmSpec,
+};
 use bellwether_types::{
     Arbiter, ClusterPatch, ClusterSettings, CpuModel, Discard, DiskCache, DiskErrorPolicy,
-    DiskFormat, DiskLimits, DiskOptions, DiskSpec, Failback, FenceProof, LinkState, MemberRole,
-    NicOptions, NicSpec, Ports, PreCopy, Processor, RestartLimit, RestartPolicy, Spoofing,
-    StateFileRef, Strength, VmOptions, VmPatch, VmRules, VmSpec, WatchdogBound,
+    DiskFormat, DiskLimits, Failback, FenceProof, LinkState, MemberRole, Ports, PreCopy, Processor,
+    RestartLimit, RestartPolicy, Spoofing, StateFileRef, Strength, VmPatch, VmRules, WatchdogBound,
 };
 use bellwether_types::{Mac, NodeId};
 
@@ -51,13 +53,15 @@ enumeration!(DiskErrorPolicy { Stop, Report });
 enumeration!(Discard { Unmap, Ignore });
 enumeration!(DiskCache { None, Host });
 message!(DiskLimits => DiskLimits { mib_s, iops, burst_ms });
-message!(DiskOptions => DiskOptions { serial, on_error, discard, limits, cache, slot });
+enumeration!(DiskBus { Virtio, Sata, Cdrom, Nvram });
+message!(DiskOptions => DiskOptions { serial, on_error, discard, limits, cache, slot, bus });
 message!(DiskSpec => DiskSpec { path, format, read_only, options });
 enumeration!(LinkState { Up, Down });
 enumeration!(Spoofing { Deny, Allow });
-message!(NicOptions => NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot });
+enumeration!(NicModel { Virtio, E1000 });
+message!(NicOptions => NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot, model });
 message!(NicSpec => NicSpec { bridge, mac, options });
-message!(VmOptions => VmOptions { cpu, oem_strings, memory_target_mib });
+message!(VmOptions => VmOptions { cpu, oem_strings, memory_target_mib, hardware });
 message!(VmSpec => VmSpec {
     name, vcpus, memory_mib, kernel, initrd, cmdline, disks, nics, possible_owners, priority, restart,
     options,

@@ -7,9 +7,9 @@ use bellwether_core::task::{Measures, StepEvent, TaskRequest};
 use bellwether_core::topology::{DomainKind, TopologyChange};
 use bellwether_core::{Command, Member, State, TaskKind, version};
 use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
+use bellwether_types::vm::{DiskSpec, VmOptions, VmSpec};
 use bellwether_types::{
-    Arbiter, BootId, ClusterId, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, TaskId, VmId,
-    VmOptions, VmRules, VmSpec,
+    Arbiter, BootId, ClusterId, MemberRole, NodeId, Ports, RestartPolicy, TaskId, VmId, VmRules,
 };
 
 const STATE_1: &[u8] = include_bytes!("golden/state-1.bin");

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use bellwether_core::profile::{Edit, Profile};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::{rules, v1};
-use bellwether_types::{Arbiter, DiskSpec, Mac, NicSpec, NodeId, VmId, VmPatch, VmRules, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{Arbiter, Mac, NodeId, VmId, VmPatch, VmRules};
 use tonic::Status;
 
 use crate::api::{refusal, view};

@@ -9,7 +9,8 @@ use bellwether_core::profile::{Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics, hardware};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::{Arbiter, DiskFormat, DiskSpec, Mac, NicSpec, Spoofing};
+use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::{Arbiter, DiskFormat, Mac, Spoofing};
 use tonic::Status;
 
 use super::Scope;

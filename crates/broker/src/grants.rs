@@ -9,7 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-use bellwether_types::{BootId, Mac, NicSpec, NodeId, VmId};
+use bellwether_types::vm::NicSpec;
+use bellwether_types::{BootId, Mac, NodeId, VmId};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

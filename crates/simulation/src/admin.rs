@@ -6,9 +6,9 @@ use bellwether_core::policy::PolicyPatch;
 use bellwether_core::profile::Profile;
 use bellwether_core::state::{Member, Node};
 use bellwether_core::{Outcome, Place, TaskKind, Vm, version};
+use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{
-    Arbiter, ClusterId, ClusterPatch, DiskSpec, MemberRole, NodeId, Ports, RestartPolicy, VmId,
-    VmRules, VmSpec,
+    Arbiter, ClusterId, ClusterPatch, MemberRole, NodeId, Ports, RestartPolicy, VmId, VmRules,
 };
 
 use crate::kernel::{HostId, MS, Nanos, SECOND};

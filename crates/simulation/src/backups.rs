@@ -10,7 +10,8 @@ use bellwether_core::backup::{
 };
 use bellwether_core::command::Change;
 use bellwether_core::{HardwareChange, State, Vm};
-use bellwether_types::{DiskSpec, VmPatch};
+use bellwether_types::VmPatch;
+use bellwether_types::vm::DiskSpec;
 
 use crate::provisioning::{VOLUME_BYTES, any_vm, any_volume};
 use crate::rng::Rng;

@@ -12,9 +12,8 @@ use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::profile::{DiskCheckpoint, Profile, ProfileChange};
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, State, TaskKind, Vm, version};
-use bellwether_types::{
-    Arbiter, DiskSpec, NicSpec, RestartPolicy, VmId, VmOptions, VmRules, VmSpec,
-};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmOptions, VmSpec};
+use bellwether_types::{Arbiter, RestartPolicy, VmId, VmRules};
 
 use crate::admin::{self, HOST, Told};
 use crate::kernel::MS;

@@ -14,9 +14,10 @@ use bellwether_core::{
     Command, Member, Observed, Outcome, State, StepEvent, TaskKind, Timing, Vm, reconcile, version,
 };
 use bellwether_encoding::{decode_state, encode_state};
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, Failback, MemberRole, NodeId, Ports, RestartPolicy, StateFileRef,
-    Strength, VmId, VmRules, VmSpec,
+    Strength, VmId, VmRules,
 };
 use uuid::Uuid;
 

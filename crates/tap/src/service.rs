@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use bellwether_broker::{Grants, NicGrant, Serve, Service, call, refused};
-use bellwether_types::{NicOptions, NicSpec};
+use bellwether_types::vm::{NicOptions, NicSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::{ENDS_MAX, Tap, TapError};

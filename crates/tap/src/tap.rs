@@ -6,8 +6,9 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
 use bellwether_broker::is_jailed;
+use bellwether_types::Mac;
 use bellwether_types::network::tap_prefix;
-use bellwether_types::{Mac, NicSpec};
+use bellwether_types::vm::NicSpec;
 use libc::{c_int, c_uint};
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref, ioctl_with_val};
 use vmm_sys_util::{ioctl_ior_nr, ioctl_iow_nr};

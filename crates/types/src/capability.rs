@@ -22,8 +22,25 @@ pub const PAUSED_START: &str = "paused-start";
 /// The VMM serves `MirrorDisk`.
 pub const DISK_MOVE: &str = "disk-move";
 
+/// The VMM has the machine type `pc-1`, with all its devices.
+pub const MACHINE_PC_1: &str = "machine:pc-1";
+
 /// The capabilities of the VMM of this release.
-pub const OF_VMM: &[&str] = &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START];
+pub const OF_VMM: &[&str] =
+    &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START, MACHINE_PC_1];
+
+/// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
+pub const PC_HARDWARE: &str = "pc-hardware";
+/// The host has OVMF.
+pub const UEFI: &str = "uefi";
+/// The host has the BIOS of the VGA adapter.
+pub const VGA_BIOS: &str = "vga-bios";
+/// The host has the option ROMs for booting from the network.
+pub const NETWORK_BOOT: &str = "network-boot";
+/// The host has `swtpm`.
+pub const TPM: &str = "tpm";
+/// The host's KVM offers the Hyper-V enlightenments.
+pub const HYPERV: &str = "hyperv";
 
 /// The agent manages files on storages: it serves `HostFiles`.
 pub const VOLUMES: &str = "volumes";

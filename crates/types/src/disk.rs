@@ -1,91 +1,31 @@
-//! Virtual disks.
+//! The settings of a virtual disk, and a disk with the fields of the first release.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::states::lowercase_names;
-use crate::text::excerpt;
+use crate::vm;
+pub use crate::vm::disk::{
+    BURST_MS, Discard, DiskCache, DiskErrorPolicy, DiskFormat, DiskLimits, SERIAL_LEN_MAX,
+    raw_disk_argument,
+};
 
-/// The longest serial number of a disk (virtio 1.2, 5.2.6.1).
-pub const SERIAL_LEN_MAX: usize = 20;
-/// The default burst size of a rate limit, as milliseconds of unused allowance that can accumulate.
-pub const BURST_MS: u32 = 1000;
-
-/// The format of a disk image. It must be specified, and is never probed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DiskFormat {
-    /// Sector n of the guest is at byte 512 n of the file.
-    Raw,
-    /// QEMU's format, for read-only disks.
-    Qcow2,
-}
-
-/// What happens when a storage request fails: the storage is full, has an I/O error, or has revoked the lock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum DiskErrorPolicy {
-    /// The VM pauses before its guest sees the error. The request is retried when the VM is resumed.
-    #[default]
-    Stop,
-    /// The guest gets an I/O error.
-    Report,
-}
-
-/// What happens to the guest's discard (TRIM) requests.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Discard {
-    /// The space is freed on the storage.
-    #[default]
-    Unmap,
-    /// They are ignored, and the space stays allocated.
-    Ignore,
-}
-
-/// Whether the host caches the disk's data.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum DiskCache {
-    /// Direct I/O. The guest has its own cache, and a save or a migration has no dirty host pages to flush.
-    #[default]
-    None,
-    /// The host's page cache is used.
-    Host,
-}
-
-lowercase_names!(DiskFormat { Raw => "raw", Qcow2 => "qcow2" });
-lowercase_names!(DiskErrorPolicy { Stop => "stop", Report => "report" });
-lowercase_names!(DiskCache { None => "none", Host => "host" });
-lowercase_names!(Discard { Unmap => "unmap", Ignore => "ignore" });
-
-/// The rate limits of a disk, in MiB and in requests per second; 0 means no limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct DiskLimits {
-    pub mib_s: u32,
-    pub iops: u32,
-    /// The burst size, as milliseconds of unused allowance that can accumulate; 0 means [`BURST_MS`].
-    pub burst_ms: u32,
-}
-
-/// The optional settings of a disk.
+/// [`vm::DiskOptions`] without the bus.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskOptions {
-    /// The serial number that the guest sees. Empty derives it from the disk's position.
     pub serial: String,
     pub on_error: DiskErrorPolicy,
     pub discard: Discard,
     pub limits: DiskLimits,
     pub cache: DiskCache,
-    /// Its disk slot, from 0. `None` means its position in the specification. With explicit slots, removing a disk
-    /// does not move the others.
     pub slot: Option<u8>,
 }
 
-/// One virtual disk.
+/// [`vm::DiskSpec`] for a virtio disk. Converting to it drops the bus.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "DiskRecord", into = "DiskRecord")]
+#[serde(from = "vm::DiskSpec", into = "vm::DiskSpec")]
 pub struct DiskSpec {
-    /// Absolute path of the image, the same on every node that may run the VM.
     pub path: PathBuf,
     pub format: DiskFormat,
     pub read_only: bool,
@@ -93,327 +33,57 @@ pub struct DiskSpec {
 }
 
 impl DiskSpec {
-    /// A writable raw disk.
+    /// See [`vm::DiskSpec::raw`].
     pub fn raw(path: impl Into<PathBuf>) -> Self {
-        let (format, options) = (DiskFormat::Raw, DiskOptions::default());
-        Self { path: path.into(), format, read_only: false, options }
+        vm::DiskSpec::raw(path).into()
     }
 
-    /// Checks the disk's own settings, without regard to the VM or a host.
+    /// See [`vm::DiskSpec::check`].
     pub fn check(&self) -> Result<(), &'static str> {
-        match (self.format, self.read_only) {
-            (DiskFormat::Qcow2, false) => Err(READ_ONLY_FORMAT),
-            _ => Ok(()),
-        }
+        vm::DiskSpec::from(self.clone()).check()
     }
 
-    /// The serial number that the guest sees, if the disk is at position `index`.
+    /// See [`vm::DiskSpec::serial_at`].
     pub fn serial_at(&self, index: usize) -> String {
-        match self.options.serial.as_str() {
-            "" => format!("bellwether-disk{index}"),
-            serial => serial.to_owned(),
-        }
+        vm::DiskSpec::from(self.clone()).serial_at(index)
     }
 
-    /// Its slot, if the disk is at position `index`.
+    /// See [`vm::DiskSpec::slot_at`].
     pub fn slot_at(&self, index: usize) -> usize {
-        self.options.slot.map_or(index, usize::from)
+        vm::DiskSpec::from(self.clone()).slot_at(index)
     }
 
-    /// Makes the serial number and slot for position `index` explicit, so that they survive changes to other disks.
-    pub fn named_at(mut self, index: usize) -> Self {
-        self.options.serial = self.serial_at(index);
-        self.options.slot = u8::try_from(self.slot_at(index)).ok();
-        self
-    }
-}
-
-/// The serde form that the first release published. Replicated data no longer uses it.
-#[derive(Clone, Serialize, Deserialize)]
-struct DiskRecord {
-    path: PathBuf,
-    format: DiskFormat,
-    access: Access,
-}
-
-/// Stands where there was only `read_only: bool`, and is read from it: its false and true are the
-/// numbers of the first two variants. What a disk can be given later becomes another variant.
-#[derive(Clone, Serialize, Deserialize)]
-enum Access {
-    ReadWrite,
-    ReadOnly,
-    Special {
-        read_only: bool,
-        options: FirstOptions,
-    },
-    /// The same with what came later.
-    More {
-        read_only: bool,
-        options: FirstOptions,
-        slot: Option<u8>,
-        cache: DiskCache,
-    },
-}
-
-/// What a disk could be given first.
-#[derive(Clone, Serialize, Deserialize)]
-struct FirstOptions {
-    serial: String,
-    on_error: DiskErrorPolicy,
-    discard: Discard,
-    limits: DiskLimits,
-}
-
-impl FirstOptions {
-    fn with(self, slot: Option<u8>, cache: DiskCache) -> DiskOptions {
-        let Self { serial, on_error, discard, limits } = self;
-        DiskOptions { serial, on_error, discard, limits, cache, slot }
-    }
-}
-
-impl From<DiskSpec> for DiskRecord {
-    fn from(disk: DiskSpec) -> Self {
-        let DiskSpec { path, format, read_only, options } = disk;
-        let access = match (read_only, options == DiskOptions::default()) {
-            (false, true) => Access::ReadWrite,
-            (true, true) => Access::ReadOnly,
-            (read_only, false) => {
-                let DiskOptions { serial, on_error, discard, limits, cache, slot } = options;
-                let options = FirstOptions { serial, on_error, discard, limits };
-                match (slot, cache == DiskCache::default()) {
-                    (None, true) => Access::Special { read_only, options },
-                    (slot, _) => Access::More { read_only, options, slot, cache },
-                }
-            }
-        };
-        Self { path, format, access }
-    }
-}
-
-impl From<DiskRecord> for DiskSpec {
-    fn from(DiskRecord { path, format, access }: DiskRecord) -> Self {
-        let (read_only, options) = match access {
-            Access::ReadWrite => (false, DiskOptions::default()),
-            Access::ReadOnly => (true, DiskOptions::default()),
-            Access::Special { read_only, options } => {
-                (read_only, options.with(None, DiskCache::default()))
-            }
-            Access::More { read_only, options, slot, cache } => {
-                (read_only, options.with(slot, cache))
-            }
-        };
-        Self { path, format, read_only, options }
-    }
-}
-
-const READ_ONLY_FORMAT: &str = "qcow2 images are supported only read-only: convert it to raw with `bell disk import`, \
-    or add the option readonly";
-
-const FORM: &str = "write path=/srv/web.raw,format=raw|qcow2[,readonly][,serial=TEXT]\
-    [,on-error=stop|report][,discard=unmap|ignore][,cache=none|host][,mib-s=N][,iops=N][,burst-ms=N]\
-    [,slot=N]";
-const COMMA_IN_PATH: &str = "a comma ends the path, so write a comma that is part of the path twice \
-    (path=/srv/a,,b.raw); the other properties are format, readonly, serial, on-error, discard, \
-    cache, mib-s, iops, burst-ms and slot";
-const KEYS: [&str; 11] = [
-    "path", "format", "readonly", "serial", "on-error", "discard", "cache", "mib-s", "iops",
-    "burst-ms", "slot",
-];
-
-/// The words that were given.
-#[derive(Default)]
-struct Words {
-    path: Option<PathBuf>,
-    format: Option<DiskFormat>,
-    read_only: Option<bool>,
-    serial: Option<String>,
-    on_error: Option<DiskErrorPolicy>,
-    discard: Option<Discard>,
-    cache: Option<DiskCache>,
-    mib_s: Option<u32>,
-    iops: Option<u32>,
-    burst_ms: Option<u32>,
-    slot: Option<u8>,
-}
-
-impl Words {
-    /// Takes one part; `None` if its value is none, or if it was given before.
-    fn take(&mut self, key: &str, value: Option<&str>) -> Option<()> {
-        match (key, value) {
-            ("path", Some(path)) => set(&mut self.path, Some(path.into())),
-            ("readonly", None) => set(&mut self.read_only, Some(true)),
-            ("serial", Some(serial)) => set(&mut self.serial, Some(serial.to_owned())),
-            ("on-error", Some(word)) => set(&mut self.on_error, DiskErrorPolicy::from_word(word)),
-            ("discard", Some(word)) => set(&mut self.discard, Discard::from_word(word)),
-            ("cache", Some(word)) => set(&mut self.cache, DiskCache::from_word(word)),
-            ("mib-s", Some(number)) => set(&mut self.mib_s, positive(number)),
-            ("iops", Some(number)) => set(&mut self.iops, positive(number)),
-            ("burst-ms", Some(number)) => set(&mut self.burst_ms, positive(number)),
-            ("slot", Some(number)) => set(&mut self.slot, number.parse().ok()),
-            _ => None,
-        }
-    }
-
-    fn into_disk(self) -> Result<DiskSpec, String> {
-        let path = self.path.ok_or_else(|| format!("the path is missing; {FORM}"))?;
-        let format = self
-            .format
-            .ok_or_else(|| format!("the disk format is missing, and is never guessed; {FORM}"))?;
-        if self.burst_ms.is_some() && self.mib_s.is_none() && self.iops.is_none() {
-            return Err(format!("burst-ms has no effect without mib-s or iops; {FORM}"));
-        }
-        let limits = DiskLimits {
-            mib_s: self.mib_s.unwrap_or(0),
-            iops: self.iops.unwrap_or(0),
-            burst_ms: self.burst_ms.unwrap_or(0),
-        };
-        let options = DiskOptions {
-            serial: self.serial.unwrap_or_default(),
-            on_error: self.on_error.unwrap_or_default(),
-            discard: self.discard.unwrap_or_default(),
-            limits,
-            cache: self.cache.unwrap_or_default(),
-            slot: self.slot,
-        };
-        let read_only = self.read_only.unwrap_or(false);
-        let disk = DiskSpec { path, format, read_only, options };
-        disk.check()?;
-        Ok(disk)
-    }
-}
-
-fn set<T>(place: &mut Option<T>, value: Option<T>) -> Option<()> {
-    place.replace(value?).is_none().then_some(())
-}
-
-fn positive(text: &str) -> Option<u32> {
-    text.parse().ok().filter(|number| *number > 0)
-}
-
-impl FromStr for DiskFormat {
-    type Err = String;
-
-    fn from_str(word: &str) -> Result<Self, String> {
-        Self::from_word(word).ok_or_else(|| {
-            format!("the format `{}` is not known; give raw or qcow2", excerpt(word))
-        })
+    /// See [`vm::DiskSpec::named_at`].
+    pub fn named_at(self, index: usize) -> Self {
+        vm::DiskSpec::from(self).named_at(index).into()
     }
 }
 
 impl FromStr for DiskSpec {
     type Err = String;
 
-    /// Parses `path=FILE,format=raw` and further options. A comma in the path is written twice.
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut words = Words::default();
-        let mut follows_path = false;
-        for part in split_at_single_commas(text) {
-            let (key, value) = part.split_once('=').map_or((&*part, None), |(k, v)| (k, Some(v)));
-            if !KEYS.contains(&key) {
-                let remedy = if follows_path { COMMA_IN_PATH } else { FORM };
-                return Err(format!("`{}` is not a property of a disk; {remedy}", excerpt(key)));
-            }
-            let taken = match (key, value) {
-                ("format", Some(word)) => set(&mut words.format, Some(word.parse()?)),
-                _ => words.take(key, value),
-            };
-            taken.ok_or_else(|| {
-                format!("`{}` is given twice or has the wrong form; {FORM}", excerpt(&part))
-            })?;
-            follows_path = key == "path";
+        let disk: vm::DiskSpec = text.parse()?;
+        match disk.options.bus {
+            vm::DiskBus::Virtio => Ok(disk.into()),
+            bus => Err(format!("this program does not support bus={bus}; use a virtio disk")),
         }
-        words.into_disk()
     }
 }
 
-/// Splits a list of properties. Two commas stand for one that is part of a value, as in QEMU.
-fn split_at_single_commas(text: &str) -> Vec<String> {
-    let (mut parts, mut part) = (Vec::new(), String::new());
-    let mut characters = text.chars().peekable();
-    while let Some(character) = characters.next() {
-        match character {
-            ',' if characters.next_if_eq(&',').is_none() => parts.push(std::mem::take(&mut part)),
-            _ => part.push(character),
-        }
+impl From<DiskSpec> for vm::DiskSpec {
+    fn from(DiskSpec { path, format, read_only, options }: DiskSpec) -> Self {
+        let DiskOptions { serial, on_error, discard, limits, cache, slot } = options;
+        let bus = vm::DiskBus::Virtio;
+        let options = vm::DiskOptions { serial, on_error, discard, limits, cache, slot, bus };
+        Self { path, format, read_only, options }
     }
-    parts.push(part);
-    parts
 }
 
-/// The value of `--disk` for a writable raw disk, with the commas in its path doubled.
-pub fn raw_disk_argument(path: &Path) -> String {
-    format!("path={},format=raw", path.to_string_lossy().replace(',', ",,"))
-}
-
-/// Whether this is a serial number that a guest can read and an operator can type.
-pub(crate) fn is_serial(text: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b',';
-    text.len() <= SERIAL_LEN_MAX && text.bytes().all(is_plain)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_disk_is_read_from_its_words() {
-        let plain: DiskSpec = "path=/srv/a=b.raw,format=raw".parse().unwrap();
-        assert_eq!(plain, DiskSpec::raw("/srv/a=b.raw"));
-        let full = "format=raw,readonly,path=/d,serial=WD-1,on-error=report,discard=ignore,\
-                    cache=host,mib-s=100,iops=500,burst-ms=2000";
-        let full: DiskSpec = full.parse().unwrap();
-        assert!(full.read_only);
-        assert_eq!(full.options.serial, "WD-1");
-        assert_eq!(full.options.on_error, DiskErrorPolicy::Report);
-        assert_eq!(full.options.discard, Discard::Ignore);
-        assert_eq!(full.options.cache, DiskCache::Host);
-        assert_eq!(full.options.limits, DiskLimits { mib_s: 100, iops: 500, burst_ms: 2000 });
-    }
-
-    #[test]
-    fn a_comma_in_a_path_is_written_twice() {
-        assert_eq!("format=raw,path=/a,,b.raw".parse(), Ok(DiskSpec::raw("/a,b.raw")));
-        for path in ["/a,b.raw", "/ends,", "/a,,b", "/a,readonly", "/a,format=qcow2"] {
-            assert_eq!(raw_disk_argument(Path::new(path)).parse(), Ok(DiskSpec::raw(path)));
-        }
-        let error = "path=/a,b.raw,format=raw".parse::<DiskSpec>().unwrap_err();
-        assert!(error.contains("`b.raw`") && error.contains("a comma ends the path"), "{error}");
-    }
-
-    #[test]
-    fn what_is_replicated_is_what_it_was() {
-        for text in [
-            "path=/d,format=raw",
-            "path=/d,format=raw,readonly",
-            "path=/d,format=raw,serial=WD-1",
-            "path=/d,format=raw,readonly,slot=3",
-            "path=/d,format=raw,cache=host",
-            "path=/d,format=qcow2,readonly",
-        ] {
-            let disk: DiskSpec = text.parse().unwrap();
-            assert_eq!(DiskSpec::from(DiskRecord::from(disk.clone())), disk);
-        }
-    }
-
-    #[test]
-    fn what_is_wrong_with_a_disk_is_named() {
-        for (text, word) in [
-            ("", "not a property"),
-            ("/srv/a.raw", "not a property"),
-            ("path=/a", "never guessed"),
-            ("format=raw", "path is missing"),
-            ("path=/a,format=qcow2", "bell disk import"),
-            ("path=/a,format=vmdk", "vmdk"),
-            ("path=/a,path=/b,format=raw", "twice"),
-            ("path=/a,format=raw,readonly=yes", "wrong form"),
-            ("path=/a,format=raw,on-error=ignore", "wrong form"),
-            ("path=/a,format=raw,iops=0", "wrong form"),
-            ("path=/a,format=raw,burst-ms=5", "without mib-s"),
-            ("path=/a,format=raw,cache=writeback", "wrong form"),
-            ("path=/a,format=raw,aio=native", "aio"),
-        ] {
-            let error = text.parse::<DiskSpec>().unwrap_err();
-            assert!(error.contains(word), "{text}: {error}");
-        }
+impl From<vm::DiskSpec> for DiskSpec {
+    fn from(vm::DiskSpec { path, format, read_only, options }: vm::DiskSpec) -> Self {
+        let vm::DiskOptions { serial, on_error, discard, limits, cache, slot, .. } = options;
+        let options = DiskOptions { serial, on_error, discard, limits, cache, slot };
+        Self { path, format, read_only, options }
     }
 }

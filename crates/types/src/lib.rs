@@ -1,6 +1,6 @@
 //! The domain types that all Bellwether crates share.
 //!
-//! They include typed IDs ([`ids`]), the specification of a VM ([`spec`]), and the states of VMs and nodes
+//! They include typed IDs ([`ids`]), the specification of a VM ([`vm`]), and the states of VMs and nodes
 //! ([`states`]). Nothing here does I/O or reads a clock.
 #![forbid(unsafe_code)]
 
@@ -20,6 +20,7 @@ pub mod size;
 pub mod spec;
 pub mod states;
 pub mod text;
+pub mod vm;
 pub mod watchdog;
 
 pub use cpu::{CpuModel, Features, Processor};

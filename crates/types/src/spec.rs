@@ -1,496 +1,151 @@
-//! The specification of a VM, and the checks of it that need no host.
+//! The limits and errors of a VM's specification, and the specification with the fields of the first release.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cpu::CpuModel;
-use crate::disk::{DiskSpec, SERIAL_LEN_MAX, is_serial};
-use crate::ids::NodeId;
-use crate::nic::{Mac, NicSpec};
+pub use crate::vm::spec::{
+    BIOS_PATHS, CMDLINE_LEN_MAX, DISKS_MAX, MEMORY_STEP_MIB, NAME_LEN_MAX, NICS_MAX,
+    OEM_STRING_LEN_MAX, OEM_STRINGS_MAX, RestartPolicy, SpecError, VCPUS_MAX,
+};
+use crate::{CpuModel, DiskSpec, NicSpec, NodeId, vm};
 
-/// The maximum number of vCPUs of a VM.
-pub const VCPUS_MAX: u32 = 64;
-/// Guest memory is a multiple of the huge page size.
-pub const MEMORY_STEP_MIB: u64 = 2;
-/// The longest VM name, so that it fits host names, file names and unit names.
-pub const NAME_LEN_MAX: usize = 63;
-/// The longest kernel command line (`COMMAND_LINE_SIZE` of x86 Linux).
-pub const CMDLINE_LEN_MAX: usize = 2048;
-/// The maximum number of disks of a VM: PCI slots 1 to 16 behind the host bridge.
-pub const DISKS_MAX: usize = 16;
-/// The maximum number of OEM strings of a VM.
-pub const OEM_STRINGS_MAX: usize = 16;
-/// The maximum length of an OEM string, in bytes.
-pub const OEM_STRING_LEN_MAX: usize = 1024;
-/// The maximum number of NICs of a VM: PCI slots 18 and up.
-pub const NICS_MAX: usize = 8;
-
-/// Where distributions install SeaBIOS, the firmware of a VM without a kernel. The first that exists is used.
-pub const BIOS_PATHS: [&str; 2] =
-    ["/usr/share/seabios/bios-256k.bin", "/usr/share/qemu/bios-256k.bin"];
-
-/// What the cluster does when the VM's node or VMM fails.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RestartPolicy {
-    /// Restarts it: on another node if the node failed, or on the same node if only the VMM died.
-    #[default]
-    Restart,
-    /// Leaves it stopped, and logs an event.
-    Never,
-}
-
-/// The optional settings of a VM.
+/// [`vm::VmOptions`] without the hardware.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VmOptions {
     pub cpu: CpuModel,
-    /// SMBIOS OEM strings (type 11), which pass settings to the guest's first boot.
     pub oem_strings: Vec<String>,
-    /// The balloon target: how much memory the guest is asked to keep. `None` means all of its memory.
     pub memory_target_mib: Option<u64>,
 }
 
-/// The specification of a VM.
+/// [`vm::VmSpec`] for the first machine type. Converting to it drops all other hardware.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "VmRecord", into = "VmRecord")]
+#[serde(from = "vm::VmSpec", into = "vm::VmSpec")]
 pub struct VmSpec {
-    /// Unique in the cluster: letters, digits and hyphens.
     pub name: String,
     pub vcpus: u32,
     pub memory_mib: u64,
-    /// Absolute path of a bzImage, or of an ELF image with a PVH entry point. If `None`, the firmware boots from
-    /// the disks.
     pub kernel: Option<PathBuf>,
-    /// Absolute path of the kernel's initial RAM disk.
     pub initrd: Option<PathBuf>,
     pub cmdline: String,
     pub disks: Vec<DiskSpec>,
     pub nics: Vec<NicSpec>,
-    /// Nodes that may run it; empty means every node.
     pub possible_owners: BTreeSet<NodeId>,
-    /// VMs with higher values are restarted first.
     pub priority: u32,
     pub restart: RestartPolicy,
     pub options: VmOptions,
 }
 
-/// The serde form that the first release published. Replicated data no longer uses it.
-#[derive(Clone, Serialize, Deserialize)]
-struct VmRecord {
-    name: String,
-    vcpus: u32,
-    memory_mib: u64,
-    #[serde(with = "path_or_empty")]
-    kernel: Option<PathBuf>,
-    initrd: Option<PathBuf>,
-    cmdline: String,
-    disks: Vec<DiskSpec>,
-    nics: Vec<NicSpec>,
-    possible_owners: BTreeSet<NodeId>,
-    priority: u32,
-    rest: Rest,
-}
-
-/// Stands where there was only `restart: RestartPolicy`, and is read from it: its variants are the first
-/// two. What a VM can be given later becomes another variant.
-#[derive(Clone, Serialize, Deserialize)]
-enum Rest {
-    Restart,
-    Never,
-    Special { restart: RestartPolicy, cpu: CpuModel, oem_strings: Vec<String> },
-    Ballooned { restart: RestartPolicy, options: VmOptions },
-}
-
-impl From<VmSpec> for VmRecord {
-    fn from(spec: VmSpec) -> Self {
-        let (restart, options) = (spec.restart, spec.options);
-        let rest = match (restart, options == VmOptions::default()) {
-            (RestartPolicy::Restart, true) => Rest::Restart,
-            (RestartPolicy::Never, true) => Rest::Never,
-            _ if options.memory_target_mib.is_some() => Rest::Ballooned { restart, options },
-            _ => Rest::Special { restart, cpu: options.cpu, oem_strings: options.oem_strings },
-        };
-        Self {
-            name: spec.name,
-            vcpus: spec.vcpus,
-            memory_mib: spec.memory_mib,
-            kernel: spec.kernel,
-            initrd: spec.initrd,
-            cmdline: spec.cmdline,
-            disks: spec.disks,
-            nics: spec.nics,
-            possible_owners: spec.possible_owners,
-            priority: spec.priority,
-            rest,
-        }
-    }
-}
-
-impl From<VmRecord> for VmSpec {
-    fn from(record: VmRecord) -> Self {
-        let (restart, options) = match record.rest {
-            Rest::Restart => (RestartPolicy::Restart, VmOptions::default()),
-            Rest::Never => (RestartPolicy::Never, VmOptions::default()),
-            Rest::Special { restart, cpu, oem_strings } => {
-                (restart, VmOptions { cpu, oem_strings, memory_target_mib: None })
-            }
-            Rest::Ballooned { restart, options } => (restart, options),
-        };
-        Self {
-            name: record.name,
-            vcpus: record.vcpus,
-            memory_mib: record.memory_mib,
-            kernel: record.kernel,
-            initrd: record.initrd,
-            cmdline: record.cmdline,
-            disks: record.disks,
-            nics: record.nics,
-            possible_owners: record.possible_owners,
-            priority: record.priority,
-            restart,
-            options,
-        }
-    }
-}
-
-/// Why a specification is invalid. The messages are shown to operators.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SpecError {
-    #[error(
-        "VM name `{0}`: use 1 to {NAME_LEN_MAX} letters, digits and hyphens, starting with a letter or digit"
-    )]
-    Name(String),
-    #[error("VM {name}: {vcpus} vCPUs; give 1 to {VCPUS_MAX}")]
-    Vcpus { name: String, vcpus: u32 },
-    #[error(
-        "VM {name}: {memory_mib} MiB of memory; give a multiple of {MEMORY_STEP_MIB} MiB, at least {MEMORY_STEP_MIB}"
-    )]
-    Memory { name: String, memory_mib: u64 },
-    #[error(
-        "VM {name}: the memory target of {target_mib} MiB is out of range; give 1 to {memory_mib} MiB"
-    )]
-    MemoryTarget { name: String, target_mib: u64, memory_mib: u64 },
-    #[error("VM {name}: {what} `{path}` is not an absolute path")]
-    RelativePath { name: String, what: &'static str, path: String },
-    #[error("VM {name}: the disk `{path}` is given twice")]
-    DiskTwice { name: String, path: String },
-    #[error(
-        "VM {name}: `{serial}` is not a valid disk serial number; give at most {SERIAL_LEN_MAX} characters, without commas and spaces"
-    )]
-    Serial { name: String, serial: String },
-    #[error("VM {name}: the serial number `{serial}` is given to two disks")]
-    SerialTwice { name: String, serial: String },
-    #[error("VM {name}: {count} disks; the maximum is {DISKS_MAX}")]
-    TooManyDisks { name: String, count: usize },
-    #[error("VM {name}: {count} NICs; the maximum is {NICS_MAX}")]
-    TooManyNics { name: String, count: usize },
-    #[error(
-        "VM {name}: {what} slot {slot} is used twice, or is outside the range 0 to {}",
-        slots - 1
-    )]
-    Slot { name: String, what: &'static str, slot: usize, slots: usize },
-    #[error("VM {name}: {what}")]
-    Nic { name: String, what: String },
-    #[error("VM {name}: the tap device `{tap}` is used by two NICs")]
-    TapTwice { name: String, tap: String },
-    #[error("VM {name}: the MAC address {mac} is used by two NICs")]
-    MacTwice { name: String, mac: Mac },
-    #[error("VM {name}: the command line has {len} bytes; the maximum is {CMDLINE_LEN_MAX}")]
-    CmdlineTooLong { name: String, len: usize },
-    #[error(
-        "VM {name}: an OEM string is empty, has a NUL byte or more than {OEM_STRING_LEN_MAX} bytes, or there are more than {OEM_STRINGS_MAX}"
-    )]
-    OemStrings { name: String },
-    #[error("VM {name}: the command line contains a NUL byte")]
-    CmdlineNul { name: String },
-    #[error("VM {name}: {what} requires a kernel; give one, or omit both to boot from disk")]
-    WithoutKernel { name: String, what: &'static str },
-    #[error(
-        "VM {name}: there is nothing to boot from; give a disk with a boot loader, or a kernel"
-    )]
-    NothingToBoot { name: String },
-}
-
 impl VmSpec {
-    /// Runs all checks that need no host.
+    /// See [`vm::VmSpec::validate`].
     pub fn validate(&self) -> Result<(), SpecError> {
-        let name = || self.name.clone();
-        if !is_name(&self.name) {
-            return Err(SpecError::Name(name()));
-        }
-        if !(1..=VCPUS_MAX).contains(&self.vcpus) {
-            return Err(SpecError::Vcpus { name: name(), vcpus: self.vcpus });
-        }
-        self.validate_memory()?;
-        if self.cmdline.len() > CMDLINE_LEN_MAX {
-            return Err(SpecError::CmdlineTooLong { name: name(), len: self.cmdline.len() });
-        }
-        if self.cmdline.contains('\0') {
-            return Err(SpecError::CmdlineNul { name: name() });
-        }
-        let strings = &self.options.oem_strings;
-        let fits =
-            |text: &String| (1..=OEM_STRING_LEN_MAX).contains(&text.len()) && !text.contains('\0');
-        if strings.len() > OEM_STRINGS_MAX || !strings.iter().all(fits) {
-            return Err(SpecError::OemStrings { name: name() });
-        }
-        self.validate_nics()?;
-        self.validate_boot()?;
-        self.validate_paths()
+        vm::VmSpec::from(self.clone()).validate()
     }
 
-    fn validate_memory(&self) -> Result<(), SpecError> {
-        let (name, memory_mib) = (self.name.clone(), self.memory_mib);
-        if memory_mib == 0 || !memory_mib.is_multiple_of(MEMORY_STEP_MIB) {
-            return Err(SpecError::Memory { name, memory_mib });
-        }
-        match self.options.memory_target_mib {
-            Some(target_mib) if !(1..=memory_mib).contains(&target_mib) => {
-                Err(SpecError::MemoryTarget { name, target_mib, memory_mib })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// How much memory the balloon target asks the guest to return, in MiB.
+    /// See [`vm::VmSpec::asked_back_mib`].
     pub fn asked_back_mib(&self) -> u64 {
-        self.memory_mib.saturating_sub(self.options.memory_target_mib.unwrap_or(self.memory_mib))
-    }
-
-    fn validate_boot(&self) -> Result<(), SpecError> {
-        let without = |what| Err(SpecError::WithoutKernel { name: self.name.clone(), what });
-        match (&self.kernel, &self.initrd) {
-            (Some(_), _) => Ok(()),
-            (None, Some(_)) => without("an initrd"),
-            (None, None) if !self.cmdline.is_empty() => without("a command line"),
-            (None, None) if self.disks.is_empty() => {
-                Err(SpecError::NothingToBoot { name: self.name.clone() })
-            }
-            (None, None) => Ok(()),
-        }
-    }
-
-    fn validate_nics(&self) -> Result<(), SpecError> {
-        let name = || self.name.clone();
-        if self.nics.len() > NICS_MAX {
-            return Err(SpecError::TooManyNics { name: name(), count: self.nics.len() });
-        }
-        let (mut seen, mut taps) = (BTreeSet::new(), BTreeSet::new());
-        for nic in &self.nics {
-            nic.check().map_err(|what| SpecError::Nic { name: name(), what })?;
-            let tap = &nic.options.tap;
-            if !tap.is_empty() && !taps.insert(tap) {
-                return Err(SpecError::TapTwice { name: name(), tap: tap.clone() });
-            }
-            if let Some(mac) = nic.mac.filter(|mac| !seen.insert(*mac)) {
-                return Err(SpecError::MacTwice { name: name(), mac });
-            }
-        }
-        let slots = self.nics.iter().enumerate().map(|(index, nic)| nic.slot_at(index));
-        self.validate_slots("NIC", slots, NICS_MAX)
-    }
-
-    fn validate_slots(
-        &self,
-        what: &'static str,
-        mut taken: impl Iterator<Item = usize>,
-        slots: usize,
-    ) -> Result<(), SpecError> {
-        let mut seen = BTreeSet::new();
-        match taken.find(|slot| *slot >= slots || !seen.insert(*slot)) {
-            None => Ok(()),
-            Some(slot) => Err(SpecError::Slot { name: self.name.clone(), what, slot, slots }),
-        }
-    }
-
-    fn validate_paths(&self) -> Result<(), SpecError> {
-        let absolute = |what, path: &PathBuf| match path.is_absolute() {
-            true => Ok(()),
-            false => Err(SpecError::RelativePath {
-                name: self.name.clone(),
-                what,
-                path: path.display().to_string(),
-            }),
-        };
-        self.kernel.iter().try_for_each(|kernel| absolute("kernel", kernel))?;
-        self.initrd.iter().try_for_each(|initrd| absolute("initrd", initrd))?;
-        if self.disks.len() > DISKS_MAX {
-            return Err(SpecError::TooManyDisks {
-                name: self.name.clone(),
-                count: self.disks.len(),
-            });
-        }
-        let mut seen = BTreeSet::new();
-        for disk in &self.disks {
-            absolute("disk", &disk.path)?;
-            if !seen.insert(&disk.path) {
-                return Err(SpecError::DiskTwice {
-                    name: self.name.clone(),
-                    path: disk.path.display().to_string(),
-                });
-            }
-        }
-        let slots = self.disks.iter().enumerate().map(|(index, disk)| disk.slot_at(index));
-        self.validate_slots("disk", slots, DISKS_MAX)?;
-        self.validate_serials()
-    }
-
-    /// A guest finds its disks by their serial numbers.
-    fn validate_serials(&self) -> Result<(), SpecError> {
-        let mut seen = BTreeSet::new();
-        for serial in self.disks.iter().map(|disk| &disk.options.serial) {
-            let (name, serial) = (self.name.clone(), serial.clone());
-            if !is_serial(&serial) {
-                return Err(SpecError::Serial { name, serial });
-            }
-            if !serial.is_empty() && !seen.insert(serial.clone()) {
-                return Err(SpecError::SerialTwice { name, serial });
-            }
-        }
-        Ok(())
+        vm::VmSpec::from(self.clone()).asked_back_mib()
     }
 }
 
-/// No path is an empty one where a specification is written down, as it is in messages.
-mod path_or_empty {
-    use std::path::{Path, PathBuf};
-
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub fn serialize<S: Serializer>(path: &Option<PathBuf>, to: S) -> Result<S::Ok, S::Error> {
-        path.as_deref().unwrap_or(Path::new("")).serialize(to)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
-        let path = PathBuf::deserialize(from)?;
-        Ok(Some(path).filter(|path| !path.as_os_str().is_empty()))
+impl From<VmOptions> for vm::VmOptions {
+    fn from(VmOptions { cpu, oem_strings, memory_target_mib }: VmOptions) -> Self {
+        Self { cpu, oem_strings, memory_target_mib, ..Default::default() }
     }
 }
 
-fn is_name(text: &str) -> bool {
-    let mut chars = text.chars();
-    text.len() <= NAME_LEN_MAX
-        && chars.next().is_some_and(|c| c.is_ascii_alphanumeric())
-        && chars.all(|c| c.is_ascii_alphanumeric() || c == '-')
+impl From<vm::VmOptions> for VmOptions {
+    fn from(vm::VmOptions { cpu, oem_strings, memory_target_mib, .. }: vm::VmOptions) -> Self {
+        Self { cpu, oem_strings, memory_target_mib }
+    }
 }
+
+macro_rules! convert_spec {
+    ($from:ty => $to:ty) => {
+        impl From<$from> for $to {
+            fn from(spec: $from) -> Self {
+                Self {
+                    name: spec.name,
+                    vcpus: spec.vcpus,
+                    memory_mib: spec.memory_mib,
+                    kernel: spec.kernel,
+                    initrd: spec.initrd,
+                    cmdline: spec.cmdline,
+                    disks: spec.disks.into_iter().map(Into::into).collect(),
+                    nics: spec.nics.into_iter().map(Into::into).collect(),
+                    possible_owners: spec.possible_owners,
+                    priority: spec.priority,
+                    restart: spec.restart,
+                    options: spec.options.into(),
+                }
+            }
+        }
+    };
+}
+
+convert_spec!(VmSpec => vm::VmSpec);
+convert_spec!(vm::VmSpec => VmSpec);
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{DiskOptions, NicOptions};
 
-    fn spec() -> VmSpec {
-        VmSpec {
-            name: "web-1".into(),
-            vcpus: 1,
+    /// Every literal names all fields, as a program that was written against the first release may.
+    #[test]
+    fn the_structs_of_the_first_release_keep_their_fields() {
+        let options = DiskOptions {
+            serial: "WD-1".into(),
+            on_error: Default::default(),
+            discard: Default::default(),
+            limits: Default::default(),
+            cache: Default::default(),
+            slot: Some(3),
+        };
+        let disk = DiskSpec {
+            path: "/d".into(),
+            format: crate::DiskFormat::Raw,
+            read_only: true,
+            options,
+        };
+        assert_eq!("path=/d,format=raw,readonly,serial=WD-1,slot=3".parse(), Ok(disk.clone()));
+        let options = NicOptions {
+            tap: String::new(),
+            vlan: 7,
+            mbit_s: 0,
+            spoofing: Default::default(),
+            isolated: true,
+            link: Default::default(),
+            slot: None,
+        };
+        let nic = NicSpec { bridge: "br0".into(), mac: None, options };
+        assert_eq!("bridge=br0,vlan=7,isolated=yes".parse(), Ok(nic.clone()));
+        let spec = VmSpec {
+            name: "web".into(),
+            vcpus: 2,
             memory_mib: 256,
-            kernel: Some("/guests/kernel".into()),
+            kernel: None,
             initrd: None,
             cmdline: String::new(),
-            disks: vec![],
-            nics: vec![],
+            disks: vec![disk],
+            nics: vec![nic],
             possible_owners: BTreeSet::new(),
-            priority: 0,
-            restart: RestartPolicy::Restart,
-            options: VmOptions::default(),
-        }
-    }
-
-    #[test]
-    fn bounds_are_checked() {
-        assert_eq!(spec().validate(), Ok(()));
-        for bad in ["", "-a", "a b", "ä"] {
-            assert!(matches!(
-                VmSpec { name: bad.into(), ..spec() }.validate(),
-                Err(SpecError::Name(_))
-            ));
-        }
-        for memory_mib in [0, 3] {
-            let refused = VmSpec { memory_mib, ..spec() }.validate();
-            assert!(matches!(refused, Err(SpecError::Memory { .. })));
-        }
-        for vcpus in [0, 65] {
-            let refused = VmSpec { vcpus, ..spec() }.validate();
-            assert!(matches!(refused, Err(SpecError::Vcpus { .. })));
-        }
-    }
-
-    #[test]
-    fn a_guest_can_be_asked_to_do_with_a_part_of_its_memory() {
-        let asked = |memory_target_mib| {
-            let options = VmOptions { memory_target_mib, ..VmOptions::default() };
-            VmSpec { options, ..spec() }
+            priority: 1,
+            restart: RestartPolicy::Never,
+            options: VmOptions {
+                cpu: CpuModel::Host,
+                oem_strings: vec!["a".into()],
+                memory_target_mib: Some(200),
+            },
         };
-        for (target, back) in [(None, 0), (Some(1), 255), (Some(256), 0)] {
-            assert_eq!(asked(target).validate(), Ok(()), "{target:?}");
-            assert_eq!(asked(target).asked_back_mib(), back, "{target:?}");
-        }
-        for target in [0, 257] {
-            let refused = asked(Some(target)).validate();
-            assert!(matches!(refused, Err(SpecError::MemoryTarget { .. })), "{target}");
-        }
+        assert_eq!((spec.validate(), spec.asked_back_mib()), (Ok(()), 56));
+        assert_eq!(VmSpec::from(vm::VmSpec::from(spec.clone())), spec);
     }
 
     #[test]
-    fn network_cards_have_a_bridge_and_an_address_of_their_own() {
-        let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
-        let nic = NicSpec { mac: Some(mac), ..NicSpec::on("br0") };
-        let with = |nics: Vec<NicSpec>| VmSpec { nics, ..spec() }.validate();
-        assert_eq!(with(vec![nic.clone(), NicSpec { mac: None, ..nic.clone() }]), Ok(()));
-        assert!(matches!(with(vec![nic.clone(), nic.clone()]), Err(SpecError::MacTwice { .. })));
-        assert!(matches!(
-            with(vec![NicSpec { mac: None, ..nic.clone() }; 9]),
-            Err(SpecError::TooManyNics { .. })
-        ));
-        let nameless = NicSpec { bridge: String::new(), ..nic };
-        assert!(matches!(with(vec![nameless]), Err(SpecError::Nic { .. })));
-        let tap: NicSpec = "tap=tap7".parse().unwrap();
-        assert!(matches!(with(vec![tap.clone(), tap]), Err(SpecError::TapTwice { .. })));
-    }
-
-    #[test]
-    fn what_is_for_a_kernel_needs_one() {
-        let nothing = VmSpec { kernel: None, ..spec() };
-        assert!(matches!(nothing.validate(), Err(SpecError::NothingToBoot { .. })));
-        let disk = DiskSpec::raw("/d.raw");
-        let disk = VmSpec { disks: vec![disk], ..nothing };
-        assert_eq!(disk.validate(), Ok(()));
-        let refused = VmSpec { cmdline: "quiet".into(), ..disk.clone() }.validate().unwrap_err();
-        assert!(refused.to_string().contains("a command line requires a kernel"));
-        let refused = VmSpec { initrd: Some("/initrd".into()), ..disk }.validate();
-        assert!(matches!(refused, Err(SpecError::WithoutKernel { what: "an initrd", .. })));
-    }
-
-    #[test]
-    fn paths_are_absolute_and_disks_distinct() {
-        let relative = VmSpec { kernel: Some("kernel".into()), ..spec() };
-        assert!(matches!(relative.validate(), Err(SpecError::RelativePath { what: "kernel", .. })));
-        let relative = VmSpec { initrd: Some("initrd".into()), ..spec() };
-        assert!(matches!(relative.validate(), Err(SpecError::RelativePath { what: "initrd", .. })));
-        let disk = DiskSpec::raw("/d.raw");
-        let twice = VmSpec { disks: vec![disk.clone(), disk], ..spec() };
-        assert!(matches!(twice.validate(), Err(SpecError::DiskTwice { .. })));
-        let with_serials = |serials: [&str; 2]| {
-            let mut disks = vec![DiskSpec::raw("/a"), DiskSpec::raw("/b")];
-            for (disk, serial) in disks.iter_mut().zip(serials) {
-                disk.options.serial = serial.into();
-            }
-            VmSpec { disks, ..spec() }.validate()
-        };
-        assert_eq!(with_serials(["", ""]), Ok(()));
-        assert!(matches!(with_serials(["a", "a"]), Err(SpecError::SerialTwice { .. })));
-        assert!(matches!(with_serials(["a b", ""]), Err(SpecError::Serial { .. })));
-        let with_slots = |slots: [Option<u8>; 2]| {
-            let mut disks = vec![DiskSpec::raw("/a"), DiskSpec::raw("/b")];
-            for (disk, slot) in disks.iter_mut().zip(slots) {
-                disk.options.slot = slot;
-            }
-            VmSpec { disks, ..spec() }.validate()
-        };
-        assert_eq!(with_slots([Some(1), Some(0)]), Ok(()));
-        for bad in [[Some(1), None], [Some(16), None]] {
-            assert!(matches!(with_slots(bad), Err(SpecError::Slot { .. })));
-        }
+    fn they_refuse_text_that_they_cannot_hold() {
+        assert!("path=/d,format=raw,bus=sata".parse::<DiskSpec>().is_err());
+        assert!("bridge=br0,model=e1000".parse::<NicSpec>().is_err());
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bellwether_memory::Progress;
 use bellwether_proto::v1;
 use bellwether_statefile::StateKey;
-use bellwether_types::{BootId, DiskSpec, Mac, NicSpec, NodeId, Processor, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{BootId, Mac, NodeId, Processor};
 use tonic::Status;
 
 use super::pre_copy;

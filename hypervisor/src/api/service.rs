@@ -18,7 +18,8 @@ use bellwether_proto::v1::{
     SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest, StartReply, StartRequest,
     StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
 };
-use bellwether_types::{Epoch, StateFileRef, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, StateFileRef};
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bellwether_types::NicSpec;
+use bellwether_types::vm::NicSpec;
 use clap::{Parser, Subcommand, ValueEnum};
 
 use super::disk::{CpuArg, DiskArg, MemoryMib, SerialArg};

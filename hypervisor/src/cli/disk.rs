@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use bellwether_types::CpuModel;
 use bellwether_types::size::parse_mib;
-use bellwether_types::{CpuModel, DiskSpec};
+use bellwether_types::vm::DiskSpec;
 
 use crate::machine::SerialOutput;
 

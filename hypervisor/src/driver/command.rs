@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bellwether_memory::LazyEvent;
 use bellwether_statefile::StateKey;
-use bellwether_types::{BootId, NodeId, Processor, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{BootId, NodeId, Processor, VmId};
 use tokio::sync::oneshot;
 
 use super::{Driver, Handle, VmmError};

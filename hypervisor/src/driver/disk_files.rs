@@ -197,7 +197,7 @@ pub(super) fn replace_unit(
     machine: &Machine,
     old: &Unit<Block>,
     backend: Backend,
-    spec: bellwether_types::DiskSpec,
+    spec: bellwether_types::vm::DiskSpec,
 ) -> Result<(), VmmError> {
     let state = (old.transport.save(), old.device.save());
     machine.plugs.detach(old).map_err(MachineError::from)?;

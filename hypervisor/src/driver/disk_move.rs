@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bellwether_claim::DiskLock;
 use bellwether_tracking::Doubt;
-use bellwether_types::DiskSpec;
+use bellwether_types::vm::DiskSpec;
 
 use super::disk_files::replace_unit;
 use super::move_target::{self, Target};

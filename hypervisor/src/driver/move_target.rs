@@ -16,7 +16,7 @@ use std::time::Duration;
 use bellwether_claim::identity::refresh_name;
 use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_schedule::{be_ordinary, be_prompt};
-use bellwether_types::DiskSpec;
+use bellwether_types::vm::DiskSpec;
 
 use crate::devices::block::{Backend, Caching, Disk};
 

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_tracking::Doubt;
-use bellwether_types::{DiskSpec, Mac, NicSpec};
+use bellwether_types::Mac;
+use bellwether_types::vm::{DiskSpec, NicSpec};
 
 use super::{Driver, VmmError};
 use crate::devices::block::{Block, SyncError};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bellwether_memory::GuestRam;
-use bellwether_types::DiskSpec;
+use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::block::{Block, BlockV2, Caching, Disk, DiskFaults};
 use bellwether_vmm::devices::saved::SavedDevice;
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioDevice};

@@ -12,7 +12,8 @@ use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
 use bellwether_claim::claim_path;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
-use bellwether_types::{DiskSpec, Epoch, Mac, NicSpec, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{Epoch, Mac, VmId};
 
 use super::files::on_storage;
 use super::{Body, Prepare, VmHost};

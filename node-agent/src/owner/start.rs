@@ -8,7 +8,8 @@ use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::{Code, Failure};
 use bellwether_claim::{StorageClass, check_mount};
 use bellwether_jail::Limits;
-use bellwether_types::{Arbiter, Epoch, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, Epoch, VmId};
 
 use super::files::on_storage;
 use super::{Devices, Prepare, VmHost, grants, shut_out};

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
-use bellwether_types::{DiskSpec, NicSpec, VmId, VmSpec};
+use bellwether_types::VmId;
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
 use prost::Message;
 
 use crate::runtime_dir::Home;

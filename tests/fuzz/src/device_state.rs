@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bellwether_statefile::Section;
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::block::Caching;
 use bellwether_vmm::devices::chipset::ChipsetState;
@@ -165,7 +165,7 @@ impl Target for DeviceState {
 
 fn save_devices(machine: &Machine) -> Vec<Section> {
     let disks = vec!["path=/disk,format=raw,serial=a,iops=9".parse().unwrap()];
-    let plugged = Devices { disks, nics: vec![bellwether_types::NicSpec::on("br0")] };
+    let plugged = Devices { disks, nics: vec![bellwether_types::vm::NicSpec::on("br0")] };
     let (ports, events) = (machine.plugs.ports.save(), machine.acpi_pm.save_events());
     let mut sections = vec![
         section(&machine.serial.save()),

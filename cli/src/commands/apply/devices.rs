@@ -1,7 +1,8 @@
 //! Matches the disks and NICs of the file with those that a VM has.
 
 use bellwether_proto::v1;
-use bellwether_types::{Mac, NicSpec};
+use bellwether_types::Mac;
+use bellwether_types::vm::NicSpec;
 
 use super::step::Differences;
 use crate::client::{Cluster, Storages};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bellwether_import::{Appliance, Image, Machine};
 use bellwether_proto::v1;
-use bellwether_types::VmSpec;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::VmSpec;
 
 use super::upload::Destination;
 use crate::client::{Cluster, Networks};

@@ -1,8 +1,8 @@
 //! Turns the names of managed disks, networks and nodes into what a VM's specification holds.
 
 use bellwether_proto::v1;
-use bellwether_types::NicSpec;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::NicSpec;
 
 use super::get_to;
 use crate::client::{Cluster, Networks, Storages};

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use bellwether_types::VmId;
 use bellwether_types::text::shorten;
-use bellwether_types::{VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
 
 use super::{About, Applied};
 use crate::backup::{

@@ -4,7 +4,8 @@ use core::net::Ipv4Addr;
 use std::collections::BTreeSet;
 
 use bellwether_types::network::{FirewallRule, RULES_MAX, overlay_bridge};
-use bellwether_types::{Mac, NicSpec, NodeId, Ports, VmId};
+use bellwether_types::vm::NicSpec;
+use bellwether_types::{Mac, NodeId, Ports, VmId};
 
 use super::Applied;
 use crate::catalog::check_name;

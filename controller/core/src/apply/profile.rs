@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::{Epoch, Mac, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, Mac, VmId};
 
 use super::networks::{all_nics, check_rule_count};
 use super::{About, Applied};

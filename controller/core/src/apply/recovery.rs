@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{MemberRole, NodeId, VmId, VmRules, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
 
 use super::{About, Applied};
 use crate::catalog::VolumeState;

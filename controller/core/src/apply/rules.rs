@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{ClusterPatch, DiskSpec, NodeId, TaskId, VmId, VmPatch, VmRules};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{ClusterPatch, NodeId, TaskId, VmId, VmPatch, VmRules};
 
 use super::{About, Applied};
 use crate::command::{Outcome, Rejection};

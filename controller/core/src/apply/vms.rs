@@ -1,7 +1,8 @@
 //! Commands that change VMs or begin tasks.
 
 use bellwether_types::capability::PAUSED_START;
-use bellwether_types::{Arbiter, DiskSpec, LinkState, Mac, NodeId, TaskId, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId};
 
 use super::{About, Applied};
 use crate::command::{Outcome, Rejection, RejectionKind};

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use bellwether_types::VmId;
 use bellwether_types::size::describe;
-use bellwether_types::{VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
 
 use super::{About, Applied};
 use crate::catalog::{

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Arbiter, ClusterId, Epoch, Processor, StateFileRef, VmId, VmRules, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, ClusterId, Epoch, Processor, StateFileRef, VmId, VmRules};
 
 use super::{
     Automatic, Encoded, Invitation, PeerView, Prepared, ReplicaVm, ReplicationId, Settings, Site,

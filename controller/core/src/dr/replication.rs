@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{ClusterId, DiskSpec, VmId};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{ClusterId, VmId};
 
 use super::Encoded;
 use crate::catalog::VOLUME_BYTES_MAX;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 
 use super::{changed, named_disks, named_nics};
 use crate::checkpoint::Taken;
@@ -82,7 +82,8 @@ fn devices<T: PartialEq>(
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{DiskSpec, Epoch, StateFileRef, VmPatch};
+    use bellwether_types::vm::DiskSpec;
+    use bellwether_types::{Epoch, StateFileRef, VmPatch};
 
     use super::*;
     use crate::command::Change;

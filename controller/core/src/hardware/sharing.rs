@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use bellwether_types::{DiskSpec, Mac, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{Mac, VmId};
 
 use super::{addresses, changed};
 use crate::command::Rejection;
@@ -110,7 +111,8 @@ pub fn conflicts<'a>(
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{NicSpec, VmPatch};
+    use bellwether_types::VmPatch;
+    use bellwether_types::vm::NicSpec;
 
     use super::*;
     use crate::command::Change;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 
 use super::survey::{Incarnation, Moved};
 use crate::disk_move::{DiskMove, MoveVerb};

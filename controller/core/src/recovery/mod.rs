@@ -16,7 +16,8 @@ mod verdict;
 
 use std::collections::BTreeSet;
 
-use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId};
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
     is_ready, nodes_to_survey,

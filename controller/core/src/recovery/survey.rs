@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
-    Arbiter, BootId, Epoch, Handover, NodeId, StateFileRef, TaskId, VmId, VmSpec, VmState,
+    Arbiter, BootId, Epoch, Handover, NodeId, StateFileRef, TaskId, VmId, VmState,
 };
 
 use crate::config::Timing;

@@ -17,7 +17,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmSpec, VmState};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState};
 
 use super::hardware::{actual_spec, moved_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use bellwether_types::{VmOptions, VmSpec};
+use bellwether_types::vm::{VmOptions, VmSpec};
 
 use crate::planner::{self, NoNode, Wish};
 use crate::state::{Desired, Node, Place, State, Vm};

@@ -1,7 +1,8 @@
 //! Backup repositories, policies and restores.
 
 use bellwether_types::capability::{BACKUPS, CAPTURE};
-use bellwether_types::{DiskSpec, NodeId, VmId};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{NodeId, VmId};
 
 use super::catalog::{add_volume, assert_refused, delete, provision, state_of};
 use super::model::Model;

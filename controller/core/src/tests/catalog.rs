@@ -3,7 +3,8 @@
 use core::net::Ipv4Addr;
 
 use bellwether_types::capability::NETWORKS;
-use bellwether_types::{Arbiter, DiskSpec, NicSpec, NodeId, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::{Arbiter, NodeId, VmId};
 
 use super::model::Model;
 use crate::catalog::{CatalogChange, CopiedAt, Finished, Volume, VolumeKind, VolumeState};

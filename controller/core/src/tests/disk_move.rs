@@ -1,6 +1,7 @@
 //! Moves of disks to another storage.
 
-use bellwether_types::{DiskSpec, TaskId, VmId, VmPatch};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{TaskId, VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused, state_of};
 use super::model::{Fate, Model};

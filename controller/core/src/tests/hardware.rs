@@ -1,6 +1,7 @@
 //! Hardware changes: when they are applied, and which hardware the guest keeps until then.
 
-use bellwether_types::{Arbiter, Balloon, DiskSpec, Mac, NicSpec, NodeId, VmId, VmPatch};
+use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::{Arbiter, Balloon, Mac, NodeId, VmId, VmPatch};
 
 use super::model::{Fate, Model};
 use super::scenarios::until;

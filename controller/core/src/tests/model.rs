@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
     BootId, Epoch, FenceProof, MemberRole, NodeId, Ports, RestartPolicy, StateFileRef, TaskId,
-    VmId, VmSpec, VmState,
+    VmId, VmState,
 };
 use uuid::Uuid;
 

@@ -1,6 +1,7 @@
 //! Pools and their quotas. After each command, the invariants compare the index's usage with a recount.
 
-use bellwether_types::{DiskSpec, VmId, VmPatch};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused};
 use super::model::Model;

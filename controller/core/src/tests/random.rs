@@ -1,6 +1,7 @@
 //! Random faults in random order, then a fault-free period: VMs never run twice, and always recover.
 
-use bellwether_types::{DiskSpec, NodeId, TaskId, VmId, VmPatch};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
 use super::model::{Fate, Model, Phase};
 use crate::command::Change;

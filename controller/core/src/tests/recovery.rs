@@ -1,8 +1,7 @@
 //! Recovery from a lost quorum: an old state meets what the nodes and the claims say.
 
-use bellwether_types::{
-    BootId, DiskSpec, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmSpec, VmState,
-};
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskId, VmId, VmState};
 
 use super::model::Model;
 use super::scenarios::running;

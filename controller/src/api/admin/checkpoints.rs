@@ -5,7 +5,7 @@ use bellwether_core::hardware::changed;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 use tonic::Status;
 
 use super::AdminApi;

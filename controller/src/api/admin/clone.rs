@@ -9,7 +9,8 @@ use bellwether_core::profile::Profile;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Outcome, TaskKind, Vm, all_nics};
 use bellwether_proto::v1;
-use bellwether_types::{Mac, TaskId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Mac, TaskId};
 use futures::StreamExt;
 use tonic::Status;
 

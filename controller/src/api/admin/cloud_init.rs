@@ -130,7 +130,8 @@ fn check(config: &v1::CloudInit) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{NicSpec, VmId, VmRules, VmSpec};
+    use bellwether_types::vm::{NicSpec, VmSpec};
+    use bellwether_types::{VmId, VmRules};
 
     use super::*;
 

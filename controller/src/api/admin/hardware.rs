@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::{cpu_model, v1};
-use bellwether_types::{Arbiter, DiskSpec, Mac, NicSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::{Arbiter, Mac};
 use tonic::Status;
 
 /// More than any VM needs. Each change is checked against all earlier ones.

@@ -9,10 +9,11 @@ use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_
 use bellwether_core::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm};
 use bellwether_proto::v1;
+use bellwether_types::NodeId;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
-use bellwether_types::{NicOptions, NicSpec, NodeId};
+use bellwether_types::vm::{NicOptions, NicSpec};
 use tonic::Status;
 
 use super::listing::PAGES;

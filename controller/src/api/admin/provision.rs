@@ -8,7 +8,8 @@ use bellwether_core::command::Change;
 use bellwether_core::pools::Amounts;
 use bellwether_core::profile::Profile;
 use bellwether_proto::v1;
-use bellwether_types::{Arbiter, DiskSpec, VmId, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{Arbiter, VmId};
 use tonic::Status;
 use uuid::Uuid;
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
 use bellwether_core::{Node, Place, Vm};
 use bellwether_proto::v1;
+use bellwether_types::VmId;
 use bellwether_types::text::shell_word;
-use bellwether_types::{VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
 use tonic::{Code, Status};
 
 use super::AdminApi;

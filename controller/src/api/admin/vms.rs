@@ -4,7 +4,8 @@ use bellwether_core::command::Change;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
-use bellwether_types::{NodeId, VmSpec};
+use bellwether_types::NodeId;
+use bellwether_types::vm::VmSpec;
 use tonic::{Status, Streaming};
 
 use super::{AdminApi, BoxStream, DISK_FILE_WARNING, outcome_unknown};

@@ -8,9 +8,9 @@ use bellwether_core::command::Change;
 use bellwether_core::pools::PoolChange;
 use bellwether_core::{Place, State, Vm, check_size};
 use bellwether_proto::v1;
-use bellwether_types::VmSpec;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::VmSpec;
 use tonic::Status;
 
 use super::listing::COMPLETE_LISTS;

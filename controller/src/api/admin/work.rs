@@ -8,7 +8,7 @@ use bellwether_core::catalog::{
 };
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 use futures::stream;
 use tokio::sync::mpsc;
 use tonic::{Response, Status, Streaming};

@@ -8,7 +8,8 @@ use bellwether_core::State;
 use bellwether_core::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::{Processor, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Processor, VmId};
 use prost::Message;
 use tonic::Status;
 

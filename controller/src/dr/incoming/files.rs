@@ -10,7 +10,8 @@ use bellwether_core::State;
 use bellwether_core::dr::{ReplicaFile, ReplicaVm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::{ClusterId, DiskSpec, VmId};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{ClusterId, VmId};
 use tonic::Status;
 
 use super::described::{Described, File};

@@ -10,7 +10,8 @@ use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
-use bellwether_types::{Arbiter, ClusterId, Mac, NicSpec, VmId, VmRules, VmSpec};
+use bellwether_types::vm::{NicSpec, VmSpec};
+use bellwether_types::{Arbiter, ClusterId, Mac, VmId, VmRules};
 use tonic::{Code, Status};
 
 use super::described::{Described, invalid};

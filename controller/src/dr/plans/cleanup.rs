@@ -126,7 +126,8 @@ async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Status> {
 #[cfg(test)]
 mod tests {
     use bellwether_core::catalog::VolumeKind;
-    use bellwether_types::{Mac, NicSpec};
+    use bellwether_types::Mac;
+    use bellwether_types::vm::NicSpec;
 
     use super::super::fixtures::{id, vm};
     use super::super::isolation::bare_copy;

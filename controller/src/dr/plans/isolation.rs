@@ -7,7 +7,8 @@ use bellwether_core::profile::{Attachment, Profile};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
-use bellwether_types::{ClusterId, Mac, VmId, VmRules, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{ClusterId, Mac, VmId, VmRules};
 use tonic::Status;
 
 use crate::api::refusal;
@@ -150,7 +151,7 @@ pub fn add_nics(
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::NicSpec;
+    use bellwether_types::vm::NicSpec;
     use uuid::Uuid;
 
     use super::super::fixtures::{add_network, id, vm};

@@ -8,7 +8,8 @@ use bellwether_core::state::Node;
 use bellwether_core::{Place, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
-use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId};
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -11,7 +11,8 @@ use std::rc::Rc;
 
 use bellwether_core::recovery::term_after;
 use bellwether_core::{Member, Place};
-use bellwether_types::{Epoch, NodeId, Ports, VmId, VmSpec};
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, NodeId, Ports, VmId};
 
 use crate::kernel::{HostId, MS};
 use crate::raft::{Applied, Image};

@@ -202,7 +202,7 @@ mod tests {
     use std::path::Path;
     use std::sync::Mutex;
 
-    use bellwether_types::DiskSpec;
+    use bellwether_types::vm::DiskSpec;
 
     use super::super::Caching;
     use super::*;

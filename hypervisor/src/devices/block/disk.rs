@@ -16,7 +16,8 @@ use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
-use bellwether_types::{Discard, DiskFormat, DiskSpec};
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{Discard, DiskFormat};
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
 use super::filling::Filling;

@@ -43,7 +43,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use bellwether_types::{DiskCache, DiskErrorPolicy, DiskOptions};
+use bellwether_types::vm::DiskOptions;
+use bellwether_types::{DiskCache, DiskErrorPolicy};
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;

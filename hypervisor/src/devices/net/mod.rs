@@ -22,7 +22,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_tap::{HEADER_BYTES, TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6};
-use bellwether_types::{LinkState, Mac, NicOptions, Spoofing};
+use bellwether_types::vm::NicOptions;
+use bellwether_types::{LinkState, Mac, Spoofing};
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
 

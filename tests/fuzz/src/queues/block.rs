@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use bellwether_types::DiskSpec;
+use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::block::{Block, Disk};
 use bellwether_vmm::units::{Host, Unit};
 use tempfile::TempDir;

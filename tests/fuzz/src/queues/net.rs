@@ -1,7 +1,8 @@
 //! A NIC with two queue pairs, on a bridge with one other port. No frame with a forged source address reaches it.
 
 use bellwether_test_support::own_network::is_in_a_network_of_its_own;
-use bellwether_types::{Mac, NicSpec};
+use bellwether_types::Mac;
+use bellwether_types::vm::NicSpec;
 use bellwether_vmm::devices::net::{Net, Tap};
 use bellwether_vmm::gate::Hold;
 use bellwether_vmm::units::{Host, Unit};

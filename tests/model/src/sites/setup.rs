@@ -3,8 +3,9 @@
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::dr::{DrChange, Install, Memory, ReplicaVm, Site};
 use bellwether_core::{Member, State};
+use bellwether_types::vm::VmSpec;
 use bellwether_types::{
-    Arbiter, BootId, Epoch, MemberRole, NodeId, RestartPolicy, StateFileRef, VmId, VmSpec,
+    Arbiter, BootId, Epoch, MemberRole, NodeId, RestartPolicy, StateFileRef, VmId,
 };
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
 use bellwether_core::state::Node;
-use bellwether_types::VmSpec;
+use bellwether_types::vm::VmSpec;
 
 use super::{Fault, Validation};
 use crate::api::admin::sharing::{describe, identify};

@@ -1,0 +1,227 @@
+//! A VM's machine type, its firmware and its optional devices, and which of them go together.
+
+use serde::{Deserialize, Serialize};
+
+use super::{DiskSpec, VmSpec};
+use crate::states::lowercase_names;
+
+/// The size of the disk that holds a VM's UEFI variables and TPM state.
+pub const NVRAM_BYTES: u64 = 4 << 20;
+
+/// Where distributions install OVMF's code and its empty variable store. The first pair that exists is used.
+pub const OVMF_PATHS: [[&str; 2]; 2] = [
+    ["/usr/share/OVMF/OVMF_CODE_4M.fd", "/usr/share/OVMF/OVMF_VARS_4M.fd"],
+    ["/usr/share/edk2/x64/OVMF_CODE.4m.fd", "/usr/share/edk2/x64/OVMF_VARS.4m.fd"],
+];
+
+/// The layout of the machine that a guest sees. A released type never changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum MachineType {
+    /// Virtio devices and a serial port.
+    #[default]
+    Virt1,
+    /// The same, with the chipset and the legacy devices of a PC.
+    Pc1,
+}
+
+/// What boots a VM that has no kernel.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Firmware {
+    #[default]
+    Bios,
+    Uefi,
+}
+
+/// A VM's graphics adapter.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Display {
+    #[default]
+    None,
+    Vga,
+}
+
+/// A kind of device in the boot order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum BootDevice {
+    Disk,
+    Cdrom,
+    Network,
+}
+
+/// How a guest reaches a disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum DiskBus {
+    #[default]
+    Virtio,
+    /// A port of the AHCI controller.
+    Sata,
+    /// The medium in the CD drive.
+    Cdrom,
+    /// The UEFI variables and the TPM state. The guest does not see it as a disk.
+    Nvram,
+}
+
+/// The network adapter that a guest sees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum NicModel {
+    #[default]
+    Virtio,
+    /// Intel's 82540EM.
+    E1000,
+}
+
+lowercase_names!(MachineType { Virt1 => "virt-1", Pc1 => "pc-1" });
+lowercase_names!(Firmware { Bios => "bios", Uefi => "uefi" });
+lowercase_names!(Display { None => "none", Vga => "vga" });
+lowercase_names!(BootDevice { Disk => "disk", Cdrom => "cdrom", Network => "network" });
+lowercase_names!(DiskBus { Virtio => "virtio", Sata => "sata", Cdrom => "cdrom", Nvram => "nvram" });
+lowercase_names!(NicModel { Virtio => "virtio", E1000 => "e1000" });
+
+/// A VM's hardware besides its CPUs, memory, disks and NICs.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Hardware {
+    pub machine: MachineType,
+    pub firmware: Firmware,
+    pub display: Display,
+    /// Whether it has a TPM 2.0.
+    pub tpm: bool,
+    /// Whether it has the Hyper-V enlightenments.
+    pub hyperv: bool,
+    /// What the firmware tries, in this order. Empty means the disks, then the CD.
+    pub boot_order: Vec<BootDevice>,
+}
+
+impl Hardware {
+    pub fn is_pc(&self) -> bool {
+        self.machine == MachineType::Pc1
+    }
+
+    /// Whether it has state that belongs on a disk of the bus [`DiskBus::Nvram`].
+    pub fn needs_nvram(&self) -> bool {
+        self.firmware == Firmware::Uefi || self.tpm
+    }
+
+    /// The boot order, with its default filled in.
+    pub fn boot_devices(&self) -> &[BootDevice] {
+        match self.boot_order.as_slice() {
+            [] => &[BootDevice::Disk, BootDevice::Cdrom],
+            given => given,
+        }
+    }
+}
+
+impl VmSpec {
+    /// Its first disk on this bus.
+    pub fn disk_on(&self, bus: DiskBus) -> Option<&DiskSpec> {
+        self.disks.iter().find(|disk| disk.options.bus == bus)
+    }
+
+    /// The first of its settings that only the machine type `pc-1` has.
+    pub fn pc_feature(&self) -> Option<&'static str> {
+        let Hardware { machine: _, firmware, display, tpm, hyperv, boot_order } =
+            &self.options.hardware;
+        let features = [
+            (*firmware == Firmware::Uefi, "UEFI"),
+            (*display != Display::None, "a display"),
+            (*tpm, "a TPM"),
+            (*hyperv, "Hyper-V support"),
+            (!boot_order.is_empty(), "a boot order"),
+            (self.disk_on(DiskBus::Sata).is_some(), "a SATA disk"),
+            (self.disk_on(DiskBus::Cdrom).is_some(), "a CD"),
+            (self.disk_on(DiskBus::Nvram).is_some(), "an NVRAM disk"),
+            (self.nics.iter().any(|nic| nic.options.model == NicModel::E1000), "an e1000 NIC"),
+        ];
+        features.into_iter().find_map(|(is_used, name)| is_used.then_some(name))
+    }
+
+    /// Checks that its hardware goes together.
+    pub(super) fn check_hardware(&self) -> Result<(), String> {
+        let hardware = &self.options.hardware;
+        if let Some(feature) = self.pc_feature().filter(|_| !hardware.is_pc()) {
+            return Err(format!(
+                "{feature} needs the machine type pc-1, and this VM has {}; the type is chosen \
+                 when a VM is created",
+                hardware.machine
+            ));
+        }
+        if self.kernel.is_some() && hardware.firmware == Firmware::Uefi {
+            return Err("a kernel is booted without firmware; omit the kernel, or UEFI".into());
+        }
+        if self.kernel.is_some() && !hardware.boot_order.is_empty() {
+            return Err("a kernel is booted directly; omit the kernel, or the boot order".into());
+        }
+        let order = &hardware.boot_order;
+        if let Some(at) = (1..order.len()).find(|at| order[..*at].contains(&order[*at])) {
+            return Err(format!("the boot order has `{}` twice; give it once", order[at]));
+        }
+        let count = |bus| self.disks.iter().filter(|disk| disk.options.bus == bus).count();
+        if count(DiskBus::Cdrom) > 1 {
+            return Err("the CD drive holds one CD; attach other images as read-only disks".into());
+        }
+        if count(DiskBus::Nvram) > 1 {
+            return Err("a VM has at most one NVRAM disk; remove the others".into());
+        }
+        self.disks.iter().try_for_each(|disk| {
+            disk.check_bus().map_err(|why| format!("disk {}: {why}", disk.path.display()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::VmOptions;
+
+    fn spec(hardware: Hardware, disks: &[&str]) -> VmSpec {
+        VmSpec {
+            name: "web".into(),
+            vcpus: 1,
+            memory_mib: 256,
+            kernel: None,
+            initrd: None,
+            cmdline: String::new(),
+            disks: disks.iter().map(|disk| disk.parse().unwrap()).collect(),
+            nics: vec![],
+            possible_owners: Default::default(),
+            priority: 0,
+            restart: Default::default(),
+            options: VmOptions { hardware, ..Default::default() },
+        }
+    }
+
+    fn pc() -> Hardware {
+        Hardware { machine: MachineType::Pc1, ..Default::default() }
+    }
+
+    fn refusal(spec: VmSpec) -> String {
+        spec.validate().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn legacy_devices_need_the_pc() {
+        for disk in ["path=/a,format=raw,bus=sata", "path=/a,format=raw,bus=cdrom"] {
+            assert_eq!(spec(pc(), &[disk]).validate(), Ok(()));
+            assert!(refusal(spec(Hardware::default(), &[disk])).contains("machine type pc-1"));
+        }
+        let tpm = Hardware { tpm: true, ..Default::default() };
+        assert!(refusal(spec(tpm, &["path=/a,format=raw"])).contains("a TPM needs"));
+    }
+
+    #[test]
+    fn a_pc_is_valid_with_an_empty_drive() {
+        assert_eq!(spec(pc(), &[]).validate(), Ok(()));
+    }
+
+    #[test]
+    fn impossible_combinations_are_refused() {
+        let uefi = spec(Hardware { firmware: Firmware::Uefi, ..pc() }, &[]);
+        assert!(refusal(VmSpec { kernel: Some("/k".into()), ..uefi }).contains("omit the kernel"));
+        let boot_order = vec![BootDevice::Disk, BootDevice::Network, BootDevice::Disk];
+        assert!(refusal(spec(Hardware { boot_order, ..pc() }, &[])).contains("`disk` twice"));
+        let cds = ["path=/a,format=raw,bus=cdrom", "path=/b,format=raw,bus=cdrom"];
+        assert!(refusal(spec(pc(), &cds)).contains("one CD"));
+        let mut writable = spec(pc(), &cds[..1]);
+        writable.disks[0].read_only = false;
+        assert!(refusal(writable).contains("read-only"));
+    }
+}

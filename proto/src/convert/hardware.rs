@@ -1,0 +1,50 @@
+//! Conversions of a VM's hardware.
+
+use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType};
+
+use super::{ConvertError, word};
+use crate::v1;
+
+impl From<&Hardware> for v1::Hardware {
+    fn from(hardware: &Hardware) -> Self {
+        Self {
+            machine: hardware.machine.to_string(),
+            firmware: hardware.firmware.to_string(),
+            display: hardware.display.to_string(),
+            tpm: hardware.tpm,
+            hyperv: hardware.hyperv,
+            boot_order: hardware.boot_order.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::Hardware> for Hardware {
+    type Error = ConvertError;
+
+    fn try_from(hardware: v1::Hardware) -> Result<Self, ConvertError> {
+        let v1::Hardware { machine, firmware, display, tpm, hyperv, boot_order } = hardware;
+        let device = |value: String| {
+            let expected = "give disk, cdrom or network";
+            let field = "hardware.boot_order";
+            BootDevice::from_word(&value).ok_or(ConvertError::Invalid { field, value, expected })
+        };
+        Ok(Self {
+            machine: word(
+                "hardware.machine",
+                machine,
+                "give virt-1 or pc-1",
+                MachineType::from_word,
+            )?,
+            firmware: word(
+                "hardware.firmware",
+                firmware,
+                "give bios or uefi",
+                Firmware::from_word,
+            )?,
+            display: word("hardware.display", display, "give none or vga", Display::from_word)?,
+            tpm,
+            hyperv,
+            boot_order: boot_order.into_iter().map(device).collect::<Result<_, _>>()?,
+        })
+    }
+}
