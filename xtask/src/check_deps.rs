@@ -14,8 +14,8 @@ use crate::source;
 /// Check which crate may use what, and where unsafe code may be.
 ///
 /// - The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
-///   bellwether-types, and the two crates of steps) depend only on what their allow-list names, and their source names no file system, network, clock
-///   or chance.
+///   bellwether-screen, bellwether-types, and the two crates of steps) depend only on what their allow-list names,
+///   and their source names no file system, network, clock or chance.
 /// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Every crate forbids unsafe code but those that must have it.
@@ -27,7 +27,7 @@ use crate::source;
 pub struct Args {}
 
 /// The pure crates, and all that they may depend upon.
-const PURE: [(&str, &[&str]); 7] = [
+const PURE: [(&str, &[&str]); 8] = [
     ("bellwether-controller-steps", &["bellwether-core", "bellwether-types", "futures", "tracing"]),
     ("bellwether-agent-steps", &["bellwether-agent-core", "bellwether-types", "tracing"]),
     ("bellwether-types", &["serde", "sha2", "thiserror", "uuid"]),
@@ -35,6 +35,7 @@ const PURE: [(&str, &[&str]); 7] = [
     ("bellwether-agent-core", &["bellwether-types", "serde", "thiserror"]),
     ("bellwether-lifecycle", &["thiserror"]),
     ("bellwether-converge", &[]),
+    ("bellwether-screen", &["bellwether-proto", "miniz_oxide", "png", "thiserror"]),
 ];
 
 /// What the source of a pure crate may not name: time and chance are arguments there.

@@ -1,0 +1,8 @@
+//! A VM's screen and keyboard as the VMM, the controller and their clients share them. There is no I/O here.
+
+#![forbid(unsafe_code)]
+
+mod framebuffer;
+pub mod keys;
+
+pub use framebuffer::{FrameError, Framebuffer, PART_BYTES_MAX, PIXEL_BYTES, PIXELS_MAX, SIDE_MAX};
