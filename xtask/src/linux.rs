@@ -13,9 +13,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use clap::builder::PossibleValuesParser;
 
 use crate::command::{cargo, root, run, target_dir};
-use crate::{qemu, setup};
+use crate::{linux_pc, qemu, setup};
 
 /// Boot Debian's kernel under bellwether-vmm, on a host with a standard KVM: a QEMU machine with
 /// emulated AMD-V, so that this machine needs no KVM. Each job tests one guest feature.
@@ -40,10 +41,19 @@ use crate::{qemu, setup};
 ///   disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is migrated there with
 ///                    pre-copy, accepts a login, and shuts down
 ///
-/// It takes some minutes, needs 1.5 GiB of memory, and installs missing packages (qemu-system-x86,
-/// busybox-static, lz4, socat, mmdebstrap). The first run downloads 100 MB from the Debian archive, and
+/// Jobs for the machine type pc-1; each migrates its guest:
+///   chipset          INTx, the ACPI PM timer, the RTC and SMBIOS
+///   uefi             a kernel boots through OVMF, and its boot entry survives a power cut
+///   cd-bios, cd-uefi GRUB's rescue CD and memtest86+ boot and take keys, checked by screenshot
+///   input            the PS/2 keyboard and the USB tablet
+///   legacy           a 32-bit kernel without virtio drivers on SATA, a CD and e1000, with verified traffic
+///   tpm, hyperv      the TPM's state, and the Hyper-V clock
+///   installer        Debian's installer in a cluster, driven by a VNC client through `bell vm vnc`
+///
+/// A job takes some minutes and up to 3.5 GiB of memory. Missing packages are installed, such as QEMU, firmware
+/// and ISO images. The first run downloads 100 MB from the Debian archive, and
 /// 100 MB more for disk-image; LAB_MIRROR selects another mirror. The full output is in
-/// <target>/linux/console.log.
+/// <target>/linux/console.log, and for pc-1 in <target>/linux/pc/.
 #[derive(clap::Args, Default)]
 #[command(verbatim_doc_comment)]
 pub struct Args {
@@ -51,7 +61,7 @@ pub struct Args {
     #[arg(long)]
     release: bool,
     /// The jobs to run [default: all]
-    #[arg(value_name = "JOB", value_parser = JOBS, hide_possible_values = true)]
+    #[arg(value_name = "JOB", value_parser = PossibleValuesParser::new(all_jobs()), hide_possible_values = true)]
     jobs: Vec<String>,
 }
 
@@ -79,31 +89,44 @@ const DISK_IMAGE: &str = "disk-image";
 /// Emulation on a busy machine is slow; this only ends what hangs.
 const LONGEST_PER_JOB: Duration = Duration::from_secs(1200);
 
+fn all_jobs() -> Vec<&'static str> {
+    [&JOBS[..], &linux_pc::JOBS].concat()
+}
+
 pub fn run_command(args: &Args) -> Result<()> {
     let jobs: Vec<&str> = args.jobs.iter().map(String::as_str).collect();
-    let jobs = if jobs.is_empty() { JOBS.to_vec() } else { jobs };
+    let jobs = if jobs.is_empty() { all_jobs() } else { jobs };
     setup::ensure_linux_packages()?;
     let place = target_dir(true).join("../linux");
     fs::create_dir_all(&place).with_context(|| format!("make {}", place.display()))?;
     let place = place.canonicalize()?;
-    make_image(&place, args.release)?;
-    if jobs.contains(&DISK_IMAGE) {
-        make_disk(&place)?;
+    build_programs(args.release)?;
+    let (binaries, check) = (target_dir(!args.release), target_dir(false).join("check"));
+    let (pc_jobs, jobs): (Vec<_>, Vec<_>) =
+        jobs.into_iter().partition(|job| linux_pc::JOBS.contains(job));
+    if !jobs.is_empty() {
+        let files = [&place, &binaries.join("bellwether-vmm"), &check];
+        run(Command::new(root().join("tests/linux/image.sh")).args(files))?;
+        if jobs.contains(&DISK_IMAGE) {
+            make_disk(&place)?;
+        }
+        let console = place.join("console.log");
+        boot_host(&place, &console, &jobs)?;
+        judge(&fs::read_to_string(&console).unwrap_or_default(), &jobs, &console)?;
     }
-    let console = place.join("console.log");
-    boot_host(&place, &console, &jobs)?;
-    judge(&fs::read_to_string(&console).unwrap_or_default(), &jobs, &console)
+    if !pc_jobs.is_empty() {
+        let console = linux_pc::run_jobs(&place, &binaries, &check, &pc_jobs)?;
+        judge(&String::from_utf8_lossy(&fs::read(&console)?), &pc_jobs, &console)?;
+    }
+    Ok(())
 }
 
-fn make_image(place: &Path, release: bool) -> Result<()> {
+fn build_programs(release: bool) -> Result<()> {
     let profile: &[&str] = if release { &["--release"] } else { &[] };
     run(&mut cargo(&[&["build", "-p", "bellwether-vmm"][..], profile].concat()))?;
     // It runs where there is no C library.
     let package = ["rustc", "--release", "-p", "bellwether-linux-check", "--bin", "check"];
-    run(&mut cargo(&[&package[..], &["--", "-C", "target-feature=+crt-static"]].concat()))?;
-    let vmm = target_dir(!release).join("bellwether-vmm");
-    let check = target_dir(false).join("check");
-    run(Command::new(root().join("tests/linux/image.sh")).args([place, &vmm, &check]))
+    run(&mut cargo(&[&package[..], &["--", "-C", "target-feature=+crt-static"]].concat()))
 }
 
 /// Makes the disk image, unless there is one that is newer than its recipe.

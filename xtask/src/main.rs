@@ -12,6 +12,7 @@ mod lab;
 #[cfg(test)]
 mod links;
 mod linux;
+mod linux_pc;
 mod mutate;
 mod package;
 mod plot;

@@ -59,7 +59,11 @@ const TEST_PACKAGES: [(&str, &[&str]); 16] = [
 /// Not a program, but a file that is looked for where it is.
 const SEABIOS: (&str, &[&str]) = ("/usr/share/seabios/bios-256k.bin", &["seabios"]);
 /// What only the lab needs.
-const LAB_PACKAGES: [(&str, &[&str]); 8] = [
+const LAB_PACKAGES: [(&str, &[&str]); 12] = [
+    ("grub-mkimage", &["grub-common"]),
+    ("/usr/lib/grub/x86_64-efi/kernel.img", &["grub-efi-amd64-bin"]),
+    ("/sbin/sfdisk", &["fdisk"]),
+    ("mcopy", &["mtools"]),
     (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("mmdebstrap", &["mmdebstrap"]),
     ("busybox", &["busybox-static"]),

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -67,19 +67,21 @@ pub fn ensure_servers() -> Result<()> {
     setup::ensure(&SERVERS)?;
     ensure_modules()?;
     let tools = root().join("target/tools");
-    fs::create_dir_all(tools.join("bin")).context("create target/tools/bin")?;
-    ensure_schemathesis(&tools)?;
+    ensure_python_tool("schemathesis", "schemathesis>=4,<5")?;
     ensure_powershell(&tools)
 }
 
-fn ensure_schemathesis(tools: &Path) -> Result<()> {
-    let (link, python) = (tools.join("bin/schemathesis"), tools.join("python"));
-    if link.exists() {
-        return Ok(());
+/// Installs a program from PyPI into target/tools. Returns the directory that has it.
+pub fn ensure_python_tool(program: &str, requirement: &str) -> Result<PathBuf> {
+    let (bin, python) = (root().join("target/tools/bin"), root().join("target/tools/python"));
+    fs::create_dir_all(&bin).context("create target/tools/bin")?;
+    if !bin.join(program).exists() {
+        run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&python))?;
+        output(Command::new(python.join("bin/pip")).args(["install", requirement]))?;
+        symlink(python.join("bin").join(program), bin.join(program))
+            .with_context(|| format!("link {program}"))?;
     }
-    run(Command::new("/usr/bin/python3").args(["-m", "venv"]).arg(&python))?;
-    output(Command::new(python.join("bin/pip")).args(["install", "schemathesis>=4,<5"]))?;
-    symlink(python.join("bin/schemathesis"), link).context("link schemathesis")
+    Ok(bin)
 }
 
 /// Debian has no PowerShell. That of conda-forge has to be told where .NET is.

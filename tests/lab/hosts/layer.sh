@@ -40,7 +40,7 @@ install -D -m 755 "$here/../../../deploy/nfs/bellwether-nfs-revoke" "$tree/usr/s
 install -m 755 "$agent" "$tree/usr/lib/lab/agent"
 install -D -m 644 "$guest" "$tree/usr/share/lab/guest.elf"
 # Our packages depend on it; guests without a kernel boot through it.
-install -D -m 644 /usr/share/seabios/bios-256k.bin "$tree/usr/share/seabios/bios-256k.bin"
+install -D -m 644 -t "$tree/usr/share/seabios" /usr/share/seabios/{bios-256k,vgabios-stdvga}.bin
 if [ -n "${5:-}" ]; then
     releases=$tree/usr/lib/lab/releases
     mkdir -p "$releases/current"

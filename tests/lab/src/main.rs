@@ -71,6 +71,9 @@ enum Command {
         /// Provide the image for the step `vm NAME from a database image`.
         #[arg(long)]
         database: bool,
+        /// Provide the image for the step `vm NAME from a uefi image`.
+        #[arg(long)]
+        uefi: bool,
         #[arg(long, hide = true, conflicts_with = "keep")]
         background: bool,
     },
@@ -168,22 +171,24 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<i32> {
     let directory = &arguments.directory;
     match &arguments.command {
-        Command::Up { shape, keep: true, debian, cloud, database, .. } => {
+        Command::Up { shape, keep: true, debian, cloud, database, uefi, .. } => {
             let count = shape.nodes.to_string();
             let mut words = vec!["up", "--background", "--nodes", &count];
             words.extend(["--storage", shape.storage.name()]);
             words.extend(debian.then_some("--debian"));
             words.extend(cloud.then_some("--cloud"));
             words.extend(database.then_some("--database"));
+            words.extend(uefi.then_some("--uefi"));
             client::start(directory, &words)?;
             println!("the lab is running in the background; `cargo xtask lab down` stops it");
             Ok(0)
         }
-        Command::Up { shape, debian, cloud, database, background, .. } => {
+        Command::Up { shape, debian, cloud, database, uefi, background, .. } => {
             let images = [
                 debian.then_some(Variant::Workload),
                 cloud.then_some(Variant::Cloud),
                 database.then_some(Variant::Database),
+                uefi.then_some(Variant::Uefi),
             ];
             let needs = Needs { images: images.into_iter().flatten().collect(), network: *cloud };
             keep_up(up(arguments, *shape, &needs)?, *background)

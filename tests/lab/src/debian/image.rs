@@ -13,6 +13,8 @@ use crate::machine::ExtraDisk;
 pub enum Variant {
     /// Flushes records, and reports them to the peer.
     Workload,
+    /// The same, and boots only through UEFI. After its first boot it needs the boot entry that it has made.
+    Uefi,
     /// Has cloud-init, an SSH server and the guest agent.
     Cloud,
     /// Runs PostgreSQL under load, and the guest agent with a freeze hook.
@@ -23,6 +25,7 @@ impl Variant {
     const fn name(self) -> &'static str {
         match self {
             Self::Workload => "workload",
+            Self::Uefi => "uefi",
             Self::Cloud => "cloud",
             Self::Database => "database",
         }
@@ -32,6 +35,7 @@ impl Variant {
     const fn option(self) -> &'static str {
         match self {
             Self::Workload => "--debian",
+            Self::Uefi => "--uefi",
             Self::Cloud => "--cloud",
             Self::Database => "--database",
         }

@@ -32,9 +32,9 @@ const MAKE_BRIDGE: &str = "
 const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
 
 /// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
-pub fn create_vm(lab: &mut Lab, name: &str) -> Result<String> {
+pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> {
     let from = any_well(lab)?;
-    let device = Variant::Workload.device(lab)?;
+    let device = variant.device(lab)?;
     lab.exec_ok(STORAGE, &["sh", "-c", START_PEER], COMMAND_TIMEOUT)?;
     for node in lab.nodes() {
         lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
@@ -45,7 +45,10 @@ pub fn create_vm(lab: &mut Lab, name: &str) -> Result<String> {
     let imported = bell_within(lab, STORAGE, &import, IMPORT_TIMEOUT)?;
     lab.note(imported.trim());
     let disk = format!("path=/srv/bellwether/{name}.raw,format=raw");
-    let hardware = ["--memory", "256M", "--disk", &disk, "--nic", "bridge=br0"];
+    let mut hardware = vec!["--memory", "256M", "--disk", &disk, "--nic", "bridge=br0"];
+    if variant == Variant::Uefi {
+        hardware.extend(["--firmware", "uefi", "--display", "vga", "--tpm"]);
+    }
     let made =
         bell_json(lab, &from, &[&["vm", "create", name, "--start"][..], &hardware].concat())?;
     let id = made["vm"]["id"].as_str().context("`bell vm create` printed no id")?;

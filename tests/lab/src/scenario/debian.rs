@@ -7,7 +7,7 @@ use anyhow::{Result, bail, ensure};
 use super::Runner;
 use super::run::{DiskVerdict, OwnVm};
 use crate::cluster::retry;
-use crate::debian::{self, Disk, peer::Log};
+use crate::debian::{self, Disk, Variant, peer::Log};
 
 /// Firmware, GRUB, kernel and systemd under nested emulation. This only ends a boot that hangs.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -17,11 +17,11 @@ const RECORDS_THAT_PROVE_A_CONNECTION: usize = 5;
 
 impl Runner<'_> {
     /// Creates the VM, and waits until the peer has acknowledged its first record.
-    pub(super) fn debian_vm(&mut self, vm: &str) -> Result<()> {
+    pub(super) fn debian_vm(&mut self, vm: &str, variant: Variant) -> Result<()> {
         if let Some(other) = &self.debian_vm {
             bail!("a scenario can have one Debian VM, and this one has {other}");
         }
-        let id = debian::create_vm(self.lab, vm)?;
+        let id = debian::create_vm(self.lab, vm, variant)?;
         self.vms.insert(vm.to_owned(), OwnVm { id, boots: 0 });
         self.debian_vm = Some(vm.to_owned());
         // Listening to the console costs the hosts less than polling the peer.

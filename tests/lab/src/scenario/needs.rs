@@ -17,7 +17,7 @@ impl Needs {
     pub fn of(scenarios: &[Scenario]) -> Self {
         let lines = scenarios.iter().flat_map(|scenario| &scenario.lines);
         let images = lines.filter_map(|line| match line.step {
-            Step::DebianVm { .. } => Some(Variant::Workload),
+            Step::DebianVm { variant, .. } => Some(variant),
             Step::CloudImage { .. } => Some(Variant::Cloud),
             Step::DatabaseVm { .. } => Some(Variant::Database),
             _ => None,

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::command::ShellCommand;
 use crate::ceph::Storage;
+use crate::debian::Variant;
 use crate::fabric::{Direction, Network};
 use crate::supply::SwitchMode;
 
@@ -30,7 +31,7 @@ pub struct Line {
 pub enum Step {
     Only { storage: Storage, step: Box<Step> },
     Vm { vm: String, node: Option<String>, form: VmForm },
-    DebianVm { vm: String },
+    DebianVm { vm: String, variant: Variant },
     DatabaseVm { vm: String },
     BackUp { vm: String, consistency: String, method: String },
     Fsck { vm: String },
@@ -290,7 +291,12 @@ impl Step {
                 Self::Lun { action: host(action), vm: host(vm), host: host(target) }
             }
             ["vm", vm, "on", node] => Self::vm(vm, Some(host(node)), VmForm::Ordinary),
-            ["vm", vm, "from", "a", "debian", "image"] => Self::DebianVm { vm: host(vm) },
+            ["vm", vm, "from", "a", "debian", "image"] => {
+                Self::DebianVm { vm: host(vm), variant: Variant::Workload }
+            }
+            ["vm", vm, "from", "a", "uefi", "image"] => {
+                Self::DebianVm { vm: host(vm), variant: Variant::Uefi }
+            }
             ["vm", vm, "from", "a", "database", "image"] => Self::DatabaseVm { vm: host(vm) },
             ["back", "up", vm, "as", level, "by", method] => {
                 Self::BackUp { vm: host(vm), consistency: host(level), method: host(method) }

@@ -42,7 +42,7 @@ impl Runner<'_> {
         match step {
             Step::Only { .. } => step.on(storage).map_or(Ok(()), |step| self.step(step)),
             Step::Vm { vm, node, form } => self.vm(vm, node.as_deref(), *form),
-            Step::DebianVm { vm } => self.debian_vm(vm),
+            Step::DebianVm { vm, variant } => self.debian_vm(vm, *variant),
             Step::DatabaseVm { vm } => self.database_vm(vm),
             Step::BackUp { vm, consistency, method } => self.back_up(vm, consistency, method),
             Step::Fsck { vm } => self.fsck(vm),
