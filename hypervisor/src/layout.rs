@@ -12,9 +12,24 @@
 //! 0xfffc_0000  firmware: a part of guest memory like any other, empty when a kernel is booted directly
 //! 1 << 32      RAM beyond 3 GiB
 //! ```
+//!
+//! `pc-1` differs in these:
+//!
+//! ```text
+//! 0xa_0000     with a display: the VGA window, 128 KiB
+//! 0xfd00_0000  with a display: video RAM as the VMM addresses it; the guest sees it at its BAR
+//! 0xfeff_c000  KVM's own pages
+//! 0xffc0_0000  flash, read-only: the UEFI variables, then the firmware's code, which ends at 4 GiB
+//! ```
 
 use bellwether_memory::{RamError, ram_regions};
 use bellwether_statefile::MemoryRegion;
+use bellwether_types::vm::{Display, Hardware};
+use vm_memory::{GuestAddress, GuestMemoryBackend};
+
+use crate::GuestMemory;
+use bellwether_types::DISKS_MAX;
+use bellwether_types::vm::MachineType;
 
 /// The hole between low and high memory begins where `bellwether-memory` says.
 pub const HOLE_START: u64 = bellwether_memory::RAM_BELOW_4G_MAX;
@@ -52,20 +67,47 @@ pub const PCI_CONFIG_START: u64 = 0xff00_0000;
 pub const PCI_CONFIG_BYTES: u64 = 0x10_0000;
 
 /// Four pages that KVM uses itself on some hosts.
-pub const KVM_PAGES: u64 = 0xfffb_c000;
+const KVM_PAGES: u64 = 0xfffb_c000;
+const KVM_PAGES_OF_PC: u64 = 0xfeff_c000;
 pub const KVM_PAGES_BYTES: u64 = 0x4000;
 /// Firmware ends with the 32-bit space, where a CPU begins.
 pub const ROM_START: u64 = 0xfffc_0000;
 pub const ROM_BYTES: u64 = 0x4_0000;
+/// The firmware of `pc-1`. OVMF's 4 MiB build starts with its variable store.
+pub const FLASH: u64 = 0xffc0_0000;
+pub const FLASH_BYTES: u64 = 0x40_0000;
+pub const VARIABLES_BYTES: u64 = 0x8_4000;
+
+/// Accesses to the legacy VGA window exit to the VMM if the machine has a display.
+pub const VGA_WINDOW: std::ops::Range<u64> = 0xa_0000..0xc_0000;
+/// The address of video RAM in `GuestMemory` and in state files, wherever its BAR is.
+pub const VIDEO_RAM: u64 = 0xfd00_0000;
+pub const VIDEO_RAM_BYTES: u64 = 0x100_0000;
 
 /// The PCI slots of the devices, fixed, so that one more of a kind moves none of the others.
-pub const SLOT_DISKS: usize = 1;
-pub const SLOT_RNG: usize = 17;
 pub const SLOT_NICS: usize = 18;
 pub const SLOT_PORTS: usize = 26;
 pub const SLOT_BALLOON: usize = 27;
 pub const SLOT_VSOCK: usize = 28;
 pub const SLOT_WATCHDOG: usize = 29;
+/// On `pc-1` only: the PIIX3 with its functions, and the graphics adapter.
+pub const SLOT_PIIX: usize = 1;
+pub const SLOT_VGA: usize = 31;
+
+/// The PCI slot of the disk in disk slot 0.
+pub const fn first_disk_slot(machine: MachineType) -> usize {
+    match machine {
+        MachineType::Virt1 => 1,
+        MachineType::Pc1 => 2,
+    }
+}
+
+pub const fn rng_slot(machine: MachineType) -> usize {
+    match machine {
+        MachineType::Virt1 => 17,
+        MachineType::Pc1 => 30,
+    }
+}
 
 /// What tells a guest that its memory was used before: nothing else is near.
 pub const GENERATION_ID: u64 = 0xfed1_0000;
@@ -74,8 +116,9 @@ pub const GENERATION_IRQ: u32 = 5;
 pub const VMCLOCK: u64 = 0xfed1_1000;
 
 /// Whether this slot supports hotplug, as those of disks and NICs do.
-pub const fn is_pluggable(slot: usize) -> bool {
-    matches!(slot, SLOT_DISKS..SLOT_PORTS) && slot != SLOT_RNG
+pub fn is_pluggable(machine: MachineType, slot: usize) -> bool {
+    let disks = first_disk_slot(machine);
+    (disks..disks + DISKS_MAX).contains(&slot) || (SLOT_NICS..SLOT_PORTS).contains(&slot)
 }
 
 /// Ports of the ACPI fixed hardware; the sleep port is where other VMMs have it as well.
@@ -90,9 +133,29 @@ pub const SERIAL_PORT: u16 = 0x3f8;
 pub const SERIAL_IRQ: u32 = 4;
 pub const SCI_IRQ: u32 = 9;
 
-/// The regions of guest memory of a VM with so many bytes of it.
-pub fn memory_regions(bytes: u64) -> Result<Vec<MemoryRegion>, RamError> {
+/// The regions of guest memory of a VM with so many bytes of RAM.
+pub fn memory_regions(bytes: u64, hardware: &Hardware) -> Result<Vec<MemoryRegion>, RamError> {
     let mut regions = ram_regions(bytes)?;
-    regions.insert(1, MemoryRegion { start: ROM_START, length: ROM_BYTES });
+    let (start, length) =
+        if hardware.is_pc() { (FLASH, FLASH_BYTES) } else { (ROM_START, ROM_BYTES) };
+    regions.insert(1, MemoryRegion { start, length });
+    if hardware.display == Display::Vga {
+        regions.insert(1, MemoryRegion { start: VIDEO_RAM, length: VIDEO_RAM_BYTES });
+    }
     Ok(regions)
+}
+
+/// Whether the region that starts here is RAM, and not firmware or video RAM.
+pub fn is_ram(start: u64) -> bool {
+    !(HOLE_START..1 << 32).contains(&start)
+}
+
+/// How much RAM these regions have.
+pub fn ram_bytes(regions: &[MemoryRegion]) -> u64 {
+    regions.iter().filter(|region| is_ram(region.start)).map(|region| region.length).sum()
+}
+
+/// Where KVM's own pages are: below the firmware.
+pub fn kvm_pages(memory: &GuestMemory) -> u64 {
+    if memory.address_in_range(GuestAddress(FLASH)) { KVM_PAGES_OF_PC } else { KVM_PAGES }
 }

@@ -33,6 +33,8 @@ pub mod lease;
 pub mod locks;
 pub mod machine;
 pub mod nonce;
+pub mod pc;
+pub mod nvram;
 pub mod periodic;
 pub mod point;
 pub mod precopy;

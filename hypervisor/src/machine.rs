@@ -13,21 +13,22 @@ use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
 use bellwether_memory::{GuestRam, RamError};
 use bellwether_statefile::StateKey;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
 use bellwether_types::{CpuModel, Processor, VmId};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::boot::{self, Boot, BootError, Entry};
 use crate::devices::Bus;
 use crate::devices::balloon::Balloon;
-use crate::devices::block::{Block, Caching, Disk, DiskError, DiskFaults};
+use crate::devices::block::{Caching, Disk, DiskError, DiskFaults};
 use crate::devices::chipset::Chipset;
 use crate::devices::console::{Console, OutputFile};
 use crate::devices::generation::GenerationId;
+use crate::devices::line::Interrupts;
 use crate::devices::net::TapError;
 use crate::devices::pci::{ConfigPorts, PciBus, PlugPorts};
 use crate::devices::ports::Ports;
-use crate::devices::power::AcpiPm;
+use crate::devices::power::{AcpiPm, I8042};
 use crate::devices::rng::Rng;
 use crate::devices::serial::Serial;
 use crate::devices::virtio::VirtioPci;
@@ -37,7 +38,8 @@ use crate::devices::watchdog::Watchdog;
 use crate::gate::Gate;
 use crate::kvm::{GuestBus, KvmError, LongMode, Vcpu, Vm, cpuid};
 use crate::layout;
-use crate::units::{Devices, Host, Plugs, Unit};
+use crate::pc::{Added, Board, Pc};
+use crate::units::{Devices, DiskUnit, Host, Plugs, Unit};
 use crate::vcpus::{EndSink, Vcpus};
 
 /// The name of a VM that belongs to no cluster.
@@ -101,6 +103,8 @@ pub struct Machine {
     pub acpi_pm: Arc<AcpiPm>,
     pub config_ports: Arc<ConfigPorts>,
     pub chipset: Chipset,
+    /// The devices that only the machine type `pc-1` has.
+    pub pc: Option<Pc>,
     pub plugs: Plugs,
     pub disk_faults: Arc<DiskFaults>,
     pub rng: Unit<Rng>,
@@ -128,10 +132,11 @@ impl Machine {
         let open = |(index, disk): (_, &DiskSpec)| Disk::open(disk.slot_at(index), disk, caching);
         let disks = spec.disks.iter().enumerate().map(open);
         let disks = disks.collect::<Result<Vec<_>, _>>()?;
-        let regions = layout::memory_regions(spec.memory_mib << 20)?;
+        let regions = layout::memory_regions(spec.memory_mib << 20, &spec.options.hardware)?;
         let ram = Arc::new(GuestRam::with_regions(&regions)?);
         let vm = Arc::new(Vm::new(&ram)?);
         let serial = Arc::new(build_serial(&vm, serial)?);
+        let interrupts = Interrupts::of(Arc::clone(&vm.irq));
         let acpi_pm = Arc::new(AcpiPm::new(Arc::clone(&vm.irq)));
         let disk_faults = DiskFaults::new(Arc::clone(&gate));
         let host = Host {
@@ -141,6 +146,7 @@ impl Machine {
             disk_faults: Arc::clone(&disk_faults),
             caching,
             vcpus: spec.vcpus as usize,
+            machine: spec.options.hardware.machine,
         };
         let (rng, ports, balloon) = (host.rng()?, host.ports()?, host.balloon()?);
         let vsock = host.vsock(vsock_listener)?;
@@ -149,18 +155,36 @@ impl Machine {
         let watchdog = Watchdog::start(Arc::clone(&gate), Arc::clone(&ram), Arc::clone(on_end));
         let watchdog = watchdog.map_err(self::host("start the watchdog's thread"))?;
         on_bus.push((layout::SLOT_WATCHDOG, Arc::clone(&watchdog) as _));
-        let pci = Arc::new(PciBus::new(on_bus));
+        let pci = Arc::new(PciBus::new(on_bus).wired_to(Arc::clone(&interrupts)));
         let plugs = Plugs::new(host, Arc::clone(&pci), PlugPorts::new(Arc::clone(&acpi_pm)));
         plugs.fill(disks, &spec)?;
         let config_ports = Arc::new(ConfigPorts::new(Arc::clone(&pci)));
         let generation = GenerationId::new(line(&vm, layout::GENERATION_IRQ)?);
         let chipset = Chipset::new(&pci, ram.memory().clone(), generation, share_clock(&vm)?);
-        let mut bus = Bus::new(pci, Arc::clone(&chipset.generation));
+        let mut bus = Bus::new(Arc::clone(&pci), Arc::clone(&chipset.generation));
         bus.attach(Serial::PORTS, Arc::clone(&serial) as _);
         bus.attach(AcpiPm::PORTS, Arc::clone(&acpi_pm) as _);
         bus.attach(PlugPorts::PORTS, Arc::clone(&plugs.ports) as _);
         bus.attach(ConfigPorts::PORTS, Arc::clone(&config_ports) as _);
         chipset.attach(&mut bus);
+        let pc = if spec.options.hardware.is_pc() {
+            Some(Pc::build(Board {
+                spec: &spec,
+                vm: &vm,
+                ram: &ram,
+                gate: &gate,
+                pci: &pci,
+                bus: &mut bus,
+                plugs: &plugs,
+                chipset: &chipset,
+                acpi_pm: &acpi_pm,
+                interrupts: &interrupts,
+                added: Added::default(),
+            })?)
+        } else {
+            bus.attach(0x60..0x65, Arc::new(I8042));
+            None
+        };
         let bus: Arc<dyn GuestBus> = Arc::new(bus);
         let (vcpus, host_processor) = build_vcpus(&vm, &spec, processor)?;
         let vcpus = Vcpus::start(vcpus, &gate, &bus, on_end);
@@ -176,6 +200,7 @@ impl Machine {
             acpi_pm,
             config_ports,
             chipset,
+            pc,
             plugs,
             disk_faults,
             rng,
@@ -250,8 +275,9 @@ impl Machine {
 
     /// Whether the guest's system is on this disk, as far as that can be told from outside: firmware has
     /// booted from it, or the kernel was told of a root, which is mostly on the first disk.
-    pub fn boots_from(&self, unit: &Unit<Block>) -> Result<bool, MachineError> {
-        let disks = self.plugs.disks();
+    pub fn boots_from(&self, unit: &DiskUnit) -> Result<bool, MachineError> {
+        let mut disks = self.plugs.disks();
+        disks.retain(|disk| matches!(disk.bus(), DiskBus::Virtio | DiskBus::Sata));
         if self.spec.kernel.is_some() {
             let first = disks.iter().map(|disk| disk.slot).min();
             return Ok(self.spec.cmdline.contains("root=") && first == Some(unit.slot));
@@ -275,7 +301,7 @@ impl Machine {
         }
     }
 
-    pub fn writable_disks(&self) -> Vec<Arc<Unit<Block>>> {
+    pub fn writable_disks(&self) -> Vec<Arc<DiskUnit>> {
         let mut disks = self.plugs.disks();
         disks.retain(|unit| !unit.device.disk().is_read_only());
         disks
@@ -304,6 +330,7 @@ impl Machine {
     /// network cards.
     fn wake_devices(&self) {
         self.serial.kick();
+        self.pc.iter().for_each(Pc::wake);
         self.balloon.device.remind();
         for transport in self.transports() {
             transport.kick();

@@ -1,16 +1,22 @@
 //! Builds the machine's virtio devices, and tracks those that can be hotplugged (ADR 0020).
 
+mod disks;
+
+pub use disks::DiskUnit;
+
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::GuestRam;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
-use bellwether_types::{DISKS_MAX, Mac, NICS_MAX, VmId};
+use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, NicSpec, VmSpec};
+use bellwether_types::{Mac, NICS_MAX, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::devices::balloon::{self, Balloon};
-use crate::devices::block::{self, Backend, Block, Caching, Disk, DiskError, DiskFaults};
+use crate::devices::block::{
+    self, Backend, Block, Caching, Disk, DiskController, DiskError, DiskFaults,
+};
 use crate::devices::net::{self, Net, Tap};
 use crate::devices::pci::{PciBus, PciDevice, PlugPorts};
 use crate::devices::ports::Ports;
@@ -34,7 +40,7 @@ pub type OnBus = (usize, Arc<dyn PciDevice>);
 impl<D> Unit<D> {
     /// The number of its transport's section in a state file.
     pub fn instance(&self) -> usize {
-        self.number(layout::SLOT_DISKS)
+        self.slot - 1
     }
 
     /// Its number among those whose slots begin there.
@@ -57,9 +63,15 @@ pub struct Host {
     pub disk_faults: Arc<DiskFaults>,
     pub caching: Caching,
     pub vcpus: usize,
+    pub machine: MachineType,
 }
 
 impl Host {
+    /// The PCI slot of the disk in disk slot 0.
+    fn first_disk_slot(&self) -> usize {
+        layout::first_disk_slot(self.machine)
+    }
+
     fn link(&self, queues: usize) -> Result<Arc<Link>, KvmError> {
         Ok(Link::new(Msix::new(Arc::clone(&self.vm.irq), queues + 1)?, queues))
     }
@@ -75,7 +87,7 @@ impl Host {
 
     fn block(&self, backend: Backend, spec: &DiskSpec) -> Result<Unit<Block>, MachineError> {
         let link = self.link(self.vcpus.min(block::QUEUES_MAX))?;
-        let slot = layout::SLOT_DISKS + backend.disk().index();
+        let slot = self.first_disk_slot() + backend.disk().index();
         let (memory, faults) = (self.ram.memory().clone(), Arc::clone(&self.disk_faults));
         let block = Block::on(backend, &spec.options, memory, faults, Arc::clone(&link));
         let device = Arc::new(block.map_err(host("start a disk's worker"))?);
@@ -99,7 +111,7 @@ impl Host {
     }
 
     pub fn rng(&self) -> Result<Unit<Rng>, MachineError> {
-        self.unit(layout::SLOT_RNG, 1, Rng::new)
+        self.unit(layout::rng_slot(self.machine), 1, Rng::new)
     }
 
     pub fn ports(&self) -> Result<Unit<Ports>, MachineError> {
@@ -149,7 +161,7 @@ impl Devices {
         self.nics.iter().any(|nic| nic.mac == mac)
     }
 
-    pub fn disk(&self, unit: &Unit<Block>) -> Option<&DiskSpec> {
+    pub fn disk(&self, unit: &DiskUnit) -> Option<&DiskSpec> {
         self.disks.iter().find(|disk| disk.path == unit.device.disk().path())
     }
 
@@ -162,7 +174,8 @@ impl Devices {
 #[derive(Default)]
 struct Plugged {
     devices: Devices,
-    disks: Vec<Arc<Unit<Block>>>,
+    disks: Vec<Arc<DiskUnit>>,
+    controllers: Vec<(DiskBus, Arc<dyn DiskController>)>,
     nics: Vec<Arc<Unit<Net>>>,
 }
 
@@ -173,19 +186,20 @@ pub struct Plugs {
     pci: Arc<PciBus>,
     /// What the guest hears of it.
     pub ports: Arc<PlugPorts>,
-    plugged: Mutex<Plugged>,
+    plugged: Arc<Mutex<Plugged>>,
 }
 
 impl Plugs {
     pub fn new(host: Host, pci: Arc<PciBus>, ports: PlugPorts) -> Self {
-        Self { host, pci, ports: Arc::new(ports), plugged: Mutex::default() }
+        Self { host, pci, ports: Arc::new(ports), plugged: Arc::default() }
     }
 
     /// Plugs in what a machine is built with, as firmware leaves it.
     pub fn fill(&self, disks: Vec<Disk>, spec: &VmSpec) -> Result<(), MachineError> {
         for (disk, spec) in disks.into_iter().zip(&spec.disks) {
-            let unit = self.add_disk(disk, spec.clone())?;
-            unit.transport.map(unit.slot)?;
+            if let Some(unit) = &self.add_disk(disk, spec.clone())?.virtio {
+                unit.transport.map(unit.slot)?;
+            }
         }
         for nic in &spec.nics {
             let unit = self.add_nic(nic.clone())?;
@@ -198,17 +212,35 @@ impl Plugs {
         self.lock().devices.clone()
     }
 
-    pub fn disks(&self) -> Vec<Arc<Unit<Block>>> {
+    pub fn disks(&self) -> Vec<Arc<DiskUnit>> {
         self.lock().disks.clone()
     }
 
     /// The disk with this path, and its specification.
-    pub fn disk_at(&self, path: &Path) -> Result<(Arc<Unit<Block>>, DiskSpec), DiskError> {
+    pub fn disk_at(&self, path: &Path) -> Result<(Arc<DiskUnit>, DiskSpec), DiskError> {
         let plugged = self.lock();
         let mut disks = plugged.disks.iter().zip(&plugged.devices.disks);
         let found = disks.find(|(_, spec)| spec.path == path);
         let (unit, spec) = found.ok_or_else(|| DiskError::Absent { path: path.to_owned() })?;
         Ok((Arc::clone(unit), spec.clone()))
+    }
+
+    /// A function that finds the disk on this bus, also after that was replaced.
+    pub fn finder(
+        &self,
+        bus: bellwether_types::vm::DiskBus,
+    ) -> impl Fn() -> Option<Arc<Block>> + Send + Sync + use<> {
+        let plugged = Arc::downgrade(&self.plugged);
+        move || {
+            let plugged = plugged.upgrade()?;
+            let plugged = plugged.lock().unwrap_or_else(PoisonError::into_inner);
+            let at = plugged.devices.disks.iter().position(|disk| disk.options.bus == bus)?;
+            Some(Arc::clone(&plugged.disks[at].device))
+        }
+    }
+
+    pub fn disk_faults(&self) -> &Arc<DiskFaults> {
+        &self.host.disk_faults
     }
 
     pub fn nics(&self) -> Vec<Arc<Unit<Net>>> {
@@ -217,7 +249,8 @@ impl Plugs {
 
     pub fn transports(&self) -> Vec<Arc<VirtioPci>> {
         let plugged = self.lock();
-        let disks = plugged.disks.iter().map(|unit| Arc::clone(&unit.transport));
+        let disks =
+            plugged.disks.iter().filter_map(|it| Some(Arc::clone(&it.virtio.as_ref()?.transport)));
         disks.chain(plugged.nics.iter().map(|unit| Arc::clone(&unit.transport))).collect()
     }
 
@@ -228,39 +261,6 @@ impl Plugs {
     /// Opens a disk for the slot that it names. The guest does not see it yet.
     pub fn open(&self, spec: &DiskSpec) -> Result<Disk, DiskError> {
         Disk::open(spec.slot_at(0), spec, self.host.caching)
-    }
-
-    /// Puts a disk onto the bus, as it is after power-on.
-    pub fn add_disk(&self, disk: Disk, spec: DiskSpec) -> Result<Arc<Unit<Block>>, MachineError> {
-        self.check_free(layout::SLOT_DISKS, disk.index(), DISKS_MAX)?;
-        Ok(self.attach_disk(self.host.disk(disk, &spec)?, spec))
-    }
-
-    fn attach_disk(&self, unit: Unit<Block>, spec: DiskSpec) -> Arc<Unit<Block>> {
-        let unit = Arc::new(unit);
-        self.pci.set(unit.slot, Some(Arc::clone(&unit.transport) as _));
-        let mut plugged = self.lock();
-        plugged.devices.disks.push(spec);
-        plugged.disks.push(Arc::clone(&unit));
-        unit
-    }
-
-    /// Puts a disk in the place of a detached one. The order of the disks stays.
-    pub fn replace_disk(
-        &self,
-        slot: usize,
-        backend: Backend,
-        spec: DiskSpec,
-    ) -> Result<Arc<Unit<Block>>, MachineError> {
-        let position = self.lock().disks.iter().position(|unit| unit.slot == slot);
-        self.remove(slot);
-        let unit = self.attach_disk(self.host.block(backend, &spec)?, spec);
-        if let Some(position) = position {
-            let mut plugged = self.lock();
-            plugged.disks[position..].rotate_right(1);
-            plugged.devices.disks[position..].rotate_right(1);
-        }
-        Ok(unit)
     }
 
     /// Puts a NIC onto the bus. Its cable is not connected yet.
@@ -295,7 +295,7 @@ impl Plugs {
     pub fn remove(&self, slot: usize) {
         self.ports.clear(slot);
         let mut plugged = self.lock();
-        let Plugged { devices, disks, nics } = &mut *plugged;
+        let Plugged { devices, disks, nics, .. } = &mut *plugged;
         if let Some(index) = disks.iter().position(|unit| unit.slot == slot) {
             devices.disks.remove(index);
             disks.remove(index);
@@ -309,10 +309,8 @@ impl Plugs {
     /// Before a guest resumes from memory in which it knows these devices: takes out what it does not know,
     /// and adds what is missing. True if anything has changed.
     pub fn fit(&self, known: &Devices) -> Result<bool, MachineError> {
-        let disk = |unit: &Unit<Block>| Some(layout::SLOT_DISKS + known.disk(unit)?.slot_at(0));
         let nic = |unit: &Unit<Net>| Some(layout::SLOT_NICS + known.nic(unit)?.slot_at(0));
-        let mut has_changed =
-            self.clear_out(self.disks(), disk)? | self.clear_out(self.nics(), nic)?;
+        let mut has_changed = self.clear_out_disks(known)? | self.clear_out(self.nics(), nic)?;
         let has = self.devices();
         for disk in known.disks.iter().filter(|disk| !has.has_disk(&disk.path)) {
             self.add_disk(self.open(disk)?, disk.clone())?;

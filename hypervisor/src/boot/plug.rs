@@ -64,7 +64,7 @@ fn notify_slots(register: &str, value: u8) -> Code {
 }
 
 fn pluggable() -> impl Iterator<Item = usize> {
-    (0..SLOTS).filter(|slot| is_pluggable(*slot))
+    (0..SLOTS).filter(|slot| is_pluggable(bellwether_types::vm::MachineType::Virt1, *slot))
 }
 
 fn slot_name(slot: usize) -> String {

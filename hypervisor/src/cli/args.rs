@@ -6,6 +6,7 @@ use bellwether_types::vm::NicSpec;
 use clap::{Parser, Subcommand, ValueEnum};
 
 use super::disk::{CpuArg, DiskArg, MemoryMib, SerialArg};
+use super::hardware::HardwareArgs;
 
 /// Exit status, for `--help`.
 const EXIT_STATUS: &str = "\
@@ -74,14 +75,15 @@ pub struct MachineArgs {
     /// Attach a disk (repeatable): path=FILE,format=raw, or format=qcow2,readonly for a read-only image. Options:
     /// readonly, serial=TEXT (20 characters), on-error=stop|report (when the storage is full or fails, pause until
     /// `resume` or report an I/O error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the
-    /// host's page cache), the limits mib-s=N, iops=N and burst-ms=N, and slot=N (its position among the PCI disk
-    /// slots, from 0; by default the argument order).
+    /// host's page cache), the limits mib-s=N, iops=N and burst-ms=N, slot=N (its position among the disk
+    /// slots, from 0; by default the argument order), and bus=virtio|sata|cdrom|nvram (nvram: a 4 MiB file of zeros
+    /// at first, which holds the UEFI variables and the TPM state).
     #[arg(long = "disk", value_name = "DISK")]
     pub disks: Vec<DiskArg>,
     /// Attach a NIC (repeatable): bridge=NAME for an existing Linux bridge (needs CAP_NET_ADMIN), or tap=NAME for
     /// an unused tap device. Options: mac=ADDRESS, vlan=N (VLAN of the bridge port), mbit-s=N (rate limit in each
     /// direction), spoofing=allow (allow other source MAC addresses), isolated=yes (block traffic to and from other
-    /// isolated NICs on the bridge), slot=N.
+    /// isolated NICs on the bridge), slot=N, model=virtio|e1000.
     #[arg(long = "nic", value_name = "NIC")]
     pub nics: Vec<NicSpec>,
     /// Where to send serial output: stdio, or file=FILE to append to a file. By default it is available only
@@ -108,18 +110,16 @@ pub struct MachineArgs {
     /// The epoch under which the VM runs. [default: 1, or one more than the state file's]
     #[arg(long, value_name = "N")]
     pub epoch: Option<u64>,
+    #[command(flatten)]
+    pub hardware: HardwareArgs,
 }
 
 #[derive(clap::Args, Debug)]
 pub struct RunArgs {
     /// The kernel to boot: a bzImage, such as a distribution's vmlinuz, or an ELF image with a PVH entry point,
     /// such as an uncompressed vmlinux. Without it, firmware boots the first disk that has a boot loader.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "firmware")]
     pub kernel: Option<PathBuf>,
-    /// SeaBIOS, for a VM without a kernel. [default: /usr/share/seabios/bios-256k.bin, from the package
-    /// seabios]
-    #[arg(long, value_name = "FILE", conflicts_with = "kernel")]
-    pub firmware: Option<PathBuf>,
     /// The initial RAM disk for the kernel.
     #[arg(long, value_name = "FILE")]
     pub initrd: Option<PathBuf>,

@@ -40,11 +40,10 @@ pub fn run(args: RunArgs) -> Result<ExitCode> {
     };
     let kernel = absolute(&args.kernel, "--kernel")?;
     let initrd = absolute(&args.initrd, "--initrd")?;
-    let firmware = absolute(&args.firmware, "--firmware")?;
-    let options =
-        VmOptions { cpu: args.cpu.0, oem_strings: args.oem_strings, ..VmOptions::default() };
-    let spec =
-        VmSpec { initrd, options, ..to_spec(&args.machine, kernel, args.memory.0, args.cmdline) };
+    let firmware = absolute(&args.machine.hardware.bios_image().map(Path::to_owned), "--firmware")?;
+    let spec = to_spec(&args.machine, kernel, args.memory.0, args.cmdline);
+    let options = VmOptions { cpu: args.cpu.0, oem_strings: args.oem_strings, ..spec.options };
+    let spec = VmSpec { initrd, options, ..spec };
     let config = CreateConfig { firmware, ..to_config(&args.machine, vm_id, spec)? };
     let epoch = args.machine.epoch.unwrap_or(1);
     let wait = Duration::from_millis(args.machine.lock_wait_ms);
@@ -73,7 +72,7 @@ pub fn to_spec(
     memory_mib: u64,
     cmdline: String,
 ) -> VmSpec {
-    VmSpec {
+    args.hardware.add_to(VmSpec {
         name: STANDALONE_NAME.into(),
         vcpus: args.vcpus,
         memory_mib,
@@ -86,7 +85,7 @@ pub fn to_spec(
         priority: 0,
         restart: RestartPolicy::Never,
         options: VmOptions::default(),
-    }
+    })
 }
 
 pub fn to_config(args: &MachineArgs, vm_id: VmId, spec: VmSpec) -> Result<CreateConfig> {

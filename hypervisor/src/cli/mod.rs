@@ -4,6 +4,7 @@ mod args;
 mod client;
 mod confine;
 mod disk;
+mod hardware;
 mod host;
 mod key;
 mod rescue;

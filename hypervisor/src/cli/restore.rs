@@ -19,6 +19,7 @@ use super::args::RestoreArgs;
 use super::{client, host};
 use crate::api;
 use crate::driver::{CreateConfig, Handle, StartOptions};
+use crate::layout;
 use crate::snapshot::LoadOptions;
 
 pub fn restore(args: RestoreArgs) -> Result<ExitCode> {
@@ -54,9 +55,13 @@ fn sealed(args: RestoreArgs, path: &Path) -> Result<ExitCode> {
 
 /// A machine as the header of a state file describes it.
 fn config_of(args: &RestoreArgs, header: &Header, path: &Path) -> Result<CreateConfig> {
-    let memory_mib = header.regions.iter().map(|region| region.length).sum::<u64>() >> 20;
-    // The kernel is in the restored memory already.
-    let spec = host::to_spec(&args.machine, Some(path.to_path_buf()), memory_mib, String::new());
+    let ram = header.regions.iter().filter(|it| !(layout::HOLE_START..1 << 32).contains(&it.start));
+    let memory_mib = ram.map(|region| region.length).sum::<u64>() >> 20;
+    let mut spec = host::to_spec(&args.machine, None, memory_mib, String::new());
+    if !spec.options.hardware.is_pc() {
+        // Without a disk, `virt-1` must name a kernel. That is in the restored memory already.
+        spec.kernel = Some(path.to_path_buf());
+    }
     host::to_config(&args.machine, header.identity.vm_id, spec)
 }
 

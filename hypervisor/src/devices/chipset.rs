@@ -12,7 +12,7 @@ use super::fw_cfg::{FwCfg, FwCfgV1};
 use super::generation::GenerationId;
 use super::panic_port::PanicPort;
 use super::pci::{HostBridge, HostBridgeV1, PciBus};
-use super::power::{I8042, SystemControl};
+use super::power::SystemControl;
 use super::saved::{SavedError, encode, mismatch};
 use super::vmclock::VmClock;
 use crate::GuestMemory;
@@ -55,7 +55,6 @@ impl Chipset {
     }
 
     pub fn attach(&self, bus: &mut Bus) {
-        bus.attach(0x60..0x65, Arc::new(I8042));
         bus.attach(Cmos::PORTS, Arc::clone(&self.cmos) as _);
         bus.attach(0x92..0x93, Arc::new(SystemControl));
         bus.attach(DebugPort::PORTS, Arc::new(DebugPort::default()));

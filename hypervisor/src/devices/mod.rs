@@ -12,6 +12,7 @@ pub mod counters;
 mod debug_port;
 pub mod fw_cfg;
 pub mod generation;
+pub mod line;
 pub mod net;
 pub mod panic_port;
 pub mod pci;
@@ -42,16 +43,32 @@ pub trait PortDevice: Send + Sync {
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd>;
 }
 
-/// Routes port and memory accesses. It is built once and then only read.
+/// A device behind I/O ports whose place the guest chooses.
+pub trait MovablePortDevice: PortDevice {
+    /// The offset of `port` in the device's ports, if it is one of them now.
+    fn offset_of(&self, port: u16) -> Option<u16>;
+}
+
+/// A device at a fixed place in the physical address space.
+pub trait MemoryDevice: Send + Sync {
+    /// Reads one access of up to 8 bytes at `offset` from the start of its range.
+    fn read(&self, offset: u64, data: &mut [u8]);
+    fn write(&self, offset: u64, data: &[u8]);
+}
+
+/// Routes port and memory accesses. It is built once and then only read. A fixed range hides a BAR at the same
+/// place.
 pub struct Bus {
     ports: Vec<(Range<u16>, Arc<dyn PortDevice>)>,
+    movable: Vec<Arc<dyn MovablePortDevice>>,
+    memory: Vec<(Range<u64>, Arc<dyn MemoryDevice>)>,
     pci: Arc<PciBus>,
     generation: Arc<GenerationId>,
 }
 
 impl Bus {
     pub fn new(pci: Arc<PciBus>, generation: Arc<GenerationId>) -> Self {
-        Self { ports: Vec::new(), pci, generation }
+        Self { ports: Vec::new(), movable: Vec::new(), memory: Vec::new(), pci, generation }
     }
 
     /// Attaches a device; ranges are the VMM's own and do not overlap.
@@ -64,9 +81,26 @@ impl Bus {
         self.ports.push((ports, device));
     }
 
+    pub fn attach_movable(&mut self, device: Arc<dyn MovablePortDevice>) {
+        self.movable.push(device);
+    }
+
+    /// Attaches a device to addresses that no memory slot serves.
+    pub fn attach_memory(&mut self, range: Range<u64>, device: Arc<dyn MemoryDevice>) {
+        self.memory.push((range, device));
+    }
+
     fn find(&self, port: u16) -> Option<(u16, &dyn PortDevice)> {
-        let (range, device) = self.ports.iter().find(|(range, _)| range.contains(&port))?;
-        Some((port - range.start, device.as_ref()))
+        if let Some((range, device)) = self.ports.iter().find(|(range, _)| range.contains(&port)) {
+            return Some((port - range.start, device.as_ref()));
+        }
+        let mut movable = self.movable.iter();
+        movable.find_map(|device| Some((device.offset_of(port)?, device.as_ref() as _)))
+    }
+
+    fn find_memory(&self, address: u64) -> Option<(u64, &dyn MemoryDevice)> {
+        let (range, device) = self.memory.iter().find(|(range, _)| range.contains(&address))?;
+        Some((address - range.start, device.as_ref()))
     }
 }
 
@@ -74,22 +108,31 @@ impl GuestBus for Bus {
     fn port_read(&self, port: u16, data: &mut [u8]) {
         match self.find(port) {
             Some((offset, device)) => device.read(offset, data),
-            None => data.fill(0xff),
+            None => self.pci.io_read(port, data),
         }
     }
 
     fn port_write(&self, port: u16, data: &[u8]) -> Option<GuestEnd> {
-        self.find(port).and_then(|(offset, device)| device.write(offset, data))
+        if let Some((offset, device)) = self.find(port) {
+            return device.write(offset, data);
+        }
+        self.pci.io_write(port, data);
+        None
     }
 
     fn memory_read(&self, address: u64, data: &mut [u8]) {
-        if !self.pci.memory_read(address, data) && !self.generation.read(address, data) {
+        if let Some((offset, device)) = self.find_memory(address) {
+            device.read(offset, data);
+        } else if !self.pci.memory_read(address, data) && !self.generation.read(address, data) {
             data.fill(0xff);
         }
     }
 
     fn memory_write(&self, address: u64, data: &[u8]) {
-        self.pci.memory_write(address, data);
+        match self.find_memory(address) {
+            Some((offset, device)) => device.write(offset, data),
+            None => self.pci.memory_write(address, data),
+        }
     }
 }
 

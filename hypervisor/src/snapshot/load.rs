@@ -11,10 +11,10 @@ use bellwether_memory::{Ahead, AheadError, EventSink, LazyOptions, LazyRestore, 
 use bellwether_statefile::{Expect, Known, Sections, StateFile, StateFileError};
 use bellwether_types::{StateFileRef, VmId};
 
+use super::disk_unit::DiskState;
 use super::unit::{UnitState, take, take_if_present};
-use super::{DevicesV1, DiskFilesV1, MachineV1};
+use super::{DevicesV1, DiskFilesV1, HardwareV1, MachineV1};
 use crate::devices::balloon::Balloon;
-use crate::devices::block::Block;
 use crate::devices::chipset::ChipsetState;
 use crate::devices::net::Net;
 use crate::devices::pci::PciHostV1;
@@ -28,8 +28,9 @@ use crate::devices::watchdog::WatchdogV1;
 use crate::kvm::KvmError;
 use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::{VcpuStateV1, align_counters};
-use crate::layout::{SLOT_DISKS, SLOT_NICS};
+use crate::layout::SLOT_NICS;
 use crate::machine::{Machine, MachineError};
+use crate::pc::Restore;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
@@ -97,7 +98,8 @@ struct State {
     acpi_pm: AcpiPmV1,
     pci_host: PciHostV1,
     chipset: ChipsetState,
-    disks: Vec<UnitState<Block>>,
+    pc: Vec<Restore>,
+    disks: Vec<DiskState>,
     rng: UnitState<Rng>,
     nics: Vec<UnitState<Net>>,
     ports: UnitState<Ports>,
@@ -127,8 +129,9 @@ impl Machine {
         let mut file =
             StateFile::open_knowing(&file.path, &expect, self.state_key.as_ref(), known)?;
         let path = file.path().display().to_string();
-        self.check_memory(&file, &path)?;
         let mut sections = file.take_sections();
+        self.check_hardware(&mut sections, &path)?;
+        self.check_memory(&file, &path)?;
         let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
         let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
         let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
@@ -177,8 +180,10 @@ impl Machine {
         let epoch = found.header.identity.epoch;
         let expect = Expect { vm_id, epoch, generation: None, hash: hash.unwrap_or(found.hash) };
         let key = self.state_key.as_ref();
-        let file = StateFile::open_knowing(path, &expect, key, Known::default())?;
-        self.check_memory(&file, &path.display().to_string())
+        let mut file = StateFile::open_knowing(path, &expect, key, Known::default())?;
+        let path = path.display().to_string();
+        self.check_hardware(&mut file.take_sections(), &path)?;
+        self.check_memory(&file, &path)
     }
 
     fn load_memory(
@@ -197,10 +202,17 @@ impl Machine {
         Ok(LazyRestore::start(Arc::clone(&self.ram), file, options)?)
     }
 
+    fn check_hardware(&self, sections: &mut Sections, path: &str) -> Result<(), LoadError> {
+        let theirs: HardwareV1 = take_if_present(sections, None)?.unwrap_or_default();
+        match theirs.difference(&HardwareV1::of(&self.spec.options.hardware)) {
+            Some((theirs, ours)) => Err(LoadError::Shape { path: path.to_owned(), theirs, ours }),
+            None => Ok(()),
+        }
+    }
+
     fn check_memory(&self, file: &StateFile, path: &str) -> Result<(), LoadError> {
-        let total = |regions: &[bellwether_statefile::MemoryRegion]| {
-            regions.iter().map(|region| region.length).sum::<u64>() >> 20
-        };
+        let total =
+            |regions: &[bellwether_statefile::MemoryRegion]| crate::layout::ram_bytes(regions) >> 20;
         let (theirs, ours) = (&file.header().regions, self.ram.regions());
         if *theirs == ours {
             return Ok(());
@@ -232,8 +244,7 @@ impl Machine {
                 ours: format!("{} and {}", ours.0, ours.1),
             });
         }
-        let disks = disks.iter();
-        let disks = disks.map(|disk| disk.take(&mut sections, Some(disk.number(SLOT_DISKS))));
+        let disks = disks.iter().map(|disk| disk.take(&mut sections));
         let disks = disks.collect::<Result<_, LoadError>>()?;
         let rng = self.rng.take(&mut sections, None)?;
         let ports = self.ports.take(&mut sections, None)?;
@@ -254,6 +265,7 @@ impl Machine {
                 cmos: take(&mut sections, None)?,
                 fw_cfg: take(&mut sections, None)?,
             },
+            pc: self.pc.as_ref().map_or(Ok(Vec::new()), |pc| pc.take(&mut sections))?,
             platform: take(&mut sections, None)?,
             terminal: take_if_present(&mut sections, None)?,
             watchdog: take_if_present(&mut sections, None)?,
@@ -281,8 +293,8 @@ impl Machine {
 
     fn set_devices(&self, state: &State) -> Result<(), LoadError> {
         let (disks, nics) = (self.plugs.disks(), self.plugs.nics());
-        for (disk, (transport, _)) in disks.iter().zip(&state.disks) {
-            disk.transport.make_way(transport)?;
+        for (disk, state) in disks.iter().zip(&state.disks) {
+            disk.make_way(state)?;
         }
         for (nic, (transport, _)) in nics.iter().zip(&state.nics) {
             nic.transport.make_way(transport)?;
@@ -292,7 +304,7 @@ impl Machine {
         self.ports.transport.make_way(&state.ports.0)?;
         self.vsock.make_way_if_present(state.vsock.as_ref())?;
         for (disk, state) in disks.iter().zip(&state.disks) {
-            disk.restore(state, Some(disk.number(SLOT_DISKS)))?;
+            disk.restore(state)?;
         }
         self.rng.restore(&state.rng, None)?;
         self.balloon.restore(&state.balloon, None)?;
@@ -314,6 +326,7 @@ impl Machine {
         }
         self.config_ports.restore(state.pci_host);
         self.chipset.restore(&state.chipset)?;
+        state.pc.iter().try_for_each(|restore| restore())?;
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 //! | section | what |
 //! |---|---|
 //! | `machine` | vCPU and disk counts, and the capabilities of the source's KVM |
+//! | `hardware` | machine type, firmware and optional devices; absent for `virt-1` |
 //! | `devices` | the attached disks and NICs, and the hotplug registers |
 //! | `disk-files` | inode, size and modification time of each disk file |
 //! | `vcpu.N` | one vCPU |
@@ -11,17 +12,21 @@
 //! | `hvc` | the console port of `virtio-console` |
 //! | `watchdog` | registers, and the time remaining |
 //! | `virtio-pci.N`, `virtio-blk.N` | transport and device of disk N |
+//! | `disk.N` | size of disk N, if it is not a virtio device |
 //! | `virtio-rng`, `virtio-console`, `virtio-balloon`, `virtio-vsock`, `virtio-net.N` | other devices; transports are numbered after the disk slots |
 //!
 //! Everything is decoded and validated before anything is changed, so an incompatible file leaves the machine
 //! unchanged.
 
+mod disk_unit;
 mod disks;
+mod hardware;
 mod load;
 mod save;
 mod unit;
 
 pub use disks::{DiskChange, DiskFilesV1, ExamineError};
+pub use hardware::HardwareV1;
 pub use load::{LoadError, LoadOptions, Loaded};
 pub use save::{SaveError, SaveTimes, Saved};
 

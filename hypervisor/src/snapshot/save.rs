@@ -22,13 +22,13 @@ use bellwether_statefile::{
     Form, Identity, SealedFile, Section, StateFile, StateFileError, StateFileWriter,
 };
 
-use super::{DevicesV1, DiskFilesV1, ExamineError, MachineV1};
+use super::{DevicesV1, DiskFilesV1, ExamineError, HardwareV1, MachineV1};
 use crate::clock;
 use crate::devices::block::SyncError;
 use crate::devices::saved::{SavedError, encode};
 use crate::gate::Hold;
 use crate::kvm::KvmError;
-use crate::layout::{SLOT_DISKS, SLOT_NICS};
+use crate::layout::SLOT_NICS;
 use crate::machine::Machine;
 use crate::precopy::{Spent, Warm};
 
@@ -229,8 +229,12 @@ impl Machine {
             encode(None, &self.config_ports.save())?,
         ];
         sections.extend(self.chipset.save()?);
+        if let Some(pc) = &self.pc {
+            sections.push(encode(None, &HardwareV1::of(&self.spec.options.hardware))?);
+            sections.extend(pc.save()?);
+        }
         for disk in self.plugs.disks() {
-            sections.extend(disk.save(Some(disk.number(SLOT_DISKS)))?);
+            sections.extend(disk.save()?);
         }
         sections.extend(self.rng.save(None)?);
         sections.extend(self.balloon.save(None)?);

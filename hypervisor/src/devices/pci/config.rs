@@ -3,14 +3,22 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub const COMMAND: u8 = 0x04;
+pub const COMMAND_IO: u16 = 1;
 pub const COMMAND_MEMORY: u16 = 1 << 1;
 const COMMAND_MASTER: u16 = 1 << 2;
+const COMMAND_INTX_DISABLE: u16 = 1 << 10;
 const COMMAND_WRITABLE: u16 = 0b0000_0101_0000_0110;
 const STATUS: u8 = 0x06;
+const STATUS_INTERRUPT: u8 = 1 << 3;
 const STATUS_CAPABILITIES: u16 = 1 << 4;
+const REVISION: u8 = 0x08;
 pub const BAR0: u8 = 0x10;
+pub const BAR_IO: u32 = 1;
+const BAR_PREFETCHABLE: u32 = 1 << 3;
 const SUBSYSTEM: u8 = 0x2c;
 const CAPABILITIES: u8 = 0x34;
+pub const INTERRUPT_LINE: u8 = 0x3c;
+pub const INTERRUPT_PIN: u8 = 0x3d;
 const FIRST_CAPABILITY: u8 = 0x40;
 const SIZE: usize = 256;
 
@@ -23,7 +31,7 @@ pub struct ConfigSpace {
 }
 
 impl ConfigSpace {
-    /// A function with one memory BAR at most; `class` is class, subclass and interface.
+    /// A function without BARs; `class` is class, subclass and interface.
     pub fn new(vendor: u16, device: u16, class: u32) -> Self {
         let mut config = Self {
             bytes: [0; SIZE],
@@ -36,7 +44,7 @@ impl ConfigSpace {
         config.set(8, &(class << 8 | 1).to_le_bytes());
         config.allow(COMMAND, &COMMAND_WRITABLE.to_le_bytes());
         // Interrupt line: for software's own notes.
-        config.allow(0x3c, &[0xff]);
+        config.allow(INTERRUPT_LINE, &[0xff]);
         config
     }
 
@@ -44,6 +52,54 @@ impl ConfigSpace {
     pub fn set_subsystem(&mut self, vendor: u16, device: u16) {
         self.set(SUBSYSTEM, &vendor.to_le_bytes());
         self.set(SUBSYSTEM + 2, &device.to_le_bytes());
+    }
+
+    pub fn set_revision(&mut self, revision: u8) {
+        self.set(REVISION, &[revision]);
+    }
+
+    /// Gives the function an interrupt pin; INTA is 1.
+    pub fn set_interrupt_pin(&mut self, pin: u8) {
+        self.set(INTERRUPT_PIN, &[pin]);
+    }
+
+    /// Whether the guest forbids the function to assert its interrupt pin.
+    pub fn is_intx_disabled(&self) -> bool {
+        self.commands(COMMAND_INTX_DISABLE)
+    }
+
+    /// Shows in the status register whether the function has an interrupt pending, even while its pin is disabled.
+    pub fn set_interrupt_status(&mut self, pending: bool) {
+        let status = &mut self.bytes[usize::from(STATUS)];
+        *status = *status & !STATUS_INTERRUPT | if pending { STATUS_INTERRUPT } else { 0 };
+    }
+
+    /// Adds an unassigned 32-bit memory BAR of `bytes`, a power of two of at least 16.
+    pub fn add_memory_bar(&mut self, index: u8, bytes: u32, prefetchable: bool) {
+        self.add_bar(index, bytes, if prefetchable { BAR_PREFETCHABLE } else { 0 });
+    }
+
+    /// Adds an unassigned I/O BAR of `bytes`, a power of two of at least 4.
+    pub fn add_io_bar(&mut self, index: u8, bytes: u32) {
+        self.add_bar(index, bytes, BAR_IO);
+        self.writable[usize::from(COMMAND)] |= COMMAND_IO as u8;
+    }
+
+    fn add_bar(&mut self, index: u8, bytes: u32, kind: u32) {
+        self.set(BAR0 + 4 * index, &kind.to_le_bytes());
+        self.allow(BAR0 + 4 * index, &(!(bytes - 1)).to_le_bytes());
+    }
+
+    /// The address of a memory BAR, if it is assigned and memory decoding is on.
+    pub fn memory_bar(&self, index: u8) -> Option<u64> {
+        let address = u64::from(self.dword(BAR0 + 4 * index) & !0xf);
+        (self.commands(COMMAND_MEMORY) && address != 0).then_some(address)
+    }
+
+    /// The first port of an I/O BAR, if it is assigned and I/O decoding is on.
+    pub fn io_bar(&self, index: u8) -> Option<u16> {
+        let port = u16::try_from(self.dword(BAR0 + 4 * index) & !3).ok()?;
+        (self.commands(COMMAND_IO) && port != 0).then_some(port)
     }
 
     /// Makes BAR 0 a 32-bit memory BAR of `bytes`, a power of two, placed at `address` and enabled,
@@ -134,8 +190,11 @@ impl ConfigSpace {
         if saved.len() != SIZE {
             return Err(format!("a configuration space has {SIZE} bytes, not {}", saved.len()));
         }
-        let differs =
-            |&index: &usize| (saved[index] ^ self.bytes[index]) & !self.writable[index] != 0;
+        let mut variable = self.writable;
+        if self.bytes[usize::from(INTERRUPT_PIN)] != 0 {
+            variable[usize::from(STATUS)] |= STATUS_INTERRUPT;
+        }
+        let differs = |&index: &usize| (saved[index] ^ self.bytes[index]) & !variable[index] != 0;
         if let Some(index) = (0..SIZE).find(differs) {
             return Err(format!(
                 "saved PCI configuration byte {index:#x} does not match this device"

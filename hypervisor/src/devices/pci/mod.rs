@@ -19,51 +19,98 @@ pub use host_bridge::HostBridge;
 pub use plug::PlugPorts;
 pub use saved::{HostBridgeV1, PciHostV1, PlugPortsV1};
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
+use super::line::{Interrupts, Line};
 use super::{PortDevice, power, to_number};
 use crate::kvm::GuestEnd;
 
 /// Slot 0 is the host bridge.
 pub const SLOTS: usize = 32;
 
-/// A function 0 of bus 0.
+/// A function on bus 0.
 pub trait PciDevice: Send + Sync {
     fn config_read(&self, register: u8, data: &mut [u8]);
     fn config_write(&self, register: u8, data: &[u8]);
-    /// The offset of `address` in the device's BAR, if it is mapped there now.
+    /// The offset of `address` in the device's BAR, if it is mapped there now. A device with several memory BARs
+    /// puts the BAR's number into high bits of the offset.
     fn bar_offset(&self, address: u64) -> Option<u64>;
     fn bar_read(&self, offset: u64, data: &mut [u8]);
     fn bar_write(&self, offset: u64, data: &[u8]);
+    /// The offset of `port` in the device's I/O BAR, if it is mapped there now.
+    fn io_offset(&self, _port: u16) -> Option<u16> {
+        None
+    }
+    fn io_read(&self, _offset: u16, _data: &mut [u8]) {}
+    fn io_write(&self, _offset: u16, _data: &[u8]) {}
 }
 
-/// The devices of bus 0, by slot. Some can be hotplugged.
+/// The functions by slot and function number.
+type Functions = BTreeMap<(usize, u8), Arc<dyn PciDevice>>;
+
+/// The devices of bus 0. Some can be hotplugged.
 pub struct PciBus {
-    slots: RwLock<Vec<Option<Arc<dyn PciDevice>>>>,
+    functions: RwLock<Functions>,
+    interrupts: Option<Arc<Interrupts>>,
     pub bridge: Arc<HostBridge>,
 }
 
 impl PciBus {
-    /// A bus with a host bridge in slot 0 and these devices in others.
+    /// A bus with a host bridge in slot 0 and these devices in others. Its interrupt pins are not connected.
     pub fn new(devices: Vec<(usize, Arc<dyn PciDevice>)>) -> Self {
-        let mut slots: Vec<Option<Arc<dyn PciDevice>>> = vec![None; SLOTS];
         let bridge = Arc::new(HostBridge::new());
-        slots[0] = Some(Arc::clone(&bridge) as _);
-        for (slot, device) in devices {
-            debug_assert!(slots[slot].is_none());
-            slots[slot] = Some(device);
-        }
-        Self { slots: RwLock::new(slots), bridge }
+        let devices = devices.into_iter().chain([(0, Arc::clone(&bridge) as _)]);
+        let functions = devices.map(|(slot, device)| ((slot, 0), device)).collect();
+        Self { functions: RwLock::new(functions), interrupts: None, bridge }
     }
 
-    /// Puts a device into a slot, or takes out what is there. Who accesses that right now still reaches it.
+    /// Connects the interrupt pins of its slots.
+    pub fn wired_to(self, interrupts: Arc<Interrupts>) -> Self {
+        Self { interrupts: Some(interrupts), ..self }
+    }
+
+    /// A new line from an interrupt pin of a slot; INTA is pin 1.
+    pub fn intx(&self, slot: usize, pin: u8) -> Line {
+        self.interrupts.as_ref().map_or_else(Line::unconnected, |wires| wires.intx(slot, pin))
+    }
+
+    /// Sets or removes function 0 of a slot.
     pub fn set(&self, slot: usize, device: Option<Arc<dyn PciDevice>>) {
-        self.slots.write().unwrap_or_else(PoisonError::into_inner)[slot] = device;
+        self.set_function(slot, 0, device);
     }
 
-    fn in_slot(&self, slot: usize) -> Option<Arc<dyn PciDevice>> {
-        self.slots.read().unwrap_or_else(PoisonError::into_inner).get(slot)?.clone()
+    /// Sets or removes a function. An access in progress still reaches the previous one.
+    pub fn set_function(&self, slot: usize, function: u8, device: Option<Arc<dyn PciDevice>>) {
+        let mut functions = self.functions.write().unwrap_or_else(PoisonError::into_inner);
+        match device {
+            Some(device) => functions.insert((slot, function), device),
+            None => functions.remove(&(slot, function)),
+        };
+    }
+
+    fn function(&self, slot: usize, function: u8) -> Option<Arc<dyn PciDevice>> {
+        self.lock().get(&(slot, function)).cloned()
+    }
+
+    /// Every function with its slot, in the order of their addresses.
+    pub fn functions(&self) -> Vec<(usize, Arc<dyn PciDevice>)> {
+        self.lock().iter().map(|((slot, _), device)| (*slot, Arc::clone(device))).collect()
+    }
+
+    /// Reads a port of an I/O BAR. Other ports read as all ones.
+    pub fn io_read(&self, port: u16, data: &mut [u8]) {
+        data.fill(0xff);
+        if let Some((offset, device)) = self.find(|device| device.io_offset(port)) {
+            device.io_read(offset, data);
+        }
+    }
+
+    pub fn io_write(&self, port: u16, data: &[u8]) {
+        if let Some((offset, device)) = self.find(|device| device.io_offset(port)) {
+            device.io_write(offset, data);
+        }
     }
 
     /// Reads a register of what is mapped at `address`; false if there is nothing.
@@ -82,11 +129,19 @@ impl PciBus {
     }
 
     fn at(&self, address: u64) -> Option<(u64, Arc<dyn PciDevice>)> {
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        slots
-            .iter()
-            .flatten()
-            .find_map(|device| Some((device.bar_offset(address)?, Arc::clone(device))))
+        self.find(|device| device.bar_offset(address))
+    }
+
+    fn find<T>(
+        &self,
+        offset_in: impl Fn(&dyn PciDevice) -> Option<T>,
+    ) -> Option<(T, Arc<dyn PciDevice>)> {
+        let functions = self.lock();
+        functions.values().find_map(|it| Some((offset_in(it.as_ref())?, Arc::clone(it))))
+    }
+
+    fn lock(&self) -> RwLockReadGuard<'_, Functions> {
+        self.functions.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -116,13 +171,13 @@ impl ConfigPorts {
     fn select(&self, offset: u16) -> Option<(Arc<dyn PciDevice>, u8)> {
         const ENABLE: u32 = 1 << 31;
         let address = self.address.load(Ordering::SeqCst);
-        let bus_or_function = address & 0x00ff_0700;
-        if address & ENABLE == 0 || bus_or_function != 0 {
+        let bus = address >> 16 & 0xff;
+        if address & ENABLE == 0 || bus != 0 {
             return None;
         }
         let slot = (address >> 11 & 0x1f) as usize;
         let register = (address & 0xfc) as u8 | (offset & 3) as u8;
-        Some((self.bus.in_slot(slot)?, register))
+        Some((self.bus.function(slot, (address >> 8 & 7) as u8)?, register))
     }
 }
 

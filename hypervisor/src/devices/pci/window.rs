@@ -8,9 +8,7 @@
 //! Devices implement only the first 256 bytes. The rest reads as zero, which means no extended capabilities, and
 //! ignores writes. Absent functions read as all ones.
 
-use std::sync::Arc;
-
-use super::{PciBus, PciDevice};
+use super::PciBus;
 use crate::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 
 /// What an address in the window stands for.
@@ -39,14 +37,10 @@ impl Place {
 }
 
 impl PciBus {
-    fn function(&self, place: Place) -> Option<Arc<dyn PciDevice>> {
-        self.in_slot(place.slot).filter(|_| place.function == 0)
-    }
-
     /// Reads through the window; false if the address is not in it.
     pub(super) fn window_read(&self, address: u64, data: &mut [u8]) -> bool {
         let Some(place) = Place::at(address) else { return false };
-        let Some(device) = self.function(place) else {
+        let Some(device) = self.function(place.slot, place.function) else {
             data.fill(0xff);
             return true;
         };
@@ -61,7 +55,7 @@ impl PciBus {
     pub(super) fn window_write(&self, address: u64, data: &[u8]) -> bool {
         let Some(place) = Place::at(address) else { return false };
         if let Some((register, length)) = place.known(data.len())
-            && let Some(device) = self.function(place)
+            && let Some(device) = self.function(place.slot, place.function)
         {
             device.config_write(register, &data[..length]);
         }
@@ -71,6 +65,8 @@ impl PciBus {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::super::ConfigPorts;
     use super::*;
     use crate::devices::PortDevice;

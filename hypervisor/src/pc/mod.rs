@@ -1,0 +1,93 @@
+//! The machine type `pc-1`: what it has in addition to `virt-1` (docs/reference/machine-types.md).
+//!
+//! Each file here attaches one group of devices to the [`Board`].
+
+mod sections;
+
+pub use sections::Restore;
+
+use std::sync::Arc;
+
+use bellwether_memory::GuestRam;
+use bellwether_statefile::{Section, Sections};
+use bellwether_types::vm::VmSpec;
+
+use crate::devices::Bus;
+use crate::devices::chipset::Chipset;
+use crate::devices::line::{Interrupts, Line};
+use crate::devices::pci::PciBus;
+use crate::devices::power::AcpiPm;
+use crate::devices::saved::{SavedDevice, SavedError};
+use crate::gate::Gate;
+use crate::kvm::Vm;
+use crate::machine::MachineError;
+use crate::snapshot::LoadError;
+use crate::units::Plugs;
+use sections::Sectioned;
+
+/// A machine under construction, to which devices are attached.
+pub struct Board<'a> {
+    pub spec: &'a VmSpec,
+    pub vm: &'a Arc<Vm>,
+    pub ram: &'a Arc<GuestRam>,
+    pub gate: &'a Arc<Gate>,
+    pub pci: &'a Arc<PciBus>,
+    pub bus: &'a mut Bus,
+    /// The disks and NICs, already filled.
+    pub plugs: &'a Plugs,
+    pub chipset: &'a Chipset,
+    pub acpi_pm: &'a Arc<AcpiPm>,
+    pub interrupts: &'a Arc<Interrupts>,
+    pub added: Added,
+}
+
+/// The devices to save, and those to wake.
+#[derive(Default)]
+pub struct Added {
+    saved: Vec<Arc<dyn Sectioned>>,
+    wakes: Vec<Box<dyn Fn() + Send + Sync>>,
+}
+
+impl Board<'_> {
+    /// A new line to an ISA IRQ.
+    pub fn isa_line(&self, irq: u32) -> Line {
+        self.interrupts.isa(irq)
+    }
+
+    /// Has a device saved and restored as one section. Its `restore` must set its [`Line`] again. Devices are
+    /// restored in the order in which they were added, before guest memory is loaded.
+    pub fn add<D: SavedDevice + Send + Sync + 'static>(&mut self, device: Arc<D>) {
+        self.added.saved.push(device);
+    }
+
+    /// Has `wake` called whenever the gate opens.
+    pub fn on_wake(&mut self, wake: impl Fn() + Send + Sync + 'static) {
+        self.added.wakes.push(Box::new(wake));
+    }
+}
+
+/// The devices that only `pc-1` has.
+pub struct Pc {
+    added: Added,
+}
+
+impl Pc {
+    pub fn build(mut board: Board<'_>) -> Result<Self, MachineError> {
+        let board = &mut board;
+        let added = std::mem::take(&mut board.added);
+        Ok(Self { added })
+    }
+
+    pub fn save(&self) -> Result<Vec<Section>, SavedError> {
+        self.added.saved.iter().map(|device| device.section()).collect()
+    }
+
+    /// Takes and decodes the sections of its devices, without changing those yet.
+    pub fn take(&self, sections: &mut Sections) -> Result<Vec<Restore>, LoadError> {
+        self.added.saved.iter().map(|device| Arc::clone(device).take(sections)).collect()
+    }
+
+    pub fn wake(&self) {
+        self.added.wakes.iter().for_each(|wake| wake());
+    }
+}

@@ -1,0 +1,28 @@
+//! The devices that only `pc-1` has, as sections of a state file.
+
+use std::sync::Arc;
+
+use bellwether_statefile::{Section, Sections};
+
+use crate::devices::saved::{SavedDevice, SavedError, SavedForm, decode, encode, mismatch};
+use crate::snapshot::LoadError;
+
+/// Gives a device the state that was decoded for it.
+pub type Restore = Box<dyn Fn() -> Result<(), SavedError>>;
+
+/// A device with one section, whatever its saved form.
+pub(super) trait Sectioned: Send + Sync {
+    fn section(&self) -> Result<Section, SavedError>;
+    fn take(self: Arc<Self>, sections: &mut Sections) -> Result<Restore, LoadError>;
+}
+
+impl<D: SavedDevice + Send + Sync + 'static> Sectioned for D {
+    fn section(&self) -> Result<Section, SavedError> {
+        encode(None, &self.save())
+    }
+
+    fn take(self: Arc<Self>, sections: &mut Sections) -> Result<Restore, LoadError> {
+        let state: D::Form = decode(&sections.take(D::Form::KIND)?)?;
+        Ok(Box::new(move || self.restore(&state).map_err(mismatch::<D::Form>)))
+    }
+}
