@@ -12,10 +12,10 @@ use bellwether_types::{BootId, Epoch, FencingMethod, Handover, NodeId, PauseProm
 use uuid::Uuid;
 
 use crate::claim_watch::WatchedClaim;
-use crate::devices::block::{Block, Disk};
+use crate::devices::block::Disk;
 use crate::machine::Machine;
 use crate::status_cache::StatusCache;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 /// How long one attempt waits before it looks whether the VMM is to stop.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -138,7 +138,7 @@ impl Locks {
         });
         let claim = claim.transpose()?;
         let key = claimant.key(epoch);
-        let lock = |unit: &Arc<Unit<Block>>| {
+        let lock = |unit: &Arc<DiskUnit>| {
             let disk = unit.device.disk();
             in_slices(deadline, cancel, |until| {
                 let (file, path) = (disk.file(), disk.path());

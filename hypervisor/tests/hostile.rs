@@ -192,7 +192,7 @@ proptest! {
         let mut queue = lay_out(&ram, &attack);
         let Ok(mut chains) = queue.iter(ram.memory()) else { return Ok(()) };
         let Some(chain) = chains.next() else { return Ok(()) };
-        let Ok(request) = parse(chain, ram.memory(), SECTORS).request else { return Ok(()) };
+        let Ok((request, _)) = parse(chain, ram.memory(), SECTORS).request else { return Ok(()) };
         let bytes: u64 = request.data.iter().map(|piece| u64::from(piece.len)).sum();
         let (offset, bytes) = match request.kind {
             RequestKind::Read { offset } | RequestKind::Write { offset } => (offset, bytes),

@@ -10,8 +10,7 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::service::Service;
-use crate::devices::block::Block;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 /// Between two attempts to store a batch while the guest is paused.
 const PAUSED_INTERVAL: Duration = Duration::from_millis(20);
@@ -65,7 +64,7 @@ async fn fetch(
 
 async fn store(
     service: &Service,
-    unit: &Arc<Unit<Block>>,
+    unit: &Arc<DiskUnit>,
     blocks: Arc<Blocks>,
 ) -> Result<(), Status> {
     loop {

@@ -10,10 +10,10 @@ use bellwether_statefile::Room;
 
 use super::beside::{Beside, Copied, Pace};
 use super::{about, disk_path};
-use crate::devices::block::{Block, Disk, DiskError, OldContent, SECTOR_BYTES};
+use crate::devices::block::{Disk, DiskError, OldContent, SECTOR_BYTES};
 use crate::machine::Machine;
 use crate::status_cache::Sealed;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 /// What a disk takes of its storage now. A device does not say what of it is in use.
 fn allocated(disk: &Disk) -> u64 {
@@ -33,7 +33,7 @@ pub fn check_room(machine: &Machine, directory: &Path) -> io::Result<()> {
 /// what was saved of the machine.
 pub struct Copies {
     directory: PathBuf,
-    disks: Vec<(Arc<Unit<Block>>, Arc<OldContent>)>,
+    disks: Vec<(Arc<DiskUnit>, Arc<OldContent>)>,
     state_file: Option<PathBuf>,
     is_complete: bool,
 }

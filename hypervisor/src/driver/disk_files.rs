@@ -15,15 +15,14 @@ use bellwether_claim::identity::{Naming, refresh_name};
 use bellwether_types::text::shell_word;
 
 use super::{Driver, VmmError};
-use crate::devices::block::{Backend, Block, Disk};
-use crate::devices::saved::SavedDevice;
+use crate::devices::block::{Backend, Disk};
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::machine::{Machine, MachineError, STANDALONE_NAME};
 use crate::periodic::Periodic;
 use crate::snapshot::{DiskChange, DiskFilesV1, ExamineError, LoadError};
 use crate::status_cache::StatusCache;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 const WATCH_PERIOD: Duration = Duration::from_secs(2);
 
@@ -195,14 +194,13 @@ impl Driver {
 /// Moves the device's state to a new device on the new file, as a migration would.
 pub(super) fn replace_unit(
     machine: &Machine,
-    old: &Unit<Block>,
+    old: &DiskUnit,
     backend: Backend,
     spec: bellwether_types::vm::DiskSpec,
 ) -> Result<(), VmmError> {
-    let state = (old.transport.save(), old.device.save());
-    machine.plugs.detach(old).map_err(MachineError::from)?;
-    let new = machine.plugs.replace_disk(old.slot, backend, spec)?;
-    new.transport.make_way(&state.0).map_err(MachineError::from)?;
-    new.restore(&state, None).map_err(LoadError::from)?;
+    let state = old.state();
+    let new = machine.plugs.replace_disk(old, backend, spec)?;
+    new.make_way(&state).map_err(MachineError::from)?;
+    new.restore(&state).map_err(LoadError::from)?;
     Ok(machine.vm.irq.commit().map_err(MachineError::from)?)
 }

@@ -22,7 +22,7 @@ use crate::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::locks::LockError;
 use crate::machine::MachineError;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 /// How many moves are remembered, so that a late request does not begin one of them again.
 const ENDED_MAX: usize = 256;
@@ -59,7 +59,7 @@ pub(super) struct Moves {
 }
 
 struct Moving {
-    source: Arc<Unit<Block>>,
+    source: Arc<DiskUnit>,
     target: Target,
     /// The source's, with the target's path.
     spec: DiskSpec,

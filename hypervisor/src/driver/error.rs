@@ -7,6 +7,7 @@ use bellwether_claim::{ClaimError, DiskLockError};
 use bellwether_lease::LeaseError;
 use bellwether_memory::{AheadError, PreCopyError, RestoreError, SaveError as MemoryError};
 use bellwether_statefile::StateFileError;
+use bellwether_types::vm::DiskBus;
 
 use super::disk_files::DiskFileError;
 use super::disk_move::MoveError;
@@ -65,6 +66,16 @@ pub enum VmmError {
     NoListener,
     #[error("cannot remove disk {path}: it is the guest's boot disk")]
     BootDisk { path: PathBuf },
+    #[error(
+        "cannot add or remove disk {path} while the VM runs, because its bus is {bus}; shut the VM down first"
+    )]
+    FixedBus { path: PathBuf, bus: DiskBus },
+    #[error(
+        "this VM has no CD drive, which needs the machine type pc-1; attach the image as a read-only disk"
+    )]
+    NoCdDrive,
+    #[error("the CD drive holds one CD; attach other images as read-only disks")]
+    SeveralCds,
     #[error("the VM's lease has expired, and its disks stay unlocked until the lease is renewed")]
     Unlocked,
     #[error("the VM's disks are not locked; lock them first")]
@@ -113,6 +124,9 @@ impl VmmError {
             | Self::NoListener
             | Self::NoSample(_)
             | Self::BootDisk { .. }
+            | Self::FixedBus { .. }
+            | Self::NoCdDrive
+            | Self::SeveralCds
             | Self::Unlocked
             | Self::NotLocked
             | Self::HalfBack => Kind::Precondition,
@@ -178,6 +192,9 @@ fn machine_kind(error: &MachineError) -> Kind {
             io_kind(source)
         }
         MachineError::Processor(_) => Kind::Precondition,
+        MachineError::Tpm(_) | MachineError::Kvm(crate::kvm::KvmError::NoHyperv(_)) => {
+            Kind::Precondition
+        }
         MachineError::Kvm(_) => Kind::Internal,
     }
 }

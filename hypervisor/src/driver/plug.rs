@@ -11,21 +11,23 @@
 //! The driver owns the attached devices. A request names the complete desired set, and repeating it continues where
 //! the last one stopped. A crash stops the guest and releases the locks.
 
+mod cd;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_tracking::Doubt;
 use bellwether_types::Mac;
-use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, NicSpec};
 
 use super::{Driver, VmmError};
-use crate::devices::block::{Block, SyncError};
+use crate::devices::block::{Disk, SyncError};
 use crate::devices::virtio::VirtioDevice;
 use crate::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::locks::Locks;
 use crate::machine::{Machine, MachineError};
-use crate::units::{Devices, Unit};
+use crate::units::{Devices, DiskUnit, Unit};
 
 /// What came of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +86,10 @@ impl Change<'_> {
     /// What goes makes room for what comes.
     fn make(&mut self, wanted: &Devices) {
         let plugs = &self.machine.plugs;
-        for unit in plugs.disks().iter().filter(|unit| wanted.disk(unit).is_none()) {
+        let cd = self.eject_cd(wanted);
+        let leaves =
+            |unit: &&Arc<DiskUnit>| unit.bus() != DiskBus::Cdrom && wanted.disk(unit).is_none();
+        for unit in plugs.disks().iter().filter(leaves) {
             let removed = self.remove_disk(unit);
             self.note(removed);
         }
@@ -92,8 +97,13 @@ impl Change<'_> {
             let removed = self.remove(unit, || Ok(()));
             self.note(removed);
         }
+        let inserted =
+            cd.and_then(|cd| cd.map_or(Ok(()), |(disk, spec)| self.insert_cd(disk, &spec)));
+        self.note(inserted);
         let has = plugs.devices();
-        for disk in wanted.disks.iter().filter(|disk| !has.has_disk(&disk.path)) {
+        let comes =
+            |disk: &&DiskSpec| disk.options.bus != DiskBus::Cdrom && !has.has_disk(&disk.path);
+        for disk in wanted.disks.iter().filter(comes) {
             let added = self.add_disk(disk);
             self.note(added);
         }
@@ -112,20 +122,30 @@ impl Change<'_> {
 
     /// The lock is held before the guest can write, and the disk is there only if all went well.
     fn add_disk(&mut self, spec: &DiskSpec) -> Result<(), VmmError> {
-        let plugs = &self.machine.plugs;
-        self.check_listener()?;
-        let disk = plugs.open(spec).and_then(|disk| disk.check_format().map(|()| disk));
-        let disk = disk.map_err(MachineError::from)?;
-        self.locks.add(&disk)?;
-        match plugs.add_disk(disk, spec.clone()) {
-            Ok(unit) => plugs.ports.announce(unit.slot),
-            Err(error) => {
-                self.locks.let_go(&spec.path);
-                return Err(error.into());
-            }
+        if spec.options.bus != DiskBus::Virtio {
+            return Err(VmmError::FixedBus { path: spec.path.clone(), bus: spec.options.bus });
         }
+        self.check_listener()?;
+        let disk = self.open_disk(spec)?;
+        let unit = self.attach_disk(disk, spec)?;
+        self.machine.plugs.ports.announce(unit.slot);
         tracing::info!(disk = %spec.path.display(), "disk added");
         Ok(())
+    }
+
+    /// Opens, checks and locks a disk.
+    fn open_disk(&mut self, spec: &DiskSpec) -> Result<Disk, VmmError> {
+        let disk =
+            self.machine.plugs.open(spec).and_then(|disk| disk.check_format().map(|()| disk));
+        let disk = disk.map_err(MachineError::from)?;
+        self.locks.add(&disk)?;
+        Ok(disk)
+    }
+
+    /// Attaches a locked disk, or unlocks it.
+    fn attach_disk(&mut self, disk: Disk, spec: &DiskSpec) -> Result<Arc<DiskUnit>, VmmError> {
+        let added = self.machine.plugs.add_disk(disk, spec.clone());
+        Ok(added.inspect_err(|_| self.locks.let_go(&spec.path))?)
     }
 
     fn add_nic(&mut self, spec: &NicSpec) -> Result<(), VmmError> {
@@ -147,12 +167,16 @@ impl Change<'_> {
 
     /// The lock is let go when nothing is under way any more, and all is on the storage. What is not then never
     /// will be: the disk goes all the same, and whoever asked hears of it.
-    fn remove_disk(&mut self, unit: &Unit<Block>) -> Result<(), VmmError> {
+    fn remove_disk(&mut self, unit: &DiskUnit) -> Result<(), VmmError> {
         let disk = unit.device.disk();
+        let Some(virtio) = &unit.virtio else {
+            return Err(VmmError::FixedBus { path: disk.path().to_owned(), bus: unit.bus() });
+        };
         if self.machine.boots_from(unit)? {
             return Err(VmmError::BootDisk { path: disk.path().to_owned() });
         }
-        let removed = self.remove(unit, || if disk.is_read_only() { Ok(()) } else { disk.sync() });
+        let removed =
+            self.remove(virtio, || if disk.is_read_only() { Ok(()) } else { disk.sync() });
         if !self.machine.plugs.devices().has_disk(disk.path()) {
             disk.tracker().forget(Doubt::NotTracked);
             self.locks.let_go(disk.path());

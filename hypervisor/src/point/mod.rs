@@ -27,11 +27,11 @@ use bellwether_tracking::{BLOCK_BYTES, Bitmap, Cut};
 use bellwether_types::VmId;
 
 use crate::clock;
-use crate::devices::block::{Block, Disk, Preserved, data_from};
+use crate::devices::block::{Disk, Preserved, data_from};
 use crate::gate::{Gate, Hold};
 use crate::machine::Machine;
 use crate::nonce::fresh_nonce;
-use crate::units::Unit;
+use crate::units::DiskUnit;
 
 /// A guest whose storage needs longer for its outstanding requests is resumed without a point.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ pub struct Point {
 }
 
 pub struct PointDisk {
-    unit: Arc<Unit<Block>>,
+    unit: Arc<DiskUnit>,
     preserved: Arc<Preserved>,
     pub cut: Cut,
 }
@@ -96,7 +96,7 @@ impl Point {
         let bytes: u64 = units.iter().map(|unit| unit.device.disk().bytes()).sum();
         let bytes_max = options.scratch_bytes_max.unwrap_or((bytes / 4).max(SCRATCH_BYTES_MIN));
         let budget = Arc::new(Budget::new(bytes_max));
-        let prepare = |unit: &Arc<Unit<Block>>| prepare(unit.device.disk(), vm, &options, &budget);
+        let prepare = |unit: &Arc<DiskUnit>| prepare(unit.device.disk(), vm, &options, &budget);
         let preserved: Vec<_> = units.iter().map(prepare).collect::<Result<_, _>>()?;
 
         let gate = Arc::clone(&machine.gate);
@@ -106,7 +106,7 @@ impl Point {
         if !gate.wait_disks_idle(DRAIN_MAX) {
             return Err(PointError::Aborted("a disk request was outstanding for too long"));
         }
-        let cut = |(unit, preserved): (Arc<Unit<Block>>, Arc<Preserved>)| {
+        let cut = |(unit, preserved): (Arc<DiskUnit>, Arc<Preserved>)| {
             let disk = unit.device.disk();
             let since = options.since.get(&(disk.index() as u32)).map(String::as_str);
             let mut cut = disk.tracker().cut(disk.file(), disk.bytes(), &options.consumer, since);

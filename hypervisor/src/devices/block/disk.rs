@@ -16,7 +16,7 @@ use bellwether_claim::DiskLock;
 use bellwether_image::{ImageError, Qcow2, other_format};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::Tracker;
-use bellwether_types::vm::DiskSpec;
+use bellwether_types::vm::{DiskBus, DiskSpec};
 use bellwether_types::{Discard, DiskFormat};
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
@@ -27,6 +27,9 @@ use super::preserved::Preserved;
 
 pub const SECTOR_BYTES: u64 = 512;
 const ID_BYTES: usize = 20;
+/// Where the first volume descriptor of a CD or DVD is, and the identifiers that it can have: ISO 9660, and UDF alone.
+const VOLUME_DESCRIPTOR: u64 = 16 * 2048;
+const VOLUME_IDENTIFIERS: [&[u8]; 2] = [b"CD001", b"BEA01"];
 
 /// Why a disk cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +60,11 @@ pub enum DiskError {
          really is a raw disk"
     )]
     OtherFormat { path: PathBuf, format: &'static str },
+    #[error(
+        "{path} is not an ISO 9660 or UDF image, so it cannot go into the CD drive; unpack it if it \
+         is compressed, or attach it as a disk if it is a disk image"
+    )]
+    NotIso { path: PathBuf },
     #[error("open disk {path} as qcow2: {source}")]
     Image { path: PathBuf, source: ImageError },
 }
@@ -92,6 +100,7 @@ pub enum Caching {
 /// An open disk.
 pub struct Disk {
     index: usize,
+    bus: DiskBus,
     path: PathBuf,
     file: File,
     /// The same file, opened anew, for syncs that no guest has asked for. The kernel tells each open file only
@@ -149,10 +158,15 @@ impl Disk {
             Some(image) => image.bytes(),
             None => size_of(&file, &path, access)?,
         };
+        // Bytes after the last whole block of a CD, such as an appended signature, are ignored.
+        let is_cd = spec.options.bus == DiskBus::Cdrom;
+        if is_cd && bytes < VOLUME_DESCRIPTOR + 2048 {
+            return Err(DiskError::NotIso { path });
+        }
         if bytes == 0 {
             return Err(DiskError::Empty { path });
         }
-        if !bytes.is_multiple_of(SECTOR_BYTES) {
+        if !is_cd && !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(DiskError::Size { path, bytes });
         }
         let filling = Filling::open(&path).map_err(failed)?;
@@ -161,6 +175,7 @@ impl Disk {
         }
         Ok(Self {
             index,
+            bus: spec.options.bus,
             tracker: Tracker::new(path.clone(), index),
             filling,
             path,
@@ -199,28 +214,45 @@ impl Disk {
         })
     }
 
-    /// Refuses what is no raw image, before a guest boots from it. (One that runs may write to its
-    /// first sector what it likes.)
+    /// Refuses what is no raw image, or no ISO image for a CD, before a guest boots from it. (One that runs may
+    /// write to its first sector what it likes.)
     pub fn check_format(&self) -> Result<(), DiskError> {
-        let start = self.first_sector().map_err(|source| self.unreadable(source))?;
+        if self.bus == DiskBus::Cdrom {
+            return self.check_iso();
+        }
+        let start = self.sector_at(0).map_err(|source| self.unreadable(source))?;
         match other_format(start.as_slice()).filter(|_| self.is_raw()) {
             Some(format) => Err(DiskError::OtherFormat { path: self.path.clone(), format }),
             None => Ok(()),
         }
     }
 
+    fn check_iso(&self) -> Result<(), DiskError> {
+        let found = self.sector_at(VOLUME_DESCRIPTOR).map_err(|source| self.unreadable(source))?;
+        match VOLUME_IDENTIFIERS.contains(&&found.as_slice()[1..6]) {
+            true => Ok(()),
+            false => Err(DiskError::NotIso { path: self.path.clone() }),
+        }
+    }
+
     /// Whether firmware finds something to start in the first sector: a partition table alone is marked
     /// in the same way, and has no code.
     pub fn has_boot_loader(&self) -> Result<bool, DiskError> {
-        let start = self.first_sector().map_err(|source| self.unreadable(source))?;
+        let start = self.sector_at(0).map_err(|source| self.unreadable(source))?;
         Ok(start.as_slice().ends_with(&[0x55, 0xaa]) && start.as_slice()[0] != 0)
     }
 
-    fn first_sector(&self) -> io::Result<AlignedBuf> {
+    /// The content of one sector.
+    pub fn sector(&self, number: u64) -> Result<Vec<u8>, DiskError> {
+        let sector = self.sector_at(number * SECTOR_BYTES);
+        sector.map(|it| it.as_slice().to_vec()).map_err(|source| self.unreadable(source))
+    }
+
+    fn sector_at(&self, offset: u64) -> io::Result<AlignedBuf> {
         let mut start = AlignedBuf::new(SECTOR_BYTES as usize);
         match &self.image {
-            None => self.file.read_exact_at(start.as_mut_slice(), 0)?,
-            Some(image) => image.read_exact_at(start.as_mut_slice(), 0)?,
+            None => self.file.read_exact_at(start.as_mut_slice(), offset)?,
+            Some(image) => image.read_exact_at(start.as_mut_slice(), offset)?,
         }
         Ok(start)
     }
@@ -240,6 +272,10 @@ impl Disk {
 
     pub fn index(&self) -> usize {
         self.index
+    }
+
+    pub fn bus(&self) -> DiskBus {
+        self.bus
     }
 
     pub fn path(&self) -> &Path {

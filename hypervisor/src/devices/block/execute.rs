@@ -106,7 +106,8 @@ impl<'a> Executor<'a> {
         };
         // O_DSYNC does not speak of allocating.
         let is_allocated = matches!(step, Step::Allocate(_)) && disk.writes_through();
-        let is_durable = request.kind.is_change() && (!has_flush || is_allocated);
+        let is_durable =
+            request.kind.is_change() && (request.is_durable || !has_flush || is_allocated);
         Job { origin, request, range, done, is_durable, step }
     }
 
@@ -260,9 +261,9 @@ impl Job {
     /// A job for tests of the layers below, which only carry it.
     #[cfg(test)]
     pub(super) fn placeholder() -> Self {
-        let (kind, status) = (RequestKind::Write { offset: 0 }, GuestAddress(0));
-        let request = Request { kind, data: Vec::new(), status };
-        let origin = Origin { queue: 0, head: 0 };
+        let kind = RequestKind::Write { offset: 0 };
+        let request = Request { kind, data: Vec::new(), is_durable: false };
+        let origin = Origin::Inbox { tag: 0 };
         Self { origin, request, range: 0..0, done: 0, is_durable: false, step: Step::Transfer }
     }
 

@@ -1,4 +1,5 @@
-//! The virtio block device (virtio 1.2, 5.2) on a raw disk.
+//! A disk and its worker, and the virtio block device (virtio 1.2, 5.2) on them. A disk on another bus gets its
+//! requests from an inbox instead of virtqueues (`inbox.rs`); everything after that is the same.
 //!
 //! Each disk has one worker thread. It takes requests from the queues, keeps several in flight, and adds each to
 //! the used ring on completion. It leaves the gate only when none is in flight, so a disk is *drained* once its
@@ -12,10 +13,12 @@
 //! | [`Block::save`] | the queues of a worker outside the gate | |
 
 mod copier;
+mod direct;
 mod disk;
 mod execute;
 mod fault;
 mod filling;
+mod inbox;
 mod limits;
 mod mirror;
 mod old;
@@ -28,14 +31,17 @@ mod submit;
 mod worker;
 
 pub use copier::Copier;
+pub use direct::{Access, Refusal};
 pub use disk::{Caching, Disk, DiskError, SECTOR_BYTES, SyncError};
 pub use fault::DiskFaults;
+pub use inbox::{Client, DiskController};
 pub use mirror::{Mirror, Stage};
 pub use old::{OldContent, data_from, is_zero};
 pub use preserved::Preserved;
 pub use request::{Parsed, RANGE_BYTES_MAX, Request, RequestError, RequestKind, parse};
 pub use rings::{probe_io_uring, reserve_rings};
-pub use saved::BlockV2;
+pub use saved::{BlockV2, DiskV1};
+pub(crate) use worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL, wait};
 
 use std::collections::VecDeque;
 use std::io;
@@ -54,6 +60,7 @@ use super::virtio::{
     FEATURE_INDIRECT, FEATURE_VERSION_1, Link, PIECES_MAX, QueueV1, VirtioDevice, read_image,
 };
 use crate::GuestMemory;
+use inbox::Inbox;
 use limits::Limits;
 use submit::Way;
 
@@ -75,14 +82,28 @@ const FEATURE_MQ: u64 = 1 << 12;
 const FEATURE_DISCARD: u64 = 1 << 13;
 const FEATURE_WRITE_ZEROES: u64 = 1 << 14;
 
-/// Where a request has come from, and its answer goes: a queue, and the head of a chain in it.
+/// Where a request has come from, and its answer goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
-    queue: usize,
-    head: u16,
+pub enum Origin {
+    /// A virtqueue, the head of a chain in it, and the chain's status byte.
+    Queue {
+        queue: usize,
+        head: u16,
+        status: GuestAddress,
+    },
+    Inbox {
+        tag: u32,
+    },
 }
 
-/// A driver's queues and what it negotiated.
+/// Where a disk's requests come from.
+enum Source {
+    Virtio(Arc<Link>),
+    Inbox(Inbox),
+}
+
+/// A driver's queues and what it negotiated. A disk with an inbox is always active, and has no queues.
+#[derive(Default)]
 struct Active {
     queues: Vec<Option<Queue>>,
     /// The queue whose turn it is.
@@ -108,7 +129,8 @@ impl Active {
     fn untaken(&self, memory: &GuestMemory) -> Vec<Option<QueueV1>> {
         let mut queues: Vec<_> =
             self.queues.iter().map(|queue| queue.as_ref().map(QueueV1::of)).collect();
-        for (Origin { queue, head }, _) in self.again.iter().rev() {
+        for (origin, _) in self.again.iter().rev() {
+            let Origin::Queue { queue, head, .. } = origin else { continue };
             let Some(queue) = &mut queues[*queue] else { continue };
             queue.next_avail = queue.next_avail.wrapping_sub(1);
             let place = 4 + 2 * u64::from(queue.next_avail % queue.size);
@@ -150,7 +172,7 @@ struct Shared {
     limits: Mutex<Limits>,
     memory: GuestMemory,
     faults: Arc<DiskFaults>,
-    link: Arc<Link>,
+    source: Source,
     doorbell: EventFd,
     active: Mutex<Option<Active>>,
     /// Somebody waits for the queue, to take it away.
@@ -159,7 +181,7 @@ struct Shared {
     is_over: AtomicBool,
 }
 
-/// One virtio block device.
+/// One disk with its worker. Without an inbox it is a virtio block device.
 pub struct Block {
     shared: Arc<Shared>,
     /// One for each queue, and all of them the same.
@@ -182,15 +204,38 @@ impl Block {
 
     /// The same without I/O on the disk.
     pub fn on(
-        Backend { disk, way, is_measured }: Backend,
+        backend: Backend,
         options: &DiskOptions,
         memory: GuestMemory,
         faults: Arc<DiskFaults>,
         link: Arc<Link>,
     ) -> io::Result<Self> {
+        Self::start(backend, options, memory, faults, Source::Virtio(link))
+    }
+
+    /// A disk that gets its requests through [`Self::submit`].
+    pub fn with_inbox(
+        backend: Backend,
+        options: &DiskOptions,
+        memory: GuestMemory,
+        faults: Arc<DiskFaults>,
+    ) -> io::Result<Self> {
+        Self::start(backend, options, memory, faults, Source::Inbox(Inbox::default()))
+    }
+
+    fn start(
+        Backend { disk, way, is_measured }: Backend,
+        options: &DiskOptions,
+        memory: GuestMemory,
+        faults: Arc<DiskFaults>,
+        source: Source,
+    ) -> io::Result<Self> {
         // Blocking: its reader is the worker, which has nothing else to do.
         let doorbell = EventFd::new(0)?;
-        let queues = link.queues().min(QUEUES_MAX);
+        let (queues, active) = match &source {
+            Source::Virtio(link) => (link.queues().min(QUEUES_MAX), None),
+            Source::Inbox(_) => (0, Some(Active { has_flush: true, ..Active::default() })),
+        };
         let doorbells = (0..queues).map(|_| doorbell.try_clone()).collect::<Result<_, _>>()?;
         let shared = Arc::new(Shared {
             disk,
@@ -199,9 +244,9 @@ impl Block {
             limits: Mutex::new(Limits::new(options.limits)),
             memory,
             faults,
-            link,
+            source,
             doorbell,
-            active: Mutex::new(None),
+            active: Mutex::new(active),
             is_resetting: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
         });
@@ -224,11 +269,35 @@ impl Block {
         self.queues.load(Ordering::SeqCst)
     }
 
-    /// Makes the disk larger, and tells the guest.
+    /// Makes the disk larger, and tells a virtio driver.
     pub fn resize(&self, bytes: u64) -> Result<(), DiskError> {
         self.shared.disk.resize(bytes)?;
-        self.shared.link.notify_config();
+        self.shared.link().inspect(|link| link.notify_config());
         Ok(())
+    }
+
+    /// What a guest knows of the disk on any bus.
+    pub fn save_disk(&self) -> DiskV1 {
+        DiskV1 { sectors: self.disk().sectors(), read_only: self.disk().is_read_only() }
+    }
+
+    /// Checks that the disk is the one that the VM was saved with.
+    pub fn restore_disk(&self, state: DiskV1) -> Result<(), String> {
+        let disk = &self.shared.disk;
+        if !self.shared.is_measured {
+            disk.measure().map_err(|error| error.to_string())?;
+        }
+        if state.read_only == disk.is_read_only() && disk.keep_length(state.sectors) {
+            return Ok(());
+        }
+        Err(format!(
+            "the VM was saved with {} sectors (read-only: {}), {} has {} (read-only: {})",
+            state.sectors,
+            state.read_only,
+            disk.path().display(),
+            disk.sectors(),
+            disk.is_read_only()
+        ))
     }
 }
 
@@ -258,20 +327,7 @@ impl SavedDevice for Block {
 
     /// Takes the state over; the disk must be the one that it was saved with.
     fn restore(&self, state: &BlockV2) -> Result<(), String> {
-        let disk = &self.shared.disk;
-        if !self.shared.is_measured {
-            disk.measure().map_err(|error| error.to_string())?;
-        }
-        if state.read_only != disk.is_read_only() || !disk.keep_length(state.sectors) {
-            return Err(format!(
-                "the VM was saved with {} sectors (read-only: {}), {} has {} (read-only: {})",
-                state.sectors,
-                state.read_only,
-                disk.path().display(),
-                disk.sectors(),
-                disk.is_read_only()
-            ));
-        }
+        self.restore_disk(DiskV1 { sectors: state.sectors, read_only: state.read_only })?;
         if state.queues.len() != self.queues() {
             return Err(format!(
                 "the saved state has {} queues, but the device has {}",
@@ -290,6 +346,13 @@ impl SavedDevice for Block {
 }
 
 impl Shared {
+    fn link(&self) -> Option<&Link> {
+        match &self.source {
+            Source::Virtio(link) => Some(link),
+            Source::Inbox(_) => None,
+        }
+    }
+
     fn active(&self) -> MutexGuard<'_, Option<Active>> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -64,12 +64,13 @@ impl RequestKind {
     }
 }
 
-/// A request that can be answered: its status byte is known.
+/// What a disk is asked to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub kind: RequestKind,
     pub data: Vec<Piece>,
-    pub status: GuestAddress,
+    /// Its change is made durable before it completes, as with ATA's FUA.
+    pub is_durable: bool,
 }
 
 impl Request {
@@ -100,7 +101,8 @@ impl Request {
 /// What a chain turned out to be, with the head under which it is returned.
 pub struct Parsed {
     pub head: u16,
-    pub request: Result<Request, RequestError>,
+    /// With the address of its status byte.
+    pub request: Result<(Request, GuestAddress), RequestError>,
 }
 
 /// The chain cannot even be answered.
@@ -126,7 +128,7 @@ fn to_request(
     mut chain: Chain,
     memory: &GuestMemory,
     sectors: u64,
-) -> Result<Request, RequestError> {
+) -> Result<(Request, GuestAddress), RequestError> {
     let status = take_last_byte(&mut chain.writable).ok_or(RequestError::NoStatus)?;
     let (kind, data) = match read_header(&mut chain.readable, memory) {
         Some((TYPE_IN, sector)) => {
@@ -143,7 +145,7 @@ fn to_request(
         Some(_) => (RequestKind::Unsupported, vec![]),
         None => (RequestKind::Invalid("the header cannot be read"), vec![]),
     };
-    Ok(Request { kind, data, status })
+    Ok((Request { kind, data, is_durable: false }, status))
 }
 
 /// Reads and checks the one range of a discard or a write of zeroes: its sector, its length in

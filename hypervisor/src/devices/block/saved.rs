@@ -15,6 +15,18 @@ pub struct BlockV2 {
     pub queues: Vec<Option<QueueV1>>,
 }
 
+/// A disk that is not a virtio device. Its incomplete requests are part of its controller's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskV1 {
+    pub sectors: u64,
+    pub read_only: bool,
+}
+
+impl SavedForm for DiskV1 {
+    const KIND: &'static str = "disk";
+    const VERSION: u32 = 1;
+}
+
 /// When a disk had one queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockV1 {

@@ -25,16 +25,16 @@ use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
 use super::request::{Parsed, Request, parse};
 use super::submit::{Done, Submission, Way};
-use super::{Active, Origin, QUEUES_MAX, Shared};
+use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
 use crate::clock;
 use crate::gate::Hold;
 
 /// Between two tries of a request that the storage refuses.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Between two checks whether a request still has to wait for a restore or a move.
-const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How a pass through the gate ended. Nothing is under way after it.
 enum Pass {
@@ -71,7 +71,7 @@ pub(super) fn run(shared: &Shared, way: Way) {
 }
 
 /// Outside the gate, so that a save waits for nobody's limits.
-fn wait(rest: Duration) {
+pub(crate) fn wait(rest: Duration) {
     let Ok(rest) = Timespec::try_from(rest) else { return };
     // Cut short by a signal, the next look finds what is left.
     let _timed_out = poll(&mut [], Some(&rest));
@@ -179,7 +179,7 @@ impl<'a> Worker<'a> {
     fn notify(&mut self) {
         let answered = std::mem::take(&mut self.has_answered);
         for (queue, _) in answered.iter().enumerate().filter(|(_, answered)| **answered) {
-            self.shared.link.notify_queue(queue);
+            self.shared.link().inspect(|link| link.notify_queue(queue));
         }
     }
 
@@ -233,6 +233,9 @@ impl<'a> Worker<'a> {
 
     /// The next request that the driver has made available.
     fn pop(&mut self, active: &mut Active) -> Option<(Origin, Request)> {
+        if let Source::Inbox(inbox) = &self.shared.source {
+            return inbox.pop();
+        }
         let memory = &self.shared.memory;
         let next = active.next_chain(memory).unwrap_or_else(|error| {
             self.break_queue(active, &error.to_string());
@@ -241,7 +244,7 @@ impl<'a> Worker<'a> {
         let (queue, chain) = next?;
         let Parsed { head, request } = parse(chain, memory, self.shared.disk.sectors());
         match request {
-            Ok(request) => Some((Origin { queue, head }, request)),
+            Ok((request, status)) => Some((Origin::Queue { queue, head, status }, request)),
             Err(error) => {
                 self.break_queue(active, &error.to_string());
                 None
@@ -344,11 +347,17 @@ impl<'a> Worker<'a> {
         if status == STATUS_OK {
             job.request.count();
         }
-        if active.is_broken {
-            return;
-        }
-        let (memory, Origin { queue, head }) = (&self.shared.memory, job.origin);
-        let is_answered = memory.write_obj(status, job.request.status).is_ok()
+        let (queue, head, status_at) = match (job.origin, &self.shared.source) {
+            (Origin::Inbox { tag }, Source::Inbox(inbox)) => {
+                return inbox.complete(tag, status == STATUS_OK);
+            }
+            (Origin::Queue { queue, head, status }, _) if !active.is_broken => {
+                (queue, head, status)
+            }
+            _ => return,
+        };
+        let memory = &self.shared.memory;
+        let is_answered = memory.write_obj(status, status_at).is_ok()
             && active.queues[queue]
                 .as_mut()
                 .is_some_and(|ring| ring.add_used(memory, head, written + 1).is_ok());
@@ -361,6 +370,6 @@ impl<'a> Worker<'a> {
     fn break_queue(&mut self, active: &mut Active, why: &str) {
         self.executor.warn(why);
         active.is_broken = true;
-        self.shared.link.set_needs_reset();
+        self.shared.link().inspect(|link| link.set_needs_reset());
     }
 }

@@ -1,0 +1,80 @@
+//! The source of requests for a disk that is not a virtio device.
+//!
+//! An emulated controller puts requests into the inbox, and the worker tells it when each has ended. The inbox is
+//! never saved: the controller knows which of its commands are incomplete, and submits them again after a restore.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use super::{Block, Origin, Request, Source};
+
+/// The owner of the disks of a bus other than virtio.
+pub trait DiskController: Send + Sync {
+    /// A disk is new on the bus.
+    fn attach(&self, disk: &Arc<Block>);
+    /// A disk takes the place of the one in its slot, as after a disk move. The gate is closed and nothing is in
+    /// flight. The guest must not notice.
+    fn replace(&self, disk: &Arc<Block>);
+    /// A disk leaves. When this returns, none of its requests is in flight or waits.
+    fn detach(&self, disk: &Block);
+}
+
+/// A controller that submits requests.
+pub trait Client: Send + Sync {
+    /// The request with this tag has ended. Called by the worker, inside the gate.
+    fn complete(&self, tag: u32, is_ok: bool);
+}
+
+#[derive(Default)]
+pub(super) struct Inbox {
+    requests: Mutex<VecDeque<(Origin, Request)>>,
+    client: Mutex<Option<Weak<dyn Client>>>,
+}
+
+impl Inbox {
+    pub fn pop(&self) -> Option<(Origin, Request)> {
+        lock(&self.requests).pop_front()
+    }
+
+    pub fn complete(&self, tag: u32, is_ok: bool) {
+        let client = lock(&self.client).as_ref().and_then(Weak::upgrade);
+        if let Some(client) = client {
+            client.complete(tag, is_ok);
+        }
+    }
+}
+
+/// These do nothing on a virtio disk.
+impl Block {
+    /// Names the controller that is told of completed requests.
+    pub fn set_client(&self, client: Weak<dyn Client>) {
+        if let Source::Inbox(inbox) = &self.shared.source {
+            *lock(&inbox.client) = Some(client);
+        }
+    }
+
+    /// Queues a request. The caller has checked it against the disk's size, and bounds how many it queues.
+    pub fn submit(&self, tag: u32, request: Request) {
+        if let Source::Inbox(inbox) = &self.shared.source {
+            lock(&inbox.requests).push_back((Origin::Inbox { tag }, request));
+            let _rung = self.shared.doorbell.write(1);
+        }
+    }
+
+    /// Drops the requests that wait, and waits for those in flight. Those still complete, so the caller must not
+    /// hold a lock that its [`Client::complete`] takes.
+    pub fn cancel(&self) {
+        let Source::Inbox(inbox) = &self.shared.source else { return };
+        lock(&inbox.requests).clear();
+        self.shared.is_resetting.store(true, Ordering::SeqCst);
+        if let Some(active) = self.shared.active().as_mut() {
+            active.again.clear();
+        }
+        self.shared.is_resetting.store(false, Ordering::SeqCst);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
