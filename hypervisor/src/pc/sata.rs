@@ -1,0 +1,22 @@
+//! The AHCI controller at 00:01.1, with the CD drive and the SATA disks.
+
+use std::sync::Arc;
+
+use bellwether_types::vm::DiskBus;
+
+use super::Board;
+use crate::devices::ahci::Ahci;
+use crate::layout::SLOT_PIIX;
+
+const FUNCTION: u8 = 1;
+
+pub(super) fn attach(board: &mut Board<'_>) {
+    let line = board.pci.intx(SLOT_PIIX, 1);
+    let ahci = Ahci::new(board.ram.memory().clone(), Arc::clone(board.gate), line);
+    for bus in [DiskBus::Cdrom, DiskBus::Sata] {
+        board.plugs.connect(bus, Arc::clone(&ahci) as _);
+    }
+    board.pci.set_function(SLOT_PIIX, FUNCTION, Some(Arc::clone(&ahci) as _));
+    board.add(Arc::clone(&ahci));
+    board.on_wake(move || ahci.wake());
+}
