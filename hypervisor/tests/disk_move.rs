@@ -15,14 +15,18 @@ use crate::common::{Config, LONG, Vmm, assert_refused, disk};
 const BYTES: u64 = 8 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-async fn mirror(vmm: &mut Vmm, verb: Verb, paths: [&Path; 2]) -> Result<MirrorDiskReply, Status> {
+pub async fn mirror(
+    vmm: &mut Vmm,
+    verb: Verb,
+    paths: [&Path; 2],
+) -> Result<MirrorDiskReply, Status> {
     let [from, to] = paths.map(|path| path.display().to_string());
     let request = MirrorDiskRequest { verb: verb.into(), from, to, bytes_per_s: 0 };
     let reply = timeout(LONG, vmm.client.mirror_disk(request)).await.expect("the driver hangs");
     reply.map(tonic::Response::into_inner)
 }
 
-async fn copy(vmm: &mut Vmm, paths: [&Path; 2]) -> Result<(), Status> {
+pub async fn copy(vmm: &mut Vmm, paths: [&Path; 2]) -> Result<(), Status> {
     let ready = async {
         while !mirror(vmm, Verb::Copy, paths).await?.ready {
             tokio::time::sleep(POLL_INTERVAL).await;

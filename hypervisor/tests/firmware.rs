@@ -23,7 +23,7 @@ fn config(bootable: &Path) -> Config {
 
 /// The number of the next sector that the loader prints. The console of the firmware writes control
 /// sequences between the lines, and whoever opens it may find itself in the middle of one.
-async fn next_sector(console: &mut Console) -> usize {
+pub async fn next_sector(console: &mut Console) -> usize {
     let is_whole = |line: &str| line.contains("sector ") && line.ends_with(" of the disk");
     let line = console.wait_until("a sector", is_whole).await;
     let number = line.split_whitespace().rev().nth(3).unwrap();

@@ -3,29 +3,45 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a panic is how a target reports")]
 
+mod ahci;
 mod backup;
+mod chipset;
 mod device_state;
 mod driver;
+mod flash;
 mod fw_cfg;
 mod guest_agent;
 mod input;
 mod kernel;
+mod legacy;
 mod pci;
 mod qcow2;
 mod queues;
+mod rfb;
 mod state_file;
 mod state_sums;
+mod tpm;
+mod vga;
 
 // Parts of other crates' tests.
 #[allow(dead_code)]
 #[path = "../../../hypervisor/tests/attack/mod.rs"]
 mod attack;
 #[allow(dead_code)]
+#[path = "../../../hypervisor/tests/sata/hba.rs"]
+mod hba;
+#[allow(dead_code)]
 #[path = "../../../crates/guest-agent/tests/services/rig.rs"]
 mod rig;
 #[allow(dead_code)]
 #[path = "../../../crates/guest-agent/tests/services/scripted.rs"]
 mod scripted;
+#[allow(dead_code)]
+#[path = "../../../crates/screen/tests/rfb/session.rs"]
+mod session;
+#[allow(dead_code)]
+#[path = "../../../crates/screen/tests/rfb/viewer.rs"]
+mod viewer;
 
 use queues::{Queues, block, net, simple, vsock};
 use tempfile::TempDir;
@@ -44,19 +60,28 @@ pub const NET: &str = "net";
 /// Sets up the target of this name. Each has a file in `corpus/`.
 pub fn target(name: &str) -> Box<dyn Target> {
     match name {
+        "ahci" => Box::new(ahci::Controller::new()),
         "backup" => Box::new(backup::Backups::new()),
         "balloon" => Box::new(Queues::new(simple::Balloons::new)),
         "block" => Box::new(Queues::new(block::Disks::new)),
+        "chipset" => Box::new(chipset::Chipset),
         "device-state" => Box::new(device_state::DeviceState::new()),
+        "e1000" => Box::new(legacy::e1000::Rings::new()),
+        "flash" => Box::new(flash::Variables::new()),
         "fw-cfg" => Box::new(fw_cfg::Firmware::new()),
         "guest-agent" => Box::new(guest_agent::Answers),
         "kernel" => Box::new(kernel::Kernels::new()),
         NET => Box::new(Queues::new(net::Nic::new)),
         "pci" => Box::new(pci::Pci::new()),
         "ports" => Box::new(Queues::new(simple::Console::new)),
+        "ps2" => Box::new(legacy::ps2::Controllers),
         "qcow2" => Box::new(qcow2::Images::new()),
+        "rfb" => Box::new(rfb::Viewers),
         "rng" => Box::new(Queues::new(simple::Entropy::new)),
         "state-file" => Box::new(state_file::StateFiles::new()),
+        "vga" => Box::new(vga::Adapter::new()),
+        "tpm" => Box::new(tpm::Tpm),
+        "uhci" => Box::new(legacy::uhci::Schedules::new()),
         "vsock" => Box::new(Queues::new(vsock::Sockets::new)),
         _ => panic!("there is no fuzz target `{name}`; tests/fuzz/corpus has a file for each"),
     }

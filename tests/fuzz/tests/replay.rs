@@ -50,11 +50,15 @@ macro_rules! replay {
 }
 
 mod files_and_answers {
-    replay!(backup, fw_cfg, guest_agent, kernel, qcow2, state_file);
+    replay!(ahci, backup, chipset, fw_cfg, guest_agent, kernel, qcow2, rfb, state_file, tpm, vga);
+}
+
+mod legacy_devices {
+    replay!(e1000, ps2, uhci);
 }
 
 mod on_kvm {
-    replay!(balloon, block, device_state, pci, ports, rng, vsock);
+    replay!(balloon, block, device_state, flash, pci, ports, rng, vsock);
 
     #[test]
     fn net() {
