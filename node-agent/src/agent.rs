@@ -17,6 +17,7 @@ use bellwether_proto::v1::host_commands_server::HostCommandsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
+use bellwether_proto::v1::host_screens_server::HostScreensServer;
 use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
@@ -102,6 +103,8 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let heartbeat = HeartbeatTask::new(Arc::clone(&node), registry, handover_after);
     let processor = capacity::processor(&node.launcher.vmm).await;
     capabilities.extend(own_capabilities(&config));
+    let (update_capabilities, capabilities) = tokio::sync::watch::channel(capabilities);
+    let vmm = node.launcher.vmm.clone();
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
         .with_told_controllers(told)
@@ -112,6 +115,9 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         () = renewal.run() => anyhow::bail!("the lease renewal task exited"),
         () = heartbeat.run() => anyhow::bail!("the heartbeat task exited"),
         () = recoveries => anyhow::bail!("the task that watches for a recovery exited"),
+        () = capacity::follow_packages(&vmm, update_capabilities) => {
+            anyhow::bail!("the task that watches for new packages exited")
+        }
         () = ceph.run() => anyhow::bail!("the Ceph task exited"),
         signal = shutdown_signal() => {
             let name = signal?;
@@ -136,6 +142,7 @@ fn services(
     let commands = CommandsService::new(Arc::clone(node), config, data_dir);
     Routes::default()
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
+        .add_service(guarded(HostScreensServer::new(AgentService::new(Arc::clone(registry)))))
         .add_service(guarded(HostFilesServer::new(host_files)))
         .add_service(guarded(
             HostBackupsServer::new(backups)
@@ -159,6 +166,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::IDENTITY,
         capability::HANDOVER_HOLD,
         capability::HOST_COMMANDS,
+        capability::PC_HARDWARE,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bellwether_types::{Processor, capability};
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
+use tokio::sync::watch;
 
 use crate::config::AgentConfig;
 
@@ -51,6 +52,32 @@ pub async fn capabilities(vmm: &Path) -> Vec<String> {
     }
 }
 
+/// The capabilities that come and go with the host's packages.
+const OF_PACKAGES: [&str; 4] =
+    [capability::UEFI, capability::VGA_BIOS, capability::NETWORK_BOOT, capability::TPM];
+const PACKAGES_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Keeps the capabilities up to date as packages are installed and removed. It never returns.
+pub async fn follow_packages(vmm: &Path, capabilities: watch::Sender<Vec<String>>) {
+    let has_pc = capabilities.borrow().iter().any(|name| name == capability::MACHINE_PC_1);
+    if !has_pc {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(PACKAGES_INTERVAL).await;
+        if let Ok(now) = ask(vmm, "capabilities").await {
+            capabilities.send_modify(|known| update_packages(known, now));
+        }
+    }
+}
+
+/// The other capabilities stay: the agent has set itself up by those that it found at its start.
+fn update_packages(known: &mut Vec<String>, now: Vec<String>) {
+    let is_of_package = |name: &String| OF_PACKAGES.contains(&name.as_str());
+    known.retain(|name| !is_of_package(name));
+    known.extend(now.into_iter().filter(is_of_package));
+}
+
 #[derive(Debug, thiserror::Error)]
 enum NoAnswer {
     #[error("{0}")]
@@ -91,6 +118,14 @@ pub(crate) fn meminfo_kib(meminfo: &str, key: &str) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_capabilities_of_packages_change() {
+        let names = |text: &str| Vec::from_iter(text.split(' ').map(String::from));
+        let mut known = names("jail uefi volumes");
+        update_packages(&mut known, names("tpm state:new"));
+        assert_eq!(known, names("jail volumes tpm"));
+    }
 
     #[test]
     fn the_reserve_is_taken_off() {

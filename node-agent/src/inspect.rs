@@ -8,7 +8,7 @@ use std::path::Path;
 use bellwether_claim::DiskLock;
 use bellwether_image::Qcow2;
 use bellwether_types::text::shell_word;
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Firmware, NVRAM_BYTES, NicSpec, VmSpec};
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 
 use crate::own_files::OwnFiles;
@@ -19,6 +19,9 @@ const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 /// A bzImage has this, and this offset.
 const LINUX_MAGIC: [u8; 4] = *b"HdrS";
 const LINUX_MAGIC_AT: u64 = 0x202;
+/// The first volume descriptor of an ISO 9660 or a UDF file system has one of these, at this offset.
+const ISO_MAGICS: [[u8; 5]; 2] = [*b"CD001", *b"BEA01"];
+const ISO_MAGIC_AT: u64 = 16 * 2048 + 1;
 
 /// Everything that is wrong, each as a sentence for the administrator.
 pub fn problems(
@@ -67,7 +70,9 @@ fn kernel_problem(spec: &VmSpec) -> Result<(), String> {
 }
 
 fn firmware_problem(spec: &VmSpec) -> Result<(), String> {
-    if BIOS_PATHS.iter().any(|path| Path::new(path).is_file()) {
+    // The cluster learns from this node's capabilities whether it has OVMF.
+    let is_uefi = spec.options.hardware.firmware == Firmware::Uefi;
+    if is_uefi || BIOS_PATHS.iter().any(|path| Path::new(path).is_file()) {
         return Ok(());
     }
     let remedy = "install the package `seabios`, or configure a kernel for the VM";
@@ -143,6 +148,7 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
             .map_err(|error| problem(format!("cannot be written: {error}")))?;
     }
     let bytes = file.seek(SeekFrom::End(0)).map_err(|error| problem(error.to_string()))?;
+    bus_problem(disk.options.bus, &file, bytes).map_err(problem)?;
     if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
         return Err(problem(format!(
             "is {bytes} bytes; the size of a raw disk must be a non-zero multiple of {SECTOR_BYTES}"
@@ -154,6 +160,23 @@ fn disk_problem(spec: &VmSpec, disk: &DiskSpec) -> Result<(), String> {
     }
     let dir = disk.path.parent().unwrap_or(Path::new("/"));
     arbiter_problem(dir).map_err(problem)
+}
+
+/// Whether the file suits a CD drive, or can hold the NVRAM.
+fn bus_problem(bus: DiskBus, file: &File, bytes: u64) -> Result<(), String> {
+    let is_iso = || {
+        let mut magic = [0; 5];
+        file.read_exact_at(&mut magic, ISO_MAGIC_AT).is_ok() && ISO_MAGICS.contains(&magic)
+    };
+    match bus {
+        DiskBus::Cdrom if !is_iso() => {
+            Err("is not an ISO image; unpack it if it is compressed, or attach it as a disk".into())
+        }
+        DiskBus::Nvram if bytes != NVRAM_BYTES => Err(format!(
+            "is {bytes} bytes, and an NVRAM disk has {NVRAM_BYTES}; leave it out, and the cluster creates one"
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Names that mean the same device on every host, and after each boot.

@@ -16,7 +16,7 @@ use crate::config::AgentConfig;
 use crate::runtime_dir::Home;
 
 const CPU_WEIGHT_DEFAULT: u32 = 100;
-/// For the VMM's code, threads and buffers, and the kernel's page tables.
+/// For the VMM's code, threads and buffers, the kernel's page tables, video memory, firmware and swtpm.
 const MEMORY_BASE_BYTES: u64 = 1 << 30;
 /// The workers of an io_uring count as tasks.
 const TASKS_BASE: u32 = 4096;

@@ -67,7 +67,7 @@ pub struct Renewal {
     pub capacity: Capacity,
     /// What the VMM says that this host can show to guests.
     pub processor: Option<Processor>,
-    pub capabilities: Vec<String>,
+    pub capabilities: watch::Receiver<Vec<String>>,
     ceph: Arc<Ceph>,
     tls: Reloadable<Arc<ClientConfig>>,
     rotation: Rotation<KnownController>,
@@ -103,7 +103,7 @@ impl Renewal {
             data_dir,
             capacity,
             processor: None,
-            capabilities: Vec::new(),
+            capabilities: watch::channel(Vec::new()).1,
             tls,
             rotation,
             told: watch::channel(Vec::new()).1,
@@ -129,8 +129,12 @@ impl Renewal {
         Self { ceph, ..self }
     }
 
-    pub fn with_capabilities(self, capabilities: Vec<String>) -> Self {
+    pub fn with_capabilities(self, capabilities: watch::Receiver<Vec<String>>) -> Self {
         Self { capabilities, ..self }
+    }
+
+    fn capabilities(&self) -> Vec<String> {
+        self.capabilities.borrow().clone()
     }
 
     /// Runs for as long as the agent.
@@ -264,7 +268,7 @@ impl Renewal {
             processor: self.processor.as_ref().map(v1::Processor::from),
             // It asks for no lease: whoever waits for one waits for the next answer.
             nonce: self.node.session.request().nonce,
-            capabilities: self.capabilities.clone(),
+            capabilities: self.capabilities(),
         };
         let reply = answered(self.answer_max(), client.register(request)).await?;
         if !reply.known_boot_id.is_empty() {
@@ -299,7 +303,7 @@ impl Renewal {
                 .node
                 .session
                 .access(self.node.owner_fencing.report(self.node.session.storage())),
-            capabilities: self.capabilities.clone(),
+            capabilities: self.capabilities(),
         };
         self.ceph.report(&mut request);
         let reply = answered(self.answer_max(), client.renew(request)).await?;

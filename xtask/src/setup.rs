@@ -38,7 +38,9 @@ pub struct Args {
 const PACKAGES: [(&str, &[&str]); 1] = [("cc", &["gcc", "libc6-dev"])];
 /// What only tests need: the reference implementations of ACPI tables and of qcow2, firmware, boot loaders, and
 /// the programs that networks, seeds, imports and guest services are tested against.
-const TEST_PACKAGES: [(&str, &[&str]); 16] = [
+const TEST_PACKAGES: [(&str, &[&str]); 19] = [
+    ("vncsnapshot", &["vncsnapshot"]),
+    ("swtpm", &["swtpm"]),
     ("/usr/sbin/nft", &["nftables"]),
     ("/usr/sbin/dnsmasq", &["dnsmasq-base"]),
     ("/usr/sbin/qemu-ga", &["qemu-guest-agent"]),
@@ -54,6 +56,7 @@ const TEST_PACKAGES: [(&str, &[&str]); 16] = [
     ("grub-mkimage", &["grub-common"]),
     ("/usr/lib/grub/i386-pc/boot.img", &["grub-pc-bin"]),
     ("mke2fs", &["e2fsprogs"]),
+    ("/usr/share/OVMF/OVMF_CODE_4M.fd", &["ovmf"]),
     SEABIOS,
 ];
 /// Not a program, but a file that is looked for where it is.
@@ -74,7 +77,8 @@ const LAB_PACKAGES: [(&str, &[&str]); 12] = [
     SEABIOS,
 ];
 /// What only Linux guests need.
-const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
+const LINUX_PACKAGES: [(&str, &[&str]); 11] = [
+    ("swtpm", &["swtpm"]),
     (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("busybox", &["busybox-static"]),
     ("lz4", &["lz4"]),

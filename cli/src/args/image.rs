@@ -10,7 +10,7 @@ use super::{DeleteVolumeArgs, FetchArgs, volume_name};
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
-    /// Import a disk image from a file or URL
+    /// Import a disk image or an ISO from a file or URL
     ///
     /// The image is downloaded, verified, decompressed (xz, gzip, zstd) and converted on this machine, and then
     /// uploaded, so no storage needs to be mounted here. Temporary files go to $TMPDIR or /var/tmp. Every format
@@ -21,6 +21,7 @@ pub enum ImageCommand {
     #[command(after_help = "Examples:\n  \
         bell image import debian-12-genericcloud-amd64.qcow2 --name debian\n  \
         bell image import https://example.org/appliance.raw.xz --name appliance\n  \
+        bell image import debian-12-amd64-netinst.iso --name debian-netinst\n  \
         bell image import patched.qcow2 --with base.qcow2 --name patched")]
     Import(ImageImportArgs),
     /// List the images
@@ -28,7 +29,8 @@ pub enum ImageCommand {
     List,
     /// Delete an image
     ///
-    /// Disks that were created from it are independent copies, and keep working.
+    /// Disks that were created from it are independent copies, and keep working. An ISO cannot be deleted while it is
+    /// in a CD drive.
     #[command(after_help = "Example:\n  bell image delete debian --yes")]
     Delete(DeleteVolumeArgs),
 }
@@ -37,7 +39,7 @@ pub enum ImageCommand {
 pub struct ImageImportArgs {
     #[command(flatten)]
     pub fetch: FetchArgs,
-    /// A name for the image, for `bell vm create --image`
+    /// A name for the image, for `bell vm create --image` or `--cdrom`
     #[arg(long, value_name = "NAME", value_parser = volume_name)]
     pub name: String,
     /// Its format after decompression: raw, qcow2, vhd (or vpc), vhdx, vmdk or vdi [default: detected]

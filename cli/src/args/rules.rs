@@ -6,7 +6,7 @@ use bellwether_proto::v1;
 use bellwether_types::{Arbiter, CpuModel, Failback, PreCopy, RestartPolicy};
 use clap::Args;
 
-use super::VmEditArgs;
+use super::{PcSettings, VmEditArgs};
 use crate::parse;
 
 /// The value that clears a list.
@@ -143,6 +143,8 @@ pub struct HardwareArgs {
     /// Split-brain protection when the VM's node loses its lease: storage or lease; see `bell vm create --help`
     #[arg(long, value_name = "ARBITER", value_parser = parse::arbiter)]
     pub arbiter: Option<Arbiter>,
+    #[command(flatten)]
+    pub pc: PcSettings,
 }
 
 impl HardwareArgs {
@@ -160,7 +162,7 @@ impl HardwareArgs {
             oem_strings: (!self.oem_strings.is_empty())
                 .then(|| v1::OemStrings { strings: listed(&self.oem_strings) }),
             arbiter: self.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
-            ..v1::HardwareChanges::default()
+            ..self.pc.changes()
         }
     }
 }

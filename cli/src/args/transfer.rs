@@ -7,10 +7,13 @@ use bellwether_import::{Checksum, Location};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
+use super::ImportHardwareArgs;
+
 /// Export a VM that is not running as an OVA file
 ///
-/// The OVA has the VM's name, vCPUs, memory, NICs and disks (as streamOptimized VMDK). It leaves out the cloud-init
-/// seed, a kernel file, checkpoints, saved memory, MAC addresses and placement rules.
+/// The OVA has the VM's name, vCPUs, memory, hardware settings, NICs and disks (as streamOptimized VMDK). It leaves
+/// out the cloud-init seed, a kernel file, the CD, UEFI variables, TPM state, checkpoints, saved memory, MAC addresses
+/// and placement rules.
 ///
 /// The disks are downloaded, so no storage needs to be mounted here. This needs qemu-img, and space for temporary
 /// files in $TMPDIR or /var/tmp. The file appears only when it is complete.
@@ -27,7 +30,10 @@ pub struct ExportArgs {
 /// Create a VM from an OVA file or URL
 ///
 /// The VM gets the appliance's vCPUs, memory, NICs and disks, and is left stopped. The disks become the managed disks
-/// NAME-0, NAME-1 and so on. The guest needs a BIOS boot loader and virtio drivers.
+/// NAME-0, NAME-1 and so on.
+///
+/// The OVA's firmware, controllers, NIC types and operating system decide whether the VM gets UEFI, a display, a TPM,
+/// SATA disks and e1000 NICs. The command prints its choice, and the hardware options override it.
 ///
 /// This needs qemu-img, and space for temporary files in $TMPDIR or /var/tmp. If the import fails or is cancelled,
 /// the disks that it created are deleted.
@@ -46,6 +52,8 @@ pub struct VmImportArgs {
     /// The network for its NICs [default: `default`, if it exists]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
+    #[command(flatten)]
+    pub hardware: ImportHardwareArgs,
 }
 
 // Where an import gets its file. A doc comment here would become the help of the commands that include it.

@@ -43,7 +43,7 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
         session.output.note("this is an OVA, so it becomes a VM rather than an image");
         let disks = Destination::new(&cluster, Kind::Disk, storage, &source);
         let plan = Plan::check(&cluster, disks, Some(name), None).await?;
-        return plan.import(session, &mut local, image).await;
+        return plan.import(session, &mut local, image, &Default::default()).await;
     }
     let raw = local.run(move |job| image.to_raw(job, format, &companions)).await?;
     let bytes = raw.bytes();

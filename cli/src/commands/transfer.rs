@@ -2,6 +2,7 @@
 
 pub(super) mod appliance;
 mod export;
+mod hardware;
 pub(super) mod upload;
 
 use bellwether_import::fetch;
@@ -16,11 +17,12 @@ use crate::args::{FetchArgs, VmImportArgs};
 use crate::exit::Failure;
 
 pub async fn import(session: &Session<'_>, args: VmImportArgs) -> Result<(), Failure> {
-    let VmImportArgs { fetch: FetchArgs { source, checksum }, name, storage, network } = args;
+    let VmImportArgs { fetch: FetchArgs { source, checksum }, name, storage, network, hardware } =
+        args;
     let cluster = session.cluster()?;
     let disks = Destination::new(&cluster, Kind::Disk, storage, &source);
     let plan = Plan::check(&cluster, disks, name, network).await?;
     let mut local = Local::new(session, format!("import `{source}`"))?;
     let archive = local.run(move |job| fetch(job, &source, checksum.as_ref())).await?;
-    plan.import(session, &mut local, archive).await
+    plan.import(session, &mut local, archive, &hardware).await
 }

@@ -149,12 +149,31 @@ fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     for text in &spec.oem_strings {
         sheet.add("OEM string", text.clone());
     }
+    if let Some(hardware) = &spec.hardware {
+        pc_hardware(sheet, hardware, spec.kernel.is_empty());
+    }
+}
+
+fn pc_hardware(sheet: &mut Sheet, hardware: &v1::Hardware, has_firmware: bool) {
+    let only = |is_shown: bool, text: &str| if is_shown { text.to_owned() } else { String::new() };
+    sheet
+        .add("Machine type", hardware.machine.clone())
+        .add("Firmware", only(has_firmware, &hardware.firmware))
+        .add("Boot order", hardware.boot_order.join(", "))
+        .add("Display", hardware.display.clone())
+        .add("TPM", only(hardware.tpm, "2.0"))
+        .add("Hyper-V", only(hardware.hyperv, "enlightenments on"));
 }
 
 fn devices(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     for disk in &spec.disks {
         let (path, notes) = (&disk.path, disk_notes(disk));
         match vm.managed_disks.get(path) {
+            _ if disk.bus == "cdrom" && vm.cdrom_image.is_empty() => sheet.add("CD", path.clone()),
+            _ if disk.bus == "cdrom" => {
+                sheet.add("CD", format!("image {} at {path}", vm.cdrom_image))
+            }
+            _ if disk.bus == "nvram" => sheet.add("NVRAM", path.clone()),
             Some(name) => sheet.add("Disk", format!("{name} at {path} ({notes})")),
             None if !vm.seed.is_empty() && *path == vm.seed => {
                 sheet.add("Disk", format!("cloud-init seed at {path} ({notes})"))
@@ -268,6 +287,7 @@ fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
     let notes = [
         note(!mac.is_empty(), mac),
         note(!attached.address.is_empty(), attached.address.clone()),
+        note(nic.model == "e1000", "e1000".into()),
         note(nic.vlan > 0, format!("VLAN {}", nic.vlan)),
         note(nic.mbit_s > 0, format!("{} Mbit/s", nic.mbit_s)),
         note(nic.spoofing == "allow", "allows spoofing".into()),
@@ -289,6 +309,7 @@ fn disk_notes(disk: &v1::Disk) -> String {
     let limit = |most: u32, unit| note(most > 0, format!("{most} {unit}"));
     let notes = [
         Some(disk.format.clone()),
+        note(disk.bus == "sata", "SATA".into()),
         note(disk.read_only, "read-only".into()),
         note(!disk.serial.is_empty(), format!("serial {}", disk.serial)),
         note(disk.on_error == "report", "reports errors".into()),

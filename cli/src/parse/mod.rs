@@ -3,6 +3,7 @@
 mod backup;
 mod devices;
 mod dr;
+mod hardware;
 
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartP
 pub use self::backup::{backup_id, bytes_per_s, first_instant_ms, instant_ms, time_zone};
 pub use self::devices::{DiskArg, DiskSource, ManagedDisk, NicArg, disk, nic};
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
+pub use self::hardware::{
+    BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, nic_model,
+};
 
 /// The longest host name. The cluster's own names are shorter.
 const NAME_BYTES_MAX: usize = 253;

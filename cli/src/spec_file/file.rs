@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use bellwether_input::{from_json, from_toml, has_extension, read_text};
 use bellwether_proto::v1;
 use bellwether_types::RestartPolicy;
-use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, NicSpec};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::hardware::HardwareEntry;
 use super::{invalid, word};
 use crate::args::{CloudInitArgs, StaticAddressArgs};
 use crate::exit::Failure;
@@ -52,6 +53,9 @@ pub struct SpecFile {
     pub downtime_ms: Option<u32>,
     pub image: Option<String>,
     pub disk_size: Option<NumberOrText>,
+    pub disk_bus: Option<String>,
+    pub cdrom: Option<String>,
+    pub hardware: Option<HardwareEntry>,
     pub storage: Option<String>,
     pub pool: Option<String>,
     pub cloud_init: CloudInitEntry,
@@ -92,6 +96,7 @@ pub struct DiskEntry {
     iops: u32,
     burst_ms: u32,
     slot: Option<u32>,
+    bus: String,
 }
 
 impl DiskEntry {
@@ -112,7 +117,7 @@ impl DiskEntry {
         let disk = v1::Disk {
             path: self.path,
             format,
-            read_only: self.read_only,
+            read_only: self.read_only || self.bus == DiskBus::Cdrom.as_str(),
             serial: self.serial,
             on_error: self.on_error,
             discard: self.discard,
@@ -121,6 +126,7 @@ impl DiskEntry {
             iops: self.iops,
             burst_ms: self.burst_ms,
             slot: self.slot,
+            bus: self.bus,
         };
         DiskArg::new(managed, DiskSpec::try_from(disk).map_err(invalid)?).map_err(invalid)
     }
@@ -140,11 +146,13 @@ pub struct NicEntry {
     link: String,
     slot: Option<u32>,
     isolated: bool,
+    model: String,
 }
 
 impl NicEntry {
     pub fn into_arg(self) -> Result<NicArg, Failure> {
-        let Self { network, bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated } = self;
+        let Self { network, bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, model } =
+            self;
         let network = word(network.as_deref(), parse::name)?;
         let is_placed = !bridge.is_empty() || !tap.is_empty() || vlan != 0;
         let bridge = match network {
@@ -162,6 +170,7 @@ impl NicEntry {
             link,
             slot,
             isolated,
+            model,
             network: String::new(),
         };
         Ok(NicArg { network, spec: NicSpec::try_from(nic).map_err(invalid)? })

@@ -2,6 +2,7 @@
 
 mod cloud_init;
 mod file;
+mod hardware;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use bellwether_types::text::{excerpt, shorten};
-use bellwether_types::vm::{DiskSpec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskSpec, Hardware, MachineType, VmOptions, VmSpec};
 
 pub use self::cloud_init::{seed_warning, static_network};
 use self::file::{DiskEntry, NicEntry, NumberOrText};
@@ -36,6 +37,9 @@ pub struct Draft {
     /// Complete but for `possible_owners`, `disks` and `nics`.
     pub spec: VmSpec,
     pub disks: Vec<DiskArg>,
+    pub cdrom: Option<v1::Cdrom>,
+    /// The machine type, if it was named instead of implied.
+    pub machine: Option<MachineType>,
     pub nics: Vec<NicArg>,
     /// Whether the VM gets a NIC on the network `default`, if there is one.
     pub wants_default_nic: bool,
@@ -67,17 +71,25 @@ impl Draft {
         {
             return Err(invalid(format!("the disk `{name}` is given twice")));
         }
+        self.with_stand_ins().validate().map_err(invalid)?;
+        check_lengths(self)
+    }
+
+    /// The specification with all its devices.
+    fn with_stand_ins(&self) -> VmSpec {
         let stand_in = |(index, disk): (usize, &DiskArg)| match disk.source {
             DiskSource::Path => disk.spec.clone(),
             _ => DiskSpec { path: stand_in_path(index).into(), ..disk.spec.clone() },
         };
-        let spec = VmSpec {
-            disks: self.disks.iter().enumerate().map(stand_in).collect(),
+        let cd = self.cdrom.as_ref().map(|cd| match cd.path.as_str() {
+            "" => self.cd_at(stand_in_path(self.disks.len())),
+            path => self.cd_at(path.into()),
+        });
+        VmSpec {
+            disks: self.disks.iter().enumerate().map(stand_in).chain(cd).collect(),
             nics: self.nics.iter().map(|nic| nic.spec.clone()).collect(),
             ..self.spec.clone()
-        };
-        spec.validate().map_err(invalid)?;
-        check_lengths(self)
+        }
     }
 }
 
@@ -105,8 +117,11 @@ pub fn draft_from(
     let image_disk = image_disk(args, &file)?;
     let has_image = image_disk.is_some();
     let first_boot = file.cloud_init.under(&args.cloud_init, directory)?;
-    let draft = Draft {
-        spec: base_spec(args, &file, has_image)?,
+    let (hardware, machine) = file.hardware.take().unwrap_or_default().under(&args.pc)?;
+    let mut draft = Draft {
+        spec: base_spec(args, &file, has_image, hardware)?,
+        cdrom: args.pc.cdrom.clone().or(word(file.cdrom.as_deref(), parse::cdrom)?),
+        machine,
         wants_default_nic: has_image && !args.no_nic && args.nics.is_empty() && file.nics.is_none(),
         disks: disks(args, &mut file, image_disk)?,
         nics: match args.nics.is_empty() && !args.no_nic {
@@ -129,11 +144,19 @@ pub fn draft_from(
         cloud_init: cloud_init::settings(&first_boot, has_image)?,
         edit: edit(args, &file)?,
     };
+    if machine.is_none() && draft.with_stand_ins().pc_feature().is_some() {
+        draft.spec.options.hardware.machine = MachineType::Pc1;
+    }
     draft.check()?;
     Ok(draft)
 }
 
-fn base_spec(args: &CreateArgs, file: &SpecFile, has_image: bool) -> Result<VmSpec, Failure> {
+fn base_spec(
+    args: &CreateArgs,
+    file: &SpecFile,
+    has_image: bool,
+    hardware: Hardware,
+) -> Result<VmSpec, Failure> {
     let missing = |what| move || Failure::usage(format!("the VM's {what} is missing"));
     let memory_mib = match (args.memory, &file.memory, file.memory_mib) {
         (Some(mib), _, _) => mib,
@@ -161,6 +184,7 @@ fn base_spec(args: &CreateArgs, file: &SpecFile, has_image: bool) -> Result<VmSp
             cpu: args.cpu.or(word(file.cpu.as_deref(), parse::cpu)?).unwrap_or_default(),
             oem_strings: given_or(args.oem_strings.clone(), file.oem_strings.clone()),
             memory_target_mib: args.memory_target.or(file.memory_target_mib).filter(|mib| *mib > 0),
+            hardware,
         },
     })
 }
@@ -169,7 +193,12 @@ fn base_spec(args: &CreateArgs, file: &SpecFile, has_image: bool) -> Result<VmSp
 fn image_disk(args: &CreateArgs, file: &SpecFile) -> Result<Option<DiskArg>, Failure> {
     let image = args.image.clone().or(word(file.image.as_deref(), parse::name)?);
     let size = file.disk_size.as_ref().map(NumberOrText::word);
+    let bus = args.pc.disk_bus.or(word(file.disk_bus.as_deref(), parse::disk_bus)?);
     match (image, args.disk_size.or(word(size.as_deref(), parse::disk_bytes)?)) {
+        (None, None) if bus.is_some() => Err(Failure::usage(
+            "--disk-bus is the bus of the disk that --image creates",
+        )
+        .remedy("add --image NAME, or give each disk its bus, as in --disk size=20G,bus=sata")),
         (None, None) => Ok(None),
         (None, Some(_)) => {
             Err(Failure::usage("--disk-size is the size of the disk that --image creates")
@@ -177,7 +206,9 @@ fn image_disk(args: &CreateArgs, file: &SpecFile) -> Result<Option<DiskArg>, Fai
         }
         (Some(image), bytes) => {
             let new = v1::NewDisk { image, bytes: bytes.unwrap_or(0), ..v1::NewDisk::default() };
-            Ok(Some(DiskArg { source: DiskSource::New(new), spec: DiskSpec::raw("") }))
+            let mut spec = DiskSpec::raw("");
+            spec.options.bus = bus.unwrap_or_default();
+            Ok(Some(DiskArg { source: DiskSource::New(new), spec }))
         }
     }
 }

@@ -33,6 +33,34 @@ fn options_make_a_specification() {
 }
 
 #[test]
+fn every_setting_of_a_pc_selects_that_machine_type() {
+    let plain = "bell vm create web --memory 512M --disk size=1G";
+    assert!(!draft(&create(plain)).unwrap().spec.options.hardware.is_pc());
+    for setting in [
+        "--firmware uefi",
+        "--display vga",
+        "--cdrom debian",
+        "--boot-order network,disk",
+        "--tpm",
+        "--hyperv",
+        "--disk size=1G,bus=sata",
+        "--image debian --disk-bus sata",
+        "--nic network=lan,model=e1000",
+    ] {
+        let line = format!("{plain} {setting}");
+        assert!(draft(&create(&line)).unwrap().spec.options.hardware.is_pc(), "{setting}");
+        let refused = draft(&create(&format!("{line} --machine virt-1"))).unwrap_err();
+        assert!(refused.message.contains("needs the machine type pc-1"), "{}", refused.message);
+    }
+}
+
+#[test]
+fn the_cd_keeps_off_a_slot_that_a_disk_names() {
+    let line = "bell vm create web --memory 512M --disk size=1G,slot=1 --cdrom /a.iso";
+    assert_eq!(draft(&create(line)).unwrap().cd_at("/a.iso".into()).options.slot, Some(0));
+}
+
+#[test]
 fn a_disk_boots_without_a_kernel() {
     let disk = "bell vm create web --memory 512M --disk path=/d,format=raw";
     assert_eq!(draft(&create(disk)).unwrap().spec.kernel, None);

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::DiskSpec;
+use bellwether_types::vm::{DiskSpec, Hardware};
 
 use crate::catalog::Finished;
 use crate::command::Rejection;
@@ -194,6 +194,8 @@ pub struct Replacement {
     pub kernel: Option<PathBuf>,
     pub initrd: Option<PathBuf>,
     pub cmdline: String,
+    /// With the firmware, TPM and boot order that go with the disks. The VM keeps its machine type.
+    pub hardware: Hardware,
     pub volumes: Finished,
     pub restoring: Option<Restoring>,
     /// The backup, by the name of its repository. It becomes the last good one if the VM has none there.

@@ -3,7 +3,8 @@
 //! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of
 //! them in advance. A name that begins with [`STATE_PREFIX`] stands for something that this VMM writes into state
 //! files, so a VM that has run there can be migrated to or restored on only a node with the same name. A boot needs
-//! nothing, unless the VM's disks are still being restored from a backup.
+//! none of these, unless the VM's disks are still being restored from a backup. What its hardware needs is in
+//! [`crate::hardware::needs`].
 
 use std::collections::BTreeSet;
 
@@ -17,11 +18,7 @@ impl Vm {
     /// A capability that the node lacks, and needs to resume this VM's memory or to fill its disks.
     /// A running VM that is not `migrating` is being placed for a failover, in which it boots.
     pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
-        let has_memory = match self.place {
-            Place::Runner(_) => migrating,
-            Place::Sealed { .. } => true,
-            Place::Stopped | Place::Revoked(_) => false,
-        };
+        let has_memory = self.resumes(migrating);
         let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
         // An older VMM would take the missing blocks for zeros.
         let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
@@ -30,6 +27,15 @@ impl Vm {
         let for_pause =
             (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
         lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
+    }
+
+    /// Whether its guest resumes on the node that is being chosen, instead of booting there.
+    pub(crate) fn resumes(&self, migrating: bool) -> bool {
+        match self.place {
+            Place::Runner(_) => migrating,
+            Place::Sealed { .. } => true,
+            Place::Stopped | Place::Revoked(_) => false,
+        }
     }
 
     /// Whether its memory comes from the migration of a paused VM, so that whoever loads it must not run the guest.

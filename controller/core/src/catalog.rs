@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bellwether_types::network::FirewallRule;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
 use bellwether_types::{Epoch, NodeId, VmId};
 
 use crate::command::Rejection;
@@ -60,6 +60,8 @@ pub enum VolumeKind {
     Snapshot,
     /// A kernel or initrd that was restored from a backup. It is deleted when no VM has it.
     Kernel,
+    /// A VM's UEFI variables and TPM state. It is deleted when no VM has it.
+    Nvram,
 }
 
 impl VolumeKind {
@@ -70,7 +72,13 @@ impl VolumeKind {
             Self::Seed => "seed",
             Self::Snapshot => "snapshot",
             Self::Kernel => "kernel",
+            Self::Nvram => "nvram",
         }
+    }
+
+    /// The kind of the volume for a copy of this disk.
+    pub fn for_copy_of(disk: &DiskSpec) -> Self {
+        if disk.options.bus == DiskBus::Nvram { Self::Nvram } else { Self::Disk }
     }
 
     /// Whether operators refer to such a volume by its name.

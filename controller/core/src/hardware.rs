@@ -12,18 +12,20 @@
 //! ```
 //!
 //! A separate task hotplugs disks and NICs into and out of a running VM (`apply/plug.rs`). `Vm::spec` is then updated
-//! from the devices that the VMM reports.
+//! from the devices that the VMM reports. Inserting or ejecting a CD is hotplug too; SATA and NVRAM disks wait.
 //!
 //! An automatic restart applies no pending change: a VM that crashed or lost its node restarts with the same
 //! hardware, and so fits the capacity that was reserved for it.
 
+pub mod drives;
+pub mod needs;
 mod revert;
 pub mod sharing;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
+use bellwether_types::vm::{BootDevice, DiskBus, DiskSpec, Display, Firmware, NicSpec, VmSpec};
 use bellwether_types::{Arbiter, CpuModel, DISKS_MAX, Mac, NICS_MAX, VmId};
 
 use crate::command::{Rejection, RejectionKind};
@@ -52,6 +54,11 @@ pub enum HardwareChange {
     OemStrings(Vec<String>),
     /// The balloon target. It applies immediately. None: the guest may use all its memory.
     MemoryTarget(Option<u64>),
+    Firmware(Firmware),
+    Display(Display),
+    Tpm(bool),
+    Hyperv(bool),
+    BootOrder(Vec<BootDevice>),
 }
 
 /// The disks and NICs that a VMM has, by path and MAC address.
@@ -83,6 +90,11 @@ enum Subject<'a> {
     Cpu,
     OemStrings,
     MemoryTarget,
+    Firmware,
+    Display,
+    Tpm,
+    Hyperv,
+    BootOrder,
 }
 
 impl HardwareChange {
@@ -101,6 +113,21 @@ impl HardwareChange {
             Self::Cpu(_) => Subject::Cpu,
             Self::OemStrings(_) => Subject::OemStrings,
             Self::MemoryTarget(_) => Subject::MemoryTarget,
+            Self::Firmware(_) => Subject::Firmware,
+            Self::Display(_) => Subject::Display,
+            Self::Tpm(_) => Subject::Tpm,
+            Self::Hyperv(_) => Subject::Hyperv,
+            Self::BootOrder(_) => Subject::BootOrder,
+        }
+    }
+
+    /// Whether it is about hardware that only the machine type `pc-1` has.
+    pub(crate) fn is_about_pc(&self) -> bool {
+        match self {
+            Self::Firmware(_) | Self::Display(_) | Self::BootOrder(_) => true,
+            Self::Tpm(_) | Self::Hyperv(_) => true,
+            Self::AddNic(nic) | Self::SetNic(nic) => nic.options.model != Default::default(),
+            other => other.disk().is_some_and(|disk| disk.options.bus != DiskBus::Virtio),
         }
     }
 
@@ -111,12 +138,19 @@ impl HardwareChange {
 
     /// Whether it is about a device that comes or goes, which a machine that runs can get at once.
     pub fn is_pluggable(&self, vm: &Vm) -> bool {
+        let allows_it =
+            |disk: &DiskSpec| matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Cdrom);
         match self {
-            Self::AddDisk(disk) | Self::SetDisk(disk) => !has_disk(vm, &disk.path),
+            Self::AddDisk(disk) | Self::SetDisk(disk) => {
+                allows_it(disk) && !has_disk(vm, &disk.path)
+            }
             Self::AddNic(nic) | Self::SetNic(nic) => {
                 nic.mac.is_none_or(|mac| !addresses(vm).contains(&mac))
             }
-            Self::RemoveDisk(_) | Self::RemoveNic(_) => true,
+            Self::RemoveDisk(path) => {
+                vm.spec.disks.iter().all(|it| it.path != *path || allows_it(it))
+            }
+            Self::RemoveNic(_) => true,
             _ => false,
         }
     }
@@ -179,6 +213,9 @@ impl HardwareChange {
                     path.display()
                 )))
             }
+            Self::SetDisk(disk) => {
+                drives::check_same_kind(&vm.spec, &disk).map(|()| Self::SetDisk(disk))
+            }
             Self::AddNic(nic) => {
                 let mut nic = with_address(nic, vm)?;
                 let free = free_slot(nic.mac, [vm, now].map(nic_slots), NICS_MAX);
@@ -220,6 +257,11 @@ impl HardwareChange {
             Self::MemoryTarget(target) => {
                 spec.options.memory_target_mib = target.filter(|mib| *mib != spec.memory_mib);
             }
+            Self::Firmware(firmware) => spec.options.hardware.firmware = *firmware,
+            Self::Display(display) => spec.options.hardware.display = *display,
+            Self::Tpm(has) => spec.options.hardware.tpm = *has,
+            Self::Hyperv(has) => spec.options.hardware.hyperv = *has,
+            Self::BootOrder(order) => spec.options.hardware.boot_order.clone_from(order),
         }
     }
 
@@ -246,7 +288,11 @@ impl fmt::Display for HardwareChange {
             Self::Kernel(kernel) => file(f, "kernel", kernel),
             Self::Initrd(initrd) => file(f, "initrd", initrd),
             Self::Cmdline(cmdline) => write!(f, "command line `{cmdline}`"),
-            Self::AddDisk(disk) => write!(f, "add disk {}", disk.path.display()),
+            Self::AddDisk(disk) => match disk.options.bus {
+                DiskBus::Cdrom => write!(f, "insert CD {}", disk.path.display()),
+                DiskBus::Nvram => write!(f, "add NVRAM disk {}", disk.path.display()),
+                DiskBus::Virtio | DiskBus::Sata => write!(f, "add disk {}", disk.path.display()),
+            },
             Self::SetDisk(disk) => write!(f, "change the options of disk {}", disk.path.display()),
             Self::RemoveDisk(path) => write!(f, "remove disk {}", path.display()),
             Self::AddNic(nic) => write!(f, "add NIC {}", card(nic)),
@@ -257,7 +303,23 @@ impl fmt::Display for HardwareChange {
             Self::OemStrings(strings) => write!(f, "{} OEM strings", strings.len()),
             Self::MemoryTarget(Some(mib)) => write!(f, "balloon target {mib} MiB"),
             Self::MemoryTarget(None) => write!(f, "no balloon target"),
+            Self::Firmware(firmware) => write!(f, "firmware {firmware}"),
+            Self::Display(display) => write!(f, "display {display}"),
+            Self::Tpm(has) => write!(f, "TPM {}", on_off(*has)),
+            Self::Hyperv(has) => write!(f, "Hyper-V enlightenments {}", on_off(*has)),
+            Self::BootOrder(order) => write!(f, "boot order {}", order_in_words(order)),
         }
+    }
+}
+
+fn on_off(is_on: bool) -> &'static str {
+    if is_on { "on" } else { "off" }
+}
+
+fn order_in_words(order: &[BootDevice]) -> String {
+    match order {
+        [] => "default".to_owned(),
+        _ => Vec::from_iter(order.iter().map(|device| device.as_str())).join(","),
     }
 }
 
@@ -288,7 +350,11 @@ fn with_serial(mut disk: DiskSpec, others: &[DiskSpec]) -> DiskSpec {
 
 /// The slot of each disk, by its path.
 fn disk_slots(vm: &Vm) -> Vec<(&Path, usize)> {
-    let disks = vm.spec.disks.iter().enumerate();
+    slots_of(&vm.spec.disks)
+}
+
+fn slots_of(disks: &[DiskSpec]) -> Vec<(&Path, usize)> {
+    let disks = disks.iter().enumerate();
     disks.map(|(index, disk)| (disk.path.as_path(), disk.slot_at(index))).collect()
 }
 

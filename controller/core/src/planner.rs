@@ -36,6 +36,7 @@ use spread::Spread;
 pub(crate) use together::destination;
 use together::{Fit, Together};
 
+use crate::hardware::needs::{reserved_mib, unmet};
 use crate::processor::Need;
 use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::task::{Task, TaskKind};
@@ -290,7 +291,7 @@ impl<'a> Planner<'a> {
         let Candidate { node, mut used, .. } = self.nodes[index];
         // What is reserved for the VM itself is free for it.
         if self.going.get(&vm.id) == Some(&node.id) {
-            used.memory_mib = used.memory_mib.saturating_sub(vm.spec.memory_mib);
+            used.memory_mib = used.memory_mib.saturating_sub(reserved_mib(&vm.spec));
             used.vcpus = used.vcpus.saturating_sub(vm.spec.vcpus);
         }
         let name = |(_, index): (Rank, usize)| self.nodes[index].node.name.clone();
@@ -404,7 +405,7 @@ impl<'a> Candidate<'a> {
     }
 
     fn add(&mut self, vm: &Vm) {
-        self.used.memory_mib += vm.spec.memory_mib;
+        self.used.memory_mib += reserved_mib(&vm.spec);
         self.used.vcpus += vm.spec.vcpus;
         self.used.vms += 1;
         self.used.dirty_permyriad += vm.dirty_permyriad();
@@ -420,6 +421,9 @@ impl<'a> Candidate<'a> {
         if let Some(why) = demand.processor.refusal(self.processor) {
             return Err(Reason::Processor { why });
         }
+        if let Some(need) = unmet(spec, !wish.vm.resumes(wish.leaving.is_some()), node) {
+            return Err(Reason::Hardware(need));
+        }
         if let Some(capability) = wish.vm.lacking_on(node, wish.leaving.is_some()) {
             return Err(Reason::TooOld { capability: capability.to_owned() });
         }
@@ -430,13 +434,14 @@ impl<'a> Candidate<'a> {
         if let Some(group) = near.hard {
             return Err(Reason::Apart { group: group.to_owned() });
         }
+        let needed_mib = reserved_mib(spec);
         let (memory_mib, vcpus) = match demand.reserved_on == Some(node.id) {
             true => (self.used.memory_mib, self.used.vcpus),
-            false => (self.used.memory_mib + spec.memory_mib, self.used.vcpus + spec.vcpus),
+            false => (self.used.memory_mib + needed_mib, self.used.vcpus + spec.vcpus),
         };
         let free = left(node, self.used);
         if memory_mib > node.memory_mib {
-            return Err(Reason::Memory { free_mib: free.memory_mib, needed_mib: spec.memory_mib });
+            return Err(Reason::Memory { free_mib: free.memory_mib, needed_mib });
         }
         if vcpus > node.vcpus {
             return Err(Reason::Vcpus { free: free.vcpus, needed: spec.vcpus });

@@ -3,7 +3,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
-//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1` |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -14,6 +14,7 @@
 use std::collections::BTreeMap;
 
 use crate::command::{Change, Rejection};
+use crate::hardware::HardwareChange;
 use crate::state::State;
 use crate::task::StepEvent;
 
@@ -31,6 +32,8 @@ pub const ACCESS: u32 = 2;
 pub const STORAGE_FENCING: u32 = 2;
 /// From this version on, the cluster has cluster tasks, cancellation, policies, affinity, disk moves and recovery.
 pub const MAINTENANCE: u32 = 2;
+/// From this version on, VMs can have the machine type `pc-1`.
+pub const PC: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -61,6 +64,12 @@ impl Change {
             | Self::Pool(_)
             | Self::Audit(_)
             | Self::Notification(_) => ACCESS,
+            Self::CreateVm { spec, .. } if spec.options.hardware.is_pc() => PC,
+            Self::Reconfigure { hardware, .. } | Self::ReconfigureNow { hardware, .. }
+                if hardware.iter().any(HardwareChange::is_about_pc) =>
+            {
+                PC
+            }
             _ => FIRST,
         }
     }

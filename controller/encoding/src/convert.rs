@@ -236,6 +236,7 @@ wrappers! {
     Numbers: Vec<u64>,
     Texts: Vec<String>,
     Ids: Vec<Vec<u8>>,
+    BootOrder: Vec<i32>,
     Groups: BTreeMap<String, i32>,
 }
 

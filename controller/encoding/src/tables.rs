@@ -69,7 +69,8 @@ message!(VmSpec => VmSpec {
 oneof!(HardwareChange => HardwareChange in hardware_change {
     MemoryMib(mib), Vcpus(count), Kernel(path), Initrd(path), Cmdline(text), AddDisk(disk),
     SetDisk(disk), RemoveDisk(path), AddNic(nic), SetNic(nic), RemoveNic(mac), Arbiter(arbiter),
-    Cpu(model), OemStrings(strings), MemoryTarget(mib),
+    Cpu(model), OemStrings(strings), MemoryTarget(mib), Firmware(firmware), Display(display), Tpm(has),
+    Hyperv(has), BootOrder(order),
 });
 oneof!(Failback => Failback in failback { Never, Immediately, Within { from, to } });
 enumeration!(Strength { Soft, Hard });
@@ -127,7 +128,7 @@ oneof!(RunStep => RunStep in run_step { Begin, End { error }, Miss, Interrupt, R
 message!(LastBackup => LastBackup { id, at, consistency });
 message!(Correction => Correction { vm, from, to });
 message!(Restoring => Restoring { repository, backup, files, error });
-message!(Replacement => Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source });
+message!(Replacement => Replacement { disks, kernel, initrd, cmdline, hardware, volumes, restoring, source });
 oneof!(BackupChange => BackupChange in backup_change {
     AddRepository { name, repository },
     RemoveRepository { name },
@@ -148,7 +149,7 @@ oneof!(BackupChange => BackupChange in backup_change {
 
 message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_network });
 message!(Storage => Storage { path, marker });
-enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel });
+enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram });
 enumeration!(VolumeState { Creating, Ready, Deleting });
 message!(Volume => Volume { name, kind, storage, bytes, state, created_at, source, pool, peak_bytes });
 message!(CopiedAt => CopiedAt { vm, epoch });

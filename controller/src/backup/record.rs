@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use bellwether_core::catalog::{VolumeKind, VolumeState};
+use bellwether_core::hardware::drives::{self, is_cd};
 use bellwether_core::profile::{Edit, Profile};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::{rules, v1};
+use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
 use bellwether_types::{Arbiter, Mac, NodeId, VmId, VmPatch, VmRules};
 use tonic::Status;
@@ -25,20 +28,21 @@ pub fn cluster_id(state: &State) -> String {
     state.cluster.as_ref().map(|cluster| cluster.id.to_string()).unwrap_or_default()
 }
 
-/// The paths of the disks, the kernel and the initrd.
+/// The paths of the disks except the CD, the kernel and the initrd.
 pub fn paths(spec: &mut VmSpec) -> Vec<&mut PathBuf> {
-    let disks = spec.disks.iter_mut().map(|disk| &mut disk.path);
+    let disks = spec.disks.iter_mut().filter(|disk| !is_cd(disk)).map(|disk| &mut disk.path);
     disks.chain(&mut spec.kernel).chain(&mut spec.initrd).collect()
 }
 
-/// All disks, the kernel and the initrd.
+/// All disks except the CD, the kernel and the initrd.
 pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
     let source = |name: String, path: &Path, slot| v1::BackupSource {
         name,
         file: Some(file_ref(state, &path.display().to_string())),
         slot,
     };
-    let disks = vm.spec.disks.iter().enumerate().map(|(index, disk)| {
+    let disks = vm.spec.disks.iter().enumerate().filter(|(_, disk)| !is_cd(disk));
+    let disks = disks.map(|(index, disk)| {
         let slot = u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only);
         source(disk_file(index, disk), &disk.path, slot)
     });
@@ -50,7 +54,13 @@ pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
 pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     let profile = &vm.profile;
     let nics = all_nics(vm).into_iter().take(vm.spec.nics.len());
-    let disks = vm.spec.disks.iter().enumerate().map(|(index, disk)| {
+    let mut spec = vm.spec.clone();
+    let cdrom = drives::take_cd(&mut spec).map(|cd| {
+        let image = state.volume_at(&cd.path).filter(|it| it.kind == VolumeKind::Image);
+        let (image, bytes) = image.map(|it| (it.name.clone(), it.bytes)).unwrap_or_default();
+        v1::BackedUpCd { disk: Some((&cd).into()), image, bytes }
+    });
+    let disks = spec.disks.iter().enumerate().map(|(index, disk)| {
         let volume = state.volume_at(&disk.path);
         v1::BackedUpDisk {
             file: disk_file(index, disk),
@@ -59,7 +69,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         }
     });
     v1::BackedUpVm {
-        spec: Some((&vm.spec).into()),
+        spec: Some((&spec).into()),
         rules: Some(view::rules(state, vm)),
         arbiter: vm.arbiter.to_string(),
         tags: profile.tags.clone(),
@@ -71,7 +81,55 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         networks: nics.map(|(mac, _)| view::nic_network(vm, mac)).collect(),
         disks: disks.collect(),
         cluster_id: cluster_id(state),
+        cdrom,
     }
+}
+
+/// The kind of the volume for a recorded disk.
+pub fn volume_kind(disk: &DiskSpec, was: &v1::BackedUpDisk) -> VolumeKind {
+    let is_seed = disk.read_only && was.kind == VolumeKind::Seed.as_str();
+    if is_seed { VolumeKind::Seed } else { VolumeKind::for_copy_of(disk) }
+}
+
+/// Inserts the recorded CD if this cluster has an image of its name and size, or if it is a file that `may_use`
+/// accepts. Otherwise the drive stays empty, and this returns a note that says so.
+pub fn insert_cd(
+    state: &State,
+    spec: &mut VmSpec,
+    record: &v1::BackedUpVm,
+    may_use: impl FnOnce(&Path) -> bool,
+) -> Option<String> {
+    let cd = record.cdrom.as_ref()?;
+    let disk = cd.disk.clone().and_then(|disk| DiskSpec::try_from(disk).ok()).filter(is_cd);
+    let found = disk.and_then(|disk| match cd.image.as_str() {
+        "" => may_use(&disk.path).then_some(disk),
+        name => {
+            let (path, image) = state.find_volume(VolumeKind::Image, name)?;
+            let is_same = (image.state, image.bytes) == (VolumeState::Ready, cd.bytes);
+            is_same.then(|| DiskSpec { path: path.into(), ..disk })
+        }
+    });
+    let inserted = found.map(|disk| {
+        let mut with_cd = spec.clone();
+        drives::append(&mut with_cd, disk);
+        with_cd
+    });
+    let is_valid = |it: &VmSpec| it.disks.len() > spec.disks.len() && it.validate().is_ok();
+    match inserted.filter(is_valid) {
+        Some(with_cd) => *spec = with_cd,
+        None => return Some(missing_cd(&spec.name, cd)),
+    }
+    None
+}
+
+pub fn missing_cd(vm: &str, cd: &v1::BackedUpCd) -> String {
+    let what = match (cd.image.as_str(), &cd.disk) {
+        ("", Some(disk)) => format!("file {}", excerpt(&disk.path)),
+        (image, _) => format!("image {}", excerpt(image)),
+    };
+    format!(
+        "the CD drive is empty, because the {what} is not available here; insert a CD with `bell vm cdrom insert {vm}`"
+    )
 }
 
 /// What becomes of the recorded NICs.
@@ -82,7 +140,7 @@ pub enum Nics {
     Omitted,
 }
 
-/// The VM of a record, still with its old paths, and notes on what this cluster cannot give it.
+/// The VM of a record, still with its old paths and without its CD, and notes on what this cluster cannot give it.
 /// A malformed record is DATA_LOSS, with a message that the caller has to complete.
 pub fn revive(
     state: &State,
@@ -94,6 +152,9 @@ pub fn revive(
     let mut spec = VmSpec::try_from(spec)?;
     if record.disks.len() != spec.disks.len() || record.networks.len() != spec.nics.len() {
         return Err(Status::data_loss("its lists of disks or NICs differ"));
+    }
+    if spec.disks.iter().any(is_cd) {
+        return Err(Status::data_loss("it has a CD among its files"));
     }
     let old_rules = record.rules.clone().unwrap_or_default();
     let mut rules = revive_rules(state, &old_rules)?;

@@ -77,6 +77,7 @@ impl Guest {
             cpu: String::new(),
             oem_strings: Vec::new(),
             memory_target_mib: 0,
+            hardware: None,
         }
     }
 }

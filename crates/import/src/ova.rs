@@ -1,6 +1,7 @@
 //! Reads an OVA: a tar archive with an OVF descriptor, an optional manifest, and disk images (DMTF DSP0243).
 
 mod export;
+mod hardware;
 mod ovf;
 
 use std::io::{self, ErrorKind, Read};
@@ -12,6 +13,7 @@ use bellwether_types::text::excerpt;
 use tar::EntryType;
 
 pub use self::export::Export;
+pub use self::hardware::Devices;
 pub use self::ovf::Machine;
 use crate::format::signature;
 use crate::job::length;

@@ -173,7 +173,7 @@ async fn insist(world: &Shared, change: Change) {
 async fn create(world: &Shared, setup: &VmSetup) -> Told {
     let id = VmId::from_uuid(world.chance.borrow_mut().uuid());
     let patch = setup.rules.patch(|name| world.find_vm(name));
-    let spec = VmSpec {
+    let mut spec = VmSpec {
         name: setup.name.clone(),
         vcpus: setup.vcpus,
         memory_mib: setup.memory_mib,
@@ -187,6 +187,7 @@ async fn create(world: &Shared, setup: &VmSetup) -> Told {
         restart: patch.restart.unwrap_or(RestartPolicy::Restart),
         options: Default::default(),
     };
+    crate::pc::equip(world, &mut spec).await;
     let mut rules = VmRules::default();
     rules.change(patch);
     let arbiter = if setup.lease_arbiter { Arbiter::Lease } else { Arbiter::Storage };

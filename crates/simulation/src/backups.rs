@@ -101,6 +101,7 @@ fn restore(vm: &Vm, repository: String, path: String) -> (&'static str, BackupCh
         kernel: None,
         initrd: None,
         cmdline: String::new(),
+        hardware: Default::default(),
         volumes: [(path, VOLUME_BYTES)].into(),
         restoring: Some(Restoring { repository, backup, files, error: None }),
         source: Default::default(),

@@ -52,6 +52,7 @@ mod maintain;
 mod narrate;
 mod net;
 mod oracle;
+mod pc;
 mod placement;
 mod provisioning;
 mod raft;

@@ -307,6 +307,7 @@ fn cluster(rng: &mut Rng) -> Cluster {
         settings: ClusterPatch { reserve_nodes, ..ClusterPatch::default() },
         policy: Default::default(),
         is_latest: false,
+        tpm_nodes: 0,
         handover_after_ms: rng.within(1_000, 8_000),
         drift_ppm: i64::try_from(rng.below(500)).unwrap_or(0),
         equipment: Equipment::default(),

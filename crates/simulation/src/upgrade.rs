@@ -57,6 +57,7 @@ impl World {
         [STATE_DISK_FILES, PAUSED_START, NETWORKS]
             .into_iter()
             .chain(self.identities.borrow().is_some().then_some(IDENTITY))
+            .chain(crate::pc::capabilities(&self.cluster, host).iter().copied())
             .filter(|_| is_new)
             .map(String::from)
             .collect()

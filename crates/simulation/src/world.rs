@@ -227,6 +227,7 @@ impl World {
         if first {
             self.check_version(applied);
             crate::shutdown::check(self, applied);
+            crate::pc::check(self, applied);
             crate::narrate::applied(self, applied);
             crate::rotation::applied(self, applied.after);
         }

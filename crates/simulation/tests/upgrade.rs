@@ -42,3 +42,13 @@ fn memory_from_an_upgraded_node_does_not_go_to_an_old_one() {
     assert_eq!(when(&result, "and cannot resume this VM"), Some(35));
     assert!(when(&result, "VM web runs on n4").is_some_and(|at_s| at_s >= 50));
 }
+
+#[test]
+fn under_any_faults_a_vm_with_a_tpm_runs_only_on_nodes_that_have_one() {
+    for seed in 1..=8 {
+        let mut scenario = Scenario::random(seed);
+        (scenario.cluster.is_latest, scenario.cluster.tpm_nodes) = (true, 2);
+        let result = run(&scenario);
+        assert_eq!(result.verdict, Verdict::Held, "seed {seed}");
+    }
+}

@@ -35,6 +35,7 @@ mod maintain;
 mod metrics;
 mod migration_faults;
 mod notifications;
+mod pc_hardware;
 mod permissions;
 mod placement;
 mod pools;
@@ -46,6 +47,7 @@ mod recovery;
 mod removal;
 mod rest;
 mod rules;
+mod screen;
 mod security;
 mod setup;
 mod shutdown;
@@ -55,3 +57,7 @@ mod storage_full;
 mod torture;
 mod tutorial;
 mod validate;
+
+#[allow(dead_code, clippy::unwrap_used)]
+#[path = "../../../crates/screen/tests/rfb/viewer.rs"]
+mod viewer;

@@ -12,14 +12,16 @@ pub enum DiskCommand {
     /// Add a disk; it is hotplugged if the VM is running
     ///
     /// A running guest sees the disk immediately if its kernel supports hotplug, as Linux does. Otherwise the
-    /// change is pending until the VM's next stop, and the command prints the reason.
+    /// change is pending until the VM's next stop, and the command prints the reason. A SATA disk is never
+    /// hotplugged.
     #[command(after_help = "Examples:\n  bell vm disk add web-1 size=100G,serial=DATA\n  \
         bell vm disk add web-1 name=archive,readonly\n  \
         bell vm disk add web-1 path=/srv/bellwether/web-1-data.raw,format=raw,serial=DATA")]
     Add(DiskArgs),
     /// Change a disk's options: immediately if the VM is stopped, otherwise after its next stop
     ///
-    /// Its name or path identifies the disk. Options that you omit are reset to their defaults.
+    /// Its name or path identifies the disk. Options that you omit are reset to their defaults, so repeat bus=sata
+    /// for a SATA disk.
     #[command(after_help = "Examples:\n  bell vm disk set web-1 name=archive,iops=500\n  \
         bell vm disk set web-1 path=/srv/bellwether/web-1.raw,format=raw,mib-s=100")]
     Set(DiskArgs),
@@ -118,8 +120,8 @@ pub struct DiskArgs {
     ///
     /// Further comma-separated options: readonly, serial=TEXT, on-error=stop|report (on an I/O error, pause the VM
     /// or report the error to the guest), discard=unmap|ignore, cache=none|host (direct I/O or the host's page
-    /// cache), mib-s=N and iops=N (rate limits), burst-ms=N (burst allowance), slot=N. To put a comma in the path,
-    /// double it: path=/srv/a,,b.raw
+    /// cache), mib-s=N and iops=N (rate limits), burst-ms=N (burst allowance), slot=N, bus=virtio|sata. To put a
+    /// comma in the path, double it: path=/srv/a,,b.raw
     #[arg(value_parser = parse::disk)]
     pub disk: DiskArg,
 }
@@ -133,7 +135,8 @@ pub enum NicCommand {
     Add(NicArgs),
     /// Change a NIC's network or options: immediately if the VM is stopped, otherwise after its next stop
     ///
-    /// The MAC address identifies the NIC. Options that you omit are reset to their defaults.
+    /// The MAC address identifies the NIC. Options that you omit are reset to their defaults, so repeat model=e1000
+    /// for an e1000 NIC.
     #[command(after_help = "Example:\n  bell vm nic set web-1 mac=02:00:5e:10:00:01,bridge=br1")]
     Set(NicArgs),
     /// Set a NIC's link up or down
@@ -171,7 +174,7 @@ pub struct NicArgs {
     ///
     /// Further comma-separated options: mac=ADDRESS, vlan=N, mbit-s=N (rate limit), spoofing=allow (allow other
     /// source addresses), isolated=yes (block traffic between isolated NICs on the same bridge and node), link=down
-    /// (only when adding a NIC), slot=N.
+    /// (only when adding a NIC), slot=N, model=virtio|e1000.
     #[arg(value_parser = parse::nic)]
     pub nic: NicArg,
 }

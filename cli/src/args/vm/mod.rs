@@ -3,7 +3,9 @@
 mod checkpoint;
 mod create;
 mod devices;
+mod hardware;
 mod profile;
+mod screen;
 mod select;
 
 use std::time::Duration;
@@ -13,7 +15,9 @@ use clap::{Args, Subcommand};
 pub use self::checkpoint::*;
 pub use self::create::*;
 pub use self::devices::*;
+pub use self::hardware::*;
 pub use self::profile::*;
+pub use self::screen::*;
 pub use self::select::*;
 use super::{ExportArgs, QuarantineArgs, SetArgs, VmFirewallArgs, VmImportArgs};
 use crate::parse;
@@ -31,14 +35,17 @@ pub enum VmCommand {
     /// affinity, anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
     /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
-    /// burst_ms, slot) and nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot). Options on
-    /// the command line override the file.
+    /// burst_ms, slot, bus), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
+    /// cdrom, disk_bus and hardware (machine, firmware, display, boot_order, tpm, hyperv). Options on the command line
+    /// override the file.
     #[command(after_help = "Examples:\n  \
         bell vm create web --image debian --disk-size 20G --ssh-key ~/.ssh/id_ed25519.pub --start\n  \
         bell vm create db --image debian --memory 4G --disk size=100G,storage=fast \\\n      \
         --nic network=backend --user-data db.yaml --tag tier=db\n  \
         bell vm create web-1 --memory 1G --vcpus 2 --kernel /srv/guests/web.elf \\\n      \
         --disk path=/srv/bellwether/web-1.raw,format=raw --start\n  \
+        bell vm create desk --memory 4G --disk size=40G --nic network=default \\\n      \
+        --firmware uefi --display vga --cdrom debian-netinst --start\n  \
         bell vm create -f web-1.toml --start")]
     Create(Box<CreateArgs>),
     /// Copy a running or stopped VM, with a new identity and new MAC addresses
@@ -50,13 +57,13 @@ pub enum VmCommand {
         bell vm clone db db-test --storage slow --address 192.0.2.21/24 --gateway 192.0.2.1")]
     Clone(VmCloneArgs),
     Export(ExportArgs),
-    Import(VmImportArgs),
+    Import(Box<VmImportArgs>),
     /// Change the settings of a running or stopped VM
     ///
     /// Settings that you omit are unchanged, and `none` clears a list. Rules apply immediately, but changing one
     /// does not migrate the VM unless its failback policy calls for that.
     ///
-    /// Hardware changes (memory, vCPUs, kernel) apply immediately to a stopped VM. For a running or saved VM they
+    /// Hardware changes (memory, vCPUs, kernel, firmware) apply immediately to a stopped VM. For a running or saved VM they
     /// are pending until the next `bell vm stop` or shutdown, and `bell vm show` lists them. Until then, migration,
     /// failover and restore use the current hardware. To cancel a pending change, set the option to its current
     /// value.
@@ -74,6 +81,9 @@ pub enum VmCommand {
     /// Add, change, disconnect or remove a VM's network interfaces (NICs)
     #[command(subcommand)]
     Nic(NicCommand),
+    /// Insert or eject the CD of a running or stopped VM of the machine type pc-1
+    #[command(subcommand)]
+    Cdrom(CdromCommand),
     Firewall(VmFirewallArgs),
     Quarantine(QuarantineArgs),
     /// List the VMs with their state, node, address and tags
@@ -190,6 +200,9 @@ pub enum VmCommand {
         after_help = "Examples:\n  bell vm log web-1\n  bell vm log web-1 -n 50"
     )]
     Log(LogArgs),
+    Vnc(VncArgs),
+    Screenshot(ScreenshotArgs),
+    SendKeys(SendKeysArgs),
     /// Delete a stopped VM from the cluster; its disks are kept unless you give --delete-disks
     ///
     /// Deleting a saved VM also deletes its saved state, so the command asks for confirmation in that case. It also

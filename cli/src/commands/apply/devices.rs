@@ -4,6 +4,7 @@ use bellwether_proto::v1;
 use bellwether_types::Mac;
 use bellwether_types::vm::NicSpec;
 
+use super::hardware::is_implied;
 use super::step::Differences;
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
@@ -36,7 +37,7 @@ impl<'a> Known<'a> {
         Ok(Self { networks, planned, volumes })
     }
 
-    fn volume(&self, kind: &str, name: &str) -> Result<&v1::Volume, Failure> {
+    pub fn volume(&self, kind: &str, name: &str) -> Result<&v1::Volume, Failure> {
         let found = self.volumes.iter().find(|it| it.kind == kind && it.name == name);
         found.ok_or_else(|| missing(kind, name))
     }
@@ -122,7 +123,8 @@ impl Devices {
                 && arg.name().is_none()
                 && volume(disk).is_some()
         };
-        let existing = is.disks.iter().filter(|disk| disk.path != vm.seed).collect();
+        let is_own = |disk: &&v1::Disk| disk.path != vm.seed && !is_implied(draft, &disk.bus);
+        let existing = is.disks.iter().filter(is_own).collect();
         let (partners, left) = pair_up(&draft.disks, existing, &[&is_named, &is_next]);
         for (arg, partner) in draft.disks.iter().zip(partners) {
             let Some(disk) = partner else {

@@ -2,6 +2,7 @@
 
 mod devices;
 mod file;
+mod hardware;
 mod networks;
 mod policies;
 mod step;

@@ -96,7 +96,8 @@ fn plan_one(
     } else {
         let Differences(mut details) = differences;
         details.extend(change.devices.descriptions.clone());
-        if keeps_running && change.hardware != v1::HardwareChanges::default() {
+        let pending = v1::HardwareChanges { cdrom: None, ..change.hardware.clone() };
+        if keeps_running && pending != v1::HardwareChanges::default() {
             details.push("hardware changes take effect after its next stop".into());
         }
         let is_disruptive = change.devices.removes_any();
@@ -115,6 +116,7 @@ fn change(
 ) -> Result<VmChange, Failure> {
     let is = vm.next_spec.clone().or(vm.spec.clone()).unwrap_or_default();
     let devices = Devices::compare(draft, &vm, &is, known)?;
+    let pc = super::hardware::changes(draft, vm.spec.as_ref().map(|_| &is), known, found)?;
     let wanted = v1::VmSpec::from(&draft.spec);
     let arbiter = draft.arbiter.unwrap_or(Arbiter::Storage).to_string();
     // A pending change of the arbiter shows only in its description.
@@ -133,7 +135,7 @@ fn change(
         oem_strings: found
             .shown_as("oem_strings", is.oem_strings, wanted.oem_strings, count)
             .map(|strings| v1::OemStrings { strings }),
-        ..Default::default()
+        ..pc
     };
     let mut owners = owner_numbers(&draft.owners, nodes)?;
     owners.sort_unstable();

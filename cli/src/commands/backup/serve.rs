@@ -35,7 +35,10 @@ pub async fn run(session: &Session<'_>, args: BackupServeArgs) -> Result<(), Fai
     let opening = Reader::open(&source, &what, choice(&args.choice, String::new()));
     let reader = cancellable(session, &what, opening).await?;
     reader.notes.iter().for_each(|note| session.output.warning(note));
-    let files = reader.backup.files.iter().filter(|file| file.name.starts_with("disk-"));
+    let mut recorded = reader.vm.spec.iter().flat_map(|spec| &spec.disks).zip(&reader.vm.disks);
+    let nvram = recorded.find(|(disk, _)| disk.bus == "nvram").map(|(_, it)| &it.file);
+    let files = reader.backup.files.iter();
+    let files = files.filter(|file| file.name.starts_with("disk-") && Some(&file.name) != nvram);
     let (reads, requests) = mpsc::channel(CONNECTIONS_MAX);
     let disks = Disks { sizes: files.map(|it| (it.name.clone(), it.bytes)).collect(), reads };
     if disks.sizes.is_empty() {

@@ -101,6 +101,12 @@ pub fn report_new(session: &Session<'_>, kind: Kind, volume: &v1::Volume) -> Res
             let disk = shell_word(raw_disk_argument(Path::new(&volume.path)));
             format!("attach it to a VM with --disk {disk}")
         }
+        Kind::Image if bellwether_input::has_extension(Path::new(&volume.source), "iso") => {
+            format!(
+                "boot from it with `bell vm create NAME --cdrom {} …`",
+                shell_word(&volume.name)
+            )
+        }
         Kind::Image => {
             format!(
                 "create a VM from it with `bell vm create NAME --image {}`",

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use bellwether_import::{Appliance, Image, Machine};
+use bellwether_import::{Appliance, Devices, Image, Machine};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{DiskBus, VmSpec};
 
+use super::hardware;
 use super::upload::Destination;
+use crate::args::ImportHardwareArgs;
 use crate::client::{Cluster, Networks};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::work::Local;
-use crate::commands::{Session, vm};
+use crate::commands::{Session, node, vm};
 use crate::exit::{Exit, Failure, Subject};
 
 /// What has been checked before the OVA is read.
@@ -42,12 +44,17 @@ impl<'a> Plan<'a> {
         session: &Session<'_>,
         local: &mut Local<'_>,
         archive: Image,
+        options: &ImportHardwareArgs,
     ) -> Result<(), Failure> {
         let appliance = Arc::new(local.run(move |job| Appliance::open(job, archive)).await?);
-        let spec = self.spec(session, &appliance.machine);
-        check_name(self.cluster, &spec.name).await?;
+        let nodes = node::all(self.cluster).await.unwrap_or_default();
         let unsupported = |error| local.refusal(format!("its VM is not supported: {error}"));
-        check_hardware(&spec).map_err(unsupported)?;
+        let devices =
+            hardware::choose(&appliance.machine.devices, options, &nodes).map_err(unsupported)?;
+        let (spec, bus) = (self.spec(session, &appliance.machine, &devices), devices.disk_bus);
+        check_name(self.cluster, &spec.name).await?;
+        check_hardware(&spec, bus).map_err(unsupported)?;
+        session.output.note(&hardware::describe(&devices));
         let names: Vec<_> =
             (0..appliance.disk_count()).map(|index| format!("{}-{index}", spec.name)).collect();
         self.disks.check(&names).await?;
@@ -58,7 +65,7 @@ impl<'a> Plan<'a> {
                 let (raw, bytes) = local.run(move |job| appliance.disk(job, index)).await?;
                 made.push(self.disks.upload(local, name, raw, bytes).await?);
             }
-            self.create(spec, &made).await
+            self.create(spec, &made, bus).await
         };
         match created.await {
             Ok(reply) => vm::finish(session, self.cluster, reply).await,
@@ -67,10 +74,11 @@ impl<'a> Plan<'a> {
     }
 
     /// The specification without its disks. Warns about what the VM will lack.
-    fn spec(&self, session: &Session<'_>, machine: &Machine) -> v1::VmSpec {
-        if machine.is_uefi {
+    fn spec(&self, session: &Session<'_>, machine: &Machine, devices: &Devices) -> v1::VmSpec {
+        if devices.hardware.tpm {
             session.output.warning(
-                "The appliance uses UEFI, but VMs here have a BIOS: it boots only if it also has a BIOS boot loader",
+                "An OVA holds no TPM state, so the TPM starts empty: a guest that has sealed its disk key needs its \
+                 recovery key",
             );
         }
         if self.network.is_none() && !machine.networks.is_empty() {
@@ -81,6 +89,7 @@ impl<'a> Plan<'a> {
         let nic = self.network.as_ref().map(|network| v1::Nic {
             bridge: network.bridge.clone(),
             vlan: network.vlan,
+            model: devices.nic_model.to_string(),
             ..Default::default()
         });
         v1::VmSpec {
@@ -88,27 +97,38 @@ impl<'a> Plan<'a> {
             vcpus: machine.vcpus,
             memory_mib: machine.memory_mib,
             nics: machine.networks.iter().filter_map(|_| nic.clone()).collect(),
+            hardware: Some((&devices.hardware).into()),
             ..Default::default()
         }
     }
 
-    async fn create(&self, spec: v1::VmSpec, disks: &[v1::Volume]) -> Result<v1::VmReply, Failure> {
+    async fn create(
+        &self,
+        spec: v1::VmSpec,
+        disks: &[v1::Volume],
+        bus: DiskBus,
+    ) -> Result<v1::VmReply, Failure> {
         let (what, subject) =
             (format!("create VM {}", spec.name), Subject::NewVm(spec.name.clone()));
-        let disks = disks.iter().map(|volume| raw_disk(&volume.path)).collect();
+        let disks = disks.iter().map(|volume| raw_disk(&volume.path, bus)).collect();
         let request =
             v1::CreateVmRequest { spec: Some(v1::VmSpec { disks, ..spec }), ..Default::default() };
         self.cluster.act(&what, &subject, async |mut it| it.create_vm(request.clone()).await).await
     }
 }
 
-fn raw_disk(path: &str) -> v1::Disk {
-    v1::Disk { path: path.to_owned(), format: "raw".into(), ..Default::default() }
+fn raw_disk(path: &str, bus: DiskBus) -> v1::Disk {
+    v1::Disk {
+        path: path.to_owned(),
+        format: "raw".into(),
+        bus: bus.to_string(),
+        ..Default::default()
+    }
 }
 
-/// Applies the cluster's rules for vCPUs and memory before the disks are uploaded. Their paths are not known yet.
-fn check_hardware(spec: &v1::VmSpec) -> Result<(), String> {
-    let spec = v1::VmSpec { disks: vec![raw_disk("/disk")], ..spec.clone() };
+/// Applies the cluster's rules for the hardware before the disks are uploaded. Their paths are not known yet.
+fn check_hardware(spec: &v1::VmSpec, bus: DiskBus) -> Result<(), String> {
+    let spec = v1::VmSpec { disks: vec![raw_disk("/disk", bus)], ..spec.clone() };
     VmSpec::try_from(spec).map(drop).map_err(|error| error.to_string())
 }
 

@@ -6,9 +6,10 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use bellwether_import::{Export, Format, Image, Job, Machine};
+use bellwether_import::{Devices, Export, Format, Image, Job, Machine};
 use bellwether_proto::v1;
 use bellwether_types::size::describe;
+use bellwether_types::vm::{DiskBus, NicModel};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -29,7 +30,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     warn_of_losses(session, &vm, &spec);
     let machine = machine(&vm, &spec);
     let mut export = local.run(move |job| Export::new(job, machine)).await?;
-    let disks: Vec<_> = spec.disks.iter().filter(|disk| disk.path != vm.seed).collect();
+    let disks = Vec::from_iter(hard_disks(&vm, &spec));
     for (number, disk) in (1..).zip(&disks) {
         let format: Format = disk.format.parse().map_err(|reason: String| local.refusal(reason))?;
         let image = download(&cluster, &mut local, &spec.name, &disk.path, number).await?;
@@ -48,7 +49,20 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     })
 }
 
+/// The disks without the seed, the CD and the NVRAM.
+fn hard_disks<'a>(vm: &'a v1::Vm, spec: &'a v1::VmSpec) -> impl Iterator<Item = &'a v1::Disk> {
+    let others = [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()];
+    spec.disks
+        .iter()
+        .filter(move |disk| disk.path != vm.seed && !others.contains(&disk.bus.as_str()))
+}
+
 fn warn_of_losses(session: &Session<'_>, vm: &v1::Vm, spec: &v1::VmSpec) {
+    if spec.disks.iter().any(|disk| disk.bus == DiskBus::Nvram.as_str()) {
+        session.output.warning(
+            "An OVA cannot hold UEFI variables or TPM state: the guest loses its boot entries and sealed keys",
+        );
+    }
     if !spec.kernel.is_empty() {
         session.output.warning(&format!(
             "An OVA cannot hold the kernel file {}: the exported VM boots only if a disk has a boot loader",
@@ -68,12 +82,24 @@ fn machine(vm: &v1::Vm, spec: &v1::VmSpec) -> Machine {
         let mut names = named.into_iter().chain([&nic.bridge, &nic.tap]);
         names.find(|name| !name.is_empty()).cloned().unwrap_or_default()
     };
+    let devices = Devices {
+        hardware: spec.hardware.clone().and_then(|it| it.try_into().ok()).unwrap_or_default(),
+        disk_bus: hard_disks(vm, spec)
+            .next()
+            .and_then(|it| DiskBus::from_word(&it.bus))
+            .unwrap_or_default(),
+        nic_model: spec
+            .nics
+            .first()
+            .and_then(|it| NicModel::from_word(&it.model))
+            .unwrap_or_default(),
+    };
     Machine {
         name: spec.name.clone(),
         vcpus: spec.vcpus,
         memory_mib: spec.memory_mib,
         networks: spec.nics.iter().map(network).collect(),
-        is_uefi: false,
+        devices,
     }
 }
 

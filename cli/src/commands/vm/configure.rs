@@ -1,11 +1,12 @@
-//! `bell vm set`, `bell vm disk …` and `bell vm nic …`.
+//! `bell vm set`, `bell vm disk …`, `bell vm nic …` and `bell vm cdrom …`.
 
 use bellwether_proto::v1;
 use bellwether_types::LinkState;
 use bellwether_types::text::shell_word;
+use bellwether_types::vm::{DiskBus, Display, Firmware, NicModel};
 
 use super::{act, finish, get, get_to, name_of, number, resolve, show, task_ids};
-use crate::args::{ConfirmArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, SetArgs};
+use crate::args::{CdromCommand, ConfirmArgs, DiskArgs, DiskCommand, NicArgs, NicCommand, SetArgs};
 use crate::client::{Client, Cluster, Machines, Storages};
 use crate::commands::{Session, check_tasks, work};
 use crate::exit::{Exit, Failure, Subject};
@@ -53,7 +54,38 @@ pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
 
 async fn set_vm(cluster: &Cluster, request: v1::SetVmRequest) -> Result<v1::VmReply, Failure> {
     let vm = request.vm.clone();
-    act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await
+    let needs_pc = request.hardware.as_ref().is_some_and(needs_pc);
+    let reply = act(cluster, "change", &vm, request, async |mut c, r| c.set_vm(r).await).await?;
+    // A leader that knows these fields refuses them for a VM of another type.
+    let spec = reply.vm.as_ref().and_then(|vm| vm.spec.as_ref());
+    if needs_pc && spec.is_some_and(|spec| spec.hardware.is_none()) {
+        let message = "the leader is too old for the hardware of pc-1, and ignored those settings";
+        return Err(Failure::new(Exit::Conflict, message)
+            .remedy(format!("check the VM with `bell vm show {}`", shell_word(&vm))));
+    }
+    Ok(reply)
+}
+
+fn needs_pc(changes: &v1::HardwareChanges) -> bool {
+    let mut disks = changes.add_disks.iter().chain(&changes.set_disks);
+    let mut nics = changes.add_nics.iter().chain(&changes.set_nics);
+    changes.cdrom.is_some()
+        || changes.firmware == Firmware::Uefi.as_str()
+        || changes.display == Display::Vga.as_str()
+        || changes.boot_order.as_ref().is_some_and(|order| !order.devices.is_empty())
+        || [changes.tpm, changes.hyperv].contains(&Some(true))
+        || disks.any(|disk| disk.bus == DiskBus::Sata.as_str())
+        || nics.any(|nic| nic.model == NicModel::E1000.as_str())
+}
+
+pub async fn cdrom(session: &Session<'_>, command: CdromCommand) -> Result<(), Failure> {
+    let cluster = &session.cluster()?;
+    let (vm, cd) = match command {
+        CdromCommand::Insert { vm, cd } => (vm, cd),
+        CdromCommand::Eject { vm } => (vm, v1::Cdrom::default()),
+    };
+    let hardware = v1::HardwareChanges { cdrom: Some(cd), ..Default::default() };
+    conclude(session, cluster, set_hardware(cluster, vm, hardware).await?).await
 }
 
 async fn edit_vm(cluster: &Cluster, request: v1::EditVmRequest) -> Result<v1::VmReply, Failure> {

@@ -3,6 +3,7 @@
 use bellwether_proto::v1;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::shell_word;
+use bellwether_types::vm::Display;
 
 use super::power::Verb;
 use super::{create_request, finish, finish_with, get, name_of, summary};
@@ -22,8 +23,10 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     }
     let cluster = session.cluster()?;
     let name = draft.spec.name.clone();
-    // The released call also works with old controllers.
-    if draft.new_disks().is_empty() && draft.cloud_init.is_none() && draft.edit.is_none() {
+    // The released call also works with old controllers, but those would ignore the hardware of a PC.
+    let is_plain =
+        draft.cloud_init.is_none() && draft.edit.is_none() && !draft.spec.options.hardware.is_pc();
+    if draft.new_disks().is_empty() && is_plain {
         let request = create_request(session, &cluster, &draft).await?;
         let request = v1::CreateVmRequest { start: args.start, ..request };
         let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
@@ -137,6 +140,10 @@ fn next_steps(vm: &v1::Vm, settings: &v1::CloudInit, options: &str) -> Vec<Strin
             "Log in:  ssh USER@{host}  (once it has booted; USER is the image's default, such as debian or ubuntu)"
         )),
         user => lines.push(format!("Log in:  ssh {}@{host}  (once it has booted)", shell_word(user))),
+    }
+    let hardware = vm.spec.as_ref().and_then(|spec| spec.hardware.as_ref());
+    if hardware.is_some_and(|it| it.display == Display::Vga.as_str()) {
+        lines.push(format!("Screen:  bell {options}vm vnc {name}"));
     }
     lines.push(format!("Console: bell {options}vm console {name}"));
     lines

@@ -8,6 +8,7 @@ mod disk_move;
 mod list;
 mod power;
 pub(super) mod resolve;
+mod screen;
 
 use bellwether_proto::v1;
 use serde_json::{Value, json};
@@ -29,10 +30,11 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::Create(args) => create::create(session, &args).await,
         VmCommand::Clone(args) => create::clone(session, args).await,
         VmCommand::Export(args) => transfer::export(session, args).await,
-        VmCommand::Import(args) => transfer::import(session, args).await,
+        VmCommand::Import(args) => transfer::import(session, *args).await,
         VmCommand::Set(args) => configure::set(session, &args).await,
         VmCommand::Disk(command) => configure::disk(session, command).await,
         VmCommand::Nic(command) => configure::nic(session, command).await,
+        VmCommand::Cdrom(command) => configure::cdrom(session, command).await,
         VmCommand::Firewall(args) => network::vm_firewall(session, args).await,
         VmCommand::Quarantine(args) => network::quarantine(session, args).await,
         VmCommand::List(args) => list::run(session, args).await,
@@ -58,6 +60,9 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         }
         VmCommand::Checkpoint(command) => checkpoint::run(session, command).await,
         VmCommand::Console(args) => console::run(session, &session.cluster()?, &args).await,
+        VmCommand::Vnc(args) => screen::vnc(session, &args).await,
+        VmCommand::Screenshot(args) => screen::screenshot(session, &args).await,
+        VmCommand::SendKeys(args) => screen::send_keys(session, &args).await,
         VmCommand::Log(args) => log::run(session, &session.cluster()?, args).await,
     }
 }

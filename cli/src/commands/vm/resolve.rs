@@ -30,6 +30,14 @@ pub async fn create_request(
     for arg in &draft.disks {
         spec.disks.push(disk(cluster, arg).await?);
     }
+    if let Some(cd) = &draft.cdrom {
+        let path = if cd.image.is_empty() {
+            cd.path.clone()
+        } else {
+            image_path(cluster, &cd.image).await?
+        };
+        spec.disks.push(v1::Disk::from(&draft.cd_at(path)));
+    }
     for arg in &draft.nics {
         spec.nics.push(nic(cluster, arg).await?);
     }
@@ -63,6 +71,15 @@ pub async fn disk(cluster: &Cluster, arg: &DiskArg) -> Result<v1::Disk, Failure>
         )
         .remedy("`bell disk list` shows the disks; to create one, add size=SIZE")),
     }
+}
+
+async fn image_path(cluster: &Cluster, name: &str) -> Result<String, Failure> {
+    let images = volume::all(cluster, volume::Kind::Image).await?;
+    let found = images.into_iter().find(|image| image.name == name && image.state != "deleting");
+    found.map(|image| image.path).ok_or_else(|| {
+        Failure::new(Exit::NotFound, format!("there is no image `{}`", excerpt(name)))
+            .remedy("`bell image list` shows the images; upload an ISO with `bell image import`")
+    })
 }
 
 /// The path of a VM's disk that is given by name or path. What is neither is left for the cluster to refuse.

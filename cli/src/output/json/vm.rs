@@ -38,6 +38,7 @@ impl ToJson for v1::Vm {
             quarantine_allow,
             managed_disks,
             seed,
+            cdrom_image,
             last_backup_ms,
             last_backup_repository,
             restoring_backup,
@@ -61,7 +62,7 @@ impl ToJson for v1::Vm {
             "managed_disks": managed_disks, "seed": seed, "last_backup_ms": last_backup_ms,
             "last_backup_repository": last_backup_repository, "restoring_backup": restoring_backup,
             "pool": pool, "cpu_weight": cpu_weight, "cpu_limit_percent": cpu_limit_percent,
-            "violations": violations.to_json(),
+            "cdrom_image": cdrom_image, "violations": violations.to_json(),
             "failover_suspension": failover_suspension.to_json(),
         })
     }
@@ -162,23 +163,36 @@ impl ToJson for v1::VmSpec {
             cpu,
             oem_strings,
             memory_target_mib,
+            hardware,
         } = self;
         json!({
             "name": name, "vcpus": vcpus, "memory_mib": memory_mib, "kernel": kernel,
             "initrd": initrd, "cmdline": cmdline, "disks": disks.to_json(), "nics": nics.to_json(),
             "possible_owners": possible_owners,
             "priority": priority, "restart": restart, "cpu": cpu, "oem_strings": oem_strings,
-            "memory_target_mib": memory_target_mib,
+            "memory_target_mib": memory_target_mib, "hardware": hardware.to_json(),
+        })
+    }
+}
+
+impl ToJson for v1::Hardware {
+    fn to_json(&self) -> Value {
+        let Self { machine, firmware, display, tpm, hyperv, boot_order } = self;
+        json!({
+            "machine": machine, "firmware": firmware, "display": display, "tpm": tpm,
+            "hyperv": hyperv, "boot_order": boot_order,
         })
     }
 }
 
 impl ToJson for v1::Nic {
     fn to_json(&self) -> Value {
-        let Self { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, network } = self;
+        let Self { bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, network, model } =
+            self;
         json!({
             "bridge": bridge, "mac": mac, "tap": tap, "vlan": vlan, "mbit_s": mbit_s,
             "spoofing": spoofing, "link": link, "slot": slot, "isolated": isolated, "network": network,
+            "model": model,
         })
     }
 }
@@ -197,11 +211,12 @@ impl ToJson for v1::Disk {
             iops,
             burst_ms,
             slot,
+            bus,
         } = self;
         json!({
             "path": path, "format": format, "read_only": read_only, "serial": serial,
             "on_error": on_error, "discard": discard, "cache": cache, "mib_s": mib_s,
-            "iops": iops, "burst_ms": burst_ms, "slot": slot,
+            "iops": iops, "burst_ms": burst_ms, "slot": slot, "bus": bus,
         })
     }
 }

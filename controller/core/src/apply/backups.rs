@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bellwether_types::VmId;
 use bellwether_types::text::shorten;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{Hardware, VmSpec};
 
 use super::{About, Applied};
 use crate::backup::{
@@ -317,13 +317,16 @@ impl State {
 
     /// Swaps the disks and completes their volumes, or does neither. Disks that still lack blocks are deleted.
     fn replace_disks(&mut self, at: u64, id: VmId, replacement: Replacement) -> Applied {
-        let Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source } =
+        let Replacement { disks, kernel, initrd, cmdline, hardware, volumes, restoring, source } =
             replacement;
         let no_vm = || Rejection::not_found(format!("there is no VM {id}"));
         let mut vm = self.vms.get(&id).ok_or_else(no_vm)?.clone();
         self.check_replaceable(&vm)?;
         vm.spec = VmSpec { disks, kernel, initrd, cmdline, ..vm.spec };
+        vm.spec.options.hardware =
+            Hardware { machine: vm.spec.options.hardware.machine, ..hardware };
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        crate::hardware::drives::check_nvram(&vm.spec)?;
         vm.profile.restoring = restoring;
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);

@@ -59,8 +59,8 @@ impl State {
 
     fn check_move_target(&self, disk: &Relocation) -> Result<(), Rejection> {
         let target = self.catalog.volumes.get(&disk.to);
-        match target
-            .is_some_and(|it| (it.kind, it.state) == (VolumeKind::Disk, VolumeState::Creating))
+        let kinds = [VolumeKind::Disk, VolumeKind::Nvram];
+        match target.is_some_and(|it| kinds.contains(&it.kind) && it.state == VolumeState::Creating)
         {
             true => Ok(()),
             false => Err(Rejection::conflict(format!(
@@ -108,7 +108,7 @@ impl State {
         let is_used = self.users_of(&disk.from).next().is_some();
         let fate = match self.catalog.volumes.get(&disk.from) {
             None => "the source is not a managed disk, and was left in place".to_owned(),
-            Some(source) if keep_source || is_used => {
+            Some(source) if (keep_source && source.kind.is_named()) || is_used => {
                 format!("the source was kept as disk {}", source.name)
             }
             Some(_) => {

@@ -7,7 +7,7 @@ use bellwether_types::{ClusterPatch, NodeId, TaskId, VmId, VmPatch, VmRules};
 
 use super::{About, Applied};
 use crate::command::{Outcome, Rejection};
-use crate::hardware::{self, HardwareChange, in_words};
+use crate::hardware::{self, HardwareChange, drives, in_words};
 use crate::reconcile::BY_CLUSTER;
 use crate::state::{Level, Place, State, Vm};
 use crate::task::{TaskKind, TaskRequest};
@@ -16,6 +16,18 @@ use crate::{planner, version};
 impl State {
     /// Changes a VM. Its rules count at once; what it is made of changes when it is off.
     pub(super) fn reconfigure(
+        &mut self,
+        at: u64,
+        id: VmId,
+        name: Option<String>,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+    ) -> Applied {
+        let volumes = self.new_nvram(&hardware);
+        self.with_finished(&volumes, |state| state.change_vm(at, id, name, patch, hardware))
+    }
+
+    fn change_vm(
         &mut self,
         at: u64,
         id: VmId,
@@ -81,6 +93,8 @@ impl State {
         spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         self.check_fits_somewhere(&spec)?;
         self.check_model(&spec)?;
+        self.check_needs(&spec, Some(&hardware::changed(vm, waiting).spec))?;
+        drives::check_nvram(&spec)?;
         vm.check_stays_quarantined(&spec)?;
         self.check_disks_free(&spec)?;
         self.check_vm_quota(&next)?;

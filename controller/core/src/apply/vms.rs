@@ -6,7 +6,7 @@ use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId};
 
 use super::{About, Applied};
 use crate::command::{Outcome, Rejection, RejectionKind};
-use crate::hardware;
+use crate::hardware::{self, drives, needs};
 use crate::state::{Desired, HELD, Level, Place, Runner, State, Vm};
 use crate::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
@@ -41,6 +41,8 @@ impl State {
         }
         self.check_fits_somewhere(spec)?;
         self.check_model(spec)?;
+        self.check_needs(spec, None)?;
+        drives::check_nvram(spec)?;
         self.check_disks_free(spec)?;
         self.check_restoring(vm)?;
         self.check_addresses(vm)?;
@@ -75,10 +77,11 @@ impl State {
         let owner = |id| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
         let known = self.nodes.iter().filter(|(id, node)| owner(id) && node.boot_id.is_some());
         let largest = known.clone().map(|(_, node)| node.memory_mib).max();
-        if let Some(largest) = largest.filter(|largest| *largest < spec.memory_mib) {
+        let needed_mib = needs::reserved_mib(spec);
+        if let Some(largest) = largest.filter(|largest| *largest < needed_mib) {
             return Err(Rejection::invalid(format!(
-                "VM {} needs {} MiB of memory, but the largest node among its possible owners has {largest} MiB",
-                spec.name, spec.memory_mib
+                "VM {} needs {needed_mib} MiB of memory, but the largest node among its possible owners has {largest} MiB",
+                spec.name
             )));
         }
         let most = known.map(|(_, node)| node.vcpus).max();

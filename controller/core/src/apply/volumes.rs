@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bellwether_types::VmId;
 use bellwether_types::size::describe;
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{DiskBus, VmSpec};
 
 use super::{About, Applied};
 use crate::catalog::{
@@ -279,7 +279,8 @@ impl State {
         }
     }
 
-    /// The volumes that are useless without a VM: its seeds, snapshots and kernels, and disks that still lack blocks.
+    /// The volumes that are useless without a VM: its seeds, snapshots, kernels and NVRAM, and disks that still lack
+    /// blocks.
     pub(super) fn dependent_volumes(&self, id: VmId) -> Vec<String> {
         let Some(vm) = self.vms.get(&id).filter(|_| !self.catalog.volumes.is_empty()) else {
             return Vec::new();
@@ -296,6 +297,7 @@ impl State {
 
     /// A VM can use only complete volumes, and must not write to images or snapshots.
     pub(super) fn check_volumes_usable(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        let nvram = spec.disk_on(DiskBus::Nvram).map(|disk| disk.path.as_path());
         let disks = spec.disks.iter().map(|disk| (disk.path.as_path(), disk.read_only));
         for (path, read_only) in disks.chain(boot_files(spec).map(|path| (path, true))) {
             let Some(volume) = self.volume_at(path) else { continue };
@@ -303,6 +305,8 @@ impl State {
                 (VolumeState::Creating, _) => "is still being created",
                 (VolumeState::Deleting, _) => "was deleted",
                 (_, VolumeKind::Disk) => continue,
+                (_, VolumeKind::Nvram) if nvram == Some(path) => continue,
+                (_, VolumeKind::Nvram) => "can be attached only with bus=nvram",
                 _ if read_only => continue,
                 _ => "cannot be written; add the option readonly, or copy it with image=NAME",
             };

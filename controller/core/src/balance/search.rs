@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bellwether_types::NodeId;
 
 use super::{Load, Loads, Mode, Move, NodeBalance, rules};
+use crate::hardware::needs::reserved_mib;
 use crate::planner;
 use crate::state::{Node, State, Vm};
 
@@ -175,7 +176,7 @@ impl<'a> Search<'a> {
             // Idle nodes that are fully allocated would use up the tries.
             let free = planner::free(&self.draft, target.node);
             let fits =
-                |vm: &Vm| vm.spec.memory_mib <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
+                |vm: &Vm| reserved_mib(&vm.spec) <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
             let may_go = |vm: &Vm| fits(vm) && rules::may_go(vm, source.node.id, target.node.id);
             let allowed = source.movable.iter().enumerate().filter(|(_, it)| may_go(it.0));
             found.extend(allowed.filter_map(|(vm, (_, usage))| {

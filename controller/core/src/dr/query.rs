@@ -5,6 +5,7 @@ use bellwether_types::{ClusterId, VmId};
 
 use super::{ReplicaFile, Replication, Role, Site};
 use crate::command::Rejection;
+use crate::hardware::drives::is_cd;
 use crate::saga::live_sealer;
 use crate::state::{State, Vm};
 use crate::task::TaskKind;
@@ -45,7 +46,7 @@ impl State {
         // The files of a VM that has arrived have become its volumes.
         let arrived = replication.vms.iter().filter(|(_, vm)| vm.files.is_empty());
         let paths = arrived.filter_map(|(id, _)| self.vms.get(id)).flat_map(|vm| {
-            let disks = vm.spec.disks.iter().map(|disk| &disk.path);
+            let disks = vm.spec.disks.iter().filter(|disk| !is_cd(disk)).map(|disk| &disk.path);
             disks.chain(&vm.spec.kernel).chain(&vm.spec.initrd)
         });
         let volumes = paths.filter_map(|path| self.volume_at(path)).map(|volume| volume.bytes);

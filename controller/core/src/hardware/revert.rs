@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use bellwether_types::vm::VmSpec;
 
-use super::{changed, named_disks, named_nics};
+use super::{changed, named_disks, named_nics, on_off, order_in_words};
 use crate::checkpoint::Taken;
 use crate::state::{State, Vm};
 
@@ -34,6 +34,11 @@ fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
             ("initrd", file(&spec.initrd)),
             ("command line", format!("`{}`", spec.cmdline)),
             ("OEM strings", format!("{:?}", options.oem_strings)),
+            ("firmware", options.hardware.firmware.to_string()),
+            ("display", options.hardware.display.to_string()),
+            ("TPM", on_off(options.hardware.tpm).into()),
+            ("Hyper-V enlightenments", on_off(options.hardware.hyperv).into()),
+            ("boot order", order_in_words(&options.hardware.boot_order)),
         ]
     };
     let pairs = describe(now).into_iter().zip(describe(then)).filter(|(now, then)| now != then);

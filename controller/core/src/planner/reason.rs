@@ -5,6 +5,7 @@ use std::fmt;
 use bellwether_types::NodeId;
 
 use super::{Crowding, Free};
+use crate::hardware::needs::Need;
 use crate::text::list_some;
 use crate::topology::Labels;
 
@@ -25,6 +26,7 @@ pub enum Reason {
     NoStorage { why: String },
     Processor { why: String },
     TooOld { capability: String },
+    Hardware(Need),
     NoNetworks,
     Apart { group: String },
     Together { vm: String, node: String },
@@ -49,6 +51,7 @@ impl fmt::Display for Reason {
             Self::TooOld { capability } => {
                 write!(f, "its release lacks `{capability}` and cannot resume this VM; upgrade it")
             }
+            Self::Hardware(need) => write!(f, "{need}"),
             Self::NoNetworks => write!(
                 f,
                 "cannot manage networks; upgrade it, and install nftables and dnsmasq-base"

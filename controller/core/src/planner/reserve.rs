@@ -6,6 +6,7 @@ use std::fmt;
 use bellwether_types::{NodeId, RestartPolicy};
 
 use super::{Planner, Wish, free};
+use crate::hardware::needs::reserved_mib;
 use crate::state::{Node, State, Vm};
 use crate::topology::DomainKind;
 
@@ -137,6 +138,7 @@ impl<'a> Loss<'a> {
             !(vm.spec.possible_owners.is_empty()
                 && vm.rules.anti_affinity.is_empty()
                 && vm.profile.affinity.is_empty())
+                || vm.spec.options.hardware.is_pc()
         };
         if displaced.iter().any(ruled) {
             return false;
@@ -146,7 +148,7 @@ impl<'a> Loss<'a> {
         let others = self.state.nodes.values().filter(|n| is_usable(n) && !lost.contains(&n.id));
         let slots = others.map(|node| {
             let free = free(self.state, node);
-            let taken = if node.id == self.home { self.newcomer.spec.memory_mib } else { 0 };
+            let taken = if node.id == self.home { reserved_mib(&self.newcomer.spec) } else { 0 };
             let by_memory = free.memory_mib.saturating_sub(taken) / memory;
             let taken = if node.id == self.home { self.newcomer.spec.vcpus } else { 0 };
             by_memory.min(u64::from(free.vcpus.saturating_sub(taken) / vcpus))
@@ -169,7 +171,7 @@ impl<'a> Loss<'a> {
              node{also}. The VMs would need {memory} MiB and {vcpus} vCPUs in total, and the {} \
              remaining nodes have {} MiB and {} vCPUs",
             vm.spec.name,
-            vm.spec.memory_mib,
+            reserved_mib(&vm.spec),
             vm.spec.vcpus,
             left.len(),
             left.iter().map(|node| node.memory_mib).sum::<u64>(),
@@ -183,7 +185,7 @@ impl<'a> Loss<'a> {
         let memory = loads.values().map(|load| load.memory_mib).sum::<u64>();
         let vcpus = loads.values().map(|load| u64::from(load.vcpus)).sum::<u64>();
         let newcomer = &self.newcomer.spec;
-        (memory + newcomer.memory_mib, vcpus + u64::from(newcomer.vcpus))
+        (memory + reserved_mib(newcomer), vcpus + u64::from(newcomer.vcpus))
     }
 }
 

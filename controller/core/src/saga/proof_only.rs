@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use bellwether_types::vm::{VmOptions, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskOptions, DiskSpec, VmOptions, VmSpec};
 
 use crate::planner::{self, NoNode, Wish};
 use crate::state::{Desired, Node, Place, State, Vm};
@@ -50,13 +50,23 @@ pub(crate) fn without_placement(state: &State, wish: &Wish<'_>, none: &NoNode) -
 }
 
 /// The machine to prepare for an attempt that only takes the VM's locks, or `None` if a guest may run in the attempt.
-/// It has the VM's disks and nothing that the node could lack: no bridge, CPU feature or large memory.
+/// It has the VM's disks and nothing that the node could lack: no bridge, CPU feature, PC hardware or large memory.
 pub fn proof_only_spec(vm: &Vm) -> Option<VmSpec> {
+    let on_virtio = |disk: &DiskSpec| {
+        let options = DiskOptions { bus: DiskBus::Virtio, ..disk.options.clone() };
+        DiskSpec { options, ..disk.clone() }
+    };
+    let mut options = VmOptions::default();
+    // Only a PC is valid with nothing to boot from.
+    if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
+        options.hardware.machine = vm.spec.options.hardware.machine;
+    }
     is_proof_only(vm).then(|| VmSpec {
+        disks: vm.spec.disks.iter().map(on_virtio).collect(),
         vcpus: 1,
         memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
         nics: Vec::new(),
-        options: VmOptions::default(),
+        options,
         ..vm.spec.clone()
     })
 }

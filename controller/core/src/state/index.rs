@@ -13,6 +13,7 @@ use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
 use super::rule_index::RuleIndex;
 use super::{Place, State, Vm};
 use crate::dr::{Replication, ReplicationId};
+use crate::hardware::needs::reserved_mib;
 use crate::pools::Usage;
 use crate::task::Task;
 use crate::topology::{Position, positions};
@@ -154,7 +155,7 @@ impl Index {
         }
         for node in nodes_of(vm, task) {
             let load = self.loads.entry(node).or_default();
-            load.memory_mib += vm.spec.memory_mib;
+            load.memory_mib += reserved_mib(&vm.spec);
             load.vcpus += vm.spec.vcpus;
             load.vms += 1;
             load.dirty_permyriad += vm.dirty_permyriad();
@@ -204,7 +205,7 @@ impl Index {
         }
         for node in nodes_of(vm, task) {
             self.lighten(node, |load| {
-                load.memory_mib -= vm.spec.memory_mib;
+                load.memory_mib -= reserved_mib(&vm.spec);
                 load.vcpus -= vm.spec.vcpus;
                 load.vms -= 1;
                 load.dirty_permyriad -= vm.dirty_permyriad();

@@ -80,6 +80,7 @@ fn replacement(path: &str) -> Replacement {
         kernel: Some("/s/kernel".into()),
         initrd: None,
         cmdline: String::new(),
+        hardware: Default::default(),
         volumes: [(path.to_owned(), 512)].into(),
         restoring: Some(Restoring {
             repository: NAS.into(),

@@ -19,6 +19,7 @@ mod hardware;
 mod maintain;
 pub mod model;
 mod packing;
+mod pc;
 mod placement;
 mod pools;
 mod pre_copy;

@@ -193,14 +193,15 @@ impl AdminApi {
                 let path = if !disk.read_only {
                     let own = known.as_ref().map_or("", |volume| &volume.storage);
                     let storage = if request.storage.is_empty() { own } else { &request.storage };
-                    let (name, origin) =
-                        (self.free_disk_name(&clone.spec.name), format!("VM {}", source.spec.name));
-                    let volume = work::volume(VolumeKind::Disk, &name, storage, &origin);
+                    let kind = VolumeKind::for_copy_of(disk);
+                    let name = self.volume_name(kind, &clone.spec.name);
+                    let origin = format!("VM {}", source.spec.name);
+                    let volume = work::volume(kind, &name, storage, &origin);
                     let bytes = known.as_ref().map_or(0, |known| known.bytes);
                     let volume = work::for_vm(volume, &clone, bytes);
                     let target = new.add(volume, Some(&clone.spec)).await?;
-                    new.fill(target, (&file, 0), &format!("copying to disk {name}"), progress)
-                        .await?
+                    let step = format!("copying to {} {name}", kind.as_str());
+                    new.fill(target, (&file, 0), &step, progress).await?
                 } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
                     let network = request.network.clone().unwrap_or_default();
                     let network =

@@ -5,6 +5,7 @@ use std::path::Path;
 use bellwether_core::command::Change;
 use bellwether_core::{Outcome, Place, Vm};
 use bellwether_proto::v1;
+use bellwether_types::vm::DiskBus;
 use bellwether_types::{LinkState, TaskId};
 use tonic::Status;
 
@@ -48,6 +49,12 @@ impl AdminApi {
             disk.path = known.map_or(disk.path, |known| known.path.display().to_string());
         }
         self.scope.check_resize(&self.controller.state(), &vm, Path::new(&disk.path))?;
+        if vm.spec.disk_on(DiskBus::Nvram).is_some_and(|it| it.path == Path::new(&disk.path)) {
+            return Err(Status::failed_precondition(format!(
+                "{} is the NVRAM disk of VM {}, which has a fixed size",
+                disk.path, vm.spec.name
+            )));
+        }
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
         match (&vm.place, vm.task) {
             // A destination that has opened the disk already would not fit the guest.

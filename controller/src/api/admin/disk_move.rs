@@ -7,6 +7,7 @@ use std::path::Path;
 use bellwether_core::catalog::VolumeKind;
 use bellwether_core::command::Change;
 use bellwether_core::disk_move::{DiskMoveChange, Relocation, why_immovable};
+use bellwether_core::hardware::drives::is_cd;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::DISK_MOVE;
@@ -100,12 +101,13 @@ impl AdminApi {
         Plan { vm, request, .. }: &Plan,
         source: &str,
     ) -> Result<Target, Status> {
-        let managed =
-            self.controller.state().volume_at(Path::new(source)).map(|it| it.name.clone());
-        let name = managed.as_ref().unwrap_or(&vm.spec.name);
+        let managed = self.controller.state().volume_at(Path::new(source)).cloned();
+        let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
+        let kind = managed.as_ref().map(|it| it.kind).or(disk.map(VolumeKind::for_copy_of));
+        let name = managed.as_ref().map_or(&vm.spec.name, |it| &it.name);
         let stem = String::from_iter(name.chars().take(STEM_LEN_MAX));
         let name = format!("{stem}-{}", work::random_suffix());
-        let volume = work::volume(VolumeKind::Disk, &name, &request.storage, "");
+        let volume = work::volume(kind.unwrap_or(VolumeKind::Disk), &name, &request.storage, "");
         new.add_as(&stem, volume, Some(&vm.spec)).await
     }
 
@@ -184,8 +186,9 @@ fn select(
     let root = state.storage(storage).map_err(refusal)?.path;
     let (mut sources, mut notes) = (Vec::new(), Vec::new());
     for disk in &vm.spec.disks {
-        let is_named = state.volume_at(&disk.path).is_some_and(|volume| volume.name == *wanted);
-        if !(*all || is_named || disk.path == Path::new(wanted)) {
+        let volume = state.volume_at(&disk.path).filter(|volume| volume.kind != VolumeKind::Nvram);
+        let is_named = volume.is_some_and(|volume| volume.name == *wanted);
+        if !((*all && !is_cd(disk)) || is_named || disk.path == Path::new(wanted)) {
             continue;
         }
         let path = disk.path.display().to_string();

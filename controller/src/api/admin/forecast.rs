@@ -46,7 +46,8 @@ impl AdminApi {
             ([], [_, ..], None, false) => Ok((Scenario::Drain(self.node_set(&drain)?), None)),
             ([], [], None, true) => self.domain_down(&site_down, &rack_down),
             ([], [], Some(new), false) => {
-                let spec = self.spec(new.spec)?;
+                let mut spec = self.spec(new.spec)?;
+                super::drives::plan_nvram(&mut spec);
                 let mut changes = new.rules.unwrap_or_default();
                 let affinity = self.affinity(&mut changes)?.unwrap_or_default();
                 Ok((Scenario::AddVm(Box::new((spec, self.rules(changes)?, affinity))), None))

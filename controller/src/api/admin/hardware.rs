@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::{cpu_model, v1};
-use bellwether_types::vm::{DiskSpec, NicSpec};
+use bellwether_types::vm::{DiskSpec, Hardware, NicSpec};
 use bellwether_types::{Arbiter, Mac};
 use tonic::Status;
 
@@ -21,6 +21,7 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
             "one request can change at most {DEVICE_CHANGES_MAX} disks and NICs"
         )));
     }
+    let pc = pc_changes(&wanted)?;
     let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
     let devices = [
         each(wanted.remove_disks, |disk| Ok(To::RemoveDisk(disk.into())))?,
@@ -40,7 +41,25 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
         Some(wanted.cpu).filter(|word| !word.is_empty()).map(cpu_model).transpose()?.map(To::Cpu),
         wanted.oem_strings.map(|all| To::OemStrings(all.strings)),
     ];
-    Ok(others.into_iter().flatten().chain(devices.into_iter().flatten()).collect())
+    Ok(others.into_iter().chain(pc).flatten().chain(devices.into_iter().flatten()).collect())
+}
+
+/// The changes to the settings of the machine type `pc-1`.
+fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 5], Status> {
+    use HardwareChange as To;
+    let Hardware { firmware, display, boot_order, .. } = Hardware::try_from(v1::Hardware {
+        firmware: wanted.firmware.clone(),
+        display: wanted.display.clone(),
+        boot_order: wanted.boot_order.clone().unwrap_or_default().devices,
+        ..Default::default()
+    })?;
+    Ok([
+        (!wanted.firmware.is_empty()).then_some(To::Firmware(firmware)),
+        (!wanted.display.is_empty()).then_some(To::Display(display)),
+        wanted.tpm.map(To::Tpm),
+        wanted.hyperv.map(To::Hyperv),
+        wanted.boot_order.as_ref().map(|_| To::BootOrder(boot_order)),
+    ])
 }
 
 fn each<T>(

@@ -1,6 +1,7 @@
 //! Tags and guest settings of VMs, and showing VMs.
 
 use bellwether_core::catalog::VolumeKind;
+use bellwether_core::hardware::drives::is_cd;
 use bellwether_core::profile::{DiskCheckpoint, Edit, ProfileChange};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
@@ -91,6 +92,9 @@ impl AdminApi {
                     drop(shown.managed_disks.insert(path(), it.name.clone()))
                 }
                 Some(it) if it.kind == VolumeKind::Seed => shown.seed = path(),
+                Some(it) if it.kind == VolumeKind::Image && is_cd(disk) => {
+                    shown.cdrom_image.clone_from(&it.name);
+                }
                 _ => {}
             }
         }

@@ -1,10 +1,11 @@
-//! Creates a VM together with its managed disks and cloud-init seed. One commit makes all of them exist.
+//! Creates a VM together with its managed disks, cloud-init seed and NVRAM disk. One commit makes all of them exist.
 
 use std::path::PathBuf;
 
 use bellwether_core::Vm;
 use bellwether_core::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::command::Change;
+use bellwether_core::hardware::drives::{disk_on, is_hard_disk};
 use bellwether_core::pools::Amounts;
 use bellwether_core::profile::Profile;
 use bellwether_proto::v1;
@@ -14,6 +15,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::cloud_init::{self, SeedFiles};
+use super::drives::plan_nvram;
 use super::work::{self, NewVolumes, Progress, Work};
 use super::{AdminApi, hardware, profile};
 use crate::api::{commit, refusal};
@@ -45,6 +47,15 @@ fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<
     }
 }
 
+/// Adds the disk for a seed, and returns its position. It is on the bus of the first disk, for which the guest has a
+/// driver.
+fn plan_seed(spec: &mut VmSpec) -> usize {
+    let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
+    let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
+    spec.disks.push(DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) });
+    place
+}
+
 impl AdminApi {
     pub(super) async fn provision_vm(&self, request: v1::ProvisionRequest) -> Result<Work, Status> {
         self.require_catalog()?;
@@ -66,20 +77,16 @@ impl AdminApi {
         let seed = cloud_init
             .map(|config| cloud_init::files(&self.controller.state(), &vm, &config))
             .transpose()?;
-        if seed.is_some() {
-            vm.spec.disks.push(DiskSpec {
-                read_only: true,
-                ..DiskSpec::raw(placeholder(vm.spec.disks.len()))
-            });
-        }
+        let seed = seed.map(|files| (plan_seed(&mut vm.spec), files));
+        let nvram = plan_nvram(&mut vm.spec);
         self.controller.state().check_new_vm(&vm).map_err(refusal)?;
         self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
         let has_image = new_disks.iter().any(|disk| !disk.image.is_empty());
         let subject = has_image.then(|| format!("creation of VM {}", vm.spec.name));
-        Ok(self.copying(subject, vm.profile.pool.clone(), |api, progress| async move {
+        Ok(self.copying(subject, vm.profile.pool.clone(), move |api, progress| async move {
             let mut new = NewVolumes::new(&api.controller);
             let disks = places.into_iter().zip(new_disks).collect();
-            let created = api.provision(&mut new, vm, disks, seed, &progress).await;
+            let created = api.provision(&mut new, vm, disks, (seed, nvram), &progress).await;
             new.settle(created).await
         }))
     }
@@ -118,7 +125,7 @@ impl AdminApi {
         new: &mut NewVolumes,
         mut vm: Vm,
         disks: Vec<(usize, v1::NewDisk)>,
-        seed: Option<SeedFiles>,
+        (seed, nvram): (Option<(usize, SeedFiles)>, Option<usize>),
         progress: &Progress,
     ) -> Result<v1::WorkProgress, Status> {
         for (place, mut disk) in disks {
@@ -128,8 +135,10 @@ impl AdminApi {
             vm.spec.disks[place].path =
                 self.write_disk(new, &disk, Some(&vm.spec), progress).await?.into();
         }
-        if let Some(files) = seed {
-            let place = vm.spec.disks.len() - 1;
+        if let Some(place) = nvram {
+            vm.spec.disks[place].path = self.write_nvram(new, &vm).await?;
+        }
+        if let Some((place, files)) = seed {
             vm.spec.disks[place].path = self.write_seed(new, &vm.spec, files, "").await?.into();
         }
         self.commit_provision(vm, new, None).await
@@ -140,6 +149,11 @@ impl AdminApi {
         let state = self.controller.state();
         let mut names = (0..u32::MAX).map(|number| format!("{vm}-{number}"));
         names.find(|name| state.find_volume(VolumeKind::Disk, name).is_none()).unwrap_or_default()
+    }
+
+    /// A name for a new volume of a VM. Only the names of disks must be unique.
+    pub(super) fn volume_name(&self, kind: VolumeKind, vm: &str) -> String {
+        if kind == VolumeKind::Disk { self.free_disk_name(vm) } else { vm.to_owned() }
     }
 
     /// Writes a seed with these files, and the others of the seed `copy_from` if one is given. Returns its path.

@@ -3,15 +3,18 @@
 use bellwether_core::affinity::Groups;
 use bellwether_core::command::Change;
 use bellwether_core::hardware::changed;
+use bellwether_core::hardware::drives::{disk_on, lacks_nvram};
 use bellwether_core::placement::PlacementChange;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::topology::{DomainKind, TopologyChange};
 use bellwether_core::{HardwareChange, Outcome, TaskKind, Vm, planner, ruled};
 use bellwether_proto::{restart_policy, rules, v1};
+use bellwether_types::vm::DiskBus;
 use bellwether_types::{NodeId, VmId, VmPatch, VmRules};
 use tonic::Status;
 
 use super::AdminApi;
+use super::work::NewVolumes;
 use crate::api::{commit, refusal};
 
 impl AdminApi {
@@ -49,12 +52,24 @@ impl AdminApi {
         request: v1::SetVmRequest,
         by: String,
     ) -> Result<v1::VmReply, Status> {
+        let mut new = NewVolumes::new(&self.controller);
+        let changed = self.change_vm(request, by, &mut new).await;
+        new.settle(changed).await
+    }
+
+    /// `new` gets the NVRAM volume, if the VM needs one from now on.
+    async fn change_vm(
+        &self,
+        request: v1::SetVmRequest,
+        by: String,
+        new: &mut NewVolumes,
+    ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&request.vm)?;
         let mut changes = request.changes.unwrap_or_default();
         let affinity = self.affinity(&mut changes)?;
         let target = changes.memory_target_mib;
         let patch = self.patch(changes)?;
-        let mut hardware = self.hardware_changes(request.hardware.unwrap_or_default())?;
+        let mut hardware = self.hardware_changes(&vm, request.hardware.unwrap_or_default())?;
         self.check_allowed(&vm, patch.clone(), affinity.as_ref(), &hardware)?;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let mut _requested = None;
@@ -62,6 +77,12 @@ impl AdminApi {
             let spec = vm.spec_with(&hardware).map_err(refusal)?;
             self.inspect(&spec, Some(&vm.spec)).await?;
             _requested = Some(self.check_unshared(vm.id, &spec).await?);
+            // A request that removes the NVRAM disk is refused, and does not get an empty one.
+            let had_nvram = changed(&vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_some();
+            if lacks_nvram(&spec) && !had_nvram {
+                let path = self.write_nvram(new, &vm).await?;
+                hardware.push(HardwareChange::AddDisk(disk_on(DiskBus::Nvram, path)));
+            }
         }
         let target = target.map(|mib| Some(mib).filter(|mib| *mib > 0));
         hardware.extend(target.map(HardwareChange::MemoryTarget));
@@ -92,12 +113,14 @@ impl AdminApi {
 
     fn hardware_changes(
         &self,
+        vm: &Vm,
         mut wanted: v1::HardwareChanges,
     ) -> Result<Vec<HardwareChange>, Status> {
+        let cd = wanted.cdrom.take().map(|cdrom| self.cd_changes(vm, cdrom)).transpose()?;
         let state = self.controller.state();
         self.scope.resolve_networks(&state, &mut wanted.add_nics)?;
         self.scope.resolve_networks(&state, &mut wanted.set_nics)?;
-        super::hardware::changes(wanted)
+        Ok([super::hardware::changes(wanted)?, cd.unwrap_or_default()].concat())
     }
 
     /// Checks that the caller may make these changes, before any node is asked about the files that they name.

@@ -1,6 +1,8 @@
 //! RPCs that create and list VMs, and start tasks on them.
 
 use bellwether_core::command::Change;
+use bellwether_core::hardware::drives::lacks_nvram;
+use bellwether_core::hardware::needs::unmet;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -8,8 +10,10 @@ use bellwether_types::NodeId;
 use bellwether_types::vm::VmSpec;
 use tonic::{Status, Streaming};
 
+use super::drives::plan_nvram;
+use super::work::NewVolumes;
 use super::{AdminApi, BoxStream, DISK_FILE_WARNING, outcome_unknown};
-use crate::api::{commit, console};
+use crate::api::{commit, console, refusal};
 use crate::controller::Controller;
 use crate::lead::orders;
 
@@ -47,12 +51,38 @@ impl AdminApi {
         if start {
             self.admit(&vm)?;
         }
-        let Vm { id, spec, rules, arbiter, profile, .. } = vm;
         // A repeated command is to be told of its name, not of its disks.
-        let name = &spec.name;
+        let (id, name) = (vm.id, &vm.spec.name);
         if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
+        match lacks_nvram(&vm.spec) {
+            true => self.create_with_nvram(vm).await?,
+            false => self.commit_creation(vm).await?,
+        }
+        match start {
+            true => self.begin(TaskKind::Start, &id.to_string(), "", who).await,
+            false => self.vm(&id.to_string()),
+        }
+    }
+
+    async fn create_with_nvram(&self, mut vm: Vm) -> Result<(), Status> {
+        self.require_catalog()?;
+        let place = plan_nvram(&mut vm.spec);
+        self.controller.state().check_new_vm(&vm).map_err(refusal)?;
+        let mut new = NewVolumes::new(&self.controller);
+        let created = async {
+            if let Some(place) = place {
+                vm.spec.disks[place].path = self.write_nvram(&mut new, &vm).await?;
+            }
+            self.commit_provision(vm, &new, None).await.map(drop)
+        };
+        let created = created.await;
+        new.settle(created).await
+    }
+
+    async fn commit_creation(&self, vm: Vm) -> Result<(), Status> {
+        let Vm { id, spec, rules, arbiter, profile, .. } = vm;
         let _requested = self.check_unshared(id, &spec).await?;
         let change = if profile.pool.is_empty() && profile.affinity.is_empty() {
             // Controllers of the first release know only this one.
@@ -61,11 +91,7 @@ impl AdminApi {
             let (volumes, copied) = (Default::default(), None);
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }
         };
-        commit(&self.controller, change).await?;
-        match start {
-            true => self.begin(TaskKind::Start, &id.to_string(), "", who).await,
-            false => self.vm(&id.to_string()),
-        }
+        commit(&self.controller, change).await.map(drop)
     }
 
     /// Asks one of the VM's possible nodes whether its files are there and good, so that a mistake
@@ -88,7 +114,7 @@ impl AdminApi {
         }
     }
 
-    async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
+    pub(super) async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
         let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
         // A node that cannot be asked now says nothing about the VM.
         orders::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
@@ -281,9 +307,10 @@ impl AdminApi {
     }
 }
 
-/// An online node that may run the VM.
+/// An online node that may run the VM; if possible, one that supports its hardware.
 pub(super) fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
     let state = controller.state();
     let may = |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
-    state.nodes.values().find(|node| node.is_online() && may(&node.id)).cloned()
+    let mut nodes = state.nodes.values().filter(|node| node.is_online() && may(&node.id));
+    nodes.clone().find(|node| unmet(spec, true, node).is_none()).or_else(|| nodes.next()).cloned()
 }

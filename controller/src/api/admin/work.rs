@@ -48,6 +48,11 @@ where
 }
 
 impl Progress {
+    /// For short work within a request that has no stream.
+    pub(super) fn unread() -> Self {
+        Self { reports: mpsc::channel(1).0, task: None }
+    }
+
     pub fn report(&self, step: &str, bytes: u64, total_bytes: u64) {
         let mut report =
             v1::WorkProgress { step: step.into(), bytes, total_bytes, ..Default::default() };
@@ -167,7 +172,8 @@ impl NewVolumes {
     ) -> Result<Target, Status> {
         let storage = self.controller.state().storage(&volume.storage).map_err(refusal)?;
         let worker = Worker::find(&self.controller, &storage, vm).await?;
-        let file = format!("{}s/{stem}-{}.raw", volume.kind.as_str(), random_suffix());
+        let plural = if volume.kind == VolumeKind::Nvram { "" } else { "s" };
+        let file = format!("{}{plural}/{stem}-{}.raw", volume.kind.as_str(), random_suffix());
         let path = storage.path.join(file).display().to_string();
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
         files::change(&self.controller, CatalogChange::AddVolume { path: path.clone(), volume })

@@ -53,6 +53,7 @@ pub(super) fn check_vms(
         let has_memory = !cold && (sent.runs || sent.processor.is_some());
         if has_memory {
             check_addresses_stay(&vm, described)?;
+            check_drive_empty(described)?;
             // The planner asks for a CPU and capabilities only if the VM has memory.
             let file =
                 StateFileRef { path: <_>::default(), hash: [0; 32], epoch: Epoch(0), bytes: 0 };
@@ -75,6 +76,18 @@ pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
             vm.spec.name
         ))
     })
+}
+
+/// A CD is not replicated, and a guest's memory resumes only with the very files that it had.
+fn check_drive_empty(theirs: &Described) -> Result<(), Status> {
+    match theirs.record.cdrom {
+        None => Ok(()),
+        Some(_) => Err(Status::failed_precondition(format!(
+            "VM {0} has a CD in its drive, which is not replicated; run `bell vm cdrom eject {0}`, or switch over \
+             with --cold",
+            theirs.spec.name
+        ))),
+    }
 }
 
 /// A guest that keeps its memory also keeps the addresses that it has configured.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use bellwether_core::State;
 use bellwether_core::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
+use bellwether_core::hardware::drives::is_cd;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::VmSpec;
@@ -64,6 +65,9 @@ impl Described {
             v1::BackedUpVm::decode(vm.description.as_slice()).map_err(|it| invalid(vm, it))?;
         let spec = v1::VmSpec { name: vm.name.clone(), ..record.spec.clone().unwrap_or_default() };
         let spec = VmSpec::try_from(spec).map_err(|it| invalid(vm, it))?;
+        if spec.disks.iter().any(is_cd) {
+            return Err(invalid(vm, "it has a CD among its files"));
+        }
         if record.disks.len() != spec.disks.len() || record.networks.len() != spec.nics.len() {
             return Err(invalid(vm, "its lists of disks or NICs differ"));
         }
@@ -95,15 +99,12 @@ impl Described {
 }
 
 fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
-    let disks = spec.disks.iter().zip(&record.disks).enumerate().map(|(index, (disk, was))| {
-        let is_seed = disk.read_only && was.kind == VolumeKind::Seed.as_str();
-        File {
-            name: disk_file(index, disk),
-            slot: u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only),
-            kind: if is_seed { VolumeKind::Seed } else { VolumeKind::Disk },
-            storage: if was.storage.is_empty() { DEFAULT_STORAGE } else { &was.storage }.into(),
-            path: disk.path.clone(),
-        }
+    let disks = spec.disks.iter().zip(&record.disks).enumerate().map(|(index, (disk, was))| File {
+        name: disk_file(index, disk),
+        slot: u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only),
+        kind: record::volume_kind(disk, was),
+        storage: if was.storage.is_empty() { DEFAULT_STORAGE } else { &was.storage }.into(),
+        path: disk.path.clone(),
     });
     let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
     let boot = boot.filter_map(|(name, path)| {

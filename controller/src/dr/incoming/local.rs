@@ -102,6 +102,8 @@ impl<'a> Arrival<'a> {
                 notes.push(format!("it is named {name} here, because another VM has its name"));
             }
         }
+        // A path would name any file of this site's hosts.
+        notes.extend(record::insert_cd(self.state, &mut vm.spec, &record, |_| false));
         if self.state.check_macs_free(id, &vm.spec, &[]).is_err() {
             notes.push("another VM at this site has one of its MAC addresses".into());
         }

@@ -235,6 +235,7 @@ fn is_unused(state: &State, name: &str, test: &Test) -> bool {
 fn kind_of(record: &v1::BackedUpVm, file: &str) -> VolumeKind {
     match record.disks.iter().find(|disk| disk.file == file) {
         Some(disk) if disk.kind == VolumeKind::Seed.as_str() => VolumeKind::Seed,
+        Some(disk) if disk.kind == VolumeKind::Nvram.as_str() => VolumeKind::Nvram,
         None if [KERNEL, INITRD].contains(&file) => VolumeKind::Kernel,
         _ => VolumeKind::Disk,
     }

@@ -110,7 +110,7 @@ impl Export {
             files = files,
             disks = disks,
             networks = networks,
-            items = self.hardware(),
+            items = self.hardware() + &self.machine.devices.elements(),
         )
     }
 

@@ -4,14 +4,15 @@ use bellwether_types::text::excerpt;
 use bellwether_types::{DISKS_MAX, NICS_MAX};
 use roxmltree::{Document, Node};
 
+use super::Devices;
 use crate::{BYTES_MAX, Format};
 
 /// Values of `ResourceType` (CIM_ResourceAllocationSettingData).
 const CPU: u64 = 3;
 const MEMORY: u64 = 4;
-const NIC: u64 = 10;
-const DISK_DRIVE: u64 = 17;
-const LOGICAL_DISK: u64 = 31;
+pub(super) const NIC: u64 = 10;
+pub(super) const DISK_DRIVE: u64 = 17;
+pub(super) const LOGICAL_DISK: u64 = 31;
 
 /// The virtual hardware of an appliance, except for its disks.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,7 +23,7 @@ pub struct Machine {
     pub memory_mib: u64,
     /// The network of each NIC.
     pub networks: Vec<String>,
-    pub is_uefi: bool,
+    pub devices: Devices,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,7 +58,7 @@ pub(super) fn parse(xml: &str) -> Result<(Machine, Vec<Disk>), String> {
         networks: of_type(NIC)
             .map(|it| field(it, "Connection").unwrap_or_default().into())
             .collect(),
-        is_uefi: system.descendants().any(selects_uefi),
+        devices: Devices::needed_by(system, &items),
     };
     let mut drives: Vec<_> = of_type(DISK_DRIVE).chain(of_type(LOGICAL_DISK)).collect();
     if drives.len() > DISKS_MAX || machine.networks.len() > NICS_MAX {
@@ -134,26 +135,19 @@ fn unit_bytes(text: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("uses the unknown unit `{}`", excerpt(text)))
 }
 
-/// Whether this is VMware's or VirtualBox's setting for UEFI.
-fn selects_uefi(node: Node<'_, '_>) -> bool {
-    let firmware = match node.tag_name().name() {
-        "Config" if attribute(node, "key") == Some("firmware") => attribute(node, "value"),
-        "Firmware" => attribute(node, "type"),
-        _ => None,
-    };
-    firmware.is_some_and(|name| name.to_ascii_lowercase().contains("efi"))
-}
-
-fn all<'a>(node: Node<'a, 'a>, name: &'static str) -> impl Iterator<Item = Node<'a, 'a>> {
+pub(super) fn all<'a>(
+    node: Node<'a, 'a>,
+    name: &'static str,
+) -> impl Iterator<Item = Node<'a, 'a>> {
     node.descendants().filter(move |it| it.tag_name().name() == name)
 }
 
-fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+pub(super) fn attribute<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.attributes().find(|it| it.name() == name).map(|it| it.value())
 }
 
 /// The text of a child element.
-fn field<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+pub(super) fn field<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.children()
         .find(|it| it.tag_name().name().eq_ignore_ascii_case(name))?
         .text()
@@ -164,6 +158,6 @@ fn number(node: Node<'_, '_>, name: &str) -> Option<u64> {
     field(node, name)?.parse().ok()
 }
 
-fn resource_type(item: Node<'_, '_>) -> Option<u64> {
+pub(super) fn resource_type(item: Node<'_, '_>) -> Option<u64> {
     number(item, "ResourceType")
 }

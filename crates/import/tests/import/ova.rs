@@ -2,7 +2,10 @@
 
 use std::fs::File;
 
-use bellwether_import::{Appliance, Error, Export, Format, Image, Machine};
+use bellwether_import::{Appliance, Devices, Error, Export, Format, Image, Machine};
+use bellwether_types::vm::{
+    BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel,
+};
 
 use crate::{Bench, assert_refused};
 
@@ -14,6 +17,13 @@ fn members(bench: &Bench) {
 }
 
 const PACK: &str = "tar -cf x a.ovf a.mf disk.vmdk.gz disk-flat.vmdk";
+
+/// A PC with UEFI, a screen and emulated devices.
+fn pc() -> Devices {
+    let (machine, firmware, display) = (MachineType::Pc1, Firmware::Uefi, Display::Vga);
+    let hardware = Hardware { machine, firmware, display, ..Hardware::default() };
+    Devices { hardware, disk_bus: DiskBus::Sata, nic_model: NicModel::E1000 }
+}
 
 fn open(bench: &Bench) -> Result<Appliance, Error> {
     Appliance::open(&bench.job, Image::open(&bench.path("x"))?)
@@ -29,7 +39,7 @@ fn an_appliance_gives_its_hardware_and_its_disks_in_controller_order() {
         let (name, networks) = ("Wiki 1.0".into(), vec!["VM Network".into()]);
         assert_eq!(
             appliance.machine,
-            Machine { name, vcpus: 2, memory_mib: 1024, networks, is_uefi: true }
+            Machine { name, vcpus: 2, memory_mib: 1024, networks, devices: pc() }
         );
         let [root, empty] = [0, 1].map(|index| appliance.disk(&bench.job, index).unwrap());
         assert!(bench.contents(&root.0) == bench.disk);
@@ -74,8 +84,9 @@ fn an_export_is_read_by_other_programs_and_by_the_import() {
     let bench = Bench::new();
     bench.sh("qemu-img convert -f raw -O qcow2 disk.raw disk.qcow2");
     let networks = vec!["a&b <\"c\">".into(), "lan".into()];
-    let machine =
-        Machine { name: "web".into(), vcpus: 3, memory_mib: 770, networks, is_uefi: false };
+    let mut devices = Devices { disk_bus: DiskBus::Virtio, ..pc() };
+    (devices.hardware.tpm, devices.hardware.boot_order) = (true, vec![BootDevice::Network]);
+    let machine = Machine { name: "web".into(), vcpus: 3, memory_mib: 770, networks, devices };
     let mut export = Export::new(&bench.job, machine.clone()).unwrap();
     for (name, format) in [("disk.raw", Format::Raw), ("disk.qcow2", Format::Qcow2)] {
         export.add_disk(&bench.job, Image::open(&bench.path(name)).unwrap(), format).unwrap();

@@ -11,6 +11,7 @@ use crate::catalog::{Volume, VolumeState, check_name};
 use crate::checkpoint::Checkpoint;
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::dr::{Encoded, Install, Memory, Replication, Role};
+use crate::hardware::drives;
 use crate::profile::{Attachment, Profile};
 use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Level, Place, State, Vm};
@@ -244,6 +245,7 @@ impl State {
 /// Whether the VM still has all disks of a checkpoint with memory.
 fn still_fits(checkpoint: &Checkpoint, vm: &Vm) -> bool {
     checkpoint.taken.as_ref().is_some_and(|taken| {
-        taken.spec.disks.iter().all(|then| vm.spec.disks.iter().any(|now| now.path == then.path))
+        let mut disks = taken.spec.disks.iter().filter(|disk| !drives::is_cd(disk));
+        disks.all(|then| vm.spec.disks.iter().any(|now| now.path == then.path))
     })
 }

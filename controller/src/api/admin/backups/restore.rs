@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bellwether_core::backup::{BackupChange, LastBackup, Replacement, Restoring};
 use bellwether_core::catalog::VolumeKind;
+use bellwether_core::hardware::drives::take_cd;
 use bellwether_core::{Desired, Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskBus, DiskSpec, Hardware, VmSpec};
 use bellwether_types::{TaskId, VmId};
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -83,13 +84,13 @@ fn check_source(
 
 fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
     let disks = spec.disks.iter().zip(&record.disks).map(|(disk, was)| {
-        let is_seed = was.kind == VolumeKind::Seed.as_str();
+        let kind = record::volume_kind(disk, was);
         File {
             name: was.file.clone(),
-            kind: if is_seed { VolumeKind::Seed } else { VolumeKind::Disk },
+            kind,
             storage: was.storage.clone(),
             is_writable: !disk.read_only,
-            is_reused: disk.read_only && !is_seed,
+            is_reused: disk.read_only && kind != VolumeKind::Seed,
         }
     });
     let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
@@ -151,6 +152,7 @@ impl AdminApi {
         }
         self.confine_restore(&mut restore)?;
         self.find_originals(&mut restore).await?;
+        self.restore_cd(&mut restore, &record).await;
         self.check_restore(&restore)?;
         let mut new = NewVolumes::new(&self.controller);
         let Restore { vm, backup, .. } = &restore;
@@ -210,11 +212,12 @@ impl AdminApi {
         })?;
         if let Some(old) = existing {
             state.check_replaceable(old).map_err(refusal)?;
-            let VmSpec { disks, kernel, initrd, cmdline, .. } = vm.spec;
-            vm = Vm {
-                spec: VmSpec { disks, kernel, initrd, cmdline, ..old.spec.clone() },
-                ..old.clone()
-            };
+            vm = Vm { spec: replaced(&old.spec, vm.spec), ..old.clone() };
+            vm.spec.validate().map_err(|error| {
+                Status::failed_precondition(format!(
+                    "{error}; restore under another name with --as NEW"
+                ))
+            })?;
             vm.profile.restoring = None;
             notes.clear();
         }
@@ -275,6 +278,26 @@ impl AdminApi {
         Err(Status::failed_precondition(problems.join("; ")))
     }
 
+    /// Inserts the CD if it is still there. A missing one must not keep the VM from starting.
+    async fn restore_cd(&self, restore: &mut Restore, record: &v1::BackedUpVm) {
+        let spec = &mut restore.vm.spec;
+        let missing = {
+            let state = self.controller.state();
+            let may_use =
+                |path: &Path| self.scope.may_use_host_paths() && is_read_by_vms(&state, path);
+            record::insert_cd(&state, spec, record, may_use)
+        };
+        restore.notes.extend(missing);
+        let (Some(cd), Some(recorded)) = (spec.disk_on(DiskBus::Cdrom), &record.cdrom) else {
+            return;
+        };
+        let quoted = format!("`{}`", cd.path.display());
+        if self.problems_of(spec).await.iter().any(|problem| problem.contains(&quoted)) {
+            take_cd(spec);
+            restore.notes.push(record::missing_cd(&spec.name, recorded));
+        }
+    }
+
     /// Refuses what the commit or the start would refuse.
     fn check_restore(&self, restore: &Restore) -> Result<(), Status> {
         let (state, Restore { vm, request, .. }) = (self.controller.state(), restore);
@@ -315,10 +338,7 @@ impl AdminApi {
             }
             let stored = backup.files.iter().find(|stored| stored.name == file.name);
             let bytes = stored.ok_or_else(|| record::unreadable("a file is missing"))?.bytes;
-            let name = match file.kind {
-                VolumeKind::Disk => self.free_disk_name(&vm.spec.name),
-                _ => vm.spec.name.clone(),
-            };
+            let name = self.volume_name(file.kind, &vm.spec.name);
             let is_there = self.controller.state().storage(&file.storage).is_ok();
             let storage = match request.storage.as_str() {
                 "" if is_there => file.storage.as_str(),
@@ -328,7 +348,8 @@ impl AdminApi {
             let target = new.add(work::for_vm(volume, vm, bytes), Some(&vm.spec)).await?.file;
             *paths(&mut vm.spec)[index] = target.path.clone().into();
             new.finished.insert(target.path.clone(), bytes);
-            let on_demand = file.is_writable && is_instant(request);
+            let on_demand =
+                file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
             if on_demand {
                 let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
                     repository: access.name.clone(),
@@ -359,10 +380,11 @@ impl AdminApi {
         self.inspect(&vm.spec, Some(&old.spec)).await?;
         let _requested = self.check_unshared(vm.id, &vm.spec).await?;
         restore.notes.extend(detached(&self.controller.state(), &old, &vm.spec));
-        let VmSpec { disks, kernel, initrd, cmdline, .. } = vm.spec.clone();
+        let VmSpec { disks, kernel, initrd, cmdline, options, .. } = vm.spec.clone();
+        let hardware = options.hardware;
         let (volumes, restoring) = (new.finished.clone(), vm.profile.restoring.clone());
         let replacement =
-            Replacement { disks, kernel, initrd, cmdline, volumes, restoring, source };
+            Replacement { disks, kernel, initrd, cmdline, hardware, volumes, restoring, source };
         backup::change(&self.controller, BackupChange::ReplaceDisks { vm: vm.id, replacement })
             .await
             .map(drop)
@@ -449,6 +471,15 @@ impl Restore {
     }
 }
 
+/// A VM with the disks of a backup, and with the settings that decide how they boot.
+fn replaced(old: &VmSpec, backup: VmSpec) -> VmSpec {
+    let VmSpec { disks, kernel, initrd, cmdline, options, .. } = backup;
+    let Hardware { firmware, tpm, boot_order, .. } = options.hardware;
+    let mut spec = VmSpec { disks, kernel, initrd, cmdline, ..old.clone() };
+    spec.options.hardware = Hardware { firmware, tpm, boot_order, ..spec.options.hardware };
+    spec
+}
+
 /// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. A backup's word is not enough,
 /// because a data mover writes and reads it.
 fn is_read_by_vms(state: &State, path: &Path) -> bool {
@@ -458,9 +489,10 @@ fn is_read_by_vms(state: &State, path: &Path) -> bool {
     };
     match state.volume_at(path).map(|volume| volume.kind) {
         Some(VolumeKind::Image | VolumeKind::Kernel) => true,
-        Some(VolumeKind::Seed | VolumeKind::Snapshot) => false,
+        Some(VolumeKind::Seed | VolumeKind::Snapshot | VolumeKind::Nvram) => false,
         Some(VolumeKind::Disk) | None => {
-            state.users_of(text).any(|vm| record::sources(state, vm).iter().any(is_it))
+            let is_cd = |vm: &Vm| vm.spec.disk_on(DiskBus::Cdrom).is_some_and(|cd| cd.path == path);
+            state.users_of(text).any(|vm| is_cd(vm) || record::sources(state, vm).iter().any(is_it))
         }
     }
 }
@@ -490,7 +522,11 @@ fn detached(state: &State, old: &Vm, new: &VmSpec) -> Vec<String> {
             "the previous disk {0} was detached and kept; delete it with `bell disk delete {0}`",
             volume.name
         )),
+        Some(volume) if volume.kind == VolumeKind::Nvram => {
+            Some("the previous UEFI variables and TPM state were discarded".to_owned())
+        }
         Some(_) => None,
+        None if disk.options.bus == DiskBus::Cdrom => None,
         None => Some(format!("the previous disk {} was detached and kept", disk.path.display())),
     };
     lost.filter_map(note).collect()

@@ -1,4 +1,5 @@
-//! Validates the VMs: duplicate MAC addresses, shared disks, and disk files that were deleted or replaced.
+//! Validates the VMs: duplicate MAC addresses, hardware that a node lacks, shared disks, and disk files that were
+//! deleted or replaced.
 
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
 use bellwether_core::state::Node;
@@ -31,6 +32,10 @@ impl Validation {
         });
         self.warn_of("mac", shared.collect(), "no two VMs have the same MAC address").await;
         self.warn_of("placement", self.violations(), "no VM violates a placement rule").await;
+        let unmet = self.controller.state().unmet_needs();
+        for (node, text) in unmet {
+            self.report(&node, "vm-hardware", Err(Fault::Warning(text))).await;
+        }
         if let Some(node) = node {
             self.check_disks(node, &uses).await;
         }

@@ -1,0 +1,112 @@
+//! The options for the hardware of the machine type `pc-1`, and `bell vm cdrom …`.
+
+use bellwether_proto::v1;
+use bellwether_types::vm::{DiskBus, Display, Firmware, MachineType, NicModel};
+use clap::{Args, Subcommand};
+
+use crate::parse::{self, BootOrder};
+
+#[derive(Args, Debug, Default)]
+#[command(next_help_heading = "PC hardware")]
+pub struct PcArgs {
+    /// Machine type: virt-1 or pc-1; it cannot be changed later [default: virt-1, unless a setting needs pc-1]
+    ///
+    /// virt-1 has only virtio devices and a serial port. pc-1 adds a PC's chipset, a keyboard and a CD drive. Every
+    /// other option of this section, a SATA disk and an e1000 NIC need pc-1, and select it.
+    #[arg(long, value_name = "TYPE", value_parser = parse::machine)]
+    pub machine: Option<MachineType>,
+    /// Firmware: bios or uefi; uefi needs the package ovmf on the nodes [default: bios]
+    #[arg(long, value_name = "FIRMWARE", value_parser = parse::firmware)]
+    pub firmware: Option<Firmware>,
+    /// Graphics adapter: vga or none; `bell vm vnc` and the web console show its screen [default: none]
+    #[arg(long, value_name = "DISPLAY", value_parser = parse::display)]
+    pub display: Option<Display>,
+    /// Put an ISO into the CD drive: the name of an image, or an absolute path on the shared storage
+    #[arg(long, value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
+    pub cdrom: Option<v1::Cdrom>,
+    /// What the firmware tries to boot from, in order: disk, cdrom and network [default: disk,cdrom]
+    #[arg(long, value_name = "DEVICE,..", value_parser = parse::boot_order)]
+    pub boot_order: Option<BootOrder>,
+    /// Add a TPM 2.0; it needs the package swtpm on the nodes
+    #[arg(long)]
+    pub tpm: bool,
+    /// Offer the Hyper-V enlightenments, for Windows guests
+    #[arg(long)]
+    pub hyperv: bool,
+    /// Bus of the disk that --image creates: virtio or sata [default: virtio]
+    #[arg(long, value_name = "BUS", value_parser = parse::disk_bus)]
+    pub disk_bus: Option<DiskBus>,
+}
+
+// What `bell vm set` and `bell vm import` share. A doc comment here would become their help.
+#[derive(Args, Clone, Debug, Default)]
+pub struct PcSettings {
+    /// Firmware: bios or uefi
+    #[arg(long, value_name = "FIRMWARE", value_parser = parse::firmware)]
+    pub firmware: Option<Firmware>,
+    /// Graphics adapter: vga or none
+    #[arg(long, value_name = "DISPLAY", value_parser = parse::display)]
+    pub display: Option<Display>,
+    /// What the firmware tries to boot from, in order: disk, cdrom and network; `default` is disk,cdrom
+    #[arg(long, value_name = "DEVICE,..", value_parser = parse::boot_order)]
+    pub boot_order: Option<BootOrder>,
+    /// Whether the VM has a TPM 2.0
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub tpm: Option<bool>,
+    /// Whether the VM has the Hyper-V enlightenments
+    #[arg(long, value_name = "on|off", value_parser = parse::on_off)]
+    pub hyperv: Option<bool>,
+}
+
+impl PcSettings {
+    pub fn changes(&self) -> v1::HardwareChanges {
+        let words = |order: &BootOrder| order.0.iter().map(ToString::to_string).collect();
+        v1::HardwareChanges {
+            firmware: self.firmware.map(|it| it.to_string()).unwrap_or_default(),
+            display: self.display.map(|it| it.to_string()).unwrap_or_default(),
+            boot_order: self.boot_order.as_ref().map(|it| v1::BootOrder { devices: words(it) }),
+            tpm: self.tpm,
+            hyperv: self.hyperv,
+            ..Default::default()
+        }
+    }
+}
+
+#[derive(Args, Debug, Default)]
+#[command(next_help_heading = "Hardware (by default, chosen from the OVA)")]
+pub struct ImportHardwareArgs {
+    /// Machine type: virt-1 or pc-1; virt-1 also selects virtio devices, a BIOS and no display
+    #[arg(long, value_name = "TYPE", value_parser = parse::machine)]
+    pub machine: Option<MachineType>,
+    #[command(flatten)]
+    pub settings: PcSettings,
+    /// Bus of the disks: virtio or sata
+    #[arg(long, value_name = "BUS", value_parser = parse::disk_bus)]
+    pub disk_bus: Option<DiskBus>,
+    /// Model of the NICs: virtio or e1000
+    #[arg(long, value_name = "MODEL", value_parser = parse::nic_model)]
+    pub nic_model: Option<NicModel>,
+}
+
+/// `bell vm cdrom …`.
+#[derive(Subcommand, Debug)]
+pub enum CdromCommand {
+    /// Put an ISO into the CD drive, in place of the one that is there
+    ///
+    /// A running guest sees the new CD immediately. Any number of VMs can share one ISO.
+    #[command(after_help = "Examples:\n  bell vm cdrom insert win-1 virtio-win\n  \
+        bell vm cdrom insert web-1 /srv/bellwether/rescue.iso")]
+    Insert {
+        /// VM name or ID
+        vm: String,
+        /// The name of an image, or an absolute path on the shared storage
+        #[arg(value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
+        cd: v1::Cdrom,
+    },
+    /// Empty the CD drive
+    #[command(after_help = "Example:\n  bell vm cdrom eject web-1")]
+    Eject {
+        /// VM name or ID
+        vm: String,
+    },
+}

@@ -1,0 +1,59 @@
+//! The machine type, the firmware and the devices of a PC.
+
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::{BootDevice, DiskBus, Display, Firmware, MachineType, NicModel};
+
+fn one_of<T>(value: Option<T>, word: &str, choices: &str) -> Result<T, String> {
+    value.ok_or_else(|| format!("`{}` is not known; use {choices}", excerpt(word)))
+}
+
+pub fn machine(word: &str) -> Result<MachineType, String> {
+    one_of(MachineType::from_word(word), word, "virt-1 or pc-1")
+}
+
+pub fn firmware(word: &str) -> Result<Firmware, String> {
+    one_of(Firmware::from_word(word), word, "bios or uefi")
+}
+
+pub fn display(word: &str) -> Result<Display, String> {
+    one_of(Display::from_word(word), word, "vga or none")
+}
+
+pub fn nic_model(word: &str) -> Result<NicModel, String> {
+    one_of(NicModel::from_word(word), word, "virtio or e1000")
+}
+
+/// The bus of a hard disk.
+pub fn disk_bus(word: &str) -> Result<DiskBus, String> {
+    let bus = DiskBus::from_word(word).filter(|bus| matches!(bus, DiskBus::Virtio | DiskBus::Sata));
+    one_of(bus, word, "virtio or sata")
+}
+
+/// Empty for the default order.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BootOrder(pub Vec<BootDevice>);
+
+/// A boot order from `cdrom,disk` or `default`.
+pub fn boot_order(text: &str) -> Result<BootOrder, String> {
+    let device = |word| one_of(BootDevice::from_word(word), word, "disk, cdrom or network");
+    match text {
+        "default" => Ok(BootOrder(Vec::new())),
+        _ => text.split(',').map(device).collect::<Result<_, _>>().map(BootOrder),
+    }
+}
+
+/// A CD from an absolute path or the name of an image.
+pub fn cdrom(text: &str) -> Result<v1::Cdrom, String> {
+    if text.starts_with('/') {
+        return Ok(v1::Cdrom { path: text.into(), ..Default::default() });
+    }
+    match super::name(text).ok().filter(|name| !name.contains('/')) {
+        Some(image) => Ok(v1::Cdrom { image, ..Default::default() }),
+        None => Err(format!(
+            "`{}` is neither an image's name nor an absolute path on the shared storage; upload a local file \
+             with `bell image import`",
+            excerpt(text)
+        )),
+    }
+}

@@ -1,0 +1,137 @@
+//! What a VM's hardware needs of a node: capabilities, and memory besides the guest's.
+
+use std::fmt;
+
+use bellwether_types::capability::{
+    HYPERV, MACHINE_PC_1, NETWORK_BOOT, PC_HARDWARE, TPM, UEFI, VGA_BIOS,
+};
+use bellwether_types::vm::{BootDevice, Display, Firmware, VmSpec};
+
+use crate::command::Rejection;
+use crate::state::{Node, State};
+use crate::text::list_some;
+
+const VIDEO_MIB: u64 = 16;
+const UEFI_MIB: u64 = 4;
+const SWTPM_MIB: u64 = 8;
+/// How many nodes a refusal names.
+const NAMED_MAX: usize = 8;
+
+/// Something that not every node has. It is displayed as what a node without it lacks, and the remedy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Need {
+    Pc,
+    Tpm,
+    Hyperv,
+    Uefi,
+    VgaBios,
+    NetworkBoot,
+}
+
+impl Need {
+    fn is_met_by(self, node: &Node) -> bool {
+        let has = |name: &str| node.capabilities.contains(name);
+        match self {
+            Self::Pc => has(MACHINE_PC_1) && has(PC_HARDWARE),
+            Self::Tpm => has(TPM),
+            Self::Hyperv => has(HYPERV),
+            Self::Uefi => has(UEFI),
+            Self::VgaBios => has(VGA_BIOS),
+            Self::NetworkBoot => has(NETWORK_BOOT),
+        }
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pc => "lacks the machine type pc-1; upgrade it",
+            Self::Tpm => "cannot emulate a TPM; install the package swtpm there",
+            Self::Hyperv => {
+                "lacks KVM's Hyper-V enlightenments; use a kernel with CONFIG_KVM_HYPERV"
+            }
+            Self::Uefi => "has no UEFI firmware; install the package ovmf there",
+            Self::VgaBios => "has no VGA BIOS; install the package seabios there",
+            Self::NetworkBoot => "has no network boot ROMs; install the package ipxe-qemu there",
+        })
+    }
+}
+
+/// What a VM needs to boot, or else to resume. A guest's memory holds its firmware, so resuming needs none.
+pub fn needs(spec: &VmSpec, boots: bool) -> impl Iterator<Item = Need> + use<> {
+    let hardware = &spec.options.hardware;
+    let runs_firmware = boots && spec.kernel.is_none();
+    let is_uefi = hardware.firmware == Firmware::Uefi;
+    // OVMF has its own drivers, and loads no option ROM.
+    let runs_bios = runs_firmware && !is_uefi;
+    let all = [
+        (Need::Pc, hardware.is_pc()),
+        (Need::Tpm, hardware.tpm),
+        (Need::Hyperv, hardware.hyperv),
+        (Need::Uefi, runs_firmware && is_uefi),
+        (Need::VgaBios, runs_bios && hardware.display == Display::Vga),
+        (Need::NetworkBoot, runs_bios && hardware.boot_order.contains(&BootDevice::Network)),
+    ];
+    all.into_iter().filter_map(|(need, applies)| applies.then_some(need))
+}
+
+/// The first need of the VM that the node does not meet.
+pub fn unmet(spec: &VmSpec, boots: bool, node: &Node) -> Option<Need> {
+    spec.options.hardware.is_pc().then(|| needs(spec, boots).find(|it| !it.is_met_by(node)))?
+}
+
+/// The memory that a VM takes from its node: the guest's, and that of its display, firmware and TPM.
+pub fn reserved_mib(spec: &VmSpec) -> u64 {
+    let hardware = &spec.options.hardware;
+    let devices = u64::from(hardware.display == Display::Vga) * VIDEO_MIB
+        + u64::from(hardware.firmware == Firmware::Uefi) * UEFI_MIB
+        + u64::from(hardware.tpm) * SWTPM_MIB;
+    spec.memory_mib.saturating_add(devices)
+}
+
+impl State {
+    /// The nodes that may run a VM and have registered.
+    fn known_owners<'a>(&'a self, spec: &'a VmSpec) -> impl Iterator<Item = &'a Node> {
+        let owners = &spec.possible_owners;
+        let known = self.nodes.values().filter(|node| node.boot_id.is_some());
+        known.filter(move |node| owners.is_empty() || owners.contains(&node.id))
+    }
+
+    /// Refuses hardware that none of the VM's possible owners can boot, unless the VM needed all of it `before`.
+    pub(crate) fn check_needs(
+        &self,
+        spec: &VmSpec,
+        before: Option<&VmSpec>,
+    ) -> Result<(), Rejection> {
+        let known = Vec::from_iter(before.into_iter().flat_map(|it| needs(it, true)));
+        if needs(spec, true).all(|need| known.contains(&need)) {
+            return Ok(());
+        }
+        let why = |node: &Node| Some(format!("{} ({})", node.name, unmet(spec, true, node)?));
+        match self.known_owners(spec).map(why).collect::<Option<Vec<_>>>() {
+            Some(all) if !all.is_empty() => Err(Rejection::conflict(format!(
+                "cannot run VM {}: no node is eligible: {}",
+                spec.name,
+                list_some(all.iter().take(NAMED_MAX).cloned(), all.len(), ", ")
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// For each node that could not boot some of the VMs that it may own: its name, and a sentence about one of them.
+    pub fn unmet_needs(&self) -> Vec<(String, String)> {
+        let pcs = self.vms.values().map(|vm| &vm.spec).filter(|it| it.options.hardware.is_pc());
+        let mut found = std::collections::BTreeMap::new();
+        for spec in pcs {
+            for node in self.known_owners(spec) {
+                let Some(need) = unmet(spec, true, node) else { continue };
+                found.entry((node.name.clone(), need.to_string())).or_insert(&spec.name);
+            }
+        }
+        let sentence = |((node, need), vm): ((String, String), &String)| {
+            let text = format!("VM {vm} cannot start on or fail over to {node}, which {need}");
+            (node, text)
+        };
+        found.into_iter().map(sentence).collect()
+    }
+}

@@ -1,0 +1,191 @@
+//! The virtual hardware that an appliance's guest needs here, judged by what it had where it was exported.
+
+use bellwether_types::vm::{
+    BootDevice, DiskBus, Display, Firmware, Hardware, MachineType, NicModel,
+};
+use roxmltree::Node;
+
+use super::ovf::{DISK_DRIVE, LOGICAL_DISK, NIC, all, attribute, field, resource_type};
+
+/// Values of `ResourceType`.
+const SCSI_CONTROLLER: u64 = 6;
+const GRAPHICS_CONTROLLER: u64 = 24;
+/// The namespace of the element in which an export records these settings.
+const NAMESPACE: &str = "urn:bellwether:ovf:1";
+/// Parts of the names that VMware and VirtualBox give to Linux systems.
+const LINUX_NAMES: [&str; 12] = [
+    "linux", "ubuntu", "debian", "centos", "rhel", "redhat", "red hat", "fedora", "suse", "sles",
+    "photon", "coreos",
+];
+
+/// The hardware of a VM besides its vCPUs and memory.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Devices {
+    pub hardware: Hardware,
+    pub disk_bus: DiskBus,
+    pub nic_model: NicModel,
+}
+
+impl Devices {
+    /// Selects the machine type `pc-1` if any setting needs it.
+    pub fn with_machine_type(mut self) -> Self {
+        if self != Self::default() {
+            self.hardware.machine = MachineType::Pc1;
+        }
+        self
+    }
+
+    /// A guest keeps emulated devices unless it is known to have virtio drivers.
+    pub(super) fn needed_by(system: Node<'_, '_>, items: &[Node<'_, '_>]) -> Self {
+        if let Some(recorded) = Self::recorded(system) {
+            return recorded;
+        }
+        let os = operating_system(system);
+        let is_linux = LINUX_NAMES.iter().any(|name| os.contains(name));
+        let of_type =
+            |kind| items.iter().copied().filter(move |it| resource_type(*it) == Some(kind));
+        let controller = |drive: Node<'_, '_>| {
+            let parent = field(drive, "Parent")?;
+            items.iter().copied().find(|it| field(*it, "InstanceID") == Some(parent))
+        };
+        // An initramfs that was built for a SCSI controller is no likelier to have AHCI than virtio.
+        let fits_virtio = |it: Node<'_, '_>| {
+            has_subtype(it, "virtio") || (is_linux && resource_type(it) == Some(SCSI_CONTROLLER))
+        };
+        let mut drives = of_type(DISK_DRIVE).chain(of_type(LOGICAL_DISK));
+        let needs_sata = drives.any(|drive| !controller(drive).is_some_and(fits_virtio));
+        let needs_e1000 = !is_linux && of_type(NIC).any(|nic| !has_subtype(nic, "virtio"));
+        let is_uefi = system.descendants().any(selects_uefi);
+        let hardware = Hardware {
+            firmware: if is_uefi { Firmware::Uefi } else { Firmware::Bios },
+            tpm: items.iter().any(|it| has_subtype(*it, "vtpm")) || has_virtualbox_tpm(system),
+            hyperv: os.contains("windows") || os.starts_with("win"),
+            ..Hardware::default()
+        };
+        let mut devices = Self {
+            hardware,
+            disk_bus: if needs_sata { DiskBus::Sata } else { DiskBus::Virtio },
+            nic_model: if needs_e1000 { NicModel::E1000 } else { NicModel::Virtio },
+        };
+        let had_screen = of_type(GRAPHICS_CONTROLLER).next().is_some()
+            || all(system, "Display").next().is_some();
+        if had_screen || devices != Self::default() {
+            devices.hardware.display = Display::Vga;
+        }
+        devices.with_machine_type()
+    }
+
+    /// What [`Self::elements`] has written.
+    fn recorded(system: Node<'_, '_>) -> Option<Self> {
+        let element = system.descendants().find(|it| it.has_tag_name((NAMESPACE, "Machine")))?;
+        let word = |name| attribute(element, name).unwrap_or_default();
+        let boot_order = word("bootOrder").split_whitespace().map(BootDevice::from_word);
+        let hardware = Hardware {
+            machine: MachineType::from_word(word("type"))?,
+            firmware: Firmware::from_word(word("firmware"))?,
+            display: Display::from_word(word("display"))?,
+            tpm: word("tpm") == "true",
+            hyperv: word("hyperv") == "true",
+            boot_order: boot_order.collect::<Option<_>>()?,
+        };
+        let disk_bus = if word("diskBus") == "sata" { DiskBus::Sata } else { DiskBus::Virtio };
+        Some(Self { hardware, disk_bus, nic_model: NicModel::from_word(word("nicModel"))? })
+    }
+
+    /// The end of an export's hardware section: the firmware as VMware writes it, and all settings for an import here.
+    pub(super) fn elements(&self) -> String {
+        let Self { hardware, disk_bus, nic_model } = self;
+        let Hardware { machine, firmware, display, tpm, hyperv, boot_order } = hardware;
+        let order = Vec::from_iter(boot_order.iter().map(|device| device.as_str())).join(" ");
+        let efi = match firmware {
+            Firmware::Bios => "",
+            Firmware::Uefi => {
+                "      <vmw:Config ovf:required=\"false\" vmw:key=\"firmware\" vmw:value=\"efi\"/>\n"
+            }
+        };
+        format!(
+            "{efi}      <bw:Machine xmlns:bw=\"{NAMESPACE}\" ovf:required=\"false\" type=\"{machine}\" \
+             firmware=\"{firmware}\" display=\"{display}\" tpm=\"{tpm}\" hyperv=\"{hyperv}\" \
+             bootOrder=\"{order}\" diskBus=\"{disk_bus}\" nicModel=\"{nic_model}\"/>\n"
+        )
+    }
+}
+
+/// Every name that the descriptor gives the operating system, in lower case.
+fn operating_system(system: Node<'_, '_>) -> String {
+    let names = all(system, "OperatingSystemSection").flat_map(|section| {
+        [attribute(section, "osType"), field(section, "OSType"), field(section, "Description")]
+    });
+    Vec::from_iter(names.flatten()).join(" ").to_ascii_lowercase()
+}
+
+fn has_subtype(item: Node<'_, '_>, part: &str) -> bool {
+    field(item, "ResourceSubType").is_some_and(|name| name.to_ascii_lowercase().contains(part))
+}
+
+/// Whether this is VMware's or VirtualBox's setting for UEFI.
+fn selects_uefi(node: Node<'_, '_>) -> bool {
+    let firmware = match node.tag_name().name() {
+        "Config" if attribute(node, "key") == Some("firmware") => attribute(node, "value"),
+        "Firmware" => attribute(node, "type"),
+        _ => None,
+    };
+    firmware.is_some_and(|name| name.to_ascii_lowercase().contains("efi"))
+}
+
+fn has_virtualbox_tpm(system: Node<'_, '_>) -> bool {
+    let mut types = all(system, "TrustedPlatformModule").filter_map(|it| attribute(it, "type"));
+    types.any(|name| name != "None")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The devices for a guest with one disk on this controller and one NIC.
+    fn needed(os: &str, (kind, controller): (u64, &str), nic: &str, more: &str) -> Devices {
+        let xml = format!(
+            "<VirtualSystem><OperatingSystemSection osType='{os}'/>
+             <Item><InstanceID>3</InstanceID><ResourceType>{kind}</ResourceType>
+               <ResourceSubType>{controller}</ResourceSubType></Item>
+             <Item><Parent>3</Parent><ResourceType>17</ResourceType></Item>
+             <Item><ResourceType>10</ResourceType><ResourceSubType>{nic}</ResourceSubType></Item>
+             {more}</VirtualSystem>"
+        );
+        let document = roxmltree::Document::parse(&xml).unwrap();
+        let system = document.root_element();
+        Devices::needed_by(system, &Vec::from_iter(all(system, "Item")))
+    }
+
+    #[test]
+    fn only_a_guest_that_has_virtio_drivers_gets_virtio() {
+        assert_eq!(needed("ubuntu64Guest", (6, "lsilogic"), "VmxNet3", ""), Devices::default());
+        assert_eq!(
+            needed("freebsd64Guest", (20, "VirtioSCSI"), "virtio-net", ""),
+            Devices::default()
+        );
+        let on_ahci = needed("debian12Guest", (20, "AHCI"), "E1000", "");
+        assert_eq!((on_ahci.disk_bus, on_ahci.nic_model), (DiskBus::Sata, NicModel::Virtio));
+        let unknown = needed("darwin64Guest", (6, "lsilogic"), "E1000", "");
+        assert_eq!((unknown.disk_bus, unknown.nic_model), (DiskBus::Sata, NicModel::E1000));
+        assert!(unknown.hardware.is_pc() && !unknown.hardware.hyperv);
+    }
+
+    #[test]
+    fn windows_gets_its_firmware_its_tpm_and_a_screen() {
+        let more = "<Config key='firmware' value='efi'/>
+            <Item><ResourceType>1</ResourceType><ResourceSubType>vmware.vtpm</ResourceSubType></Item>";
+        let expected = Hardware {
+            machine: MachineType::Pc1,
+            firmware: Firmware::Uefi,
+            display: Display::Vga,
+            tpm: true,
+            hyperv: true,
+            boot_order: Vec::new(),
+        };
+        assert_eq!(
+            needed("windows11_64Guest", (6, "lsilogicsas"), "E1000e", more).hardware,
+            expected
+        );
+    }
+}

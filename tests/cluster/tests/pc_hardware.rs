@@ -1,0 +1,108 @@
+//! The CD drive and the NVRAM disk of the machine type `pc-1`, through `bell`.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::{SOON, Site};
+use bellwether_cluster_tests::wait::wait_until;
+use bellwether_cluster_tests::{Cases, Options};
+use bellwether_proto::v1;
+
+const MARK: &[u8] = b"a boot entry";
+
+#[tokio::test]
+async fn a_pc_keeps_its_nvram_and_refers_to_its_cd() -> Result<()> {
+    let site = Site::start(Options::patient(2)).await?;
+    let iso = site.cluster.storage().join("rescue.iso");
+    let mut bytes = vec![0; 64 << 10];
+    bytes[16 * 2048..][..6].copy_from_slice(b"\x01CD001");
+    fs::write(&iso, bytes)?;
+    site.bell(&format!("image import {} --name rescue", iso.display())).await?;
+    let mut cases = Cases::new();
+    cases.run("the CD of a running VM", inserts_and_ejects(&site, &iso)).await;
+    cases.run("NVRAM through bell apply", applies(&site)).await;
+    cases.run("copies of a UEFI VM", copies(&site)).await;
+    cases.finish()?;
+    site.finish().await
+}
+
+async fn disk_on(site: &Site, vm: &str, bus: &str) -> Result<Option<PathBuf>> {
+    let spec = site.cluster.admin().vm(vm).await?.spec.context("no specification")?;
+    Ok(spec.disks.into_iter().find(|disk| disk.bus == bus).map(|disk| disk.path.into()))
+}
+
+async fn nvram(site: &Site, vm: &str) -> Result<PathBuf> {
+    disk_on(site, vm, "nvram").await?.with_context(|| format!("VM {vm} has no NVRAM disk"))
+}
+
+async fn inserts_and_ejects(site: &Site, iso: &Path) -> Result<()> {
+    let hardware = Some(v1::Hardware { machine: "pc-1".into(), ..Default::default() });
+    let spec = v1::VmSpec { hardware, ..site.cluster.guest("live")?.spec() };
+    site.cluster.admin().create_vm(&spec, false).await?;
+    site.bell("vm start live").await?;
+    let zeros = site.cluster.storage().join("zeros.iso");
+    fs::write(&zeros, vec![0; 64 << 10])?;
+    site.refused(&format!("vm cdrom insert live {}", zeros.display()), "not an iso").await?;
+    ensure!(site.bell("vm cdrom insert live rescue").await?["cdrom_image"] == "rescue");
+    site.refused("image delete rescue --yes", "vm live").await?;
+    site.bell(&format!("vm cdrom insert live {}", iso.display())).await?;
+    site.bell("vm migrate live").await?;
+    ensure!(disk_on(site, "live", "cdrom").await?.as_deref() == Some(iso));
+    site.bell("vm cdrom eject live").await?;
+    ensure!(disk_on(site, "live", "cdrom").await?.is_none());
+    site.cluster.remove("live").await
+}
+
+async fn applies(site: &Site) -> Result<()> {
+    let file = site.cluster.root().join("vms.toml");
+    let apply = async |more: &str| {
+        fs::write(
+            &file,
+            format!("[[vms]]\nname = 'kept'\nmemory = 64\ndisks = [{{ size = '1M' }}]\n{more}"),
+        )?;
+        site.bell(&format!("apply -f {} --yes", file.display())).await
+    };
+    apply("cdrom = 'rescue'").await?;
+    apply("hardware = { firmware = 'uefi' }").await?;
+    let first = nvram(site, "kept").await?;
+    apply("hardware = { firmware = 'uefi', boot_order = ['disk'] }").await?;
+    ensure!(nvram(site, "kept").await? == first && disk_on(site, "kept", "cdrom").await?.is_none());
+    site.bell("vm delete kept --delete-disks --yes").await.map(drop)
+}
+
+async fn copies(site: &Site) -> Result<()> {
+    site.bell("vm create desk --memory 64M --disk size=1M,bus=sata --firmware uefi --cdrom rescue")
+        .await?;
+    let own = nvram(site, "desk").await?;
+    ensure!(fs::read(&own)? == vec![0; 4 << 20]);
+    fs::File::options().write(true).open(&own)?.write_all_at(MARK, 0)?;
+    site.refused(&format!("vm disk remove desk {}", own.display()), "needs its nvram").await?;
+    site.refused(&format!("vm disk resize desk {} 8M", own.display()), "fixed size").await?;
+
+    let backup = site.back_up("desk").await?;
+    ensure!(backup.0["files"].as_array().map(Vec::len) == Some(2), "the CD was copied");
+    site.bell("vm clone desk twin").await?;
+    site.bell("backup restore desk --latest --as back").await?;
+    let other = site.cluster.root().join("other");
+    fs::create_dir(&other)?;
+    site.bell(&format!("storage add other --path {}", other.display())).await?;
+    site.bell("vm disk move desk --all --to other").await?;
+    ensure!(nvram(site, "desk").await?.starts_with(&other));
+    for vm in ["desk", "twin", "back"] {
+        let path = nvram(site, vm).await?;
+        ensure!(path != own && fs::read(&path)?.starts_with(MARK), "{vm} lost its NVRAM");
+        ensure!(disk_on(site, vm, "sata").await?.is_some(), "{vm} lost its SATA disk");
+        ensure!(site.cluster.admin().vm(vm).await?.cdrom_image == "rescue", "{vm} lost its CD");
+        site.bell(&format!("vm delete {vm} --delete-disks --yes")).await?;
+        wait_until("the NVRAM to be deleted", SOON, || !path.exists() && !own.exists()).await?;
+    }
+
+    site.bell("image delete rescue --yes").await?;
+    let restored = site.spawn("backup restore desk --latest").answer().await?;
+    let said = format!("{}{}", restored.out, restored.err);
+    ensure!(restored.code == 0 && said.contains("the CD drive is empty"), "{restored:?}");
+    ensure!(disk_on(site, "desk", "cdrom").await?.is_none());
+    Ok(())
+}
