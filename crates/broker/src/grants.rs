@@ -26,6 +26,8 @@ pub struct Grants {
     /// The Unix sockets to which it may connect.
     pub sockets: Vec<PathBuf>,
     pub nics: Vec<NicGrant>,
+    /// Whether it may have the jailer start `swtpm`.
+    pub tpm: bool,
 }
 
 /// The runner that a VMM may be.

@@ -11,6 +11,7 @@
 #![deny(unsafe_code)]
 
 mod client;
+pub mod firmware;
 pub mod fs;
 mod grants;
 pub mod host;
@@ -34,4 +35,5 @@ pub enum Service {
     Keys,
     Lease,
     Host,
+    Tpm,
 }

@@ -5,7 +5,7 @@
 
 use std::error::Error;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::FileExt;
@@ -73,6 +73,14 @@ fn ask_broker(words: &[&str]) -> Outcome {
         ["remove", path] => broker::remove_file(path)?,
         ["connect", path] => drop(broker::connect(path)?),
         ["disk", path] => DiskLock::open(Path::new(path), false, 0)?.write_all_at(&[7; 4096], 0)?,
+        ["tpm"] => {
+            // swtpm's CMD_INIT, which creates a TPM and writes its state.
+            let (mut control, mut result) = (bellwether_jail::swtpm::start()?, [1; 4]);
+            control.write_all(&[0, 0, 0, 2, 0, 0, 0, 0])?;
+            control.read_exact(&mut result)?;
+            std::mem::forget(control);
+            (result == [0; 4]).then_some(()).ok_or("swtpm did not start the TPM")?;
+        }
         ["key", vm] => {
             // The key service's `Derive(vm, File { salt, epoch, generation })`, as it is sent.
             let request = (1u8, vm.parse::<VmId>()?, 0u8, [0u8; 16], 1u64, 1u64);

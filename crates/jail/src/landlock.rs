@@ -6,10 +6,13 @@ use std::ffi::{c_long, c_void};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::Path;
 use std::ptr;
 
-use crate::Profile;
+use crate::{Profile, swtpm};
 
+/// The first version that restricts truncation (Linux 6.2).
+const ABI_TRUNCATE: u32 = 3;
 /// The first version that restricts TCP (Linux 6.7).
 pub const ABI_TCP: u32 = 4;
 /// The first version that restricts signals and abstract Unix sockets (Linux 6.12).
@@ -18,8 +21,12 @@ const ABI_SCOPES: u32 = 6;
 const CREATE_RULESET_VERSION: c_long = 1;
 const RULE_PATH_BENEATH: c_long = 1;
 const RULE_NET_PORT: c_long = 2;
+const ACCESS_FS_EXECUTE: u64 = 1 << 0;
+const ACCESS_FS_WRITE_FILE: u64 = 1 << 1;
 const ACCESS_FS_READ_FILE: u64 = 1 << 2;
 const ACCESS_FS_READ_DIR: u64 = 1 << 3;
+const ACCESS_FS_MAKE_REG: u64 = 1 << 8;
+const ACCESS_FS_TRUNCATE: u64 = 1 << 14;
 const ACCESS_NET_BIND_TCP: u64 = 1 << 0;
 const ACCESS_NET_CONNECT_TCP: u64 = 1 << 1;
 const SCOPE_ABSTRACT_UNIX_SOCKET: u64 = 1 << 0;
@@ -51,11 +58,14 @@ struct NetPortAttr {
 pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
     let Some(abi) = abi() else { return Ok(None) };
     let ruleset = create_ruleset(abi)?;
+    if profile == Profile::Swtpm {
+        allow_swtpm(&ruleset)?;
+        let truncate = if abi >= ABI_TRUNCATE { ACCESS_FS_TRUNCATE } else { 0 };
+        let access = ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE | ACCESS_FS_MAKE_REG | truncate;
+        allow_path(&ruleset, Path::new(swtpm::STATE_DIRECTORY), access)?;
+    }
     if let Some(port) = profile.port() {
-        let root = File::open("/")?;
-        let allowed_access = ACCESS_FS_READ_FILE | ACCESS_FS_READ_DIR;
-        let rule = PathBeneathAttr { allowed_access, parent_fd: root.as_raw_fd() };
-        add_rule(&ruleset, RULE_PATH_BENEATH, &rule)?;
+        allow_path(&ruleset, Path::new("/"), ACCESS_FS_READ_FILE | ACCESS_FS_READ_DIR)?;
         if abi >= ABI_TCP {
             for port in [port, DNS_PORT].map(u64::from) {
                 let rule = NetPortAttr { allowed_access: ACCESS_NET_CONNECT_TCP, port };
@@ -63,10 +73,33 @@ pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
             }
         }
     }
+    enforce(&ruleset)?;
+    Ok(Some(abi))
+}
+
+/// The rules for an swtpm outside the jail, which may write no file. `None` if the kernel has no Landlock.
+pub fn swtpm_ruleset() -> io::Result<Option<OwnedFd>> {
+    let ruleset = abi().map(create_ruleset).transpose()?;
+    ruleset.iter().try_for_each(allow_swtpm)?;
+    Ok(ruleset)
+}
+
+/// Restricts the calling thread with one system call.
+pub fn enforce(ruleset: &OwnedFd) -> io::Result<()> {
     let fd = c_long::from(ruleset.as_raw_fd());
     // SAFETY: the call takes only numbers.
-    check(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, fd, NO_FLAGS) })?;
-    Ok(Some(abi))
+    check(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, fd, NO_FLAGS) }).map(drop)
+}
+
+fn allow_swtpm(ruleset: &OwnedFd) -> io::Result<()> {
+    let access = ACCESS_FS_READ_FILE | ACCESS_FS_EXECUTE;
+    swtpm::files().try_for_each(|path| allow_path(ruleset, path, access))
+}
+
+fn allow_path(ruleset: &OwnedFd, path: &Path, allowed_access: u64) -> io::Result<()> {
+    let parent = File::open(path)?;
+    let rule = PathBeneathAttr { allowed_access, parent_fd: parent.as_raw_fd() };
+    add_rule(ruleset, RULE_PATH_BENEATH, &rule)
 }
 
 fn abi() -> Option<u32> {

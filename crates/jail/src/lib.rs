@@ -5,6 +5,7 @@
 //! | agent | [`check_host`], [`Groups`] | a cgroup with limits |
 //! | jailer | [`spawn_in_pid_namespace`], [`Group::add`] | a PID namespace |
 //! | VMM or mover | [`enter()`] | the other namespaces, an empty root, a uid, Landlock and seccomp |
+//! | VMM, jailer | [`swtpm`] | a confined TPM emulator |
 //!
 //! # Finding a refused system call
 //!
@@ -20,6 +21,7 @@ mod privileges;
 mod root;
 mod seccomp;
 mod spawn;
+pub mod swtpm;
 
 use std::io;
 
@@ -37,12 +39,14 @@ pub enum Profile {
         /// The TCP port of its server. With one, it stays in the host's network and can resolve names.
         network: Option<u16>,
     },
+    /// The program `swtpm` with its libraries, and a small directory in memory.
+    Swtpm,
 }
 
 impl Profile {
     fn port(self) -> Option<u16> {
         match self {
-            Self::Vmm => None,
+            Self::Vmm | Self::Swtpm => None,
             Self::Mover { network } => network,
         }
     }

@@ -12,7 +12,7 @@ use rustix::mount::{
 use rustix::process::{chdir, pivot_root, umask};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-use crate::{JailError, Profile, during};
+use crate::{JailError, Profile, during, swtpm};
 
 /// Where the new root is assembled. Every host has this directory, and nothing in it is needed.
 const STAGE: &str = "/proc";
@@ -54,7 +54,20 @@ pub fn isolate(profile: Profile) -> Result<(), JailError> {
         umask(mask);
         added.map_err(during("bind the resolver's files and the CA certificates"))?;
     }
+    if profile == Profile::Swtpm {
+        let mask = umask(Mode::WGRP | Mode::WOTH);
+        let added = add_swtpm_files();
+        umask(mask);
+        added.map_err(during("bind swtpm and its libraries"))?;
+    }
     pivot().map_err(during("change the root directory"))
+}
+
+fn add_swtpm_files() -> io::Result<()> {
+    swtpm::files().try_for_each(|path| bind(path, READ_ONLY.difference(MountFlags::NOEXEC)))?;
+    let state = staged(Path::new(swtpm::STATE_DIRECTORY));
+    fs::create_dir(&state)?;
+    Ok(mount("state", &state, "tmpfs", INERT, c"mode=777,size=2m,nr_inodes=16")?)
 }
 
 /// The old root ends up on top of the new one, and is then detached (`pivot_root(2)`, NOTES).
@@ -79,10 +92,10 @@ fn add_network_files() -> io::Result<()> {
     // A directory brings along what is in it.
     paths.sort();
     paths.dedup_by(|later, earlier| later.starts_with(earlier));
-    paths.iter().try_for_each(|path| bind(path))
+    paths.iter().try_for_each(|path| bind(path, READ_ONLY))
 }
 
-fn bind(source: &Path) -> io::Result<()> {
+fn bind(source: &Path, flags: MountFlags) -> io::Result<()> {
     let target = staged(source);
     if source.is_dir() {
         fs::create_dir_all(&target)?;
@@ -91,7 +104,7 @@ fn bind(source: &Path) -> io::Result<()> {
         File::create(&target)?;
     }
     mount_bind(source, &target)?;
-    Ok(mount_remount(&target, READ_ONLY, "")?)
+    Ok(mount_remount(&target, flags, "")?)
 }
 
 fn staged(path: &Path) -> PathBuf {

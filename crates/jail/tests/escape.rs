@@ -301,9 +301,47 @@ fn a_mover_reaches_only_its_repository_and_its_server() {
     }
 }
 
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_vmm_gets_one_confined_swtpm_that_ends_with_it() {
+    let host = Host::new();
+    host.grant(&host.runner_grants(3));
+    let mut vmm = Intruder::jailed(&host, &["vmm"]);
+    assert_eq!(vmm.answer("ask tpm"), "the jail does not allow a TPM");
+    host.grant(&Grants { tpm: true, ..host.runner_grants(3) });
+    vmm.can(&["ask tpm", "ask tpm"]);
+
+    let parent = format!("\nPPid:\t{}\n", vmm.process.id());
+    let is_swtpm = |process: &PathBuf| {
+        let status = fs::read_to_string(process.join("status")).unwrap_or_default();
+        status.starts_with("Name:\tswtpm\n") && status.contains(&parent)
+    };
+    let processes = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path());
+    let [swtpm]: [PathBuf; 1] = processes.filter(is_swtpm).collect::<Vec<_>>().try_into().unwrap();
+    assert_has_no_privileges(&swtpm, &vmm);
+    let of_vmm = fs::read_link(format!("/proc/{}/ns/pid", vmm.pid)).unwrap();
+    assert_ne!(fs::read_link(swtpm.join("ns/pid")).unwrap(), of_vmm);
+    let mounts = fs::read_to_string(swtpm.join("mountinfo")).unwrap();
+    let writable: Vec<_> = mounts.lines().filter(|line| !line.contains(" ro,")).collect();
+    assert!(matches!(writable[..], [it] if it.contains("noexec") && it.contains("- tmpfs state")));
+    assert!(!swtpm.join("root").join(host.at("own.raw").strip_prefix("/").unwrap()).exists());
+
+    drop(vmm);
+    assert!(!swtpm.exists());
+}
+
 /// Seccomp refuses most attempts first, so this examines the layers behind it.
 fn assert_is_confined(intruder: &Intruder) {
     let process = Path::new("/proc").join(intruder.pid.to_string());
+    assert_has_no_privileges(&process, intruder);
+    assert_eq!(fs::metadata(process.join("mem")).unwrap().uid(), 0, "it is dumpable");
+    assert_eq!(fs::read_dir(process.join("root")).unwrap().count(), 0);
+    let mounts = fs::read_to_string(process.join("mountinfo")).unwrap();
+    assert!(mounts.lines().count() == 1 && mounts.contains(" / / ro,"), "{mounts}");
+}
+
+/// The process must be a child of the intruder's jailer.
+fn assert_has_no_privileges(process: &Path, intruder: &Intruder) {
     let status = fs::read_to_string(process.join("status")).unwrap();
     let field = |name: &str| -> Vec<String> {
         let value = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -318,12 +356,8 @@ fn assert_is_confined(intruder: &Intruder) {
     }
     assert_eq!(field("NoNewPrivs"), ["1"]);
     assert_eq!(field("Seccomp"), ["2"]);
-    assert_eq!(fs::metadata(process.join("mem")).unwrap().uid(), 0, "it is dumpable");
     for name in ["ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts"] {
         let namespace = |process: &Path| fs::read_link(process.join(name)).unwrap();
-        assert_ne!(namespace(&process), namespace(Path::new("/proc/self")));
+        assert_ne!(namespace(process), namespace(Path::new("/proc/self")));
     }
-    assert_eq!(fs::read_dir(process.join("root")).unwrap().count(), 0);
-    let mounts = fs::read_to_string(process.join("mountinfo")).unwrap();
-    assert!(mounts.lines().count() == 1 && mounts.contains(" / / ro,"), "{mounts}");
 }

@@ -9,6 +9,7 @@
 
 mod log;
 mod process;
+mod tpm;
 
 use std::ffi::OsString;
 use std::io;

@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 
 use crate::Plan;
 use crate::log::Copier;
+use crate::tpm::{self, TpmService};
 
 /// A jailed process has this uid plus its jailer's PID, which no other jailer on the host has. The range is one that
 /// systemd leaves unassigned.
@@ -31,7 +32,10 @@ pub fn main() -> ! {
     let agent = inherited_socket().and_then(|socket| {
         socket.ok_or_else(|| io::Error::other("only the agent can start this subcommand"))
     });
-    let ended = agent.and_then(|agent| run(&agent).inspect_err(|error| report(&agent, Err(error))));
+    let ended = agent.and_then(|agent| match std::env::var_os(tpm::VARIABLE) {
+        Some(_) => tpm::become_swtpm(agent).map(|()| ExitStatus::default()),
+        None => run(&agent).inspect_err(|error| report(&agent, Err(error))),
+    });
     // No destructor runs: the kernel releases the locks, as it does for a VMM that is killed.
     match ended {
         Ok(status) => exit_like(status),
@@ -49,14 +53,16 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     }
     let is_runner = Grants::load(&plan.grants)?.runner.is_some();
     let (ours, theirs) = UnixStream::pair()?;
-    let (server, root) = (Arc::new(server(&plan, is_runner)?), ours.try_clone()?);
+    let uid = UID_BASE + std::process::id();
+    let tpm = Arc::new(TpmService::new(uid, plan.group.clone(), plan.limits_log));
+    let server = server(&plan, is_runner)?.with(Service::Tpm, Arc::clone(&tpm));
+    let (server, root) = (Arc::new(server), ours.try_clone()?);
     thread::Builder::new().name("broker".into()).spawn(move || server.run(&root))?;
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
     let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
     let failure = Mutex::new(None);
     let admit = |host_pid| {
-        let uid = UID_BASE + std::process::id();
         // The child waits for this message, so it does nothing outside its cgroup.
         let admitted = (plan.group.as_ref().map_or(Ok(()), |group| group.add(host_pid)))
             .and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
@@ -70,6 +76,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
         }
     };
     let status = bellwether_jail::spawn_in_pid_namespace(command, admit);
+    tpm.stop();
     if let Some(log) = log {
         log.finish();
     }

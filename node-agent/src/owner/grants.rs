@@ -71,6 +71,7 @@ pub(super) fn initial(
         by_owner: by_owner.to_vec(),
     };
     let mut grants = Grants { runner: Some(runner), keys_of: vec![vm], ..Grants::default() };
+    grants.tpm = spec.options.hardware.tpm;
     add(&mut grants, vm, &after_hotplug.disks, &after_hotplug.nics);
     add(&mut grants, vm, &spec.disks, &spec.nics);
     let boot_files: Vec<_> = spec.kernel.iter().chain(&spec.initrd).cloned().collect();

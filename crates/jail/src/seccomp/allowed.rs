@@ -105,6 +105,29 @@ const VMM: &[i64] = &[
     libc::SYS_timerfd_settime,
 ];
 
+/// What the dynamic loader and swtpm need in addition to the common calls. swtpm adds a filter of its own.
+const SWTPM: &[i64] = &[
+    libc::SYS_access,
+    libc::SYS_arch_prctl,
+    libc::SYS_execve,
+    libc::SYS_exit,
+    libc::SYS_exit_group,
+    libc::SYS_futex,
+    libc::SYS_getpid,
+    libc::SYS_gettid,
+    libc::SYS_msync,
+    libc::SYS_openat,
+    libc::SYS_restart_syscall,
+    libc::SYS_rseq,
+    libc::SYS_rt_sigaction,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_seccomp,
+    libc::SYS_set_robust_list,
+    libc::SYS_set_tid_address,
+    libc::SYS_umask,
+];
+
 const FCNTLS: [c_int; 6] = [
     libc::F_GETFD,
     libc::F_SETFD,
@@ -116,11 +139,14 @@ const FCNTLS: [c_int; 6] = [
 
 pub fn calls(profile: Profile) -> AllowList {
     let mut list = AllowList::default();
-    for calls in [MEMORY, THREADS, WAITING, DESCRIPTORS, QUERIES] {
+    for calls in [MEMORY, WAITING, DESCRIPTORS, QUERIES] {
         list.always(calls);
     }
-    add_process(&mut list);
-    add_connected_sockets(&mut list);
+    if profile != Profile::Swtpm {
+        list.always(THREADS);
+        add_process(&mut list);
+        add_connected_sockets(&mut list);
+    }
     for command in FCNTLS {
         list.when(libc::SYS_fcntl, &[is(1, command)]);
     }
@@ -129,6 +155,7 @@ pub fn calls(profile: Profile) -> AllowList {
     }
     match profile {
         Profile::Vmm => list.always(VMM),
+        Profile::Swtpm => add_swtpm(&mut list),
         Profile::Mover { network } => {
             list.always(&[libc::SYS_setpriority]);
             // Not for a VMM, whose jailer takes its locks.
@@ -141,6 +168,19 @@ pub fn calls(profile: Profile) -> AllowList {
         }
     }
     list
+}
+
+/// No threads, processes or sockets. Only files are mapped as executable memory, and never for writing.
+fn add_swtpm(list: &mut AllowList) {
+    list.always(SWTPM);
+    for call in [libc::SYS_mmap, libc::SYS_mprotect] {
+        list.when(call, &[masked(2, libc::PROT_EXEC, 0)]);
+    }
+    list.when(libc::SYS_mmap, &[masked(2, libc::PROT_WRITE, 0), masked(3, libc::MAP_ANONYMOUS, 0)]);
+    list.when(libc::SYS_prctl, &[is(0, libc::PR_SET_NO_NEW_PRIVS)]);
+    // Later versions lock their state file, and set its mode.
+    list.when(libc::SYS_fcntl, &[is(1, libc::F_SETLK)]);
+    list.always(&[libc::SYS_fchmod]);
 }
 
 /// Threads but no processes or namespaces, and no new executable memory.

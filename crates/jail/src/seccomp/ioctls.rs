@@ -75,5 +75,6 @@ pub fn requests(profile: Profile) -> Vec<u16> {
     match profile {
         Profile::Vmm => [VMM, COMMON].concat(),
         Profile::Mover { .. } => COMMON.to_vec(),
+        Profile::Swtpm => Vec::new(),
     }
 }

@@ -56,27 +56,43 @@ fn rule(conditions: Vec<Argument>) -> Result<SeccompRule, BackendError> {
     SeccompRule::new(conditions.collect::<Result<_, _>>()?)
 }
 
+/// The compiled programs of a profile.
+pub struct Filter {
+    programs: [BpfProgram; 2],
+    only_logs: bool,
+}
+
+impl Filter {
+    pub fn compile(profile: Profile) -> io::Result<Self> {
+        let only_logs = cfg!(debug_assertions)
+            && std::env::var_os("BELLWETHER_SECCOMP").is_some_and(|value| value == "log");
+        let refusal = if only_logs { SeccompAction::Log } else { fail_with(libc::EPERM) };
+
+        // A filter cannot read the flags of `clone3`. ENOSYS makes the C library use `clone`.
+        let mut clone3 = AllowList::default();
+        clone3.always(&[libc::SYS_clone3]);
+        let clone3 = clone3.compile(fail_with(libc::ENOSYS), SeccompAction::Allow);
+        let others = allowed::calls(profile).compile(SeccompAction::Allow, refusal);
+        let programs = [clone3.map_err(io::Error::other)?, others.map_err(io::Error::other)?];
+        Ok(Self { programs, only_logs })
+    }
+
+    /// It does not allocate, so it can run between `fork` and `exec`.
+    pub fn apply(&self) -> io::Result<()> {
+        let apply = |program: &BpfProgram| seccompiler::apply_filter(program);
+        self.programs.iter().try_for_each(apply).map_err(|_| io::Error::last_os_error())
+    }
+}
+
 /// Filters the calling thread and those that it starts. Returns false if refusals are only logged.
 pub fn install(profile: Profile) -> Result<bool, JailError> {
-    let only_logs = cfg!(debug_assertions)
-        && std::env::var_os("BELLWETHER_SECCOMP").is_some_and(|value| value == "log");
-    let refusal = if only_logs { SeccompAction::Log } else { fail_with(libc::EPERM) };
-
-    // A filter cannot read the flags of `clone3`. ENOSYS makes the C library use `clone`.
-    let mut clone3 = AllowList::default();
-    clone3.always(&[libc::SYS_clone3]);
-    apply(clone3.compile(fail_with(libc::ENOSYS), SeccompAction::Allow))
-        .and_then(|()| apply(allowed::calls(profile).compile(SeccompAction::Allow, refusal)))
-        .map_err(during("install the seccomp filter"))?;
-    Ok(!only_logs)
+    Filter::compile(profile)
+        .and_then(|filter| filter.apply().map(|()| !filter.only_logs))
+        .map_err(during("install the seccomp filter"))
 }
 
 fn fail_with(errno: i32) -> SeccompAction {
     SeccompAction::Errno(errno.unsigned_abs())
-}
-
-fn apply(program: Result<BpfProgram, BackendError>) -> io::Result<()> {
-    seccompiler::apply_filter(&program.map_err(io::Error::other)?).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -126,6 +142,16 @@ mod tests {
             assert_refused(TcpListener::bind("127.0.0.1:0"));
             assert_refused(UnixDatagram::unbound());
             assert_refused(UnixDatagram::pair());
+        });
+    }
+
+    #[test]
+    fn swtpm_has_no_sockets_processes_or_threads() {
+        filtered(Profile::Swtpm, || {
+            assert_refused(UdpSocket::bind("127.0.0.1:0"));
+            assert_refused(UnixStream::pair());
+            assert!(Command::new("true").status().is_err());
+            assert!(thread::Builder::new().spawn(|| ()).is_err());
         });
     }
 
