@@ -9,7 +9,7 @@ use kvm_bindings::{Msrs, kvm_cpuid_entry2, kvm_msr_entry};
 use kvm_ioctls::VcpuFd;
 
 use super::cpuid::PERFORMANCE;
-use super::{KvmError, Vm, allow_list, call};
+use super::{KvmError, Vm, allow_list, call, hyperv};
 
 pub const MSR_IA32_TSC: u32 = 0x10;
 pub const MSR_ARCH_CAPABILITIES: u32 = 0x10a;
@@ -76,6 +76,8 @@ pub fn is_shown(index: u32, cpuid: &[kvm_cpuid_entry2]) -> bool {
         | 0x38d..=0x390
         | 0x3f1..=0x3f2
         | 0x600 => leaf(PERFORMANCE).is_some(),
+        // A guest that uses them has them in a section of its own.
+        _ if hyperv::MSRS.contains(&index) => !hyperv::is_shown(cpuid),
         // TSC_RATIO and VM_HSAVE_PA.
         0xc000_0104 | 0xc001_0117 => has("svm"),
         // The global control of AMD's counters (PerfMonV2), which is not zero at reset.

@@ -58,6 +58,8 @@ pub fn shown(cpuid: &[kvm_cpuid_entry2], promises: u64) -> Processor {
     let word = |(word, place): (Word, Option<Source>)| match (word, place) {
         (Word::ArchCapabilitiesLow, _) => promises as u32,
         (Word::ArchCapabilitiesHigh, _) => (promises >> 32) as u32,
+        // That leaf is Hyper-V's then.
+        (Word::KvmEax, _) if super::hyperv::is_shown(cpuid) => 0,
         // It only says that there are several vCPUs.
         (Word::Leaf1Edx, Some((function, index, register))) => {
             leaf(function, index)[register] & !LEAF1_EDX_HTT

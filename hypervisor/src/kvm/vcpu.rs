@@ -110,6 +110,10 @@ impl Vcpu {
                 bus.memory_write(address, data);
                 None
             }
+            VcpuExit::Hyperv => {
+                self.serve_hyperv_exit();
+                None
+            }
             VcpuExit::Intr => return Ok(RunOutcome::Interrupted),
             VcpuExit::IrqWindowOpen | VcpuExit::Hlt => None,
             VcpuExit::Shutdown => Some(GuestEnd::TripleFault),

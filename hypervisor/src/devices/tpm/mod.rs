@@ -1,0 +1,244 @@
+//! A TPM 2.0: the CRB interface, with swtpm behind it.
+//!
+//! A vCPU only reads and writes registers, so it never waits for swtpm or the disk. A thread runs each command:
+//!
+//! ```text
+//! guest sets START -> swtpm executes -> read swtpm's state -> store it, if the -> keep the state, show the
+//!                                                             permanent part      response, clear START
+//!                                                             has changed
+//! ```
+//!
+//! The last step is atomic, and a save takes the state that it kept. So a save does not wait for swtpm either: a command
+//! in flight is saved with the state from before it, and runs again after the restore. Any error fails the device until
+//! the next cold boot.
+
+pub mod crb;
+mod saved;
+pub mod store;
+pub mod swtpm;
+#[cfg(test)]
+mod tests;
+
+pub use saved::{BlobsV1, CrbV1, TpmV1};
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use super::MemoryDevice;
+use super::saved::SavedDevice;
+use crate::gate::Gate;
+use crate::nvram::Nvram;
+use crb::Crb;
+use store::{Medium, STATE_BYTES_MAX, Store, StoreError};
+use swtpm::{Swtpm, SwtpmError};
+
+/// How soon a thread that waits for the gate notices that its device was dropped.
+const GATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub enum TpmError {
+    #[error("a TPM needs an NVRAM disk; add a raw disk of 4 MiB of zeros with `bus=nvram`")]
+    NoNvram,
+    #[error("{0}")]
+    Nvram(io::Error),
+    #[error("start swtpm: {0}")]
+    Start(io::Error),
+    #[error(transparent)]
+    Swtpm(#[from] SwtpmError),
+    #[error(
+        "{0}; if a newer swtpm or libtpms wrote this state, upgrade those packages on this host"
+    )]
+    Load(SwtpmError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+pub struct Tpm(Arc<Shared>);
+
+struct Shared {
+    gate: Arc<Gate>,
+    /// Held only briefly, and taken after `backend`.
+    state: Mutex<State>,
+    changed: Condvar,
+    backend: Mutex<Backend>,
+}
+
+#[derive(Default)]
+struct State {
+    crb: Crb,
+    blobs: Option<BlobsV1>,
+    is_dropped: bool,
+}
+
+struct Backend {
+    swtpm: Swtpm,
+    store: Store,
+}
+
+impl Tpm {
+    /// Starts swtpm. The TPM has no state until [`Self::power_on`] or a restore.
+    pub fn start(nvram: Option<Nvram>, gate: Arc<Gate>) -> Result<Self, TpmError> {
+        let nvram = nvram.ok_or(TpmError::NoNvram)?;
+        nvram.check().map_err(TpmError::Nvram)?;
+        let control = bellwether_jail::swtpm::start().map_err(TpmError::Start)?;
+        Self::new(Swtpm::connect(control, swtpm::TIMEOUT)?, nvram, gate)
+    }
+
+    pub fn new(
+        swtpm: Swtpm,
+        medium: impl Medium + 'static,
+        gate: Arc<Gate>,
+    ) -> Result<Self, TpmError> {
+        let backend = Mutex::new(Backend { swtpm, store: Store::new(medium) });
+        let shared =
+            Arc::new(Shared { gate, state: Mutex::default(), changed: Condvar::new(), backend });
+        let worker = Arc::clone(&shared);
+        let spawned = thread::Builder::new().name("tpm".into()).spawn(move || worker.serve());
+        spawned.map_err(TpmError::Start)?;
+        Ok(Self(shared))
+    }
+
+    /// Loads the permanent state for a cold boot.
+    pub fn power_on(&self) -> Result<(), TpmError> {
+        let mut backend = lock(&self.0.backend);
+        let permanent = match backend.store.load() {
+            // The disk is still being restored from a backup. The first command waits for it.
+            Err(error) if error.would_block() => return Ok(()),
+            loaded => loaded?,
+        };
+        backend.power_on(permanent.as_deref(), None)?;
+        let blobs = backend.swtpm.blobs()?;
+        lock(&self.0.state).blobs = Some(blobs);
+        Ok(())
+    }
+}
+
+impl Drop for Tpm {
+    fn drop(&mut self) {
+        lock(&self.0.state).is_dropped = true;
+        self.0.changed.notify_one();
+    }
+}
+
+impl Backend {
+    fn power_on(&self, permanent: Option<&[u8]>, volatile: Option<&[u8]>) -> Result<(), TpmError> {
+        self.swtpm.power_on(permanent, volatile).map_err(|error| match error {
+            SwtpmError::Refused { .. } if permanent.is_some() => TpmError::Load(error),
+            other => other.into(),
+        })
+    }
+}
+
+impl Shared {
+    fn serve(&self) {
+        while self.wait_for_command() && self.wait_for_gate() {
+            let mut backend = lock(&self.backend);
+            let Some(command) = lock(&self.state).crb.command().map(<[u8]>::to_vec) else {
+                continue;
+            };
+            let outcome = self.execute(&mut backend, &command);
+            let mut state = lock(&self.state);
+            match outcome {
+                Ok((response, blobs)) => {
+                    state.blobs = Some(blobs);
+                    state.crb.complete(&response);
+                }
+                Err(error) => {
+                    state.crb.fail();
+                    drop(state);
+                    tracing::error!(%error, "the TPM has failed; stop and start the VM to recover it");
+                }
+            }
+        }
+    }
+
+    fn execute(
+        &self,
+        backend: &mut Backend,
+        command: &[u8],
+    ) -> Result<(Vec<u8>, BlobsV1), TpmError> {
+        if lock(&self.state).blobs.is_none() {
+            let permanent = self.through_gate(|| backend.store.load())?;
+            backend.power_on(permanent.as_deref(), None)?;
+        }
+        let response = backend.swtpm.execute(command)?;
+        let blobs = backend.swtpm.blobs()?;
+        self.through_gate(|| backend.store.save(&blobs.permanent))?;
+        Ok((response, blobs))
+    }
+
+    /// Repeats an access to the disk until the gate stays open for all of it.
+    fn through_gate<T>(
+        &self,
+        mut access: impl FnMut() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        loop {
+            match access() {
+                Err(error) if error.would_block() && self.wait_for_gate() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// False if the device was dropped.
+    fn wait_for_command(&self) -> bool {
+        let is_idle = |state: &mut State| !state.is_dropped && state.crb.command().is_none();
+        let state = self.changed.wait_while(lock(&self.state), is_idle);
+        !state.unwrap_or_else(PoisonError::into_inner).is_dropped
+    }
+
+    /// False if the device was dropped.
+    fn wait_for_gate(&self) -> bool {
+        while !lock(&self.state).is_dropped {
+            if self.gate.wait_open_within(GATE_POLL_INTERVAL) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+impl MemoryDevice for Tpm {
+    fn read(&self, offset: u64, data: &mut [u8]) {
+        lock(&self.0.state).crb.read(offset, data);
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) {
+        lock(&self.0.state).crb.write(offset, data);
+        if offset == crb::START {
+            self.0.changed.notify_one();
+        }
+    }
+}
+
+impl SavedDevice for Tpm {
+    type Form = TpmV1;
+
+    fn save(&self) -> TpmV1 {
+        let state = lock(&self.0.state);
+        TpmV1 { crb: state.crb.save(), blobs: state.blobs.clone() }
+    }
+
+    fn restore(&self, saved: &TpmV1) -> Result<(), String> {
+        let crb = Crb::restored(&saved.crb)?;
+        let backend = lock(&self.0.backend);
+        if let Some(BlobsV1 { permanent, volatile }) = &saved.blobs {
+            // swtpm would take an empty state for that of a new TPM.
+            if [permanent, volatile].iter().any(|it| !(1..=STATE_BYTES_MAX).contains(&it.len())) {
+                return Err("the TPM's state has an invalid size".into());
+            }
+            let loaded = backend.power_on(Some(permanent.as_slice()), Some(volatile.as_slice()));
+            loaded.map_err(|error| error.to_string())?;
+        }
+        let mut state = lock(&self.0.state);
+        (state.crb, state.blobs) = (crb, saved.blobs.clone());
+        self.0.changed.notify_one();
+        Ok(())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

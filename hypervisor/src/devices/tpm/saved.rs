@@ -1,0 +1,38 @@
+//! The TPM's saved state.
+
+use serde::{Deserialize, Serialize};
+
+use crate::devices::saved::SavedForm;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TpmV1 {
+    pub crb: CrbV1,
+    /// The state after the last command that the guest saw complete; none if it has not been loaded yet.
+    pub blobs: Option<BlobsV1>,
+}
+
+impl SavedForm for TpmV1 {
+    const KIND: &'static str = "tpm";
+    const VERSION: u32 = 1;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CrbV1 {
+    /// The guest has requested locality 0.
+    pub is_assigned: bool,
+    pub is_idle: bool,
+    pub is_cancelled: bool,
+    /// The buffer holds a command, which runs after a restore.
+    pub is_started: bool,
+    pub has_failed: bool,
+    pub buffer: Vec<u8>,
+}
+
+/// The TPM's state in swtpm's format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlobsV1 {
+    /// Seeds, NV indices and persistent keys.
+    pub permanent: Vec<u8>,
+    /// PCRs, sessions and loaded objects.
+    pub volatile: Vec<u8>,
+}
