@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bellwether_memory::LazyRestore;
 use bellwether_statefile::{Identity, SealedFile};
 use bellwether_types::{FencingMethod, Handover, PausePromise, StateFileRef};
+use tokio::sync::Notify;
 
 use crate::claim_watch::claim_lost;
 use crate::exit;
@@ -110,12 +111,12 @@ impl View {
     }
 }
 
-/// The view, shared.
-pub struct StatusCache(Mutex<View>);
+/// The view, shared, and a notification of its changes.
+pub struct StatusCache(Mutex<View>, Notify);
 
 impl Default for StatusCache {
     fn default() -> Self {
-        Self(Mutex::new(View {
+        let view = View {
             vm_id: String::new(),
             epoch: 0,
             phase: Phase::Empty,
@@ -132,7 +133,8 @@ impl Default for StatusCache {
             memory: None,
             ahead_bytes: 0,
             pre_copy: None,
-        }))
+        };
+        Self(Mutex::new(view), Notify::new())
     }
 }
 
@@ -146,5 +148,16 @@ impl StatusCache {
         let mut view = self.view();
         change(&mut view);
         exit::note(&view.vm_id, view.epoch, view.shown().0);
+        self.1.notify_waiters();
+    }
+
+    pub async fn wait_until(&self, is_reached: impl Fn(&View) -> bool) {
+        loop {
+            let changed = self.1.notified();
+            if is_reached(&self.view()) {
+                return;
+            }
+            changed.await;
+        }
     }
 }

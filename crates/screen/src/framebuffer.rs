@@ -22,8 +22,6 @@ const TILE_HEIGHT: u32 = 16;
 pub enum FrameError {
     #[error("invalid screen size {width}x{height}")]
     Size { width: u32, height: u32 },
-    #[error("a frame changes its size between two parts")]
-    Resized,
     #[error("an area of a frame is outside the screen, or has the wrong number of pixels")]
     Area,
     #[error("encode the screen as PNG: {0}")]
@@ -93,9 +91,6 @@ impl Framebuffer {
             return Err(FrameError::Area);
         }
         if self.pixels.is_empty() || (part.width, part.height) != (self.width, self.height) {
-            if self.is_partial {
-                return Err(FrameError::Resized);
-            }
             *self = Self::new(part.width, part.height)?;
         }
         for rect in part.rects.iter().filter(|rect| !rect.pixels.is_empty()) {
@@ -255,8 +250,6 @@ mod tests {
             assert_eq!(viewer, patterned(4, 4));
         }
         assert!(viewer.apply(&rect(1, 1, 0, 3, 0)).unwrap());
-        assert!(!viewer.apply(&sized(8, 8)).unwrap());
-        assert!(matches!(viewer.apply(&sized(4, 4)), Err(FrameError::Resized)));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod fill;
 mod guest;
 mod point;
 mod pre_copy;
+mod screen;
 mod seats;
 mod service;
 mod socket;

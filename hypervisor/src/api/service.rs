@@ -15,8 +15,8 @@ use bellwether_proto::v1::{
     DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
     LockRequest, MirrorDiskReply, MirrorDiskRequest, PauseRequest, PlugReply, PlugRequest,
     PreCopyProgress, PreCopyRequest, ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest,
-    SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest, StartReply, StartRequest,
-    StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
+    SaveReply, SaveRequest, ScreenInput, SetBalloonRequest, ShutdownRequest, StartReply,
+    StartRequest, StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{Epoch, StateFileRef};
@@ -41,11 +41,18 @@ pub struct Service {
     /// Held while a point has the guest frozen or paused.
     pub(super) point_turn: Arc<Mutex<()>>,
     pub(super) seats: Arc<super::seats::Seats>,
+    screens: Arc<super::screen::Screens>,
 }
 
 impl Service {
     pub fn new(handle: Handle, nbd_socket: PathBuf) -> Self {
-        Self { handle, nbd_socket, point_turn: Arc::default(), seats: Arc::default() }
+        Self {
+            handle,
+            nbd_socket,
+            point_turn: Arc::default(),
+            seats: Arc::default(),
+            screens: Arc::default(),
+        }
     }
 
     fn status(&self) -> VmmStatus {
@@ -193,7 +200,7 @@ impl Vmm for Service {
         request: Request<SetBalloonRequest>,
     ) -> Result<Response<VmmStatus>, Status> {
         let machine = self.machine()?;
-        let (mib, all) = (request.into_inner().memory_mib, machine.ram.size() >> 20);
+        let (mib, all) = (request.into_inner().memory_mib, machine.spec.memory_mib);
         if !(1..=all).contains(&mib) {
             let text =
                 format!("invalid balloon target {mib} MiB: the guest has {all} MiB of memory");
@@ -326,6 +333,15 @@ impl Vmm for Service {
         let hash = convert::bytes_32("hash", &hash)?;
         let copied = self.handle.call(move |driver| driver.bring_back(&from, hash, &to)).await?;
         Ok(Response::new(convert::to_copied(copied)))
+    }
+
+    type ScreenStream = super::screen::Frames;
+
+    async fn screen(
+        &self,
+        request: Request<Streaming<ScreenInput>>,
+    ) -> Result<Response<Self::ScreenStream>, Status> {
+        self.screens.attach(&self.handle.status_cache, request.into_inner()).map(Response::new)
     }
 
     type ConsoleStream = console::Outputs;

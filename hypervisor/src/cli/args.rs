@@ -226,6 +226,12 @@ pub enum ClientCommand {
     Stop(SocketArg),
     /// Attach to the serial console: show recent and live output, and forward standard input.
     Console(ConsoleArgs),
+    /// Save the screen as a PNG file. The VM needs `--display vga`, and may be paused.
+    Screenshot(super::screen::ScreenshotArgs),
+    /// Press keys or type text on the keyboard of a VM of the machine type pc-1.
+    SendKeys(super::screen::SendKeysArgs),
+    /// Move the pointer of a VM with a display, and optionally click. A paused guest gets no input.
+    MovePointer(super::screen::MovePointerArgs),
 }
 
 #[derive(clap::Args, Debug)]

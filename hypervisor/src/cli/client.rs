@@ -62,6 +62,9 @@ async fn dispatch(command: ClientCommand) -> Result<()> {
             print_json(&json!({ "version": info.version, "commands": info.commands }))
         }
         ClientCommand::Stop(socket) => stop(client(&socket.api_socket).await?).await,
+        ClientCommand::Screenshot(args) => super::screen::screenshot(args).await,
+        ClientCommand::MovePointer(args) => super::screen::move_pointer(args).await,
+        ClientCommand::SendKeys(args) => super::screen::send_keys(args).await,
         ClientCommand::Console(args) => {
             console(client(&args.socket.api_socket).await?, args.hvc0).await
         }

@@ -9,6 +9,7 @@ mod host;
 mod key;
 mod rescue;
 mod restore;
+mod screen;
 
 pub use args::Args;
 
@@ -16,6 +17,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use bellwether_log::EscapedFields;
+use bellwether_types::capability;
 use bellwether_types::text::Escaped;
 use clap::Parser;
 
@@ -45,7 +47,10 @@ pub fn main() -> ExitCode {
 
 /// An agent reads this, and tells the cluster.
 fn print_capabilities() -> anyhow::Result<ExitCode> {
-    let capabilities = bellwether_types::capability::OF_VMM;
+    let mut capabilities = capability::OF_VMM.to_vec();
+    capabilities.extend(bellwether_broker::firmware::capabilities());
+    capabilities.extend(bellwether_jail::swtpm::find().map(|_| capability::TPM));
+    capabilities.extend(crate::kvm::hyperv::check().ok().map(|()| capability::HYPERV));
     writeln!(std::io::stdout(), "{}", serde_json::to_string(&capabilities)?)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,0 +1,234 @@
+//! Passes one viewer's keys and pointer to the guest, no faster than the guest reads them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bellwether_proto::v1::{KeyEvent, PointerEvent};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::gate::{Gate, Hold};
+use crate::pc::Input;
+
+/// How long a key waits for the guest, and how often it looks.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// More than a keyboard has.
+const HELD_KEYS_MAX: usize = 256;
+
+/// The guest's keyboard and pointer.
+pub trait Devices: Sync {
+    fn has_room(&self) -> bool;
+    fn key(&self, code: u32, is_down: bool);
+    fn pointer(&self, event: PointerEvent, size: (u32, u32));
+}
+
+impl Devices for Input {
+    fn has_room(&self) -> bool {
+        Input::has_room(self)
+    }
+
+    fn key(&self, code: u32, is_down: bool) {
+        Input::key(self, code, is_down);
+    }
+
+    fn pointer(&self, event: PointerEvent, (width, height): (u32, u32)) {
+        Input::pointer(self, event.x, event.y, width, height, event.buttons);
+    }
+}
+
+/// Dropping it releases the keys and buttons that the viewer holds.
+pub struct Controls<'a> {
+    devices: &'a dyn Devices,
+    gate: &'a Gate,
+    wait_max: Duration,
+    held: BTreeSet<u32>,
+    /// The last event of the pointer, and the size of the screen at that time.
+    pointer: Option<(PointerEvent, (u32, u32))>,
+    /// The latest key press is waiting, or was dropped.
+    is_behind: bool,
+    /// Why a key press was dropped.
+    loss: Option<Status>,
+}
+
+impl<'a> Controls<'a> {
+    pub fn new(devices: &'a dyn Devices, gate: &'a Gate) -> Self {
+        Self {
+            devices,
+            gate,
+            wait_max: WAIT_MAX,
+            held: BTreeSet::new(),
+            pointer: None,
+            is_behind: false,
+            loss: None,
+        }
+    }
+
+    /// A release never waits and is never dropped, so that no key stays down.
+    pub async fn key(&mut self, KeyEvent { code, down }: KeyEvent) {
+        if !down {
+            self.held.remove(&code);
+            return self.devices.key(code, false);
+        }
+        // A guest that did not take the previous key is not waited for again.
+        let patience = if self.is_behind { Duration::ZERO } else { self.wait_max };
+        self.is_behind = true;
+        match self.wait_for_guest(patience).await {
+            Err(loss) => self.loss = Some(loss),
+            Ok(()) => {
+                self.is_behind = false;
+                if self.held.len() < HELD_KEYS_MAX {
+                    self.held.insert(code);
+                    self.devices.key(code, true);
+                }
+            }
+        }
+    }
+
+    async fn wait_for_guest(&self, patience: Duration) -> Result<(), Status> {
+        let deadline = Instant::now() + patience;
+        loop {
+            // These pauses are short, and not the user's doing.
+            let resumes_soon = [Hold::Save, Hold::Point].iter().any(|it| self.gate.is_held(*it));
+            let is_running = self.gate.is_open();
+            if is_running && self.devices.has_room() {
+                return Ok(());
+            }
+            if !(is_running || resumes_soon) || Instant::now() >= deadline {
+                return Err(match is_running {
+                    true => Status::resource_exhausted(
+                        "some keys were dropped: the guest is not reading its keyboard",
+                    ),
+                    false => Status::failed_precondition(
+                        "some keys were dropped: the guest is paused; resume it first",
+                    ),
+                });
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// `size` is that of the screen.
+    pub fn pointer(&mut self, event: PointerEvent, size: (u32, u32)) {
+        self.pointer = Some((event, size));
+        self.devices.pointer(event, size);
+    }
+
+    /// How the stream ends after the viewer has ended its own.
+    pub fn finished(&self) -> Result<(), Status> {
+        self.loss.clone().map_or(Ok(()), Err)
+    }
+
+    /// How the stream ends when the VM leaves this VMM.
+    pub fn interrupted(&self) -> Result<(), Status> {
+        match self.is_behind {
+            true => Err(Status::unavailable(
+                "some keys were dropped: the VM was migrated, saved or stopped meanwhile",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Drop for Controls<'_> {
+    fn drop(&mut self) {
+        self.held.iter().for_each(|code| self.devices.key(*code, false));
+        if let Some((event, size)) = self.pointer.filter(|(event, _)| event.buttons != 0) {
+            self.devices.pointer(PointerEvent { buttons: 0, ..event }, size);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use tokio::time::timeout;
+    use tonic::Code;
+
+    use super::*;
+
+    /// Has room for two events. The buttons of the pointer are recorded as a key.
+    #[derive(Default)]
+    struct Queue(Mutex<Vec<(u32, bool)>>);
+
+    impl Queue {
+        fn take(&self) -> Vec<(u32, bool)> {
+            std::mem::take(&mut self.0.lock().unwrap())
+        }
+    }
+
+    impl Devices for Queue {
+        fn has_room(&self) -> bool {
+            self.0.lock().unwrap().len() < 2
+        }
+
+        fn key(&self, code: u32, is_down: bool) {
+            self.0.lock().unwrap().push((code, is_down));
+        }
+
+        fn pointer(&self, event: PointerEvent, _: (u32, u32)) {
+            self.key(0, event.buttons != 0);
+        }
+    }
+
+    fn open_gate() -> Gate {
+        let gate = Gate::new();
+        gate.release(Hold::NotStarted);
+        gate
+    }
+
+    async fn tap(controls: &mut Controls<'_>, code: u32) {
+        controls.key(KeyEvent { code, down: true }).await;
+        controls.key(KeyEvent { code, down: false }).await;
+    }
+
+    #[tokio::test]
+    async fn a_slow_guest_and_a_short_pause_lose_no_key() {
+        let (queue, gate) = (Queue::default(), open_gate());
+        let mut controls = Controls::new(&queue, &gate);
+        gate.hold(Hold::Point);
+        let typing = async {
+            for code in 1..=20 {
+                tap(&mut controls, code).await;
+            }
+        };
+        let reading = async {
+            gate.release(Hold::Point);
+            for code in 1..=20 {
+                while queue.has_room() {
+                    tokio::task::yield_now().await;
+                }
+                assert_eq!(queue.take(), [(code, true), (code, false)]);
+            }
+        };
+        timeout(WAIT_MAX * 2, async { tokio::join!(typing, reading) }).await.unwrap();
+        assert!(controls.finished().is_ok() && controls.interrupted().is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_guest_that_reads_nothing_is_waited_for_once() {
+        let (queue, gate) = (Queue::default(), open_gate());
+        let mut controls = Controls::new(&queue, &gate);
+        controls.wait_max = RETRY_INTERVAL;
+        tap(&mut controls, 1).await;
+        tap(&mut controls, 2).await;
+        controls.wait_max = WAIT_MAX;
+        timeout(Duration::ZERO, tap(&mut controls, 3)).await.unwrap();
+        assert_eq!(queue.take().iter().filter(|(_, is_down)| *is_down).count(), 1);
+        assert_eq!(controls.interrupted().unwrap_err().code(), Code::Unavailable);
+        tap(&mut controls, 21).await;
+        assert_eq!(queue.take(), [(21, true), (21, false)]);
+        assert_eq!(controls.finished().unwrap_err().code(), Code::ResourceExhausted);
+    }
+
+    #[tokio::test]
+    async fn what_a_viewer_holds_is_released_when_it_leaves() {
+        let (queue, gate) = (Queue::default(), open_gate());
+        let mut controls = Controls::new(&queue, &gate);
+        controls.key(KeyEvent { code: 7, down: true }).await;
+        controls.pointer(PointerEvent { x: 1, y: 1, buttons: 1 }, (8, 8));
+        drop(controls);
+        assert_eq!(queue.take(), [(7, true), (0, true), (7, false), (0, false)]);
+    }
+}
