@@ -76,3 +76,23 @@ pub fn decode<T: SavedForm>(section: &Section) -> Result<T, SavedError> {
     }
     Ok(state)
 }
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// Decodes a file in `tests/golden/devices`, which is named `KIND.vVERSION`. With `BELLWETHER_BLESS`, a missing
+    /// file is created from `state`; an existing one is never changed.
+    pub(crate) fn golden<T: SavedForm>(name: &str, state: &T) -> T {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/devices").join(name);
+        if std::env::var_os("BELLWETHER_BLESS").is_some() && !path.exists() {
+            std::fs::write(&path, encode(None, state).unwrap().bytes).unwrap();
+        }
+        let (kind, version) = name.rsplit_once(".v").unwrap();
+        assert_eq!(kind, T::KIND);
+        let (version, bytes) = (version.parse().unwrap(), std::fs::read(path).unwrap());
+        decode(&Section { kind: kind.into(), version, bytes }).unwrap()
+    }
+}

@@ -1,0 +1,58 @@
+//! The configuration space of a PCI function that interrupts through a pin, and that pin.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::line::Line;
+use super::pci::ConfigSpace;
+
+/// It has its own lock, so that the bus can decode an address while the device is busy.
+pub struct IntxFunction {
+    config: Mutex<ConfigSpace>,
+    line: Line,
+}
+
+impl IntxFunction {
+    pub fn new(config: ConfigSpace, line: Line) -> Self {
+        Self { config: Mutex::new(config), line }
+    }
+
+    pub fn config(&self) -> MutexGuard<'_, ConfigSpace> {
+        self.config.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn write_config(&self, register: u8, data: &[u8]) {
+        let mut config = self.config();
+        config.write(register, data);
+        self.drive_pin(&config);
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.config().has_interrupt_status()
+    }
+
+    /// The pin follows, unless the guest has disabled it.
+    pub fn set_pending(&self, is_pending: bool) {
+        let mut config = self.config();
+        config.set_interrupt_status(is_pending);
+        self.drive_pin(&config);
+    }
+
+    pub fn save(&self) -> Vec<u8> {
+        self.config().save()
+    }
+
+    /// The pin gets the level that the saved interrupt controllers have seen.
+    pub fn restore(&self, saved: &[u8]) -> Result<(), String> {
+        let mut config = self.config();
+        config.restore(saved)?;
+        self.drive_pin(&config);
+        Ok(())
+    }
+
+    fn drive_pin(&self, config: &ConfigSpace) {
+        let level = config.has_interrupt_status() && !config.is_intx_disabled();
+        if level != self.line.is_set() {
+            self.line.set(level);
+        }
+    }
+}
