@@ -1,8 +1,10 @@
 //! Builds the machine's virtio devices, and tracks those that can be hotplugged (ADR 0020).
 
 mod disks;
+mod nics;
 
 pub use disks::DiskUnit;
+pub use nics::{Nic, NicUnit};
 
 use std::io;
 use std::path::Path;
@@ -10,13 +12,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::GuestRam;
 use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, NicSpec, VmSpec};
-use bellwether_types::{Mac, NICS_MAX, VmId};
+use bellwether_types::{Mac, VmId};
 use serde::{Deserialize, Serialize};
 
 use crate::devices::balloon::{self, Balloon};
 use crate::devices::block::{
     self, Backend, Block, Caching, Disk, DiskController, DiskError, DiskFaults,
 };
+use crate::devices::line::Interrupts;
 use crate::devices::net::{self, Net, Tap};
 use crate::devices::pci::{PciBus, PciDevice, PlugPorts};
 use crate::devices::ports::Ports;
@@ -43,11 +46,6 @@ impl<D> Unit<D> {
         self.slot - 1
     }
 
-    /// Its number among those whose slots begin there.
-    pub fn number(&self, first_slot: usize) -> usize {
-        self.slot - first_slot
-    }
-
     /// The device as firmware leaves it, for its slot.
     pub fn on_bus(&self) -> Result<OnBus, KvmError> {
         self.transport.map(self.slot)?;
@@ -64,6 +62,7 @@ pub struct Host {
     pub caching: Caching,
     pub vcpus: usize,
     pub machine: MachineType,
+    pub interrupts: Arc<Interrupts>,
 }
 
 impl Host {
@@ -76,8 +75,16 @@ impl Host {
         Ok(Link::new(Msix::new(Arc::clone(&self.vm.irq), queues + 1)?, queues))
     }
 
-    fn transport(&self, device: Arc<dyn VirtioDevice>, link: Arc<Link>) -> Arc<VirtioPci> {
+    fn transport(
+        &self,
+        slot: usize,
+        device: Arc<dyn VirtioDevice>,
+        link: Arc<Link>,
+    ) -> Arc<VirtioPci> {
         let memory = self.ram.memory().clone();
+        if self.machine == MachineType::Pc1 {
+            link.connect_pin(self.interrupts.intx(slot, Link::PIN), memory.clone());
+        }
         Arc::new(VirtioPci::plugged(device, link, Arc::clone(&self.vm), memory))
     }
 
@@ -91,7 +98,7 @@ impl Host {
         let (memory, faults) = (self.ram.memory().clone(), Arc::clone(&self.disk_faults));
         let block = Block::on(backend, &spec.options, memory, faults, Arc::clone(&link));
         let device = Arc::new(block.map_err(host("start a disk's worker"))?);
-        let transport = self.transport(Arc::clone(&device) as _, link);
+        let transport = self.transport(slot, Arc::clone(&device) as _, link);
         Ok(Unit { device, transport, slot })
     }
 
@@ -106,7 +113,7 @@ impl Host {
         let (memory, gate) = (self.ram.memory().clone(), Arc::clone(&self.gate));
         let device = make(memory, gate, Arc::clone(&link));
         let device = Arc::new(device.map_err(host("start a device's thread"))?);
-        let transport = self.transport(Arc::clone(&device) as _, link);
+        let transport = self.transport(slot, Arc::clone(&device) as _, link);
         Ok(Unit { device, transport, slot })
     }
 
@@ -165,7 +172,7 @@ impl Devices {
         self.disks.iter().find(|disk| disk.path == unit.device.disk().path())
     }
 
-    pub fn nic(&self, unit: &Unit<Net>) -> Option<&NicSpec> {
+    pub fn nic(&self, unit: &NicUnit) -> Option<&NicSpec> {
         self.nics.iter().find(|nic| nic.mac == Some(unit.device.mac()))
     }
 }
@@ -176,7 +183,7 @@ struct Plugged {
     devices: Devices,
     disks: Vec<Arc<DiskUnit>>,
     controllers: Vec<(DiskBus, Arc<dyn DiskController>)>,
-    nics: Vec<Arc<Unit<Net>>>,
+    nics: Vec<Arc<NicUnit>>,
 }
 
 /// The slots for disks and NICs, and what is in them. Only the driver changes that; whoever looks
@@ -202,8 +209,9 @@ impl Plugs {
             }
         }
         for nic in &spec.nics {
-            let unit = self.add_nic(nic.clone())?;
-            unit.transport.map(unit.slot)?;
+            if let Nic::Virtio(unit) = &self.add_nic(nic.clone())?.device {
+                unit.transport.map(unit.slot)?;
+            }
         }
         Ok(())
     }
@@ -243,15 +251,13 @@ impl Plugs {
         &self.host.disk_faults
     }
 
-    pub fn nics(&self) -> Vec<Arc<Unit<Net>>> {
-        self.lock().nics.clone()
-    }
-
     pub fn transports(&self) -> Vec<Arc<VirtioPci>> {
         let plugged = self.lock();
         let disks =
             plugged.disks.iter().filter_map(|it| Some(Arc::clone(&it.virtio.as_ref()?.transport)));
-        disks.chain(plugged.nics.iter().map(|unit| Arc::clone(&unit.transport))).collect()
+        disks
+            .chain(plugged.nics.iter().filter_map(|unit| unit.device.transport().cloned()))
+            .collect()
     }
 
     pub fn caching(&self) -> Caching {
@@ -261,18 +267,6 @@ impl Plugs {
     /// Opens a disk for the slot that it names. The guest does not see it yet.
     pub fn open(&self, spec: &DiskSpec) -> Result<Disk, DiskError> {
         Disk::open(spec.slot_at(0), spec, self.host.caching)
-    }
-
-    /// Puts a NIC onto the bus. Its cable is not connected yet.
-    pub fn add_nic(&self, spec: NicSpec) -> Result<Arc<Unit<Net>>, MachineError> {
-        let slot = spec.slot_at(0);
-        self.check_free(layout::SLOT_NICS, slot, NICS_MAX)?;
-        let unit = Arc::new(self.host.nic(slot, &spec)?);
-        self.pci.set(unit.slot, Some(Arc::clone(&unit.transport) as _));
-        let mut plugged = self.lock();
-        plugged.devices.nics.push(spec);
-        plugged.nics.push(Arc::clone(&unit));
-        Ok(unit)
     }
 
     fn check_free(&self, first: usize, slot: usize, slots: usize) -> Result<(), MachineError> {
@@ -309,8 +303,7 @@ impl Plugs {
     /// Before a guest resumes from memory in which it knows these devices: takes out what it does not know,
     /// and adds what is missing. True if anything has changed.
     pub fn fit(&self, known: &Devices) -> Result<bool, MachineError> {
-        let nic = |unit: &Unit<Net>| Some(layout::SLOT_NICS + known.nic(unit)?.slot_at(0));
-        let mut has_changed = self.clear_out_disks(known)? | self.clear_out(self.nics(), nic)?;
+        let mut has_changed = self.clear_out_disks(known)? | self.clear_out_nics(known)?;
         let has = self.devices();
         for disk in known.disks.iter().filter(|disk| !has.has_disk(&disk.path)) {
             self.add_disk(self.open(disk)?, disk.clone())?;
@@ -318,21 +311,6 @@ impl Plugs {
         }
         for nic in known.nics.iter().filter(|nic| !has.has_nic(nic.mac)) {
             self.add_nic(nic.clone())?;
-            has_changed = true;
-        }
-        Ok(has_changed)
-    }
-
-    /// Takes out what is not in the slot where it belongs.
-    fn clear_out<D: VirtioDevice>(
-        &self,
-        units: Vec<Arc<Unit<D>>>,
-        place: impl Fn(&Unit<D>) -> Option<usize>,
-    ) -> Result<bool, KvmError> {
-        let mut has_changed = false;
-        for unit in units.iter().filter(|unit| place(unit) != Some(unit.slot)) {
-            self.detach(unit)?;
-            self.remove(unit.slot);
             has_changed = true;
         }
         Ok(has_changed)

@@ -27,14 +27,14 @@ fn ip(words: &str) {
 }
 
 /// A broadcast from this address, behind an empty header, with a mark by which it is known.
-fn packet(from: Mac, mark: u8) -> Vec<u8> {
+pub fn packet(from: Mac, mark: u8) -> Vec<u8> {
     let frame = [&[0; 12][..], &[0xff; 6], &from.0, &[0x88, 0xb5], &[mark; 50]].concat();
     assert_eq!(frame.len(), 76);
     frame
 }
 
 /// The mark of the next packet of ours; none if there is none by then.
-fn next_mark(tap: &Tap, by: Instant) -> Option<u8> {
+pub fn next_mark(tap: &Tap, by: Instant) -> Option<u8> {
     let mut buffer = [0; 2048];
     while Instant::now() < by {
         match tap.receive(&mut buffer).unwrap() {

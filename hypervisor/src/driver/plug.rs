@@ -27,7 +27,7 @@ use crate::gate::Hold;
 use crate::lifecycle::Verb;
 use crate::locks::Locks;
 use crate::machine::{Machine, MachineError};
-use crate::units::{Devices, DiskUnit, Unit};
+use crate::units::{Devices, DiskUnit, NicUnit, Unit};
 
 /// What came of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Change<'_> {
             self.note(removed);
         }
         for unit in plugs.nics().iter().filter(|unit| wanted.nic(unit).is_none()) {
-            let removed = self.remove(unit, || Ok(()));
+            let removed = self.remove_nic(unit);
             self.note(removed);
         }
         let inserted =
@@ -184,6 +184,32 @@ impl Change<'_> {
         removed
     }
 
+    fn remove_nic(&mut self, unit: &NicUnit) -> Result<(), VmmError> {
+        let plugs = &self.machine.plugs;
+        if self.is_released(unit.slot, || unit.device.is_active())? {
+            plugs.detach_nic(unit).map_err(MachineError::from)?;
+            plugs.remove(unit.slot);
+            tracing::info!(mac = %unit.device.mac(), "NIC removed");
+        }
+        Ok(())
+    }
+
+    /// Whether the guest has ejected a device and its driver has stopped. If not, the guest is asked to release it.
+    fn is_released(
+        &mut self,
+        slot: usize,
+        is_active: impl FnOnce() -> bool,
+    ) -> Result<bool, VmmError> {
+        let ports = &self.machine.plugs.ports;
+        self.check_listener()?;
+        let is_released = ports.is_let_go(slot) && !is_active();
+        if !is_released {
+            ports.ask(slot);
+            self.plugged.waits = true;
+        }
+        Ok(is_released)
+    }
+
     /// Takes out what the guest has let go of, and asks it to where it has not.
     fn remove<D: VirtioDevice>(
         &mut self,
@@ -191,10 +217,7 @@ impl Change<'_> {
         flush: impl FnOnce() -> Result<(), SyncError>,
     ) -> Result<(), VmmError> {
         let plugs = &self.machine.plugs;
-        self.check_listener()?;
-        if !plugs.ports.is_let_go(unit.slot) || unit.transport.is_active() {
-            plugs.ports.ask(unit.slot);
-            self.plugged.waits = true;
+        if !self.is_released(unit.slot, || unit.transport.is_active())? {
             return Ok(());
         }
         plugs.detach(unit).map_err(MachineError::from)?;

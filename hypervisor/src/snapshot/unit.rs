@@ -72,6 +72,6 @@ pub fn take_if_present<T: SavedForm>(
     sections.take_if_present(&section_name::<T>(instance)).as_ref().map(decode).transpose()
 }
 
-fn mismatch<T: SavedForm>(instance: Option<usize>) -> impl Fn(String) -> SavedError {
+pub(super) fn mismatch<T: SavedForm>(instance: Option<usize>) -> impl Fn(String) -> SavedError {
     move |why| SavedError::Mismatch { kind: section_name::<T>(instance), why }
 }

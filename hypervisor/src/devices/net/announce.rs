@@ -15,8 +15,6 @@ pub struct Announce {
     is_due: AtomicBool,
     /// What the driver reads in the card's status.
     is_asked: AtomicBool,
-    /// The bridge dropped the last announcement, so it is repeated once the port forwards.
-    awaits_port: AtomicBool,
 }
 
 impl Announce {
@@ -32,14 +30,6 @@ impl Announce {
             self.set_asked(true);
         }
         is_due
-    }
-
-    pub fn awaits_port(&self) -> bool {
-        self.awaits_port.load(Ordering::SeqCst)
-    }
-
-    pub fn set_awaits_port(&self, awaits_port: bool) {
-        self.awaits_port.store(awaits_port, Ordering::SeqCst);
     }
 
     pub fn is_asked(&self) -> bool {

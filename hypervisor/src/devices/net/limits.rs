@@ -10,7 +10,7 @@ use crate::devices::rate::Rate;
 const BURST: Duration = Duration::from_millis(100);
 
 /// The limits of a NIC, as one of its pairs of queues sees them.
-pub(super) struct Limits {
+pub(crate) struct Limits {
     /// Of all pairs together, by the queue that they are for.
     rates: Arc<[Option<Mutex<Rate>>; 2]>,
     /// What this pair has put off. Nobody rings for that.

@@ -9,25 +9,28 @@ mod announce;
 mod limits;
 mod pairs;
 mod saved;
+mod uplink;
 
 pub use bellwether_tap::{Tap, TapError};
 pub use pairs::{PAIRS_MAX, queues_of};
 pub use saved::NetV3;
 
+pub(super) use limits::Limits;
+pub(super) use uplink::{FRAME_BYTES_MIN, PACKET_BYTES_MAX, Uplink};
+
 use std::io;
-use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bellwether_tap::{HEADER_BYTES, TUN_F_CSUM, TUN_F_TSO4, TUN_F_TSO6};
 use bellwether_types::vm::NicOptions;
-use bellwether_types::{LinkState, Mac, Spoofing};
+use bellwether_types::{LinkState, Mac};
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
 
-use super::counters::{NETWORK_RECEIVED, NETWORK_SENT};
+use super::counters::NETWORK_RECEIVED;
 use super::saved::SavedDevice;
 use super::virtio::engine::{Backend, Broken, Engine, EngineV1, Queues};
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
@@ -35,13 +38,12 @@ use crate::GuestMemory;
 use crate::clock;
 use crate::gate::Gate;
 use announce::Announce;
-use limits::Limits;
 use pairs::Ends;
 
 /// The queues of the first pair, and that for control of a card that has no other pair, or whose driver knows
 /// of several.
-const RECEIVE: usize = 0;
-const TRANSMIT: usize = 1;
+pub(super) const RECEIVE: usize = 0;
+pub(super) const TRANSMIT: usize = 1;
 const CONTROL: usize = 2;
 const QUEUE_SIZES: [u16; queues_of(PAIRS_MAX)] = [256; queues_of(PAIRS_MAX)];
 const DEVICE_TYPE: u16 = 1;
@@ -67,14 +69,8 @@ const STATUS_ANNOUNCE: u16 = 2;
 /// What a card of one pair had when it could not be given commands.
 const QUEUES_WITHOUT_CONTROL: usize = 2;
 
-/// The largest packet that segmentation leaves whole, with its header.
-const PACKET_BYTES_MAX: usize = HEADER_BYTES + 65_550;
-/// The shortest Ethernet frame, without its checksum.
-const FRAME_BYTES_MIN: usize = 60;
 /// Packets that are moved in one go in one direction, so that neither starves the other.
-const BURST: usize = 64;
-/// How often a bridge port that does not forward yet is checked.
-const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const BURST: usize = 64;
 
 /// One NIC.
 pub struct Net {
@@ -84,12 +80,7 @@ pub struct Net {
     /// How many queues the driver finds.
     queues: AtomicUsize,
     ends: Arc<Ends>,
-    mac: Mac,
-    has_link: AtomicBool,
-    /// Held from the look at the gate until the cable is as that says: the guest may go on in between.
-    connecting: Mutex<()>,
     announce: Arc<Announce>,
-    gate: Arc<Gate>,
     link: Arc<Link>,
 }
 
@@ -103,18 +94,16 @@ impl Net {
         gate: Arc<Gate>,
         link: Arc<Link>,
     ) -> io::Result<Self> {
-        let ends = Arc::new(Ends::new(taps));
+        let ends = Arc::new(Ends::new(Uplink::new(taps, mac, options, Arc::clone(&gate))));
         let limits = Limits::new(options.mbit_s);
-        let pairs = ends.taps.len();
+        let pairs = ends.uplink.taps.len();
         let announce = Arc::new(Announce::default());
         let start = |pair| {
             let cable = Cable {
                 ends: Arc::clone(&ends),
                 pair,
-                mac,
                 packet: vec![0; PACKET_BYTES_MAX].into_boxed_slice(),
                 is_starved: false,
-                only_from: (options.spoofing == Spoofing::Deny).then_some(mac),
                 limits: limits.share(),
                 announce: Arc::clone(&announce),
                 link: Arc::clone(&link),
@@ -129,69 +118,37 @@ impl Net {
         let _new = ends.engines.set(engines.0.clone());
         let doorbells = pairs::doorbells(&engines.0)?;
         let queues = AtomicUsize::new(doorbells.len());
-        let has_link = AtomicBool::new(options.link == LinkState::Up);
-        let connecting = Mutex::default();
-        Ok(Self {
-            engines,
-            doorbells,
-            queues,
-            ends,
-            mac,
-            has_link,
-            connecting,
-            announce,
-            gate,
-            link,
-        })
+        Ok(Self { engines, doorbells, queues, ends, announce, link })
     }
 
     fn queues(&self) -> usize {
         self.queues.load(Ordering::SeqCst)
     }
 
-    /// The first end, through which the whole tap is asked and changed.
-    fn tap(&self) -> &Tap {
-        &self.ends.taps[0]
-    }
-
     pub fn mac(&self) -> Mac {
-        self.mac
+        self.ends.uplink.mac
     }
 
-    /// Plugs the cable in or pulls it, and tells the guest.
+    /// Changes the link state, and tells the guest.
     pub fn set_link(&self, state: LinkState) {
-        let up = state == LinkState::Up;
-        if self.has_link.swap(up, Ordering::SeqCst) != up {
+        if self.ends.uplink.set_link(state) {
             self.connect();
         }
     }
 
-    /// The guest runs from now on: connects the cable, if it is plugged in, and tells the network where the
-    /// address is, and has the guest do the same. What the guest knew of its link may be old. While it is held
-    /// it is not connected: its address may be somebody else's.
+    /// Connects the tap when the guest resumes, and asks the guest to announce its addresses. The link state that
+    /// the guest knows may be stale.
     pub fn connect(&self) {
-        let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
-        let up = self.has_link.load(Ordering::SeqCst) && self.gate.is_open();
-        let connected = self.tap().set_link(up);
-        self.announce.set_awaits_port(up && matches!(connected, Ok(false)));
-        drop(connecting);
+        let is_up = self.ends.uplink.connect();
         self.link.notify_config();
-        if let Err(error) = connected {
-            tracing::error!(%error, up, "cannot set the NIC's link state");
-            return;
+        if is_up {
+            self.announce.set_due();
+            self.engines.0.iter().for_each(|engine| engine.ring());
         }
-        if !up {
-            return;
-        }
-        self.announce.set_due();
-        self.engines.0.iter().for_each(|engine| engine.ring());
-        send_announcement(self.tap(), self.mac);
     }
 
     fn set_offloads(&self, features: u64) {
-        if let Err(error) = self.tap().set_offloads(offloads(features)) {
-            tracing::warn!(%error, "cannot set the NIC's offloads");
-        }
+        self.ends.uplink.set_offloads(offloads(features));
     }
 }
 
@@ -213,14 +170,15 @@ impl SavedDevice for Net {
         let engine = pairs::save(&self.engines.0, self.queues());
         let pairs = self.ends.in_use() as u16;
         let is_asked_to_announce = self.announce.is_asked();
-        NetV3 { mac: self.mac, engine, pairs, is_asked_to_announce }
+        NetV3 { mac: self.mac(), engine, pairs, is_asked_to_announce }
     }
 
     fn restore(&self, state: &NetV3) -> Result<(), String> {
-        if state.mac != self.mac {
+        if state.mac != self.mac() {
             return Err(format!(
                 "the VM was saved with MAC address {}, not {}",
-                state.mac, self.mac
+                state.mac,
+                self.mac()
             ));
         }
         let EngineV1 { features, is_broken, queues } = &state.engine;
@@ -255,38 +213,13 @@ fn offloads(features: u64) -> u32 {
     pairs.into_iter().filter(|(needs, _)| features & needs == *needs).map(|(_, bit)| bit).sum()
 }
 
-fn send_announcement(tap: &Tap, mac: Mac) {
-    if let Err(error) = tap.send(&announcement(mac)) {
-        tracing::warn!(%error, tap = tap.name(), "the guest's MAC address could not be announced");
-    }
-}
-
-/// A broadcast from the guest's address, so that bridges and switches learn where it is now: a
-/// request of RARP (RFC 903) for its own address, which nobody needs to answer.
-fn announcement(mac: Mac) -> Vec<u8> {
-    const RARP: [u8; 2] = [0x80, 0x35];
-    /// Ethernet, IPv4, their lengths, a reverse request.
-    const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 3];
-    const FRAME_BYTES_MIN: usize = 60;
-    let mut packet = [&[0; HEADER_BYTES][..], &[0xff; 6], &mac.0, &RARP, &REQUEST].concat();
-    for _sender_then_target in 0..2 {
-        packet.extend(mac.0);
-        packet.extend([0; 4]);
-    }
-    packet.resize(HEADER_BYTES + FRAME_BYTES_MIN, 0);
-    packet
-}
-
 /// The part of a pair's thread.
 struct Cable {
     ends: Arc<Ends>,
     pair: usize,
-    mac: Mac,
     packet: Box<[u8]>,
     /// The driver has given no buffer for what the host has.
     is_starved: bool,
-    /// The one address from which packets may come.
-    only_from: Option<Mac>,
     limits: Limits,
     announce: Arc<Announce>,
     link: Arc<Link>,
@@ -299,7 +232,7 @@ impl Backend for Cable {
     }
 
     fn rest(&self) -> Option<Duration> {
-        let port = self.awaits_port().then_some(PORT_POLL_INTERVAL);
+        let port = self.ends.uplink.port_poll_interval().filter(|_| self.watches_port());
         self.limits.rest(clock::boottime_ns()).into_iter().chain(port).min()
     }
 
@@ -315,19 +248,17 @@ impl Backend for Cable {
 
 impl Cable {
     fn tap(&self) -> &Tap {
-        &self.ends.taps[self.pair]
+        &self.ends.uplink.taps[self.pair]
     }
 
     /// The first pair's thread watches the bridge port.
-    fn awaits_port(&self) -> bool {
-        self.pair == 0 && self.announce.awaits_port()
+    fn watches_port(&self) -> bool {
+        self.pair == 0
     }
 
     /// Repeats the announcements that the bridge dropped while STP held the port.
     fn announce_if_forwarding(&self) {
-        if self.awaits_port() && self.tap().is_forwarding() {
-            self.announce.set_awaits_port(false);
-            send_announcement(self.tap(), self.mac);
+        if self.watches_port() && self.ends.uplink.announce_if_forwarding() {
             self.announce.set_due();
             self.ends.engines.get().into_iter().flatten().for_each(|engine| engine.ring());
         }
@@ -343,7 +274,7 @@ impl Cable {
     fn control(&self, features: u64) -> Option<usize> {
         let has_pairs = features & FEATURE_MQ != 0;
         match self.pair {
-            0 if has_pairs || self.ends.taps.len() == 1 => Some(CONTROL),
+            0 if has_pairs || self.ends.uplink.taps.len() == 1 => Some(CONTROL),
             1 if !has_pairs => Some(RECEIVE),
             _ => None,
         }
@@ -393,12 +324,6 @@ impl Cable {
         self.limits.pay(queue, clock::boottime_ns(), len);
     }
 
-    /// Whether the packet comes from where it may.
-    fn is_honest(&self, len: usize) -> bool {
-        const SENDER: Range<usize> = HEADER_BYTES + 6..HEADER_BYTES + 12;
-        self.only_from.is_none_or(|mac| len >= SENDER.end && self.packet[SENDER] == mac.0)
-    }
-
     fn transmit(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
         for count in 0..BURST {
             if self.has_reached_limit(TRANSMIT) {
@@ -407,17 +332,7 @@ impl Cable {
             let Some(chain) = queues.pop(TRANSMIT)? else { return Ok(count) };
             let len = chain.gather(queues.memory, &mut self.packet)?;
             self.pay(TRANSMIT, len);
-            NETWORK_SENT.add(len.saturating_sub(HEADER_BYTES) as u64);
-            if !self.is_honest(len) {
-                tracing::debug!(
-                    len,
-                    tap = self.tap().name(),
-                    "dropped a packet with a spoofed source MAC address"
-                );
-            // The host refuses what is no packet, or when its queue is full.
-            } else if let Err(error) = self.tap().send(&self.packet[..len]) {
-                tracing::debug!(%error, len, tap = self.tap().name(), "cannot send a packet");
-            }
+            self.ends.uplink.send(self.pair, &self.packet[..len]);
             queues.push(TRANSMIT, chain.head, 0)?;
         }
         Ok(BURST)
@@ -431,7 +346,7 @@ impl Cable {
             let next = queues.pop(RECEIVE)?;
             self.is_starved = next.is_none();
             let Some(chain) = next else { return Ok(count) };
-            let len = match self.ends.taps[self.pair].receive(&mut self.packet) {
+            let len = match self.ends.uplink.taps[self.pair].receive(&mut self.packet) {
                 Ok(Some(len)) => len,
                 Ok(None) => {
                     queues.unpop(RECEIVE);
@@ -507,10 +422,10 @@ impl VirtioDevice for Net {
     /// mac (6), status (2), max_virtqueue_pairs (2); the rest is not offered.
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let bit = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
-        let status = bit(self.has_link.load(Ordering::SeqCst), STATUS_LINK_UP)
+        let status = bit(self.ends.uplink.has_link(), STATUS_LINK_UP)
             | bit(self.announce.is_asked(), STATUS_ANNOUNCE);
         let pairs = (self.queues() / 2) as u16;
-        let image = [&self.mac.0[..], &status.to_le_bytes(), &pairs.to_le_bytes()].concat();
+        let image = [&self.mac().0[..], &status.to_le_bytes(), &pairs.to_le_bytes()].concat();
         read_image(&image, offset, data);
     }
 
@@ -536,18 +451,6 @@ impl VirtioDevice for Net {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_announcement_comes_from_the_guests_address() {
-        let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
-        let packet = announcement(mac);
-        assert_eq!(packet.len(), 12 + 60);
-        assert_eq!(packet[..12], [0; 12]);
-        assert_eq!(packet[12..18], [0xff; 6]);
-        assert_eq!(packet[18..24], mac.0);
-        assert_eq!(packet[24..34], [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3]);
-        assert_eq!((&packet[34..40], &packet[44..50]), (&mac.0[..], &mac.0[..]));
-    }
 
     #[test]
     fn segmentation_is_left_to_the_guest_only_with_checksums() {

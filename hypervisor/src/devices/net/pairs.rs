@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use vmm_sys_util::eventfd::EventFd;
 
-use super::Tap;
+use super::Uplink;
 use crate::devices::virtio::engine::{Engine, EngineV1};
 
 /// The CPUs of a large guest share them.
@@ -34,15 +34,15 @@ pub fn numbers_of(pair: usize, pairs: usize) -> Vec<usize> {
 
 /// The ends of a NIC's tap, and how many of them get packets.
 pub struct Ends {
-    pub taps: Vec<Tap>,
+    pub uplink: Uplink,
     in_use: AtomicUsize,
     /// Who waits for packets; they are there when the NIC is.
     pub engines: OnceLock<Vec<Arc<Engine>>>,
 }
 
 impl Ends {
-    pub fn new(taps: Vec<Tap>) -> Self {
-        Self { taps, in_use: AtomicUsize::new(1), engines: OnceLock::new() }
+    pub fn new(uplink: Uplink) -> Self {
+        Self { uplink, in_use: AtomicUsize::new(1), engines: OnceLock::new() }
     }
 
     pub fn in_use(&self) -> usize {
@@ -51,7 +51,7 @@ impl Ends {
 
     /// Spreads packets over the first `pairs` ends; false if there are not as many, or the kernel refuses.
     pub fn set_in_use(&self, pairs: usize) -> bool {
-        if !(1..=self.taps.len()).contains(&pairs) {
+        if !(1..=self.uplink.taps.len()).contains(&pairs) {
             return false;
         }
         let before = self.in_use();
@@ -59,7 +59,7 @@ impl Ends {
         self.in_use.fetch_min(pairs, Ordering::SeqCst);
         let (low, high) = (before.min(pairs), before.max(pairs));
         let switched =
-            self.taps[low..high].iter().try_for_each(|tap| tap.set_in_use(pairs > before));
+            self.uplink.taps[low..high].iter().try_for_each(|tap| tap.set_in_use(pairs > before));
         if let Err(error) = switched {
             tracing::warn!(%error, pairs, "cannot change the NIC's active queue pairs");
             return false;

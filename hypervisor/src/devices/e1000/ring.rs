@@ -1,0 +1,70 @@
+//! The two descriptor rings, and DMA. The chip owns the descriptors from the head up to, but without, the tail.
+
+use vm_memory::{Bytes, GuestAddress};
+
+use super::saved::Chip;
+use crate::GuestMemory;
+
+const DESCRIPTOR_BYTES: u32 = 16;
+/// The registers of a ring, from its base address register on.
+const LENGTH: u32 = 0x08;
+const HEAD: u32 = 0x10;
+const TAIL: u32 = 0x18;
+
+/// The driver gave an address that is not in guest memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{bytes} bytes at {address:#x} are not in guest memory")]
+pub struct Fault {
+    address: u64,
+    bytes: usize,
+}
+
+/// A copy of a descriptor.
+pub struct Descriptor {
+    address: u64,
+    /// Its two halves. The first is usually the address of a buffer.
+    pub words: [u64; 2],
+}
+
+impl Descriptor {
+    /// Writes bytes of the second half back. One store publishes them, after all earlier DMA.
+    pub fn write_back(&self, memory: &GuestMemory, at: u64, bytes: &[u8]) -> Result<(), Fault> {
+        std::sync::atomic::fence(std::sync::atomic::Ordering::Release);
+        write(memory, self.address + 8 + at, bytes)
+    }
+}
+
+/// A ring is named by the offset of its base address register.
+impl Chip {
+    pub(super) fn ring_size(&self, ring: u32) -> u32 {
+        self.get(ring + LENGTH) / DESCRIPTOR_BYTES
+    }
+
+    /// How many descriptors the chip owns. None while an index is outside the ring, as it may be during setup.
+    pub(super) fn owned(&self, ring: u32) -> u32 {
+        let (size, head, tail) =
+            (self.ring_size(ring), self.get(ring + HEAD), self.get(ring + TAIL));
+        if head < size && tail < size { (tail + size - head) % size } else { 0 }
+    }
+
+    /// Reads the descriptor at the head, which the chip must own, and advances the head.
+    pub(super) fn pop(&mut self, ring: u32, memory: &GuestMemory) -> Result<Descriptor, Fault> {
+        let head = self.get(ring + HEAD);
+        let address = self.get_pair(ring).wrapping_add((head * DESCRIPTOR_BYTES).into());
+        let mut bytes = [0; DESCRIPTOR_BYTES as usize];
+        read(memory, address, &mut bytes)?;
+        self.set(ring + HEAD, (head + 1) % self.ring_size(ring));
+        let both = u128::from_le_bytes(bytes);
+        Ok(Descriptor { address, words: [both as u64, (both >> 64) as u64] })
+    }
+}
+
+pub fn read(memory: &GuestMemory, address: u64, data: &mut [u8]) -> Result<(), Fault> {
+    let fault = Fault { address, bytes: data.len() };
+    memory.read_slice(data, GuestAddress(address)).map_err(|_| fault)
+}
+
+pub fn write(memory: &GuestMemory, address: u64, data: &[u8]) -> Result<(), Fault> {
+    let fault = Fault { address, bytes: data.len() };
+    memory.write_slice(data, GuestAddress(address)).map_err(|_| fault)
+}

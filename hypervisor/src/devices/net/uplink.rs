@@ -1,0 +1,154 @@
+//! The host's side of a NIC of any model: its tap, its link state, and the filter for spoofed addresses.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bellwether_tap::{HEADER_BYTES, Tap};
+use bellwether_types::vm::NicOptions;
+use bellwether_types::{LinkState, Mac, Spoofing};
+
+use crate::devices::counters::NETWORK_SENT;
+use crate::gate::Gate;
+
+/// The shortest Ethernet frame, without its checksum.
+pub const FRAME_BYTES_MIN: usize = 60;
+/// The largest packet that segmentation leaves whole, with its header.
+pub const PACKET_BYTES_MAX: usize = HEADER_BYTES + 65_550;
+/// How often a bridge port that does not forward yet is checked.
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub struct Uplink {
+    /// The queues of one tap. The first is used to query and change the whole tap.
+    pub taps: Vec<Tap>,
+    pub mac: Mac,
+    allows_spoofing: bool,
+    has_link: AtomicBool,
+    /// Held from the check of the gate until the tap's state matches it, because the guest may resume in between.
+    connecting: Mutex<()>,
+    /// The bridge dropped the last announcement, so it is repeated once the port forwards.
+    awaits_port: AtomicBool,
+    gate: Arc<Gate>,
+}
+
+impl Uplink {
+    pub fn new(taps: Vec<Tap>, mac: Mac, options: &NicOptions, gate: Arc<Gate>) -> Self {
+        Self {
+            taps,
+            mac,
+            allows_spoofing: options.spoofing == Spoofing::Allow,
+            has_link: AtomicBool::new(options.link == LinkState::Up),
+            connecting: Mutex::default(),
+            awaits_port: AtomicBool::new(false),
+            gate,
+        }
+    }
+
+    /// The link state that the guest is to see.
+    pub fn has_link(&self) -> bool {
+        self.has_link.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the state has changed, in which case the NIC must [`Self::connect`].
+    pub fn set_link(&self, state: LinkState) -> bool {
+        let up = state == LinkState::Up;
+        self.has_link.swap(up, Ordering::SeqCst) != up
+    }
+
+    /// Brings the tap up and announces the MAC address, or takes the tap down; returns whether it is up. The tap of
+    /// a paused guest is not brought up, because the VM may be running elsewhere.
+    pub fn connect(&self) -> bool {
+        let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let up = self.has_link() && self.gate.is_open();
+        let connected = self.taps[0].set_link(up);
+        self.awaits_port.store(up && matches!(connected, Ok(false)), Ordering::SeqCst);
+        drop(connecting);
+        if let Err(error) = connected {
+            tracing::error!(%error, up, "cannot set the NIC's link state");
+            return false;
+        }
+        if up {
+            self.announce();
+        }
+        up
+    }
+
+    /// When to call [`Self::announce_if_forwarding`] next.
+    pub fn port_poll_interval(&self) -> Option<Duration> {
+        self.awaits_port.load(Ordering::SeqCst).then_some(PORT_POLL_INTERVAL)
+    }
+
+    /// Repeats the announcement that the bridge dropped while STP blocked the port. Returns whether it did.
+    pub fn announce_if_forwarding(&self) -> bool {
+        let is_due = self.awaits_port.load(Ordering::SeqCst) && self.taps[0].is_forwarding();
+        if is_due {
+            self.awaits_port.store(false, Ordering::SeqCst);
+            self.announce();
+        }
+        is_due
+    }
+
+    fn announce(&self) {
+        let tap = &self.taps[0];
+        if let Err(error) = tap.send(&announcement(self.mac)) {
+            tracing::warn!(%error, tap = tap.name(), "the guest's MAC address could not be announced");
+        }
+    }
+
+    /// Sets the work that the host may leave undone in packets for the guest.
+    pub fn set_offloads(&self, offloads: u32) {
+        if let Err(error) = self.taps[0].set_offloads(offloads) {
+            tracing::warn!(%error, "cannot set the NIC's offloads");
+        }
+    }
+
+    /// Counts a guest's packet, which begins with the tap's header, and sends it unless its source is spoofed.
+    pub fn send(&self, queue: usize, packet: &[u8]) {
+        const SOURCE: Range<usize> = HEADER_BYTES + 6..HEADER_BYTES + 12;
+        let (tap, len) = (&self.taps[queue], packet.len());
+        NETWORK_SENT.add(len.saturating_sub(HEADER_BYTES) as u64);
+        if !self.allows_spoofing && packet.get(SOURCE) != Some(&self.mac.0[..]) {
+            tracing::debug!(
+                len,
+                tap = tap.name(),
+                "dropped a packet with a spoofed source MAC address"
+            );
+        // The host refuses a malformed packet, and any packet while its queue is full.
+        } else if let Err(error) = tap.send(packet) {
+            tracing::debug!(%error, len, tap = tap.name(), "cannot send a packet");
+        }
+    }
+}
+
+/// A broadcast from the guest's address, so that bridges and switches learn where it is now: a RARP request
+/// (RFC 903) for its own address, which nobody needs to answer.
+fn announcement(mac: Mac) -> Vec<u8> {
+    const RARP: [u8; 2] = [0x80, 0x35];
+    /// Ethernet, IPv4, their lengths, a reverse request.
+    const REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 3];
+    let mut packet = [&[0; HEADER_BYTES][..], &[0xff; 6], &mac.0, &RARP, &REQUEST].concat();
+    for _sender_then_target in 0..2 {
+        packet.extend(mac.0);
+        packet.extend([0; 4]);
+    }
+    packet.resize(HEADER_BYTES + FRAME_BYTES_MIN, 0);
+    packet
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_announcement_comes_from_the_guests_address() {
+        let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
+        let packet = announcement(mac);
+        assert_eq!(packet.len(), 12 + 60);
+        assert_eq!(packet[..12], [0; 12]);
+        assert_eq!(packet[12..18], [0xff; 6]);
+        assert_eq!(packet[18..24], mac.0);
+        assert_eq!(packet[24..34], [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3]);
+        assert_eq!((&packet[34..40], &packet[44..50]), (&mac.0[..], &mac.0[..]));
+    }
+}
