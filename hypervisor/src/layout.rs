@@ -133,6 +133,18 @@ pub const SERIAL_PORT: u16 = 0x3f8;
 pub const SERIAL_IRQ: u32 = 4;
 pub const SCI_IRQ: u32 = 9;
 
+/// On `pc-1` the PM timer follows the control register, and the general events follow the timer.
+pub const PM_TIMER_PORT: u16 = 0x608;
+pub const PC_GENERAL_EVENT_PORT: u16 = 0x60c;
+/// The general event that takes the place of [`GENERATION_IRQ`].
+pub const RESTORE_EVENT: u8 = 2;
+/// Where OVMF maps the power management ports a second time.
+pub const OVMF_PM_PORT: u16 = 0xb000;
+pub const SMBUS_PORT: u16 = 0x700;
+pub const RTC_IRQ: u32 = 8;
+/// The IRQs that ACPI offers for PCI interrupts.
+pub const PCI_IRQS: [u32; 3] = [5, 10, 11];
+
 /// The regions of guest memory of a VM with so many bytes of RAM.
 pub fn memory_regions(bytes: u64, hardware: &Hardware) -> Result<Vec<MemoryRegion>, RamError> {
     let mut regions = ram_regions(bytes)?;

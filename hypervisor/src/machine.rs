@@ -2,6 +2,8 @@
 //!
 //! Building it takes no locks and runs nothing; the gate stays closed until the driver starts the guest.
 
+mod cold_boot;
+
 use std::fs::File;
 use std::io;
 use std::mem::take;
@@ -13,15 +15,16 @@ use bellwether_claim::console_log::ConsoleKind;
 use bellwether_guest_agent::GuestServices;
 use bellwether_memory::{GuestRam, RamError};
 use bellwether_statefile::StateKey;
-use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{CpuModel, Processor, VmId};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-use crate::boot::{self, Boot, BootError, Entry};
+use crate::boot::BootError;
 use crate::devices::Bus;
 use crate::devices::balloon::Balloon;
 use crate::devices::block::{Caching, Disk, DiskError, DiskFaults};
 use crate::devices::chipset::Chipset;
+use crate::devices::cmos::Cmos;
 use crate::devices::console::{Console, OutputFile};
 use crate::devices::generation::GenerationId;
 use crate::devices::line::Interrupts;
@@ -31,12 +34,13 @@ use crate::devices::ports::Ports;
 use crate::devices::power::{AcpiPm, I8042};
 use crate::devices::rng::Rng;
 use crate::devices::serial::Serial;
+use crate::devices::tpm::TpmError;
 use crate::devices::virtio::VirtioPci;
 use crate::devices::vmclock::{self, VmClock};
 use crate::devices::vsock::{Listener, Vsock};
 use crate::devices::watchdog::Watchdog;
 use crate::gate::Gate;
-use crate::kvm::{GuestBus, KvmError, LongMode, Vcpu, Vm, cpuid};
+use crate::kvm::{GuestBus, KvmError, Vcpu, Vm, cpuid, hyperv};
 use crate::layout;
 use crate::pc::{Added, Board, Pc};
 use crate::units::{Devices, DiskUnit, Host, Plugs, Unit};
@@ -58,10 +62,14 @@ pub enum MachineError {
     Boot(#[from] BootError),
     #[error(transparent)]
     Tap(#[from] TapError),
+    #[error(transparent)]
+    Tpm(#[from] TpmError),
     #[error("this host {0}")]
     Processor(String),
     #[error("a NIC has no MAC address")]
     NoMac,
+    #[error("an e1000 NIC needs the machine type pc-1; use the model virtio")]
+    E1000NeedsPc,
     #[error("PCI slot {slot} is in use, or is not valid for this type of device")]
     SlotTaken { slot: usize },
     #[error("open the serial output {path}: {source}")]
@@ -137,7 +145,7 @@ impl Machine {
         let vm = Arc::new(Vm::new(&ram)?);
         let serial = Arc::new(build_serial(&vm, serial)?);
         let interrupts = Interrupts::of(Arc::clone(&vm.irq));
-        let acpi_pm = Arc::new(AcpiPm::new(Arc::clone(&vm.irq)));
+        let acpi_pm = Arc::new(AcpiPm::new(interrupts.isa(layout::SCI_IRQ)));
         let disk_faults = DiskFaults::new(Arc::clone(&gate));
         let host = Host {
             vm: Arc::clone(&vm),
@@ -147,6 +155,7 @@ impl Machine {
             caching,
             vcpus: spec.vcpus as usize,
             machine: spec.options.hardware.machine,
+            interrupts: Arc::clone(&interrupts),
         };
         let (rng, ports, balloon) = (host.rng()?, host.ports()?, host.balloon()?);
         let vsock = host.vsock(vsock_listener)?;
@@ -159,11 +168,10 @@ impl Machine {
         let plugs = Plugs::new(host, Arc::clone(&pci), PlugPorts::new(Arc::clone(&acpi_pm)));
         plugs.fill(disks, &spec)?;
         let config_ports = Arc::new(ConfigPorts::new(Arc::clone(&pci)));
-        let generation = GenerationId::new(line(&vm, layout::GENERATION_IRQ)?);
+        let generation = build_generation(&spec, &vm, &acpi_pm)?;
         let chipset = Chipset::new(&pci, ram.memory().clone(), generation, share_clock(&vm)?);
         let mut bus = Bus::new(Arc::clone(&pci), Arc::clone(&chipset.generation));
         bus.attach(Serial::PORTS, Arc::clone(&serial) as _);
-        bus.attach(AcpiPm::PORTS, Arc::clone(&acpi_pm) as _);
         bus.attach(PlugPorts::PORTS, Arc::clone(&plugs.ports) as _);
         bus.attach(ConfigPorts::PORTS, Arc::clone(&config_ports) as _);
         chipset.attach(&mut bus);
@@ -182,6 +190,8 @@ impl Machine {
                 added: Added::default(),
             })?)
         } else {
+            bus.attach(AcpiPm::PORTS, Arc::clone(&acpi_pm) as _);
+            bus.attach(Cmos::PORTS, Arc::clone(&chipset.cmos) as _);
             bus.attach(0x60..0x65, Arc::new(I8042));
             None
         };
@@ -214,80 +224,6 @@ impl Machine {
             state_key: None,
             fill_bytes_per_s_max: None,
         })
-    }
-
-    /// Loads the kernel and sets the boot CPU on its entry, or the firmware, on which a CPU
-    /// begins by itself.
-    pub fn prepare_boot(&self, vm_id: VmId, firmware: Option<&Path>) -> Result<(), MachineError> {
-        self.plugs.disks().iter().try_for_each(|unit| unit.device.disk().check_format())?;
-        let sum = |from_high: bool| {
-            let ram = boot::ram(self.ram.memory()).into_iter();
-            ram.filter(|(start, _)| (*start > 0) == from_high).map(|(_, bytes)| bytes).sum()
-        };
-        self.chipset.cmos.describe(sum(false), sum(true), self.spec.vcpus as u8);
-        match &self.spec.kernel {
-            Some(kernel) => self.prepare_kernel(vm_id, kernel),
-            None => self.prepare_firmware(vm_id, firmware),
-        }
-    }
-
-    fn prepare_kernel(&self, vm_id: VmId, kernel: &Path) -> Result<(), MachineError> {
-        let spec = &self.spec;
-        let boot = Boot {
-            kernel,
-            initrd: spec.initrd.as_deref(),
-            cmdline: &spec.cmdline,
-            vcpus: spec.vcpus as u8,
-            vm_id,
-            oem_strings: &spec.options.oem_strings,
-        };
-        let entry = boot::load(self.ram.memory(), &boot)?;
-        for (index, vcpu) in self.vcpus.stopped().enumerate() {
-            vcpu.set_memory_types()?;
-            if index == 0 {
-                set_entry(&vcpu, entry)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn prepare_firmware(&self, vm_id: VmId, given: Option<&Path>) -> Result<(), MachineError> {
-        let vcpus = self.spec.vcpus as u8;
-        boot::firmware::load(self.ram.memory(), given)?;
-        let (disks, oem_strings) = (self.boot_order()?, self.spec.options.oem_strings.clone());
-        let described = boot::firmware::Described { vm_id, vcpus, disks, oem_strings };
-        self.chipset.fw_cfg.fill(boot::firmware::items(self.ram.memory(), &described));
-        self.transports().iter().try_for_each(|transport| transport.unmap())?;
-        self.watchdog.unmap();
-        Ok(())
-    }
-
-    /// The slots of the disks. SeaBIOS tries the first one only, so one that can boot goes before the others.
-    fn boot_order(&self) -> Result<Vec<usize>, MachineError> {
-        let (mut bootable, mut others) = (Vec::new(), Vec::new());
-        for unit in self.plugs.disks() {
-            let order =
-                if unit.device.disk().has_boot_loader()? { &mut bootable } else { &mut others };
-            order.push(unit.slot);
-        }
-        Ok([bootable, others].concat())
-    }
-
-    /// Whether the guest's system is on this disk, as far as that can be told from outside: firmware has
-    /// booted from it, or the kernel was told of a root, which is mostly on the first disk.
-    pub fn boots_from(&self, unit: &DiskUnit) -> Result<bool, MachineError> {
-        let mut disks = self.plugs.disks();
-        disks.retain(|disk| matches!(disk.bus(), DiskBus::Virtio | DiskBus::Sata));
-        if self.spec.kernel.is_some() {
-            let first = disks.iter().map(|disk| disk.slot).min();
-            return Ok(self.spec.cmdline.contains("root=") && first == Some(unit.slot));
-        }
-        for disk in disks {
-            if disk.device.disk().has_boot_loader()? {
-                return Ok(disk.slot == unit.slot);
-            }
-        }
-        Ok(false)
     }
 
     /// Applies the settings that can change at run time: the NICs' link state and the balloon target.
@@ -339,23 +275,7 @@ impl Machine {
             nic.device.connect();
         }
     }
-}
 
-/// The other processors wait for the boot processor to wake them.
-fn set_entry(vcpu: &Vcpu, entry: Entry) -> Result<(), KvmError> {
-    match entry {
-        Entry::Pvh { address, start_info } => vcpu.set_pvh_entry(address, start_info),
-        Entry::Linux { address, boot_params } => vcpu.set_long_mode_entry(&LongMode {
-            address,
-            argument: boot_params,
-            page_tables: layout::PAGE_TABLES,
-            gdt: layout::GDT,
-            gdt_limit: boot::GDT_LIMIT,
-        }),
-    }
-}
-
-impl Machine {
     fn transports(&self) -> Vec<Arc<VirtioPci>> {
         let others = [
             &self.rng.transport,
@@ -395,6 +315,23 @@ fn build_serial(vm: &Vm, output: &SerialOutput) -> Result<Serial, MachineError> 
         }
     };
     Ok(Serial::new(line(vm, layout::SERIAL_IRQ)?, Arc::new(Console::new(file))))
+}
+
+fn build_generation(
+    spec: &VmSpec,
+    vm: &Vm,
+    acpi_pm: &Arc<AcpiPm>,
+) -> Result<GenerationId, MachineError> {
+    if spec.options.hardware.is_pc() {
+        let acpi_pm = Arc::clone(acpi_pm);
+        return Ok(GenerationId::new(move || acpi_pm.raise(layout::RESTORE_EVENT)));
+    }
+    let interrupt = line(vm, layout::GENERATION_IRQ)?;
+    Ok(GenerationId::new(move || {
+        if let Err(error) = interrupt.write(1) {
+            tracing::error!(%error, "cannot notify the guest of its new generation ID");
+        }
+    }))
 }
 
 /// The page that says whether the guest was moved.
@@ -443,7 +380,13 @@ fn build_vcpus(
     }
     for vcpu in &mut vcpus {
         // A restore replaces this with what the guest saw when it booted.
-        vcpu.reset(cpuid::for_boot(vm.guest_cpuid(vcpu.id, count)?, &shown))?;
+        let mut cpuid = cpuid::for_boot(vm.guest_cpuid(vcpu.id, count)?, &shown);
+        if spec.options.hardware.hyperv {
+            hyperv::check()?;
+            hyperv::show(&mut cpuid);
+            vcpu.enable_synic()?;
+        }
+        vcpu.reset(cpuid)?;
     }
     Ok((vcpus, host))
 }

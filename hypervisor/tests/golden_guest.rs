@@ -24,6 +24,13 @@ fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")
 }
 
+fn state_files() -> Vec<PathBuf> {
+    let entries = golden().read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let mut files: Vec<_> = entries.filter(|path| path.is_file()).collect();
+    files.sort();
+    files
+}
+
 /// The VM that was saved, but for its kernel, which is in its memory.
 fn config(directory: &Path) -> Config {
     let mut config = Config::new().with_disk(&disk(directory, "disk.raw", DISK_BYTES));
@@ -109,9 +116,7 @@ async fn goes_on(packed: &Path, is_ours: bool) {
 #[test]
 fn guests_of_earlier_builds_go_on() {
     in_a_network_of_its_own("guests_of_earlier_builds_go_on", || {
-        let mut files: Vec<_> =
-            golden().read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
-        files.sort();
+        let files = state_files();
         let is_ours = |packed: &PathBuf| packed.display().to_string().contains(&vendor());
         assert!(files.iter().any(is_ours), "none is of a processor of {}", vendor());
         for packed in files {
@@ -125,11 +130,11 @@ fn guests_of_earlier_builds_go_on() {
 #[test]
 fn a_guest_of_the_first_format_is_among_them() {
     let directory = tempdir().unwrap();
-    let is_of_it = |packed: io::Result<std::fs::DirEntry>| {
-        let (_, file) = unpack(&packed.unwrap().path(), directory.path());
+    let is_of_it = |packed: &PathBuf| {
+        let (_, file) = unpack(packed, directory.path());
         bellwether_statefile::StateFile::inspect(Path::new(&file.path)).unwrap().header.version == 1
     };
-    assert!(golden().read_dir().unwrap().any(is_of_it));
+    assert!(state_files().iter().any(is_of_it));
 }
 
 /// Saves a guest for the repository: `cargo nextest run --run-ignored only save_a_golden_guest`.

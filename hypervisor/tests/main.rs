@@ -40,3 +40,4 @@ mod snapshot;
 mod vcpu_state;
 mod vsock;
 mod watchdog;
+mod windows;

@@ -4,13 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::{Config, LONG, Vmm, assert_refused, disk};
-use bellwether_memory::GuestRam;
 use bellwether_proto::v1::{Devices, Disk, LoadRequest, LockRequest, Nic, PlugReply, PlugRequest};
 use bellwether_test_support::own_network::in_a_network_of_its_own;
 use bellwether_vmm::devices::PortDevice;
+use bellwether_vmm::devices::line::Line;
 use bellwether_vmm::devices::pci::PlugPorts;
 use bellwether_vmm::devices::power::AcpiPm;
-use bellwether_vmm::kvm::Vm;
 use bellwether_vmm::layout::PLUG_EVENT;
 use tempfile::tempdir;
 use tonic::Code;
@@ -216,8 +215,7 @@ fn a_network_card_comes_and_goes() {
 
 /// The registers by themselves, without a guest.
 fn ports() -> (Arc<AcpiPm>, PlugPorts) {
-    let vm = Vm::new(&Arc::new(GuestRam::new(2 << 20).unwrap())).unwrap();
-    let acpi_pm = Arc::new(AcpiPm::new(Arc::clone(&vm.irq)));
+    let acpi_pm = Arc::new(AcpiPm::new(Line::unconnected()));
     (Arc::clone(&acpi_pm), PlugPorts::new(acpi_pm))
 }
 

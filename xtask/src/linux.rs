@@ -43,7 +43,9 @@ use crate::{linux_pc, qemu, setup};
 ///
 /// Jobs for the machine type pc-1; each migrates its guest:
 ///   chipset          INTx, the ACPI PM timer, the RTC and SMBIOS
+///   chipset-firmware the same through SeaBIOS and OVMF
 ///   uefi             a kernel boots through OVMF, and its boot entry survives a power cut
+///   netboot          SeaBIOS with iPXE, and OVMF, boot from the network
 ///   cd-bios, cd-uefi GRUB's rescue CD and memtest86+ boot and take keys, checked by screenshot
 ///   input            the PS/2 keyboard and the USB tablet
 ///   legacy           a 32-bit kernel without virtio drivers on SATA, a CD and e1000, with verified traffic

@@ -9,12 +9,23 @@ use anyhow::{Context, Result};
 use crate::command::{cargo, root, run};
 use crate::{qemu, setup, web};
 
-pub const JOBS: [&str; 9] =
-    ["chipset", "uefi", "cd-bios", "cd-uefi", "input", "legacy", "tpm", "hyperv", CLUSTER_JOB];
+pub const JOBS: [&str; 11] = [
+    "chipset",
+    "chipset-firmware",
+    "uefi",
+    "netboot",
+    "cd-bios",
+    "cd-uefi",
+    "input",
+    "legacy",
+    "tpm",
+    "hyperv",
+    CLUSTER_JOB,
+];
 /// It needs the programs of a cluster, and a VNC client.
 const CLUSTER_JOB: &str = "installer";
 
-const PACKAGES: [(&str, &[&str]); 15] = [
+const PACKAGES: [(&str, &[&str]); 18] = [
     ("/usr/share/OVMF/OVMF_CODE_4M.fd", &["ovmf"]),
     ("/usr/lib/ipxe/qemu/pxe-e1000.rom", &["ipxe-qemu"]),
     ("/usr/lib/grub-rescue/grub-rescue-cdrom.iso", &["grub-rescue-pc"]),
@@ -27,7 +38,10 @@ const PACKAGES: [(&str, &[&str]); 15] = [
     ("/usr/lib/python3/dist-packages/PIL/Image.py", &["python3-pil"]),
     ("/usr/share/doc/python3-venv/copyright", &["python3-venv"]),
     ("/sbin/depmod", &["kmod"]),
+    ("/usr/sbin/dnsmasq", &["dnsmasq-base"]),
+    ("/usr/sbin/sfdisk", &["fdisk"]),
     ("efibootmgr", &["efibootmgr"]),
+    ("/sbin/ethtool", &["ethtool"]),
     ("mcopy", &["mtools"]),
     ("swtpm", &["swtpm"]),
     ("tesseract", &["tesseract-ocr"]),

@@ -1,12 +1,15 @@
-//! The ACPI tables (ACPI 6.5, chapter 5). They describe only the CPUs, the interrupt controllers, the PCI bus and
-//! its slots, the serial port, the power button and how to power off.
+//! The ACPI tables (ACPI 6.5, chapter 5). They describe the CPUs, the interrupt controllers, the PCI bus and its
+//! slots, the serial port, the power button and how to power off, and on `pc-1` the legacy devices.
 
 use acpi_tables::rsdp::Rsdp;
 use acpi_tables::sdt::Sdt;
+use bellwether_types::vm::Firmware;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::BootError;
 use super::dsdt::{self, Code};
+use super::platform::Platform;
+use super::tpm;
 use crate::{GuestMemory, layout};
 
 const LOCAL_APIC: u32 = 0xfee0_0000;
@@ -17,8 +20,8 @@ const HEADER_BYTES: usize = 36;
 const OEM: [u8; 6] = *b"BELLWE";
 
 /// Writes all tables; returns the RSDP's address.
-pub fn write(memory: &GuestMemory, vcpus: u8) -> Result<u64, BootError> {
-    let tables = build(vcpus, layout::ACPI_START);
+pub(super) fn write(memory: &GuestMemory, platform: &Platform) -> Result<u64, BootError> {
+    let tables = build(platform, layout::ACPI_START);
     memory
         .write_slice(&tables, GuestAddress(layout::ACPI_START))
         .map_err(|source| BootError::Memory { what: "the ACPI tables", source })?;
@@ -26,9 +29,11 @@ pub fn write(memory: &GuestMemory, vcpus: u8) -> Result<u64, BootError> {
 }
 
 pub(super) const RSDP_BYTES: usize = 36;
+pub(super) const RSDT_IN_RSDP: usize = 16;
 
 /// All tables as one block to be placed at `base`, the RSDP first.
-pub(super) fn build(vcpus: u8, base: u64) -> Vec<u8> {
+pub(super) fn build(platform: &Platform, base: u64) -> Vec<u8> {
+    let is_pc = platform.hardware.is_pc();
     let mut block = vec![0; RSDP_BYTES];
     let mut place = |table: Vec<u8>| {
         block.resize(block.len().next_multiple_of(64), 0);
@@ -37,13 +42,41 @@ pub(super) fn build(vcpus: u8, base: u64) -> Vec<u8> {
         address
     };
     let facs = place(facs());
-    let dsdt = place(dsdt());
-    let fadt = place(fadt(dsdt, facs));
-    let madt = place(madt(vcpus));
-    let mcfg = place(mcfg());
-    let xsdt = place(table(b"XSDT", 1, &[fadt, madt, mcfg].map(u64::to_le_bytes).concat()));
-    block[..RSDP_BYTES].copy_from_slice(&Code::of(&Rsdp::new(OEM, xsdt)).0);
+    let dsdt = place(dsdt(platform));
+    let tables = [fadt(is_pc, dsdt, facs), madt(is_pc, platform.vcpus), mcfg()];
+    let listed: Vec<u64> =
+        tables.into_iter().chain(optional_tables(platform, base)).map(&mut place).collect();
+    let entries = |bytes: usize| -> Vec<u8> {
+        listed.iter().flat_map(|address| address.to_le_bytes().into_iter().take(bytes)).collect()
+    };
+    let xsdt = place(table(b"XSDT", 1, &entries(8)));
+    // Systems that know only ACPI 1.0 need the list with 32-bit addresses.
+    let rsdt = if is_pc { place(table(b"RSDT", 1, &entries(4))) } else { 0 };
+    block[..RSDP_BYTES].copy_from_slice(&rsdp(rsdt as u32, xsdt));
     block
+}
+
+/// The tables that depend on the VM's settings.
+fn optional_tables(platform: &Platform, base: u64) -> Vec<Vec<u8>> {
+    let mut tables = Vec::new();
+    if platform.hardware.is_pc() {
+        tables.push(waet());
+    }
+    if platform.hardware.tpm {
+        // Only tables that firmware will place have no address yet.
+        let is_for_seabios = base == 0 && platform.hardware.firmware == Firmware::Bios;
+        tables.push(table(tpm::SIGNATURE, tpm::REVISION, &tpm::table_body(is_for_seabios)));
+    }
+    tables
+}
+
+fn rsdp(rsdt: u32, xsdt: u64) -> Vec<u8> {
+    let mut raw = Code::of(&Rsdp::new(OEM, xsdt)).0;
+    let rsdt = rsdt.to_le_bytes();
+    raw[RSDT_IN_RSDP..][..4].copy_from_slice(&rsdt);
+    // The first checksum is part of the second, so correcting it corrects both.
+    raw[8] = raw[8].wrapping_add(checksum(&rsdt));
+    raw
 }
 
 pub(super) fn checksum(bytes: &[u8]) -> u8 {
@@ -72,11 +105,20 @@ fn port_register(bits: u8, access: u8, port: u64) -> [u8; 12] {
 }
 
 /// The fixed hardware: a power button, sleep control, general events and the reset register.
-fn fadt(dsdt: u64, facs: u64) -> Vec<u8> {
+fn fadt(is_pc: bool, dsdt: u64, facs: u64) -> Vec<u8> {
     /// WBINVD works, C1 works, no fixed sleep button, a reset register.
     const FLAGS: u32 = 1 | 1 << 2 | 1 << 5 | 1 << 10;
     /// No VGA, no CMOS clock, no 8042.
     const BOOT_ARCHITECTURE: u16 = 1 << 2 | 1 << 5;
+    /// Legacy devices and an 8042. VGA and the CMOS clock may be probed.
+    const PC_BOOT_ARCHITECTURE: u16 = 1 | 1 << 1;
+    /// The RTC has no status bit among the fixed events.
+    const PC_FLAGS: u32 = FLAGS | 1 << 6;
+    const CENTURY_IN_CMOS: u8 = 0x32;
+    let (flags, boot_architecture, general) = match is_pc {
+        true => (PC_FLAGS, PC_BOOT_ARCHITECTURE, layout::PC_GENERAL_EVENT_PORT),
+        false => (FLAGS, BOOT_ARCHITECTURE, layout::GENERAL_EVENT_PORT),
+    };
     let event = layout::PM1_EVENT_PORT;
     let control = layout::PM1_CONTROL_PORT;
     let mut raw = table(b"FACP", 5, &[0; 268 - HEADER_BYTES]);
@@ -86,25 +128,31 @@ fn fadt(dsdt: u64, facs: u64) -> Vec<u8> {
     put(46, &(layout::SCI_IRQ as u16).to_le_bytes());
     put(56, &u32::from(event).to_le_bytes());
     put(64, &u32::from(control).to_le_bytes());
-    put(80, &u32::from(layout::GENERAL_EVENT_PORT).to_le_bytes());
+    put(80, &u32::from(general).to_le_bytes());
     put(88, &[4, 2]);
     put(92, &[4]);
     put(96, &101u16.to_le_bytes());
     put(98, &1001u16.to_le_bytes());
-    put(109, &BOOT_ARCHITECTURE.to_le_bytes());
-    put(112, &FLAGS.to_le_bytes());
+    put(109, &boot_architecture.to_le_bytes());
+    put(112, &flags.to_le_bytes());
     put(116, &port_register(8, 1, RESET_PORT));
     put(128, &[RESET_VALUE]);
     put(140, &dsdt.to_le_bytes());
     put(148, &port_register(32, 2, u64::from(event)));
     put(172, &port_register(16, 2, u64::from(control)));
-    put(220, &port_register(32, 1, u64::from(layout::GENERAL_EVENT_PORT)));
+    put(220, &port_register(32, 1, u64::from(general)));
+    if is_pc {
+        put(76, &u32::from(layout::PM_TIMER_PORT).to_le_bytes());
+        put(91, &[4]);
+        put(108, &[CENTURY_IN_CMOS]);
+        put(208, &port_register(32, 3, u64::from(layout::PM_TIMER_PORT)));
+    }
     raw[9] = 0;
     raw[9] = checksum(&raw);
     raw
 }
 
-fn madt(vcpus: u8) -> Vec<u8> {
+fn madt(is_pc: bool, vcpus: u8) -> Vec<u8> {
     const PCAT_COMPATIBLE: u32 = 1;
     const LEVEL_ACTIVE_HIGH: u16 = 0b1101;
     let mut body = [LOCAL_APIC.to_le_bytes(), PCAT_COMPATIBLE.to_le_bytes()].concat();
@@ -114,9 +162,11 @@ fn madt(vcpus: u8) -> Vec<u8> {
     body.extend([1, 12, 0, 0]);
     body.extend(IOAPIC.to_le_bytes());
     body.extend([0; 4]);
-    body.extend([2, 10, 0, layout::SCI_IRQ as u8]);
-    body.extend(layout::SCI_IRQ.to_le_bytes());
-    body.extend(LEVEL_ACTIVE_HIGH.to_le_bytes());
+    for irq in layout::PCI_IRQS.into_iter().filter(|_| is_pc).chain([layout::SCI_IRQ]) {
+        body.extend([2, 10, 0, irq as u8]);
+        body.extend(irq.to_le_bytes());
+        body.extend(LEVEL_ACTIVE_HIGH.to_le_bytes());
+    }
     // LINT1 of every processor is the NMI.
     body.extend([4, 6, 0xff, 0, 0, 1]);
     table(b"APIC", 4, &body)
@@ -130,13 +180,23 @@ fn mcfg() -> Vec<u8> {
     table(b"MCFG", 1, &[&[0; 8][..], &window, &SEGMENT, &FIRST_AND_LAST_BUS, &[0; 4]].concat())
 }
 
-fn dsdt() -> Vec<u8> {
-    table(b"DSDT", 2, &dsdt::code())
+/// Tells Windows that one read of the PM timer is enough (Microsoft, "Windows ACPI Emulated Devices Table").
+fn waet() -> Vec<u8> {
+    const PM_TIMER_IS_GOOD: u32 = 1 << 1;
+    table(b"WAET", 1, &PM_TIMER_IS_GOOD.to_le_bytes())
+}
+
+/// Revision 1 has 32-bit integers, as ACPI 1.0 has.
+fn dsdt(platform: &Platform) -> Vec<u8> {
+    table(b"DSDT", if platform.hardware.is_pc() { 1 } else { 2 }, &dsdt::code(platform))
 }
 
 #[cfg(test)]
 mod tests {
+    use bellwether_types::vm::Hardware;
+
     use super::*;
+    use crate::boot::platform::pc;
 
     fn sum(bytes: &[u8]) -> u8 {
         bytes.iter().fold(0, |sum: u8, byte| sum.wrapping_add(*byte))
@@ -158,8 +218,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = |kind: &str| directory.path().join(format!("{name}.{kind}"));
         std::fs::write(path("dat"), table).unwrap();
-        let iasl = |option: &str, file: &std::path::Path| {
-            let output = std::process::Command::new("iasl").arg(option).arg(file).output();
+        let iasl = |options: &[&str], file: &std::path::Path| {
+            let output = std::process::Command::new("iasl").args(options).arg(file).output();
             let output =
                 output.expect("iasl is there: `cargo xtask setup`, or the package acpica-tools");
             let text = [output.stdout, output.stderr].concat();
@@ -167,8 +227,9 @@ mod tests {
             assert!(output.status.success(), "{name}: {text}");
             text
         };
-        iasl("-d", &path("dat"));
-        let text = iasl("-oa", &path("dsl"));
+        iasl(&["-d"], &path("dat"));
+        // Warning 3168 is about `Processor`, which old systems need.
+        let text = iasl(&["-oa", "-vw", "3168"], &path("dsl"));
         assert!(text.contains("0 Errors, 0 Warnings"), "{name}: {text}");
         std::fs::read(path("aml")).unwrap()
     }
@@ -176,12 +237,15 @@ mod tests {
     #[test]
     fn the_reference_compiler_reads_and_writes_the_same_tables() {
         let facs = facs();
-        for vcpus in [1, 8] {
+        let pc = Hardware { tpm: true, ..pc() };
+        for (vcpus, hardware) in [(1, Hardware::default()), (8, Hardware::default()), (2, pc)] {
             for (name, table) in [
                 ("facs", facs.clone()),
-                ("dsdt", dsdt()),
-                ("facp", fadt(0xe_0100, 0xe_0040)),
-                ("apic", madt(vcpus)),
+                ("dsdt", dsdt(&Platform::example(vcpus, &hardware))),
+                ("facp", fadt(hardware.is_pc(), 0xe_0100, 0xe_0040)),
+                ("apic", madt(hardware.is_pc(), vcpus)),
+                ("waet", waet()),
+                ("tpm2", table(tpm::SIGNATURE, tpm::REVISION, &tpm::table_body(true))),
                 ("mcfg", mcfg()),
                 ("xsdt", table(b"XSDT", 1, &[0xe_0400u64.to_le_bytes(); 2].concat())),
             ] {
@@ -195,9 +259,23 @@ mod tests {
     }
 
     #[test]
+    fn the_pc_lists_the_same_tables_for_acpi_1() {
+        let block = build(&Platform::example(64, &pc()), 0);
+        assert!(block.len() as u64 <= layout::ACPI_END - layout::ACPI_START);
+        assert_eq!((sum(&block[..20]), sum(&block[..36])), (0, 0));
+        let u32_at = |at: usize| crate::boot::bytes::u32_at(&block, at) as usize;
+        let listed = |list: usize, step: usize| -> Vec<&[u8]> {
+            let entries = (list + HEADER_BYTES..list + u32_at(list + 4)).step_by(step);
+            entries.map(|entry| &block[u32_at(entry)..][..4]).collect()
+        };
+        assert_eq!(listed(u32_at(RSDT_IN_RSDP), 4), [b"FACP", b"APIC", b"MCFG", b"WAET"]);
+        assert_eq!(listed(u32_at(24), 8), listed(u32_at(RSDT_IN_RSDP), 4));
+    }
+
+    #[test]
     fn a_guest_that_follows_the_pointers_finds_every_table_whole() {
         let base = layout::ACPI_START;
-        let block = build(8, base);
+        let block = build(&Platform::example(8, &Hardware::default()), base);
         assert!(block.len() as u64 <= layout::ACPI_END - base);
         assert_eq!((sum(&block[..20]), sum(&block[..36])), (0, 0));
         let table_at = |address: u64| {

@@ -1,15 +1,22 @@
 //! The AML code of the DSDT (ACPI 6.5, chapter 20), which describes the devices that a guest cannot enumerate.
 
+mod pc;
+
 use acpi_tables::aml::{
     AddressSpace, AddressSpaceCacheable, Device, EISAName, IO, Interrupt, Memory32Fixed, Method,
     Name, Notify, Package, Path, ResourceTemplate, Scope,
 };
 use acpi_tables::{Aml, AmlSink};
+use bellwether_types::vm::MachineType;
 
+use super::platform::Platform;
 use super::plug;
 use crate::devices::panic_port::PanicPort;
 use crate::devices::vmclock;
 use crate::layout;
+
+/// The notification that the generation ID and the VMCLOCK page have changed.
+const CHANGED: u8 = 0x80;
 
 /// Code that is encoded already, so that it borrows nothing.
 pub(super) struct Code(pub Vec<u8>);
@@ -50,14 +57,31 @@ fn ports(first: u16, count: u8) -> IO {
     IO::new(first, first, 1, count)
 }
 
-pub(super) fn code() -> Vec<u8> {
-    let panic =
-        device("PNIC", &[&name("_HID", &"QEMU0001"), &resources(&[&ports(PanicPort::PORT, 1)])]);
+/// `IRQNoFlags`, which the library lacks.
+fn irq(number: u32) -> Code {
+    let [low, high] = (1u16 << number).to_le_bytes();
+    Code(vec![0x22, low, high])
+}
+
+pub(super) fn code(platform: &Platform) -> Vec<u8> {
+    match platform.hardware.machine {
+        MachineType::Virt1 => virt().0,
+        MachineType::Pc1 => pc::code(platform).0,
+    }
+}
+
+fn virt() -> Code {
+    let panic = panic_port(&Code(Vec::new()));
     let devices = Code::from_iter([pci_bridge(), serial_port(), motherboard(), restores(), panic]);
     let system_bus = Code::of(&Scope::new("\\_SB_".into(), vec![&devices]));
     // Sleep type 0 of the control port means off.
     let off = Code::of(&name("_S5_", &Package::new(vec![&0u8, &0u8])));
-    Code::from_iter([system_bus, off, plug::event()]).0
+    Code::from_iter([system_bus, off, plug::event(MachineType::Virt1)])
+}
+
+fn panic_port(status: &dyn Aml) -> Code {
+    let uses = resources(&[&ports(PanicPort::PORT, 1)]);
+    device("PNIC", &[&name("_HID", &"QEMU0001"), &uses, status])
 }
 
 fn pci_bridge() -> Code {
@@ -69,28 +93,26 @@ fn pci_bridge() -> Code {
         &AddressSpace::new_io(0xd00u16, 0xffff, None),
         &AddressSpace::new_memory(AddressSpaceCacheable::NotCacheable, true, first, last, None),
     ]);
-    device("PCI0", &[&name("_HID", &EISAName::new("PNP0A03")), &windows, &plug::slots()])
+    let slots = plug::slots(MachineType::Virt1);
+    device("PCI0", &[&name("_HID", &EISAName::new("PNP0A03")), &windows, &slots])
 }
 
 fn serial_port() -> Code {
-    // `IRQNoFlags`, which the library lacks.
-    let [low, high] = (1u16 << layout::SERIAL_IRQ).to_le_bytes();
-    let uses = resources(&[&ports(layout::SERIAL_PORT, 8), &Code(vec![0x22, low, high])]);
+    let uses = resources(&[&ports(layout::SERIAL_PORT, 8), &irq(layout::SERIAL_IRQ)]);
     device("COM1", &[&name("_HID", &EISAName::new("PNP0501")), &name("_UID", &1u8), &uses])
 }
 
 /// Linux uses the window of the MCFG only if it is a resource of the motherboard.
-fn motherboard() -> Code {
-    let window =
-        Memory32Fixed::new(true, layout::PCI_CONFIG_START as u32, layout::PCI_CONFIG_BYTES as u32);
-    device("MBRD", &[&name("_HID", &EISAName::new("PNP0C02")), &resources(&[&window])])
+fn config_window() -> Memory32Fixed {
+    Memory32Fixed::new(true, layout::PCI_CONFIG_START as u32, layout::PCI_CONFIG_BYTES as u32)
 }
 
-/// What tells of a restore: the VM generation ID, the VMCLOCK page, and the device whose interrupt says that
-/// both have changed.
-fn restores() -> Code {
-    const CHANGED: u8 = 0x80;
-    let generation = device(
+fn motherboard() -> Code {
+    device("MBRD", &[&name("_HID", &EISAName::new("PNP0C02")), &resources(&[&config_window()])])
+}
+
+fn generation_id() -> Code {
+    device(
         "VGEN",
         &[
             &name("_HID", &"BWLL0001"),
@@ -98,18 +120,27 @@ fn restores() -> Code {
             &name("_DDN", &"VM_Gen_Counter"),
             &name("ADDR", &Package::new(vec![&(layout::GENERATION_ID as u32), &0u8])),
         ],
-    );
+    )
+}
+
+fn vm_clock(status: &dyn Aml) -> Code {
     let page =
         Memory32Fixed::new(false, vmclock::REGION.start as u32, vmclock::REGION.length as u32);
-    let clock = device(
+    device(
         "VCLK",
         &[
             &name("_HID", &"AMZNC10C"),
             &name("_CID", &"VMCLOCK"),
             &name("_DDN", &"VMCLOCK"),
             &resources(&[&page]),
+            status,
         ],
-    );
+    )
+}
+
+/// What tells of a restore: the VM generation ID, the VMCLOCK page, and the device whose interrupt says that
+/// both have changed.
+fn restores() -> Code {
     let notify = |target| Code::of(&Notify::new(&Path::new(target), &CHANGED));
     let edge = Interrupt::new(true, true, false, false, layout::GENERATION_IRQ);
     let events = device(
@@ -120,5 +151,5 @@ fn restores() -> Code {
             &Method::new("_EVT".into(), 1, true, vec![&notify("VGEN"), &notify("VCLK")]),
         ],
     );
-    Code::from_iter([generation, clock, events])
+    Code::from_iter([generation_id(), vm_clock(&Code(Vec::new())), events])
 }

@@ -3,14 +3,16 @@
 //! The CPU starts in its reset state at the top of the 32-bit address space, and jumps to a copy of the same code
 //! below 1 MiB.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use bellwether_broker::fs::stat;
+use bellwether_broker::firmware::installed;
+use bellwether_types::vm::{Display, Firmware, Hardware};
 use bellwether_types::{BIOS_PATHS, VmId};
 use vm_memory::{Bytes, GuestAddress};
 
+use super::platform::Platform;
 use super::source::Source;
-use super::{BootError, acpi, bytes, e820, smbios};
+use super::{BootError, acpi, bytes, e820, smbios, tpm};
 use crate::devices::fw_cfg::Items;
 use crate::{GuestMemory, layout};
 
@@ -29,14 +31,15 @@ const FW_CFG_MAX_CPUS: u16 = 0x0f;
 pub struct Described {
     pub vm_id: VmId,
     pub vcpus: u8,
-    /// Their slots, in the order in which they are to boot.
-    pub disks: Vec<usize>,
+    pub hardware: Hardware,
+    /// Without it, OVMF follows the order in its variables.
+    pub boot_order: Option<Vec<u8>>,
     pub oem_strings: Vec<String>,
 }
 
 /// Puts the image where the CPU begins.
 pub fn load(memory: &GuestMemory, given: Option<&Path>) -> Result<(), BootError> {
-    let image = read(&given.map_or_else(installed, |path| Ok(path.to_path_buf()))?)?;
+    let image = read(given.or_else(|| installed(&BIOS_PATHS)).ok_or(BootError::NoFirmware)?)?;
     let alias = &image[image.len().saturating_sub(ALIAS_BYTES)..];
     for (part, end) in
         [(&image[..], layout::ROM_START + layout::ROM_BYTES), (alias, layout::BIOS_AREA_END)]
@@ -46,12 +49,6 @@ pub fn load(memory: &GuestMemory, given: Option<&Path>) -> Result<(), BootError>
             .map_err(|source| BootError::Memory { what: "the firmware", source })?;
     }
     Ok(())
-}
-
-fn installed() -> Result<PathBuf, BootError> {
-    let found =
-        BIOS_PATHS.iter().map(PathBuf::from).find(|path| stat(path).is_ok_and(|it| it.is_file()));
-    found.ok_or(BootError::NoFirmware)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, BootError> {
@@ -69,20 +66,34 @@ fn read(path: &Path) -> Result<Vec<u8>, BootError> {
     Ok(image)
 }
 
-/// All that SeaBIOS reads through fw_cfg.
+/// All that the firmware reads through fw_cfg.
 pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
     const SERIAL_CONSOLE: u64 = layout::SERIAL_PORT as u64;
     /// Without a disk that boots it says so and stands; it would reset the machine after a minute.
     const NO_BOOT_RETRY: u32 = u32::MAX;
     let vcpus = u16::from(machine.vcpus).to_le_bytes();
-    let acpi = tables(machine.vcpus);
-    let smbios = smbios::build(machine.vm_id, &machine.oem_strings);
+    let Described { vm_id, hardware, oem_strings, .. } = machine;
+    let ram = e820::ram(memory);
+    let platform = Platform { vm_id: *vm_id, vcpus: machine.vcpus, oem_strings, hardware, ram };
+    let mut acpi = tables(&platform);
+    let is_uefi = machine.hardware.firmware == Firmware::Uefi;
+    // It wraps the VGA BIOS's entry point, which guests that emulate that BIOS cannot follow.
+    let has_serial_console = machine.hardware.display == Display::None;
+    let smbios = smbios::for_firmware(&platform);
+    if is_uefi {
+        acpi.clear_checksums();
+    }
     Items::default()
         .item(FW_CFG_NB_CPUS, &vcpus)
         .item(FW_CFG_MAX_CPUS, &vcpus)
         .file("etc/e820", encode_map(&e820::map_for_firmware(memory)))
-        .file("bootorder", boot_order(&machine.disks))
-        .file("etc/sercon-port", SERIAL_CONSOLE.to_le_bytes().to_vec())
+        .optional("bootorder", machine.boot_order.clone())
+        .optional(
+            "etc/sercon-port",
+            has_serial_console.then(|| SERIAL_CONSOLE.to_le_bytes().into()),
+        )
+        // No device has a 64-bit BAR. OVMF's window for them may lie beyond the CPU's address width.
+        .optional("opt/ovmf/X-PciMmio64Mb", is_uefi.then(|| b"0".into()))
         .file("etc/boot-fail-wait", NO_BOOT_RETRY.to_le_bytes().to_vec())
         .file("etc/smbios/smbios-anchor", smbios.entry)
         .file("etc/smbios/smbios-tables", smbios.structures)
@@ -103,12 +114,6 @@ fn encode_map(map: &[e820::Range]) -> Vec<u8> {
     map.iter().flat_map(entry).collect()
 }
 
-/// The disks by the paths of Open Firmware.
-fn boot_order(slots: &[usize]) -> Vec<u8> {
-    let paths: Vec<_> = slots.iter().map(|slot| format!("/pci@i0cf8/disk@{slot:x}")).collect();
-    (paths.join("\n") + "\0").into_bytes()
-}
-
 const RSDP_FILE: &str = "etc/acpi/rsdp";
 const TABLES_FILE: &str = "etc/acpi/tables";
 
@@ -119,14 +124,25 @@ struct Tables {
     loader: Vec<u8>,
 }
 
+impl Tables {
+    /// SeaBIOS corrects a checksum. OVMF replaces it with a sum that includes the old one, which must be zero.
+    fn clear_checksums(&mut self) {
+        for command in self.loader.chunks(COMMAND_BYTES).filter(|it| it[0] == ADD_CHECKSUM as u8) {
+            let is_rsdp = command[4..60] == name(RSDP_FILE);
+            let file = if is_rsdp { &mut self.rsdp } else { &mut self.tables };
+            file[bytes::u32_at(command, 60) as usize] = 0;
+        }
+    }
+}
+
 /// Addresses in the tables are offsets in their file; firmware adds where it has put it.
-fn tables(vcpus: u8) -> Tables {
+fn tables(platform: &Platform) -> Tables {
     const XSDT_IN_RSDP: usize = 24;
     const HEADER_BYTES: usize = 36;
     const FACS: usize = 36;
     const DSDT: usize = 40;
     const DSDT_64: usize = 140;
-    let tables = acpi::build(vcpus, 0);
+    let mut tables = acpi::build(platform, 0);
     let rsdp = tables[..acpi::RSDP_BYTES].to_vec();
     let xsdt = bytes::u64_at(&rsdp, XSDT_IN_RSDP) as usize;
     let length = |at: usize| bytes::u32_at(&tables, at + 4) as usize;
@@ -136,19 +152,34 @@ fn tables(vcpus: u8) -> Tables {
     let mut loader = Loader::default();
     loader.allocate(TABLES_FILE, 64, ZONE_HIGH);
     loader.allocate(RSDP_FILE, 16, ZONE_BIOS_AREA);
-    entries.for_each(|at| loader.add_pointer(TABLES_FILE, at, 8));
+    entries.clone().for_each(|at| loader.add_pointer(TABLES_FILE, at, 8));
     [(FACS, 4), (DSDT, 4), (DSDT_64, 8)]
         .into_iter()
         .for_each(|(at, size)| loader.add_pointer(TABLES_FILE, fadt + at, size));
     loader.add_pointer(RSDP_FILE, XSDT_IN_RSDP, 8);
-    for table in [xsdt, fadt] {
+    let rsdt = Some(bytes::u32_at(&rsdp, acpi::RSDT_IN_RSDP) as usize).filter(|at| *at != 0);
+    if let Some(rsdt) = rsdt {
+        let entries = (rsdt + HEADER_BYTES..rsdt + length(rsdt)).step_by(4);
+        entries.for_each(|at| loader.add_pointer(TABLES_FILE, at, 4));
+        loader.add_pointer(RSDP_FILE, acpi::RSDT_IN_RSDP, 4);
+    }
+    for table in [xsdt, fadt].into_iter().chain(rsdt) {
         loader.add_checksum(TABLES_FILE, table + 9, table, length(table));
+    }
+    for entry in entries {
+        let table = bytes::u64_at(&tables, entry) as usize;
+        if tpm::append_log(&mut tables, table) {
+            loader.add_pointer(TABLES_FILE, table + tpm::LOG_ADDRESS, 8);
+            loader.add_checksum(TABLES_FILE, table + 9, table, tpm::LOG_ADDRESS + 8);
+        }
     }
     loader.add_checksum(RSDP_FILE, 8, 0, 20);
     loader.add_checksum(RSDP_FILE, 32, 0, acpi::RSDP_BYTES);
     Tables { rsdp, tables, loader: loader.0 }
 }
 
+const COMMAND_BYTES: usize = 128;
+const ADD_CHECKSUM: u32 = 3;
 const ZONE_HIGH: u8 = 1;
 const ZONE_BIOS_AREA: u8 = 2;
 
@@ -169,12 +200,11 @@ impl Loader {
 
     fn add_checksum(&mut self, file: &str, offset: usize, start: usize, length: usize) {
         let numbers = [offset, start, length].map(|number| (number as u32).to_le_bytes());
-        self.command(3, &[&name(file), &numbers.concat()]);
+        self.command(ADD_CHECKSUM, &[&name(file), &numbers.concat()]);
     }
 
     fn command(&mut self, number: u32, fields: &[&[u8]]) {
-        const BYTES: usize = 128;
-        let end = self.0.len() + BYTES;
+        let end = self.0.len() + COMMAND_BYTES;
         self.0.extend(number.to_le_bytes());
         fields.iter().for_each(|field| self.0.extend(*field));
         self.0.resize(end, 0);
@@ -210,7 +240,13 @@ mod tests {
     /// What SeaBIOS does with the commands, at addresses of its choice.
     #[test]
     fn the_tables_are_whole_wherever_firmware_puts_them() {
-        let Tables { mut rsdp, mut tables, loader } = tables(4);
+        for hardware in [Hardware::default(), crate::boot::platform::pc()] {
+            place_tables(&Platform::example(4, &hardware));
+        }
+    }
+
+    fn place_tables(platform: &Platform) {
+        let Tables { mut rsdp, mut tables, loader } = tables(platform);
         let base = 0x1ff_e000u64;
         for command in loader.chunks(128) {
             let is_rsdp = command[4..60].starts_with(b"etc/acpi/rsdp\0");
@@ -231,13 +267,8 @@ mod tests {
                 _ => {}
             }
         }
-        let placed = acpi::build(4, base);
+        let placed = acpi::build(platform, base);
         assert_eq!(rsdp, placed[..36]);
         assert_eq!(tables[36..], placed[36..]);
-    }
-
-    #[test]
-    fn the_boot_order_names_slots() {
-        assert_eq!(boot_order(&[16, 1]), b"/pci@i0cf8/disk@10\n/pci@i0cf8/disk@1\0");
     }
 }

@@ -11,19 +11,26 @@ pub mod firmware;
 mod initrd;
 mod kernel;
 mod linux;
+pub mod order;
+mod platform;
 mod plug;
 mod pvh;
+pub mod roms;
 mod smbios;
 mod source;
+mod tpm;
+pub mod uefi;
 
 use std::path::{Path, PathBuf};
 
+use bellwether_types::vm::Hardware;
 use bellwether_types::{BIOS_PATHS, VmId};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion};
 
 use crate::{GuestMemory, layout};
 use initrd::Initrd;
 use kernel::Kernel;
+use platform::Platform;
 
 pub use e820::ram;
 pub use linux::GDT_LIMIT;
@@ -71,6 +78,16 @@ pub enum BootError {
     NoFirmware,
     #[error("firmware {path} is not SeaBIOS: {why}; give its bios-256k.bin")]
     BadFirmware { path: PathBuf, why: &'static str },
+    #[error("{what} needs {path}, which this host lacks; install the package `{package}`")]
+    NotInstalled { what: &'static str, path: &'static str, package: &'static str },
+    #[error("firmware {path} has the wrong size or content; reinstall the package `{package}`")]
+    BadPackage { path: PathBuf, package: &'static str },
+    #[error(
+        "UEFI cannot boot from an e1000 NIC; add a virtio NIC, or take the network out of the boot order"
+    )]
+    NoNetworkDriver,
+    #[error(transparent)]
+    Variables(std::io::Error),
     #[error("write {what} to guest memory: {source}")]
     Memory { what: &'static str, source: GuestMemoryError },
 }
@@ -84,6 +101,7 @@ pub struct Boot<'a> {
     pub vcpus: u8,
     pub vm_id: VmId,
     pub oem_strings: &'a [String],
+    pub hardware: &'a Hardware,
 }
 
 /// Where the boot CPU starts, in which mode, and what it is handed.
@@ -106,8 +124,10 @@ pub fn load(memory: &GuestMemory, boot: &Boot) -> Result<Entry, BootError> {
     if let Some(initrd) = &initrd {
         initrd.load(memory)?;
     }
-    let rsdp = acpi::write(memory, boot.vcpus)?;
-    smbios::write(memory, boot.vm_id, boot.oem_strings)?;
+    let Boot { vm_id, vcpus, oem_strings, hardware, .. } = *boot;
+    let platform = Platform { vm_id, vcpus, oem_strings, hardware, ram: ram(memory) };
+    let rsdp = acpi::write(memory, &platform)?;
+    smbios::write(memory, &platform)?;
     write_cmdline(memory, boot.cmdline)?;
     match kernel {
         Kernel::Elf(image) => {

@@ -10,6 +10,7 @@ use acpi_tables::aml::{
     And, Field, FieldAccessType, FieldEntry, FieldLockRule, FieldUpdateRule, If, Local, Method,
     Notify, OpRegion, OpRegionSpace, Path, Scope, Store, ZERO,
 };
+use bellwether_types::vm::MachineType;
 
 use super::dsdt::{Code, device, name};
 use crate::devices::pci::SLOTS;
@@ -19,7 +20,7 @@ const DEVICE_CHECK: u8 = 1;
 const EJECT_REQUEST: u8 = 3;
 
 /// What belongs to the PCI bus.
-pub(super) fn slots() -> Code {
+pub(super) fn slots(machine: MachineType) -> Code {
     let registers = [*b"COME", *b"GOES", *b"EJCT"].map(|name| FieldEntry::Named(name, 32));
     let bytes = 4 * registers.len();
     let region = OpRegion::new("PLUG".into(), OpRegionSpace::SystemIO, &PLUG_PORT, &bytes);
@@ -30,7 +31,8 @@ pub(super) fn slots() -> Code {
         FieldUpdateRule::WriteAsZeroes,
         registers.into(),
     );
-    [Code::of(&region), Code::of(&fields)].into_iter().chain(pluggable().map(slot)).collect()
+    let slots = pluggable(machine).map(slot);
+    [Code::of(&region), Code::of(&fields)].into_iter().chain(slots).collect()
 }
 
 fn slot(slot: usize) -> Code {
@@ -46,25 +48,26 @@ fn slot(slot: usize) -> Code {
 }
 
 /// The method that is called for the general event, whose number is in its name.
-pub(super) fn event() -> Code {
-    let (come, goes) = (notify_slots("COME", DEVICE_CHECK), notify_slots("GOES", EJECT_REQUEST));
+pub(super) fn event(machine: MachineType) -> Code {
+    let come = notify_slots(machine, "COME", DEVICE_CHECK);
+    let goes = notify_slots(machine, "GOES", EJECT_REQUEST);
     let method = Method::new("_E01".into(), 0, true, vec![&come, &goes]);
     Code::of(&Scope::new("\\_GPE".into(), vec![&method]))
 }
 
 /// Notifies each slot whose bit is set in the register.
-fn notify_slots(register: &str, value: u8) -> Code {
+fn notify_slots(machine: MachineType, register: &str, value: u8) -> Code {
     let on_bus = |name: &str| Path::new(&format!("\\_SB_.PCI0.{name}"));
     let notify = |slot: usize| {
         let is_set = Code::of(&And::new(&ZERO, &Local(0), &(1u32 << slot)));
         Code::of(&If::new(&is_set, vec![&Notify::new(&on_bus(&slot_name(slot)), &value)]))
     };
     let read = Code::of(&Store::new(&Local(0), &on_bus(register)));
-    std::iter::once(read).chain(pluggable().map(notify)).collect()
+    std::iter::once(read).chain(pluggable(machine).map(notify)).collect()
 }
 
-fn pluggable() -> impl Iterator<Item = usize> {
-    (0..SLOTS).filter(|slot| is_pluggable(bellwether_types::vm::MachineType::Virt1, *slot))
+fn pluggable(machine: MachineType) -> impl Iterator<Item = usize> {
+    (0..SLOTS).filter(move |slot| is_pluggable(machine, *slot))
 }
 
 fn slot_name(slot: usize) -> String {

@@ -3,16 +3,23 @@
 //! ```text
 //! entry point, 31 bytes   system (type 1): maker, product, serial, UUID   OEM strings (type 11)   end (type 127)
 //! ```
+//!
+//! `pc-1` has more structures.
+
+mod pc;
 
 use bellwether_types::VmId;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::BootError;
 use super::acpi::checksum;
+use super::platform::Platform;
 use crate::{GuestMemory, layout};
 
 const ENTRY_BYTES: usize = 31;
 const VERSION: [u8; 2] = [2, 8];
+const MAKER: &str = "Bellwether";
+const PRODUCT: &str = "Virtual machine";
 
 /// The entry point, whose address of the structures is 0, and the structures.
 pub struct Smbios {
@@ -21,8 +28,9 @@ pub struct Smbios {
 }
 
 /// Writes both to where a guest looks that was not started by firmware.
-pub fn write(memory: &GuestMemory, vm_id: VmId, oem: &[String]) -> Result<(), BootError> {
-    let Smbios { mut entry, structures } = build(vm_id, oem);
+pub(super) fn write(memory: &GuestMemory, platform: &Platform) -> Result<(), BootError> {
+    let Smbios { mut entry, structures } =
+        build(platform, platform.hardware.is_pc().then(pc::bios));
     let at = layout::SMBIOS_START + 32;
     entry[24..28].copy_from_slice(&(at as u32).to_le_bytes());
     seal(&mut entry);
@@ -34,8 +42,17 @@ pub fn write(memory: &GuestMemory, vm_id: VmId, oem: &[String]) -> Result<(), Bo
     Ok(())
 }
 
-pub fn build(vm_id: VmId, oem: &[String]) -> Smbios {
-    let mut all = vec![system(vm_id)];
+/// The tables that firmware completes with a description of itself.
+pub(super) fn for_firmware(platform: &Platform) -> Smbios {
+    build(platform, None)
+}
+
+fn build(platform: &Platform, bios: Option<Vec<u8>>) -> Smbios {
+    let mut all: Vec<_> = bios.into_iter().chain([system(platform.vm_id)]).collect();
+    if platform.hardware.is_pc() {
+        all.extend(pc::structures(platform));
+    }
+    let oem = platform.oem_strings;
     if !oem.is_empty() {
         let texts: Vec<&str> = oem.iter().map(String::as_str).collect();
         all.push(structure(11, 0xb00, &[texts.len() as u8], &texts));
@@ -71,7 +88,7 @@ fn system(vm_id: VmId) -> Vec<u8> {
     // The first three fields of a UUID are little-endian here.
     body.extend(vm_id.uuid().to_bytes_le());
     body.extend([POWER_SWITCH, 0, 0]);
-    structure(1, 0x100, &body, &["Bellwether", "Virtual machine", &id])
+    structure(1, 0x100, &body, &[MAKER, PRODUCT, &id])
 }
 
 /// A structure with its header, and behind it the texts that it numbers from 1.
@@ -97,14 +114,16 @@ mod tests {
 
     #[test]
     fn the_entry_point_is_found_and_leads_to_the_identity() {
-        let vm_id: VmId = "00112233-4455-6677-8899-aabbccddeeff".parse().unwrap();
-        let Smbios { entry, structures } = build(vm_id, &[]);
+        let hardware = Default::default();
+        let platform = Platform::example(1, &hardware);
+        let Smbios { entry, structures } = for_firmware(&platform);
         assert_eq!((checksum(&entry), checksum(&entry[16..])), (0, 0));
         assert_eq!(usize::from(bytes::u16_at(&entry, 22)), structures.len());
         assert_eq!(structures[..2], [1, 27]);
         assert_eq!(structures[8..16], [0x33, 0x22, 0x11, 0, 0x55, 0x44, 0x77, 0x66]);
         assert!(structures.ends_with(b"eeff\0\0\x7f\x04\x00\x7f\0\0"));
-        let Smbios { entry, structures } = build(vm_id, &["a=1".into(), "b".into()]);
+        let oem_strings = &["a=1".into(), "b".into()];
+        let Smbios { entry, structures } = for_firmware(&Platform { oem_strings, ..platform });
         assert_eq!((checksum(&entry), bytes::u16_at(&entry, 28)), (0, 3));
         assert!(structures.ends_with(b"\x0b\x05\x00\x0b\x02a=1\0b\0\0\x7f\x04\x00\x7f\0\0"));
     }

@@ -54,8 +54,8 @@ impl Chipset {
         self.generation.renew();
     }
 
+    /// Attaches the ports that are the same on every machine type.
     pub fn attach(&self, bus: &mut Bus) {
-        bus.attach(Cmos::PORTS, Arc::clone(&self.cmos) as _);
         bus.attach(0x92..0x93, Arc::new(SystemControl));
         bus.attach(DebugPort::PORTS, Arc::new(DebugPort::default()));
         bus.attach(FwCfg::PORTS, Arc::clone(&self.fw_cfg) as _);

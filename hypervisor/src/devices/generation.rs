@@ -6,26 +6,24 @@
 use std::sync::{Mutex, PoisonError};
 
 use uuid::Uuid;
-use vmm_sys_util::eventfd::EventFd;
 
 use crate::layout;
 
 pub struct GenerationId {
     id: Mutex<[u8; 16]>,
-    interrupt: EventFd,
+    notify: Box<dyn Fn() + Send + Sync>,
 }
 
 impl GenerationId {
-    pub fn new(interrupt: EventFd) -> Self {
-        Self { id: Mutex::new(Uuid::new_v4().to_bytes_le()), interrupt }
+    /// `notify` interrupts the guest.
+    pub fn new(notify: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { id: Mutex::new(Uuid::new_v4().to_bytes_le()), notify: Box::new(notify) }
     }
 
     /// Another number, and the guest is told to look.
     pub fn renew(&self) {
         *self.id.lock().unwrap_or_else(PoisonError::into_inner) = Uuid::new_v4().to_bytes_le();
-        if let Err(error) = self.interrupt.write(1) {
-            tracing::error!(%error, "cannot notify the guest of its new generation ID");
-        }
+        (self.notify)();
     }
 
     /// Serves a read of the number; false if the address is another one.
@@ -46,8 +44,8 @@ mod tests {
 
     #[test]
     fn the_number_is_read_in_parts_and_is_another_one_after_a_restore() {
-        let interrupt = EventFd::new(0).unwrap();
-        let generation = GenerationId::new(interrupt.try_clone().unwrap());
+        let (sender, interrupts) = std::sync::mpsc::channel();
+        let generation = GenerationId::new(move || sender.send(()).unwrap());
         let read = || {
             let mut id = [0; 16];
             let (low, high) = id.split_at_mut(8);
@@ -59,7 +57,7 @@ mod tests {
         assert_eq!(read(), before);
         generation.renew();
         assert_ne!(read(), before);
-        assert_eq!(interrupt.read().unwrap(), 1);
+        assert_eq!(interrupts.try_iter().count(), 1);
         assert!(!generation.read(layout::GENERATION_ID + 16, &mut [0]));
         assert!(!generation.read(0, &mut [0]));
     }

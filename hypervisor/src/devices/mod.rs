@@ -3,6 +3,7 @@
 //! All device folders have the same layout: the device, its queue or register handling, and in `saved.rs` the saved
 //! state `FooV1` with its `(kind, version)`.
 
+pub mod ahci;
 pub mod balloon;
 pub mod block;
 pub mod chipset;
@@ -10,18 +11,28 @@ pub mod cmos;
 pub mod console;
 pub mod counters;
 mod debug_port;
+pub mod e1000;
+pub mod flash;
 pub mod fw_cfg;
 pub mod generation;
+mod intx;
 pub mod line;
 pub mod net;
 pub mod panic_port;
 pub mod pci;
+pub mod piix;
 pub mod ports;
 pub mod power;
+pub mod ps2;
 pub mod rate;
 pub mod rng;
+pub mod rtc;
 pub mod saved;
 pub mod serial;
+pub mod ticker;
+pub mod tpm;
+pub mod usb;
+pub mod vga;
 pub mod virtio;
 pub mod vmclock;
 pub mod vsock;

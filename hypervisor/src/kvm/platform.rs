@@ -59,6 +59,16 @@ impl Vm {
         self.fd.set_clock(&clock).map_err(call("set the clock"))
     }
 
+    /// Makes these inputs of the PICs level-triggered, one bit for each IRQ, as firmware does through port 0x4d0.
+    pub fn set_level_triggered(&self, irqs: u16) -> Result<(), KvmError> {
+        let chips = [KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE];
+        chips.into_iter().zip(irqs.to_le_bytes()).try_for_each(|(chip_id, inputs)| {
+            let mut chip = self.read_chip(chip_id)?;
+            chip.chip.pic.elcr = inputs;
+            self.fd.set_irqchip(&chip).map_err(call("set an interrupt controller"))
+        })
+    }
+
     fn read_chip(&self, chip_id: u32) -> Result<kvm_irqchip, KvmError> {
         let mut chip = kvm_irqchip { chip_id, ..Default::default() };
         self.fd.get_irqchip(&mut chip).map_err(call("read an interrupt controller"))?;

@@ -2,9 +2,17 @@
 //!
 //! Each file here attaches one group of devices to the [`Board`].
 
+mod display;
+mod flash;
+mod input;
+mod sata;
 mod sections;
+mod south_bridge;
+mod tpm;
 
+pub use input::Input;
 pub use sections::Restore;
+pub use south_bridge::SouthBridge;
 
 use std::sync::Arc;
 
@@ -68,14 +76,26 @@ impl Board<'_> {
 
 /// The devices that only `pc-1` has.
 pub struct Pc {
+    pub south_bridge: SouthBridge,
+    pub display: Option<Arc<crate::devices::vga::Vga>>,
+    /// The UEFI variables, if the firmware is UEFI.
+    pub flash: Option<Arc<crate::devices::flash::Flash>>,
+    pub tpm: Option<Arc<crate::devices::tpm::Tpm>>,
+    pub input: Arc<Input>,
     added: Added,
 }
 
 impl Pc {
     pub fn build(mut board: Board<'_>) -> Result<Self, MachineError> {
         let board = &mut board;
+        let south_bridge = south_bridge::attach(board)?;
+        let flash = flash::attach(board);
+        sata::attach(board);
+        let tpm = tpm::attach(board)?;
+        let display = display::attach(board);
+        let input = input::attach(board)?;
         let added = std::mem::take(&mut board.added);
-        Ok(Self { added })
+        Ok(Self { south_bridge, display, flash, tpm, input, added })
     }
 
     pub fn save(&self) -> Result<Vec<Section>, SavedError> {

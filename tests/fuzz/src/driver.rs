@@ -39,7 +39,8 @@ pub fn host() -> Host {
     let (ram, gate) = (Arc::new(GuestRam::new(RAM).unwrap()), Arc::new(Gate::new()));
     let (vm, disk_faults) = (Arc::new(Vm::new(&ram).unwrap()), DiskFaults::new(Arc::clone(&gate)));
     let machine = bellwether_types::vm::MachineType::Virt1;
-    Host { vm, ram, gate, disk_faults, caching: Caching::UntilFlush, vcpus: 2, machine }
+    let interrupts = bellwether_vmm::devices::line::Interrupts::new(|_, _| ());
+    Host { vm, ram, gate, disk_faults, caching: Caching::UntilFlush, vcpus: 2, machine, interrupts }
 }
 
 /// How far the driver has kept the rules, and so what can be expected of the device.

@@ -76,6 +76,7 @@ impl Target for Kernels {
             vcpus: 1,
             vm_id,
             oem_strings: &[],
+            hardware: &Default::default(),
         };
         let place = match boot::load(self.ram.memory(), &boot) {
             Ok(Entry::Pvh { .. }) => MODULES,

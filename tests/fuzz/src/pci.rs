@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bellwether_types::vm::MachineType;
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::balloon::Balloon;
 use bellwether_vmm::devices::block::Block;
@@ -45,7 +46,9 @@ pub struct Pci {
 
 impl Pci {
     pub fn new() -> Self {
-        let (host, directory) = (driver::host(), crate::scratch());
+        // On this machine type the devices also have an interrupt pin.
+        let host = Host { machine: MachineType::Pc1, ..driver::host() };
+        let directory = crate::scratch();
         let (rng, balloon) = (host.rng().unwrap(), host.balloon().unwrap());
         let disk = disk(&host, directory.path(), 0, "cache=host");
         // Its gate stays closed, so its time never runs out.

@@ -6,7 +6,8 @@
 //! 0x71  the register that it selects       0x0a..0x0e  control            0x5f        CPUs
 //! ```
 //!
-//! The clock raises no interrupt, so ACPI reports it as absent. Operating systems use kvm-clock.
+//! The clock raises no interrupt, so ACPI reports it as absent. Operating systems use kvm-clock. `pc-1` uses
+//! only the memory, behind its own [clock](super::rtc).
 
 mod saved;
 
@@ -62,6 +63,15 @@ impl Cmos {
         registers[PROCESSORS] = vcpus.saturating_sub(1);
     }
 
+    /// A byte of the memory, for a clock that has its own ports.
+    pub fn byte(&self, index: u8) -> u8 {
+        self.lock().registers[usize::from(index & INDEX_MASK)]
+    }
+
+    pub fn set_byte(&self, index: u8, value: u8) {
+        self.lock().registers[usize::from(index & INDEX_MASK)] = value;
+    }
+
     pub fn save(&self) -> CmosV1 {
         self.lock().clone()
     }
@@ -107,17 +117,17 @@ fn update_flag(now_ns: u64) -> u8 {
     if is_near { UPDATE_IN_PROGRESS } else { 0 }
 }
 
-struct Time {
-    day_seconds: u64,
-    weekday: u64,
-    day: u64,
-    month: u64,
-    year: u64,
+pub(super) struct Time {
+    pub day_seconds: u64,
+    pub weekday: u64,
+    pub day: u64,
+    pub month: u64,
+    pub year: u64,
 }
 
 impl Time {
     /// The Gregorian date of a number of seconds since 1970, counted in years that begin in March.
-    fn of(seconds: u64) -> Self {
+    pub(super) fn of(seconds: u64) -> Self {
         const DAYS_TO_1970: u64 = 719_468;
         const DAYS_400_YEARS: u64 = 146_097;
         let days = seconds / 86_400;

@@ -74,6 +74,10 @@ impl ConfigSpace {
         *status = *status & !STATUS_INTERRUPT | if pending { STATUS_INTERRUPT } else { 0 };
     }
 
+    pub fn has_interrupt_status(&self) -> bool {
+        self.bytes[usize::from(STATUS)] & STATUS_INTERRUPT != 0
+    }
+
     /// Adds an unassigned 32-bit memory BAR of `bytes`, a power of two of at least 16.
     pub fn add_memory_bar(&mut self, index: u8, bytes: u32, prefetchable: bool) {
         self.add_bar(index, bytes, if prefetchable { BAR_PREFETCHABLE } else { 0 });
@@ -205,7 +209,7 @@ impl ConfigSpace {
     }
 }
 
-pub(super) fn lock(config: &Mutex<ConfigSpace>) -> MutexGuard<'_, ConfigSpace> {
+pub fn lock_config(config: &Mutex<ConfigSpace>) -> MutexGuard<'_, ConfigSpace> {
     config.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

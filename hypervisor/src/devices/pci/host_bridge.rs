@@ -6,7 +6,7 @@
 
 use std::sync::Mutex;
 
-use super::config::{self, ConfigSpace};
+use super::config::{ConfigSpace, lock_config};
 use super::{HostBridgeV1, PciDevice};
 
 const VENDOR_INTEL: u16 = 0x8086;
@@ -29,28 +29,20 @@ impl HostBridge {
     }
 
     pub fn save(&self) -> HostBridgeV1 {
-        HostBridgeV1 { config: config::lock(&self.0).save() }
+        HostBridgeV1 { config: lock_config(&self.0).save() }
     }
 
     pub fn restore(&self, state: &HostBridgeV1) -> Result<(), String> {
-        config::lock(&self.0).restore(&state.config)
+        lock_config(&self.0).restore(&state.config)
     }
 }
 
 impl PciDevice for HostBridge {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        config::lock(&self.0).read(register, data);
+        lock_config(&self.0).read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        config::lock(&self.0).write(register, data);
+        lock_config(&self.0).write(register, data);
     }
-
-    fn bar_offset(&self, _address: u64) -> Option<u64> {
-        None
-    }
-
-    fn bar_read(&self, _offset: u64, _data: &mut [u8]) {}
-
-    fn bar_write(&self, _offset: u64, _data: &[u8]) {}
 }

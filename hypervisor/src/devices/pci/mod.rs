@@ -8,13 +8,14 @@
 //!
 //! The same registers are also memory-mapped (`window.rs`).
 
+mod assign;
 mod config;
 mod host_bridge;
 mod plug;
 mod saved;
 mod window;
 
-pub use config::ConfigSpace;
+pub use config::{ConfigSpace, lock_config};
 pub use host_bridge::HostBridge;
 pub use plug::PlugPorts;
 pub use saved::{HostBridgeV1, PciHostV1, PlugPortsV1};
@@ -36,9 +37,11 @@ pub trait PciDevice: Send + Sync {
     fn config_write(&self, register: u8, data: &[u8]);
     /// The offset of `address` in the device's BAR, if it is mapped there now. A device with several memory BARs
     /// puts the BAR's number into high bits of the offset.
-    fn bar_offset(&self, address: u64) -> Option<u64>;
-    fn bar_read(&self, offset: u64, data: &mut [u8]);
-    fn bar_write(&self, offset: u64, data: &[u8]);
+    fn bar_offset(&self, _address: u64) -> Option<u64> {
+        None
+    }
+    fn bar_read(&self, _offset: u64, _data: &mut [u8]) {}
+    fn bar_write(&self, _offset: u64, _data: &[u8]) {}
     /// The offset of `port` in the device's I/O BAR, if it is mapped there now.
     fn io_offset(&self, _port: u16) -> Option<u16> {
         None
@@ -95,7 +98,7 @@ impl PciBus {
     }
 
     /// Every function with its slot, in the order of their addresses.
-    pub fn functions(&self) -> Vec<(usize, Arc<dyn PciDevice>)> {
+    fn functions(&self) -> Vec<(usize, Arc<dyn PciDevice>)> {
         self.lock().iter().map(|((slot, _), device)| (*slot, Arc::clone(device))).collect()
     }
 

@@ -9,13 +9,15 @@
 //! +10 enable
 //! ```
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{AcpiPmV1, GeneralEventsV1};
 use crate::devices::PortDevice;
-use crate::kvm::{GuestEnd, IrqRouter};
-use crate::layout::{GENERAL_EVENT_PORT, PM1_EVENT_PORT, SCI_IRQ};
+use crate::devices::line::Line;
+use crate::kvm::GuestEnd;
+use crate::layout::{GENERAL_EVENT_PORT, PM1_EVENT_PORT};
 
+const TIMER: u16 = 1;
 const POWER_BUTTON: u16 = 1 << 8;
 const SCI_ENABLED: u16 = 1;
 const SLEEP_ENABLE: u16 = 1 << 13;
@@ -31,28 +33,33 @@ struct Registers {
 
 pub struct AcpiPm {
     registers: Mutex<Registers>,
-    irq: Arc<IrqRouter>,
+    sci: Line,
 }
 
 impl AcpiPm {
     pub const PORTS: std::ops::Range<u16> = PM1_EVENT_PORT..GENERAL_EVENT_PORT + 4;
 
-    pub fn new(irq: Arc<IrqRouter>) -> Self {
-        Self { registers: Mutex::default(), irq }
+    pub fn new(sci: Line) -> Self {
+        Self { registers: Mutex::default(), sci }
     }
 
     /// Presses the power button; a guest that listens shuts down.
     pub fn press_power_button(&self) {
-        let mut registers = self.lock();
-        registers.fixed.status |= POWER_BUTTON;
-        self.update_line(&registers);
+        self.change(|registers| registers.fixed.status |= POWER_BUTTON);
+    }
+
+    /// The top bit of the PM timer has changed. Only `pc-1` has that timer.
+    pub fn raise_timer_event(&self) {
+        self.change(|registers| registers.fixed.status |= TIMER);
+    }
+
+    pub fn is_timer_event_enabled(&self) -> bool {
+        self.lock().fixed.enable & TIMER != 0
     }
 
     /// Raises a general event, which waits for a guest that does not listen yet.
     pub fn raise(&self, event: u8) {
-        let mut registers = self.lock();
-        registers.general.status |= 1 << event;
-        self.update_line(&registers);
+        self.change(|registers| registers.general.status |= 1 << event);
     }
 
     /// Whether the guest has ever enabled this general event.
@@ -68,13 +75,18 @@ impl AcpiPm {
         self.lock().general
     }
 
-    /// Sets the registers; the interrupt line is part of the IOAPIC's state.
     pub fn restore(&self, state: AcpiPmV1) {
-        self.lock().fixed = state;
+        self.change(|registers| registers.fixed = state);
     }
 
     pub fn restore_events(&self, state: GeneralEventsV1) {
-        self.lock().general = state;
+        self.change(|registers| registers.general = state);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Registers)) {
+        let mut registers = self.lock();
+        change(&mut registers);
+        self.update_line(&registers);
     }
 
     fn lock(&self) -> MutexGuard<'_, Registers> {
@@ -84,10 +96,7 @@ impl AcpiPm {
     /// The interrupt is level-triggered: active while an enabled event is pending.
     fn update_line(&self, registers: &Registers) {
         let Registers { fixed, general } = registers;
-        let active = fixed.status & fixed.enable | general.status & general.enable != 0;
-        if let Err(error) = self.irq.set_line(SCI_IRQ, active) {
-            tracing::error!(%error, "the ACPI interrupt cannot be set");
-        }
+        self.sci.set(fixed.status & fixed.enable | general.status & general.enable != 0);
     }
 }
 

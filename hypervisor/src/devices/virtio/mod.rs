@@ -3,6 +3,7 @@
 mod chain;
 mod common;
 pub mod engine;
+mod intx;
 mod msix;
 mod pci;
 mod saved;
@@ -13,11 +14,15 @@ pub use msix::Msix;
 pub use pci::VirtioPci;
 pub use saved::{MsixEntryV1, QueueConfigV1, QueueV1, VirtioPciV1};
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
+
+use super::line::Line;
+use crate::GuestMemory;
+use intx::Intx;
 
 /// `VIRTIO_F_VERSION_1`
 pub const FEATURE_VERSION_1: u64 = 1 << 32;
@@ -60,6 +65,7 @@ pub fn read_image(image: &[u8], offset: u64, data: &mut [u8]) {
 /// for the device.
 pub struct Link {
     pub(super) msix: Msix,
+    intx: OnceLock<Intx>,
     pub(super) isr: AtomicU8,
     pub(super) config_vector: AtomicU16,
     pub(super) queue_vectors: Vec<AtomicU16>,
@@ -67,17 +73,45 @@ pub struct Link {
 }
 
 impl Link {
+    /// INTA.
+    pub const PIN: u8 = 1;
     const ISR_QUEUE: u8 = 1;
     const ISR_CONFIG: u8 = 2;
 
     pub fn new(msix: Msix, queues: usize) -> Arc<Self> {
         Arc::new(Self {
             msix,
+            intx: OnceLock::new(),
             isr: AtomicU8::new(0),
             config_vector: AtomicU16::new(NO_VECTOR),
             queue_vectors: (0..queues).map(|_| AtomicU16::new(NO_VECTOR)).collect(),
             needs_reset: AtomicBool::new(false),
         })
+    }
+
+    /// Gives the device an interrupt pin. Call this before its transport is made.
+    pub fn connect_pin(&self, line: Line, memory: GuestMemory) {
+        self.intx.get_or_init(|| Intx::new(line, memory));
+    }
+
+    /// Applies a change to the interrupt pin, if there is one. Returns whether its interrupt is pending.
+    fn update_pin(&self, change: impl FnOnce(&Intx)) -> bool {
+        self.intx.get().is_some_and(|intx| {
+            change(intx);
+            intx.update(&self.isr)
+        })
+    }
+
+    fn raise(&self, cause: u8) {
+        self.isr.fetch_or(cause, Ordering::SeqCst);
+        self.update_pin(|_| ());
+    }
+
+    /// Reads the ISR status, which acknowledges the interrupt.
+    fn take_isr(&self) -> u8 {
+        let isr = self.isr.swap(0, Ordering::SeqCst);
+        self.update_pin(|_| ());
+        isr
     }
 
     pub fn queues(&self) -> usize {
@@ -86,7 +120,9 @@ impl Link {
 
     /// Tells the driver that a queue has used buffers.
     pub fn notify_queue(&self, queue: usize) {
-        self.isr.fetch_or(Self::ISR_QUEUE, Ordering::SeqCst);
+        if self.intx.get().is_none_or(|intx| intx.is_wanted_for(queue)) {
+            self.raise(Self::ISR_QUEUE);
+        }
         if let Some(vector) = self.queue_vectors.get(queue) {
             self.msix.trigger(vector.load(Ordering::SeqCst));
         }
@@ -101,7 +137,7 @@ impl Link {
 
     /// Tells the driver to read the device's configuration.
     pub fn notify_config(&self) {
-        self.isr.fetch_or(Self::ISR_CONFIG, Ordering::SeqCst);
+        self.raise(Self::ISR_CONFIG);
         self.msix.trigger(self.config_vector.load(Ordering::SeqCst));
     }
 

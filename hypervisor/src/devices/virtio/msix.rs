@@ -9,7 +9,7 @@ use crate::devices::to_number;
 use crate::kvm::{IrqRouter, KvmError, MsiMessage};
 
 pub const ENTRY_BYTES: u64 = 16;
-const CONTROL_ENABLE: u16 = 1 << 15;
+pub(super) const CONTROL_ENABLE: u16 = 1 << 15;
 const CONTROL_MASK_ALL: u16 = 1 << 14;
 
 struct Vector {

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::common::{Effect, STATUS_FEATURES_OK};
+use super::msix::CONTROL_ENABLE;
 use super::{COMMON_BYTES, Common, Link, VirtioDevice, VirtioPciV1, read_image};
 use crate::GuestMemory;
 use crate::devices::pci::{ConfigSpace, PciDevice};
@@ -80,7 +81,7 @@ impl VirtioPci {
         vm: Arc<Vm>,
         memory: GuestMemory,
     ) -> Self {
-        let config = Mutex::new(Config::new(device.as_ref()));
+        let config = Mutex::new(Config::new(device.as_ref(), &link));
         let common = Mutex::new(Common::of(device.as_ref()));
         Self { device, link, vm, memory, config, common, is_retired: AtomicBool::new(false) }
     }
@@ -109,7 +110,7 @@ impl VirtioPci {
             self.unmap()?;
             self.device.limit_queues(queues);
             self.link.msix.truncate(queues + 1);
-            *self.config() = Config::new(self.device.as_ref());
+            *self.config() = Config::new(self.device.as_ref(), &self.link);
             *self.common() = Common::of(self.device.as_ref());
         }
         let stays = self.config().space.has_bar0_of(&state.config);
@@ -188,6 +189,8 @@ impl VirtioPci {
         common.queue_select = state.queue_select;
         common.config_vector = state.config_vector;
         common.queues.clone_from(&state.queues);
+        self.configure_pin(&config);
+        self.link.update_pin(|intx| intx.set_driver(&common));
         Ok(())
     }
 
@@ -208,6 +211,11 @@ impl VirtioPci {
 
     fn config(&self) -> MutexGuard<'_, Config> {
         self.config.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn configure_pin(&self, config: &Config) {
+        let has_msix = config.msix_control() & CONTROL_ENABLE != 0;
+        self.link.update_pin(|intx| intx.configure(has_msix, config.space.is_intx_disabled()));
     }
 
     /// The same, wherever a guest has put the BAR: it can put two devices at one address.
@@ -280,9 +288,11 @@ impl VirtioPci {
         self.device.reset();
         self.link.reset();
         common.reset();
+        self.link.update_pin(|intx| intx.set_driver(common));
     }
 
     fn activate(&self, common: &Common) {
+        self.link.update_pin(|intx| intx.set_driver(common));
         match common.build_queues(&self.memory) {
             Some(queues) => self.device.activate(common.driver_features, queues),
             None => self.link.set_needs_reset(),
@@ -313,7 +323,10 @@ impl PciDevice for VirtioPci {
             let at = config.window_at + WINDOW_DATA;
             config.space.set(at, &window);
         }
+        // Only for this read: the bit follows from the ISR status, and is not saved.
+        config.space.set_interrupt_status(self.link.update_pin(|_| ()));
         config.space.read(register, data);
+        config.space.set_interrupt_status(false);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
@@ -325,6 +338,7 @@ impl PciDevice for VirtioPci {
         config.space.write(register, data);
         let is_cut_off = was_master && !config.space.is_bus_master();
         self.place_doorbells(&mut config);
+        self.configure_pin(&config);
         let control = config.msix_control();
         let window = config.is_window_data(register).then(|| config.window()).flatten();
         let word = config.space.dword(config.window_at + WINDOW_DATA).to_le_bytes();
@@ -353,7 +367,7 @@ impl PciDevice for VirtioPci {
             }
             ISR if at == 0 => {
                 if let Some(first) = data.first_mut() {
-                    *first = self.link.isr.swap(0, Ordering::SeqCst);
+                    *first = self.link.take_isr();
                 }
             }
             DEVICE => self.device.read_config(at, data),
@@ -381,13 +395,16 @@ const WINDOW_LENGTH: u8 = 12;
 const WINDOW_DATA: u8 = 16;
 
 impl Config {
-    fn new(device: &dyn VirtioDevice) -> Self {
+    fn new(device: &dyn VirtioDevice, link: &Link) -> Self {
         let kind = device.device_type();
         let queues = device.queue_sizes().len() as u32;
         let mut space = ConfigSpace::new(VENDOR_VIRTIO, DEVICE_MODERN + kind, device.pci_class());
         space.set_subsystem(VENDOR_VIRTIO, DEVICE_MODERN + kind);
         space.set_bar0(0, BAR_BYTES);
         space.clear_bar0();
+        if link.intx.get().is_some() {
+            space.set_interrupt_pin(Link::PIN);
+        }
         space.add_capability(CAPABILITY_VENDOR, &region(1, COMMON, COMMON_BYTES as u32));
         space.add_capability(CAPABILITY_VENDOR, &region(3, ISR, 1));
         space.add_capability(CAPABILITY_VENDOR, &region(4, DEVICE, DEVICE_CONFIG_BYTES));

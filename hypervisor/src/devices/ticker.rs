@@ -1,0 +1,87 @@
+//! A thread that lets a device raise its interrupt at a deadline, and only while the gate is open.
+
+use std::io;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+use crate::gate::Gate;
+
+/// A device with a timer.
+pub trait Timed: Send + Sync + 'static {
+    /// Brings the device up to the present. Returns the time until it may have to interrupt, if it may.
+    fn tick(&self) -> Option<Duration>;
+    fn ticker(&self) -> &Ticker;
+}
+
+/// The device's handle of the thread, which ends when the device is dropped.
+#[derive(Default)]
+pub struct Ticker(OnceLock<SyncSender<()>>);
+
+impl Ticker {
+    /// Starts the thread. Call [`Self::reschedule`] whenever the gate opens.
+    pub fn start<D: Timed>(name: &str, device: &Arc<D>, gate: Arc<Gate>) -> io::Result<()> {
+        let (sender, changes) = sync_channel(1);
+        let _started_before = device.ticker().0.set(sender);
+        let device = Arc::downgrade(device);
+        let run = move || {
+            let mut next = None;
+            while wait(&changes, next) {
+                next = gate.try_enter(None).and_then(|_pass| device.upgrade()?.tick());
+            }
+        };
+        thread::Builder::new().name(name.into()).spawn(run).map(drop)
+    }
+
+    /// Has the thread ask the device for its deadline again.
+    pub fn reschedule(&self) {
+        if let Some(sender) = self.0.get() {
+            let _asked_already = sender.try_send(());
+        }
+    }
+}
+
+/// False when the device is gone.
+fn wait(changes: &Receiver<()>, longest: Option<Duration>) -> bool {
+    match longest {
+        Some(longest) => changes.recv_timeout(longest) != Err(RecvTimeoutError::Disconnected),
+        None => changes.recv().is_ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gate::Hold;
+
+    struct Clock(Ticker, SyncSender<()>);
+
+    impl Timed for Clock {
+        fn tick(&self) -> Option<Duration> {
+            let _full = self.1.try_send(());
+            Some(Duration::from_millis(1))
+        }
+
+        fn ticker(&self) -> &Ticker {
+            &self.0
+        }
+    }
+
+    #[test]
+    fn a_device_ticks_only_while_the_gate_is_open() {
+        const LONG: Duration = Duration::from_secs(60);
+        let (gate, (sender, ticks)) = (Arc::new(Gate::new()), sync_channel(1));
+        let clock = Arc::new(Clock(Ticker::default(), sender));
+        Ticker::start("test", &clock, Arc::clone(&gate)).unwrap();
+        gate.release(Hold::NotStarted);
+        clock.0.reschedule();
+        (0..3).for_each(|_| ticks.recv_timeout(LONG).unwrap());
+        gate.hold(Hold::Save);
+        assert!(gate.wait_disks_idle(LONG));
+        ticks.try_iter().for_each(drop);
+        clock.0.reschedule();
+        drop(clock);
+        assert_eq!(ticks.recv_timeout(LONG), Err(RecvTimeoutError::Disconnected));
+    }
+}

@@ -1,0 +1,73 @@
+//! The interrupt pin of a virtio device on `pc-1`, for drivers that do not enable MSI-X (virtio 1.2, 4.1.4.5).
+//!
+//! The pin is asserted while the ISR status is not zero. Its IRQ is shared, and a guest disables an IRQ that no driver
+//! acknowledges. So the pin stays low without a driver, and for a driver that polls, as those of firmware do.
+
+use std::sync::atomic::{AtomicU8, Ordering, fence};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use vm_memory::{Bytes, GuestAddress};
+
+use super::Common;
+use crate::GuestMemory;
+use crate::devices::line::Line;
+
+/// `VIRTQ_AVAIL_F_NO_INTERRUPT`
+const NO_INTERRUPT: u16 = 1;
+
+pub(super) struct Intx {
+    line: Line,
+    memory: GuestMemory,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    has_msix: bool,
+    is_disabled: bool,
+    /// The address of each queue's available ring. Empty without a driver.
+    rings: Vec<u64>,
+}
+
+impl Intx {
+    pub fn new(line: Line, memory: GuestMemory) -> Self {
+        Self { line, memory, state: Mutex::default() }
+    }
+
+    /// Follows the configuration space: whether MSI-X is enabled, and whether the pin is disabled.
+    pub fn configure(&self, has_msix: bool, is_disabled: bool) {
+        let mut state = self.lock();
+        (state.has_msix, state.is_disabled) = (has_msix, is_disabled);
+    }
+
+    /// Follows the device status.
+    pub fn set_driver(&self, common: &Common) {
+        let queues = common.queues.iter().filter(|_| common.is_active());
+        self.lock().rings = queues.map(|queue| queue.driver).collect();
+    }
+
+    /// Whether the driver wants the pin asserted for the used buffers of this queue.
+    pub fn is_wanted_for(&self, queue: usize) -> bool {
+        let ring = {
+            let state = self.lock();
+            state.rings.get(queue).copied().filter(|_| !state.has_msix)
+        };
+        // The used index must be visible first: a driver clears the flag, and then looks at the index once more.
+        fence(Ordering::SeqCst);
+        let flags = ring.and_then(|at| self.memory.load(GuestAddress(at), Ordering::Acquire).ok());
+        flags.is_some_and(|flags: u16| flags & NO_INTERRUPT == 0)
+    }
+
+    /// Sets the pin after a change. Returns whether an interrupt is pending, even if the pin is disabled.
+    pub fn update(&self, isr: &AtomicU8) -> bool {
+        let state = self.lock();
+        let is_pending =
+            !state.has_msix && !state.rings.is_empty() && isr.load(Ordering::SeqCst) != 0;
+        self.line.set(is_pending && !state.is_disabled);
+        is_pending
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
