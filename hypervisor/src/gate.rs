@@ -156,7 +156,8 @@ impl Gate {
         was_open
     }
 
-    fn kick_vcpus(&self) {
+    /// Gets the vCPUs out of the guest. They enter again if the gate is open.
+    pub fn kick_vcpus(&self) {
         if let Some(kick) = self.kick.get() {
             kick();
         }
@@ -183,6 +184,11 @@ impl Gate {
 
     pub fn is_open(&self) -> bool {
         self.is_open_but(None)
+    }
+
+    /// Whether it has ever been open.
+    pub fn has_opened(&self) -> bool {
+        self.lock().opening > 0
     }
 
     /// Whether a disk may be written or read now. `despite` is a hold that does not count.

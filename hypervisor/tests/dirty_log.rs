@@ -1,10 +1,13 @@
-//! KVM's dirty log, both ways of clearing it, with a guest of seven instructions.
+//! KVM's memory slots and their dirty log, both ways of clearing it, with a guest of seven instructions.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bellwether_memory::{DirtyLog, GuestRam};
+use bellwether_memory::{DirtyLog, GuestRam, StopSignal, take_dirty};
+use bellwether_types::vm::{Display, Hardware, MachineType};
 use bellwether_vmm::kvm::dirty::{KvmDirtyLog, Protection};
 use bellwether_vmm::kvm::{GuestBus, GuestEnd, RunOutcome, Vm};
+use bellwether_vmm::layout::{self, FLASH, VIDEO_RAM};
 use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u32 = 0x1000;
@@ -21,8 +24,9 @@ const PROGRAM: [u8; 19] = [
 
 const NOTHING: [u64; 0] = [];
 
-/// The port ends the run.
-struct Port;
+/// The port ends the run. Writes to memory that exit are counted.
+#[derive(Default)]
+struct Port(AtomicUsize);
 
 impl GuestBus for Port {
     fn port_read(&self, _: u16, _: &mut [u8]) {}
@@ -33,7 +37,9 @@ impl GuestBus for Port {
 
     fn memory_read(&self, _: u64, _: &mut [u8]) {}
 
-    fn memory_write(&self, _: u64, _: &[u8]) {}
+    fn memory_write(&self, _: u64, _: &[u8]) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 struct Guest {
@@ -44,7 +50,18 @@ struct Guest {
 
 impl Guest {
     fn new() -> Self {
-        let ram = Arc::new(GuestRam::new(4 << 20).unwrap());
+        Self::on(GuestRam::new(4 << 20).unwrap())
+    }
+
+    fn pc() -> Self {
+        let (machine, display) = (MachineType::Pc1, Display::Vga);
+        let regions =
+            layout::memory_regions(4 << 20, &Hardware { machine, display, ..<_>::default() });
+        Self::on(GuestRam::with_regions(&regions.unwrap()).unwrap())
+    }
+
+    fn on(ram: GuestRam) -> Self {
+        let ram = Arc::new(ram);
         ram.memory().write_slice(&PROGRAM, GuestAddress(CODE.into())).unwrap();
         let vm = Vm::new(&ram).unwrap();
         let mut vcpu = vm.create_vcpu(0).unwrap();
@@ -52,15 +69,25 @@ impl Guest {
         Self { vm, ram, vcpu }
     }
 
-    /// Lets the guest write from this page on.
-    fn write_from(&mut self, page: u32) {
+    /// Lets the guest write from this page on. Returns how many writes have exited.
+    fn write_from(&mut self, page: u32) -> usize {
+        let port = Port::default();
         self.vcpu.set_pvh_entry(CODE, page * 4096).unwrap();
         loop {
-            match self.vcpu.run(&Port).unwrap() {
-                RunOutcome::Ended(end) => return assert_eq!(end, GuestEnd::Shutdown),
+            match self.vcpu.run(&port).unwrap() {
+                RunOutcome::Ended(GuestEnd::Shutdown) => return port.0.into_inner(),
+                RunOutcome::Ended(end) => panic!("{end:?}"),
                 RunOutcome::Continue | RunOutcome::Interrupted => {}
             }
         }
+    }
+
+    fn word_at(&self, address: u64) -> u32 {
+        self.ram.memory().read_obj(GuestAddress(address)).unwrap()
+    }
+
+    fn take_dirty(&self, log: &KvmDirtyLog) -> Vec<u64> {
+        take_dirty(&self.ram, log, &StopSignal::default()).unwrap().pages().collect()
     }
 
     /// The pages from 256 on that the log says were written.
@@ -125,4 +152,39 @@ fn without_manual_protection_reading_the_log_clears_it() {
     log.clear(0, 4, &[u64::MAX]).unwrap();
     guest.write_from(300);
     assert_eq!(guest.logged(&log), every_other(300));
+}
+
+#[test]
+fn writes_to_the_vga_window_and_the_flash_exit_and_the_ram_around_them_is_logged() {
+    let mut guest = Guest::pc();
+    let log = guest.vm.start_dirty_log().unwrap();
+    guest.take_dirty(&log);
+    assert_eq!([guest.write_from(0x90), guest.write_from(0xb0)], [8, 8]);
+    assert_eq!(guest.take_dirty(&log), [&every_other(0x90)[..8], &every_other(0xc0)[..8]].concat());
+    assert_eq!(guest.take_dirty(&log), NOTHING);
+    // Across the end of the variables.
+    assert_eq!(guest.write_from(0xffc80), 16);
+    assert_eq!([guest.word_at(FLASH + 0x8_0000), guest.word_at(FLASH + 0x8_4000)], [0, 0]);
+}
+
+#[test]
+fn video_ram_follows_its_bar_and_loses_no_dirty_page() {
+    const FIRST_PAGE: u64 = 1024;
+    for start_log in [Vm::start_dirty_log, Vm::start_dirty_log_on_read] {
+        let mut guest = Guest::pc();
+        assert_eq!(guest.write_from((VIDEO_RAM >> 12) as u32), 16, "it has no BAR yet");
+        let log = start_log(&guest.vm).unwrap();
+        guest.vm.map_video(Some(0x8000_0000)).unwrap();
+        guest.take_dirty(&log);
+        assert_eq!((guest.write_from(0x80000), guest.word_at(VIDEO_RAM)), (0, 16));
+        assert_eq!(guest.take_dirty(&log), every_other(FIRST_PAGE));
+        guest.write_from(0x80001);
+        for covering in [0, 0xfe00_0000, 0xff00_0000, 0x8000_1000, u64::MAX << 24] {
+            guest.vm.map_video(Some(covering)).unwrap();
+            assert_eq!([guest.write_from(0x80000), guest.write_from(256)], [16, 0]);
+        }
+        let dirty = guest.take_dirty(&log);
+        assert!(every_other(FIRST_PAGE + 1).iter().all(|page| dirty.contains(page)));
+        assert_eq!(guest.word_at(VIDEO_RAM + (256 << 12)), 0);
+    }
 }

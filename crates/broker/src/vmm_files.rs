@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use bellwether_types::{BIOS_PATHS, VmId};
+use bellwether_types::VmId;
 
-use crate::{DiskGrant, FileGrant, Reach};
+use crate::{DiskGrant, FileGrant, Reach, firmware};
 
 /// The grants for the VMM of `vm`. `home` is the directory of its socket, and `boot_files` are its kernel and initrd.
 ///
@@ -25,8 +25,8 @@ pub fn vmm_files(
         FileGrant::write(storage.join("logs").join(vm.to_string()), Reach::Tree),
         FileGrant::read(home.join("lease"), Reach::File),
     ];
-    let boot_files = boot_files.iter().map(PathBuf::as_path).chain(BIOS_PATHS.map(Path::new));
-    files.extend(boot_files.map(|path| FileGrant::read(path, Reach::File)));
+    files.extend(boot_files.iter().map(|path| FileGrant::read(path, Reach::File)));
+    files.extend(firmware::paths().map(|path| FileGrant::read(path, Reach::File)));
     for disk in disks {
         // A file beside a device would take the host's memory. The path decides, because a stat could hang.
         let is_device = disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm");
@@ -42,6 +42,9 @@ pub fn vmm_files(
 
 #[cfg(test)]
 mod tests {
+    use bellwether_types::BIOS_PATHS;
+    use bellwether_types::vm::OVMF_PATHS;
+
     use super::*;
 
     #[test]
@@ -68,6 +71,7 @@ mod tests {
         {
             assert_eq!(writable(path), Some(false), "{path}");
         }
+        assert_eq!(OVMF_PATHS[0].map(writable), [Some(false); 2]);
         for path in [
             format!("/s/claims/{vm}.claim").as_str(),
             &format!("/s/state/{other}.3.1.state"),

@@ -36,14 +36,14 @@ pub fn map(memory: &GuestMemory) -> Vec<Range> {
 /// What firmware makes its own map of: all RAM, and what it must not use.
 pub fn map_for_firmware(memory: &GuestMemory) -> Vec<Range> {
     let ram = ram(memory).into_iter().map(|(start, bytes)| Range::new(start, bytes, Kind::Ram));
-    let kvm_pages = Range::new(layout::KVM_PAGES, layout::KVM_PAGES_BYTES, Kind::Reserved);
+    let kvm_pages = Range::new(layout::kvm_pages(memory), layout::KVM_PAGES_BYTES, Kind::Reserved);
     ram.chain([PCI_CONFIG, kvm_pages]).collect()
 }
 
 /// Start and length of each region that is RAM.
 pub fn ram(memory: &GuestMemory) -> Vec<(u64, u64)> {
     let regions = memory.iter().map(|region| (region.start_addr().0, region.len()));
-    regions.filter(|(start, _)| *start != layout::ROM_START).collect()
+    regions.filter(|(start, _)| layout::is_ram(*start)).collect()
 }
 
 fn map_of(regions: &[(u64, u64)]) -> Vec<Range> {

@@ -9,15 +9,14 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bellwether_memory::{DirtyLog, DirtyWords, GuestRam, dirty_words};
+use bellwether_memory::{DirtyLog, DirtyWords};
 use kvm_bindings::{
     KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_DIRTY_LOG_INITIALLY_SET,
-    KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, KVM_MEM_LOG_DIRTY_PAGES, kvm_enable_cap,
+    KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, kvm_enable_cap,
 };
-use kvm_ioctls::VmFd;
 
-use super::ioctl::{clear_dirty_log, get_dirty_log};
-use super::vm::{Slot, Vm, set_slot};
+use super::slots::Slots;
+use super::vm::Vm;
 use super::{KvmError, call};
 
 /// Who clears the log.
@@ -31,14 +30,11 @@ pub enum Protection {
 
 /// The log, on until this is dropped. There is one: what somebody clears or switches off, nobody else finds.
 pub struct KvmDirtyLog {
-    fd: Arc<VmFd>,
-    slots: Vec<Slot>,
+    slots: Arc<Slots>,
     protection: Protection,
     /// Where KVM puts the log of a slot.
     copy: Mutex<Vec<u64>>,
     is_on: Arc<AtomicBool>,
-    // The slots name its addresses, also when the log is switched off.
-    _ram: Arc<GuestRam>,
 }
 
 impl Vm {
@@ -62,12 +58,10 @@ impl Vm {
         }
         // From here on the drop of the log switches it off, also if only some slots are logged.
         let mut log = KvmDirtyLog {
-            fd: Arc::clone(&self.fd),
-            slots: self.slots(),
+            slots: Arc::clone(&self.slots),
             protection: Protection::OnRead,
             copy: Mutex::default(),
             is_on: Arc::clone(&self.is_logged),
-            _ram: Arc::clone(&self.ram),
         };
         let cap = kvm_enable_cap {
             cap: KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2,
@@ -80,9 +74,7 @@ impl Vm {
             set?;
             log.protection = Protection::Manual;
         }
-        for slot in &log.slots {
-            set_slot(&log.fd, slot, KVM_MEM_LOG_DIRTY_PAGES)?;
-        }
+        log.slots.set_logged(true)?;
         Ok(log)
     }
 }
@@ -91,34 +83,26 @@ impl KvmDirtyLog {
     pub fn protection(&self) -> Protection {
         self.protection
     }
-
-    fn slot(&self, region: usize) -> io::Result<&Slot> {
-        self.slots.get(region).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
-    }
 }
 
 impl DirtyLog for KvmDirtyLog {
     fn collect(&self, region: usize) -> io::Result<DirtyWords> {
-        let slot = self.slot(region)?;
         let mut copy = self.copy.lock().unwrap_or_else(PoisonError::into_inner);
-        get_dirty_log(&self.fd, slot, &mut copy).map(dirty_words)
+        self.slots.collect(region, &mut copy)
     }
 
     fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
         if self.protection == Protection::OnRead {
             return Ok(());
         }
-        let slot = self.slot(region)?;
-        clear_dirty_log(&self.fd, slot.index, slot.length / 4096, first, words)
+        self.slots.clear(region, first, words)
     }
 }
 
 impl Drop for KvmDirtyLog {
     fn drop(&mut self) {
-        for slot in &self.slots {
-            if let Err(error) = set_slot(&self.fd, slot, 0) {
-                tracing::warn!(%error, slot = slot.index, "cannot disable the dirty log");
-            }
+        if let Err(error) = self.slots.set_logged(false) {
+            tracing::warn!(%error, "cannot disable the dirty log");
         }
         self.is_on.store(false, Ordering::SeqCst);
     }

@@ -10,7 +10,7 @@ use kvm_ioctls::{VcpuFd, VmFd};
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref};
 use vmm_sys_util::{ioctl_io_nr, ioctl_ior_nr, ioctl_iow_nr, ioctl_iowr_nr};
 
-use super::vm::Slot;
+use super::slots::Slot;
 
 /// `KVM_CAP_SREGS2` as a raw number: the enum of kvm-ioctls does not have it.
 pub const CAP_SREGS2: libc::c_ulong = 200;

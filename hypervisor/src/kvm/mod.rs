@@ -11,6 +11,7 @@ pub mod caps;
 pub mod cpuid;
 pub mod dirty;
 mod entry;
+pub mod hyperv;
 mod ioctl;
 pub mod irq;
 pub mod kick;
@@ -19,6 +20,7 @@ pub mod platform;
 pub mod processor;
 #[cfg(test)]
 mod server_cpus;
+mod slots;
 pub mod vcpu;
 pub mod vcpu_state;
 pub mod vm;
@@ -45,6 +47,11 @@ pub enum KvmError {
     ApiVersion(i32),
     #[error("this kernel's KVM lacks {0}")]
     Missing(&'static str),
+    #[error(
+        "this host's KVM lacks {0}, which the Hyper-V enlightenments need; use a kernel with \
+         CONFIG_KVM_HYPERV, or turn them off for this VM"
+    )]
+    NoHyperv(&'static str),
     #[error("{operation}: {source}")]
     Call { operation: &'static str, source: io::Error },
     #[error("vCPU {vcpu}: {operation}: {source}")]

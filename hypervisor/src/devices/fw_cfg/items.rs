@@ -48,6 +48,14 @@ impl Items {
         self
     }
 
+    /// The same, if there is such a file.
+    pub fn optional(self, name: &'static str, bytes: Option<Vec<u8>>) -> Self {
+        match bytes {
+            Some(bytes) => self.file(name, bytes),
+            None => self,
+        }
+    }
+
     pub(super) fn finish(mut self) -> BTreeMap<u16, Vec<u8>> {
         let count = u32::from(self.next - FIRST_FILE);
         let directory = [&count.to_be_bytes()[..], &self.directory].concat();

@@ -1,0 +1,55 @@
+//! The firmware files that a VMM reads from its host, and the capabilities that they give a node.
+
+use std::path::Path;
+
+use bellwether_types::vm::{NicModel, OVMF_PATHS};
+use bellwether_types::{BIOS_PATHS, capability};
+
+use crate::fs::stat;
+
+/// Where distributions install the BIOS of the standard VGA adapter.
+pub const VGA_BIOS_PATHS: [&str; 2] =
+    ["/usr/share/seabios/vgabios-stdvga.bin", "/usr/share/qemu/vgabios-stdvga.bin"];
+
+const NIC_MODELS: [NicModel; 2] = [NicModel::Virtio, NicModel::E1000];
+
+/// Where distributions install iPXE's option ROM for a NIC.
+pub fn network_rom_paths(model: NicModel) -> [&'static str; 2] {
+    match model {
+        NicModel::Virtio => ["/usr/lib/ipxe/qemu/pxe-virtio.rom", "/usr/share/qemu/pxe-virtio.rom"],
+        NicModel::E1000 => ["/usr/lib/ipxe/qemu/pxe-e1000.rom", "/usr/share/qemu/pxe-e1000.rom"],
+    }
+}
+
+/// Every firmware file that a VMM may read.
+pub fn paths() -> impl Iterator<Item = &'static Path> {
+    let roms = NIC_MODELS.into_iter().flat_map(network_rom_paths);
+    let firmware = BIOS_PATHS.into_iter().chain(OVMF_PATHS.into_iter().flatten());
+    firmware.chain(VGA_BIOS_PATHS).chain(roms).map(Path::new)
+}
+
+/// The first of these files that exists.
+pub fn installed(paths: &[&'static str]) -> Option<&'static Path> {
+    paths.iter().map(|path| Path::new(*path)).find(|path| is_file(path))
+}
+
+/// OVMF's code and the template of its variable store.
+pub fn installed_ovmf() -> Option<[&'static Path; 2]> {
+    let mut pairs = OVMF_PATHS.into_iter().map(|pair| pair.map(Path::new));
+    pairs.find(|pair| pair.iter().all(|path| is_file(path)))
+}
+
+/// Which of `uefi`, `vga-bios` and `network-boot` this host has now. It takes a few calls of `stat`.
+pub fn capabilities() -> Vec<&'static str> {
+    let has_rom = |model| installed(&network_rom_paths(model)).is_some();
+    let found = [
+        (capability::UEFI, installed_ovmf().is_some()),
+        (capability::VGA_BIOS, installed(&VGA_BIOS_PATHS).is_some()),
+        (capability::NETWORK_BOOT, NIC_MODELS.into_iter().all(has_rom)),
+    ];
+    found.into_iter().filter_map(|(name, is_there)| is_there.then_some(name)).collect()
+}
+
+fn is_file(path: &Path) -> bool {
+    stat(path).is_ok_and(|it| it.is_file())
+}

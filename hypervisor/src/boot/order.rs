@@ -1,0 +1,171 @@
+//! The boot order, as the Open Firmware paths of the fw_cfg file `bootorder`.
+//!
+//! SeaBIOS ignores the name of a PCI node (src/boot.c). OVMF tells the kind of device by it (OvmfPkg/Library/
+//! QemuBootOrderLib), so `pc-1` uses the names that OVMF knows.
+
+use bellwether_types::vm::{BootDevice, DiskBus, Firmware, Hardware, NicModel};
+
+use super::{BootError, bytes};
+use crate::devices::block::{Disk, DiskError, SECTOR_BYTES};
+use crate::layout;
+use crate::units::Plugs;
+
+const ROOT: &str = "/pci@i0cf8";
+const SYSTEM_PARTITION: [u8; 16] =
+    uuid::uuid!("c12a7328-f81f-11d2-ba4b-00a0c93ec93b").to_bytes_le();
+
+/// The devices that firmware can boot from.
+#[derive(Clone, Debug, Default)]
+pub struct Candidates {
+    /// The bus and disk slot of each disk, in the order in which they are to be tried.
+    pub disks: Vec<(DiskBus, usize)>,
+    /// The model and NIC slot of each NIC.
+    pub nics: Vec<(NicModel, usize)>,
+}
+
+impl Candidates {
+    /// SeaBIOS tries the first disk only, so one that can boot goes before the others.
+    pub fn of(plugs: &Plugs, firmware: Firmware) -> Result<Self, DiskError> {
+        let (mut bootable, mut others) = (Vec::new(), Vec::new());
+        for unit in plugs.disks() {
+            let disk = unit.device.disk();
+            if matches!(disk.bus(), DiskBus::Virtio | DiskBus::Sata) {
+                let list = if is_bootable(disk, firmware)? { &mut bootable } else { &mut others };
+                list.push((disk.bus(), disk.index()));
+            }
+        }
+        let nics = plugs.devices().nics.into_iter().map(|nic| (nic.options.model, nic.slot_at(0)));
+        Ok(Self { disks: [bootable, others].concat(), nics: nics.collect() })
+    }
+}
+
+/// The content of `bootorder`.
+pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Result<Vec<u8>, BootError> {
+    let (order, is_uefi) = (hardware.boot_devices(), hardware.firmware == Firmware::Uefi);
+    let has = |model| candidates.nics.iter().any(|nic| nic.0 == model);
+    let has_only_e1000 = has(NicModel::E1000) && !has(NicModel::Virtio);
+    if is_uefi && order.contains(&BootDevice::Network) && has_only_e1000 {
+        return Err(BootError::NoNetworkDriver);
+    }
+    let paths_of = |device: &BootDevice| paths(hardware, candidates, *device);
+    let mut lines: Vec<_> = order.iter().flat_map(paths_of).collect();
+    if !hardware.boot_order.is_empty() && !is_uefi {
+        // Without this SeaBIOS goes on to the other devices. With it, it sets up only the disks that are named.
+        lines.push("HALT".into());
+        if !order.contains(&BootDevice::Disk) {
+            lines.extend(paths_of(&BootDevice::Disk));
+        }
+    }
+    Ok((lines.join("\n") + "\0").into_bytes())
+}
+
+fn paths(hardware: &Hardware, candidates: &Candidates, device: BootDevice) -> Vec<String> {
+    let sata =
+        |port| format!("{ROOT}/pci8086,2922@{:x},1/drive@{port:x}/disk@0", layout::SLOT_PIIX);
+    let first_slot = layout::first_disk_slot(hardware.machine);
+    let disk = |&(bus, slot): &(DiskBus, usize)| match bus {
+        DiskBus::Sata => sata(1 + slot),
+        _ if hardware.is_pc() => format!("{ROOT}/scsi@{:x}/disk@0,0", first_slot + slot),
+        _ => format!("{ROOT}/disk@{:x}", first_slot + slot),
+    };
+    let nic =
+        |(_, slot): &(NicModel, usize)| format!("{ROOT}/ethernet@{:x}", layout::SLOT_NICS + slot);
+    match device {
+        BootDevice::Disk => candidates.disks.iter().map(disk).collect(),
+        BootDevice::Cdrom => Vec::from_iter(hardware.is_pc().then(|| sata(0))),
+        BootDevice::Network => candidates.nics.iter().map(nic).collect(),
+    }
+}
+
+/// Whether this firmware finds something to start on a disk.
+pub fn is_bootable(disk: &Disk, firmware: Firmware) -> Result<bool, DiskError> {
+    match firmware {
+        Firmware::Bios => disk.has_boot_loader(),
+        Firmware::Uefi => has_system_partition(disk),
+    }
+}
+
+/// Whether the MBR or the GPT has an EFI system partition (UEFI 2.10, 5.2 and 5.3).
+fn has_system_partition(disk: &Disk) -> Result<bool, DiskError> {
+    /// The usual 128 entries of 128 bytes.
+    const TABLE_SECTORS: u64 = 32;
+    let sector = |number: u64| match number < disk.sectors() {
+        true => disk.sector(number),
+        false => Ok(vec![0; SECTOR_BYTES as usize]),
+    };
+    let (mbr, header) = (sector(0)?, sector(1)?);
+    if !header.starts_with(b"EFI PART") {
+        let mut entries = mbr[446..510].chunks(16);
+        return Ok(mbr.ends_with(&[0x55, 0xaa]) && entries.any(|entry| entry[4] == 0xef));
+    }
+    let table = bytes::u64_at(&header, 72);
+    for number in table..table.saturating_add(TABLE_SECTORS) {
+        if sector(number)?.chunks(128).any(|entry| entry.starts_with(&SYSTEM_PARTITION)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::vm::MachineType;
+
+    use super::*;
+    use crate::devices::block::Caching;
+
+    fn pc(firmware: Firmware, order: &[BootDevice]) -> Hardware {
+        let (machine, boot_order) = (MachineType::Pc1, order.to_vec());
+        Hardware { machine, firmware, boot_order, ..Default::default() }
+    }
+
+    fn lines(hardware: &Hardware, nic: NicModel) -> Result<Vec<String>, BootError> {
+        let disks = vec![(DiskBus::Sata, 15), (DiskBus::Virtio, 8)];
+        let file = encode(hardware, &Candidates { disks, nics: vec![(nic, 1)] })?;
+        let text = String::from_utf8(file).unwrap().replace(ROOT, "");
+        Ok(text.strip_suffix('\0').unwrap().lines().map(String::from).collect())
+    }
+
+    #[test]
+    fn virt_1_names_the_slots_of_its_disks() {
+        let disks = vec![(DiskBus::Virtio, 15), (DiskBus::Virtio, 0)];
+        let file = encode(&Hardware::default(), &Candidates { disks, nics: vec![] }).unwrap();
+        assert_eq!(file, b"/pci@i0cf8/disk@10\n/pci@i0cf8/disk@1\0");
+    }
+
+    #[test]
+    fn a_pc_tries_the_devices_of_its_order_and_no_others() {
+        let (sata, virtio) = ("/pci8086,2922@1,1/drive@10/disk@0", "/scsi@a/disk@0,0");
+        let (cd, nic) = ("/pci8086,2922@1,1/drive@0/disk@0", "/ethernet@13");
+        let order = [BootDevice::Network, BootDevice::Cdrom];
+        let of = |firmware, order| lines(&pc(firmware, order), NicModel::Virtio).unwrap();
+        assert_eq!(of(Firmware::Bios, &[]), [sata, virtio, cd]);
+        assert_eq!(of(Firmware::Bios, &order), [nic, cd, "HALT", sata, virtio]);
+        assert_eq!(of(Firmware::Uefi, &order), [nic, cd]);
+    }
+
+    #[test]
+    fn uefi_cannot_boot_from_an_e1000() {
+        let boot = |firmware| lines(&pc(firmware, &[BootDevice::Network]), NicModel::E1000);
+        assert!(boot(Firmware::Bios).is_ok());
+        assert!(boot(Firmware::Uefi).unwrap_err().to_string().contains("virtio NIC"));
+    }
+
+    #[test]
+    fn uefi_boots_from_a_disk_with_a_system_partition() {
+        let boots = |pieces: &[(usize, &[u8])]| {
+            let (file, mut image) = (tempfile::NamedTempFile::new().unwrap(), vec![0; 4096]);
+            pieces.iter().for_each(|(at, it)| image[*at..][..it.len()].copy_from_slice(it));
+            std::fs::write(file.path(), image).unwrap();
+            let spec = format!("path={},format=raw", file.path().display()).parse().unwrap();
+            is_bootable(&Disk::open(0, &spec, Caching::UntilFlush).unwrap(), Firmware::Uefi)
+                .unwrap()
+        };
+        let (signed, gpt) = ((510, &[0x55, 0xaa][..]), (512, &b"EFI PART"[..]));
+        assert!(boots(&[signed, (446 + 16 + 4, &[0xef])]));
+        assert!(!boots(&[signed, (0, &[0xeb]), (446 + 4, &[0x83])]));
+        assert!(boots(&[signed, gpt, (512 + 72, &[2]), (1024 + 5 * 128, &SYSTEM_PARTITION)]));
+        assert!(!boots(&[signed, gpt, (512 + 72, &[2]), (1024, &[1; 16])]));
+        assert!(!boots(&[signed, gpt, (512 + 72, &[0xff; 8])]));
+    }
+}

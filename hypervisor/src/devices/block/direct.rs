@@ -1,0 +1,96 @@
+//! Synchronous access to a disk for the VMM's own devices. It takes the same steps as a guest's request in the worker.
+
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use bellwether_claim::DiskLock;
+
+use super::fault::Fault;
+use super::worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL};
+use super::{Block, Disk};
+use crate::gate::Hold;
+
+/// One operation, with its offset. The buffer and the offset must be aligned for direct I/O.
+pub enum Access<'a> {
+    Read(u64, &'a mut [u8]),
+    Write(u64, &'a [u8]),
+    Flush,
+}
+
+/// Why an access was not completed. It can be repeated.
+pub enum Refusal {
+    /// The gate has closed, or the disk is being moved, restored or cannot be tracked.
+    Wait(Duration),
+    Storage(Fault),
+}
+
+impl Block {
+    /// Executes one access. The caller is inside the gate; `despite` is a hold that does not count.
+    pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
+        // `drain` waits for this lock.
+        let _in_flight = self.shared.active();
+        self.access_alone(access, despite)
+    }
+
+    /// Tests the storage without changing the disk: reads a range, writes it back if `is_write`, and flushes.
+    pub fn probe(
+        &self,
+        offset: u64,
+        buffer: &mut [u8],
+        is_write: bool,
+        despite: Option<Hold>,
+    ) -> Result<(), Refusal> {
+        // No other write may come between the read and the write.
+        let _in_flight = self.shared.active();
+        self.access_alone(&mut Access::Read(offset, buffer), despite)?;
+        if is_write {
+            self.access_alone(&mut Access::Write(offset, buffer), despite)?;
+        }
+        self.access_alone(&mut Access::Flush, despite)
+    }
+
+    fn access_alone(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
+        let (disk, faults) = (self.disk(), &self.shared.faults);
+        let (what, range) = match access {
+            Access::Read(at, data) => ("a read", *at..*at + data.len() as u64),
+            Access::Write(at, data) => ("a write", *at..*at + data.len() as u64),
+            Access::Flush => ("a flush", 0..0),
+        };
+        let is_change = matches!(access, Access::Write(..));
+        let may_submit = || faults.gate().may_submit(despite);
+        let is_held = disk.mirror().is_some_and(|mirror| mirror.delays(is_change));
+        if !may_submit() || is_held || !disk.filling().has_or_awaits(&range) {
+            return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
+        }
+        if is_change {
+            if !disk.track(&range) {
+                return Err(Refusal::Wait(RETRY_INTERVAL));
+            }
+            disk.is_to_change(&range);
+        }
+        // Tracking and copying the old content may have taken long.
+        if !may_submit() {
+            return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
+        }
+        let outcome = execute(disk, access);
+        if let Some(mirror) = disk.mirror().filter(|_| is_change) {
+            mirror.mark(&range);
+        }
+        outcome.map_err(|error| {
+            let why = format!("{what} of {}: {error}", disk.path().display());
+            if DiskLock::is_shut_out(disk.file(), &error) {
+                faults.shut_out(&why);
+            }
+            Refusal::Storage(Fault { why, may_repeat: !disk.has_lost() })
+        })
+    }
+}
+
+fn execute(disk: &Disk, access: &mut Access<'_>) -> io::Result<()> {
+    match access {
+        Access::Read(offset, data) => disk.file().read_exact_at(data, *offset),
+        Access::Write(offset, data) => disk.file().write_all_at(data, *offset),
+        Access::Flush => Ok(disk.synced(disk.file().sync_data())?),
+    }
+}

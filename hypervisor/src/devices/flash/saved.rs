@@ -1,0 +1,47 @@
+//! The saved state of the flash. Its content is in guest memory.
+
+use serde::{Deserialize, Serialize};
+
+use crate::devices::saved::SavedForm;
+
+/// What the next access means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mode {
+    /// Reads return the content, and a write is a command.
+    #[default]
+    Array,
+    /// Reads return the status register.
+    Status,
+    /// The next write is data.
+    Program,
+    /// The next write confirms an erase.
+    Erase,
+}
+
+/// What is known about the NVRAM disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stored {
+    /// It has not been read yet, and the flash holds the template.
+    #[default]
+    Unread,
+    /// It has no variable store yet.
+    Blank,
+    /// It has the flash's content, except for the pending blocks.
+    Formatted,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlashV1 {
+    pub mode: Mode,
+    pub status: u8,
+    pub stored: Stored,
+    /// The blocks that are not durable yet, in the order in which they were first changed.
+    pub pending: Vec<u8>,
+    /// The guest has ended a write, and must not continue until the pending blocks are durable.
+    pub is_due: bool,
+}
+
+impl SavedForm for FlashV1 {
+    const KIND: &'static str = "flash";
+    const VERSION: u32 = 1;
+}

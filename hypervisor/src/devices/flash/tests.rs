@@ -1,0 +1,229 @@
+//! These tests act as OVMF's flash driver.
+
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use bellwether_memory::GuestRam;
+use bellwether_statefile::Section;
+use bellwether_types::vm::{DiskSpec, Hardware, MachineType, NVRAM_BYTES};
+use ruzstd::decoding::StreamingDecoder;
+use tempfile::NamedTempFile;
+
+use super::*;
+use crate::devices::block::{Backend, Block, Caching, Disk, DiskFaults, Mirror, OldContent};
+use crate::devices::saved::{decode, encode};
+use crate::gate::{Gate, Hold};
+use crate::layout;
+use crate::nvram::Area;
+
+/// A VM that is about to boot, with a template in its flash.
+struct Rig {
+    flash: Flash,
+    block: Arc<Block>,
+    faults: Arc<DiskFaults>,
+}
+
+fn blank_disk() -> NamedTempFile {
+    let file = NamedTempFile::new().unwrap();
+    file.as_file().set_len(NVRAM_BYTES).unwrap();
+    file
+}
+
+fn template() -> Vec<u8> {
+    let mut template = vec![0xff; VARIABLES_BYTES as usize];
+    template[40..44].copy_from_slice(b"_FVH");
+    template
+}
+
+impl Rig {
+    fn new(file: &NamedTempFile) -> Self {
+        let pc = Hardware { machine: MachineType::Pc1, ..Default::default() };
+        let ram = GuestRam::with_regions(&layout::memory_regions(2 << 20, &pc).unwrap()).unwrap();
+        let (memory, faults) = (ram.memory().clone(), DiskFaults::new(Arc::default()));
+        memory.write_slice(&template(), GuestAddress(FLASH)).unwrap();
+        let spec: DiskSpec = format!("path={},format=raw", file.path().display()).parse().unwrap();
+        let disk = Disk::open(0, &spec, Caching::UntilFlush).unwrap();
+        let backend = Backend::new(disk, spec.options.cache);
+        let block = Block::with_inbox(backend, &spec.options, memory.clone(), Arc::clone(&faults));
+        let block = Arc::new(block.unwrap());
+        let found = Arc::clone(&block);
+        let nvram = Nvram::new(move || Some(Arc::clone(&found)), Arc::clone(&faults));
+        let vm = Arc::new(Vm::new(&Arc::new(ram)).unwrap());
+        Self { flash: Flash::new(vm, memory, Some(nvram)), block, faults }
+    }
+
+    fn running(file: &NamedTempFile) -> Self {
+        let rig = Self::new(file);
+        rig.flash.load().unwrap().unwrap();
+        rig.open(Hold::NotStarted);
+        rig
+    }
+
+    fn gate(&self) -> &Gate {
+        self.faults.gate()
+    }
+
+    fn open(&self, hold: Hold) {
+        self.gate().release(hold);
+        self.flash.wake();
+    }
+
+    fn send(&self, offset: u64, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.flash.write(offset, &[*byte]));
+    }
+
+    fn program(&self, offset: u64, data: &[u8]) {
+        (offset..).zip(data).for_each(|(offset, byte)| self.send(offset, &[PROGRAM, *byte]));
+        self.send(offset, &[READ_ARRAY]);
+    }
+
+    fn byte(&self, offset: u64) -> u8 {
+        let mut byte = [0];
+        self.flash.read(offset, &mut byte);
+        byte[0]
+    }
+}
+
+/// What a VM finds that boots after a power cut at this moment.
+fn after_power_cut(file: &NamedTempFile) -> Vec<u8> {
+    Rig::new(file).flash.load().unwrap().unwrap()
+}
+
+fn refusal(file: &NamedTempFile) -> String {
+    Rig::new(file).flash.load().unwrap_err().to_string()
+}
+
+#[test]
+fn ovmf_detects_flash() {
+    let rig = Rig::running(&blank_disk());
+    rig.program(16, &[0x8d]);
+    rig.send(16, &[READ_STATUS]);
+    assert_eq!(rig.byte(16), STATUS_READY);
+    let replies = [CLEAR_STATUS, READ_STATUS, READ_ARRAY].map(|command| {
+        rig.send(16, &[command]);
+        rig.byte(16)
+    });
+    assert_eq!(replies, [0x8d, 0, 0x8d]);
+}
+
+#[test]
+fn a_write_is_on_the_disk_when_it_ends_and_an_erase_with_the_next_write() {
+    let file = blank_disk();
+    let rig = Rig::running(&file);
+    rig.program(BLOCK - 2, b"boot");
+    assert_eq!(&after_power_cut(&file)[BLOCK_BYTES - 2..][..4], b"boot");
+    rig.send(7, &[ERASE, CONFIRM]);
+    assert_eq!([rig.byte(40), rig.byte(BLOCK - 1), rig.byte(BLOCK)], [0xff, 0xff, b'o']);
+    assert_eq!(&after_power_cut(&file)[BLOCK_BYTES - 2..][..4], b"boot");
+    rig.program(40, b"_FVH");
+    assert_eq!(&after_power_cut(&file)[BLOCK_BYTES - 2..][..4], b"\xff\xffot");
+}
+
+#[test]
+fn a_write_that_the_gate_interrupts_is_completed_by_the_next_runner() {
+    let file = blank_disk();
+    let source = Rig::running(&file);
+    source.gate().hold(Hold::Save);
+    source.program(100, b"x");
+    assert_eq!(after_power_cut(&file), template());
+    let target = Rig::new(&file);
+    let memory = source.flash.content(0, VARIABLES_BYTES).unwrap();
+    target.flash.memory.write_slice(&memory, GuestAddress(FLASH)).unwrap();
+    target.flash.restore(&source.flash.save()).unwrap();
+    target.open(Hold::NotStarted);
+    assert_eq!(after_power_cut(&file)[100], b'x');
+}
+
+#[test]
+fn nothing_is_written_without_a_permit() {
+    let file = blank_disk();
+    let rig = Rig::running(&file);
+    let faults = Arc::downgrade(&rig.faults);
+    // As the lease's thread does, a moment after the deadline.
+    rig.gate().set_permit(Box::new(move || {
+        faults.upgrade().unwrap().gate().hold(Hold::Lease);
+        false
+    }));
+    rig.program(100, b"x");
+    assert_eq!((after_power_cut(&file), rig.flash.save().pending), (template(), vec![0]));
+}
+
+#[test]
+fn a_checkpoint_and_a_disk_move_see_a_write() {
+    let (file, copy) = (blank_disk(), NamedTempFile::new().unwrap());
+    let rig = Rig::running(&file);
+    let (disk, mirror) = (rig.block.disk(), Arc::new(Mirror::new(0)));
+    let old = Arc::new(OldContent::new(copy.reopen().unwrap(), NVRAM_BYTES).unwrap());
+    disk.keep_old(Some(Arc::clone(&old)));
+    disk.set_mirror(Some(Arc::clone(&mirror)));
+    rig.program(100, b"x");
+    old.complete(disk.file(), |_| true).unwrap();
+    assert_eq!((after_power_cut(&copy), after_power_cut(&file)[100]), (template(), b'x'));
+    assert!(mirror.ask() > 0);
+}
+
+#[test]
+fn a_storage_error_pauses_the_guest_until_the_storage_works() {
+    let file = blank_disk();
+    let rig = Rig::running(&file);
+    file.as_file().set_len(0).unwrap();
+    let outcome = rig.flash.nvram.as_ref().unwrap().read(Area::Tpm, 0, &mut [0; BLOCK_BYTES]);
+    assert_eq!(outcome.unwrap_err().kind(), ErrorKind::WouldBlock);
+    assert!(rig.gate().is_held(Hold::DiskError) && rig.faults.reason().starts_with("a read of"));
+    file.as_file().set_len(NVRAM_BYTES).unwrap();
+    assert!(rig.gate().wait_open_within(Duration::from_secs(60)));
+}
+
+#[test]
+fn a_disk_that_is_read_after_the_start_replaces_the_template_or_pauses_the_guest() {
+    let file = blank_disk();
+    Rig::running(&file).program(100, b"x");
+    let start_late = || {
+        let rig = Rig::new(&file);
+        rig.gate().hold(Hold::Lease);
+        assert_eq!(rig.flash.load().unwrap(), None);
+        rig.gate().release(Hold::NotStarted);
+        rig.open(Hold::Lease);
+        rig
+    };
+    assert_eq!(start_late().byte(100), b'x');
+    file.as_file().write_all_at(b"?", 0).unwrap();
+    assert!(start_late().faults.reason().contains("damaged"));
+}
+
+#[test]
+fn a_bad_disk_is_refused_and_an_unfinished_format_is_repeated() {
+    let file = blank_disk();
+    let put = |offset, bytes: &[u8]| file.as_file().write_all_at(bytes, offset).unwrap();
+    put(BLOCK, &[7; 100]);
+    drop(Rig::running(&file));
+    assert_eq!(after_power_cut(&file), template());
+    put(BLOCK + 40, b"?");
+    assert!(refusal(&file).contains("zero its first 4096 bytes"));
+    put(8, &[2]);
+    assert!(refusal(&file).contains("format version 2"));
+    file.as_file().set_len(NVRAM_BYTES / 2).unwrap();
+    assert!(refusal(&file).contains("4 MiB of zeros"));
+}
+
+/// The disk of the job `uefi`, after its power cut.
+#[test]
+fn the_golden_disk_has_the_guests_boot_entry() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/devices/uefi-nvram.v1.zst");
+    let mut golden = StreamingDecoder::new(std::fs::File::open(path).unwrap()).unwrap();
+    let mut file = NamedTempFile::new().unwrap();
+    io::copy(&mut golden, &mut file).unwrap();
+    assert!(crate::boot::uefi::has_guest_entry(&after_power_cut(&file)));
+}
+
+#[test]
+fn the_golden_state_is_restored_and_one_with_an_impossible_block_is_refused() {
+    let bytes = include_bytes!("../../../tests/golden/devices/flash.v1").to_vec();
+    let golden = Section { kind: "flash".into(), version: 1, bytes };
+    let (flash, state) = (Rig::new(&blank_disk()).flash, decode::<FlashV1>(&golden).unwrap());
+    let (mode, stored, pending) = (Mode::Status, Stored::Formatted, vec![65, 0]);
+    assert_eq!(state, FlashV1 { mode, status: STATUS_READY, stored, pending, is_due: true });
+    flash.restore(&state).unwrap();
+    assert_eq!(encode(None, &flash.save()).unwrap().bytes, golden.bytes);
+    assert!(flash.restore(&FlashV1 { pending: vec![BLOCKS as u8], ..state }).is_err());
+}

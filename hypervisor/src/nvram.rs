@@ -1,0 +1,206 @@
+//! The NVRAM disk, which holds a VM's UEFI variables and TPM state.
+//!
+//! An access passes the gate like a guest's disk request, but a vCPU waits for it. So it never waits for a closed gate,
+//! which would block a save:
+//!
+//! ```text
+//! the disk is being moved or restored --> the call waits, for as long as the gate is open
+//! the gate is closed ------------------+
+//! storage error --> the guest pauses --+--> WouldBlock, and no vCPU executes another instruction
+//! ```
+//!
+//! After [`io::ErrorKind::WouldBlock`] the device keeps what it has not stored, also in its saved state, and repeats
+//! the call when the gate next opens (`Board::on_wake`). That happens before the guest continues, so the guest never
+//! sees a write complete that is not on the disk.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Instant;
+
+use bellwether_statefile::AlignedBuf;
+use bellwether_types::vm::{DiskBus, NVRAM_BYTES};
+
+use crate::devices::block::{
+    Access, Block, DELAY_POLL_INTERVAL, DiskFaults, RETRY_INTERVAL, Refusal, wait,
+};
+use crate::gate::Hold;
+use crate::units::Plugs;
+
+/// Offsets and lengths are multiples of this.
+pub const BLOCK_BYTES: usize = 4096;
+/// The size of each area.
+pub const AREA_BYTES: u64 = NVRAM_BYTES / 2;
+
+/// A half of the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Area {
+    Uefi = 0,
+    Tpm = 1,
+}
+
+/// Finds the disk. A disk move or a reopen replaces it, while the gate is closed.
+type Finder = dyn Fn() -> Option<Arc<Block>> + Send + Sync;
+
+/// A handle to the NVRAM disk.
+#[derive(Clone)]
+pub struct Nvram {
+    find: Arc<Finder>,
+    faults: Arc<DiskFaults>,
+    /// Whether a thread is waiting for the storage to recover.
+    is_probing: Arc<AtomicBool>,
+}
+
+impl Nvram {
+    /// `None` if the machine has no NVRAM disk.
+    pub fn of(plugs: &Plugs) -> Option<Self> {
+        let find = plugs.finder(DiskBus::Nvram);
+        find().map(|_| Self::new(find, Arc::clone(plugs.disk_faults())))
+    }
+
+    pub fn new(
+        find: impl Fn() -> Option<Arc<Block>> + Send + Sync + 'static,
+        faults: Arc<DiskFaults>,
+    ) -> Self {
+        Self { find: Arc::new(find), faults, is_probing: Arc::default() }
+    }
+
+    /// The disk's path, for messages.
+    pub fn name(&self) -> String {
+        (self.find)().map(|block| block.disk().path().display().to_string()).unwrap_or_default()
+    }
+
+    /// Refuses a disk of the wrong size.
+    pub fn check(&self) -> io::Result<()> {
+        match (self.find)().ok_or_else(absent)?.disk().bytes() {
+            NVRAM_BYTES => Ok(()),
+            bytes => Err(io::Error::new(
+                ErrorKind::InvalidData,
+                format!(
+                    "NVRAM disk {} has {bytes} bytes instead of {NVRAM_BYTES}; restore it from a \
+                     backup, or replace it with 4 MiB of zeros, which resets the UEFI variables \
+                     and the TPM",
+                    self.name()
+                ),
+            )),
+        }
+    }
+
+    /// Before the first start this fails with `WouldBlock` if the range is not yet restored from a backup.
+    pub fn read(&self, area: Area, offset: u64, data: &mut [u8]) -> io::Result<()> {
+        let at = place(area, offset, data.len())?;
+        let mut buffer = AlignedBuf::new(data.len());
+        self.run(&mut Access::Read(at, buffer.as_mut_slice()))?;
+        data.copy_from_slice(buffer.as_slice());
+        Ok(())
+    }
+
+    /// The data is durable only after [`Self::flush`].
+    pub fn write(&self, area: Area, offset: u64, data: &[u8]) -> io::Result<()> {
+        let at = place(area, offset, data.len())?;
+        let mut buffer = AlignedBuf::new(data.len());
+        buffer.as_mut_slice().copy_from_slice(data);
+        self.run(&mut Access::Write(at, buffer.as_slice()))
+    }
+
+    pub fn flush(&self) -> io::Result<()> {
+        self.run(&mut Access::Flush)
+    }
+
+    /// Pauses the guest with a disk error, until an operator resumes it.
+    pub fn pause(&self, why: String) {
+        if let Some(block) = (self.find)() {
+            self.faults.hold_without_request(block.disk().index(), why);
+        }
+    }
+
+    fn run(&self, access: &mut Access<'_>) -> io::Result<()> {
+        let gate = self.faults.gate();
+        // Before the first start, only the driver calls this, and it holds the locks.
+        let despite = (!gate.has_opened()).then_some(Hold::NotStarted);
+        while let Some(pass) = gate.try_enter(despite) {
+            let block = (self.find)().ok_or_else(absent)?;
+            let delay = match block.access(access, despite) {
+                Ok(()) => return Ok(()),
+                Err(Refusal::Wait(delay)) => delay,
+                Err(Refusal::Storage(fault)) if despite.is_some() => {
+                    return Err(io::Error::other(fault.why));
+                }
+                Err(Refusal::Storage(fault)) => {
+                    self.faults.hold(block.disk().index(), fault);
+                    self.start_probing(access);
+                    break;
+                }
+            };
+            drop(pass);
+            let begun = Instant::now();
+            while gate.is_open() && begun.elapsed() < delay {
+                wait(DELAY_POLL_INTERVAL);
+            }
+            if despite.is_some() {
+                break;
+            }
+        }
+        // The thread that closed the gate may not have kicked the vCPUs yet.
+        gate.kick_vcpus();
+        Err(io::Error::new(ErrorKind::WouldBlock, "the NVRAM disk cannot be accessed now"))
+    }
+
+    /// Starts a thread that resumes the guest once the storage accepts an access like this one.
+    fn start_probing(&self, access: &Access<'_>) {
+        if self.is_probing.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (offset, bytes) = match access {
+            Access::Read(offset, data) => (*offset, data.len()),
+            Access::Write(offset, data) => (*offset, data.len()),
+            Access::Flush => (0, 0),
+        };
+        let (this, is_write) = (self.clone(), matches!(access, Access::Write(..)));
+        let probing = move || {
+            while !this.faults.gate().wait_open_within(RETRY_INTERVAL) {
+                if this.probe(offset, bytes, is_write) {
+                    break;
+                }
+            }
+            this.is_probing.store(false, Ordering::SeqCst);
+            // After the flag: the repeated access may fail again at once.
+            if let Some(block) = (this.find)().filter(|it| this.may_repeat(it)) {
+                this.faults.mended(block.disk().index());
+            }
+        };
+        if let Err(error) = thread::Builder::new().name("nvram".into()).spawn(probing) {
+            self.is_probing.store(false, Ordering::SeqCst);
+            tracing::warn!(%error, "cannot retry the NVRAM disk; resume the VM when it works again");
+        }
+    }
+
+    fn may_repeat(&self, block: &Block) -> bool {
+        self.faults.may_repeat(block.disk().index())
+    }
+
+    /// Reads a range, writes it back if a write has failed, and flushes. Returns whether all of that worked.
+    fn probe(&self, offset: u64, bytes: usize, is_write: bool) -> bool {
+        const DESPITE: Option<Hold> = Some(Hold::DiskError);
+        let Some(_pass) = self.faults.gate().try_enter(DESPITE) else { return false };
+        let Some(block) = (self.find)().filter(|it| self.may_repeat(it)) else { return false };
+        block.probe(offset, AlignedBuf::new(bytes).as_mut_slice(), is_write, DESPITE).is_ok()
+    }
+}
+
+fn absent() -> io::Error {
+    io::Error::new(ErrorKind::NotFound, "the VM has no NVRAM disk any more; restart it")
+}
+
+/// The offset on the disk.
+fn place(area: Area, offset: u64, bytes: usize) -> io::Result<u64> {
+    let is_aligned = (offset | bytes as u64).is_multiple_of(BLOCK_BYTES as u64);
+    match is_aligned && offset.saturating_add(bytes as u64) <= AREA_BYTES {
+        true => Ok(area as u64 * AREA_BYTES + offset),
+        false => Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            format!("{bytes} bytes at {offset} are not whole blocks of an NVRAM area"),
+        )),
+    }
+}
