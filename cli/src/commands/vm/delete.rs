@@ -89,7 +89,8 @@ async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<String>
         .collect())
 }
 
-/// Asks if saved state or disks would be lost, or if tags chose the VMs, which the operator has then not seen.
+/// Asks if saved state, TPM state or disks would be lost, or if tags chose the VMs, which the operator has then not
+/// seen.
 fn confirm(
     session: &Session<'_>,
     args: &ConfirmedSelection,
@@ -97,7 +98,9 @@ fn confirm(
     doomed: &[String],
 ) -> Result<(), Failure> {
     let is_saved = vms.iter().any(|vm| vm.state_file.is_some());
-    if !is_saved && doomed.is_empty() && args.vms.tags.is_empty() {
+    let has_tpm = |vm: &v1::Vm| vm.spec.iter().flat_map(|spec| &spec.hardware).any(|it| it.tpm);
+    let loses_tpm = vms.iter().any(has_tpm);
+    if !is_saved && !loses_tpm && doomed.is_empty() && args.vms.tags.is_empty() {
         return Ok(());
     }
     let mut command = format!("vm delete {}", batch::words(&args.vms));
@@ -113,6 +116,9 @@ fn confirm(
         }
         None => format!("Delete {}?", batch::describe(vms)),
     };
+    if loses_tpm {
+        question.push_str(" The TPM state will be lost, with any disk key that is sealed to it.");
+    }
     if !doomed.is_empty() {
         command.push_str(" --delete-disks");
         question.push_str(&format!(
