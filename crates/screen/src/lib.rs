@@ -4,5 +4,6 @@
 
 mod framebuffer;
 pub mod keys;
+pub mod rfb;
 
 pub use framebuffer::{FrameError, Framebuffer, PART_BYTES_MAX, PIXEL_BYTES, PIXELS_MAX, SIDE_MAX};
