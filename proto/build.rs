@@ -34,6 +34,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "cluster_recovery.proto",
         "shutdown.proto",
         "screen.proto",
+        "viewer.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

@@ -45,6 +45,7 @@ pub type Pools = v1::pools_client::PoolsClient<Connection>;
 pub type Recovery = v1::recovery_client::RecoveryClient<Connection>;
 pub type RecoveryPlans = v1::recovery_plans_client::RecoveryPlansClient<Connection>;
 pub type Replications = v1::replications_client::ReplicationsClient<Connection>;
+pub type Screens = v1::screens_client::ScreensClient<Connection>;
 pub type Sessions = v1::sessions_client::SessionsClient<Connection>;
 pub type Shutdowns = v1::shutdowns_client::ShutdownsClient<Connection>;
 pub type Sites = v1::sites_client::SitesClient<Connection>;
@@ -81,7 +82,7 @@ services!(ChannelTimes::default() => Availability);
 services!(ChannelTimes::bulk() => ConfigurationBackups);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
-services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Storages);
+services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages);
 
 /// How long an answer is awaited unless `--timeout` says otherwise: several election times.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);

@@ -51,6 +51,7 @@ pub struct Controller {
     pub directories: crate::directory::Clients,
     pub audit: crate::audit::Recorder,
     pub guard: crate::guard::Locks,
+    pub screens: crate::api::screen::Slots,
     pub usage: crate::monitor::Usage,
     pub deliveries: crate::notify::Deliveries,
     /// Held from the check to the commit, by a join of a controller and by a raise of the cluster version.
@@ -107,6 +108,7 @@ impl Controller {
             directories: crate::directory::Clients::default(),
             audit: crate::audit::Recorder::default(),
             guard: crate::guard::Locks::default(),
+            screens: crate::api::screen::Slots::default(),
             usage: crate::monitor::Usage::default(),
             deliveries: crate::notify::Deliveries::default(),
             version_turn: tokio::sync::Mutex::default(),

@@ -15,7 +15,7 @@ use bellwether_core::version;
 use bellwether_member::{ELECTION_PATIENCE, not_started};
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1::{
-    audit_server, backups_server, monitoring_server, nodes_server, storages_server,
+    audit_server, backups_server, monitoring_server, nodes_server, screens_server, storages_server,
 };
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -134,6 +134,7 @@ fn usage(request: &Request<Body>) -> Use {
     match (names.next().unwrap_or_default(), names.next().unwrap_or_default()) {
         (nodes_server::SERVICE_NAME, _) if has_certificate => Use::Leases,
         (storages_server::SERVICE_NAME | backups_server::SERVICE_NAME, _)
+        | (screens_server::SERVICE_NAME, _)
         | (audit_server::SERVICE_NAME, "ExportAudit")
         | (monitoring_server::SERVICE_NAME, "GetMetrics") => Use::Bulk,
         _ => Use::Commands,

@@ -309,6 +309,12 @@ impl Vmm for StandIn {
         Ok(Response::new(echo(request.into_inner(), 5)))
     }
 
+    type ScreenStream = futures::stream::Empty<Result<v1::ScreenFrame, Status>>;
+
+    async fn screen(&self, _: Request<Streaming<v1::ScreenInput>>) -> Answered<Self::ScreenStream> {
+        Err(Status::failed_precondition("the stand-in has no display"))
+    }
+
     type VirtioConsoleStream = Outputs;
 
     async fn virtio_console(

@@ -4,6 +4,7 @@ mod checkpoint;
 mod files;
 mod owner_probe;
 mod pre_copy;
+mod screen;
 mod selftest;
 mod trial;
 
@@ -444,13 +445,7 @@ impl Agent for AgentService {
         request: Request<Streaming<v1::ConsoleUp>>,
     ) -> Answered<Self::ConsoleStream> {
         let mut up = request.into_inner();
-        let hello = tokio::time::timeout(CONSOLE_HELLO_MAX, up.message()).await;
-        let hello = hello.map_err(|_| {
-            Status::deadline_exceeded("timed out waiting for the console client's first message")
-        })??;
-        let hello = hello.ok_or_else(|| {
-            Status::invalid_argument("the console stream ended before its first message")
-        })?;
+        let hello = first_message(&mut up).await?;
         let vmm = match self.order(hello.order, Order::Console, Details::Plain).await? {
             Reply::Connection(vmm) => vmm,
             other => return Err(unexpected(&other)),
@@ -468,6 +463,17 @@ impl Agent for AgentService {
         });
         Ok(Response::new(Box::pin(down)))
     }
+}
+
+/// The message with which a console or a screen names its VM.
+async fn first_message<T>(up: &mut Streaming<T>) -> Result<T, Status> {
+    let hello = tokio::time::timeout(CONSOLE_HELLO_MAX, up.message()).await;
+    let hello = hello.map_err(|_| {
+        Status::deadline_exceeded("timed out waiting for the console client's first message")
+    })??;
+    hello.ok_or_else(|| {
+        Status::invalid_argument("the console stream ended before its first message")
+    })
 }
 
 fn input(data: Vec<u8>) -> v1::ConsoleInput {

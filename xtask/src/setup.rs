@@ -77,8 +77,7 @@ const LAB_PACKAGES: [(&str, &[&str]); 12] = [
     SEABIOS,
 ];
 /// What only Linux guests need.
-const LINUX_PACKAGES: [(&str, &[&str]); 11] = [
-    ("swtpm", &["swtpm"]),
+const LINUX_PACKAGES: [(&str, &[&str]); 10] = [
     (qemu::PROGRAM, &[qemu::PACKAGE]),
     ("busybox", &["busybox-static"]),
     ("lz4", &["lz4"]),

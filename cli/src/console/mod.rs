@@ -29,6 +29,7 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use search::Search;
 use terminal::RawTerminal;
+pub use terminal::Signals;
 
 /// Ctrl-], as telnet and virsh have it.
 const DETACH_KEY: u8 = 0x1d;
@@ -143,7 +144,7 @@ async fn copy(
     let until = args.duration.map(|time| Instant::now() + time);
     let until = [until, cluster.deadline()].into_iter().flatten().min();
     let mut typing = true;
-    let mut signals = terminal::Signals::new()?;
+    let mut signals = Signals::new()?;
     loop {
         tokio::select! {
             frame = output.message() => match frame {
@@ -209,7 +210,7 @@ fn broken(vm: &str, status: &Status) -> Failure {
     .remedy(format!("reconnect with `bell vm console {vm}`"))
 }
 
-async fn sleep_until(until: Option<Instant>) {
+pub async fn sleep_until(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,
         None => std::future::pending().await,

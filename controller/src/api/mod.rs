@@ -5,6 +5,7 @@ mod console;
 mod join;
 mod leave;
 mod nodes;
+pub mod screen;
 pub mod serve;
 mod site_link;
 pub mod view;
@@ -26,6 +27,7 @@ use bellwether_proto::v1::nodes_server::NodesServer;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlansServer;
 use bellwether_proto::v1::recovery_server::RecoveryServer;
 use bellwether_proto::v1::replications_server::ReplicationsServer;
+use bellwether_proto::v1::screens_server::ScreensServer;
 use bellwether_proto::v1::shutdowns_server::ShutdownsServer;
 use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
@@ -55,6 +57,9 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(RecoveryServer::new(api.clone()))
         .add_service(RecoveryPlansServer::new(api.clone()))
         .add_service(ReplicationsServer::new(api.clone()))
+        .add_service(
+            ScreensServer::new(api.clone()).max_decoding_message_size(screen::REQUEST_BYTES_MAX),
+        )
         .add_service(ShutdownsServer::new(api.clone()))
         .add_service(SitesServer::new(api.clone()))
         .add_service(StoragesServer::new(api));

@@ -34,6 +34,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => Target::Vm,
         "TakeDiskCheckpoint" | "RestoreDiskCheckpoint" | "DeleteDiskCheckpoint" => Target::Vm,
         "Console" | "GetConsoleLog" | "Download" | "GetVmUsage" => Target::Vm,
+        "Vnc" | "Screenshot" | "SendKeys" => Target::Vm,
         "GetTask" | "WatchTask" | "ExplainTask" | "CancelTask" => Target::Task,
         "ListVms" | "FindVms" | "ListTasks" | "ListEvents" | "GetOverview" => Target::Handler,
         "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,

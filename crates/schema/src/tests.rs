@@ -19,6 +19,7 @@ const INTERNAL: &[&str] = &[
     "HostNetworks",
     "HostRecovery",
     "HostReplicas",
+    "HostScreens",
     "HostUsage",
     "Join",
     "MemberIdentity",

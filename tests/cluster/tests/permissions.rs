@@ -23,7 +23,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
-    HostRecovery Peers Raft SiteLink Vmm VmmUsage";
+    HostRecovery HostScreens Peers Raft SiteLink Vmm VmmUsage";
 
 /// Who may call what. `pool` is an administrator of one pool. This is deliberately not derived from the `.proto` files.
 const EXPECTED: &[(&str, &str)] = &[
@@ -52,6 +52,7 @@ const EXPECTED: &[(&str, &str)] = &[
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
         RunRecoveryPlan",
     ),
+    ("operator admin pool", "Vnc Screenshot SendKeys"),
     ("viewer operator admin", "PlanBalance"),
     ("operator admin", "SuspendFailover ResumeFailover Balance"),
     ("admin", "PlanMaintenance StartMaintenance"),

@@ -10,6 +10,7 @@ mod transfer;
 
 use std::sync::{Arc, OnceLock};
 
+use bellwether_proto::v1::ScreenshotReply;
 use bellwether_schema::{ErrorCode, Operation, REPLAYED_HEADER, etag_of_bytes, openapi};
 use bytes::Bytes;
 use http::header::{LOCATION, ORIGIN};
@@ -62,6 +63,9 @@ pub async fn answer(
     let mut replies = call.send(request.encode_to_vec()).await?;
     if !as_events && op.name() == "Download" {
         return transfer::download(replies).await;
+    }
+    if op.name() == "Screenshot" {
+        return Ok(reply::full("image/png", ScreenshotReply::decode(replies.last().await?)?.png));
     }
     if as_events || op.stream == "endless" {
         return Ok(events::respond(op, replies, page));

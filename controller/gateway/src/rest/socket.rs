@@ -1,10 +1,12 @@
-//! Calls with a stream of requests, as WebSockets with one JSON message in each text frame.
+//! Calls with a stream of requests, as WebSockets with one JSON message in each text frame. `Vnc` has its
+//! data in binary frames instead, as VNC viewers for browsers expect.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bellwether_proto::v1::{VncInput, VncOutput};
 use bellwether_schema::{DynamicMessage, ErrorCode, Operation};
 use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
@@ -62,8 +64,8 @@ pub fn accept(
     let upgrade = upgrade.filter(|_| is_handshake);
     let upgrade = upgrade
         .ok_or_else(|| ApiError::new(ErrorCode::UpgradeRequired, "this path is a WebSocket"))?;
-    // A console shows output before anything is typed.
-    let first = (op.name() == "Console").then_some(from_url);
+    // A console shows output before anything is typed, and in RFB the server speaks first.
+    let first = (op.name() == "Console" || is_vnc(op)).then_some(from_url);
     tokio::spawn(async move {
         let _slot = slot;
         if let Ok(upgraded) = upgrade.await {
@@ -80,6 +82,10 @@ pub fn accept(
     reply::set(&mut response, UPGRADE, "websocket");
     reply::set(&mut response, SEC_WEBSOCKET_ACCEPT, &BASE64_STANDARD.encode(accept));
     Ok(response)
+}
+
+fn is_vnc(op: &Operation) -> bool {
+    op.name() == "Vnc"
 }
 
 async fn relay(
@@ -138,6 +144,10 @@ async fn read(
     loop {
         return match input.next().await {
             Some(Ok(Message::Text(json))) => input::parse(op, json.as_bytes()).map(Some),
+            Some(Ok(Message::Binary(data))) if is_vnc(op) => {
+                let encoded = VncInput { vm: String::new(), data: data.into() }.encode_to_vec();
+                Ok(Some(DynamicMessage::decode(op.method.input(), encoded.as_slice())?))
+            }
             Some(Ok(Message::Binary(_))) => {
                 Err(ApiError::invalid("the frame is binary; send JSON in text frames"))
             }
@@ -167,7 +177,7 @@ async fn pass_replies(
         let frame = match timeout(KEEP_ALIVE, replies.next()).await {
             Err(_) => Message::Ping(Bytes::new()),
             Ok(reply) => match reply? {
-                Some(reply) => Message::text(message_json(op, reply)?),
+                Some(reply) => frame_of(op, reply)?,
                 None => return Ok(()),
             },
         };
@@ -175,4 +185,14 @@ async fn pass_replies(
             return Ok(());
         }
     }
+}
+
+fn frame_of(op: &Operation, reply: Bytes) -> Result<Message, ApiError> {
+    if is_vnc(op) {
+        let output = VncOutput::decode(reply.clone())?;
+        if output.notice.is_empty() {
+            return Ok(Message::binary(output.data));
+        }
+    }
+    Ok(Message::text(message_json(op, reply)?))
 }

@@ -60,6 +60,18 @@ async fn a_console_opens_by_itself_outlasts_silence_and_ends_with_its_error() {
 }
 
 #[tokio::test]
+async fn vnc_has_its_data_in_binary_frames_and_its_notices_in_text() {
+    let it = fixture(|frame| {
+        let v1::VncInput { vm, data } = Message::decode(frame).unwrap();
+        replies([v1::VncOutput { data, notice: vm }])
+    });
+    let mut socket = open_socket(&it, "/api/v1/vms/web/vnc").await;
+    assert_eq!(receive(&mut socket).await["notice"], "web");
+    socket.send(Frame::binary(vec![0, 255])).await.unwrap();
+    assert_eq!(socket.next().await.unwrap().unwrap(), Frame::binary(vec![0, 255]));
+}
+
+#[tokio::test]
 async fn the_query_is_merged_into_the_first_message_of_a_socket() {
     let it = fixture(|_| failure(Status::permission_denied("no")));
     let mut socket = open_socket(&it, "/api/v1/backup-data?choice.vm=web").await;

@@ -5,7 +5,7 @@
 //!                                                      \--stopped, saved, restarted, lost--> a notice, and the end
 //! ```
 
-mod follow;
+pub(super) mod follow;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -62,7 +62,7 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
         ("PageToken", paged),
         ("Filter", paged),
         ("IfMatch", !op.resource.is_empty()),
-        ("IfNoneMatch", op.http_method == "GET" && !streams),
+        ("IfNoneMatch", op.http_method == "GET" && !streams && op.name() != "Screenshot"),
         ("IdempotencyKey", !op.read_only && op.http_method != "GET" && op.permission != "public"),
     ];
     let shared = shared.into_iter().filter(|(_, applies)| *applies);

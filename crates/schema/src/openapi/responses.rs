@@ -34,8 +34,15 @@ pub fn failures() -> Value {
 pub fn of(op: &Operation, schemas: &mut Schemas) -> Value {
     let mut responses = failures();
     if op.method.is_client_streaming() {
-        responses["101"] =
-            json!({"description": "A WebSocket, with one JSON message in each text frame."});
+        responses["101"] = json!({"description": match op.name() {
+            "Vnc" => "A WebSocket, with RFB in binary frames, and notices and errors as JSON in text frames.",
+            _ => "A WebSocket, with one JSON message in each text frame.",
+        }});
+        return responses;
+    }
+    if op.name() == "Screenshot" {
+        let content = json!({"image/png": {"schema": binary()}});
+        responses["200"] = json!({"description": "Success.", "content": content});
         return responses;
     }
     let mut success = match op.stream.as_str() {
