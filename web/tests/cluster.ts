@@ -3,6 +3,7 @@
 // BELLWETHER_URLS      the consoles of the node1, node2 and node3, separated by commas
 // BELLWETHER_PASSWORD  the password of the user `admin`
 // BELLWETHER_IMAGE     an image of the test guest that boots with 64 MiB
+// BELLWETHER_ECHO      an image that draws typed characters as pixels; see tests/cluster/tests/screen.rs
 // BELLWETHER_BELL      the program `bell`, whose configuration is in the environment too
 // BELLWETHER_CONTROL   a Unix socket that takes the commands of `control`, and answers each with `ok`
 

@@ -59,6 +59,18 @@ async function talkToGuest(page: Page, rate: number): Promise<void> {
   });
 }
 
+/** Waits until the image `ECHO` has drawn this text, with eight pixels of the top row for each character. */
+async function screenShows(page: Page, text: string): Promise<void> {
+  await eventually(async () => {
+    const bits = await page.getByRole('application').evaluate((canvas: HTMLCanvasElement) => {
+      const row = canvas.getContext('2d')?.getImageData(0, 0, canvas.width, 1).data ?? [];
+      return Array.from({ length: 320 }, (_, x) => (row[(4 * x * canvas.width) / 320] ? 1 : 0)).join('');
+    });
+    const codes = bits.match(/.{8}/g)?.map((byte) => parseInt(byte, 2)) ?? [];
+    assert.equal(String.fromCharCode(...codes.filter(Boolean)), text);
+  });
+}
+
 /** Waits until all controllers answer, and returns the leader's node. */
 function healthy(page: Page): Promise<number> {
   type Controller = { leader: boolean; silent: boolean; member: { name: string } };
@@ -138,6 +150,43 @@ step('the terminal takes input, and follows a migration that showed its plan fir
     .click();
   await status(admin, 'Done').waitFor();
   await admin.getByText('Where the downtime went').waitFor();
+});
+
+step('the screen shows the guest, takes keys, and lets the keyboard out again', async () => {
+  await visit(admin, '/vms');
+  await button(admin, 'Create VM').click();
+  await field(admin, 'Name').fill('pc');
+  await field(admin, 'Image').selectOption(setting('ECHO'));
+  await field(admin, 'vCPUs').fill('1');
+  await field(admin, 'Memory (MiB)').fill('64');
+  await field(admin, 'Network').selectOption('');
+  await field(admin, 'Display').selectOption('vga');
+  await submit(admin, 'Create');
+  await admin.getByRole('link', { name: 'Screen', exact: true }).click();
+  await screenShows(admin, '>');
+  await admin.getByRole('application').click();
+  await admin.keyboard.type('a/');
+  await admin.keyboard.press('Shift+KeyB');
+  await screenShows(admin, '>a/B');
+  await admin.keyboard.press('Control+]');
+  assert(await field(admin, 'Size').evaluate((it) => it === document.activeElement));
+  assert.deepEqual(await inaccessible(admin), []);
+
+  await bell('vm', 'migrate', 'pc');
+  await admin.getByRole('application').press('c');
+  await screenShows(admin, '>a/Bc');
+  await button(admin, 'Send keys').click();
+  await admin.getByRole('menuitem', { name: 'Ctrl+Alt+Del' }).click();
+  await screenShows(admin, '>');
+
+  await admin.getByRole('link', { name: 'Hardware', exact: true }).click();
+  await button(admin, 'Edit machine').click();
+  await field(admin, 'Boot order').selectOption('cdrom, disk');
+  await submit(admin, 'Save');
+  await admin.getByText('These changes take effect after its next stop').waitFor();
+  await visit(admin, '/vms');
+  await bell('vm', 'stop', 'pc', '--yes');
+  await bell('vm', 'delete', 'pc', '--delete-disks', '--yes');
 });
 
 step('views update live, and an edit does not overwrite a change that its user has not seen', async () => {

@@ -9,11 +9,14 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Command;
 
 const IMAGE: &str = "test-guest";
+const ECHO: &str = "typing-guest";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_servers_the_console_works_in_chromium() -> Result<()> {
     let mut cluster = Cluster::start(Options::patient(3)).await?;
     cluster.boot_image(IMAGE).await?;
+    let echo = crate::screen::echo_disk(&cluster)?;
+    cluster.bell().text(&["image", "import", &echo.to_string_lossy(), "--name", ECHO]).await?;
     let control = cluster.root().join("control.sock");
     let listener = UnixListener::bind(&control)?;
     let urls: Vec<String> = cluster.nodes().iter().map(|node| node.web_url()).collect();
@@ -23,6 +26,7 @@ async fn with_servers_the_console_works_in_chromium() -> Result<()> {
         .env("BELLWETHER_URLS", urls.join(","))
         .env("BELLWETHER_PASSWORD", cluster.user("admin", "admin").await?)
         .env("BELLWETHER_IMAGE", IMAGE)
+        .env("BELLWETHER_ECHO", ECHO)
         .env("BELLWETHER_BELL", &cluster.binaries().bell)
         .env("BELLWETHER_CONFIG", cluster.bell().config())
         .env("BELLWETHER_CONTROL", &control)

@@ -27,7 +27,7 @@ export function useShortcuts(): void {
       const isIn = (selector: string) => event.target instanceof Element && event.target.closest(selector);
       const slash = event.key === '/' && !isIn('input:not([type=checkbox]), textarea, select');
       const palette = event.key === 'k' && (event.ctrlKey || event.metaKey);
-      if (!(slash || palette) || isIn('dialog, .xterm')) return;
+      if (!(slash || palette) || isIn('dialog, .xterm, .vm-screen canvas')) return;
       event.preventDefault();
       const field = slash && document.querySelector<HTMLElement>('main input[type=search]');
       if (field) field.focus();

@@ -21,6 +21,7 @@ import {
   TextField,
   useForm,
 } from '../../ui';
+import { DISPLAYS, FIRMWARES } from './machine';
 import { nicOn, pick, poolsToCreateIn, useResources, VM_NAME, within, type Resources } from './resources';
 
 const TITLE = 'Create a VM';
@@ -35,6 +36,10 @@ const BLANK = {
   vcpus: 2,
   memory_mib: 2048,
   disk_gib: 0,
+  from_cd: false,
+  firmware: 'bios',
+  display: 'none',
+  emulated: false,
   start: true,
   user: '',
   ssh_keys: '',
@@ -66,14 +71,28 @@ function Create() {
   );
 }
 
-function request(values: Values, { networks }: Resources): Schema<'ProvisionRequestInput'> {
+function request(values: Values, { networks, images }: Resources): Schema<'ProvisionRequestInput'> {
   const { name, description, pool, image, storage, vcpus, memory_mib, user, address, gateway, user_data } = values;
-  const spec = { name, vcpus, memory_mib, disks: [{ format: 'raw' }], nics: nicOn(networks, values.network) };
+  const { from_cd, firmware, display, emulated } = values;
+  const isPc = from_cd || emulated || firmware !== 'bios' || display !== 'none';
+  const cds = images.filter((it) => from_cd && it.name === image);
+  const spec = {
+    name,
+    vcpus,
+    memory_mib,
+    disks: [
+      { format: 'raw', bus: emulated ? 'sata' : '' },
+      ...cds.map((it) => ({ path: it.path, format: 'raw', bus: 'cdrom', read_only: true })),
+    ],
+    nics: nicOn(networks, values.network).map((nic) => ({ ...nic, model: emulated ? 'e1000' : '' })),
+    hardware: isPc ? { machine: 'pc-1', firmware, display } : undefined,
+  };
   const ssh_keys = lines(values.ssh_keys);
+  const cloud_init = { user, ssh_keys, address, gateway, dns: words(values.dns), user_data: toHex(user_data) };
   return {
     vm: { spec, pool },
-    new_disks: [{ image, storage, bytes: values.disk_gib * GIB }],
-    cloud_init: { user, ssh_keys, address, gateway, dns: words(values.dns), user_data: toHex(user_data) },
+    new_disks: [{ image: from_cd ? '' : image, storage, bytes: values.disk_gib * GIB }],
+    cloud_init: from_cd ? undefined : cloud_init,
     edit: { description },
   };
 }
@@ -89,7 +108,7 @@ function make(title: string, route: string, body: object, name: string, start: b
 }
 
 function CreateForm({ all }: { all: Resources }) {
-  const { values: typed, bind } = useForm(BLANK);
+  const { values: typed, set, bind } = useForm(BLANK);
   const pools = poolsToCreateIn(all);
   const pool = pick(typed.pool, pools);
   const { images, networks, storages } = within(all, pool);
@@ -131,17 +150,33 @@ function CreateForm({ all }: { all: Resources }) {
           />
         )}
       </div>
+      <Checkbox
+        label="Install from this image"
+        hint="The image is an ISO file. It goes into the CD drive, and the disk starts empty."
+        {...bind('from_cd')}
+        onChange={(from_cd) => set(from_cd ? { from_cd, display: 'vga' } : { from_cd })}
+      />
       <div class="fields">
         <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
         <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
-        <NumberField label="Disk (GiB)" placeholder="As the image" {...bind('disk_gib')} />
+        <NumberField
+          label="Disk (GiB)"
+          required={values.from_cd}
+          placeholder={values.from_cd ? '' : 'As the image'}
+          {...bind('disk_gib')}
+        />
       </div>
       <div class="fields">
         <SelectField label="Network" options={[...networkNames, ['', 'No network']]} {...choice('network')} />
         <SelectField label="Storage" options={storages} {...choice('storage')} />
         <TextField label="Description" placeholder="Optional" {...bind('description')} />
       </div>
-      <CloudInit bind={bind} />
+      <div class="fields">
+        <SelectField label="Firmware" options={FIRMWARES} {...bind('firmware')} />
+        <SelectField label="Display" options={DISPLAYS} {...bind('display')} />
+      </div>
+      <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
+      {!values.from_cd && <CloudInit bind={bind} />}
       {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>
   );

@@ -16,6 +16,7 @@ import { vmActions } from './actions';
 import { Checkpoints } from './checkpoints';
 import { Clone } from './create';
 import { Hardware } from './hardware';
+import { hasDisplay } from './machine';
 import { Placement } from './placement';
 import { about, type Seen } from './requests';
 import { EditProfile, Summary } from './summary';
@@ -79,11 +80,13 @@ function Sections({ seen, base }: { seen: Seen; base: string }) {
   const { vm } = seen;
   const [, , tab] = usePath();
   const hasConsole = can('vm.console', vm.pool);
+  const hasScreen = hasConsole && hasDisplay(vm);
   return (
     <>
       <Tabs
         tabs={[
           { label: 'Summary', href: base },
+          hasScreen && { label: 'Screen', href: `${base}/screen` },
           hasConsole && { label: 'Console', href: `${base}/console` },
           { label: 'Hardware', href: `${base}/hardware` },
           { label: 'Placement', href: `${base}/placement` },
@@ -94,6 +97,7 @@ function Sections({ seen, base }: { seen: Seen; base: string }) {
       <Notices vm={vm} />
       {!tab && <Summary seen={seen} />}
       {!tab && <Usage load={() => ok(api.GET('/vms/{vm}/usage', about(vm)))} />}
+      {tab === 'screen' && hasScreen && <Screen vm={vm} />}
       {tab === 'console' && hasConsole && <Console vm={vm} />}
       {tab === 'hardware' && <Hardware seen={seen} />}
       {tab === 'placement' && <Placement seen={seen} />}
@@ -122,6 +126,11 @@ function Notices({ vm }: { vm: Vm }) {
       {vm.restoring_backup && <Notice title="Its disks are still being filled from a backup" />}
     </>
   );
+}
+
+function Screen({ vm }: { vm: Vm }) {
+  const query = useQuery(() => import('./screen'), [], { live: false });
+  return <Loaded query={query}>{({ VmScreen }) => <VmScreen vm={vm} />}</Loaded>;
 }
 
 function Console({ vm }: { vm: Vm }) {

@@ -53,13 +53,14 @@ export function Disks({ seen }: { seen: Seen }) {
     <Card title="Disks" actions={add}>
       <Table
         label="Disks"
-        rows={vm.spec?.disks ?? []}
+        rows={vm.spec?.disks.filter((disk) => !['cdrom', 'nvram'].includes(disk.bus)) ?? []}
         rowKey={(disk) => disk.path}
         empty={<Empty icon="storage" title="No disks" />}
         columns={[
           { title: 'Disk', kind: 'text', cell: (disk) => <span class="strong">{diskName(vm, disk)}</span> },
           { title: 'Size', kind: 'number', cell: (disk) => volume(disk) && bytes(volume(disk)?.bytes ?? 0) },
           { title: 'Storage', cell: (disk) => volume(disk)?.storage },
+          { title: 'Bus', cell: (disk) => (disk.bus === 'sata' ? 'SATA' : 'virtio') },
           { title: 'Access', cell: (disk) => (disk.read_only ? 'Read only' : 'Read and write') },
           { title: 'Limits', cell: limits },
           editable && {

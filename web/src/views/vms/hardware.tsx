@@ -22,6 +22,7 @@ import {
   useForm,
 } from '../../ui';
 import { Disks } from './disks';
+import { Machine } from './machine';
 import { about, changed, changeHardware, isOff, type Seen } from './requests';
 import { nicOn, pick, useResources, within } from './resources';
 
@@ -54,6 +55,7 @@ export function Hardware({ seen }: { seen: Seen }) {
           ]}
         />
       </Card>
+      <Machine seen={seen} />
       <Disks seen={seen} />
       <Nics seen={seen} />
     </>
@@ -113,6 +115,7 @@ function Nics({ seen }: { seen: Seen }) {
             cell: (nic) => <span class="strong">{named(nic)?.network || nic.bridge || nic.tap}</span>,
           },
           { title: 'MAC address', cell: (nic) => <span class="mono">{nic.mac}</span> },
+          { title: 'Model', cell: (nic) => nic.model || 'virtio' },
           { title: 'Address', cell: (nic) => named(nic)?.address },
           { title: 'VLAN', cell: (nic) => nic.vlan > 0 && nic.vlan },
           {

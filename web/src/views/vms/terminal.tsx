@@ -1,44 +1,30 @@
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { api, BASE, ok } from '../../api/client';
+import { api, ok } from '../../api/client';
 import { errorFromBody } from '../../api/error';
 import type { Schema, Vm } from '../../api/types';
 import { bytes, fromHex, toHex } from '../../format';
 import { nameOf } from '../../parts/names';
 import { path } from '../../state/router';
 import { act } from '../../state/toasts';
-import { Badge, Button, Select } from '../../ui';
+import { Button, Select } from '../../ui';
+import { keepConnected, LinkStatus, type Link } from './link';
 import { about, isUp } from './requests';
 import { openTerminal } from './xterm';
 
-const RETRY_MS = 1000;
-const RETRY_MAX_MS = 10_000;
 const INPUT_FRAME_BYTES = 4096;
 const PORTS = [
   ['', 'Serial port'],
   ['hvc0', 'Virtio console'],
 ] as const;
 
-interface Link {
-  /** Whether there is a guest to connect to. */
-  wanted: () => boolean;
-  onOpen: (open: boolean) => void;
-  onNotice: (text: string) => void;
-}
-
-/** Connects a new terminal to a console, and again whenever the connection ends. Returns what ends that. */
-function attach(element: HTMLElement, url: string, link: Link): () => void {
+/** Connects a new terminal to a console. Returns what ends that. */
+function attach(element: HTMLElement, route: string, link: Link): () => void {
   const { terminal, dispose } = openTerminal(element);
-  let socket: WebSocket | undefined;
-  let timer: number | undefined;
-  let pauseMs = RETRY_MS;
+  let current: WebSocket | undefined;
 
-  const connect = () => {
-    if (!link.wanted()) {
-      timer = setTimeout(connect, RETRY_MS / 4);
-      return;
-    }
+  const disconnect = keepConnected(route, link, (socket, onHealthy) => {
     let isFirst = true;
-    socket = new WebSocket(url);
+    current = socket;
     socket.onopen = () => link.onOpen(true);
     socket.onmessage = ({ data }: MessageEvent<string>) => {
       const frame = JSON.parse(data) as Schema<'ConsoleOutputFrame'> | { error: unknown };
@@ -49,30 +35,25 @@ function attach(element: HTMLElement, url: string, link: Link): () => void {
       // A new connection repeats the recent output.
       if (isFirst) {
         terminal.reset();
-        link.onNotice('');
+        onHealthy();
       }
-      [isFirst, pauseMs] = [false, RETRY_MS];
+      isFirst = false;
       terminal.write(fromHex(frame.data));
     };
-    socket.onclose = () => {
-      link.onOpen(false);
-      timer = setTimeout(connect, pauseMs);
-      pauseMs = Math.min(pauseMs * 2, RETRY_MAX_MS);
+    return () => {
+      socket.onmessage = socket.onopen = null;
+      socket.close();
     };
-  };
+  });
   terminal.onData((text) => {
     const input = new TextEncoder().encode(text);
-    for (let at = 0; at < input.length && socket?.readyState === WebSocket.OPEN; at += INPUT_FRAME_BYTES) {
-      socket.send(JSON.stringify({ data: toHex(input.subarray(at, at + INPUT_FRAME_BYTES)) }));
+    for (let at = 0; at < input.length && current?.readyState === WebSocket.OPEN; at += INPUT_FRAME_BYTES) {
+      current.send(JSON.stringify({ data: toHex(input.subarray(at, at + INPUT_FRAME_BYTES)) }));
     }
   });
-  connect();
 
   return () => {
-    clearTimeout(timer);
-    if (socket) socket.onclose = socket.onmessage = socket.onopen = null;
-    socket?.close();
-    link.onOpen(false);
+    disconnect();
     dispose();
   };
 }
@@ -95,18 +76,14 @@ export function VmTerminal({ vm }: { vm: Vm }) {
   up.current = isUp(vm);
 
   useEffect(() => {
-    const url = `${location.origin.replace('http', 'ws')}${BASE}${path`/vms/${vm.id}/console?hvc0=${`${!!port}`}`}`;
-    return screen.current ? attach(screen.current, url, { wanted: () => up.current, onOpen, onNotice }) : undefined;
+    const route = path`/vms/${vm.id}/console?hvc0=${`${!!port}`}`;
+    return screen.current ? attach(screen.current, route, { wanted: () => up.current, onOpen, onNotice }) : undefined;
   }, [vm.id, port]);
 
   return (
     <section class="card terminal" aria-label="Console">
       <div class="toolbar">
-        <span role="status" class="row">
-          {open && <Badge tone="ok">Connected{vm.node && ` on ${vm.node}`}</Badge>}
-          {!open && (up.current ? <Badge tone="busy">Connecting</Badge> : <Badge>Waiting for the VM to run</Badge>)}
-          <span class="muted">{notice}</span>
-        </span>
+        <LinkStatus vm={vm} open={open} notice={notice} />
         <small class="push">
           <kbd>Ctrl ]</kbd> leaves the terminal
         </small>
