@@ -206,14 +206,16 @@ fn a_bad_disk_is_refused_and_an_unfinished_format_is_repeated() {
     assert!(refusal(&file).contains("4 MiB of zeros"));
 }
 
-/// The disk of the job `uefi`, after its power cut.
+/// OVMF 2022.11 wrote this disk during a first boot.
 #[test]
-fn the_golden_disk_has_the_guests_boot_entry() {
+fn the_golden_disk_has_only_the_boot_entry_that_ovmf_made() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/devices/uefi-nvram.v1.zst");
     let mut golden = StreamingDecoder::new(std::fs::File::open(path).unwrap()).unwrap();
     let mut file = NamedTempFile::new().unwrap();
     io::copy(&mut golden, &mut file).unwrap();
-    assert!(crate::boot::uefi::has_guest_entry(&after_power_cut(&file)));
+    let (store, name) = (after_power_cut(&file), b"B\0o\0o\0t\x000\x000\x000\x000\0");
+    assert!(store.windows(name.len()).any(|found| found == name));
+    assert!(!crate::boot::uefi::has_guest_entry(&store));
 }
 
 #[test]
