@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::process::{Found, jailer_of, processes_of, status_field};
+use bellwether_cluster_tests::process::{Found, jailer_of, pids, processes_of, status_field};
 use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -29,6 +29,7 @@ async fn a_vmm_is_jailed_wherever_it_runs() -> Result<()> {
         cases.run("CPU weight and limit", cpu(&cluster)).await;
         cases.run("after a migration", migrated(&cluster)).await;
         cases.run("after an agent restart", adopted(&mut cluster, &watch)).await;
+        cases.run("a VM with a TPM", tpm(&mut cluster)).await;
         cases.run("with the jail off", unjailed(&mut cluster)).await;
     }
     cases.finish()?;
@@ -242,6 +243,44 @@ async fn adopted(cluster: &mut Cluster, watch: &Watch) -> Result<()> {
     .await?;
     ensure!(vmm(cluster).await? == before, "the VMM was replaced");
     is_confined(cluster).await
+}
+
+/// Each VMM has an swtpm in its cgroup, which outlives the agent and ends with the VMM.
+async fn tpm(cluster: &mut Cluster) -> Result<()> {
+    let kernel = cluster.binaries().guest.display().to_string();
+    let create = ["vm", "create", "sealed", "--memory", "64M", "--tpm", "--kernel", &kernel];
+    let home = cluster.home_of(VM).await?;
+    let away = cluster.other_than(&[home])?;
+    cluster.bell().text(&create).await?;
+    cluster.bell().text(&["vm", "start", "sealed", "--on", &format!("node{away}")]).await?;
+    let first = swtpm(cluster, away)?;
+    let group = cgroup(first, "pids")?.0;
+    cluster.node(away).kill_agent();
+    cluster.node(away).start_agent()?;
+    cluster.wait_whole().await?;
+    ensure!(swtpm(cluster, away)? == first, "swtpm was replaced");
+
+    cluster.migrate("sealed", home).await?;
+    let second = swtpm(cluster, home)?;
+    cluster.remove("sealed").await?;
+    wait_for("both swtpms and the first cgroup to be removed", SOON, async || {
+        let is_left = |pid| status_field(pid, "State").is_some();
+        Ok((!is_left(first) && !is_left(second) && !group.exists()).then_some(()))
+    })
+    .await
+}
+
+/// The swtpm that shares its jailer and its cgroup with a VMM of this node.
+fn swtpm(cluster: &Cluster, node: usize) -> Result<u32> {
+    let vmms = processes_of(cluster.nodes()[node - 1].dir());
+    let is_beside = |pid: u32, vmm: &Found| {
+        status_field(pid, "PPid") == status_field(vmm.pid, "PPid")
+            && cgroup(pid, "pids").ok() == cgroup(vmm.pid, "pids").ok()
+    };
+    let mut swtpms =
+        pids().filter(|pid| status_field(*pid, "Name").is_some_and(|it| it == "swtpm"));
+    let found = swtpms.find(|pid| vmms.iter().any(|vmm| is_beside(*pid, vmm)));
+    found.context("no VMM has an swtpm beside it")
 }
 
 /// The VM leaves an adopted jail, and the unjailed VMM is adopted by an agent that jails.
