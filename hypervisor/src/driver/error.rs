@@ -76,6 +76,8 @@ pub enum VmmError {
     NoCdDrive,
     #[error("the CD drive holds one CD; attach other images as read-only disks")]
     SeveralCds,
+    #[error("a CD is a read-only ISO image; give format=raw,readonly")]
+    CdFormat,
     #[error("the VM's lease has expired, and its disks stay unlocked until the lease is renewed")]
     Unlocked,
     #[error("the VM's disks are not locked; lock them first")]
@@ -127,6 +129,7 @@ impl VmmError {
             | Self::FixedBus { .. }
             | Self::NoCdDrive
             | Self::SeveralCds
+            | Self::CdFormat
             | Self::Unlocked
             | Self::NotLocked
             | Self::HalfBack => Kind::Precondition,
@@ -186,6 +189,7 @@ fn machine_kind(error: &MachineError) -> Kind {
         ) => Kind::Precondition,
         MachineError::Tap(error) => io_kind(&error.kind().into()),
         MachineError::NoMac => Kind::Internal,
+        MachineError::E1000NeedsPc => Kind::Invalid,
         MachineError::SlotTaken { .. } => Kind::Precondition,
         MachineError::Disk(_) | MachineError::Boot(_) | MachineError::Ram(_) => Kind::Invalid,
         MachineError::SerialFile { source, .. } | MachineError::Host { source, .. } => {

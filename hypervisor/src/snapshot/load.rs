@@ -12,11 +12,11 @@ use bellwether_statefile::{Expect, Known, Sections, StateFile, StateFileError};
 use bellwether_types::{StateFileRef, VmId};
 
 use super::disk_unit::DiskState;
+use super::nic_unit::NicState;
 use super::unit::{UnitState, take, take_if_present};
 use super::{DevicesV1, DiskFilesV1, HardwareV1, MachineV1};
 use crate::devices::balloon::Balloon;
 use crate::devices::chipset::ChipsetState;
-use crate::devices::net::Net;
 use crate::devices::pci::PciHostV1;
 use crate::devices::ports::{Ports, TerminalV1};
 use crate::devices::power::AcpiPmV1;
@@ -26,9 +26,9 @@ use crate::devices::serial::SerialV1;
 use crate::devices::vsock::Vsock;
 use crate::devices::watchdog::WatchdogV1;
 use crate::kvm::KvmError;
+use crate::kvm::hyperv::HypervV1;
 use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::{VcpuStateV1, align_counters};
-use crate::layout::SLOT_NICS;
 use crate::machine::{Machine, MachineError};
 use crate::pc::Restore;
 
@@ -101,13 +101,15 @@ struct State {
     pc: Vec<Restore>,
     disks: Vec<DiskState>,
     rng: UnitState<Rng>,
-    nics: Vec<UnitState<Net>>,
+    nics: Vec<NicState>,
     ports: UnitState<Ports>,
     terminal: Option<TerminalV1>,
     balloon: UnitState<Balloon>,
     watchdog: Option<WatchdogV1>,
     vsock: Option<UnitState<Vsock>>,
     vcpus: Vec<VcpuStateV1>,
+    /// One for each vCPU, or none.
+    hyperv: Vec<HypervV1>,
     platform: PlatformStateV1,
 }
 
@@ -156,11 +158,16 @@ impl Machine {
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);
         let memory_us = begun.elapsed().as_micros() - checked_us;
         // KVM maps some pages when registers name them, and its wait for a damaged one would never end.
-        for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages) {
+        let hyperv_pages = state.hyperv.iter().flat_map(HypervV1::touched_pages);
+        for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages).chain(hyperv_pages) {
             memory.wait_page(address)?;
         }
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
         self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;
+        for (vcpu, hyperv) in self.vcpus.stopped().zip(&state.hyperv) {
+            vcpu.restore_hyperv(hyperv)?;
+            state.platform.clock_ns = state.platform.clock_ns.max(hyperv.clock_ns());
+        }
         self.vm.restore_platform(&state.platform)?;
         self.vm.irq.commit()?;
         let all_us = begun.elapsed().as_micros();
@@ -251,11 +258,14 @@ impl Machine {
         let balloon = self.balloon.take(&mut sections, None)?;
         let vsock = self.vsock.take_if_present(&mut sections)?;
         let nics = self.plugs.nics().into_iter();
-        let nics = nics.map(|nic| nic.take(&mut sections, Some(nic.number(SLOT_NICS))));
+        let nics = nics.map(|nic| nic.take(&mut sections));
         let nics = nics.collect::<Result<_, LoadError>>()?;
         let vcpus = (0..machine.vcpus as usize)
             .map(|index| take(&mut sections, Some(index)))
             .collect::<Result<_, LoadError>>()?;
+        let enlightened = if self.spec.options.hardware.hyperv { machine.vcpus } else { 0 };
+        let hyperv = (0..enlightened as usize).map(|index| take(&mut sections, Some(index)));
+        let hyperv = hyperv.collect::<Result<_, LoadError>>()?;
         let state = State {
             serial: take(&mut sections, None)?,
             acpi_pm: take(&mut sections, None)?,
@@ -278,6 +288,7 @@ impl Machine {
             balloon,
             vsock,
             vcpus,
+            hyperv,
         };
         sections.finish()?;
         Ok(state)
@@ -296,8 +307,8 @@ impl Machine {
         for (disk, state) in disks.iter().zip(&state.disks) {
             disk.make_way(state)?;
         }
-        for (nic, (transport, _)) in nics.iter().zip(&state.nics) {
-            nic.transport.make_way(transport)?;
+        for (nic, state) in nics.iter().zip(&state.nics) {
+            nic.make_way(state)?;
         }
         self.rng.transport.make_way(&state.rng.0)?;
         self.balloon.transport.make_way(&state.balloon.0)?;
@@ -312,7 +323,7 @@ impl Machine {
         self.ports.device.restore_terminal(&state.terminal.clone().unwrap_or_default());
         self.vsock.restore_if_present(state.vsock.as_ref())?;
         for (nic, state) in nics.iter().zip(&state.nics) {
-            nic.restore(state, Some(nic.number(SLOT_NICS)))?;
+            nic.restore(state)?;
         }
         match &state.watchdog {
             Some(state) => self.watchdog.restore(state)?,

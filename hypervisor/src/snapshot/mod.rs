@@ -7,6 +7,7 @@
 //! | `devices` | the attached disks and NICs, and the hotplug registers |
 //! | `disk-files` | inode, size and modification time of each disk file |
 //! | `vcpu.N` | one vCPU |
+//! | `hyperv.N` | its Hyper-V MSRs, if the VM has the enlightenments |
 //! | `platform` | interrupt controllers, timer, clock |
 //! | `serial`, `acpi-pm`, `pci-host`, `host-bridge`, `cmos`, `fw-cfg` | single-instance devices |
 //! | `hvc` | the console port of `virtio-console` |
@@ -22,6 +23,7 @@ mod disk_unit;
 mod disks;
 mod hardware;
 mod load;
+mod nic_unit;
 mod save;
 mod unit;
 
@@ -36,6 +38,7 @@ use crate::devices::pci::PlugPortsV1;
 use crate::devices::power::GeneralEventsV1;
 use crate::devices::saved::SavedForm;
 use crate::kvm::Capabilities;
+use crate::kvm::hyperv::HypervV1;
 use crate::kvm::platform::PlatformStateV1;
 use crate::kvm::vcpu_state::VcpuStateV1;
 use crate::units::Devices;
@@ -69,6 +72,11 @@ impl SavedForm for DevicesV1 {
 
 impl SavedForm for VcpuStateV1 {
     const KIND: &'static str = "vcpu";
+    const VERSION: u32 = 1;
+}
+
+impl SavedForm for HypervV1 {
+    const KIND: &'static str = "hyperv";
     const VERSION: u32 = 1;
 }
 

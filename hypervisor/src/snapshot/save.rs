@@ -28,7 +28,6 @@ use crate::devices::block::SyncError;
 use crate::devices::saved::{SavedError, encode};
 use crate::gate::Hold;
 use crate::kvm::KvmError;
-use crate::layout::SLOT_NICS;
 use crate::machine::Machine;
 use crate::precopy::{Spent, Warm};
 
@@ -243,11 +242,16 @@ impl Machine {
         sections.push(encode(None, &self.watchdog.save())?);
         sections.extend(self.vsock.save(None)?);
         for nic in self.plugs.nics() {
-            sections.extend(nic.save(Some(nic.number(SLOT_NICS)))?);
+            sections.extend(nic.save()?);
         }
         let vcpus = self.vcpus.map_stopped(|vcpu| vcpu.save(&self.vm.caps, &self.msrs))?;
         for (index, vcpu) in vcpus.iter().enumerate() {
             sections.push(encode(Some(index), vcpu)?);
+        }
+        if self.spec.options.hardware.hyperv {
+            for (index, vcpu) in self.vcpus.stopped().enumerate() {
+                sections.push(encode(Some(index), &vcpu.save_hyperv()?)?);
+            }
         }
         sections.push(encode(None, &self.vm.save_platform()?)?);
         Ok(sections)
