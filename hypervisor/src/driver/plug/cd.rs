@@ -1,5 +1,6 @@
 //! Inserts and ejects the CD. The drive is always there, so the guest is not asked and cannot refuse.
 
+use bellwether_types::DiskFormat;
 use bellwether_types::vm::{DiskBus, DiskSpec};
 
 use super::Change;
@@ -20,6 +21,9 @@ impl Change<'_> {
         let cd = cds.next();
         if cd.is_some() && !self.machine.spec.options.hardware.is_pc() {
             return Err(VmmError::NoCdDrive);
+        }
+        if cd.is_some_and(|cd| !cd.read_only || cd.format != DiskFormat::Raw) {
+            return Err(VmmError::CdFormat);
         }
         if cds.next().is_some() {
             return Err(VmmError::SeveralCds);
