@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
-use bellwether_types::vm::VmSpec;
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
 
 use super::{changed, named_disks, named_nics, on_off, order_in_words};
 use crate::checkpoint::Taken;
@@ -46,13 +46,17 @@ fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
 }
 
 fn disks(now: &VmSpec, then: &VmSpec) -> Vec<String> {
-    let named = |spec: &VmSpec| {
-        let disks = named_disks(&spec.disks).into_iter();
+    let named = |spec: &VmSpec, is_nvram: bool| {
+        let is_wanted = |disk: &DiskSpec| (disk.options.bus == DiskBus::Nvram) == is_nvram;
+        let disks = named_disks(&spec.disks).into_iter().filter(is_wanted);
         disks.map(|disk| (format!("disk {}", disk.path.display()), disk)).collect::<Vec<_>>()
     };
     let verbs =
         ["is detached; its file is kept", "is attached again, and reverted unless it is read-only"];
-    devices(&named(now), &named(then), verbs)
+    let of_nvram = ["is detached; its UEFI variables and TPM state are discarded", verbs[1]];
+    let mut lines = devices(&named(now, false), &named(then, false), verbs);
+    lines.extend(devices(&named(now, true), &named(then, true), of_nvram));
+    lines
 }
 
 fn nics(now: &Vm, then: &Vm) -> Vec<String> {
