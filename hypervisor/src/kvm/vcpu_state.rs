@@ -200,11 +200,12 @@ impl Vcpu {
     /// as the processor does whenever CR3 is loaded.
     fn write_sregs(&self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         let refused = self.refused(|| name_sregs(&state.sregs));
+        let sregs = sregs_to_restore(state);
         let Some(pdptrs) = state.pdptrs.filter(|_| caps.sregs2) else {
-            return self.fd.set_sregs(&state.sregs).map_err(|error| refused(error.into()));
+            return self.fd.set_sregs(&sregs).map_err(|error| refused(error.into()));
         };
         // A pending interrupt, which SREGS2 lacks, is in the events as well.
-        let sregs = with_pdptrs(&state.sregs, pdptrs);
+        let sregs = with_pdptrs(&sregs, pdptrs);
         ioctl::set_sregs2(&self.fd, &sregs).map_err(refused)
     }
 
@@ -261,6 +262,21 @@ impl Vcpu {
         tracing::warn!(vcpu, guest_khz, host_khz, "TSC frequency differs and cannot be scaled");
         Ok(())
     }
+}
+
+/// AMD-V keeps no busy flag in the task register; KVM adds one when the register is read. An emulated AMD-V aborts
+/// if a 32-bit guest gets it back. Intel's VMX requires the flag, but a guest never changes its CPU vendor.
+fn sregs_to_restore(state: &VcpuStateV1) -> kvm_sregs {
+    const TSS_BUSY: u8 = 2;
+    const CR0_PAGING: u64 = 1 << 31;
+    const EFER_LMA: u64 = 1 << 10;
+    let mut sregs = state.sregs;
+    let is_amd = |leaf: &kvm_cpuid_entry2| leaf.function == 0 && leaf.ebx.to_le_bytes() == *b"Auth";
+    if sregs.cr0 & CR0_PAGING != 0 && sregs.efer & EFER_LMA == 0 && state.cpuid.iter().any(is_amd) {
+        tracing::debug!("clearing the busy flag of the task register");
+        sregs.tr.type_ &= !TSS_BUSY;
+    }
+    sregs
 }
 
 fn name_sregs(sregs: &kvm_sregs) -> String {
