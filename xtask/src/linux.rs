@@ -41,13 +41,15 @@ use crate::{linux_pc, qemu, setup};
 ///   disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is migrated there with
 ///                    pre-copy, accepts a login, and shuts down
 ///
-/// Jobs for the machine type pc-1; each migrates its guest:
+/// Jobs for the machine type pc-1; all but netboot migrate their guest:
 ///   chipset          INTx, the ACPI PM timer, the RTC and SMBIOS
 ///   chipset-firmware the same through SeaBIOS and OVMF
 ///   uefi             a kernel boots through OVMF, and its boot entry survives a power cut
 ///   netboot          SeaBIOS with iPXE, and OVMF, boot from the network
 ///   cd-bios, cd-uefi GRUB's rescue CD and memtest86+ boot and take keys, checked by screenshot
+///   display          Linux's driver sets a mode, and its console takes typed text
 ///   input            the PS/2 keyboard and the USB tablet
+///   e1000            the driver's self-test, jumbo frames, TCP and hotplug
 ///   legacy           a 32-bit kernel without virtio drivers on SATA, a CD and e1000, with verified traffic
 ///   tpm, hyperv      the TPM's state, and the Hyper-V clock
 ///   installer        Debian's installer in a cluster, driven by a VNC client through `bell vm vnc`

@@ -9,14 +9,16 @@ use anyhow::{Context, Result};
 use crate::command::{cargo, root, run};
 use crate::{qemu, setup, web};
 
-pub const JOBS: [&str; 11] = [
+pub const JOBS: [&str; 13] = [
     "chipset",
     "chipset-firmware",
     "uefi",
     "netboot",
     "cd-bios",
     "cd-uefi",
+    "display",
     "input",
+    "e1000",
     "legacy",
     "tpm",
     "hyperv",

@@ -1,6 +1,7 @@
 //! `cargo xtask test` and `cargo xtask verify`: the test suites and the static checks.
 
 use std::num::NonZero;
+use std::process::Command;
 use std::time::Instant;
 use std::{fs, thread};
 
@@ -178,10 +179,18 @@ fn run_tests(extent: Extent) -> Result<()> {
         run_with(scope, &["--ignored"].into_iter().chain(names).collect::<Vec<_>>())?;
     }
     // Last, so that the summary which ends the output is that of the main run.
-    run_with(scope, if scope == Scope::All { &[] } else { &["--skip", WITH_SERVERS] })?;
+    let main_run =
+        || run_with(scope, if scope == Scope::All { &[] } else { &["--skip", WITH_SERVERS] });
+    match extent {
+        // The clusters wait for much of their time.
+        Extent::Standard => in_idle_time_of(main_run, || sim::seeds_and_scenarios(2_000))?,
+        _ => main_run()?,
+    }
     match extent {
         Extent::Quick | Extent::Servers => {}
-        Extent::Standard => run_standard_suites(kvm.is_ok())?,
+        // The lab needs a second build of the programs, and would add ten minutes.
+        Extent::Standard if kvm.is_ok() => {}
+        Extent::Standard => lab::standard_set()?,
         Extent::Full => run_slow_suites(kvm.is_ok())?,
     }
     let which = if kvm.is_ok() { "all tests" } else { "the tests that were run" };
@@ -189,16 +198,22 @@ fn run_tests(extent: Extent) -> Result<()> {
     Ok(())
 }
 
-fn run_standard_suites(has_kvm: bool) -> Result<()> {
-    sim::seeds_and_scenarios(2_000)?;
-    if has_kvm {
-        // The lab needs a second build of the programs, and would add ten minutes.
-        return Ok(());
-    }
-    let started = Instant::now();
-    lab::standard_set()?;
-    eprintln!("lab: {} s", started.elapsed().as_secs());
-    Ok(())
+/// Runs both, and gives the processes of `background` only the CPU time that nothing else wants.
+fn in_idle_time_of(
+    foreground: impl FnOnce() -> Result<()>,
+    background: impl FnOnce() -> Result<()> + Send,
+) -> Result<()> {
+    thread::scope(|scope| {
+        let idle = scope.spawn(|| {
+            // The scheduling policy belongs to a thread, and its children inherit it.
+            let thread = fs::read_link("/proc/thread-self").context("find this thread's ID")?;
+            let id = thread.file_name().unwrap_or_default();
+            run(Command::new("chrt").args(["--idle", "--pid", "0"]).arg(id))?;
+            background()
+        });
+        let result = foreground();
+        result.and(idle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 fn run_slow_suites(has_kvm: bool) -> Result<()> {

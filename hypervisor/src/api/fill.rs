@@ -62,11 +62,7 @@ async fn fetch(
     Ok(blocks)
 }
 
-async fn store(
-    service: &Service,
-    unit: &Arc<DiskUnit>,
-    blocks: Arc<Blocks>,
-) -> Result<(), Status> {
+async fn store(service: &Service, unit: &Arc<DiskUnit>, blocks: Arc<Blocks>) -> Result<(), Status> {
     loop {
         let gate = Arc::clone(&service.running_machine()?.gate);
         let (device, blocks) = (Arc::clone(&unit.device), Arc::clone(&blocks));

@@ -218,8 +218,9 @@ impl Machine {
     }
 
     fn check_memory(&self, file: &StateFile, path: &str) -> Result<(), LoadError> {
-        let total =
-            |regions: &[bellwether_statefile::MemoryRegion]| crate::layout::ram_bytes(regions) >> 20;
+        let total = |regions: &[bellwether_statefile::MemoryRegion]| {
+            crate::layout::ram_bytes(regions) >> 20
+        };
         let (theirs, ours) = (&file.header().regions, self.ram.regions());
         if *theirs == ours {
             return Ok(());
