@@ -88,6 +88,12 @@ const SLOW_TESTS: &str = "\
     | test(golden_scenarios_are_as_their_files_say) \
     | test(a_rotation_shuts_nobody_out_and_ends_after_the_faults) \
     | test(one_seed_is_one_run_bit_for_bit) \
+    | test(vms_never_run_twice_and_always_come_back) \
+    | test(/^under_any_faults_(the_version_rises|a_vm_with_a_tpm)/) \
+    | test(two_sites_never_run_a_vm_twice_and_come_to_rest) \
+    | test(backup::backups_stay_incremental_whatever_happens_to_the_vm) \
+    | test(firmware::a_qcow2_image_boots_as_a_disk_that_is_only_read) \
+    | test(the_quick_comparison_finds_what_the_complete_one_finds) \
     | test(torture::half_a_minute_of_torture)";
 
 /// In the names of the tests that need the programs of `cargo xtask setup --servers`.
