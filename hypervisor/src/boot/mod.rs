@@ -82,10 +82,6 @@ pub enum BootError {
     NotInstalled { what: &'static str, path: &'static str, package: &'static str },
     #[error("firmware {path} has the wrong size or content; reinstall the package `{package}`")]
     BadPackage { path: PathBuf, package: &'static str },
-    #[error(
-        "UEFI cannot boot from an e1000 NIC; add a virtio NIC, or take the network out of the boot order"
-    )]
-    NoNetworkDriver,
     #[error(transparent)]
     Variables(std::io::Error),
     #[error("write {what} to guest memory: {source}")]

@@ -5,7 +5,7 @@
 
 use bellwether_types::vm::{BootDevice, DiskBus, Firmware, Hardware, NicModel};
 
-use super::{BootError, bytes};
+use super::bytes;
 use crate::devices::block::{Disk, DiskError, SECTOR_BYTES};
 use crate::layout;
 use crate::units::Plugs;
@@ -40,13 +40,8 @@ impl Candidates {
 }
 
 /// The content of `bootorder`.
-pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Result<Vec<u8>, BootError> {
+pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Vec<u8> {
     let (order, is_uefi) = (hardware.boot_devices(), hardware.firmware == Firmware::Uefi);
-    let has = |model| candidates.nics.iter().any(|nic| nic.0 == model);
-    let has_only_e1000 = has(NicModel::E1000) && !has(NicModel::Virtio);
-    if is_uefi && order.contains(&BootDevice::Network) && has_only_e1000 {
-        return Err(BootError::NoNetworkDriver);
-    }
     let paths_of = |device: &BootDevice| paths(hardware, candidates, *device);
     let mut lines: Vec<_> = order.iter().flat_map(paths_of).collect();
     if !hardware.boot_order.is_empty() && !is_uefi {
@@ -56,7 +51,7 @@ pub fn encode(hardware: &Hardware, candidates: &Candidates) -> Result<Vec<u8>, B
             lines.extend(paths_of(&BootDevice::Disk));
         }
     }
-    Ok((lines.join("\n") + "\0").into_bytes())
+    (lines.join("\n") + "\0").into_bytes()
 }
 
 fn paths(hardware: &Hardware, candidates: &Candidates, device: BootDevice) -> Vec<String> {
@@ -119,17 +114,17 @@ mod tests {
         Hardware { machine, firmware, boot_order, ..Default::default() }
     }
 
-    fn lines(hardware: &Hardware, nic: NicModel) -> Result<Vec<String>, BootError> {
+    fn lines(hardware: &Hardware) -> Vec<String> {
         let disks = vec![(DiskBus::Sata, 15), (DiskBus::Virtio, 8)];
-        let file = encode(hardware, &Candidates { disks, nics: vec![(nic, 1)] })?;
+        let file = encode(hardware, &Candidates { disks, nics: vec![(NicModel::Virtio, 1)] });
         let text = String::from_utf8(file).unwrap().replace(ROOT, "");
-        Ok(text.strip_suffix('\0').unwrap().lines().map(String::from).collect())
+        text.strip_suffix('\0').unwrap().lines().map(String::from).collect()
     }
 
     #[test]
     fn virt_1_names_the_slots_of_its_disks() {
         let disks = vec![(DiskBus::Virtio, 15), (DiskBus::Virtio, 0)];
-        let file = encode(&Hardware::default(), &Candidates { disks, nics: vec![] }).unwrap();
+        let file = encode(&Hardware::default(), &Candidates { disks, nics: vec![] });
         assert_eq!(file, b"/pci@i0cf8/disk@10\n/pci@i0cf8/disk@1\0");
     }
 
@@ -138,17 +133,10 @@ mod tests {
         let (sata, virtio) = ("/pci8086,2922@1,1/drive@10/disk@0", "/scsi@a/disk@0,0");
         let (cd, nic) = ("/pci8086,2922@1,1/drive@0/disk@0", "/ethernet@13");
         let order = [BootDevice::Network, BootDevice::Cdrom];
-        let of = |firmware, order| lines(&pc(firmware, order), NicModel::Virtio).unwrap();
+        let of = |firmware, order| lines(&pc(firmware, order));
         assert_eq!(of(Firmware::Bios, &[]), [sata, virtio, cd]);
         assert_eq!(of(Firmware::Bios, &order), [nic, cd, "HALT", sata, virtio]);
         assert_eq!(of(Firmware::Uefi, &order), [nic, cd]);
-    }
-
-    #[test]
-    fn uefi_cannot_boot_from_an_e1000() {
-        let boot = |firmware| lines(&pc(firmware, &[BootDevice::Network]), NicModel::E1000);
-        assert!(boot(Firmware::Bios).is_ok());
-        assert!(boot(Firmware::Uefi).unwrap_err().to_string().contains("virtio NIC"));
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Machine {
         let hardware = self.spec.options.hardware.clone();
         let needs_order = self.load_firmware(given)?;
         let candidates = boot::order::Candidates::of(&self.plugs, hardware.firmware)?;
-        let boot_order = needs_order.then_some(boot::order::encode(&hardware, &candidates)?);
+        let boot_order = needs_order.then(|| boot::order::encode(&hardware, &candidates));
         let roms = boot::roms::needed(&hardware, &candidates.nics)?.into_iter();
         let oem_strings = self.spec.options.oem_strings.clone();
         let described =

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site};
+use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
 use bellwether_cluster_tests::wait::wait_until;
 use bellwether_cluster_tests::{Cases, Options};
 use bellwether_proto::v1;
@@ -26,6 +27,57 @@ async fn a_pc_keeps_its_nvram_and_refers_to_its_cd() -> Result<()> {
     cases.run("copies of a UEFI VM", copies(&site)).await;
     cases.finish()?;
     site.finish().await
+}
+
+#[tokio::test]
+async fn the_nvram_of_a_running_pc_follows_it_through_time_and_to_another_site() -> Result<()> {
+    let pair = Pair::small().await?;
+    let (east, west) = (&pair.sites[EAST], &pair.sites[WEST]);
+    let kernel = east.cluster.binaries().guest.display().to_string();
+    let hardware = "--memory 64M --disk size=4M --tpm --display vga";
+    east.bell(&format!("vm create desk {hardware} --kernel {kernel}")).await?;
+    let mark = async |site: &Site, bytes: &[u8]| {
+        let file = fs::File::options().write(true).open(nvram(site, "desk").await?)?;
+        anyhow::Ok(file.write_all_at(bytes, 0)?)
+    };
+    let has_mark = async |site: &Site, vm: &str, after: &str| {
+        site.cluster.admin().settled(vm, &["running"], SOON).await?;
+        let bytes = fs::read(nvram(site, vm).await?)?;
+        ensure!(bytes.starts_with(MARK), "the UEFI variables are lost after {after}");
+        anyhow::Ok(())
+    };
+    mark(east, MARK).await?;
+    east.bell("vm start desk").await?;
+
+    east.bell("vm checkpoint create desk --name before").await?;
+    east.bell("vm stop desk --yes").await?;
+    mark(east, b"another entry").await?;
+    east.bell("vm checkpoint restore desk before --yes").await?;
+    has_mark(east, "desk", "a checkpoint restore").await?;
+    east.bell("vm checkpoint delete desk before --yes").await?;
+
+    east.add_repository("main", &east.repository()).await?;
+    east.back_up("desk").await?;
+    east.bell("backup restore desk --latest --as back --start").await?;
+    east.cluster.admin().settled("back", &["running"], SOON).await?;
+    let copy = nvram(east, "back").await?;
+    let is_filled = || fs::read(&copy).is_ok_and(|bytes| bytes.starts_with(MARK));
+    wait_until("the instant restore to fill the NVRAM", SOON, is_filled).await?;
+
+    let other = east.cluster.root().join("other");
+    fs::create_dir(&other)?;
+    east.bell(&format!("storage add other --path {}", other.display())).await?;
+    east.bell("vm disk move desk --all --to other").await?;
+    has_mark(east, "desk", "a disk move").await?;
+
+    west.bell("site set east --map-storage other=default").await?;
+    pair.enable("desk").await?;
+    east.bell("dr switchover desk --to west").await?;
+    has_mark(west, "desk", "a switchover").await?;
+    pair.caught_up(EAST, "desk").await?;
+    east.bell("dr failover desk --yes").await?;
+    has_mark(east, "desk", "a failover").await?;
+    pair.finish()
 }
 
 async fn disk_on(site: &Site, vm: &str, bus: &str) -> Result<Option<PathBuf>> {

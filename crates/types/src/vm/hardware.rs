@@ -154,6 +154,16 @@ impl VmSpec {
         if let Some(at) = (1..order.len()).find(|at| order[..*at].contains(&order[*at])) {
             return Err(format!("the boot order has `{}` twice; give it once", order[at]));
         }
+        let has = |model| self.nics.iter().any(|nic| nic.options.model == model);
+        if hardware.firmware == Firmware::Uefi
+            && order.contains(&BootDevice::Network)
+            && has(NicModel::E1000)
+            && !has(NicModel::Virtio)
+        {
+            return Err("UEFI cannot boot from an e1000 NIC; add a virtio NIC, or take the \
+                        network out of the boot order"
+                .into());
+        }
         let count = |bus| self.disks.iter().filter(|disk| disk.options.bus == bus).count();
         if count(DiskBus::Cdrom) > 1 {
             return Err("the CD drive holds one CD; attach other images as read-only disks".into());
@@ -218,6 +228,10 @@ mod tests {
         assert!(refusal(VmSpec { kernel: Some("/k".into()), ..uefi }).contains("omit the kernel"));
         let boot_order = vec![BootDevice::Disk, BootDevice::Network, BootDevice::Disk];
         assert!(refusal(spec(Hardware { boot_order, ..pc() }, &[])).contains("`disk` twice"));
+        let boot_order = vec![BootDevice::Network];
+        let mut diskless = spec(Hardware { firmware: Firmware::Uefi, boot_order, ..pc() }, &[]);
+        diskless.nics.push("bridge=br0,model=e1000,mac=02:00:00:00:00:01".parse().unwrap());
+        assert!(refusal(diskless).contains("add a virtio NIC"));
         let cds = ["path=/a,format=raw,bus=cdrom", "path=/b,format=raw,bus=cdrom"];
         assert!(refusal(spec(pc(), &cds)).contains("one CD"));
         let mut writable = spec(pc(), &cds[..1]);

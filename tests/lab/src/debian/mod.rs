@@ -45,10 +45,14 @@ pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> 
     let imported = bell_within(lab, STORAGE, &import, IMPORT_TIMEOUT)?;
     lab.note(imported.trim());
     let disk = format!("path=/srv/bellwether/{name}.raw,format=raw");
-    let mut hardware = vec!["--memory", "256M", "--disk", &disk, "--nic", "bridge=br0"];
-    if variant == Variant::Uefi {
-        hardware.extend(["--firmware", "uefi", "--display", "vga", "--tpm"]);
-    }
+    let mut hardware = vec!["--disk", &disk, "--nic", "bridge=br0"];
+    hardware.extend(match variant {
+        // GRUB runs out of memory under OVMF with 256 MiB.
+        Variant::Uefi => {
+            &["--memory", "448M", "--firmware", "uefi", "--display", "vga", "--tpm"][..]
+        }
+        _ => &["--memory", "256M"],
+    });
     let made =
         bell_json(lab, &from, &[&["vm", "create", name, "--start"][..], &hardware].concat())?;
     let id = made["vm"]["id"].as_str().context("`bell vm create` printed no id")?;
