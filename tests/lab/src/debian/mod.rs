@@ -49,7 +49,7 @@ pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> 
     hardware.extend(match variant {
         // GRUB runs out of memory under OVMF with 256 MiB.
         Variant::Uefi => {
-            &["--memory", "448M", "--firmware", "uefi", "--display", "vga", "--tpm"][..]
+            &["--memory", "416M", "--firmware", "uefi", "--display", "vga", "--tpm"][..]
         }
         _ => &["--memory", "256M"],
     });
