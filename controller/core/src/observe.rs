@@ -182,49 +182,44 @@ impl Observed {
 
 impl Doubts {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
-        let lives: BTreeSet<(VmId, Epoch)> = report
-            .vms
-            .iter()
-            .filter(|seen| matches!(life(seen.state), Seen::Alive | Seen::Unsure))
-            .map(|seen| (seen.vm, seen.epoch))
-            .collect();
-        let runs = state.vms_of(node).filter_map(|vm| Some((vm.id, vm.place.runner()?)));
-        let missing = runs
-            .filter(|(_, runner)| runner.boot_id == report.boot_id)
-            .filter(|(vm, runner)| !lives.contains(&(*vm, runner.epoch)));
-        let surplus = report.vms.iter().map(|seen| (seen.vm, seen.epoch));
-        Self {
-            missing: missing.map(|(vm, _)| vm).collect(),
-            surplus: surplus.filter(|(vm, epoch)| !is_expected(state, node, *vm, *epoch)).collect(),
-            held: report.vms.iter().filter_map(|seen| held(node, seen, state)).collect(),
-            asked: report
-                .vms
-                .iter()
-                .filter(|seen| is_asked_otherwise(node, seen, state))
-                .map(|seen| seen.vm)
-                .collect(),
+        let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
+        // Every running VM is reported twice a second, so one that is in order is looked up only once.
+        for seen in &report.vms {
+            let Some(vm) = state.vms.get(&seen.vm).filter(|vm| is_runner(node, seen, vm)) else {
+                if !is_expected(state, node, seen.vm, seen.epoch) {
+                    doubts.surplus.insert((seen.vm, seen.epoch));
+                }
+                continue;
+            };
+            if matches!(life(seen.state), Seen::Alive | Seen::Unsure) {
+                alive.push(vm.id);
+            }
+            if vm.task.is_none() {
+                doubts.held.extend(held(seen, vm));
+                doubts.asked.extend(is_asked_otherwise(seen, vm).then_some(vm.id));
+            }
         }
+        alive.sort_unstable();
+        let is_of_this_boot = |id: &VmId| {
+            let runner = state.vms.get(id).and_then(|vm| vm.place.runner());
+            runner.is_some_and(|runner| runner.boot_id == report.boot_id)
+        };
+        let unreported = state.index.runs(node).filter(|id| alive.binary_search(id).is_err());
+        Self { missing: unreported.filter(is_of_this_boot).collect(), ..doubts }
     }
 }
 
-/// The VM that is reported, if this is its runner and no task works on it.
-fn settled<'a>(node: NodeId, seen: &VmReport, state: &'a State) -> Option<&'a Vm> {
-    let vm = state.vms.get(&seen.vm).filter(|vm| vm.task.is_none())?;
-    let runner = vm.place.runner()?;
-    (runner.node == node && runner.epoch == seen.epoch).then_some(vm)
+fn is_runner(node: NodeId, seen: &VmReport, vm: &Vm) -> bool {
+    vm.place.runner().is_some_and(|runner| runner.node == node && runner.epoch == seen.epoch)
 }
 
-fn is_asked_otherwise(node: NodeId, seen: &VmReport, state: &State) -> bool {
-    let Some(balloon) = seen.balloon.filter(|_| life(seen.state) == Seen::Alive) else {
-        return false;
-    };
-    let vm = settled(node, seen, state);
-    vm.is_some_and(|vm| vm.spec.asked_back_mib() << 20 != balloon.target)
+fn is_asked_otherwise(seen: &VmReport, vm: &Vm) -> bool {
+    let balloon = seen.balloon.filter(|_| life(seen.state) == Seen::Alive);
+    balloon.is_some_and(|balloon| vm.spec.asked_back_mib() << 20 != balloon.target)
 }
 
 /// Why a guest is held, if that is news. What its administrator or its lease does, is none.
-fn held(node: NodeId, seen: &VmReport, state: &State) -> Option<(VmId, Option<String>)> {
-    let vm = settled(node, seen, state)?;
+fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
     let now = match seen.state {
         VmState::Paused if !matches!(seen.reason.as_str(), "" | "administrator" | "lease") => {
             Some(seen.reason.clone())

@@ -565,6 +565,10 @@ impl State {
         self.index.load(node).copied().unwrap_or_default()
     }
 
+    pub fn active_task_count(&self) -> usize {
+        self.index.active_tasks().len()
+    }
+
     /// Tasks that have not ended.
     pub fn active_tasks(&self) -> impl Iterator<Item = &Task> {
         self.index.active_tasks().filter_map(|id| self.tasks.get(&id))

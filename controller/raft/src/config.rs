@@ -109,7 +109,7 @@ impl Default for Timers {
 /// How much things may be.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// A snapshot is taken every so many entries.
+    /// A snapshot is taken every so many entries. A cluster with more VMs than that skips some.
     pub snapshot_entries: u64,
     /// So many entries stay in the log although a snapshot covers them, for followers that lag a little.
     pub kept_entries: u64,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -43,6 +44,7 @@ pub struct RaftHandle {
     pub(crate) raft: openraft::Raft<TypeConfig, StateMachine>,
     store: Store,
     view: watch::Receiver<StateView>,
+    is_snapshot_requested: Arc<AtomicBool>,
     pub(crate) config: Arc<RaftConfig>,
 }
 
@@ -78,7 +80,7 @@ impl RaftHandle {
             Ok(machine) => machine,
             Err(error) => return Err(give_up(&store, error.into()).await),
         };
-        let view = machine.watch();
+        let (view, is_snapshot_requested) = (machine.watch(), machine.snapshot_request());
         let (timers, limits) = (config.timers.clone(), config.limits.clone());
         let (id, connector) = (config.node_id, Arc::new(connector));
         let network = NetworkFactory::new(id, connector, timers, limits, store.versions());
@@ -88,7 +90,7 @@ impl RaftHandle {
         match started {
             Ok(raft) => {
                 directory.get_or_init(|| raft.metrics());
-                Ok(Self { raft, store, view, config: Arc::new(config) })
+                Ok(Self { raft, store, view, is_snapshot_requested, config: Arc::new(config) })
             }
             Err(fatal) => Err(give_up(&store, StartError::Raft(fatal_text(&fatal))).await),
         }
@@ -253,6 +255,7 @@ impl RaftHandle {
 
     /// Takes a snapshot now, without waiting for it.
     pub async fn trigger_snapshot(&self) -> Result<(), String> {
+        self.is_snapshot_requested.store(true, Ordering::Relaxed);
         self.raft.trigger().snapshot().await.map_err(|fatal| fatal_text(&fatal))
     }
 

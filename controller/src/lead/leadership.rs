@@ -13,6 +13,7 @@ use bellwether_types::TaskId;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::orders::{self, Orders};
+use super::pace;
 use crate::controller::Controller;
 
 /// So many commands of a round are proposed at the same time.
@@ -60,7 +61,9 @@ impl Leader for Leadership {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
         states.mark_unchanged();
+        let next_look = tokio::time::Instant::now() + pace::between_looks(&self.controller.state());
         async move {
+            pace::wait_until(next_look).await;
             tokio::select! {
                 _ = states.changed() => {}
                 _ = reports.changed() => {}

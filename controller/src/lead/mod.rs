@@ -15,6 +15,7 @@ mod membership;
 pub mod networks;
 pub mod orders;
 pub mod owner_probe;
+mod pace;
 mod policies;
 pub mod power;
 mod restores;
@@ -31,6 +32,7 @@ use bellwether_core::reconcile::{Stray, strays};
 use bellwether_raft::Stopped;
 use bellwether_types::TaskId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use self::background_jobs::BackgroundJobs;
 use self::leadership::Leadership;
@@ -139,7 +141,9 @@ impl Leader {
         background.spawn(crate::notify::keep(Arc::clone(&self.controller)));
         background.spawn(identities::keep(Arc::clone(&self.controller)));
         background.spawn(certificates::watch(Arc::clone(&self.controller)));
+        let term = self.leadership.term;
         while self.leadership.still_leads() {
+            let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
             states.mark_unchanged();
             reports.mark_unchanged();
             // A site that was down may have been replaced, so it must not plan before it has recorded that.
@@ -155,9 +159,13 @@ impl Leader {
             tokio::select! {
                 _ = states.changed() => {}
                 _ = reports.changed() => {}
-                _ = status.changed() => {}
+                _ = status.wait_for(|it| !it.is_leader() || it.term != term) => return,
                 _ = tick.tick() => {}
                 Some(done) = self.executors.join_next() => self.ended(done),
+            }
+            pace::wait_until(next_round).await;
+            while let Some(done) = self.executors.try_join_next() {
+                self.ended(done);
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Sends each node the networks and firewall rules that it should have: when they change, and periodically, which
 //! repairs whatever a node has lost.
 
+mod cache;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,11 +12,13 @@ use bellwether_core::profile::Attachment;
 use bellwether_core::{Node, State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_networks_client::HostNetworksClient;
+use bellwether_raft::StateView;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::{BootId, NodeId};
 use tokio::time::Instant;
 use tonic::Status;
 
+use self::cache::{Computed, Freshness};
 use super::background_jobs::BackgroundJobs;
 use super::orders::within;
 use crate::controller::Controller;
@@ -47,8 +51,7 @@ struct Sent {
 /// Saves computing and sending the same configuration twice, as in a failover of many VMs.
 #[derive(Default)]
 pub struct NetworkCache {
-    /// With the index of the log entry that it is based on.
-    desired: Mutex<(u64, Arc<Desired>)>,
+    computed: Mutex<Computed>,
     /// Each is locked during a call to its node.
     sent: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Sent>>>>>,
 }
@@ -58,14 +61,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl NetworkCache {
-    /// The result stays the same `Arc` for as long as nothing in it changes.
-    fn desired(&self, state: &State, index: u64) -> Arc<Desired> {
-        let mut cached = lock(&self.desired);
-        if cached.0 < index {
-            let new = Some(Desired::of(state)).filter(|new| *new != *cached.1);
-            *cached = (index, new.map_or_else(|| Arc::clone(&cached.1), Arc::new));
-        }
-        Arc::clone(&cached.1)
+    /// The configuration, with the term and the index of the log entry that it is based on.
+    fn desired(&self, view: &StateView, freshness: Freshness) -> (Arc<Desired>, (u64, u64)) {
+        let at = view.last_applied.map_or((0, 0), |at| (at.term, at.index));
+        let mut computed = lock(&self.computed);
+        computed.refresh(&view.state, at, freshness);
+        (Arc::clone(&computed.desired), computed.at)
+    }
+
+    fn refresh(&self, view: &StateView) {
+        self.desired(view, Freshness::Current);
     }
 
     /// Makes the next [`configure`] of each node ask it.
@@ -79,10 +84,13 @@ pub async fn keep(controller: Arc<Controller>) {
     let mut jobs = BackgroundJobs::default();
     loop {
         let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
+        if !nodes.is_empty() {
+            controller.networks.refresh(&controller.raft.view());
+        }
         jobs.run(nodes, |node| {
             let controller = Arc::clone(&controller);
             async move {
-                if !configure(&controller, node).await.problem.is_empty() {
+                if !configure(&controller, node, Freshness::Cached).await.problem.is_empty() {
                     // Asking a busy node again at once would keep it busy.
                     tokio::time::sleep(lease(&controller)).await;
                 }
@@ -109,9 +117,9 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes.values().filter(|node| node.is_online() && node.capabilities.contains(NETWORKS))
 }
 
-/// Sends a node its current configuration unless it has it, and returns the node's status.
-pub async fn configure(controller: &Controller, id: NodeId) -> v1::NetworkStatus {
-    let status = send(controller, id).await.unwrap_or_else(|status| v1::NetworkStatus {
+/// Sends a node its configuration unless it has it, and returns the node's status.
+async fn configure(controller: &Controller, id: NodeId, freshness: Freshness) -> v1::NetworkStatus {
+    let status = send(controller, id, freshness).await.unwrap_or_else(|status| v1::NetworkStatus {
         problem: format!("cannot configure its networks: {}", status.message()),
         unfiltered: true,
         ..Default::default()
@@ -127,15 +135,18 @@ pub async fn configure(controller: &Controller, id: NodeId) -> v1::NetworkStatus
     status
 }
 
-async fn send(controller: &Controller, id: NodeId) -> Result<v1::NetworkStatus, Status> {
+async fn send(
+    controller: &Controller,
+    id: NodeId,
+    freshness: Freshness,
+) -> Result<v1::NetworkStatus, Status> {
     let turn = Arc::clone(lock(&controller.networks.sent).entry(id).or_default());
     let mut sent = turn.lock().await;
     let (channel, config, desired, boot) = {
         let view = controller.raft.view();
         let node =
             view.state.nodes.get(&id).ok_or_else(|| Status::not_found("the node was removed"))?;
-        let (term, index) = view.last_applied.map_or((0, 0), |at| (at.term, at.index));
-        let desired = controller.networks.desired(&view.state, index);
+        let (desired, (term, index)) = controller.networks.desired(&view, freshness);
         if let Some(sent) =
             sent.as_ref().filter(|sent| sent.is_current(node, &desired, lease(controller)))
         {
@@ -161,7 +172,9 @@ async fn send(controller: &Controller, id: NodeId) -> Result<v1::NetworkStatus, 
 /// Configures all nodes now. What fails is in the inventory, and is repeated later.
 pub async fn configure_all(controller: &Controller) {
     let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
-    futures::future::join_all(nodes.into_iter().map(|node| configure(controller, node))).await;
+    controller.networks.refresh(&controller.raft.view());
+    let all = nodes.into_iter().map(|node| configure(controller, node, Freshness::Cached));
+    futures::future::join_all(all).await;
 }
 
 /// Sets a node up for a VM that is about to get NICs there. Fails if the VM would run without its firewall.
@@ -169,7 +182,7 @@ pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Resu
     if !controller.state().needs_networks(vm) {
         return Ok(());
     }
-    let status = configure(controller, node).await;
+    let status = configure(controller, node, Freshness::For(vm.id, node)).await;
     match status.unfiltered && !filters(&controller.state(), vm).is_empty() {
         true => Err(format!("cannot apply the VM's firewall rules: {}", status.problem)),
         false => Ok(()),
@@ -177,12 +190,11 @@ pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Resu
 }
 
 impl Desired {
-    fn of(state: &State) -> Self {
+    fn of(state: &State, filters: Vec<v1::NicFilter>) -> Self {
         let networks = state.catalog.networks.iter();
         let overlays = networks.filter_map(|(name, it)| Some((name, it.overlay.as_ref()?)));
         let overlays: Vec<_> =
             overlays.map(|(name, it)| (overlay(state, name, it), it.clone())).collect();
-        let filters: Vec<_> = state.vms.values().flat_map(|vm| filters(state, vm)).collect();
         if overlays.is_empty() && filters.is_empty() {
             return Self::default();
         }

@@ -339,7 +339,7 @@ impl Index {
         self.sealed.iter().copied()
     }
 
-    pub(crate) fn active_tasks(&self) -> impl Iterator<Item = TaskId> {
+    pub(crate) fn active_tasks(&self) -> impl ExactSizeIterator<Item = TaskId> {
         self.active.iter().copied()
     }
 }

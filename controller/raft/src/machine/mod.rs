@@ -7,6 +7,7 @@ mod replica;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bellwether_core::command::Change;
 use bellwether_core::{Command, Outcome, State};
@@ -22,6 +23,8 @@ use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembersh
 
 /// So many entries are applied between two publications at most.
 const PUBLISH_ENTRIES: usize = 1024;
+/// Bounds what a restart replays, and what is purged at once.
+const SNAPSHOT_GAP_MAX: u64 = 50_000;
 
 /// A consistent state, and the place in the log that it is the state of.
 #[derive(Clone, Debug, Default)]
@@ -61,6 +64,9 @@ pub struct StateMachine {
     membership: StoredMembership,
     changes: u64,
     view: watch::Sender<StateView>,
+    /// The index of the last snapshot.
+    snapshot_index: u64,
+    is_snapshot_requested: Arc<AtomicBool>,
 }
 
 /// An entry whose turn has come, and who waits for it.
@@ -78,6 +84,8 @@ impl StateMachine {
             membership: StoredMembership::default(),
             changes: 0,
             view: watch::Sender::new(StateView::default()),
+            snapshot_index: 0,
+            is_snapshot_requested: Arc::default(),
             store,
         };
         if let Some(snapshot) = machine.store.read_snapshot().await? {
@@ -92,9 +100,26 @@ impl StateMachine {
         self.view.subscribe()
     }
 
+    /// While this flag is set, the next snapshot is not put off.
+    pub(crate) fn snapshot_request(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_snapshot_requested)
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.applied.map_or(0, |id| id.index)
+    }
+
+    /// A snapshot encodes every VM. With at least one entry per VM between two of them, their cost per entry does not
+    /// grow with the cluster.
+    fn is_snapshot_worthwhile(&self) -> bool {
+        let gap = (self.replica.front().vms.len() as u64).min(SNAPSHOT_GAP_MAX);
+        self.applied_index() >= self.snapshot_index + gap
+    }
+
     fn replace(&mut self, meta: &SnapshotMeta, state: State) {
         self.replica = Replica::new(state);
         self.applied = meta.last_log_id;
+        self.snapshot_index = self.applied_index();
         self.membership = meta.last_membership.clone();
         self.publish();
     }
@@ -200,7 +225,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
+    /// After a refusal, openraft asks again when another `snapshot_entries` are committed.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        let is_requested = self.is_snapshot_requested.swap(false, Ordering::Relaxed);
+        match force || is_requested || self.is_snapshot_worthwhile() {
+            true => Some(self.get_snapshot_builder().await),
+            false => None,
+        }
+    }
+
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        self.snapshot_index = self.applied_index();
         let last_membership = self.membership.clone();
         SnapshotBuilder {
             store: self.store.clone(),
@@ -224,5 +259,37 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         Ok(self.store.read_snapshot().await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::Vm;
+    use bellwether_proto::v1;
+    use bellwether_types::{VmId, VmRules};
+
+    use super::*;
+    use crate::testing::{log_id, open_store};
+
+    fn state_with(vms: u64) -> State {
+        let (name, kernel) = ("web".into(), "/k".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let vm = Vm::new(VmId::MIN, spec.try_into().unwrap(), VmRules::default(), 0);
+        let id = |number: u64| format!("00000000-0000-0000-0000-{number:012}").parse().unwrap();
+        State { vms: (0..vms).map(|number| (id(number), vm.clone())).collect(), ..State::default() }
+    }
+
+    #[tokio::test]
+    async fn snapshots_are_one_entry_per_vm_apart_unless_one_is_requested() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut machine = StateMachine::load(open_store(dir.path())).await.unwrap();
+        machine.replica = Replica::new(state_with(250));
+        let mut taken = Vec::new();
+        for index in (100..=1_000).step_by(100) {
+            machine.applied = Some(log_id(1, index));
+            machine.snapshot_request().store(index == 700, Ordering::Relaxed);
+            taken.extend(machine.try_create_snapshot_builder(false).await.map(|_| index));
+        }
+        assert_eq!(taken, [300, 600, 700, 1_000]);
     }
 }

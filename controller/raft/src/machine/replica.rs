@@ -1,29 +1,51 @@
 //! Applies commands without copying the state.
 //!
-//! A published state is shared with readers, so it cannot be changed in place, and copying the
-//! state of a large cluster for every batch would cost more than applying the batch. Two copies
-//! take turns: while one is published, the next batch is applied to the other, after the commands
-//! that it missed. `apply` is deterministic, so both are always the same. A copy is made only when
-//! a reader still holds the older one, or when it has missed too much.
+//! A published state is shared with readers, so it cannot be changed in place, and copying the state of a large
+//! cluster costs as much as thousands of commands. So copies take turns: while one is published, the next batch is
+//! applied to a spare, after the commands that it missed. `apply` is deterministic, so all copies are the same.
+//!
+//! One spare is enough until a reader holds it. Then another is made, and both stay in use for as long as readers are
+//! that slow. Without this, a busy controller would copy all VMs whenever a reader is preempted.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bellwether_core::{Command, Outcome, State};
 
-/// A copy that has missed more commands than this is dropped; cloning is cheaper then.
-const MISSED_COMMANDS: usize = 4096;
+/// A spare may miss this many commands, or one for each VM. Beyond that, a new copy is cheaper.
+const MISSED_COMMANDS_MIN: usize = 4096;
+const SPARES_MAX: usize = 3;
+/// A spare is dropped after it was not needed for this many times the commands that it may miss.
+const SURPLUS_FACTOR: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Replica {
     front: Arc<State>,
-    back: Option<Arc<State>>,
-    /// What `front` has applied and `back` has not.
-    missed: Vec<Command>,
+    /// The oldest first.
+    spares: VecDeque<Spare>,
+    /// How many commands were applied since fewer than two spares were free.
+    surplus_commands: usize,
+    #[cfg(test)]
+    copies_made: usize,
+}
+
+/// A state that was published earlier.
+struct Spare {
+    state: Arc<State>,
+    missed: Vec<Arc<Vec<Command>>>,
+    missed_commands: usize,
+}
+
+impl Spare {
+    /// It is no longer published, so it gets no new readers.
+    fn is_free(&self) -> bool {
+        Arc::strong_count(&self.state) == 1
+    }
 }
 
 impl Replica {
     pub fn new(state: State) -> Self {
-        Self { front: Arc::new(state), back: None, missed: Vec::new() }
+        Self { front: Arc::new(state), ..Self::default() }
     }
 
     /// The published state.
@@ -36,30 +58,54 @@ impl Replica {
         if commands.is_empty() {
             return Vec::new();
         }
-        let mut next = self.take_back();
-        // `take_back` hands out a copy that nobody else has, so this never clones.
+        let missed_max = MISSED_COMMANDS_MIN.max(self.front.vms.len());
+        self.drop_surplus(commands.len(), missed_max * SURPLUS_FACTOR);
+        let mut next = self.take_spare().unwrap_or_else(|| self.copy());
+        // Nobody else has `next`, so this never clones.
         let state = Arc::make_mut(&mut next);
         let outcomes = commands.iter().map(|command| state.apply(command.clone())).collect();
-        self.missed = commands;
-        self.back = Some(std::mem::replace(&mut self.front, next));
-        if self.missed.len() > MISSED_COMMANDS {
-            self.back = None;
+
+        let state = std::mem::replace(&mut self.front, next);
+        self.spares.push_back(Spare { state, missed: Vec::new(), missed_commands: 0 });
+        let commands = Arc::new(commands);
+        for spare in &mut self.spares {
+            spare.missed.push(Arc::clone(&commands));
+            spare.missed_commands += commands.len();
+        }
+        self.spares.retain(|spare| spare.missed_commands <= missed_max);
+        if self.spares.len() > SPARES_MAX {
+            self.spares.pop_front();
         }
         outcomes
     }
 
-    /// An unshared state that equals the front.
-    fn take_back(&mut self) -> Arc<State> {
-        let missed = std::mem::take(&mut self.missed);
-        if let Some(mut back) = self.back.take()
-            && let Some(state) = Arc::get_mut(&mut back)
+    /// Brings the oldest free spare up to date. Taking the oldest keeps each of them close to the front.
+    fn take_spare(&mut self) -> Option<Arc<State>> {
+        let position = self.spares.iter().position(Spare::is_free)?;
+        let Spare { state: mut spare, missed, .. } = self.spares.remove(position)?;
+        let state = Arc::get_mut(&mut spare)?;
+        for command in missed.iter().flat_map(|batch| batch.iter()) {
+            state.apply(command.clone());
+        }
+        Some(spare)
+    }
+
+    fn copy(&mut self) -> Arc<State> {
+        #[cfg(test)]
         {
-            for command in missed {
-                state.apply(command);
-            }
-            return back;
+            self.copies_made += 1;
         }
         Arc::new(State::clone(&self.front))
+    }
+
+    /// Each spare takes memory, and has every command applied to it.
+    fn drop_surplus(&mut self, commands: usize, after_commands: usize) {
+        let has_surplus = self.spares.iter().filter(|spare| spare.is_free()).count() > 1;
+        self.surplus_commands = if has_surplus { self.surplus_commands + commands } else { 0 };
+        if self.surplus_commands > after_commands {
+            self.spares.pop_front();
+            self.surplus_commands = 0;
+        }
     }
 }
 
@@ -69,29 +115,51 @@ mod tests {
     use crate::testing::command;
 
     #[test]
-    fn both_copies_stay_the_same_whether_or_not_readers_hold_one() {
+    fn all_copies_stay_the_same_however_long_readers_hold_them() {
         let mut replica = Replica::default();
         let mut plain = State::default();
         let mut held = Vec::new();
-        for round in 0..40_u64 {
+        for round in 0..200_u64 {
             let batch: Vec<_> = (0..round % 5).map(|n| command(round * 10 + n)).collect();
             let expected: Vec<_> = batch.iter().map(|c| plain.apply(c.clone())).collect();
             assert_eq!(replica.apply(batch), expected);
             assert_eq!(*replica.front(), plain);
             if round % 3 == 0 {
-                held.push(replica.front());
+                held.push((round + round % 23, replica.front(), plain.clone()));
             }
+            assert!(held.iter().all(|(_, read, then)| **read == *then));
+            held.retain(|(until, ..)| *until > round);
+            assert!(replica.spares.len() <= SPARES_MAX);
         }
     }
 
     #[test]
-    fn without_readers_the_two_copies_take_turns() {
+    fn without_readers_two_copies_take_turns() {
         let mut replica = Replica::default();
-        replica.apply(vec![command(0)]);
-        let first = Arc::as_ptr(&replica.front());
-        replica.apply(vec![command(1)]);
-        assert_ne!(Arc::as_ptr(&replica.front()), first);
-        replica.apply(vec![command(2)]);
-        assert_eq!(Arc::as_ptr(&replica.front()), first);
+        (0..100).for_each(|number| drop(replica.apply(vec![command(number)])));
+        assert_eq!((replica.copies_made, replica.spares.len()), (1, 1));
+    }
+
+    #[test]
+    fn a_reader_that_is_slow_again_and_again_costs_one_copy() {
+        let mut replica = Replica::default();
+        for round in 0..50 {
+            let _reader = replica.front();
+            (0..5).for_each(|number| drop(replica.apply(vec![command(round * 5 + number)])));
+        }
+        assert_eq!(replica.copies_made, 2);
+    }
+
+    #[test]
+    fn the_extra_copy_goes_when_readers_are_quick_again() {
+        let mut replica = Replica::default();
+        let reader = replica.front();
+        (0..2).for_each(|number| drop(replica.apply(vec![command(number)])));
+        drop(reader);
+        assert_eq!(replica.spares.len(), 2);
+        for _ in 0..=SURPLUS_FACTOR * 4 {
+            replica.apply(vec![command(0); MISSED_COMMANDS_MIN / 4]);
+        }
+        assert_eq!((replica.copies_made, replica.spares.len()), (2, 1));
     }
 }

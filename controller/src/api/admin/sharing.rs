@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::hardware::sharing::{DiskUse, conflicts};
-use bellwether_core::{Node, Place, Vm};
+use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::shell_word;
@@ -92,7 +92,12 @@ impl AdminApi {
         new: Vec<DiskUse>,
         others: Vec<DiskUse>,
     ) -> Result<(), Status> {
-        match self.first_conflict(spec, new, others, |vm| vm.id != id).await {
+        match self
+            .first_conflict(spec, new, others, |state| {
+                uses_of_others(state, id, state.vms.values())
+            })
+            .await
+        {
             None => Ok(()),
             Some((ours, theirs)) => Err(Status::failed_precondition(format!(
                 "VM {}: {}; a disk can be shared only if every use is read-only. Give the VM a copy, or remove \
@@ -107,13 +112,12 @@ impl AdminApi {
     /// Refuses to boot a VM on a disk that a saved VM needs unchanged. Such a pair exists if a link was
     /// changed later, or if an earlier release accepted it.
     pub(super) async fn check_no_saved_user(&self, vm: &Vm) -> Result<(), Status> {
-        let is_saved =
-            |other: &Vm| other.id != vm.id && matches!(other.place, Place::Sealed { .. });
-        if !self.controller.state().sealed_vms().any(is_saved) {
+        if self.controller.state().sealed_vms().all(|other| other.id == vm.id) {
             return Ok(());
         }
         let own = DiskUse::of(vm.id, &vm.spec).collect();
-        let conflict = self.first_conflict(&vm.spec, own, Vec::new(), is_saved);
+        let saved = |state: &State| uses_of_others(state, vm.id, state.sealed_vms());
+        let conflict = self.first_conflict(&vm.spec, own, Vec::new(), saved);
         match tokio::time::timeout(START_CHECK_MAX, conflict).await.ok().flatten() {
             Some((ours, theirs)) if theirs.vm != vm.id => {
                 Err(Status::failed_precondition(format!(
@@ -129,13 +133,13 @@ impl AdminApi {
         }
     }
 
-    /// The first of `new` that conflicts with another use: one in `new` or `others`, or of a VM that `counts`.
+    /// The first of `new` that conflicts with another use: one in `new`, in `others` or `in_state`.
     async fn first_conflict(
         &self,
         spec: &VmSpec,
         new: Vec<DiskUse>,
         mut others: Vec<DiskUse>,
-        counts: impl Fn(&Vm) -> bool,
+        in_state: impl Fn(&State) -> Vec<DiskUse>,
     ) -> Option<(DiskUse, DiskUse)> {
         if new.is_empty() {
             return None;
@@ -149,18 +153,21 @@ impl AdminApi {
         };
         let mut identities =
             identify(&self.controller, &node, &new).await.inspect_err(warn).ok()?;
-        {
-            let state = self.controller.state();
-            others.extend(
-                state.vms.values().filter(|vm| counts(vm)).flat_map(|vm| state.disk_uses(vm)),
-            );
-        }
+        others.extend(in_state(&self.controller.state()));
         identities.extend(identify(&self.controller, &node, &others).await.inspect_err(warn).ok()?);
         let uses = [&new[..], &others].concat();
         let found =
             conflicts(&uses, &identities).into_iter().find(|(first, _)| new.contains(first));
         found.map(|(ours, theirs)| (ours.clone(), theirs.clone()))
     }
+}
+
+fn uses_of_others<'a>(
+    state: &'a State,
+    id: VmId,
+    vms: impl Iterator<Item = &'a Vm>,
+) -> Vec<DiskUse> {
+    vms.filter(|vm| vm.id != id).flat_map(|vm| state.disk_uses(vm)).collect()
 }
 
 /// Says whose disk `ours` is.

@@ -1,0 +1,51 @@
+//! Limits how often the leader looks at everything when changes come in bursts.
+//!
+//! A planning round examines every node and every active task, and every waiting executor examines its task. Doing
+//! that at each commit and each report would cost the product of the two. A small cluster never waits.
+
+use std::time::Duration;
+
+use bellwether_core::State;
+
+/// Far more than examining one node or task takes.
+const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
+/// Timers are no more exact than this.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+/// Half of the time between two idle rounds, so that a silent node is noticed no later.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// The least time from the start of one planning round to the start of the next.
+pub fn between_rounds(state: &State) -> Duration {
+    pause(state.nodes.len() + state.active_task_count())
+}
+
+/// The least time between two looks of a waiting executor.
+pub fn between_looks(state: &State) -> Duration {
+    pause(state.active_task_count())
+}
+
+fn pause(items: usize) -> Duration {
+    let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
+    if pause < PAUSE_MIN { Duration::ZERO } else { pause.min(PAUSE_MAX) }
+}
+
+/// Returns at once if the time has passed, whereas a timer would wait for its next tick.
+pub async fn wait_until(time: tokio::time::Instant) {
+    if time > tokio::time::Instant::now() {
+        tokio::time::sleep_until(time).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_controller_steps::TICK;
+
+    use super::*;
+
+    #[test]
+    fn a_small_cluster_never_waits_and_a_large_one_less_than_a_tick() {
+        assert_eq!(pause(32), Duration::ZERO);
+        assert_eq!(pause(200), Duration::from_millis(10));
+        assert!(pause(usize::MAX) < TICK);
+    }
+}
