@@ -9,7 +9,8 @@
 //! ```
 //!
 //! The lease's timestamp is taken before the request is sent. A follower forwards the request to the leader, so any
-//! controller will do.
+//! controller will do. To spread the connections, the pause between two renewals is sometimes used for an extra one
+//! through the node's home controller ([`Rotation`]). It never delays the next regular one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_agent_core::{LeaseAnswer, Pulse, Rotation};
+use bellwether_agent_core::{LeaseAnswer, LeaseRequest, Pulse, Rotation, TRIAL_TIMEOUT_DIVISOR};
 use bellwether_failpoint::hold;
 use bellwether_member::{KnownController, MemberConfig, Ports};
 use bellwether_pki::{Reloadable, ServerIdentity, connect_channel, refusal_by_peer};
@@ -94,7 +95,7 @@ impl Renewal {
         capacity: Capacity,
         tls: Reloadable<Arc<ClientConfig>>,
     ) -> Self {
-        let rotation = Rotation::new(member.controllers.clone());
+        let rotation = Rotation::new(member.controllers.clone(), node.id);
         Self {
             ceph: Ceph::new(&config),
             node,
@@ -139,7 +140,7 @@ impl Renewal {
 
     /// Runs for as long as the agent.
     pub async fn run(mut self) {
-        let mut registered = false;
+        let (node, mut registered) = (Arc::clone(&self.node), false);
         loop {
             // A test that holds it cuts this node off from the controllers.
             hold(&format!("agent.renew.{}", self.node.name)).await;
@@ -148,6 +149,7 @@ impl Renewal {
                 false => self.register().await,
                 true => self.renew().await.map(|register_again| !register_again),
             };
+            let has_renewed = registered && matches!(answer, Ok(true));
             let pause = match answer {
                 Ok(still) => {
                     self.succeeded();
@@ -156,11 +158,37 @@ impl Renewal {
                 }
                 Err(status) => self.failed(&status),
             };
+            let trial = async {
+                if has_renewed && let Err(status) = self.try_home().await {
+                    let reason = status.message();
+                    tracing::debug!(node_id = %node.id, reason, "cannot move to the home controller");
+                }
+                std::future::pending().await
+            };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.node.status_cache.changed() => {}
+                () = node.status_cache.changed() => {}
+                () = trial => {}
             }
         }
+    }
+
+    /// Renews through the home controller if a trial is due, and stays with it. Until the reply is here, nothing
+    /// changes that the next renewal depends on, so this may be cancelled.
+    async fn try_home(&mut self) -> Result<(), Status> {
+        let Some(home) = self.rotation.begin_trial() else { return Ok(()) };
+        let (address, tls) = (home.api_addr(), self.tls.current());
+        let client = connect(home, &tls);
+        let at_most = self.answer_max() / TRIAL_TIMEOUT_DIVISOR;
+        let (stamped, reply) = self.ask_for_renewal(client.clone(), at_most).await?;
+        if reply.register {
+            return Err(Status::failed_precondition("it asks for a registration"));
+        }
+        self.rotation.pass_trial();
+        self.client = Some((client, tls));
+        tracing::info!(node_id = %self.node.id, controller = %address, "moved to the home controller");
+        // If a registration is needed, the next renewal says so again.
+        self.accept_renewal(stamped, reply).map(drop)
     }
 
     /// A restored controller may have an address that this node has never known.
@@ -169,7 +197,7 @@ impl Renewal {
         if notice.term > std::mem::replace(&mut self.recovery_term, notice.term) {
             let mut all = self.rotation.controllers().to_vec();
             all.retain(|known| !notice.controllers.contains(known));
-            self.rotation = Rotation::new([notice.controllers.clone(), all].concat());
+            self.rotation = Rotation::new([notice.controllers.clone(), all].concat(), self.node.id);
             self.client = None;
         }
     }
@@ -289,7 +317,16 @@ impl Renewal {
 
     /// Renews the lease; true when the controller wants a registration.
     async fn renew(&mut self) -> Result<bool, Status> {
-        let mut client = self.client()?;
+        let client = self.client()?;
+        let (stamped, reply) = self.ask_for_renewal(client, self.answer_max()).await?;
+        self.accept_renewal(stamped, reply)
+    }
+
+    async fn ask_for_renewal(
+        &self,
+        mut client: NodesClient<Channel>,
+        at_most: Duration,
+    ) -> Result<(LeaseRequest, v1::RenewReply), Status> {
         let vms = self.observations();
         let stamped = self.node.session.request();
         let mut request = v1::RenewRequest {
@@ -306,10 +343,19 @@ impl Renewal {
             capabilities: self.capabilities(),
         };
         self.ceph.report(&mut request);
-        let reply = answered(self.answer_max(), client.renew(request)).await?;
+        let reply = answered(at_most, client.renew(request)).await?;
         if reply.term < self.node.terms.recovery_term() {
             return Err(Status::failed_precondition(crate::recovery::notice::REPLACED));
         }
+        Ok((stamped, reply))
+    }
+
+    /// True when the controller wants a registration.
+    fn accept_renewal(
+        &mut self,
+        stamped: LeaseRequest,
+        reply: v1::RenewReply,
+    ) -> Result<bool, Status> {
         if let Err(error) = self.node.terms.hear(reply.term) {
             tracing::error!(node_id = %self.node.id, %error, "cannot persist the leader's term");
         }

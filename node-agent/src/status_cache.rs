@@ -2,16 +2,48 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bellwether_agent_core::Observation;
-use bellwether_types::VmId;
+use bellwether_types::{VmId, VmState};
 use tokio::sync::Notify;
+
+/// A report names all VMs of the node. On average, early reports of boots are this far apart for each of them.
+const BOOT_REPORT_GAP_PER_VM: Duration = Duration::from_millis(10);
+/// So many may follow each other at once. A boot causes two.
+const BOOT_REPORTS_BURST: u32 = 8;
+
+/// Limits the early reports when many VMs boot, whose cost would grow with the square of their number. A boot that
+/// gets none is in the next regular report.
+#[derive(Debug, Default)]
+struct BootBudget {
+    full_at: Option<Instant>,
+}
+
+impl BootBudget {
+    fn take(&mut self, vms: usize, now: Instant) -> bool {
+        let gap = BOOT_REPORT_GAP_PER_VM.saturating_mul(u32::try_from(vms).unwrap_or(u32::MAX));
+        let full_at = self.full_at.map_or(now, |at| at.max(now)) + gap;
+        let is_allowed = full_at <= now + gap * BOOT_REPORTS_BURST;
+        if is_allowed {
+            self.full_at = Some(full_at);
+        }
+        is_allowed
+    }
+}
+
+/// Whether a change is a step of a boot, of which the leader also learns from the replies to its commands.
+fn is_boot(old: Option<VmState>, new: Option<VmState>) -> bool {
+    use VmState::{Running, Starting};
+    matches!((old, new), (None, Some(Starting)) | (Some(Starting), Some(Running)))
+}
 
 /// The observations of all VMs. Each VM's owner task writes them, and the renewal task reads them.
 #[derive(Debug, Default)]
 pub struct StatusCache {
     observations: Mutex<BTreeMap<VmId, Observation>>,
     changed: Notify,
+    boots: Mutex<BootBudget>,
 }
 
 impl StatusCache {
@@ -24,7 +56,13 @@ impl StatusCache {
         };
         // Progress of a restore can wait for the next renewal; a change of state cannot.
         let key = |it: &Observation| (it.epoch, it.state, it.reason.clone());
-        if old.as_ref().map(key) != observation.as_ref().map(key) {
+        if old.as_ref().map(key) == observation.as_ref().map(key) {
+            return;
+        }
+        let mut boots = self.boots.lock().unwrap_or_else(PoisonError::into_inner);
+        if !is_boot(old.map(|it| it.state), observation.map(|it| it.state))
+            || boots.take(observations.len(), Instant::now())
+        {
             self.changed.notify_one();
         }
     }
@@ -45,5 +83,29 @@ impl StatusCache {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<VmId, Observation>> {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_early_reports_name_grows_linearly_with_the_boots() {
+        let (mut budget, begun) = (BootBudget::default(), Instant::now());
+        let at = |vms: usize| begun + Duration::from_millis(50 * vms as u64);
+        let named: usize = (1..=1_000).filter(|vms| budget.take(*vms, at(*vms))).sum();
+        assert!((1_000..=15_000).contains(&named), "{named} of 500,500");
+        // Single boots on a full node are reported at once.
+        assert!((0..BOOT_REPORTS_BURST).all(|_| budget.take(1_000, at(3_000))));
+    }
+
+    #[test]
+    fn no_failure_pause_or_exit_waits() {
+        use VmState::{Failed, Paused, Restoring, Running, Starting};
+        assert!(is_boot(Some(Starting), Some(Running)));
+        for (old, new) in [(Starting, Failed), (Running, Paused), (Restoring, Running)] {
+            assert!(!is_boot(Some(old), Some(new)) && !is_boot(Some(old), None));
+        }
     }
 }

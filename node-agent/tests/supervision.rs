@@ -151,6 +151,17 @@ async fn the_controllers_are_learnt_and_remembered() {
     lab.restart_agent().await;
 }
 
+#[tokio::test]
+async fn the_agent_moves_to_its_home_controller_although_the_other_one_answers() {
+    let lab = Lab::new().await;
+    let (home, mut heard) = lab.second_controller().await;
+    // The node's ID is odd, so its home is the second of two.
+    lab.announce_controllers(&[lab.known_controllers()[1].ports.api, home]);
+    // Trials alone would take 40 s for so many.
+    let moved = heard.wait_for(|heard| heard.renewals > 20);
+    tokio::time::timeout(std::time::Duration::from_secs(30), moved).await.unwrap().unwrap();
+}
+
 /// The agent dies at each side of each step; the next one goes on, and nothing runs twice.
 #[tokio::test]
 async fn an_agent_that_dies_in_a_step_is_continued() {

@@ -41,4 +41,4 @@ pub use order::{
     Action, ActivateTimings, Answer, Order, Outcome, SaveTimings, SealedState, Stamped,
 };
 pub use refusal::{Refusal, RefusalKind};
-pub use rotation::Rotation;
+pub use rotation::{Rotation, TRIAL_TIMEOUT_DIVISOR};

@@ -1,11 +1,21 @@
 //! Chooses which controller to try next, and how long to back off first.
+//!
+//! Each node has a *home* controller, which follows from its ID, so that the connections are spread evenly. A node
+//! that is with another one tries its home between two renewals, and moves only if that answers promptly.
 
 use std::time::Duration;
+
+use bellwether_types::NodeId;
 
 /// The first pause after a whole round of controllers has failed.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Pauses double up to this: short, because a new leader is elected within a second or two.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// After a failure, and between two trials of the home, this many requests in a row must succeed.
+const SUCCESSES_PER_TRIAL: u32 = 20;
+/// A trial, with its TLS handshake, may take this fraction of a renewal's timeout. A distant or overloaded controller
+/// does not pass it.
+pub const TRIAL_TIMEOUT_DIVISOR: u32 = 4;
 
 /// Goes round the known controllers. It stays with one that answers; after a failure it takes the
 /// next at once, and pauses only when all of them have failed in a row.
@@ -14,11 +24,14 @@ pub struct Rotation<T> {
     controllers: Vec<T>,
     next: usize,
     failures: u32,
+    node: NodeId,
+    successes_until_trial: u32,
 }
 
 impl<T: PartialEq> Rotation<T> {
-    pub fn new(controllers: Vec<T>) -> Self {
-        Self { controllers, next: 0, failures: 0 }
+    /// Begins with the first controller.
+    pub fn new(controllers: Vec<T>, node: NodeId) -> Self {
+        Self { controllers, next: 0, failures: 0, node, successes_until_trial: 0 }
     }
 
     /// The controller to ask now, or none when none is known.
@@ -39,6 +52,24 @@ impl<T: PartialEq> Rotation<T> {
 
     pub fn succeeded(&mut self) {
         self.failures = 0;
+        self.successes_until_trial = self.successes_until_trial.saturating_sub(1);
+    }
+
+    fn home(&self) -> Option<usize> {
+        usize::try_from(self.node.0.checked_rem(self.controllers.len() as u64)?).ok()
+    }
+
+    /// The home controller, if it is time to try it. A trial that fails changes nothing else.
+    pub fn begin_trial(&mut self) -> Option<&T> {
+        let home =
+            self.home().filter(|home| *home != self.next && self.successes_until_trial == 0)?;
+        self.successes_until_trial = SUCCESSES_PER_TRIAL;
+        self.controllers.get(home)
+    }
+
+    /// The home controller has renewed the lease, and is asked from now on.
+    pub fn pass_trial(&mut self) {
+        self.next = self.home().unwrap_or(self.next);
     }
 
     /// The current controller failed; the answer is how long to wait before the next is asked.
@@ -46,6 +77,7 @@ impl<T: PartialEq> Rotation<T> {
         let count = self.controllers.len().max(1);
         self.next = (self.next + 1) % count;
         self.failures = self.failures.saturating_add(1);
+        self.successes_until_trial = SUCCESSES_PER_TRIAL;
         let rounds = self.failures as usize / count;
         if !(self.failures as usize).is_multiple_of(count) {
             return Duration::ZERO;
@@ -65,7 +97,7 @@ mod tests {
 
     #[test]
     fn every_controller_is_asked_before_the_first_pause() {
-        let mut rotation = Rotation::new(vec!["a", "b", "c"]);
+        let mut rotation = Rotation::new(vec!["a", "b", "c"], NodeId(1));
         assert_eq!(rotation.failed(), Duration::ZERO);
         assert_eq!(rotation.failed(), Duration::ZERO);
         assert_eq!(rotation.failed(), BACKOFF_MIN);
@@ -74,7 +106,7 @@ mod tests {
 
     #[test]
     fn pauses_are_bounded_and_forgotten_on_success() {
-        let mut rotation = Rotation::new(vec!["a"]);
+        let mut rotation = Rotation::new(vec!["a"], NodeId(1));
         for _ in 0..100 {
             assert!(rotation.failed() <= BACKOFF_MAX);
         }
@@ -83,9 +115,39 @@ mod tests {
         assert_eq!(rotation.failed(), BACKOFF_MIN);
     }
 
+    /// Lets each node ask so many times. Returns how many nodes each controller has, and how many renewals failed.
+    fn renew(nodes: &mut [Rotation<usize>], times: u32, down: Option<usize>) -> ([u32; 3], u32) {
+        let (mut connections, mut failures) = ([0; 3], 0);
+        for node in nodes {
+            for _ in 0..times {
+                if node.current().copied() == down {
+                    failures += 1;
+                    node.failed();
+                    assert_eq!(node.begin_trial(), None);
+                    continue;
+                }
+                node.succeeded();
+                if node.begin_trial().is_some_and(|home| Some(*home) != down) {
+                    node.pass_trial();
+                }
+            }
+            connections[*node.current().unwrap()] += 1;
+        }
+        (connections, failures)
+    }
+
+    #[test]
+    fn nodes_spread_evenly_and_again_after_a_controller_has_returned() {
+        let mut nodes = Vec::from_iter((4..34).map(|id| Rotation::new(vec![0, 1, 2], NodeId(id))));
+        assert_eq!(renew(&mut nodes, 1, None), ([10, 10, 10], 0));
+        // Each of its nodes fails once, however long it stays down.
+        assert_eq!(renew(&mut nodes, 500, Some(1)), ([10, 0, 20], 10));
+        assert_eq!(renew(&mut nodes, SUCCESSES_PER_TRIAL, None), ([10, 10, 10], 0));
+    }
+
     #[test]
     fn an_empty_list_is_not_believed() {
-        let mut rotation = Rotation::new(vec!["a", "b"]);
+        let mut rotation = Rotation::new(vec!["a", "b"], NodeId(1));
         rotation.failed();
         rotation.learn(vec![]);
         assert_eq!(rotation.current(), Some(&"b"));

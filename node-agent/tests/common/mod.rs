@@ -329,6 +329,13 @@ impl Lab {
         *self.controller.members.lock().unwrap() = (1..).zip(api_ports).map(member).collect();
     }
 
+    /// Serves a second controller that knows the registration. Returns its API port, and what it hears.
+    pub async fn second_controller(&self) -> (u16, watch::Receiver<Heard>) {
+        let (heard, receiver) =
+            watch::channel(Heard { renewals: 0, ..self.heard.borrow().clone() });
+        (serve(&self.ca, Controller { heard, ..self.controller.clone() }).await.port(), receiver)
+    }
+
     /// What the agent's data directory says of the controllers.
     pub fn known_controllers(&self) -> Vec<KnownController> {
         MemberConfig::load(&self.dir.path().join("node")).unwrap().controllers

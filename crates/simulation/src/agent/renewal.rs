@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_agent_core::{LeaseAnswer, Observation, Pulse, Rotation};
+use bellwether_agent_core::{LeaseAnswer, Observation, Pulse, Rotation, TRIAL_TIMEOUT_DIVISOR};
 use bellwether_core::command::Registration;
 use bellwether_core::observe::VmReport;
 use bellwether_types::{BootId, VmId};
@@ -22,8 +22,8 @@ const REGISTER_PAUSE: Nanos = 50 * MS;
 /// Runs for as long as the agent.
 pub async fn run(agent: This) {
     let controllers = (1..=agent.world.cluster.controllers).collect();
-    let mut renewal =
-        Renewal { agent, rotation: Rotation::new(controllers), lease_ms: 0, replaces: None };
+    let rotation = Rotation::new(controllers, agent.node);
+    let mut renewal = Renewal { agent: agent.clone(), rotation, lease_ms: 0, replaces: None };
     let mut registered = false;
     loop {
         let seen = renewal.agent.hurry.version();
@@ -31,6 +31,7 @@ pub async fn run(agent: This) {
             false => renewal.register().await,
             true => renewal.renew().await.map(|again| !again),
         };
+        let has_renewed = registered && answer == Some(true);
         let pause = match answer {
             Some(still) => {
                 renewal.rotation.succeeded();
@@ -39,8 +40,14 @@ pub async fn run(agent: This) {
             }
             None => nanos(renewal.rotation.failed()),
         };
-        let hurry = renewal.agent.hurry.changed_since(seen);
-        first(renewal.agent.world.sleep(renewal.agent.host(), pause), hurry).await;
+        let trial = async {
+            if has_renewed {
+                renewal.try_home().await;
+            }
+            std::future::pending::<()>().await;
+        };
+        let hurry = agent.hurry.changed_since(seen);
+        first(first(agent.world.sleep(agent.host(), pause), hurry), trial).await;
     }
 }
 
@@ -75,12 +82,14 @@ impl Renewal {
         board.iter().map(report).collect()
     }
 
-    async fn ask(&self, call: ApiCall) -> Option<ApiReply> {
-        let controller = *self.rotation.current()?;
-        let at_most = match self.lease_ms {
+    fn answer_max(&self) -> Nanos {
+        match self.lease_ms {
             0 => ANSWER_MAX,
             lease_ms => (lease_ms / 6 * MS).clamp(ANSWER_MIN, ANSWER_MAX),
-        };
+        }
+    }
+
+    async fn ask(&self, controller: u64, at_most: Nanos, call: ApiCall) -> Option<ApiReply> {
         let request = Request::Api(Box::new(Api { forwarded: false, operation: None, call }));
         let net = self.agent.world.net.clone();
         let to = Address::Controller(controller);
@@ -106,7 +115,8 @@ impl Renewal {
         };
         let vms = self.reports();
         let nonce = self.agent.request().nonce;
-        match self.ask(ApiCall::Register { registration, nonce, vms }).await? {
+        let call = ApiCall::Register { registration, nonce, vms };
+        match self.ask(*self.rotation.current()?, self.answer_max(), call).await? {
             ApiReply::Registered { lease_ms } => {
                 self.lease_ms = lease_ms;
                 let now = self.agent.stamp();
@@ -127,6 +137,22 @@ impl Renewal {
 
     /// Renews the lease; true when the controller wants a registration.
     async fn renew(&mut self) -> Option<bool> {
+        self.renew_through(*self.rotation.current()?, self.answer_max()).await
+    }
+
+    /// Renews through the home controller if a trial is due, and stays with it.
+    async fn try_home(&mut self) {
+        let Some(&home) = self.rotation.begin_trial() else { return };
+        let at_most = self.answer_max() / Nanos::from(TRIAL_TIMEOUT_DIVISOR);
+        if self.renew_through(home, at_most).await == Some(false) {
+            self.rotation.pass_trial();
+            self.agent.world.hit("home", "moved");
+        } else {
+            self.agent.world.hit("home", "stayed");
+        }
+    }
+
+    async fn renew_through(&mut self, controller: u64, at_most: Nanos) -> Option<bool> {
         let vms = self.reports();
         let sent_at = self.agent.world.kernel.now();
         let stamped = self.agent.request();
@@ -136,7 +162,7 @@ impl Renewal {
         let told = watchdog.clone();
         let call = ApiCall::Renew { node, boot_id, nonce: stamped.nonce, vms, watchdog };
         let ApiReply::Renewed { nonce, lease_ms, term, pulse_ms, hold, grants, register } =
-            self.ask(call).await?
+            self.ask(controller, at_most, call).await?
         else {
             return None;
         };
