@@ -23,6 +23,14 @@ pub fn exponents(cells: &[Value], measures: &[&str]) -> Value {
         .collect()
 }
 
+/// A measure in the cell with the most VMs, divided by the same in the cell with the fewest.
+pub fn ratio(cells: &[Value], measure: &str) -> Option<f64> {
+    let vms = |cell: &&Value| cell["vms"].as_u64();
+    let (fewest, most) = (cells.iter().min_by_key(vms)?, cells.iter().max_by_key(vms)?);
+    let base = fewest[measure].as_f64().filter(|base| *base > 0.0 && vms(&fewest) < vms(&most))?;
+    Some(most[measure].as_f64()? / base)
+}
+
 /// The largest set of cells that have the same value of one key.
 fn most_alike<'a>(cells: &'a [Value], key: &str) -> Vec<&'a Value> {
     let values: BTreeSet<u64> = cells.iter().filter_map(|cell| cell[key].as_u64()).collect();
@@ -54,7 +62,7 @@ fn slope(points: &[(f64, f64)]) -> Value {
 pub fn table(cells: &[Value], growth: &Value, measures: &[&str]) -> String {
     let mut text = String::new();
     for name in ["nodes", "vms"].iter().chain(measures) {
-        let _ = write!(text, "{name:>24}");
+        let _ = write!(text, "{name:>26}");
         for cell in cells {
             let _ = write!(text, " {:>12}", number(&cell[*name]));
         }
@@ -91,6 +99,8 @@ mod tests {
         let growth = exponents(&cells, &["encode_ms"]);
         assert_eq!(growth["encode_ms"]["vms"], 2.0);
         assert_eq!(growth["encode_ms"]["nodes"], Value::Null);
+        assert_eq!(ratio(&cells, "encode_ms"), Some(16.0));
+        assert_eq!(ratio(&cells[..1], "encode_ms"), None);
         let table = table(&cells, &growth, &["encode_ms"]);
         assert!(
             table.lines().nth(2).unwrap().contains("57.1") && table.contains("vms^2"),

@@ -159,7 +159,9 @@ fn report(cli: &Cli) -> Result<()> {
         };
         let cells = grpc_cells(sizes, if cli.quick { REST_S_QUICK } else { REST_S })?;
         let growth = growth::exponents(&cells, &grpc::MEASURES);
-        result["grpc"] = json!({ "growth": growth, "cells": cells });
+        let ratio = growth::ratio(&cells, "start_leader_cpu_ms_per_vm");
+        result["grpc"] =
+            json!({ "growth": growth, "cells": cells, "start_leader_cpu_ratio": ratio });
     }
     if wanted(Part::Listing) {
         bellwether_pki::install_crypto_provider();
@@ -226,6 +228,10 @@ fn text(result: &Value) -> String {
     }
     if let Some(grpc) = result.get("grpc") {
         let _ = writeln!(text, "three controllers over gRPC:\n{}", table(grpc, &grpc::MEASURES));
+        if let Some(ratio) = grpc["start_leader_cpu_ratio"].as_f64() {
+            let what = "leader CPU per started VM, with the most VMs against the fewest";
+            let _ = writeln!(text, "{what}: {ratio:.2} (goal: at most 1.2)");
+        }
     }
     if let Some(listing) = result.get("listing") {
         text.push_str(&grpc::listing::table(listing));

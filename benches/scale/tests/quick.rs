@@ -17,6 +17,7 @@ fn three_controllers_carry_five_hosts_and_survive_the_loss_of_one() -> Result<()
     for name in ["create_per_s", "start_per_s", "renewals_per_s", "recover_ms", "snapshot_bytes"] {
         assert!(number(name)? > 0.0, "{name} in {cell}");
     }
+    assert_eq!(number("start_leader_cpu_ms_per_vm")?, number("start_all_leader_cpu_ms")? / 50.0);
     assert_eq!(number("failover_hosts")?, 1.0);
     // Their load is even, not their number: they have 512 MiB to 4 GiB, and one or two vCPUs.
     let lost = number("failover_vms")?;

@@ -41,13 +41,14 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const MISSED: usize = 50;
 
 /// What grows with the cluster.
-pub const MEASURES: [&str; 21] = [
+pub const MEASURES: [&str; 22] = [
     "join_ms",
     "online_ms",
     "create_per_s",
     "start_per_s",
     "start_all_ms",
     "start_all_leader_cpu_ms",
+    "start_leader_cpu_ms_per_vm",
     "start_all_group_cpu_ms",
     "leader_bytes",
     "follower_bytes",
@@ -188,6 +189,8 @@ impl Bench {
         self.all_run().await?;
         let used = self.note_since("start_all", &mark).await?;
         self.note("start_per_s", self.vms as f64 / used.ms * 1_000.0);
+        let per_vm = used.leader_cpu_ms.map(|ms| ms / self.vms as f64);
+        self.note("start_leader_cpu_ms_per_vm", json!(per_vm));
         self.note("start_latency_ms", started.latency_ms());
         self.say(&format!("all VMs running after {:.1} s", used.ms / 1_000.0));
         self.all_settled().await
