@@ -87,6 +87,8 @@ pub struct Timers {
     pub confirm_timeout: Duration,
     /// How long a change of membership or a transfer of leadership is waited for.
     pub admin_timeout: Duration,
+    /// The least time between small transactions of the log under a steady load from several proposers.
+    pub commit_gap: Duration,
 }
 
 impl Default for Timers {
@@ -102,6 +104,7 @@ impl Default for Timers {
             propose_timeout: Duration::from_secs(10),
             confirm_timeout: Duration::from_secs(2),
             admin_timeout: Duration::from_secs(60),
+            commit_gap: Duration::from_millis(8),
         }
     }
 }

@@ -9,6 +9,7 @@ use bellwether_core::command::Change;
 use bellwether_core::{Command, Outcome, version};
 use bellwether_encoding::{Convert, Encoding, pb};
 use openraft::LinearizerOption;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{InitializeError as OpenraftInitializeError, RaftError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -57,6 +58,7 @@ impl RaftHandle {
             node_id: config.node_id,
             cache_bytes: config.limits.cache_bytes,
             write_queue: config.limits.write_queue,
+            commit_gap: config.timers.commit_gap,
             on_fatal: Arc::clone(&config.on_fatal),
         };
         let data_dir = config.data_dir.clone();
@@ -261,6 +263,9 @@ impl RaftHandle {
 
     /// Returns when Raft has stopped, and says why. A controller without Raft must end.
     pub async fn stopped(&self) -> String {
+        // The status changes at every message. These metrics seldom do, and their channel closes when Raft stops.
+        let mut server = self.raft.server_metrics();
+        while WatchReceiver::changed(&mut server).await.is_ok() {}
         match self.watch_status().wait_for(|status| status.stopped.is_some()).await {
             Ok(status) => status.stopped.unwrap_or_default(),
             Err(stopped) => stopped.to_string(),

@@ -55,7 +55,13 @@ pub fn normal(term: u64, index: u64) -> Entry {
 }
 
 pub fn store_options(node_id: u64) -> StoreOptions {
-    StoreOptions { node_id, cache_bytes: 4 << 20, write_queue: 64, on_fatal: Arc::new(|_| {}) }
+    StoreOptions {
+        node_id,
+        cache_bytes: 4 << 20,
+        write_queue: 64,
+        commit_gap: Duration::ZERO,
+        on_fatal: Arc::new(|_| {}),
+    }
 }
 
 pub fn open_store(dir: &Path) -> Store {

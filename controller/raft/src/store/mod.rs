@@ -14,6 +14,7 @@
 mod error;
 mod log;
 pub(crate) mod offline;
+mod pace;
 mod recent;
 mod snapshot;
 mod tables;
@@ -28,12 +29,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
+use std::time::Duration;
 
 use bellwether_encoding::Encoding;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, StorageError};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::error::StoreError;
+use self::pace::Pace;
 use self::recent::Recent;
 use self::tables::{FIRST_FORMAT, FORMAT, KEY_FORMAT, KEY_NODE, Owner, SnapshotRecord};
 use self::writer::{Done, Job, Writer};
@@ -63,6 +66,8 @@ pub struct StoreOptions {
     pub node_id: u64,
     pub cache_bytes: usize,
     pub write_queue: usize,
+    /// See [`crate::Timers::commit_gap`].
+    pub commit_gap: Duration,
     pub on_fatal: FatalHook,
 }
 
@@ -180,9 +185,10 @@ impl Store {
             has_protobuf: AtomicBool::new(false),
         });
         let (jobs, queue) = mpsc::channel(options.write_queue.max(1));
+        let pace = Pace::new(options.commit_gap);
         let writer =
             Writer { shared: Arc::clone(&shared), jobs: queue, committed: None, failed: None };
-        thread::Builder::new().name("raft-writer".into()).spawn(move || writer.run()).map_err(
+        thread::Builder::new().name("raft-writer".into()).spawn(move || writer.run(pace)).map_err(
             |source| StoreError::Io {
                 operation: "start the writer thread for",
                 path: DATABASE_FILE.into(),

@@ -7,12 +7,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use bellwether_schedule::be_prompt;
 use redb::{Database, Durability};
 use tokio::sync::{mpsc, oneshot};
 
 use super::error::StoreError;
+use super::pace::Pace;
 use super::tables::{
     self, FORMAT, KEY_COMMITTED, KEY_FORMAT, KEY_PURGED, KEY_SNAPSHOT, KEY_VOTE, SnapshotRecord,
     Tables,
@@ -58,6 +60,13 @@ impl Job {
         match self {
             Self::Append { records, .. } => records.iter().map(|(_, bytes)| bytes.len()).sum(),
             Self::SnapshotPieces { pieces, .. } => pieces.iter().map(Vec::len).sum(),
+            _ => 0,
+        }
+    }
+
+    fn entries(&self) -> usize {
+        match self {
+            Self::Append { records, .. } => records.len(),
             _ => 0,
         }
     }
@@ -164,10 +173,13 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Works until it is stopped, or until nobody is left who could ask.
-    pub fn run(mut self) {
+    pub fn run(mut self, mut pace: Pace) {
         be_prompt();
         while let Some(first) = self.jobs.blocking_recv() {
+            #[expect(clippy::disallowed_methods, reason = "a rate limit waits for time to pass")]
+            std::thread::sleep(pace.delay(Instant::now()));
             let (batch, stop) = self.gather(first);
+            pace.note(batch.iter().map(Job::entries).sum(), Instant::now());
             self.commit_batch(batch, stop.is_some());
             if let Some(stop) = stop {
                 self.close(stop);

@@ -98,6 +98,7 @@ impl Group {
             node_id: id,
             cache_bytes: 1 << 20,
             write_queue: 64,
+            commit_gap: Duration::ZERO,
             on_fatal: Arc::new(|_| {}),
         };
         let backend = device.clone();
