@@ -142,7 +142,8 @@ impl Machine {
         let disks = disks.collect::<Result<Vec<_>, _>>()?;
         let regions = layout::memory_regions(spec.memory_mib << 20, &spec.options.hardware)?;
         let ram = Arc::new(GuestRam::with_regions(&regions)?);
-        let vm = Arc::new(Vm::new(&ram)?);
+        let clock_page = Arc::new(GuestRam::with_regions(&[vmclock::REGION])?);
+        let vm = Arc::new(Vm::with_shared(&ram, Some(&clock_page))?);
         let serial = Arc::new(build_serial(&vm, serial)?);
         let interrupts = Interrupts::of(Arc::clone(&vm.irq));
         let acpi_pm = Arc::new(AcpiPm::new(interrupts.isa(layout::SCI_IRQ)));
@@ -169,7 +170,8 @@ impl Machine {
         plugs.fill(disks, &spec)?;
         let config_ports = Arc::new(ConfigPorts::new(Arc::clone(&pci)));
         let generation = build_generation(&spec, &vm, &acpi_pm)?;
-        let chipset = Chipset::new(&pci, ram.memory().clone(), generation, share_clock(&vm)?);
+        let chipset =
+            Chipset::new(&pci, ram.memory().clone(), generation, VmClock::new(clock_page));
         let mut bus = Bus::new(Arc::clone(&pci), Arc::clone(&chipset.generation));
         bus.attach(Serial::PORTS, Arc::clone(&serial) as _);
         bus.attach(PlugPorts::PORTS, Arc::clone(&plugs.ports) as _);
@@ -332,13 +334,6 @@ fn build_generation(
             tracing::error!(%error, "cannot notify the guest of its new generation ID");
         }
     }))
-}
-
-/// The page that says whether the guest was moved.
-fn share_clock(vm: &Vm) -> Result<VmClock, MachineError> {
-    let page = Arc::new(GuestRam::with_regions(&[vmclock::REGION])?);
-    vm.share(Arc::clone(&page))?;
-    Ok(VmClock::new(page))
 }
 
 /// What pulses a line of the interrupt chips.

@@ -1,5 +1,7 @@
 //! Starts a process as PID 1 of a new PID namespace.
 
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus};
 use std::sync::mpsc;
@@ -7,6 +9,13 @@ use std::{io, thread};
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
+
+/// Has the child write itself into these `tasks` files of cgroup v1, while it has only one thread.
+pub(crate) fn join_cgroups(command: &mut Command, tasks: Vec<File>) {
+    let join = move || tasks.iter().try_for_each(|mut file| file.write_all(b"0"));
+    // SAFETY: the closure only makes system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(join) };
+}
 
 /// Runs `command` to its end. `on_spawn` gets the child's PID as this process sees it, on the calling thread.
 /// `command` is dropped first, with the descriptors that it holds. The child is killed if this process dies.

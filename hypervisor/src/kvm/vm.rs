@@ -1,7 +1,7 @@
 //! The virtual machine: memory slots, the in-kernel interrupt chips, and their state.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
 
 use bellwether_memory::GuestRam;
 use kvm_bindings::{KVM_PIT_SPEAKER_DUMMY, kvm_pit_config};
@@ -20,7 +20,7 @@ pub struct Vm {
     pub irq: Arc<IrqRouter>,
     // Dropped last: the guest's memory must outlive the VM that maps it.
     pub(super) slots: Arc<Slots>,
-    shared: OnceLock<Slots>,
+    _shared: Option<Slots>,
     /// Somebody has the log of dirty pages.
     pub(super) is_logged: Arc<AtomicBool>,
 }
@@ -28,6 +28,14 @@ pub struct Vm {
 impl Vm {
     /// Builds a VM with its memory and interrupt chips, without vCPUs.
     pub fn new(ram: &Arc<GuestRam>) -> Result<Self, KvmError> {
+        Self::with_shared(ram, None)
+    }
+
+    /// The same, and shows the guest memory of the VMM's own beside its RAM. No state file has that, and no dirty log.
+    pub fn with_shared(
+        ram: &Arc<GuestRam>,
+        shared: Option<&Arc<GuestRam>>,
+    ) -> Result<Self, KvmError> {
         let kvm = super::device()?;
         let caps = Capabilities::probe(kvm)?;
         let fd = Arc::new(create_vm(kvm)?);
@@ -35,26 +43,15 @@ impl Vm {
         let own_pages = layout::kvm_pages(ram.memory());
         fd.set_identity_map_address(own_pages).map_err(call("set the identity map"))?;
         fd.set_tss_address(own_pages as usize + 0x1000).map_err(call("set the TSS address"))?;
+        // Memory first: once the VM has a device, a new slot waits for an SRCU grace period of several ticks.
+        let slots = Arc::new(Slots::map(&fd, ram, 0)?);
+        let _shared = shared.map(|shared| Slots::map(&fd, shared, slots.count())).transpose()?;
         fd.create_irq_chip().map_err(call("create the interrupt controllers"))?;
         let pit = kvm_pit_config { flags: KVM_PIT_SPEAKER_DUMMY, ..Default::default() };
         fd.create_pit2(pit).map_err(call("create the PIT"))?;
-        // Reinjection keeps AMD's interrupt virtualization (AVIC) off for the whole VM. Guests keep
-        // time by kvm-clock or the TSC, not by counting ticks.
-        if let Err(error) = ioctl::disable_pit_reinjection(&fd) {
-            tracing::warn!(%error, "PIT reinjection stays on, which slows interrupts on AMD hosts");
-        }
-        let slots = Arc::new(Slots::map(&fd, ram, 0)?);
+        disable_pit_reinjection(Arc::clone(&fd));
         let irq = Arc::new(IrqRouter::new(Arc::clone(&fd)));
-        let (shared, is_logged) = (OnceLock::new(), Arc::default());
-        Ok(Self { kvm, fd, caps, irq, slots, shared, is_logged })
-    }
-
-    /// Shows the guest memory of the VMM's own beside its RAM; once. No state file has it, and no dirty log.
-    pub fn share(&self, shared: Arc<GuestRam>) -> Result<(), KvmError> {
-        if self.shared.get().is_none() {
-            let _first = self.shared.set(Slots::map(&self.fd, &shared, self.slots.count())?);
-        }
-        Ok(())
+        Ok(Self { kvm, fd, caps, irq, slots, _shared, is_logged: Arc::default() })
     }
 
     /// Shows video RAM to the guest at `address`, or hides it. An address that is unaligned, or at which it would cover
@@ -92,6 +89,16 @@ impl Vm {
             .unregister_ioevent(event, &address, NoDatamatch)
             .map_err(call("remove an ioeventfd"))
     }
+}
+
+/// Reinjection keeps AMD's interrupt virtualization (AVIC) off for the whole VM. Guests keep time by kvm-clock or the
+/// TSC, not by counting ticks. The call can wait for two SRCU grace periods, so it gets a thread.
+fn disable_pit_reinjection(fd: Arc<VmFd>) {
+    let warn = |error: std::io::Error| {
+        tracing::warn!(%error, "PIT reinjection stays on, which slows interrupts on AMD hosts");
+    };
+    let disable = move || ioctl::disable_pit_reinjection(&fd).unwrap_or_else(warn);
+    std::thread::Builder::new().name("pit".into()).spawn(disable).map_or_else(warn, drop);
 }
 
 /// A VM of KVM's. Making one ends early when the kernel wants to tell the thread something, such as that a

@@ -128,14 +128,31 @@ pub struct Group {
 impl Group {
     /// Moves a process here. It must not have real-time threads yet.
     pub fn add(&self, pid: u32) -> io::Result<()> {
+        self.used().try_for_each(|path| write(path, PROCS, pid))
+    }
+
+    /// Has the process of `command` move itself here before it executes its program. Returns false under v2, where
+    /// it is left to [`Self::add`].
+    ///
+    /// Moving another process takes a global lock, which waits for an RCU grace period. Since Linux 6.0, a thread
+    /// that moves only itself does not.
+    pub fn join_at_spawn(&self, command: &mut std::process::Command) -> io::Result<bool> {
+        if self.directories.is_v2 {
+            return Ok(false);
+        }
+        let open = |path: &Path| {
+            let tasks = File::options().write(true).open(path.join("tasks"));
+            tasks.map_err(|error| about("open", path, &error))
+        };
+        crate::spawn::join_cgroups(command, self.used().map(open).collect::<Result<_, _>>()?);
+        Ok(true)
+    }
+
+    fn used(&self) -> impl Iterator<Item = &Path> {
         let Directories { memory, pids, .. } = &self.directories;
         // A separate cpu group may be absent: see `cpu::set`.
-        let is_used = |path: &&Path| *path == memory || *path == pids || path.exists();
-        self.directories
-            .all()
-            .into_iter()
-            .filter(is_used)
-            .try_for_each(|path| write(path, PROCS, pid))
+        let is_used = move |path: &&Path| *path == memory || *path == pids || path.exists();
+        self.directories.all().into_iter().filter(is_used)
     }
 
     /// Takes effect at once.

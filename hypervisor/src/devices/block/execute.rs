@@ -19,10 +19,11 @@ use bellwether_claim::DiskLock;
 use rustix::fs::FallocateFlags;
 use vm_memory::{Bytes, GuestAddress};
 
+use super::buffers::Buffers;
 use super::disk::SyncError;
 use super::fault::Fault;
 use super::request::{Request, RequestKind};
-use super::submit::{Buffers, Io, Part};
+use super::submit::{Io, Part};
 use super::{Origin, SECTOR_BYTES, Shared};
 use crate::devices::virtio::Piece;
 use crate::devices::warnings::Warnings;

@@ -12,6 +12,7 @@
 //! | worker | the queues during a pass through the gate | when nothing is left to do, the gate closes or the device is reset |
 //! | [`Block::save`] | the queues of a worker outside the gate | |
 
+mod buffers;
 mod copier;
 mod direct;
 mod disk;
@@ -22,6 +23,7 @@ mod inbox;
 mod limits;
 mod mirror;
 mod old;
+mod polling;
 mod preserved;
 mod request;
 mod ring;

@@ -77,6 +77,10 @@ impl Ring {
         self.ring.submission().is_empty()
     }
 
+    pub fn has_done(&mut self) -> bool {
+        !self.ring.completion().is_empty()
+    }
+
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
         let mut refused = Vec::new();
         for entry in self.ring.completion() {
@@ -181,8 +185,7 @@ fn entry(file: &File, submission: &mut Submission) -> squeue::Entry {
 mod tests {
     use std::os::unix::fs::FileExt;
 
-    use bellwether_statefile::AlignedBuf;
-
+    use super::super::buffers::Buffers;
     use super::super::execute::Job;
     use super::super::submit::Part;
     use super::*;
@@ -196,7 +199,7 @@ mod tests {
         fcntl_setfl(&file, OFlags::DIRECT).unwrap();
         let mut ring = Ring::new(&file).unwrap();
         ring.submit([0, 100].into_iter().map(|offset| {
-            let mut part = Part { offset, len: 100, buffer: AlignedBuf::new(100) };
+            let mut part = Part { offset, len: 100, buffer: Buffers::default().lend(100) };
             part.bytes_mut().fill(7);
             Submission::One(Job::placeholder(), Io::Write(part))
         }));

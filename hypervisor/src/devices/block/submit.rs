@@ -13,11 +13,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use bellwether_broker::fs::fallocate;
-use bellwether_statefile::AlignedBuf;
 use bellwether_types::DiskCache;
 use rustix::fs::FallocateFlags;
 use vmm_sys_util::eventfd::EventFd;
 
+use super::buffers::Buffer;
 use super::disk::Disk;
 use super::execute::Job;
 use super::ring::Ring;
@@ -29,8 +29,8 @@ pub const REQUESTS_MAX: usize = 64;
 pub struct Part {
     pub offset: u64,
     pub len: usize,
-    /// At least as long. It begins at a page, which is all that storage asks of an address.
-    pub buffer: AlignedBuf,
+    /// At least as long.
+    pub buffer: Buffer,
 }
 
 impl Part {
@@ -110,6 +110,14 @@ impl Way {
         }
     }
 
+    /// Whether [`Self::take_done`] may find something. It is cheap enough to spin on.
+    pub fn has_done(&mut self) -> bool {
+        match self {
+            Self::Ring(ring) => ring.has_done(),
+            Self::Calls(done) => !done.is_empty(),
+        }
+    }
+
     /// Moves what is done.
     pub fn take_done(&mut self, into: &mut Vec<Done>) {
         match self {
@@ -142,45 +150,4 @@ fn call(disk: &Disk, submission: &mut Submission) -> io::Result<usize> {
 /// Moves no bytes, and so returns 0.
 pub fn allocate(file: &File, how: FallocateFlags, range: &Range<u64>) -> io::Result<usize> {
     fallocate(file, how, range.start, range.end - range.start).map(|()| 0)
-}
-
-/// Buffers between guest memory and the disk. They are used again, because each page of a fresh one
-/// costs a page fault.
-#[derive(Default)]
-pub struct Buffers {
-    free: Vec<AlignedBuf>,
-    free_bytes: usize,
-    lent_bytes: usize,
-}
-
-impl Buffers {
-    /// Of requests under way: enough for the largest ones to keep storage busy.
-    const BYTES_MAX: usize = 4 << 20;
-    const BYTES_MIN: usize = 4096;
-
-    pub fn has_room(&self) -> bool {
-        self.lent_bytes < Self::BYTES_MAX
-    }
-
-    /// A buffer of at least this length, with anything in it.
-    pub fn lend(&mut self, len: usize) -> AlignedBuf {
-        let size = len.next_power_of_two().max(Self::BYTES_MIN);
-        self.lent_bytes += size;
-        match self.free.iter().rposition(|buffer| buffer.as_slice().len() == size) {
-            Some(index) => {
-                self.free_bytes -= size;
-                self.free.swap_remove(index)
-            }
-            None => AlignedBuf::new(size),
-        }
-    }
-
-    pub fn take_back(&mut self, buffer: AlignedBuf) {
-        let size = buffer.as_slice().len();
-        self.lent_bytes -= size;
-        if self.lent_bytes + self.free_bytes + size <= Self::BYTES_MAX {
-            self.free_bytes += size;
-            self.free.push(buffer);
-        }
-    }
 }

@@ -23,11 +23,13 @@ use vm_memory::Bytes;
 
 use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
+use super::polling::Polling;
 use super::request::{Parsed, Request, parse};
 use super::submit::{Done, Submission, Way};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
 use crate::clock;
+use crate::devices::virtio::suppression::{Suppressed, has_available, wants_interrupt};
 use crate::gate::Hold;
 
 /// Between two tries of a request that the storage refuses.
@@ -93,6 +95,10 @@ impl Active {
         }
         Ok(None)
     }
+
+    fn has_available(&self, memory: &GuestMemory) -> bool {
+        self.queues.iter().flatten().any(|queue| has_available(queue, memory))
+    }
 }
 
 struct Worker<'a> {
@@ -112,6 +118,11 @@ struct Worker<'a> {
     has_answered: [bool; QUEUES_MAX],
     /// A hold of the guest that does not count: what the storage refused is tried again.
     despite: Option<Hold>,
+    suppressed: Suppressed,
+    /// While requests are in flight.
+    storage_polling: Polling,
+    /// While none is.
+    driver_polling: Polling,
 }
 
 impl<'a> Worker<'a> {
@@ -127,6 +138,9 @@ impl<'a> Worker<'a> {
             is_refused: false,
             has_answered: [false; QUEUES_MAX],
             despite: None,
+            suppressed: Suppressed::default(),
+            storage_polling: Polling::default(),
+            driver_polling: Polling::default(),
         }
     }
 
@@ -160,26 +174,59 @@ impl<'a> Worker<'a> {
         };
         self.is_refused = false;
         let mut done = Vec::new();
+        let mut is_busy = false;
         loop {
             let end = self.take(active);
+            is_busy |= self.under_way > 0;
             self.submit(active);
             self.way.take_done(&mut done);
-            if done.is_empty() {
-                self.notify();
-                if self.under_way == 0 {
-                    let rest = if active.again.is_empty() { Pass::Idle } else { Pass::Closed };
-                    return end.unwrap_or(rest);
-                }
-                self.way.wait(end.is_none().then_some(&self.shared.doorbell));
+            if !done.is_empty() {
+                done.drain(..).for_each(|done| self.settle(active, done));
+                continue;
             }
-            done.drain(..).for_each(|done| self.settle(active, done));
+            self.notify(active);
+            let takes = end.is_none() && self.has_room();
+            if is_busy && self.poll(active, takes) {
+                continue;
+            }
+            let has_missed_one = (takes || self.under_way == 0) && self.unsuppress(active);
+            if has_missed_one && takes {
+                continue;
+            }
+            if self.under_way == 0 {
+                let rest = if active.again.is_empty() { Pass::Idle } else { Pass::Closed };
+                return end.unwrap_or(rest);
+            }
+            self.way.wait(takes.then_some(&self.shared.doorbell));
         }
     }
 
-    fn notify(&mut self) {
+    /// Spins until a request completes or, if it `takes` any, a new one comes. Returns false if neither did.
+    fn poll(&mut self, active: &Active, takes: bool) -> bool {
+        let memory = &self.shared.memory;
+        let polling = match self.under_way {
+            // An inbox cannot be polled.
+            _ if active.queues.is_empty() => return false,
+            0 if !takes => return false,
+            0 => &mut self.driver_polling,
+            _ => &mut self.storage_polling,
+        };
+        polling.spin(|| self.way.has_done() || takes && active.has_available(memory))
+    }
+
+    /// Has the driver ring the doorbell again. Returns whether a request came without it.
+    fn unsuppress(&mut self, active: &mut Active) -> bool {
+        let memory = &self.shared.memory;
+        self.suppressed.clear(&mut active.queues, memory) && active.has_available(memory)
+    }
+
+    fn notify(&mut self, active: &Active) {
         let answered = std::mem::take(&mut self.has_answered);
-        for (queue, _) in answered.iter().enumerate().filter(|(_, answered)| **answered) {
-            self.shared.link().inspect(|link| link.notify_queue(queue));
+        for (index, queue) in active.queues.iter().enumerate() {
+            let Some(queue) = queue.as_ref().filter(|_| answered[index]) else { continue };
+            if wants_interrupt(queue, &self.shared.memory) {
+                self.shared.link().inspect(|link| link.notify_queue(index));
+            }
         }
     }
 
@@ -242,6 +289,9 @@ impl<'a> Worker<'a> {
             None
         });
         let (queue, chain) = next?;
+        if let Some(ring) = &mut active.queues[queue] {
+            self.suppressed.add(queue, ring, memory);
+        }
         let Parsed { head, request } = parse(chain, memory, self.shared.disk.sectors());
         match request {
             Ok((request, status)) => Some((Origin::Queue { queue, head, status }, request)),

@@ -29,6 +29,11 @@ impl Limits {
         Self { rates: Arc::clone(&self.rates), put_off: Cell::default() }
     }
 
+    /// Without limits, nobody needs to read the clock for each packet.
+    pub fn is_set(&self) -> bool {
+        self.rates[0].is_some()
+    }
+
     /// Whether a queue has to wait. If so, that is remembered for [`Limits::rest`].
     pub fn put_off(&self, queue: usize, now_ns: u64) -> bool {
         let waits = self.rest_of(queue, now_ns).is_some_and(|rest| !rest.is_zero());

@@ -10,6 +10,7 @@ mod limits;
 mod pairs;
 mod saved;
 mod uplink;
+mod vectored;
 
 pub use bellwether_tap::{Tap, TapError};
 pub use pairs::{PAIRS_MAX, queues_of};
@@ -39,6 +40,10 @@ use crate::clock;
 use crate::gate::Gate;
 use announce::Announce;
 use pairs::Ends;
+use vectored::{Body, HEAD_BYTES, LONG_BYTES};
+
+/// A packet without segmentation offload at the usual MTU, with its header and a VLAN tag.
+const SHORT_BYTES: usize = HEADER_BYTES + 1518;
 
 /// The queues of the first pair, and that for control of a card that has no other pair, or whose driver knows
 /// of several.
@@ -104,6 +109,7 @@ impl Net {
                 pair,
                 packet: vec![0; PACKET_BYTES_MAX].into_boxed_slice(),
                 is_starved: false,
+                expects_long: false,
                 limits: limits.share(),
                 announce: Arc::clone(&announce),
                 link: Arc::clone(&link),
@@ -220,12 +226,16 @@ struct Cable {
     packet: Box<[u8]>,
     /// The driver has given no buffer for what the host has.
     is_starved: bool,
+    /// The last packet for the guest was long, so the next is received without a copy.
+    expects_long: bool,
     limits: Limits,
     announce: Arc<Announce>,
     link: Arc<Link>,
 }
 
 impl Backend for Cable {
+    const SUPPRESSES: bool = true;
+
     fn host(&self) -> Option<BorrowedFd<'_>> {
         let waits = self.is_starved || !self.is_in_use() || self.has_reached_limit(RECEIVE);
         (!waits).then(|| self.tap().as_fd())
@@ -317,11 +327,13 @@ impl Cable {
     }
 
     fn has_reached_limit(&self, queue: usize) -> bool {
-        self.limits.put_off(queue, clock::boottime_ns())
+        self.limits.is_set() && self.limits.put_off(queue, clock::boottime_ns())
     }
 
     fn pay(&self, queue: usize, len: usize) {
-        self.limits.pay(queue, clock::boottime_ns(), len);
+        if self.limits.is_set() {
+            self.limits.pay(queue, clock::boottime_ns(), len);
+        }
     }
 
     fn transmit(&mut self, queues: &mut Queues<'_>) -> Result<usize, Broken> {
@@ -330,9 +342,17 @@ impl Cable {
                 return Ok(count);
             }
             let Some(chain) = queues.pop(TRANSMIT)? else { return Ok(count) };
-            let len = chain.gather(queues.memory, &mut self.packet)?;
-            self.pay(TRANSMIT, len);
-            self.ends.uplink.send(self.pair, &self.packet[..len]);
+            let body = Body::of(&chain.readable, queues.memory);
+            if let Some(body) = body.filter(|body| body.len <= PACKET_BYTES_MAX) {
+                chain.gather(queues.memory, &mut self.packet[..HEAD_BYTES])?;
+                let (head, len) = (&self.packet[..HEAD_BYTES], body.len);
+                self.pay(TRANSMIT, len);
+                self.ends.uplink.send_by(self.pair, head, len, |tap| body.send(tap, head));
+            } else {
+                let len = chain.gather(queues.memory, &mut self.packet)?;
+                self.pay(TRANSMIT, len);
+                self.ends.uplink.send(self.pair, &self.packet[..len]);
+            }
             queues.push(TRANSMIT, chain.head, 0)?;
         }
         Ok(BURST)
@@ -343,10 +363,20 @@ impl Cable {
             if !self.is_in_use() || self.has_reached_limit(RECEIVE) {
                 return Ok(count);
             }
-            let next = queues.pop(RECEIVE)?;
+            // A buffer has a descriptor for each page of the longest packet. Most packets need only the first.
+            let expected = if self.expects_long { usize::MAX } else { SHORT_BYTES };
+            let next = queues.pop_for(RECEIVE, expected)?;
             self.is_starved = next.is_none();
-            let Some(chain) = next else { return Ok(count) };
-            let len = match self.ends.uplink.taps[self.pair].receive(&mut self.packet) {
+            let Some(mut chain) = next else { return Ok(count) };
+            let body =
+                self.expects_long.then(|| Body::of(&chain.writable, queues.memory)).flatten();
+            let body_len = body.as_ref().map(|body| body.len);
+            let tap = &self.ends.uplink.taps[self.pair];
+            let received = match body {
+                Some(body) => body.receive(tap, &mut self.packet),
+                None => tap.receive(&mut self.packet),
+            };
+            let len = match received {
                 Ok(Some(len)) => len,
                 Ok(None) => {
                     queues.unpop(RECEIVE);
@@ -363,9 +393,16 @@ impl Cable {
                 }
             };
             self.pay(RECEIVE, len);
+            if len > expected {
+                queues.unpop(RECEIVE);
+                chain = queues.pop(RECEIVE)?.ok_or(Broken::Available)?;
+            }
+            self.expects_long = len >= LONG_BYTES;
             // The number of buffers: without mergeable buffers it is one.
             self.packet[10..HEADER_BYTES].copy_from_slice(&1u16.to_le_bytes());
-            let written = chain.scatter(queues.memory, &self.packet[..len])?;
+            let own = if body_len.is_some() { len.min(HEAD_BYTES) } else { len };
+            let copied = chain.scatter(queues.memory, &self.packet[..own])?;
+            let written = body_len.map_or(copied, |room| room.min(len) as u32);
             if (written as usize) < len {
                 tracing::debug!(len, "a frame that exceeds the guest's buffer is dropped");
                 match (written as usize) < HEADER_BYTES + FRAME_BYTES_MIN {

@@ -105,17 +105,28 @@ impl Uplink {
 
     /// Counts a guest's packet, which begins with the tap's header, and sends it unless its source is spoofed.
     pub fn send(&self, queue: usize, packet: &[u8]) {
+        self.send_by(queue, packet, packet.len(), |tap| tap.send(packet));
+    }
+
+    /// The same for a packet of `len` bytes that `send` writes. It must begin with `head`.
+    pub fn send_by(
+        &self,
+        queue: usize,
+        head: &[u8],
+        len: usize,
+        send: impl FnOnce(&Tap) -> std::io::Result<()>,
+    ) {
         const SOURCE: Range<usize> = HEADER_BYTES + 6..HEADER_BYTES + 12;
-        let (tap, len) = (&self.taps[queue], packet.len());
+        let tap = &self.taps[queue];
         NETWORK_SENT.add(len.saturating_sub(HEADER_BYTES) as u64);
-        if !self.allows_spoofing && packet.get(SOURCE) != Some(&self.mac.0[..]) {
+        if !self.allows_spoofing && head.get(SOURCE) != Some(&self.mac.0[..]) {
             tracing::debug!(
                 len,
                 tap = tap.name(),
                 "dropped a packet with a spoofed source MAC address"
             );
         // The host refuses a malformed packet, and any packet while its queue is full.
-        } else if let Err(error) = tap.send(packet) {
+        } else if let Err(error) = send(tap) {
             tracing::debug!(%error, len, tap = tap.name(), "cannot send a packet");
         }
     }

@@ -45,6 +45,15 @@ impl Chain {
     where
         M: Deref<Target = GuestMemory>,
     {
+        Self::read_for(chain, usize::MAX)
+    }
+
+    /// The same, but only until there is room for `writable_bytes`. The rest is not validated.
+    pub fn read_for<M>(chain: DescriptorChain<M>, writable_bytes: usize) -> Result<Self, ChainError>
+    where
+        M: Deref<Target = GuestMemory>,
+    {
+        let mut missing_bytes = writable_bytes;
         let mut pieces = Self { head: chain.head_index(), ..Self::default() };
         let mut ended = false;
         // The iterator is bounded by the queue's size, or by the size of one indirect table.
@@ -55,6 +64,10 @@ impl Chain {
             let piece = Piece { address: descriptor.addr(), len: descriptor.len() };
             if descriptor.is_write_only() {
                 pieces.writable.push(piece);
+                missing_bytes = missing_bytes.saturating_sub(piece.len as usize);
+                if missing_bytes == 0 {
+                    return Ok(pieces);
+                }
             } else if pieces.writable.is_empty() {
                 pieces.readable.push(piece);
             } else {

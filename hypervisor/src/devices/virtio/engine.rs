@@ -12,7 +12,7 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::Bytes;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::suppression::{Suppressed, wants_interrupt};
 use super::{Chain, ChainError, Link, Piece, QueueV1};
 use crate::GuestMemory;
 use crate::devices::warnings::Warnings;
@@ -53,6 +54,8 @@ pub trait Backend: Send {
     fn rest(&self) -> Option<Duration> {
         None
     }
+    /// Whether its driver is told not to ring while the queues are being served.
+    const SUPPRESSES: bool = false;
     /// Does what there is to do, or a good part of it: true if there may be more. Every chain that is
     /// taken is given back before it returns.
     fn serve(&mut self, queues: &mut Queues<'_>) -> Result<bool, Broken>;
@@ -61,7 +64,11 @@ pub trait Backend: Send {
 /// The queues during one pass through the gate.
 pub struct Queues<'a> {
     queues: &'a mut [Option<Queue>],
-    used: Vec<bool>,
+    /// A bit for each queue that has got buffers back.
+    used: u64,
+    /// Whether the driver is told not to ring for a queue that is being served.
+    suppresses: bool,
+    suppressed: Suppressed,
     pub memory: &'a GuestMemory,
     /// What the driver accepted.
     pub features: u64,
@@ -70,11 +77,20 @@ pub struct Queues<'a> {
 impl Queues<'_> {
     /// Takes the next chain that the driver has made available; its owner gives it back.
     pub fn pop(&mut self, queue: usize) -> Result<Option<Chain>, Broken> {
+        self.pop_for(queue, usize::MAX)
+    }
+
+    /// The same, without the descriptors that follow the first `writable_bytes`.
+    pub fn pop_for(
+        &mut self,
+        queue: usize,
+        writable_bytes: usize,
+    ) -> Result<Option<Chain>, Broken> {
         let Some(queue) = self.queues.get_mut(queue).and_then(Option::as_mut) else {
             return Ok(None);
         };
         let next = queue.iter(self.memory).map_err(|_| Broken::Available)?.next();
-        Ok(next.map(Chain::read).transpose()?)
+        Ok(next.map(|chain| Chain::read_for(chain, writable_bytes)).transpose()?)
     }
 
     /// Puts back the chain that was taken last, as if it had never been taken.
@@ -87,7 +103,10 @@ impl Queues<'_> {
     /// Gives a chain back, with so many bytes written into it.
     pub fn push(&mut self, queue: usize, head: u16, written: u32) -> Result<(), Broken> {
         let Some(ring) = self.queues.get_mut(queue).and_then(Option::as_mut) else { return Ok(()) };
-        self.used[queue] = true;
+        self.used |= 1 << queue;
+        if self.suppresses {
+            self.suppressed.add(queue, ring, self.memory);
+        }
         ring.add_used(self.memory, head, written).map_err(|_| Broken::Used)
     }
 }
@@ -150,6 +169,8 @@ pub struct Engine {
     link: Arc<Link>,
     doorbells: Vec<EventFd>,
     active: Mutex<Option<Active>>,
+    /// How many threads wait for `active`. A pass ends for them.
+    waiters: AtomicUsize,
     /// The device is gone.
     is_over: AtomicBool,
     warnings: Warnings,
@@ -188,6 +209,7 @@ impl Engine {
             link,
             doorbells,
             active: Mutex::new(None),
+            waiters: AtomicUsize::new(0),
             is_over: AtomicBool::new(false),
             warnings: Warnings::default(),
         });
@@ -304,15 +326,16 @@ impl Engine {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        for doorbell in &self.doorbells {
-            // Nothing in it is as good.
+        for (doorbell, _) in
+            self.doorbells.iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty())
+        {
             let _rung = doorbell.read();
         }
         Ok(())
     }
 
-    /// Serves the queues once.
-    fn pass(&self, backend: &mut impl Backend) -> Pass {
+    /// Enters the gate and serves the queues.
+    fn pass<B: Backend>(&self, backend: &mut B) -> Pass {
         // The pass is given back last: whoever waits for it finds the interrupts sent.
         let Some(_pass) = self.gate.try_enter(None) else { return Pass::Closed };
         let mut active = self.active();
@@ -320,18 +343,22 @@ impl Engine {
             return Pass::Done;
         };
         let mut queues = Queues {
-            used: vec![false; active.queues.len()],
+            used: 0,
+            suppresses: B::SUPPRESSES,
+            suppressed: Suppressed::default(),
             queues: &mut active.queues,
             memory: &self.memory,
             features: active.features,
         };
-        let served = backend.serve(&mut queues);
-        for (index, _) in queues.used.iter().enumerate().filter(|(_, used)| **used) {
-            self.link.notify_queue(self.numbers[index]);
-        }
+        let served = match B::SUPPRESSES {
+            true => self.serve_while_busy(backend, &mut queues),
+            false => backend.serve(&mut queues),
+        };
+        let was_suppressed = queues.suppressed.clear(queues.queues, &self.memory);
+        self.notify(&mut queues);
         match served {
-            Ok(true) => Pass::More,
-            Ok(false) => Pass::Done,
+            Ok(has_more) if has_more || was_suppressed => Pass::More,
+            Ok(_) => Pass::Done,
             Err(why) => {
                 if self.warnings.may_warn() {
                     let device = self.name;
@@ -344,12 +371,44 @@ impl Engine {
         }
     }
 
+    /// Serves the queues until they are idle. Returns whether there may be more to do.
+    fn serve_while_busy(
+        &self,
+        backend: &mut impl Backend,
+        queues: &mut Queues<'_>,
+    ) -> Result<bool, Broken> {
+        let mut has_more = backend.serve(queues)?;
+        while self.notify(queues) || has_more {
+            let is_awaited = self.waiters.load(Ordering::SeqCst) > 0 || !self.gate.is_open();
+            if is_awaited || self.link.needs_reset() {
+                return Ok(true);
+            }
+            has_more = backend.serve(queues)?;
+        }
+        Ok(false)
+    }
+
+    /// Interrupts the driver for the queues that have got buffers back, unless it declines. Returns whether any has.
+    fn notify(&self, queues: &mut Queues<'_>) -> bool {
+        let used = std::mem::take(&mut queues.used);
+        for (index, queue) in queues.queues.iter().enumerate() {
+            let Some(queue) = queue.as_ref().filter(|_| used & 1 << index != 0) else { continue };
+            if wants_interrupt(queue, &self.memory) {
+                self.link.notify_queue(self.numbers[index]);
+            }
+        }
+        used != 0
+    }
+
     /// A queue that is broken stops the whole device, whoever serves the others.
     fn serves(&self, active: &Active) -> bool {
         !active.is_broken && !self.link.needs_reset()
     }
 
     fn active(&self) -> MutexGuard<'_, Option<Active>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiters.fetch_add(1, Ordering::SeqCst);
+        let active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
+        active
     }
 }

@@ -9,11 +9,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use vm_memory::{Bytes, GuestAddress};
 
 use super::Common;
+use super::suppression::NO_INTERRUPT;
 use crate::GuestMemory;
 use crate::devices::line::Line;
-
-/// `VIRTQ_AVAIL_F_NO_INTERRUPT`
-const NO_INTERRUPT: u16 = 1;
 
 pub(super) struct Intx {
     line: Line,

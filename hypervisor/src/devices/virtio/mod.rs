@@ -7,6 +7,7 @@ mod intx;
 mod msix;
 mod pci;
 mod saved;
+pub mod suppression;
 
 pub use chain::{Chain, ChainError, PIECES_MAX, Piece};
 pub use common::{COMMON_BYTES, Common};

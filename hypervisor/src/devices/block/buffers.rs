@@ -1,0 +1,163 @@
+//! The buffers between guest memory and a disk.
+//!
+//! They are reused, because each page of a new one costs a page fault. Large ones are slices of one arena in huge
+//! pages: a direct request has a segment for each stretch of physical memory, to be pinned and transferred.
+#![allow(unsafe_code)]
+
+use std::ptr::NonNull;
+use std::sync::Arc;
+
+use bellwether_statefile::AlignedBuf;
+
+/// Of requests in flight: enough for the largest ones to keep storage busy.
+const BYTES_MAX: usize = 4 << 20;
+const BYTES_MIN: usize = 4096;
+/// The arena is lent in units of this size, one for each bit of a word.
+const UNIT_BYTES: usize = BYTES_MAX / u64::BITS as usize;
+
+/// Memory that begins at a page, which is all that storage asks of an address.
+pub enum Buffer {
+    Own(AlignedBuf),
+    Slice(Slice),
+}
+
+/// Adjacent units of an arena. No other slice has any of them.
+pub struct Slice {
+    arena: Arc<Arena>,
+    units: u64,
+}
+
+struct Arena {
+    start: NonNull<u8>,
+    _memory: AlignedBuf,
+}
+
+// SAFETY: `start` points into a mapping that the arena owns, and only slices, which do not overlap, use it.
+unsafe impl Send for Arena {}
+// SAFETY: as above.
+unsafe impl Sync for Arena {}
+
+impl Arena {
+    fn new() -> Arc<Self> {
+        let mut memory = AlignedBuf::for_bulk(BYTES_MAX);
+        Arc::new(Self { start: NonNull::from(memory.as_mut_slice()).cast(), _memory: memory })
+    }
+}
+
+impl Slice {
+    fn bytes(&self) -> NonNull<[u8]> {
+        let offset = self.units.trailing_zeros() as usize * UNIT_BYTES;
+        // SAFETY: a slice has at least one unit, so the offset is within the arena.
+        let start = unsafe { self.arena.start.add(offset) };
+        NonNull::slice_from_raw_parts(start, self.units.count_ones() as usize * UNIT_BYTES)
+    }
+}
+
+impl Buffer {
+    pub fn as_slice(&self) -> &[u8] {
+        match self {
+            Self::Own(buffer) => buffer.as_slice(),
+            // SAFETY: the bytes are initialised, belong to this slice alone, and live as long as its arena.
+            Self::Slice(slice) => unsafe { slice.bytes().as_ref() },
+        }
+    }
+
+    pub fn as_mut_slice(&mut self) -> &mut [u8] {
+        match self {
+            Self::Own(buffer) => buffer.as_mut_slice(),
+            // SAFETY: as above, and the slice is borrowed exclusively.
+            Self::Slice(slice) => unsafe { slice.bytes().as_mut() },
+        }
+    }
+}
+
+/// The buffers of one disk.
+#[derive(Default)]
+pub struct Buffers {
+    free: Vec<AlignedBuf>,
+    free_bytes: usize,
+    lent_bytes: usize,
+    /// Created for the first large request.
+    arena: Option<Arc<Arena>>,
+    lent_units: u64,
+}
+
+impl Buffers {
+    pub fn has_room(&self) -> bool {
+        self.lent_bytes < BYTES_MAX
+    }
+
+    /// A buffer of at least this length, with anything in it.
+    pub fn lend(&mut self, len: usize) -> Buffer {
+        let size = len.next_power_of_two().max(BYTES_MIN);
+        self.lent_bytes += size;
+        if let Some(slice) = self.slice(size) {
+            return Buffer::Slice(slice);
+        }
+        Buffer::Own(match self.free.iter().rposition(|buffer| buffer.as_slice().len() == size) {
+            Some(index) => {
+                self.free_bytes -= size;
+                self.free.swap_remove(index)
+            }
+            None => AlignedBuf::new(size),
+        })
+    }
+
+    /// The first free units of this size, so that a light load touches only one huge page.
+    fn slice(&mut self, size: usize) -> Option<Slice> {
+        let count = Some(size / UNIT_BYTES).filter(|count| (1..64).contains(count))?;
+        let mut places = (0..64).step_by(count).map(|first| ((1u64 << count) - 1) << first);
+        let units = places.find(|units| units & self.lent_units == 0)?;
+        self.lent_units |= units;
+        Some(Slice { arena: Arc::clone(self.arena.get_or_insert_with(Arena::new)), units })
+    }
+
+    pub fn take_back(&mut self, buffer: Buffer) {
+        let size = buffer.as_slice().len();
+        self.lent_bytes -= size;
+        match buffer {
+            Buffer::Slice(slice) => {
+                let is_ours = self.arena.as_ref().is_some_and(|it| Arc::ptr_eq(it, &slice.arena));
+                assert!(is_ours, "a buffer goes back to the disk that lent it");
+                self.lent_units &= !slice.units;
+            }
+            Buffer::Own(buffer) if self.lent_bytes + self.free_bytes + size <= BYTES_MAX => {
+                self.free_bytes += size;
+                self.free.push(buffer);
+            }
+            Buffer::Own(_) => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn lent_buffers_are_aligned_and_never_overlap(
+            steps in prop::collection::vec((1usize..=1 << 20, 0usize..16), 1..60),
+        ) {
+            let (mut buffers, mut lent) = (Buffers::default(), Vec::<Buffer>::new());
+            for (len, returned) in steps {
+                if returned < lent.len() {
+                    buffers.take_back(lent.swap_remove(returned));
+                }
+                let buffer = buffers.lend(len);
+                let new = buffer.as_slice().as_ptr_range();
+                prop_assert!(buffer.as_slice().len() >= len && new.start.addr() % BYTES_MIN == 0);
+                for old in lent.iter().map(|it| it.as_slice().as_ptr_range()) {
+                    prop_assert!(old.end <= new.start || new.end <= old.start);
+                }
+                lent.push(buffer);
+            }
+            lent.into_iter().for_each(|buffer| buffers.take_back(buffer));
+            prop_assert_eq!((buffers.lent_bytes, buffers.lent_units), (0, 0));
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Suppresses notifications in both directions, by the flags of a split virtqueue (virtio 1.2, 2.7.7 and 2.7.10).
+//!
+//! The flags need no feature bit. A device sets its flag only while its thread is inside the gate and holds the
+//! queues, so no state file and no reset finds it set.
+
+use std::sync::atomic::{Ordering, fence};
+
+use virtio_queue::{Queue, QueueT};
+use vm_memory::{Bytes, GuestAddress};
+
+use crate::GuestMemory;
+
+/// `VIRTQ_AVAIL_F_NO_INTERRUPT`
+pub(super) const NO_INTERRUPT: u16 = 1;
+
+/// Whether the driver wants an interrupt for the buffers that were just used.
+pub fn wants_interrupt(queue: &Queue, memory: &GuestMemory) -> bool {
+    // The used index must be visible first: a driver clears the flag, and then looks at the index once more.
+    fence(Ordering::SeqCst);
+    let flags = memory.load(GuestAddress(queue.avail_ring()), Ordering::Acquire);
+    !flags.is_ok_and(|flags: u16| flags & NO_INTERRUPT != 0)
+}
+
+/// Whether the driver has made buffers available that were not taken yet.
+pub fn has_available(queue: &Queue, memory: &GuestMemory) -> bool {
+    queue.avail_idx(memory, Ordering::Acquire).is_ok_and(|index| index.0 != queue.next_avail())
+}
+
+/// The queues whose driver was told that it need not ring the doorbell, as a bit mask.
+#[derive(Default)]
+pub struct Suppressed(u64);
+
+impl Suppressed {
+    pub fn add(&mut self, index: usize, queue: &mut Queue, memory: &GuestMemory) {
+        if self.0 & 1 << index == 0 && queue.disable_notification(memory).is_ok() {
+            self.0 |= 1 << index;
+        }
+    }
+
+    /// Has the driver ring again. If it returns true, the caller must look at the queues once more before it sleeps.
+    pub fn clear(&mut self, queues: &mut [Option<Queue>], memory: &GuestMemory) -> bool {
+        let mask = std::mem::take(&mut self.0);
+        let suppressed = queues.iter_mut().enumerate().filter(|(index, _)| mask & 1 << index != 0);
+        for queue in suppressed.filter_map(|(_, queue)| queue.as_mut()) {
+            // The flag could be written before.
+            let _has_available = queue.enable_notification(memory);
+        }
+        mask != 0
+    }
+}
