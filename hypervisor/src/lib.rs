@@ -22,6 +22,7 @@ pub mod cli;
 pub mod clock;
 pub mod console_log;
 pub mod devices;
+pub mod direct;
 pub mod driver;
 pub mod exit;
 pub mod gate;

@@ -1,5 +1,7 @@
 //! Pre-copy of a running guest, requested as an agent does, with a guest that verifies its own memory.
 
+mod direct;
+
 use std::path::Path;
 use std::time::Duration;
 

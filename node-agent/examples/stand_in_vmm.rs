@@ -289,6 +289,10 @@ impl Vmm for StandIn {
         Err(Status::unimplemented("the stand-in has no memory to load"))
     }
 
+    async fn receive(&self, _: Request<v1::ReceiveRequest>) -> Answered<v1::ReceiveReply> {
+        Err(Status::unimplemented("the stand-in has no memory to receive"))
+    }
+
     async fn acknowledge(
         &self,
         _: Request<v1::AcknowledgeRequest>,

@@ -231,6 +231,8 @@ fn make_node(
         status_cache: StatusCache::default(),
         status_interval: Duration::from_millis(config.status_interval_ms),
         patience: config.patience,
+        address: member.address,
+        migration_ports: config.migration_ports,
     })
 }
 

@@ -50,6 +50,8 @@ pub struct AgentConfig {
     /// How long this node must be isolated from the controllers before it hands its VMs over: it seals them on the
     /// shared storage, so that other nodes resume them. 0 disables handover.
     pub handover_after_ms: u64,
+    /// The first and last TCP port for incoming migrations over the network. Each migration uses one.
+    pub migration_ports: [u16; 2],
     /// The Ceph user that evicts the clients of failed nodes, without `client.`.
     pub ceph_user: String,
     /// That user's keyring. Default: where `ceph` looks for it.
@@ -79,6 +81,7 @@ impl Default for AgentConfig {
             status_interval_ms: 250,
             patience: 1,
             handover_after_ms: 30_000,
+            migration_ports: [7420, 7483],
             ceph_user: "bellwether".into(),
             ceph_keyring: None,
             ceph_conf: None,
@@ -144,6 +147,10 @@ impl AgentConfig {
         }
         if !(1..=20).contains(&self.patience) {
             return refuse("patience", self.patience.to_string(), "use a value from 1 to 20");
+        }
+        if !(1..=self.migration_ports[1]).contains(&self.migration_ports[0]) {
+            let expected = "give the first and the last port, such as [7420, 7483]";
+            return refuse("migration_ports", format!("{:?}", self.migration_ports), expected);
         }
         if !(1..=64).contains(&self.ceph_user.len()) || self.ceph_user.starts_with("client.") {
             let expected = "use a name of 1 to 64 bytes, without `client.`";
@@ -213,6 +220,7 @@ mod tests {
             ("vcpu_overcommit = 0", "vcpu_overcommit"),
             ("status_interval_ms = 1", "status_interval_ms"),
             ("patience = 0", "patience"),
+            ("migration_ports = [7483, 7420]", "the first and the last port"),
             ("ceph_user = \"client.admin\"", "without `client.`"),
         ] {
             let refused = load(text).unwrap_err().to_string();

@@ -45,6 +45,7 @@ pub mod jail;
 pub mod launch;
 pub mod leave;
 mod lookups;
+mod migration;
 mod networks;
 pub mod node;
 pub mod own_files;

@@ -1,5 +1,6 @@
 //! The state that all VM owner tasks share.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,9 @@ pub struct Node {
     pub status_interval: Duration,
     /// See `agent.toml`.
     pub patience: u32,
+    pub address: IpAddr,
+    /// See `agent.toml`.
+    pub migration_ports: [u16; 2],
 }
 
 impl Node {

@@ -240,6 +240,13 @@ impl Agent for AgentService {
         self.load_pieces(request.into_inner()).await.map(Response::new)
     }
 
+    async fn receive(
+        &self,
+        request: Request<v1::ReceiveVmRequest>,
+    ) -> Answered<v1::MigrationTarget> {
+        self.listen_for_migration(request.into_inner()).await.map(Response::new)
+    }
+
     async fn seal(&self, request: Request<v1::SealRequest>) -> Answered<v1::SealReply> {
         let request = request.into_inner();
         let v1::SealRequest { storage, compress, .. } = request;

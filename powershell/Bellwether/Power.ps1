@@ -159,6 +159,8 @@ function Move-BwVM {
     Migrates running VMs to other nodes. -WhatIf and -Confirm show the destination and the expected downtime.
     .PARAMETER Node
     The destination. By default the cluster chooses one for each VM.
+    .PARAMETER Via
+    The path of the VM's memory: Storage or Network. By default the cluster's setting applies.
     .PARAMETER NoWait
     Returns the task instead of waiting for it.
     .EXAMPLE
@@ -171,6 +173,7 @@ function Move-BwVM {
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
         [Parameter(Position = 1)] [Alias('Destination')] [string] $Node,
+        [ValidateSet('Storage', 'Network')] [string] $Via,
         [switch] $NoWait,
         [switch] $PassThru
     )
@@ -178,10 +181,11 @@ function Move-BwVM {
         Invoke-ForEach $PSCmdlet VM $VM {
             param($target)
             $text = "Migrate $($target.Name)"
+            $request = @{ node = $Node; via = "$Via".ToLowerInvariant() }
             # A plan samples the guest for a second, so it is made only if someone reads it.
-            if (Test-Preview) { $text = Format-MigrationPlan (Invoke-Api GET (Format-Path '/vms/{0}/migration-plan' $target.Id) -Query @{ node = $Node }) }
+            if (Test-Preview) { $text = Format-MigrationPlan (Invoke-Api GET (Format-Path '/vms/{0}/migration-plan' $target.Id) -Query $request) }
             if (-not $PSCmdlet.ShouldProcess($text, $text, 'Migrate the VM?')) { return }
-            Invoke-VMRequest $target /migrate @{ node = $Node } -NoWait:$NoWait
+            Invoke-VMRequest $target /migrate $request -NoWait:$NoWait
             if ($PassThru -and -not $NoWait) { Read-VM $target.Id }
         }
     }

@@ -222,6 +222,12 @@ pub struct ClusterSet {
     /// What happens to the VMs of a host that is shut down or rebooted without a drain
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "migrate-or-save", "migrate-or-shut-down"])]
     pub host_shutdown: Option<String>,
+    /// The default path of live migrations, including drains; see `bell vm migrate --help`
+    #[arg(long, value_name = "PATH", value_parser = ["storage", "network"])]
+    pub migrate_via: Option<String>,
+    /// The subnet for migrations via the network, such as 10.1.0.0/24; `none` uses the nodes' own addresses
+    #[arg(long, value_name = "CIDR")]
+    pub migration_network: Option<String>,
 }
 
 impl ClusterSet {
@@ -238,6 +244,8 @@ impl ClusterSet {
             balance: self.balance,
             balance_threshold_percent: self.balance_threshold,
             host_shutdown: self.host_shutdown.clone(),
+            migrate_via: self.migrate_via.clone(),
+            migration_network: self.migration_network.clone(),
         }
     }
 }

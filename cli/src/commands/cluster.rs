@@ -262,10 +262,12 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
     let switches = [request.return_after_drain, request.enforce_rules, request.balance];
     let sets_policy = switches.iter().any(Option::is_some)
         || request.balance_threshold_percent.is_some()
-        || request.host_shutdown.is_some();
+        || request.host_shutdown.is_some()
+        || request.migrate_via.is_some()
+        || request.migration_network.is_some();
     if sets_policy && status.settings.as_ref().is_none_or(|it| it.host_shutdown.is_empty()) {
-        let message = "the leader is too old for the settings of returns, enforcement, balancing and host \
-                       shutdown; it applied only the other settings";
+        let message = "the leader is too old for the settings of returns, enforcement, balancing, host \
+                       shutdown and the migration path; it applied only the other settings";
         return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
     }
     session.output.result(&status.to_json(), || status_sheet(&status))

@@ -79,6 +79,8 @@ impl ToJson for v1::ClusterSettings {
             balance,
             balance_threshold_percent,
             host_shutdown,
+            migrate_via,
+            migration_network,
         } = self;
         json!({
             "reserve_nodes": reserve_nodes, "quarantine_exits": quarantine_exits,
@@ -86,7 +88,8 @@ impl ToJson for v1::ClusterSettings {
             "pre_copy_mib_s": pre_copy_mib_s, "reserve_domain": reserve_domain,
             "return_after_drain": return_after_drain, "enforce_rules": enforce_rules,
             "balance": balance, "balance_threshold_percent": balance_threshold_percent,
-            "host_shutdown": host_shutdown,
+            "host_shutdown": host_shutdown, "migrate_via": migrate_via,
+            "migration_network": migration_network,
         })
     }
 }
@@ -225,13 +228,14 @@ impl ToJson for v1::Task {
             fence_proof,
             log,
             subject,
+            via,
         } = self;
         json!({
             "id": id, "kind": kind, "vm_id": vm_id, "vm_name": vm_name, "step": step,
             "outcome": outcome, "error": error, "created_at_ms": created_at_ms,
             "ended_at_ms": ended_at_ms, "source": source, "destination": destination,
             "requested_by": requested_by, "measures": measures, "fence_proof": fence_proof,
-            "log": log.to_json(), "subject": subject,
+            "log": log.to_json(), "subject": subject, "via": via,
         })
     }
 }

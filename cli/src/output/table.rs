@@ -256,6 +256,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         .add("Subject", task.subject.clone())
         .add("From", task.source.clone())
         .add("To", task.destination.clone())
+        .add("Via", task.via.clone())
         .add("Step", task.step.clone())
         .add("Outcome", task.outcome.clone())
         .add("Error", task.error.clone())
@@ -294,7 +295,10 @@ pub fn migration(task: &v1::Task) -> String {
     };
     let parts = measures(task, measure);
     let detail = if parts.is_empty() { String::new() } else { format!("\n  {}", parts.join(", ")) };
-    format!("VM {} migrated {path}: {downtime}{detail}", task.vm_name)
+    // An older leader does not report it.
+    let via =
+        if task.via.is_empty() { String::new() } else { format!(", via {}", escape(&task.via)) };
+    format!("VM {} migrated {path}: {downtime}{via}{detail}", task.vm_name)
 }
 
 pub fn cluster_status(status: &v1::ClusterStatus) -> String {
@@ -368,6 +372,13 @@ fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
             .add("Enforce rules", word(settings.enforce_rules))
             .add("Balance", format!("{balance}, threshold {threshold}%"))
             .add("Host shutdown", settings.host_shutdown.clone());
+    }
+    match (settings.migrate_via.as_str(), settings.migration_network.as_str()) {
+        ("", _) => {}
+        (via, "none") => _ = sheet.add("Migration", format!("via {via}")),
+        (via, network) => {
+            _ = sheet.add("Migration", format!("via {via}, migration network {network}"))
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 
 use bellwether_types::VmState;
 
+use crate::direct::Via;
 use crate::observe::Observed;
 use crate::saga;
 use crate::state::State;
@@ -19,6 +20,8 @@ const REPLY_TIMEOUT_MS: u64 = 30_000;
 /// What an order to load allows for each MiB: 100 MiB/s. It is given a second time before the timeout,
 /// so half of that speed is enough.
 const READ_MS_PER_MIB: u64 = 10;
+/// The last transfer over the network may take this many times its forecast.
+const TRANSFER_MARGIN: u64 = 4;
 
 /// Tracks since when this leader has been able to receive reports.
 ///
@@ -93,10 +96,14 @@ impl StepTimer {
 
 /// How much longer than other commands a load may take: a host without userfaultfd reads all memory before it
 /// replies. A guest that could resume on its source node is not kept paused for that.
+///
+/// Over the network, the load also waits for the last transfer. The VMM itself ends one that stalls.
 pub fn reading_ms(state: &State, task: &Task) -> u64 {
+    let forecast_us = task.measures.get("predicted_outage_us").filter(|_| task.via == Via::Network);
+    let transfer_ms = forecast_us.map_or(0, |us| (us / 1000).saturating_mul(TRANSFER_MARGIN));
     let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Load(_)));
     let vm = vm.filter(|vm| saga::can_claim_back(state, task, vm).is_none());
-    vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB))
+    vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB)).max(transfer_ms)
 }
 
 /// Whether the runner writes the state file that a task waits for, by its agent's last report.

@@ -11,7 +11,7 @@ use crate::eviction::Evictions;
 use crate::fence::{self, LeaderTiming, NodeWatchdog};
 use crate::power::{Holders, PowerSwitch};
 use crate::reconcile::is_expected;
-use crate::state::{Node, State, Vm};
+use crate::state::{Node, Run, State, Vm};
 use crate::storage_fencing::Methods;
 use crate::voters::Voters;
 
@@ -183,8 +183,12 @@ impl Observed {
 impl Doubts {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
         let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
-        // Every running VM is reported twice a second, so one that is in order is looked up only once.
+        // Every running VM is reported twice a second, so one that is in order is looked up only in the index.
         for seen in &report.vms {
+            if state.index.run(node, seen.vm).is_some_and(|run| is_in_order(seen, run)) {
+                alive.push(seen.vm);
+                continue;
+            }
             let Some(vm) = state.vms.get(&seen.vm).filter(|vm| is_runner(node, seen, vm)) else {
                 if !is_expected(state, node, seen.vm, seen.epoch) {
                     doubts.surplus.insert((seen.vm, seen.epoch));
@@ -200,13 +204,18 @@ impl Doubts {
             }
         }
         alive.sort_unstable();
-        let is_of_this_boot = |id: &VmId| {
-            let runner = state.vms.get(id).and_then(|vm| vm.place.runner());
-            runner.is_some_and(|runner| runner.boot_id == report.boot_id)
-        };
-        let unreported = state.index.runs(node).filter(|id| alive.binary_search(id).is_err());
-        Self { missing: unreported.filter(is_of_this_boot).collect(), ..doubts }
+        let of_this_boot = state.index.runs(node).filter(|(_, run)| run.boot_id == report.boot_id);
+        let missing = of_this_boot.map(|(id, _)| id).filter(|id| alive.binary_search(id).is_err());
+        Self { missing: missing.collect(), ..doubts }
     }
+}
+
+/// Whether a VM runs just as the state says.
+fn is_in_order(seen: &VmReport, run: Run) -> bool {
+    seen.epoch == run.epoch
+        && seen.state == VmState::Running
+        && !run.is_held
+        && seen.balloon.is_none_or(|balloon| balloon.target == run.asked_back_mib << 20)
 }
 
 fn is_runner(node: NodeId, seen: &VmReport, vm: &Vm) -> bool {

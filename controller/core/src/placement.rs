@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use bellwether_types::{NodeId, VmId, VmPatch};
 
 use crate::affinity::Groups;
+use crate::direct::Via;
 use crate::hardware::HardwareChange;
 use crate::policy::PolicyPatch;
 use crate::state::State;
@@ -82,12 +83,18 @@ pub enum PlacementChange {
         hardware: Vec<HardwareChange>,
         plug: Option<TaskRequest>,
     },
+    /// `Change::BeginTask` for a migration that overrides `Policy::migrate_via`.
+    Migrate {
+        request: TaskRequest,
+        via: Via,
+    },
 }
 
 impl PlacementChange {
     pub(crate) fn vm(&self) -> Option<VmId> {
         match self {
             Self::Reconfigure { vm, .. } => Some(*vm),
+            Self::Migrate { request, .. } => Some(request.vm),
             Self::SetPolicy(_) | Self::Resume { .. } | Self::GiveUp { .. } => None,
         }
     }

@@ -1,9 +1,12 @@
-//! Cluster settings that decide which migrations the cluster begins by itself. The defaults are the behaviour of the
-//! first release.
+//! Cluster settings that decide which migrations the cluster begins by itself, and which path migrations take. The
+//! defaults are the behaviour of the first release.
 
 use std::ops::RangeInclusive;
 
+use bellwether_types::network::Cidr;
+
 use crate::command::Rejection;
+use crate::direct::Via;
 
 /// The threshold of the balancer if none is set.
 pub const BALANCE_THRESHOLD_PERCENT: u32 = 20;
@@ -20,6 +23,10 @@ pub struct Policy {
     /// 0 for the default; see [`Policy::balance_threshold`].
     pub balance_threshold_percent: u32,
     pub host_shutdown: HostShutdown,
+    /// The path of a migration whose request names none.
+    pub migrate_via: Via,
+    /// Where destinations listen for migrations over the network; `None` for the nodes' own addresses.
+    pub migration_network: Option<Cidr>,
 }
 
 /// What happens to the VMs of a host that is shut down without a drain.
@@ -55,6 +62,8 @@ pub struct PolicyPatch {
     pub balance: Option<bool>,
     pub balance_threshold_percent: Option<u32>,
     pub host_shutdown: Option<HostShutdown>,
+    pub migrate_via: Option<Via>,
+    pub migration_network: Option<Option<Cidr>>,
 }
 
 impl Policy {
@@ -81,6 +90,8 @@ impl Policy {
             balance: patch.balance.unwrap_or(self.balance),
             balance_threshold_percent: threshold,
             host_shutdown: patch.host_shutdown.unwrap_or(self.host_shutdown),
+            migrate_via: patch.migrate_via.unwrap_or(self.migrate_via),
+            migration_network: patch.migration_network.unwrap_or(self.migration_network),
         })
     }
 }

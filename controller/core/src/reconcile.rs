@@ -226,11 +226,11 @@ fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now:
 
 /// The VMs that a node may run now, for the answer to its lease request.
 pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)> {
-    let runs = |vm: &Vm| match vm.place.runner() {
-        Some(runner) if runner.boot_id == boot_id => Some((vm.id, runner.epoch)),
-        _ => None,
-    };
-    state.vms_of(node).filter(|_| !state.is_recovering()).filter_map(runs).collect()
+    if state.is_recovering() {
+        return Vec::new();
+    }
+    let runs = state.index.runs(node).filter(|(_, run)| run.boot_id == boot_id);
+    runs.map(|(vm, run)| (vm, run.epoch)).collect()
 }
 
 /// An incarnation that nobody counts on: left over from an abandoned attempt or a lost node.

@@ -58,6 +58,8 @@
 //! A takeover that finds a pause promise in the claim is committed only when the old guest has stopped
 //! ([`crate::storage_fencing`]).
 //!
+//! State that was sent over the network is in no file, so the place never stays `Sealed` with it ([`crate::direct`]).
+//!
 //! A sealed VM that is waiting for a node is claimed back as soon as its sealer is reachable again.
 //!
 //! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.

@@ -16,7 +16,7 @@ use bellwether_types::{
 
 pub use dirtying::{ALL, Dirtying};
 pub use index::{Index, NodeLoad};
-pub(crate) use index::{Members, nodes_of};
+pub(crate) use index::{Members, Run, nodes_of};
 
 use crate::access::StorageAccess;
 use crate::audit::Audit;
@@ -532,7 +532,7 @@ impl State {
 
     /// VMs that this node alone may run.
     pub fn vms_of(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        self.index.runs(node).filter_map(|id| self.vms.get(&id))
+        self.index.runs(node).filter_map(|(id, _)| self.vms.get(&id))
     }
 
     /// VMs whose memory is in a state file.

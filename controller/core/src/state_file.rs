@@ -25,12 +25,15 @@ fn name(vm: VmId, epoch: Epoch, generation: u64) -> String {
     format!("{vm}.{epoch}.{generation}.state")
 }
 
-/// Checks that a file that a runner has sealed is `<storage>/state/<vm>.<epoch>.<n>.state`.
+/// Checks that a file that a runner has sealed is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent
+/// over the network has the same name with another extension.
 pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> Result<(), String> {
     let prefix = format!("{vm}.{}.", runner.epoch);
     let is_number = |text: &str| text.parse::<u64>().is_ok_and(|n| n.to_string() == text);
     let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let number = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".state"));
+    let extension = if file.is_direct() { StateFileRef::DIRECT_EXTENSION } else { "state" };
+    let stem = name.strip_suffix(extension).and_then(|rest| rest.strip_suffix('.'));
+    let number = stem.and_then(|stem| stem.strip_prefix(&prefix));
     let plain = file
         .path
         .components()
@@ -69,6 +72,7 @@ mod tests {
             check(Path::new("/s"), vm, &runner, &file)
         };
         assert_eq!(checked(format!("/s/state/{vm}.3.17.state"), 3), Ok(()));
+        assert_eq!(checked(format!("/s/state/{vm}.3.17.direct"), 3), Ok(()));
         let other = VmId::from_uuid(Uuid::from_u128(9));
         for (path, epoch) in [
             (format!("/s/state/{vm}.3.17.state"), 4),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Epoch, FenceProof, NodeId, StateFileRef, TaskId, VmId};
 
+use crate::direct::Via;
 use crate::hardware::Plugged;
 use crate::state::Runner;
 
@@ -392,6 +393,8 @@ pub struct Task {
     pub pool: String,
     /// It has ended, or is cleaning up, because it was cancelled, and not because something failed.
     pub is_cancelled: bool,
+    /// The path of a migration: the one to try, and after the seal the one that was used.
+    pub via: Via,
 }
 
 /// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.

@@ -3,7 +3,7 @@
 //! | version | adds |
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
-//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1` |
+//! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -34,6 +34,8 @@ pub const STORAGE_FENCING: u32 = 2;
 pub const MAINTENANCE: u32 = 2;
 /// From this version on, VMs can have the machine type `pc-1`.
 pub const PC: u32 = 2;
+/// From this version on, VMs can migrate over the network.
+pub const DIRECT: u32 = 2;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::direct::Via;
 use bellwether_core::placement::{Follower, NotReturned, Origin, Placement, PlacementChange};
 use bellwether_core::policy::{HostShutdown, Policy, PolicyPatch};
 use bellwether_types::VmId;
@@ -26,11 +27,14 @@ macro_rules! by_vm {
 }
 
 enumeration!(HostShutdown { Stop, MigrateOrSave, MigrateOrShutDown });
+enumeration!(Via { Storage, Network });
 message!(Policy => ClusterPolicy {
     return_after_drain, enforce_rules, balance, balance_threshold_percent, host_shutdown,
+    migrate_via, migration_network,
 });
 message!(PolicyPatch => PolicyPatch {
     return_after_drain, enforce_rules, balance, balance_threshold_percent, host_shutdown,
+    migrate_via, migration_network,
 });
 message!(Placement => Placement { origins, not_returned, progress_at, followers });
 by_vm!(Vec<Origin> => OriginsEntry { origins });
@@ -43,6 +47,7 @@ oneof!(PlacementChange => PlacementChange in placement_change {
     Resume { node, return_vms },
     GiveUp { vm, node, why },
     Reconfigure { vm, affinity, name, patch, hardware, plug },
+    Migrate { request, via },
 });
 
 #[cfg(test)]
@@ -63,7 +68,13 @@ mod tests {
             followers: [(vm, Follower { leader: vm, node, since: 5, failures: 2 })].into(),
         };
         let host_shutdown = HostShutdown::MigrateOrShutDown;
-        let policy = Policy { enforce_rules: true, host_shutdown, ..Policy::default() };
+        let policy = Policy {
+            enforce_rules: true,
+            host_shutdown,
+            migrate_via: Via::Network,
+            migration_network: "10.1.0.0/24".parse().ok(),
+            ..Policy::default()
+        };
         let version = bellwether_core::version::MAINTENANCE;
         let state = State { version, policy, placement, ..State::default() };
         let (encoding, bytes) = encode_state(&state);

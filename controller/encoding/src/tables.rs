@@ -252,7 +252,7 @@ oneof!(Step => Step in step {
 });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
-    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled,
+    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via,
 });
 enumeration!(Level { Info, Warn, Error });
 message!(Event => Event { seq, at, level, vm, node, task, text, pool });

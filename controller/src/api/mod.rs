@@ -1,6 +1,7 @@
 //! The services of the API port and the join port.
 
 pub mod admin;
+mod confirmations;
 mod console;
 mod join;
 mod leave;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bellwether_core::access::{AccessReport, Beat, to_watch};
 use bellwether_core::command::{Change, Registration};
@@ -10,6 +11,7 @@ use bellwether_core::eviction::CephReport;
 use bellwether_core::fence::Promise;
 use bellwether_core::observe::VmReport;
 use bellwether_core::storage_fencing::StorageMethod;
+use bellwether_member::not_started;
 use bellwether_pki::caller;
 use bellwether_proto::v1;
 use bellwether_proto::v1::nodes_server::Nodes;
@@ -18,8 +20,10 @@ use bellwether_types::{
 };
 use tonic::{Request, Response, Status};
 
+use super::confirmations::Confirmations;
 use super::{commit, confirm, view};
 use crate::controller::Controller;
+use crate::lead::pace;
 
 /// The most incarnations that one report may name.
 const REPORT_VMS_MAX: usize = 4_096;
@@ -37,22 +41,45 @@ const CAPABILITY_LEN_MAX: usize = 64;
 
 pub struct NodesApi {
     controller: Arc<Controller>,
+    confirmations: Confirmations,
 }
 
 impl NodesApi {
     pub fn new(controller: Arc<Controller>) -> Self {
-        Self { controller }
+        Self { controller, confirmations: Confirmations::default() }
+    }
+
+    /// The term in which a quorum follows this leader. The question may wait for up to `gap`, to be shared.
+    async fn confirmed_term(&self, gap: Duration) -> Result<u64, Status> {
+        if gap.is_zero() {
+            return Ok(confirm(&self.controller).await?.term);
+        }
+        let raft = self.controller.raft.clone();
+        let asking = async move {
+            let confirmed = raft.confirm_leadership().await;
+            confirmed.map(|it| it.term).map_err(|error| error.to_string())
+        };
+        self.confirmations.join(gap, asking).await.map_err(not_started)
+    }
+
+    /// How long a renewal may wait for others. A guest that is being migrated may be paused until its grant arrives.
+    fn confirmation_gap(&self, vms: &[VmReport]) -> Duration {
+        let can_wait = |vm: &VmReport| matches!(vm.state, VmState::Running | VmState::Starting);
+        if !vms.iter().all(can_wait) {
+            return Duration::ZERO;
+        }
+        pace::between_confirmations(&self.controller.state(), self.controller.timing.lease_ms)
     }
 
     /// Takes a message in, as the core says, until there is an answer.
-    async fn take(&self, mut contact: Contact) -> Result<Answer, Status> {
+    async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Status> {
         loop {
             let now = self.controller.clock.now_ms();
             let next = contact.next(&self.controller.state(), &mut self.controller.observed(), now);
             match next {
                 // After the request came in: only then is a grant worth anything (protocol 1), and only then
                 // does a report count.
-                Next::Confirm => contact.confirmed(confirm(&self.controller).await?.term),
+                Next::Confirm => contact.confirmed(self.confirmed_term(gap).await?),
                 Next::Note { node, report } => self.controller.take_report(node, report),
                 Next::Commit(change) => drop(commit(&self.controller, change).await?),
                 Next::Unregistered { term } => {
@@ -153,7 +180,8 @@ impl Nodes for NodesApi {
         if let Some(change) = news {
             commit(&self.controller, change).await?;
         }
-        let answer = self.take(Contact::registration(registration, message.nonce, vms)).await?;
+        let contact = Contact::registration(registration, message.nonce, vms);
+        let answer = self.take(contact, Duration::ZERO).await?;
         if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
             self.note_processor(node, boot_id, processor).await?;
         }
@@ -175,11 +203,12 @@ impl Nodes for NodesApi {
         let boot_id = boot_id(&message.boot_id)?;
         let vm_methods = vm_methods(&message.vms);
         let vms = reports(message.vms)?;
+        let gap = self.confirmation_gap(&vms);
         let mut contact = Contact::renewal(node, boot_id, message.nonce, vms);
         if let Some(watchdog) = message.watchdog {
             contact = contact.with_promise(promise(watchdog));
         }
-        let answer = self.take(contact).await?;
+        let answer = self.take(contact, gap).await?;
         // After a quorum has confirmed: until then nothing that was said counts.
         if let Some(storage) = message.storage.filter(|_| !answer.register) {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();

@@ -336,6 +336,7 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
         log: task_log(&task.log),
         subject: String::new(),
+        via: if task.kind == TaskKind::Migrate { task.via.as_str() } else { "" }.into(),
     }
 }
 

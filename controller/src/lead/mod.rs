@@ -15,7 +15,7 @@ mod membership;
 pub mod networks;
 pub mod orders;
 pub mod owner_probe;
-mod pace;
+pub mod pace;
 mod policies;
 pub mod power;
 mod restores;

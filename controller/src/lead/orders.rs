@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 pub use bellwether_controller_steps::Result;
 use bellwether_controller_steps::{Agents, Locks, Progress, Sealed};
 use bellwether_core::answer::Failure;
+use bellwether_core::direct::{Via, lock_wait_ms};
 use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::forecast::rate_bytes_per_s;
 use bellwether_core::leading::reading_ms;
@@ -245,9 +246,10 @@ impl Agents for Orders {
         progress: &Progress,
     ) -> Result<(Measures, Option<Tail>)> {
         let pre_copy = PreCopy::new(self, load_at, progress);
-        match is_for_switchover(&self.task) {
-            true => pre_copy.follow_mirrored(source).await,
-            false => pre_copy.follow(source).await,
+        match (self.task.via, load_at) {
+            (Via::Network, Some(attempt)) => pre_copy.follow_network(source, attempt).await,
+            _ if is_for_switchover(&self.task) => pre_copy.follow_mirrored(source).await,
+            _ => pre_copy.follow(source).await,
         }
     }
 
@@ -287,7 +289,7 @@ impl Agents for Orders {
         let committed_at = self.now_us();
         let request = v1::ActivateRequest {
             order: self.order(attempt.node, attempt.epoch)?,
-            lock_wait_ms: self.controller.timing.lock_wait_ms,
+            lock_wait_ms: lock_wait_ms(&self.controller.timing, file),
             state_hash: file.map(|file| file.hash.to_vec()).unwrap_or_default(),
             paused: file.is_some() && self.vm()?.stays_paused(),
         };

@@ -24,6 +24,12 @@ pub fn between_looks(state: &State) -> Duration {
     pause(state.active_task_count())
 }
 
+/// The least time between two confirmations of the leadership for lease renewals. A renewal may wait that long, which
+/// is at most a hundredth of its lease.
+pub fn between_confirmations(state: &State, lease_ms: u64) -> Duration {
+    pause(2 * state.nodes.len()).min(Duration::from_millis(lease_ms / 100))
+}
+
 fn pause(items: usize) -> Duration {
     let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
     if pause < PAUSE_MIN { Duration::ZERO } else { pause.min(PAUSE_MAX) }

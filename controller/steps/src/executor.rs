@@ -80,16 +80,19 @@ impl<'a, L: Leader> Executor<'a, L> {
     }
 
     /// Gives the orders of a step and commits the result.
-    async fn carry_out(&mut self, task: &Task, action: Action) {
+    async fn carry_out(&mut self, task: &Task, mut action: Action) {
         let (leader, progress) = (self.leader, Progress::default());
         let orders = Orders::new(leader, task);
         leader.failpoint(task, task.step.name(), "before").await;
-        if let Action::Activate { attempt, file: Some(file), .. } = &action
+        if let Action::Activate { attempt, file: Some(file), release } = &mut action
             && self.loaded != Some(*attempt)
         {
             // The leader that claimed it may have died before this order. What cannot be loaded is not activated.
-            let _activate_tells =
-                unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
+            let loaded = unless_overtaken(leader, task, orders.agents.load(*attempt, file)).await;
+            if loaded.is_err() && file.is_direct() {
+                // The source may have the only copy of the memory.
+                *release = None;
+            }
         }
         let result = unless_overtaken(leader, task, orders.give(action, &progress)).await;
         if progress.latest().is_some() {

@@ -1,5 +1,6 @@
 //! The agent commands of each step, and what their replies mean for the task.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bellwether_core::answer::Failure;
@@ -14,6 +15,9 @@ use futures::future::join;
 
 use crate::io::no_such_order;
 use crate::{Agents, Leader, Locks, Progress, Result};
+
+/// The pause before the source of a migration over the network is asked again to let go.
+const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The agent commands of one step of a task.
 pub struct Orders<'a, L: Leader> {
@@ -152,14 +156,26 @@ impl<'a, L: Leader> Orders<'a, L> {
         source: Option<&Runner>,
         file: Option<&StateFileRef>,
     ) -> Result<StepEvent> {
+        // Without a file there is no second attempt, so the release is repeated while this one waits.
+        let repeats = AtomicBool::new(file.is_some_and(StateFileRef::is_direct));
         let release = async {
-            if let Some(&Runner { node, epoch, .. }) = source
-                && let Err(failure) = self.agents.release(Attempt { node, epoch }).await
-            {
+            let Some(&Runner { node, epoch, .. }) = source else { return };
+            while let Err(failure) = self.agents.release(Attempt { node, epoch }).await {
                 tracing::warn!(task = self.task.id.0, ?failure, "cannot release the source VMM");
+                if repeats.load(Ordering::Relaxed) {
+                    self.leader.sleep(RELEASE_RETRY_DELAY).await;
+                }
+                if !repeats.load(Ordering::Relaxed) {
+                    return;
+                }
             }
         };
-        join(self.agents.activate(attempt, file), release).await.0
+        let activate = async {
+            let activated = self.agents.activate(attempt, file).await;
+            repeats.store(false, Ordering::Relaxed);
+            activated
+        };
+        join(activate, release).await.0
     }
 
     /// The task goes on whether the attempt's node answers or not: what is left there is a stray.

@@ -5,6 +5,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -12,6 +13,8 @@ use std::path::{Component, Path, PathBuf};
 use bellwether_types::vm::NicSpec;
 use bellwether_types::{BootId, Mac, NodeId, VmId};
 use serde::{Deserialize, Serialize};
+
+use crate::tcp::Ports;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,6 +31,10 @@ pub struct Grants {
     pub nics: Vec<NicGrant>,
     /// Whether it may have the jailer start `swtpm`.
     pub tpm: bool,
+    /// Where it may listen for an incoming migration.
+    pub listen: Option<Ports>,
+    /// The destination of its outgoing migration.
+    pub peer: Option<SocketAddr>,
 }
 
 /// The runner that a VMM may be.

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,6 +13,7 @@ use rustix::fs::{major, minor};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket_with};
 use serde::{Deserialize, Serialize};
 
+use crate::tcp::{self, Ports};
 use crate::{Grants, Serve, Service, call, is_jailed, refused};
 
 /// The NBD sockets of a VMM's points.
@@ -26,6 +28,8 @@ pub enum Request {
     Connect(PathBuf),
     SectorBytes,
     RecordExit(Vec<u8>),
+    ListenTcp(Ports),
+    ConnectTcp(SocketAddr),
 }
 
 /// Has the jailer write `exit.json`, of at most 8 KiB. With a descriptor, a VMM could fill the runtime directory.
@@ -59,7 +63,7 @@ pub fn sector_bytes(file: &File) -> Option<u64> {
     }
 }
 
-fn socket(request: &Request) -> io::Result<OwnedFd> {
+pub(crate) fn socket(request: &Request) -> io::Result<OwnedFd> {
     let (_, mut fds) = call::<_, Option<u64>>(Service::Host, request, &[])?;
     fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
 }
@@ -90,6 +94,11 @@ impl Serve for HostService {
             }
             Request::Listen(path) | Request::Connect(path) => {
                 return Err(refused(format_args!("the socket `{}`", path.display())));
+            }
+            Request::ListenTcp(ports) if grants.listen == Some(ports) => tcp::listen_here(ports)?,
+            Request::ConnectTcp(peer) if grants.peer == Some(peer) => tcp::connect_here(peer)?,
+            Request::ListenTcp(_) | Request::ConnectTcp(_) => {
+                return Err(refused("this TCP socket"));
             }
             Request::SectorBytes => {
                 return Ok((fds.pop().and_then(|fd| sector_bytes_here(&fd.into())), Vec::new()));

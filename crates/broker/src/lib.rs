@@ -17,6 +17,7 @@ mod grants;
 pub mod host;
 mod server;
 mod sys;
+pub mod tcp;
 mod vmm_files;
 pub mod wire;
 

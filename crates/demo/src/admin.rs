@@ -112,7 +112,12 @@ impl Admin {
     }
 
     pub async fn migrate(&self, vm: &str, node: &str) -> Result<u64, Status> {
-        let request = v1::MigrateVmRequest { vm: vm.into(), node: node.into() };
+        self.migrate_via(vm, node, "").await
+    }
+
+    /// See `MigrateVmRequest.via`.
+    pub async fn migrate_via(&self, vm: &str, node: &str, via: &str) -> Result<u64, Status> {
+        let request = v1::MigrateVmRequest { vm: vm.into(), node: node.into(), via: via.into() };
         Ok(self.ask(async |mut c| c.migrate_vm(request.clone()).await).await?.task)
     }
 

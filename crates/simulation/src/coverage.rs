@@ -79,6 +79,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
             "revoked -> stopped",
         ],
     ),
+    (crate::direct::GROUP, crate::direct::CASES),
     ("proof", &["released", "rebooted", "storage", "handed-over", "operator", "watchdog", "power"]),
     (
         "disk-move",
@@ -232,6 +233,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
         ],
     ),
     ("admin", &["done", "refused", "unknown", "read"]),
+    ("home", &["moved", "stayed"]),
     (crate::sites::GROUP, crate::sites::CASES),
     (crate::maintain::GROUP, crate::maintain::CASES),
     (crate::cancel::GROUP, crate::cancel::CASES),

@@ -43,6 +43,7 @@ mod cancel;
 mod controller;
 pub mod coverage;
 pub mod crashes;
+mod direct;
 mod disk_move;
 mod faults;
 mod fencer;

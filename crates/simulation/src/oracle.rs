@@ -616,6 +616,17 @@ fn step(
             _ => fail("migrated without a seal"),
         },
         (Runner(old), Revoked(new)) if old == new => Ok(()),
+        // The destination of a migration over the network never ran, so its source is failed over.
+        (Runner(_), Revoked(new)) => match (task.map(|task| &task.step), event) {
+            (
+                Some(
+                    Step::Resume { from, file, .. }
+                    | Step::Activate { from: Some(from), file: Some(file), .. },
+                ),
+                Some(StepEvent::Failed { .. }),
+            ) if from == new && file.is_direct() => Ok(()),
+            _ => fail("another runner is revoked"),
+        },
         (Runner(_), Stopped) => match event {
             Some(StepEvent::Released { .. } | StepEvent::Failed { .. }) => Ok(()),
             _ => fail("stopped without a proof"),
@@ -691,7 +702,9 @@ fn must_be_gone(before: &Vm, after: &Vm) -> Option<Epoch> {
         (Place::Revoked(old), Place::Runner(_) | Place::Stopped) if !by_word => Some(old.epoch),
         (Place::Runner(old) | Place::Revoked(old), Place::Sealed { .. })
         | (Place::Runner(old), Place::Stopped) => Some(old.epoch),
-        (Place::Runner(old), Place::Runner(new)) if old != new => Some(old.epoch),
+        (Place::Runner(old), Place::Runner(new) | Place::Revoked(new)) if old != new => {
+            Some(old.epoch)
+        }
         _ => None,
     }
 }

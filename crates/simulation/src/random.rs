@@ -55,6 +55,7 @@ impl Scenario {
         crate::cancel::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         crate::shutdown::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         crate::placement::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
+        crate::direct::plan(seed, &cluster, &mut events, (calm_ms, heal_at_ms));
         events.sort_by_key(|timed| timed.at_ms);
         let (opening, settle_ms_max) = (Opening::AtOnce, Some(240_000));
         Self { seed, cluster, events, opening, heal_at_ms, settle_ms_max }

@@ -197,6 +197,8 @@ pub enum Details {
     /// Whether it ends with an error when the guest changes memory faster than it is written.
     PreCopy {
         may_give_up: bool,
+        /// The destination of a migration over the network.
+        to: Option<bellwether_core::Attempt>,
     },
     MoveDisk {
         to: String,
@@ -268,6 +270,8 @@ pub enum VmmCall {
     /// Answered when the guest may be stopped; nothing depends on it.
     PreCopy {
         may_give_up: bool,
+        to: Option<bellwether_core::Attempt>,
+        generation: u64,
     },
     Save {
         generation: u64,

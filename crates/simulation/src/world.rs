@@ -84,6 +84,8 @@ pub struct World {
     /// VMMs that have ended and let go of everything.
     ended: RefCell<BTreeSet<ProcId>>,
     pub vmm_ended: Signal,
+    /// The state that has reached a VMM over the network.
+    pub(crate) received: RefCell<BTreeMap<ProcId, crate::storage::StateFile>>,
     /// All faults have ended: whoever finds a host switched off switches it on.
     pub healed: std::cell::Cell<bool>,
     /// Hosts that were switched off; they stay so until somebody switches them on.
@@ -139,6 +141,7 @@ impl World {
             controllers: RefCell::default(),
             agents: RefCell::default(),
             ended: RefCell::default(),
+            received: RefCell::default(),
             healed: std::cell::Cell::default(),
             switched_off: RefCell::default(),
             installed: RefCell::default(),

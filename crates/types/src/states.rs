@@ -137,6 +137,17 @@ pub struct StateFileRef {
     pub bytes: u64,
 }
 
+impl StateFileRef {
+    /// The extension of a path that names no file; see [`Self::is_direct`].
+    pub const DIRECT_EXTENSION: &str = "direct";
+
+    /// Whether the state was sent over the network instead of being stored. Only the VMM that sealed it and the VMM
+    /// that received it have it, and `hash` is a random token that both know.
+    pub fn is_direct(&self) -> bool {
+        self.path.extension().is_some_and(|it| it == Self::DIRECT_EXTENSION)
+    }
+}
+
 /// Records that a runner which was cut off from the controllers has sealed its VM and released it. It is stored in
 /// the VM's claim, under the claim's lock.
 ///

@@ -29,7 +29,7 @@ use crate::huge::HugePages;
 use crate::parts;
 use crate::pool::Pool;
 use crate::precopy::Piece;
-use crate::ram::{Content, GuestRam, RamError};
+use crate::ram::{GuestRam, RamError};
 use crate::restore::RestoreError;
 use crate::wanted::{self, Wanted};
 use crate::workers::{self, Caller};
@@ -301,11 +301,7 @@ impl Ahead {
 
     /// Makes the memory fresh again.
     pub fn discard(self) -> Result<(), AheadError> {
-        for (region, place) in self.ram.mapped().iter().enumerate() {
-            self.ram.punch(region, 0, place.guest.length)?;
-        }
-        self.ram.set_content(Content::Whole);
-        Ok(())
+        Ok(self.ram.clear()?)
     }
 }
 

@@ -84,6 +84,13 @@ impl PageSet {
         })
     }
 
+    /// The words that are not zero: the region and number of each, and its bits.
+    pub(crate) fn words(&self) -> impl Iterator<Item = (usize, usize, u64)> + '_ {
+        self.regions.iter().enumerate().flat_map(|(region, set)| {
+            set.words.iter().map(move |(number, word)| (region, *number, *word))
+        })
+    }
+
     /// Adds a page; one outside of the memory is ignored.
     pub fn insert(&mut self, page: u64) {
         if let Some(region) = self.regions.iter_mut().find(|region| region.pages.contains(&page)) {

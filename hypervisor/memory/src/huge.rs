@@ -63,14 +63,19 @@ impl HugePages {
     /// Puts a huge page behind a piece that is about to be filled, from this chunk on, if it is worth one. Who
     /// comes with the other half meanwhile waits, so that it is not copied twice.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
-        let is_dense = entries.iter().map(ChunkEntry::page_count).sum::<u64>() >= DENSE_PAGES;
-        if !is_dense || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
+        let pages = entries.iter().map(ChunkEntry::page_count).sum();
+        self.ensure(ram, (first.region, first.offset), pages);
+    }
+
+    /// The same for so many pages of the MiB at this offset of a region.
+    pub(crate) fn ensure(&self, ram: &GuestRam, (region, offset): (usize, u64), pages: u64) {
+        if pages < DENSE_PAGES || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
             return;
         }
-        let offset = first.offset / HUGE_PAGE * HUGE_PAGE;
-        let number = (ram.mapped()[first.region].file_offset + offset) / HUGE_PAGE;
+        let offset = offset / HUGE_PAGE * HUGE_PAGE;
+        let number = (ram.mapped()[region].file_offset + offset) / HUGE_PAGE;
         let Some(asked) = self.asked.get(number as usize) else { return };
-        asked.call_once(|| match ram.make_huge(first.region, offset) {
+        asked.call_once(|| match ram.make_huge(region, offset) {
             Ok(()) => self.refusals.store(0, Ordering::Relaxed),
             Err(error) => {
                 if self.refusals.fetch_add(1, Ordering::Relaxed) + 1 == REFUSALS_MAX {

@@ -13,6 +13,7 @@
 //! - [`GuestRam`] owns the memory.
 //! - [`save_memory`] writes it to a state file, on several threads, with direct I/O.
 //! - [`Copier`] writes it in rounds while the guest runs. A [`DirtyLog`] reports the dirty pages.
+//! - [`BatchSender`] and [`BatchReceiver`] move it over a connection instead.
 //! - [`Ahead`] prefetches the pieces that the source announces before its file is sealed.
 //! - [`LazyRestore`] restores it. The VM starts immediately, pages are loaded when they are touched, and the rest
 //!   is loaded in the background. A page that cannot be read is never replaced by zeros.
@@ -35,6 +36,7 @@ mod ram;
 mod rate_limit;
 mod restore;
 mod save;
+mod stream;
 mod userfault;
 mod wanted;
 mod workers;
@@ -54,6 +56,7 @@ pub use restore::{
     RestoreMode, UserfaultSource,
 };
 pub use save::{SaveError, SaveOptions, SaveStats, save_memory};
+pub use stream::{BatchError, BatchReceiver, BatchSender, BatchSink};
 pub use userfault::Userfaultfd;
 
 /// Does what needs the host's files or a capability, for a process that is about to lose both. After an error,

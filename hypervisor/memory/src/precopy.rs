@@ -45,6 +45,8 @@ pub enum PreCopyError {
     Ram(#[from] RamError),
     #[error("pre-copy: dirty page log: {0}")]
     Log(#[source] io::Error),
+    #[error("pre-copy: send memory to the destination: {0}")]
+    Send(#[source] io::Error),
 }
 
 /// A piece of the file that is complete, as a reader who tails it has to know it.
@@ -108,24 +110,65 @@ pub struct RoundStats {
     pub is_whole: bool,
 }
 
-impl Copier<'_> {
-    /// Writes all memory to its fixed places. Returns when it is written, not when it is durable. A
-    /// round 0 that was stopped is not whole, and the file is of no use.
-    pub fn round_zero(&self, writer: &StateFileWriter) -> Result<RoundStats, PreCopyError> {
+impl<'a> Copier<'a> {
+    /// One thread that copies memory which nobody writes, as fast as it can.
+    pub fn of_still(ram: &'a GuestRam, buffers: &'a Buffers, stop: &'a StopSignal) -> Self {
+        Self {
+            ram,
+            log: None,
+            threads: 1,
+            buffers,
+            pace: &|_| (),
+            stop,
+            on_piece: None,
+            free: None,
+        }
+    }
+
+    pub(crate) fn begin_round_zero(&self) -> Result<(), PreCopyError> {
         match self.ram.content() {
             Content::Whole => {}
             Content::Loading => return Err(PreCopyError::StillLoading),
             Content::Failed => return Err(PreCopyError::LoadFailed),
         }
-        if Layout::new(&self.ram.regions()).as_ref() != Ok(writer.layout()) {
-            return Err(PreCopyError::OtherMemory { path: writer.path().display().to_string() });
-        }
-        let before = writer.counts().bytes;
         // What the VMM wrote until now is in memory, and in the copy. What it wrote since the guest was asked may
         // be in a page that is left out.
         if self.free.is_none() {
             (0..self.ram.mapped().len()).for_each(|region| drop(self.ram.take_own_writes(region)));
         }
+        Ok(())
+    }
+
+    /// Clears the log of a stretch that round 0 is about to copy, and returns a bit for each page that is not free.
+    /// None if all are free, or were never touched.
+    pub(crate) fn watch_anew(
+        &self,
+        region: usize,
+        offset: u64,
+        length: u64,
+    ) -> Result<Option<Vec<u64>>, PreCopyError> {
+        let first_word = (offset / CHUNK_SIZE) as usize;
+        let free = |word| self.free.map_or(0, |free| free.word(region, word));
+        let words = first_word..first_word + length.div_ceil(CHUNK_SIZE) as usize;
+        // Looked at once: a page that is called free from now on is copied.
+        let words: Vec<u64> = words.map(|word| !free(word)).collect();
+        if words.iter().all(|word| *word == 0) {
+            return Ok(None);
+        }
+        if let Some(log) = self.log {
+            log.clear(region, first_word, &words).map_err(PreCopyError::Log)?;
+        }
+        Ok((!self.ram.is_hole(region, offset, length)?).then_some(words))
+    }
+
+    /// Writes all memory to its fixed places. Returns when it is written, not when it is durable. A
+    /// round 0 that was stopped is not whole, and the file is of no use.
+    pub fn round_zero(&self, writer: &StateFileWriter) -> Result<RoundStats, PreCopyError> {
+        self.begin_round_zero()?;
+        if Layout::new(&self.ram.regions()).as_ref() != Ok(writer.layout()) {
+            return Err(PreCopyError::OtherMemory { path: writer.path().display().to_string() });
+        }
+        let before = writer.counts().bytes;
         let groups = groups(writer.layout());
         let (next, pages) = (Progress::default(), AtomicU64::new(0));
         workers::run("pre-copy", self.threads, Caller::Works, || {
@@ -212,20 +255,9 @@ impl Copier<'_> {
         group: &Group,
         buffer: &mut AlignedBuf,
     ) -> Result<Option<u64>, PreCopyError> {
-        let first_word = (group.offset / CHUNK_SIZE) as usize;
-        let free = |word| self.free.map_or(0, |free| free.word(group.region, word));
-        let words = first_word..first_word + group.length.div_ceil(CHUNK_SIZE) as usize;
-        // Looked at once: a page that is called free from now on is copied.
-        let words: Vec<u64> = words.map(|word| !free(word)).collect();
-        if words.iter().all(|word| *word == 0) {
+        let Some(words) = self.watch_anew(group.region, group.offset, group.length)? else {
             return Ok(None);
-        }
-        if let Some(log) = self.log {
-            log.clear(group.region, first_word, &words).map_err(PreCopyError::Log)?;
-        }
-        if self.ram.is_hole(group.region, group.offset, group.length)? {
-            return Ok(None);
-        }
+        };
         let bytes = &mut buffer.as_mut_slice()[..group.length as usize];
         self.copy_pages(group, &words, bytes)?;
         Ok(Some(writer.memory().write_copy(group.first_chunk, bytes)?))

@@ -164,6 +164,15 @@ impl GuestRam {
         self.content.store(content as u8, Ordering::Release);
     }
 
+    /// Makes memory that was being loaded fresh again.
+    pub(crate) fn clear(&self) -> Result<(), RamError> {
+        for (region, place) in self.regions.iter().enumerate() {
+            self.punch(region, 0, place.guest.length)?;
+        }
+        self.set_content(Content::Whole);
+        Ok(())
+    }
+
     /// Takes whole memory into loading; false if a load is under way or has failed.
     pub(crate) fn begin_loading(&self) -> bool {
         let (whole, loading) = (Content::Whole as u8, Content::Loading as u8);

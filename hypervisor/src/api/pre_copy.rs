@@ -4,14 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_broker::tcp::Ports;
 use bellwether_memory::Piece;
 use bellwether_proto::v1::{
-    ChunkPiece, MemoryPiece, PreCopyProgress, PreCopyRequest, SegmentPiece, memory_piece,
+    ChunkPiece, MemoryPiece, MigrationTarget, PreCopyProgress, PreCopyRequest, ReceiveRequest,
+    SegmentPiece, memory_piece,
 };
 use bellwether_statefile::{ChunkEntry, SegmentRef};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
 
+use crate::direct::{Target, Ticket};
 use crate::precopy::{Limits, Options, Phase, Progress, Watched};
 
 /// Messages that wait for a slow reader.
@@ -30,7 +33,15 @@ pub fn to_options(request: PreCopyRequest) -> Result<Options, Status> {
     let or = |ms: u64, default| if ms == 0 { default } else { Duration::from_millis(ms) };
     let usual = Limits::usual(or(request.downtime_ms.into(), Limits::DOWNTIME));
     let usual = if request.slow_down { usual.slowing() } else { usual };
+    let needs_file =
+        request.tell_pieces || request.compress || request.with_disks || request.distant;
+    if needs_file && request.destination.is_some() {
+        return Err(Status::invalid_argument(
+            "a pre-copy with a destination takes no options of a file",
+        ));
+    }
     Ok(Options {
+        destination: request.destination.map(to_target).transpose()?,
         directory: PathBuf::from(request.directory),
         generation: request.generation,
         limits: Limits {
@@ -45,6 +56,24 @@ pub fn to_options(request: PreCopyRequest) -> Result<Options, Status> {
         with_disks: request.with_disks,
         is_distant: request.distant,
     })
+}
+
+fn to_target(target: MigrationTarget) -> Result<Target, Status> {
+    let invalid =
+        |field| Status::invalid_argument(format!("the destination's {field} is not valid"));
+    Ok(Target {
+        address: target.address.parse().map_err(|_| invalid("address"))?,
+        ticket: Ticket::decode(&target.ticket).ok_or_else(|| invalid("ticket"))?,
+    })
+}
+
+pub fn to_ports(request: &ReceiveRequest) -> Result<Ports, Status> {
+    let ports = || {
+        let (first, last) =
+            (request.first_port.try_into().ok()?, request.last_port.try_into().ok()?);
+        (first <= last).then_some(Ports { ip: request.ip.parse().ok()?, first, last })
+    };
+    ports().ok_or_else(|| Status::invalid_argument("give an IP address and a range of TCP ports"))
 }
 
 /// The numbers, without pieces.

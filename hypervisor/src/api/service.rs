@@ -14,9 +14,10 @@ use bellwether_proto::v1::{
     AskAgentRequest, BringBackRequest, CheckpointReply, ConsoleInput, CopyProgress, CreateRequest,
     DirtyRate, DiskSize, HandOverRequest, LoadAheadReply, LoadAheadRequest, LoadReply, LoadRequest,
     LockRequest, MirrorDiskReply, MirrorDiskRequest, PauseRequest, PlugReply, PlugRequest,
-    PreCopyProgress, PreCopyRequest, ReopenDiskRequest, ResumeRequest, SampleDirtyRateRequest,
-    SaveReply, SaveRequest, ScreenInput, SetBalloonRequest, ShutdownRequest, StartReply,
-    StartRequest, StatusRequest, StopReply, StopRequest, TakeCheckpointRequest, VmmStatus,
+    PreCopyProgress, PreCopyRequest, ReceiveReply, ReceiveRequest, ReopenDiskRequest,
+    ResumeRequest, SampleDirtyRateRequest, SaveReply, SaveRequest, ScreenInput, SetBalloonRequest,
+    ShutdownRequest, StartReply, StartRequest, StatusRequest, StopReply, StopRequest,
+    TakeCheckpointRequest, VmmStatus,
 };
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{Epoch, StateFileRef};
@@ -146,6 +147,15 @@ impl Vmm for Service {
         Ok(Response::new(LoadAheadReply { loaded_bytes, left_out, load_us }))
     }
 
+    async fn receive(
+        &self,
+        request: Request<ReceiveRequest>,
+    ) -> Result<Response<ReceiveReply>, Status> {
+        let ports = pre_copy::to_ports(request.get_ref())?;
+        let (port, ticket) = self.handle.call(move |driver| driver.receive(ports)).await?;
+        Ok(Response::new(ReceiveReply { port: port.into(), ticket: ticket.encode()? }))
+    }
+
     async fn start(&self, request: Request<StartRequest>) -> Result<Response<StartReply>, Status> {
         let StartRequest { epoch, lock_wait_ms, consume_state_file: consume, paused } =
             request.into_inner();
@@ -178,8 +188,12 @@ impl Vmm for Service {
             return Err(Status::invalid_argument("the field `directory` is missing"));
         }
         let directory = PathBuf::from(directory);
-        let sealed =
-            self.handle.call(move |driver| driver.save(&directory, generation, packed)).await?;
+        let sealed = self
+            .handle
+            .call_with_reply(move |driver, reply| {
+                driver.save_and_reply(&directory, generation, packed, reply)
+            })
+            .await?;
         let timings = Some(convert::to_timings(&sealed));
         Ok(Response::new(SaveReply { file: Some((&sealed.file).into()), timings }))
     }

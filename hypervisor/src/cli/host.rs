@@ -148,6 +148,7 @@ where
     let api =
         socket.as_deref().map(|path| api::bind(path).map(|bound| (bound, path))).transpose()?;
     let vsock_listener = socket.as_deref().and_then(bind_vsock);
+    grow_descriptor_table();
     confine::enter(confinement)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -158,6 +159,12 @@ where
     be_ordinary();
     // Threads that wait for storage or memory that never comes must not keep the process.
     std::process::exit(i32::from(exit::code_of(&reason)));
+}
+
+/// Once a process has several threads, each growth of the table waits for an RCU grace period.
+fn grow_descriptor_table() {
+    const LAST: i32 = 511;
+    let _grows_later = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), LAST);
 }
 
 fn exit_path(socket: Option<&Path>, given: Option<PathBuf>) -> Result<Option<PathBuf>> {

@@ -13,6 +13,7 @@ use super::disk_files::DiskFileError;
 use super::disk_move::MoveError;
 use crate::boot::BootError;
 use crate::devices::block::DiskError;
+use crate::direct::DirectError;
 use crate::kvm::KvmError;
 use crate::lifecycle::Refused;
 use crate::locks::LockError;
@@ -112,6 +113,8 @@ pub enum VmmError {
     Save(#[from] SaveError),
     #[error(transparent)]
     PreCopy(#[from] JobError),
+    #[error(transparent)]
+    Direct(#[from] DirectError),
     #[error("{what}: {source}")]
     Host { what: &'static str, source: io::Error },
 }
@@ -142,7 +145,7 @@ impl VmmError {
                 Kind::DataLoss
             }
             Self::DiskFile(DiskFileError::Examine(error)) => io_kind(&error.source),
-            Self::DiskFile(_) | Self::DiskMove(_) => Kind::Precondition,
+            Self::DiskFile(_) | Self::DiskMove(_) | Self::Direct(_) => Kind::Precondition,
             Self::Lock(error) => lock_kind(error),
             Self::Lease(LeaseError::Io { source, .. }) => io_kind(source),
             Self::Lease(_) => Kind::DataLoss,
@@ -241,6 +244,8 @@ fn pre_copy_kind(error: &JobError) -> Kind {
         JobError::Create(error) => save_kind(error),
         JobError::Log(source) | JobError::Thread(source) => io_kind(source),
         JobError::CannotConverge { .. }
+        | JobError::Direct(_)
+        | JobError::Copy(PreCopyError::Send(_))
         | JobError::NoSave
         | JobError::NotRead
         | JobError::Ended(_)

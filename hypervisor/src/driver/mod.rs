@@ -7,6 +7,7 @@ mod capture;
 mod checkpoint;
 mod command;
 mod consume;
+mod direct;
 mod disk_files;
 mod disk_move;
 mod error;
@@ -26,7 +27,7 @@ pub use error::{Kind, VmmError};
 pub use plug::Plugged;
 pub use run::StartOptions;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
@@ -41,6 +42,7 @@ use tokio::sync::Notify;
 use crate::checkpoint::{BringingBack, Taking};
 use crate::console_log;
 use crate::devices::vsock::Listener;
+use crate::direct::Incoming;
 use crate::gate::Hold;
 use crate::kvm::GuestEnd;
 use crate::kvm::platform::PlatformStateV1;
@@ -50,9 +52,9 @@ use crate::locks::{Claimant, Locks};
 use crate::machine::Machine;
 use crate::periodic::Periodic;
 use crate::point::Budget;
-use crate::precopy::{Job, Spent};
+use crate::precopy::{Job, Spent, Warm};
 use crate::snapshot::DiskFilesV1;
-use crate::status_cache::StatusCache;
+use crate::status_cache::{Sealed, StatusCache};
 
 /// How long an ending VMM waits for the storage to take the guest's last output.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,6 +84,10 @@ pub struct Driver {
     source: Source,
     /// Memory that was loaded before its file was sealed.
     ahead: Option<Ahead>,
+    /// Memory that is arriving over the network.
+    incoming: Option<Incoming>,
+    /// What is left to send of a VM that was sealed for the network, until the save has been answered.
+    unsent: Option<Warm>,
     /// A pre-copy under way.
     job: Option<Job>,
     /// Of a save or a checkpoint: dropped when the guest runs again and nobody waits for an answer.
@@ -154,6 +160,8 @@ impl Driver {
             loaded: None,
             source: Source::default(),
             ahead: None,
+            incoming: None,
+            unsent: None,
             job: None,
             spent: None,
             sample: None,
@@ -209,6 +217,18 @@ impl Driver {
         self.start_periodic_jobs(epoch);
         self.close_source();
         self.forget_spent();
+    }
+
+    /// Saves, and answers before sending the rest of a migration over the network.
+    pub(crate) fn save_and_reply(
+        &mut self,
+        directory: &Path,
+        generation: u64,
+        packed: bool,
+        reply: Reply<Sealed>,
+    ) {
+        reply.send(self.save(directory, generation, packed));
+        self.send_unsent();
     }
 
     /// Begins a checkpoint, and answers before turning dirty-page logging off.

@@ -20,10 +20,10 @@ use crate::precopy::{Job, Options, Warm, Watched};
 const ABORT_WAIT: Duration = Duration::from_secs(10);
 
 impl Driver {
-    /// Starts a pre-copy, or joins the one that was asked for with the same words.
+    /// Starts a pre-copy, or joins the one that serves the same request.
     pub(crate) fn pre_copy(&mut self, options: Options) -> Result<Arc<Watched>, VmmError> {
         self.next(Verb::PreCopy)?;
-        let is_it = |job: &&Job| job.options == options && !job.is_over();
+        let is_it = |job: &&Job| job.options.serves(&options) && !job.is_over();
         if let Some(job) = self.job.as_ref().filter(is_it) {
             return Ok(Arc::clone(&job.watched));
         }

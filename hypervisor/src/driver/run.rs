@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bellwether_claim::Purpose;
 use bellwether_lease::LeasePage;
-use bellwether_memory::{Ahead, AheadStats, EventSink, LazyEvent, Piece};
+use bellwether_memory::{Ahead, AheadStats, EventSink, LazyEvent, LazyRestore, Piece};
 use bellwether_statefile::Identity;
 use bellwether_types::{Epoch, StateFileRef};
 
@@ -155,12 +155,17 @@ impl Driver {
         let begun = clock::boottime_ns();
         let machine = Arc::clone(self.machine()?);
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
-        let sink = self.memory_sink(&machine.gate);
         let devices = machine.plugs.devices();
-        let loaded = machine.load(vm_id, file, &mut self.ahead, sink, options);
+        let loaded = if file.is_direct() {
+            machine.load_received(self.take_received(file)?.sections, &file.path, options)
+        } else {
+            self.discard_incoming()?;
+            let sink = self.memory_sink(&machine.gate);
+            machine.load(vm_id, file, &mut self.ahead, sink, options)
+        };
         let has_others = machine.plugs.devices() != devices;
         let loaded = loaded.inspect_err(|error| {
-            self.is_spoiled = error.is_after_changes() || has_others;
+            self.is_spoiled = error.is_after_changes() || has_others || file.is_direct();
         })?;
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
@@ -170,11 +175,12 @@ impl Driver {
         unchanged.inspect_err(|_| self.is_spoiled = true)?;
         self.source.disk_files = loaded.disk_files;
         self.source.path = Some(file.path.clone());
-        self.status_cache.update(|view| view.memory = Some(Arc::clone(&loaded.memory)));
+        self.status_cache.update(|view| view.memory.clone_from(&loaded.memory));
         self.loaded = Some(loaded.platform);
         self.enter(phase);
         let took_us = clock::us_since(begun);
-        tracing::info!(path = %file.path.display(), took_us, mode = ?loaded.memory.mode(), "state loaded");
+        let mode = loaded.memory.as_deref().map(LazyRestore::mode);
+        tracing::info!(path = %file.path.display(), took_us, ?mode, "state loaded");
         Ok(took_us)
     }
 
@@ -193,6 +199,7 @@ impl Driver {
         let identity = Identity { vm_id, epoch, generation };
         if !self.ahead.as_ref().is_some_and(|ahead| ahead.reads(path, identity)) {
             self.discard_ahead()?;
+            self.discard_incoming()?;
             let (ram, key) = (Arc::clone(&machine.ram), machine.state_key.as_ref());
             self.ahead = Some(Ahead::open(ram, path, &identity, key)?);
         }
@@ -204,7 +211,7 @@ impl Driver {
     }
 
     /// Makes memory fresh again that was loaded ahead.
-    fn discard_ahead(&mut self) -> Result<(), VmmError> {
+    pub(super) fn discard_ahead(&mut self) -> Result<(), VmmError> {
         self.status_cache.update(|view| view.ahead_bytes = 0);
         match self.ahead.take() {
             Some(ahead) => Ok(ahead.discard().inspect_err(|_| self.is_spoiled = true)?),
@@ -292,6 +299,7 @@ impl Driver {
         match self.phase {
             Phase::Created => {
                 self.discard_ahead()?;
+                self.discard_incoming()?;
                 let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
                 machine.prepare_boot(vm_id, self.firmware.as_deref())?;
             }
@@ -319,7 +327,8 @@ impl Driver {
     fn forget_sealed(&mut self, consume: bool) {
         let mut sealed = None;
         self.status_cache.update(|view| sealed = view.sealed.take());
-        if let Some(sealed) = sealed {
+        self.incoming = None;
+        if let Some(sealed) = sealed.filter(|sealed| !sealed.file.is_direct()) {
             self.source.path = Some(sealed.file.path);
             self.source.is_complete = true;
         }

@@ -9,13 +9,13 @@ use bellwether_statefile::Form;
 use bellwether_types::Handover;
 
 use super::capture::settle_tracking;
+use super::direct::seal_for_network;
 use super::disk_files::check_named;
 use super::{Driver, VmmError};
 use crate::gate::Hold;
 use crate::lifecycle::{Phase, Verb};
 use crate::machine::Machine;
-use crate::precopy::{Spent, Warm};
-use crate::snapshot::{SaveError, Saved};
+use crate::snapshot::Saved;
 use crate::status_cache::Sealed;
 
 /// How long one wait for restored memory is, before we look whether the VMM is to stop.
@@ -23,7 +23,7 @@ pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Driver {
     /// Whether memory is compressed a pre-copy has decided, if there was one.
-    pub(crate) fn save(
+    pub(super) fn save(
         &mut self,
         directory: &Path,
         generation: u64,
@@ -37,20 +37,28 @@ impl Driver {
         check_named(&machine)?;
         self.end_copies("the VM is being migrated or saved");
         let identity = self.save_identity(generation)?;
-        let saved = match self.take_warm(directory, identity)? {
+        // What is durable before the last rounds need not become so while the guest is paused.
+        machine.sync_disks()?;
+        let sealed = match self.take_warm(directory, identity)? {
+            Some(mut warm) if warm.output.is_network() => {
+                let seal = || seal_for_network(&machine, &mut warm, directory, identity);
+                let sealed = stopped(&machine, seal)?;
+                self.unsent = Some(warm);
+                sealed
+            }
             Some(warm) => {
-                let (saved, spent) = seal_warm(&machine, warm)?;
+                let (saved, spent) = stopped(&machine, || machine.save_residue(warm))?;
                 self.spent = Some(spent);
-                saved
+                Sealed::of(saved, identity)
             }
             None => {
                 let form = Form { packed, ..Form::default() };
                 let writer = machine.create_state_file(directory, identity, form)?;
-                stopped(&machine, || with_disks_still_named(&machine, machine.save_into(writer)?))?
+                let save = || with_disks_still_named(&machine, machine.save_into(writer)?);
+                Sealed::of(stopped(&machine, save)?, identity)
             }
         };
         settle_tracking(&machine, false);
-        let sealed = Sealed::of(saved, identity);
         self.status_cache.update(|view| view.sealed = Some(sealed.clone()));
         self.enter(phase);
         tracing::info!(path = %sealed.file.path.display(), times = ?sealed.times, "sealed");
@@ -80,6 +88,7 @@ impl Driver {
     pub(crate) fn hand_over(&mut self) -> Result<(), VmmError> {
         self.next(Verb::HandOver)?;
         let sealed = self.status_cache.view().sealed.clone().ok_or(VmmError::NoMachine)?;
+        let sealed = if sealed.file.is_direct() { self.store_sealed(sealed)? } else { sealed };
         let handover = Handover {
             epoch: sealed.file.epoch,
             generation: sealed.generation,
@@ -127,13 +136,6 @@ fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmE
         tracing::warn!(path = %saved.file.path.display(), %error, "cannot remove the unused state file");
     }
     Err(error.into())
-}
-
-/// Seals a file that has all memory but the residue.
-fn seal_warm(machine: &Machine, warm: Warm) -> Result<(Saved, Spent), SaveError> {
-    // What is durable now need not become so while the guest stands still.
-    machine.sync_disks()?;
-    stopped(machine, || machine.save_residue(warm))
 }
 
 /// Closes the gate, saves, and leaves the guest stopped; after an error it goes on.

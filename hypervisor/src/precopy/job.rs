@@ -14,11 +14,12 @@ use bellwether_memory::{
     Buffers, Copier, LazyRestore, PageSet, Piece, PreCopyError, RateLimit, RoundStats, StopSignal,
     collect_dirty,
 };
-use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError, StateFileWriter};
+use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError};
 
 use super::progress::{Phase, Watched};
-use super::{Convergence, LastRounds, Limits, Round, Verdict, window_in_round_zero};
+use super::{Convergence, LastRounds, Limits, Output, Round, Verdict, window_in_round_zero};
 use crate::devices::balloon::Hinting;
+use crate::direct::{DirectError, Outgoing, Target};
 use crate::kvm::KvmError;
 use crate::kvm::dirty::KvmDirtyLog;
 use crate::machine::Machine;
@@ -51,6 +52,21 @@ pub struct Options {
     pub with_disks: bool,
     /// Whether the destination is at another site, and much slower than the storage.
     pub is_distant: bool,
+    /// The VMM that gets the memory over the network, instead of a file.
+    pub destination: Option<Target>,
+}
+
+impl Options {
+    /// Whether a request for `other` joins this pre-copy. A destination accepts only one connection, so a transfer over
+    /// the network keeps its limits rather than begin again.
+    pub fn serves(&self, other: &Self) -> bool {
+        match self.destination {
+            Some(_) => {
+                (self.generation, &self.destination) == (other.generation, &other.destination)
+            }
+            None => self == other,
+        }
+    }
 }
 
 /// Why a pre-copy ended without a file.
@@ -64,13 +80,15 @@ pub enum JobError {
     File(#[from] StateFileError),
     #[error(transparent)]
     Create(#[from] SaveError),
+    #[error(transparent)]
+    Direct(#[from] DirectError),
     #[error("pre-copy: dirty log: {0}")]
     Log(#[source] std::io::Error),
     #[error("pre-copy: start its thread: {0}")]
     Thread(#[source] std::io::Error),
     #[error(
         "pre-copy: cannot converge: the guest's dirty rate is {dirty_mib_s} MiB/s and the \
-         storage writes {bandwidth_mib_s} MiB/s{held_back}; the downtime would be about \
+         copy reaches {bandwidth_mib_s} MiB/s{held_back}; the downtime would be about \
          {outage_ms} ms. Finish anyway, allow more downtime, or reduce the guest's load"
     )]
     CannotConverge { dirty_mib_s: u64, bandwidth_mib_s: u64, held_back: HeldBack, outage_ms: u128 },
@@ -106,7 +124,9 @@ impl fmt::Display for HeldBack {
 
 /// A state file that lacks only the remaining dirty memory, and what is needed to write that.
 pub struct Warm {
-    pub writer: StateFileWriter,
+    pub output: Output,
+    /// The memory that all rounds so far have copied.
+    pub sent_bytes: u64,
     /// Pages that were found dirty and are not written yet.
     pub rest: PageSet,
     /// The number of the final round.
@@ -122,6 +142,7 @@ pub struct Warm {
 /// his answer.
 pub struct Spent {
     pub buffers: Buffers,
+    pub outgoing: Option<Box<Outgoing>>,
     // Dropped last: without it the next pre-copy begins.
     pub log: KvmDirtyLog,
 }
@@ -164,15 +185,22 @@ impl Job {
         let signals = Arc::new(Signals::default());
         let log = machine.vm.start_dirty_log()?;
         let form = Form { rounds: true, packed: options.packed, ..Form::default() };
-        let writer = machine.create_state_file(&options.directory, identity, form)?;
-        let run = Run {
+        let output = match &options.destination {
+            Some(target) => {
+                Output::Network(Outgoing::connect(target, Arc::clone(&signals.abort))?.into())
+            }
+            None => {
+                Output::File(machine.create_state_file(&options.directory, identity, form)?.into())
+            }
+        };
+        let mut run = Run {
             machine: Arc::clone(machine),
             options: options.clone(),
             watched: Arc::clone(&watched),
             signals: Arc::clone(&signals),
             convergence: Convergence::new(options.limits, machine.ram.size()),
-            writer,
-            spent: Spent { buffers: Buffers::default(), log },
+            output,
+            spent: Spent { buffers: Buffers::default(), outgoing: None, log },
             rest: PageSet::empty(&machine.ram),
             throttle_guard: None,
             hinting: None,
@@ -187,7 +215,9 @@ impl Job {
         let (told, result) = sync_channel(1);
         let watchers = Arc::clone(&watched);
         let work = move || {
-            let outcome = run.await_memory(loading).and_then(|()| run.run());
+            // The destination waits only briefly for a connection to prove its key.
+            let outcome = run.greet(identity).and_then(|()| run.await_memory(loading));
+            let outcome = outcome.and_then(|()| run.run());
             if let Err(error) = &outcome {
                 tracing::warn!(%error, "pre-copy ended");
                 watchers.update(|progress| progress.phase = Phase::Ended(error.to_string()));
@@ -263,7 +293,7 @@ struct Run {
     watched: Arc<Watched>,
     signals: Arc<Signals>,
     convergence: Convergence,
-    writer: StateFileWriter,
+    output: Output,
     rest: PageSet,
     throttle_guard: Option<ThrottleGuard>,
     hinting: Option<Hinting>,
@@ -289,6 +319,13 @@ impl Run {
         Ok(())
     }
 
+    fn greet(&mut self, identity: Identity) -> Result<(), JobError> {
+        if let Output::Network(outgoing) = &mut self.output {
+            outgoing.greet(identity.vm_id, &self.machine.ram)?;
+        }
+        Ok(())
+    }
+
     fn run(mut self) -> Result<Warm, JobError> {
         let rate = self.options.rate_bytes_per_s.map(RateLimit::new);
         let signals = Arc::clone(&self.signals);
@@ -308,24 +345,22 @@ impl Run {
                 self.accept_longer_outage()?;
             }
         }
-        let Self { writer, rest, round, throttle_guard, hinting, spent, .. } = self;
-        Ok(Warm { writer, rest, round: round + 1, throttle_guard, hinting, spent })
+        let Self { output, rest, round, throttle_guard, hinting, spent, watched, .. } = self;
+        let sent_bytes = watched.now().bytes_written;
+        Ok(Warm { output, sent_bytes, rest, round: round + 1, throttle_guard, hinting, spent })
     }
 
     fn round_zero(&mut self, rate: Option<&RateLimit>) -> Result<Verdict, JobError> {
         let begun = Instant::now();
         let balloon = &self.machine.balloon.device;
         self.hinting = balloon.ask_for_hints(&self.spent.log).map_err(JobError::Log)?;
-        let stats = self.copy(&Arc::clone(&self.signals).abort, rate, |copier, run| {
-            copier.round_zero(run.writer)
-        })?;
+        let stats = self.copy(&Arc::clone(&self.signals).abort, rate)?;
         if let Some(hinting) = &self.hinting {
             hinting.stop();
         }
         if !stats.is_whole {
             return Err(JobError::Aborted);
         }
-        self.writer.freeze_fixed()?;
         let round = self.measure(begun, &stats)?;
         let verdict = self.convergence.after_round_zero(&round);
         self.show(&round);
@@ -342,8 +377,7 @@ impl Run {
         self.round += 1;
         let number = self.round;
         self.watched.update(|progress| progress.round = number);
-        let stats =
-            self.copy(stop, rate, |copier, run| copier.round(run.writer, number, run.rest))?;
+        let stats = self.copy(stop, rate)?;
         let round = self.measure(begun, &stats)?;
         let verdict = self.convergence.after_round(&round);
         self.slow_down()?;
@@ -370,12 +404,15 @@ impl Run {
         &mut self,
         stop: &StopSignal,
         rate: Option<&RateLimit>,
-        work: impl FnOnce(&Copier<'_>, &mut Rest<'_>) -> Result<RoundStats, PreCopyError>,
     ) -> Result<RoundStats, JobError> {
         let watched = &self.watched;
         let on_piece = |piece: Piece| watched.add_piece(piece);
         let flow = FlowControl::new(watched, &self.signals);
+        let is_network = self.output.is_network();
         let pace = |bytes| {
+            if is_network {
+                watched.update(|progress| progress.bytes_written += bytes);
+            }
             let _stopped = rate.is_some_and(|rate| !rate.take(bytes, stop));
             if self.round == 0 {
                 flow.keep_close();
@@ -391,13 +428,13 @@ impl Run {
             on_piece: Some(&on_piece),
             free: self.hinting.as_ref().map(Hinting::pages),
         };
-        Ok(work(&copier, &mut Rest { writer: &self.writer, rest: &mut self.rest })?)
+        self.output.round(&copier, self.round, &mut self.rest)
     }
 
     /// Makes the round durable, so that the seal has less to wait for, and looks at what is dirty.
     fn measure(&mut self, begun: Instant, stats: &RoundStats) -> Result<Round, JobError> {
         let syncing = Instant::now();
-        self.writer.flush()?;
+        self.output.flush()?;
         let sync = syncing.elapsed();
         // So the slower of the two hosts decides whether the rounds converge.
         let flow = FlowControl::new(&self.watched, &self.signals);
@@ -481,6 +518,10 @@ impl Run {
     fn last_rounds(&mut self, converged: bool) -> Result<(), JobError> {
         let signals = Arc::clone(&self.signals);
         let mut last = LastRounds::default();
+        if self.output.is_network() {
+            // A destination that has failed since the last round must not cost the guest a pause.
+            self.output.flush()?;
+        }
         let mut residue = self.collect()?;
         let is_hopeless = !converged && !self.convergence.is_worth_a_round(residue);
         while !is_hopeless && self.convergence.has_room_at_last(residue) && last.go_on(residue) {
@@ -537,10 +578,4 @@ impl<'a> FlowControl<'a> {
             self.watched.update(|progress| progress.held_back_us += waited_us);
         }
     }
-}
-
-/// The parts of a [`Run`] that a copy changes.
-struct Rest<'a> {
-    writer: &'a StateFileWriter,
-    rest: &'a mut PageSet,
 }

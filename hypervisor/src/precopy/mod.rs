@@ -1,5 +1,5 @@
 //! Pre-copy writes memory to the state file while the guest runs, so that the save has to write only the remaining
-//! dirty memory (ADR 0012).
+//! dirty memory (ADR 0012). In a migration over the network, a connection takes the place of the file.
 //!
 //! ```text
 //!   driver                          the job's thread
@@ -18,10 +18,12 @@
 //! | the driver | the job; then [`Warm`] | the process ends; the file is unsealed |
 
 mod job;
+mod output;
 mod progress;
 
 pub use bellwether_converge::{
     Convergence, LastRounds, Limits, Round, Verdict, window_in_round_zero,
 };
 pub use job::{Job, JobError, Options, Spent, Warm};
+pub use output::Output;
 pub use progress::{Phase, Progress, Watched};

@@ -149,7 +149,8 @@ impl TestVm {
         self.machine.gate.release(Hold::NotStarted);
         self.wait_for_ticks().await?;
         self.machine.gate.hold(Hold::Ended);
-        Ok(loaded.memory.wait_done_for(TIMEOUT).context("its memory is still not loaded")??)
+        let done = loaded.memory.map_or(Some(Ok(())), |memory| memory.wait_done_for(TIMEOUT));
+        Ok(done.context("its memory is still not loaded")??)
     }
 
     async fn wait_for_ticks(&self) -> Result<()> {

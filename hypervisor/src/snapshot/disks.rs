@@ -82,7 +82,10 @@ impl DiskFilesV1 {
             return Ok(None);
         }
         // Each host may have its own copy of a read-only image outside the shared storage.
-        if disk.is_read_only() && disk.file().metadata()?.dev() != fs::stat(state_file)?.device {
+        // A migration over the network has only the directory of its state file.
+        let storage =
+            || fs::stat(state_file).or_else(|error| fs::stat(state_file.parent().ok_or(error)?));
+        if disk.is_read_only() && disk.file().metadata()?.dev() != storage()?.device {
             return Ok(None);
         }
         Ok(Some(if now.inode == saved.inode { DiskChange::Written } else { DiskChange::Replaced }))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bellwether_memory::{Ahead, AheadError, EventSink, LazyOptions, LazyRestore, RestoreError};
-use bellwether_statefile::{Expect, Known, Sections, StateFile, StateFileError};
+use bellwether_statefile::{Expect, Known, Section, Sections, StateFile, StateFileError};
 use bellwether_types::{StateFileRef, VmId};
 
 use super::disk_unit::DiskState;
@@ -84,7 +84,8 @@ pub struct LoadOptions {
 
 /// A machine with all state but, perhaps, memory.
 pub struct Loaded {
-    pub memory: Arc<LazyRestore>,
+    /// None if all memory is in place.
+    pub memory: Option<Arc<LazyRestore>>,
     pub platform: PlatformStateV1,
     /// What the disks must still be when the guest resumes.
     pub disk_files: DiskFilesV1,
@@ -124,7 +125,6 @@ impl Machine {
         on_event: EventSink,
         options: LoadOptions,
     ) -> Result<Loaded, LoadError> {
-        let LoadOptions { fit, host_tsc, accept_disks } = options;
         let expect = Expect { vm_id: vm, epoch: file.epoch, generation: None, hash: file.hash };
         let begun = Instant::now();
         let known = ahead.as_mut().map(Ahead::take_index).unwrap_or_default();
@@ -134,27 +134,14 @@ impl Machine {
         let mut sections = file.take_sections();
         self.check_hardware(&mut sections, &path)?;
         self.check_memory(&file, &path)?;
-        let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
-        let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
-        let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
-        if let Some(known) = devices.as_ref().filter(|_| fit && !file.is_adopted())
-            && self.plugs.fit(&known.plugged)?
-        {
-            tracing::warn!(devices = ?known.plugged, "using the devices that the VM was saved with");
-        }
-        let mut state = self.decode(sections, devices, &path)?;
-        align_counters(&mut state.vcpus);
-        if host_tsc {
-            state.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc_khz = None);
-        }
-        self.check_processor(&state, &path)?;
+        let options = LoadOptions { fit: options.fit && !file.is_adopted(), ..options };
+        let (state, disk_files) = self.load_devices(sections, &path, options)?;
+        let checked_us = begun.elapsed().as_micros();
         let options = LazyOptions {
             fill_bytes_per_s_max: self.fill_bytes_per_s_max,
             on_event: Some(on_event),
             ..Default::default()
         };
-        self.set_devices(&state)?;
-        let checked_us = begun.elapsed().as_micros();
         let memory = Arc::new(self.load_memory(file, ahead.take(), options)?);
         let memory_us = begun.elapsed().as_micros() - checked_us;
         // KVM maps some pages when registers name them, and its wait for a damaged one would never end.
@@ -162,6 +149,52 @@ impl Machine {
         for address in state.vcpus.iter().flat_map(VcpuStateV1::touched_pages).chain(hyperv_pages) {
             memory.wait_page(address)?;
         }
+        let platform = self.set_processors(state)?;
+        let all_us = begun.elapsed().as_micros();
+        tracing::info!(checked_us, memory_us, all_us, "loaded");
+        Ok(Loaded { memory: Some(memory), platform, disk_files })
+    }
+
+    /// Loads the state that has come over the network with all of this machine's memory. `name` is for errors.
+    pub fn load_received(
+        &self,
+        sections: Vec<Section>,
+        name: &Path,
+        options: LoadOptions,
+    ) -> Result<Loaded, LoadError> {
+        let (mut sections, path) = (Sections::new(name, sections), name.display().to_string());
+        self.check_hardware(&mut sections, &path)?;
+        let (state, disk_files) = self.load_devices(sections, &path, options)?;
+        Ok(Loaded { memory: None, platform: self.set_processors(state)?, disk_files })
+    }
+
+    /// Decodes and checks all sections, and sets the state of the devices.
+    fn load_devices(
+        &self,
+        mut sections: Sections,
+        path: &str,
+        LoadOptions { fit, host_tsc, accept_disks }: LoadOptions,
+    ) -> Result<(State, DiskFilesV1), LoadError> {
+        let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
+        let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
+        let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
+        if let Some(known) = devices.as_ref().filter(|_| fit)
+            && self.plugs.fit(&known.plugged)?
+        {
+            tracing::warn!(devices = ?known.plugged, "using the devices that the VM was saved with");
+        }
+        let mut state = self.decode(sections, devices, path)?;
+        align_counters(&mut state.vcpus);
+        if host_tsc {
+            state.vcpus.iter_mut().for_each(|vcpu| vcpu.tsc_khz = None);
+        }
+        self.check_processor(&state, path)?;
+        self.set_devices(&state)?;
+        Ok((state, disk_files))
+    }
+
+    /// Sets the vCPUs and the interrupt controllers, and returns what the start needs for the clock.
+    fn set_processors(&self, mut state: State) -> Result<PlatformStateV1, LoadError> {
         let (saved, caps) = (&state.vcpus, &self.vm.caps);
         self.vcpus.map_stopped(|vcpu| vcpu.restore(&saved[usize::from(vcpu.id)], caps))?;
         for (vcpu, hyperv) in self.vcpus.stopped().zip(&state.hyperv) {
@@ -170,9 +203,7 @@ impl Machine {
         }
         self.vm.restore_platform(&state.platform)?;
         self.vm.irq.commit()?;
-        let all_us = begun.elapsed().as_micros();
-        tracing::info!(checked_us, memory_us, all_us, "loaded");
-        Ok(Loaded { memory, platform: state.platform, disk_files })
+        Ok(state.platform)
     }
 
     /// Whether a sealed file is this VM's and fits the machine, without changing that. Not looked at are the

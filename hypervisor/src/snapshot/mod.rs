@@ -25,6 +25,7 @@ mod hardware;
 mod load;
 mod nic_unit;
 mod save;
+mod send;
 mod unit;
 
 pub use disks::{DiskChange, DiskFilesV1, ExamineError};

@@ -26,10 +26,11 @@ use super::{DevicesV1, DiskFilesV1, ExamineError, HardwareV1, MachineV1};
 use crate::clock;
 use crate::devices::block::SyncError;
 use crate::devices::saved::{SavedError, encode};
+use crate::direct::DirectError;
 use crate::gate::Hold;
 use crate::kvm::KvmError;
 use crate::machine::Machine;
-use crate::precopy::{Spent, Warm};
+use crate::precopy::{Output, Spent, Warm};
 
 /// A vCPU leaves the guest within microseconds; this only bounds the absurd.
 const VCPU_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,6 +57,12 @@ pub enum SaveError {
     Busy { what: &'static str, after: Duration },
     #[error("save: the guest has just stopped")]
     GuestEnded,
+    #[error(transparent)]
+    Direct(#[from] DirectError),
+    #[error("save: the pre-copy has sent memory over the network, so there is no file to complete")]
+    NoFile,
+    #[error("save: the host has no random numbers")]
+    Token,
 }
 
 /// How long the parts took.
@@ -112,7 +119,8 @@ impl Machine {
     /// Completes the file of a pre-copy; the caller has closed the gate. The log stays on until the
     /// caller drops what is spent, which it need not do while somebody waits.
     pub fn save_residue(&self, warm: Warm) -> Result<(Saved, Spent), SaveError> {
-        let Warm { mut writer, mut rest, round, throttle_guard, hinting, spent } = warm;
+        let Warm { output, mut rest, round, throttle_guard, hinting, spent, .. } = warm;
+        let Output::File(mut writer) = output else { return Err(SaveError::NoFile) };
         let begun = clock::boottime_ns();
         let stopped_at_ns = self.stand_still()?;
         drop((throttle_guard, hinting));
@@ -127,16 +135,8 @@ impl Machine {
             }
             // Last, because saving a vCPU or a device may write to guest memory.
             collect_dirty(&self.ram, &spent.log, &mut rest).map_err(PreCopyError::Log)?;
-            let copier = Copier {
-                ram: &self.ram,
-                log: None,
-                threads: SaveOptions::default().threads,
-                buffers: &spent.buffers,
-                pace: &|_| (),
-                stop: &StopSignal::default(),
-                on_piece: None,
-                free: None,
-            };
+            let (threads, never) = (SaveOptions::default().threads, StopSignal::default());
+            let copier = Copier { threads, ..Copier::of_still(&self.ram, &spent.buffers, &never) };
             copier.round(&writer, round, &mut rest)?;
             syncing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;
@@ -208,7 +208,7 @@ impl Machine {
     }
 
     /// The state of everything but memory: devices, then vCPUs, then the chips.
-    fn sections(&self) -> Result<Vec<Section>, SaveError> {
+    pub(super) fn sections(&self) -> Result<Vec<Section>, SaveError> {
         let devices = DevicesV1 {
             plugged: self.plugs.devices(),
             ports: self.plugs.ports.save(),

@@ -88,7 +88,7 @@ pub(crate) fn present_pages(memory: &[u8]) -> u64 {
 }
 
 /// Whether all bytes are zero. It stops at the first line of a page in use.
-pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+pub fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(256).all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
 

@@ -57,7 +57,7 @@ pub struct Sections {
 }
 
 impl Sections {
-    pub(crate) fn new(path: &Path, left: Vec<Section>) -> Self {
+    pub fn new(path: &Path, left: Vec<Section>) -> Self {
         Self { path: path.to_owned(), left }
     }
 

@@ -61,10 +61,15 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
     let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
+    // If that cannot be prepared, adding the child fails too, and says why.
+    let joins =
+        |group: &&bellwether_jail::Group| group.join_at_spawn(&mut command).unwrap_or(false);
+    let has_joined = plan.group.as_ref().filter(joins).is_some();
+    let to_add = plan.group.as_ref().filter(|_| !has_joined);
     let failure = Mutex::new(None);
     let admit = |host_pid| {
         // The child waits for this message, so it does nothing outside its cgroup.
-        let admitted = (plan.group.as_ref().map_or(Ok(()), |group| group.add(host_pid)))
+        let admitted = (to_add.map_or(Ok(()), |group| group.add(host_pid)))
             .and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
         match admitted {
             Ok(()) => report(agent, Ok(host_pid)),

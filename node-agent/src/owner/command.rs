@@ -1,6 +1,7 @@
 //! The commands that a VM's owner task accepts, and its replies.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use bellwether_agent_core::{Answer, Stamped};
 use bellwether_agent_steps::Failure;
+use bellwether_broker::tcp::Ports;
 use bellwether_proto::v1;
 use bellwether_types::StateFileRef;
 
@@ -31,7 +33,12 @@ pub enum Details {
     PreCopy {
         storage: PathBuf,
         checkpoint: bool,
+        /// The destination of a migration over the network.
+        peer: Option<SocketAddr>,
     },
+    /// The pre-copy has connected to this destination, or has failed to.
+    Connected(SocketAddr),
+    Receive(Ports),
     Seal {
         storage: PathBuf,
         compress: bool,
@@ -141,6 +148,11 @@ pub enum Reply {
     },
     Plugged(v1::PlugReply),
     Mirrored(v1::MirrorDiskReply),
+    /// The VMM listens for a migration over the network.
+    Receiving {
+        address: SocketAddr,
+        ticket: Secret,
+    },
     Removed {
         files: u64,
     },

@@ -4,10 +4,12 @@
 //! The file is the only copy, so an agent that adopts the VMM continues from it.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_steps::{Code, Failure};
+use bellwether_broker::tcp::Ports;
 use bellwether_broker::{DiskGrant, Grants, NicGrant, RunnerGrant, vmm_files};
 use bellwether_claim::claim_path;
 use bellwether_proto::v1;
@@ -86,6 +88,21 @@ pub(super) fn allow_epoch(host: &VmHost, epoch: Epoch) -> Result<(), Failure> {
             runner.epoch_max = runner.epoch_max.max(epoch.0);
         }
     })
+}
+
+/// Sets where the VMM may listen for a migration.
+pub(super) fn set_listen(host: &VmHost, ports: Option<Ports>) -> Result<(), Failure> {
+    update(host, |grants| grants.listen = ports)
+}
+
+/// Sets the destination to which the VMM may connect for a migration.
+pub(super) fn set_peer(host: &VmHost, peer: Option<SocketAddr>) -> Result<(), Failure> {
+    update(host, |grants| grants.peer = peer)
+}
+
+/// Withdraws a destination, unless a later migration has replaced it.
+pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failure> {
+    update(host, |grants| grants.peer = grants.peer.filter(|granted| *granted != peer))
 }
 
 /// Before a hotplug. The devices that are to be removed stay granted, because the guest may keep them.

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
 use super::body::{Body, exit_of};
-use super::{Command, Details, Devices, Reply, files, grants, process, takeover};
+use super::{Command, Details, Devices, Reply, files, grants, process, receive, takeover};
 use crate::node::Node;
 use crate::recovery::hardware;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
@@ -246,6 +246,12 @@ impl Host for VmHost {
 
     async fn ask(&self, order: &Stamped, verb: Verb, at_most: Duration) -> Result<(), VmmError> {
         let mut client = self.connection()?.client();
+        // The command that withdraws it is refused if the leader has changed meanwhile.
+        if matches!(verb, Verb::EndPreCopy)
+            && let Err(failure) = grants::set_peer(self, None)
+        {
+            tracing::warn!(vm_id = %self.vm, reason = failure.status.message, "cannot withdraw the destination");
+        }
         let call = async {
             Ok(match verb {
                 Verb::EndPreCopy => {
@@ -262,7 +268,7 @@ impl Host for VmHost {
 
     async fn pass_on(&self, command: &Command) -> Result<Done<Reply>, Failure> {
         let order = &command.stamped;
-        if let Details::PreCopy { storage, checkpoint: true } = &command.details {
+        if let Details::PreCopy { storage, checkpoint: true, .. } = &command.details {
             let path = storage::checkpoint_dir(storage, self.vm, order.task);
             files::on_storage(storage, move || storage::make_dir(&path)).await?;
         }
@@ -307,6 +313,15 @@ impl Host for VmHost {
                 grants::withdraw_unused(self, request, &reply)?;
                 self.record(|home| hardware::note_moved(home, request));
                 Done::Other(Reply::Mirrored(reply))
+            }
+            Details::Receive(ports) => Done::Other(receive::listen(self, order, *ports).await?),
+            Details::PreCopy { peer, .. } => {
+                grants::set_peer(self, *peer)?;
+                Done::Other(Reply::Connection(vmm.clone()))
+            }
+            Details::Connected(peer) => {
+                grants::withdraw_peer(self, *peer)?;
+                Done::Answer(Answer::Done)
             }
             _ if order.order == Order::Console => {
                 Done::Other(Reply::Connection(vmm.separate_connection()))

@@ -17,6 +17,7 @@ mod files;
 mod grants;
 mod host;
 mod process;
+mod receive;
 mod shut_out;
 mod start;
 mod takeover;

@@ -43,6 +43,8 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
         patience: 1,
+        address: std::net::Ipv4Addr::LOCALHOST.into(),
+        migration_ports: [7420, 7483],
     })
 }
 

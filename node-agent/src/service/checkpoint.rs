@@ -28,7 +28,7 @@ impl AgentService {
     ) -> Result<v1::CheckpointReply, Status> {
         let v1::CheckpointVmRequest { order, storage, rate_bytes_per_s } = request;
         let (directory, generation) = directory(order.as_ref(), storage.as_ref())?;
-        let details = Details::PreCopy { storage: storage.into(), checkpoint: true };
+        let details = Details::PreCopy { storage: storage.into(), checkpoint: true, peer: None };
         let vmm = self.connection(order, Order::Checkpoint, details).await?;
         let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s };
         let mut client = vmm.client();

@@ -1,6 +1,7 @@
 //! Pre-copy on the source and destination of a migration. The VM's owner task admits the command. The long-running
 //! work happens outside that task, so that other commands for the VM are not blocked (ADR 0013).
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bellwether_agent_core::Order;
@@ -11,8 +12,8 @@ use tonic::{Status, Streaming};
 use super::checkpoint::directory;
 use super::{AgentService, unexpected};
 use crate::owner::{Details, Reply};
-use crate::storage;
 use crate::vmm::{CallError, Vmm, bounded};
+use crate::{migration, storage};
 
 /// A VM that was restored a moment ago is copied when its memory is here.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
@@ -28,13 +29,35 @@ impl AgentService {
         &self,
         request: v1::StartPreCopyRequest,
     ) -> Result<Streaming<v1::PreCopyProgress>, Status> {
+        let Some(target) = &request.destination else {
+            return self.call_pre_copy(request, None).await;
+        };
+        let peer = target.address.parse().map_err(|_| {
+            Status::invalid_argument("the destination's address is not an IP address and port")
+        })?;
+        // In a task of its own, so that the grant is withdrawn even if the leader disconnects.
+        let (service, order) = (self.clone(), request.order.clone());
+        let connect = async move {
+            let stream = service.call_pre_copy(request, Some(peer)).await;
+            let _ends_with_the_pre_copy =
+                service.order(order, Order::Acknowledge, Details::Connected(peer)).await;
+            stream
+        };
+        tokio::spawn(connect).await.map_err(|error| Status::internal(error.to_string()))?
+    }
+
+    async fn call_pre_copy(
+        &self,
+        request: v1::StartPreCopyRequest,
+        peer: Option<SocketAddr>,
+    ) -> Result<Streaming<v1::PreCopyProgress>, Status> {
         let checkpoint = request.checkpoint;
         let (mut directory, generation) =
             directory(request.order.as_ref(), request.storage.as_ref())?;
         if !checkpoint {
             directory = storage::state_dir(request.storage.as_ref()).display().to_string();
         }
-        let details = Details::PreCopy { storage: request.storage.into(), checkpoint };
+        let details = Details::PreCopy { storage: request.storage.into(), checkpoint, peer };
         let vmm = self.connection(request.order, Order::PreCopy, details).await?;
         let asked = v1::PreCopyRequest {
             directory,
@@ -47,10 +70,25 @@ impl AgentService {
             slow_down: request.slow_down,
             with_disks: checkpoint,
             distant: request.distant,
+            destination: request.destination,
             ..v1::PreCopyRequest::default()
         };
         let mut client = vmm.client();
         bounded("pre-copy", BEGIN_MAX, None, client.pre_copy(asked)).await.map_err(status)
+    }
+
+    /// It is admitted like a prefetch, which also fills the memory of a prepared VMM.
+    pub(super) async fn listen_for_migration(
+        &self,
+        request: v1::ReceiveVmRequest,
+    ) -> Result<v1::MigrationTarget, Status> {
+        let ports = migration::ports(self.registry.node(), &request.network)?;
+        match self.order(request.order, Order::LoadAhead, Details::Receive(ports)).await? {
+            Reply::Receiving { address, ticket } => {
+                Ok(v1::MigrationTarget { address: address.to_string(), ticket: ticket.0 })
+            }
+            other => Err(unexpected(&other)),
+        }
     }
 
     pub(super) async fn acknowledge_pieces(

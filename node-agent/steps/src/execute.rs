@@ -129,7 +129,7 @@ impl<H: Host> Owner<H> {
         let timings = self.start(command, true).await?;
         // The guest has gone on, so the file must never be restored. The replicated state forbids that
         // already; a file that cannot be removed only takes up space.
-        if let Some(file) = command.state_file() {
+        if let Some(file) = command.state_file().filter(|file| !file.is_direct()) {
             self.host.remove_claimed(file).await;
         }
         Ok(Answer::ClaimedBack(timings))
@@ -138,7 +138,13 @@ impl<H: Host> Owner<H> {
     /// Records the handover in the claim, and ends the VMM, whose locks go with it. What was sealed is still
     /// told to whoever asks.
     async fn hand_over(&mut self, order: &Stamped) -> Result<Answer, Failure> {
-        self.host.ask(order, Verb::HandOver, WRITE_MAX).await?;
+        let sealed = self.machine.current().and_then(|current| current.sealed.as_ref());
+        // State that was sent over the network is written to a file first, and that is what counts from then on.
+        let is_direct = sealed.is_some_and(|sealed| sealed.file.is_direct());
+        self.host.ask(order, Verb::HandOver, if is_direct { SAVE_MAX } else { WRITE_MAX }).await?;
+        if is_direct {
+            self.look().await;
+        }
         let reason = self.end_process().await?;
         self.machine.ended(&reason);
         Ok(Answer::Done)

@@ -16,6 +16,7 @@ mod change_places;
 mod checkpoints;
 mod clocks;
 mod console;
+mod direct;
 mod directories;
 mod disk_files;
 mod disk_move;

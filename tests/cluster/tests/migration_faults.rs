@@ -62,7 +62,37 @@ async fn at_every_point(victim: Victim) -> Result<()> {
     let mut cases = Cases::new();
     for point in POINTS.into_iter().filter(|point| differs(point, victim)) {
         let started = Instant::now();
-        let result = matrix.cell(point, victim).await;
+        let result = matrix.cell(point, victim).await.map(drop);
+        cases.note(&format!("{victim:?} at {point}"), started, result);
+    }
+    cases.finish()?;
+    matrix.cluster.finish()
+}
+
+/// Without a state file, the guest keeps its memory unless the one VMM that has it is killed.
+#[tokio::test]
+async fn kill_anybody_in_a_migration_over_the_network() -> Result<()> {
+    use Victim::{DestinationAgent, DestinationVmm, Leader, SourceAgent, SourceVmm};
+    let mut matrix = Matrix::start().await?;
+    matrix.cluster.bell().text(&["cluster", "set", "--migrate-via", "network"]).await?;
+    let mut cases = Cases::new();
+    for (point, victim, keeps_memory) in [
+        ("task.migrate.pre-copy.after", Leader, true),
+        ("task.migrate.seal.before", DestinationVmm, true),
+        ("task.migrate.seal.after", Leader, true),
+        ("task.migrate.seal.after", SourceAgent, true),
+        ("task.migrate.seal.after", DestinationAgent, true),
+        ("task.migrate.seal.after", DestinationVmm, true),
+        ("task.migrate.activate.before", Leader, true),
+        ("task.migrate.activate.before", SourceVmm, true),
+        ("task.migrate.activate.after", Leader, true),
+        ("task.migrate.activate.before", DestinationVmm, false),
+    ] {
+        let started = Instant::now();
+        let result = matrix.cell(point, victim).await.and_then(|has_booted| {
+            ensure!(has_booted != keeps_memory, "the guest has booted: {has_booted}");
+            Ok(())
+        });
         cases.note(&format!("{victim:?} at {point}"), started, result);
     }
     cases.finish()?;
@@ -88,7 +118,7 @@ async fn kill_with_an_order_half_done() -> Result<()> {
     ] {
         for victim in [Victim::Leader, Victim::SourceAgent, Victim::DestinationAgent] {
             let started = Instant::now();
-            let result = matrix.cell(point, victim).await;
+            let result = matrix.cell(point, victim).await.map(drop);
             cases.note(&format!("{victim:?} at {point}"), started, result);
         }
     }
@@ -134,11 +164,13 @@ impl Matrix {
         Ok(Self { cluster, guest })
     }
 
-    async fn cell(&mut self, point: &str, victim: Victim) -> Result<()> {
+    /// Returns whether the guest has booted again.
+    async fn cell(&mut self, point: &str, victim: Victim) -> Result<bool> {
         self.recover().await.context("before the cell")?;
         let vm_id = self.cluster.admin().vm(VM).await?.id;
         let watch = Watch::start(self.cluster.runtime_dirs(), &vm_id);
         watch.ticks_on(SOON).await.context("before the cell")?;
+        let boots = watch.record().boots();
 
         let home = self.cluster.home_of(VM).await?;
         let to = self.cluster.other_than(&[home])?;
@@ -162,7 +194,8 @@ impl Matrix {
         }
         self.runs_once(&watch).await?;
         self.second_attempt(&watch).await.context("the second attempt")?;
-        self.no_record_lost(&watch)
+        self.no_record_lost(&watch)?;
+        Ok(watch.record().boots() != boots)
     }
 
     /// Waits until the point is reached; a task that ends before says why.

@@ -5,6 +5,7 @@
 
 mod ahci;
 mod backup;
+mod batches;
 mod chipset;
 mod device_state;
 mod driver;
@@ -63,6 +64,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "ahci" => Box::new(ahci::Controller::new()),
         "backup" => Box::new(backup::Backups::new()),
         "balloon" => Box::new(Queues::new(simple::Balloons::new)),
+        "batches" => Box::new(batches::Batches),
         "block" => Box::new(Queues::new(block::Disks::new)),
         "chipset" => Box::new(chipset::Chipset),
         "device-state" => Box::new(device_state::DeviceState::new()),

@@ -50,7 +50,20 @@ macro_rules! replay {
 }
 
 mod files_and_answers {
-    replay!(ahci, backup, chipset, fw_cfg, guest_agent, kernel, qcow2, rfb, state_file, tpm, vga);
+    replay!(
+        ahci,
+        backup,
+        batches,
+        chipset,
+        fw_cfg,
+        guest_agent,
+        kernel,
+        qcow2,
+        rfb,
+        state_file,
+        tpm,
+        vga
+    );
 }
 
 mod legacy_devices {

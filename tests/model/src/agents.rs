@@ -39,7 +39,9 @@ impl Protocol {
             Some(_) if runs_on && self.config.has(Flaw::ReleasedTooEarly) => {}
             // A sealed guest is left as one that is handed over. A VMM that dies instead leaves no word.
             Some(vmm) if vmm.phase == Phase::Sealed && vmm.locked && !vmm.cut => {
-                vm.claim.handed = Some(vmm.epoch);
+                if !vm.files.is_direct(vmm.epoch) {
+                    vm.claim.handed = Some(vmm.epoch);
+                }
                 vm.release(node, epoch);
             }
             _ => vm.release(node, epoch),
@@ -98,7 +100,8 @@ impl Protocol {
         file: Epoch,
     ) -> Option<()> {
         let vm = s.vm_mut(id);
-        let sealed = vm.files.is_sealed(file);
+        let sealed =
+            vm.files.is_sealed(file) || vm.files.sent == Some((file, Attempt { node, epoch }));
         let vmm = vm.vmm_mut(node).filter(|vmm| vmm.epoch == epoch)?;
         (sealed && vmm.phase == Phase::Idle).then_some(())?;
         (vmm.loaded.is_none_or(|loaded| loaded == file)).then_some(())?;
@@ -148,8 +151,13 @@ impl Protocol {
         let running = vmm.phase == Phase::Running;
         (running || vmm.phase == Phase::Sealed).then_some(())?;
         vmm.promised = true;
-        if running {
-            seal(vm, node);
+        match load_at.filter(|_| self.config.direct) {
+            Some(attempt) if running => {
+                stop(vm, node);
+                vm.files.sent = Some((epoch, attempt));
+            }
+            None if running => seal(vm, node),
+            _ => {}
         }
         // The leader passes the file on to the destination while it commits the seal.
         if let Some(attempt) = load_at {
@@ -327,12 +335,19 @@ fn resumes(vm: &Vm, epoch: Epoch) -> bool {
 
 /// Seals the guest of a VMM that runs.
 pub(crate) fn seal(vm: &mut Vm, node: NodeId) {
-    let Some(vmm) = vm.vmm_mut(node) else { return };
+    if let Some(epoch) = stop(vm, node) {
+        vm.files.seal(epoch);
+    }
+}
+
+/// The same without a file. Returns the VMM's epoch.
+fn stop(vm: &mut Vm, node: NodeId) -> Option<Epoch> {
+    let vmm = vm.vmm_mut(node)?;
     vmm.phase = Phase::Sealed;
     let (epoch, overtaken) = (vmm.epoch, vmm.overtaken);
     let Files { fresh, .. } = vm.files;
-    vm.files.seal(epoch);
     vm.files.fresh = if overtaken { fresh } else { Some(epoch) };
+    Some(epoch)
 }
 
 /// Whether the state says, or said until the revocation, that this incarnation runs the VM.
@@ -358,6 +373,9 @@ fn awaits(vm: &Vm, from: Attempt, answer: Answer) -> bool {
         | (Step::Reap(it), Answer::Released) => it == from,
         (Step::Seal(_), Answer::Sealed | Answer::NotSealed) => here,
         (Step::Release(it), Answer::Released) => (it.node, it.epoch) == (from.node, from.epoch),
+        (Step::Choose, Answer::Sealed) => {
+            here && matches!(vm.place, Place::Revoked(_)) && vm.files.is_direct(from.epoch)
+        }
         (Step::Choose, Answer::Released | Answer::Fenced) => {
             here && matches!(vm.place, Place::Revoked(_))
         }

@@ -1,4 +1,4 @@
-//! Models the leader's commits: the transitions of `controller/core/src/apply/{steps,seal}.rs`.
+//! Models the leader's commits: the transitions of `controller/core/src/apply/{steps,seal,direct}.rs`.
 //!
 //! A commit is a single transition, and Raft's ordering is assumed to be correct. The model's leader may at any
 //! time draw any conclusion that some possible report would support.
@@ -122,6 +122,13 @@ impl Protocol {
                 self.take(s, id, Answer::Released)?;
                 self.proven(s, id, Mark::ProvenReleased)
             }
+            (Place::Revoked(old), Commit::Sealed) => {
+                self.take(s, id, Answer::Sealed)?;
+                (!s.is_lost(&old)).then_some(())?;
+                self.claim_back(s, id, old)?;
+                self.mark(Mark::SealerResumed);
+                Some(())
+            }
             (Place::Revoked(old), Commit::Reinstated) => {
                 (!s.is_lost(&old)).then_some(())?;
                 if vm.vmm(old.node).is_some_and(|vmm| vmm.phase == Phase::Running) {
@@ -197,6 +204,9 @@ impl Protocol {
                 self.take(s, id, Answer::Sealed)?;
                 s.vm_mut(id).place = Place::Sealed { file: source.epoch, sealer: Some(source) };
                 match to {
+                    Some(attempt) if s.vm(id).files.is_direct(source.epoch) => {
+                        self.not_loaded(s, id, s.vm(id).task?, attempt)
+                    }
                     Some(attempt) => self.enter(s, id, Step::Load(attempt)),
                     None => self.enter(s, id, Step::Release(source)),
                 }
@@ -243,13 +253,26 @@ impl Protocol {
             Place::Sealed { sealer: Some(sealer), .. }
                 if task.kind == Kind::Migrate && !s.is_lost(&sealer) =>
             {
-                let source = Attempt { node: sealer.node, epoch: self.next_epoch(s, id)? };
-                let runner = Runner { epoch: source.epoch, ..sealer };
-                s.vm_mut(id).place = Place::Runner(runner);
-                self.enter(s, id, Step::ClaimBack { source, sealed: sealer.epoch })
+                self.claim_back(s, id, sealer)
+            }
+            Place::Sealed { file, sealer: Some(sealer) } if s.vm(id).files.is_direct(file) => {
+                self.revoke_sealer(s, id, sealer)
             }
             _ => self.abandon(s, id, attempt),
         }
+    }
+
+    fn claim_back(&self, s: &mut State, id: VmId, sealer: Runner) -> Option<()> {
+        let source = Attempt { node: sealer.node, epoch: self.next_epoch(s, id)? };
+        s.vm_mut(id).place = Place::Runner(Runner { epoch: source.epoch, ..sealer });
+        self.enter(s, id, Step::ClaimBack { source, sealed: sealer.epoch })
+    }
+
+    /// No other node can load state that went over the network, so a failover follows.
+    fn revoke_sealer(&self, s: &mut State, id: VmId, sealer: Runner) -> Option<()> {
+        self.mark(Mark::SealerRevoked);
+        s.vm_mut(id).place = Place::Revoked(sealer);
+        self.end_task(s, id)
     }
 
     /// A claim that was committed with the seal.
@@ -307,6 +330,9 @@ impl Protocol {
                     self.take(s, id, Answer::NeverRan)?;
                     self.mark(Mark::NeverRan);
                 }
+                if let Some(sealer) = from.filter(|from| s.vm(id).files.is_direct(from.epoch)) {
+                    return self.revoke_sealer(s, id, sealer);
+                }
                 s.vm_mut(id).place = match file {
                     Some(file) => Place::Sealed { file, sealer: from },
                     None => Place::Stopped,
@@ -334,6 +360,10 @@ impl Protocol {
             Commit::Failed => {
                 self.take(s, id, Answer::NeverRan)?;
                 self.mark(Mark::ClaimBackRefused);
+                if s.vm(id).files.is_direct(sealed) {
+                    let runner = *place_runner(&s.vm(id).place)?;
+                    return self.revoke_sealer(s, id, runner);
+                }
                 s.vm_mut(id).place = Place::Sealed { file: sealed, sealer: None };
                 self.enter(s, id, Step::Choose)
             }

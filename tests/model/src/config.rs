@@ -121,6 +121,8 @@ pub struct Config {
     /// How many tasks a person begins: migrations, saves, stops.
     pub tasks_max: u8,
     pub faults_max: u8,
+    /// Those tasks are migrations over the network.
+    pub direct: bool,
     pub faults: &'static [FaultKind],
     /// Which invariants are checked, by their names.
     pub invariants: &'static [&'static str],

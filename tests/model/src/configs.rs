@@ -17,6 +17,7 @@ pub const MOVES: Config = Config {
     epoch_max: Epoch(3),
     tasks_max: 1,
     faults_max: 2,
+    direct: false,
     faults: &[VmmDies, PowerLoss, AgentDies, SealFails, StartFails],
     invariants: &INVARIANTS,
     flaw: None,
@@ -33,6 +34,7 @@ pub const FAILOVER: Config = Config {
     epoch_max: Epoch(3),
     tasks_max: 0,
     faults_max: 2,
+    direct: false,
     faults: &[VmmDies, PowerLoss, AgentDies, StorageRevokes, OperatorAsserts],
     invariants: &INVARIANTS,
     flaw: None,
@@ -48,6 +50,7 @@ pub const HANDOVER: Config = Config {
     epoch_max: Epoch(3),
     tasks_max: 1,
     faults_max: 2,
+    direct: false,
     faults: &[HandOver, VmmDies, PowerLoss, StorageRevokes],
     invariants: &INVARIANTS,
     flaw: None,
@@ -63,6 +66,7 @@ pub const LEASE: Config = Config {
     epoch_max: Epoch(3),
     tasks_max: 0,
     faults_max: 1,
+    direct: false,
     faults: &[VmmStuck, VmmDies, PowerLoss],
     invariants: &INVARIANTS,
     flaw: None,
@@ -83,6 +87,7 @@ pub const LEASE_OF_TWO: Config = Config {
     epoch_max: Epoch(1),
     tasks_max: 0,
     faults_max: 1,
+    direct: false,
     faults: &[VmmStuck],
     invariants: &INVARIANTS,
     flaw: None,
@@ -98,11 +103,32 @@ pub const STORAGE_OF_TWO: Config = Config {
     epoch_max: Epoch(2),
     tasks_max: 0,
     faults_max: 1,
+    direct: false,
     faults: &[PowerLoss],
     invariants: &INVARIANTS,
     flaw: None,
     tidy: true,
 };
 
-pub const ALL: [Config; 7] =
-    [MOVES, FAILOVER, HANDOVER, LEASE, LEASE_MOVES, LEASE_OF_TWO, STORAGE_OF_TWO];
+/// Migration over the network, with two faults at any moment.
+pub const DIRECT: Config = Config {
+    name: "direct",
+    direct: true,
+    faults: &[VmmDies, PowerLoss, AgentDies, StartFails, HandOver, StorageRevokes],
+    ..MOVES
+};
+
+/// Migration over the network under leases.
+pub const LEASE_DIRECT: Config = Config { name: "lease direct", direct: true, ..LEASE_MOVES };
+
+pub const ALL: [Config; 9] = [
+    MOVES,
+    FAILOVER,
+    HANDOVER,
+    LEASE,
+    LEASE_MOVES,
+    LEASE_OF_TWO,
+    STORAGE_OF_TWO,
+    DIRECT,
+    LEASE_DIRECT,
+];

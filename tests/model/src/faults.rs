@@ -100,6 +100,8 @@ impl Protocol {
             VmmAct::HandOverRecord => {
                 (vmm.handing && vmm.locked && !vmm.cut && !recorded).then_some(())?;
                 vm.claim.handed = Some(vmm.epoch);
+                // State that went over the network is written to a file first.
+                vm.files.seal(vmm.epoch);
             }
             VmmAct::LetGo => {
                 let allowed = recorded || self.config.has(Flaw::NoHandoverRecord);

@@ -28,6 +28,8 @@ marks! {
     ClaimedBack: "a source claims its VM back",
     NeverTold: "an attempt that was claimed for is not told to run",
     ClaimBackRefused: "a claim back is refused, and the file is kept",
+    SealerRevoked: "state that is in no file leads to a failover of its source",
+    SealerResumed: "that failover resumes the guest at the source",
     SealFailed: "a seal fails, and the guest resumes",
     TakenOver: "a VM is taken over with the proof `storage`",
     Busy: "a takeover finds the locks held",

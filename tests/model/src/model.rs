@@ -94,6 +94,7 @@ impl Protocol {
                 Place::Sealed { .. } => &[Kind::Restore],
                 Place::Revoked(_) => &[Kind::Failover],
                 Place::Runner(_) if s.tasks_left == 0 => &[],
+                Place::Runner(_) if self.config.direct => &[Kind::Migrate],
                 Place::Runner(_) => &[Kind::Migrate, Kind::Save, Kind::Stop],
             };
             kinds.iter().map(|kind| Commit::BeginTask(*kind)).for_each(add);

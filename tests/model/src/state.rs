@@ -220,6 +220,8 @@ pub struct Files {
     sealed: u8,
     /// The file that still is the VM: no guest has run since it was sealed.
     pub fresh: Option<Epoch>,
+    /// The epoch whose state went over the network instead of into a file, and the attempt that received it.
+    pub sent: Option<(Epoch, Attempt)>,
 }
 
 impl Files {
@@ -235,6 +237,10 @@ impl Files {
 
     pub fn keep(&mut self, named: &[Epoch]) {
         self.sealed &= named.iter().fold(0, |bits, epoch| bits | 1 << epoch.0);
+    }
+
+    pub fn is_direct(&self, epoch: Epoch) -> bool {
+        self.sent.is_some_and(|(sent, _)| sent == epoch)
     }
 
     pub fn is_sealed(&self, epoch: Epoch) -> bool {

@@ -63,3 +63,11 @@ fn a_false_proof_under_a_lease_lets_two_guests_write() {
         breaks(flaw, configs::LEASE, &[ONE_WRITER]);
     }
 }
+
+/// A source may only be failed over, or resumed, if the destination certainly has not run.
+#[test]
+fn a_direct_migration_must_know_that_its_destination_never_ran() {
+    for flaw in [Flaw::TakenBackWhenTold, Flaw::UnknownIsFailed] {
+        breaks(flaw, configs::DIRECT, &[UNKNOWN_IS_NOT_DEAD]);
+    }
+}

@@ -97,3 +97,25 @@ fn lease_of_two() {
 fn storage_of_two() {
     holds(configs::STORAGE_OF_TWO, &[Mark::TakenOver, Mark::ProvenRebooted]);
 }
+
+#[test]
+fn direct() {
+    holds(
+        configs::DIRECT,
+        &[
+            Mark::Migrated,
+            Mark::ClaimedBack,
+            Mark::ClaimBackRefused,
+            Mark::NeverRan,
+            Mark::SealerRevoked,
+            Mark::SealerResumed,
+            Mark::HandedOver,
+            Mark::TakenOver,
+        ],
+    );
+}
+
+#[test]
+fn lease_direct() {
+    holds(configs::LEASE_DIRECT, &[Mark::Migrated, Mark::SealerRevoked]);
+}

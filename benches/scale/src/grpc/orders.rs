@@ -146,6 +146,10 @@ impl Agent for Host {
         absent("memory")
     }
 
+    async fn receive(&self, _: Request<v1::ReceiveVmRequest>) -> Answered<v1::MigrationTarget> {
+        absent("memory")
+    }
+
     async fn seal(&self, _: Request<v1::SealRequest>) -> Answered<v1::SealReply> {
         absent("memory")
     }

@@ -140,6 +140,7 @@ pub enum VmCommand {
     /// paused briefly and resumes on the destination node. To tune this, see --pre-copy and --downtime-ms in `bell
     /// vm set --help`. A paused VM stays paused. `bell task cancel` cancels a migration while memory is being copied.
     #[command(after_help = "Examples:\n  bell vm migrate web-1 --to n3\n  \
+        bell vm migrate web-1 --via network\n  \
         bell vm migrate web-1 --dry-run")]
     Migrate {
         #[command(flatten)]
@@ -147,6 +148,13 @@ pub enum VmCommand {
         /// Destination node, by name or ID [default: chosen by the cluster]
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
+        /// The path of the VM's memory [default: the cluster's --migrate-via]
+        ///
+        /// `storage` writes a state file, from which any node can resume the VM if both nodes fail. `network` sends
+        /// the memory from host to host over TLS, without the shared storage. If either host fails during the
+        /// switchover, the VM may then have to boot again.
+        #[arg(long, value_name = "PATH", value_parser = ["storage", "network"])]
+        via: Option<String>,
         /// Show the migration plan without migrating
         ///
         /// The plan gives the destination node and why it was chosen, anything that blocks the migration, the

@@ -49,8 +49,12 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::Reboot { vms, stop } => power::reboot(session, &vms, stop).await,
         VmCommand::Pause(vms) => power::run(session, &vms, Verb::Pause).await,
         VmCommand::Resume(vms) => power::run(session, &vms, Verb::Resume).await,
-        VmCommand::Migrate { vms, to, dry_run: true } => power::plan(session, &vms, to).await,
-        VmCommand::Migrate { vms, to, .. } => power::run(session, &vms, Verb::Migrate(to)).await,
+        VmCommand::Migrate { vms, to, via, dry_run: true } => {
+            power::plan(session, &vms, to, via).await
+        }
+        VmCommand::Migrate { vms, to, via, .. } => {
+            power::run(session, &vms, Verb::Migrate { to, via }).await
+        }
         VmCommand::Save { vms, compress } => {
             power::run(session, &vms, Verb::Save { compress }).await
         }

@@ -15,7 +15,7 @@ use crate::output::{ToJson, migration_plan};
 pub enum Verb {
     Start(Option<String>),
     Restore(Option<String>),
-    Migrate(Option<String>),
+    Migrate { to: Option<String>, via: Option<String> },
     Shutdown,
     Stop,
     Pause,
@@ -28,7 +28,7 @@ impl Verb {
         match self {
             Self::Start(_) => "start",
             Self::Restore(_) => "restore",
-            Self::Migrate(_) => "migrate",
+            Self::Migrate { .. } => "migrate",
             Self::Shutdown => "shut down",
             Self::Stop => "stop",
             Self::Pause => "pause",
@@ -48,8 +48,9 @@ impl Verb {
         let call = async |mut client: Client, vm: String| match self {
             Self::Start(on) => client.start_vm(v1::StartVmRequest { vm, node: node(on) }).await,
             Self::Restore(on) => client.restore_vm(v1::StartVmRequest { vm, node: node(on) }).await,
-            Self::Migrate(to) => {
-                client.migrate_vm(v1::MigrateVmRequest { vm, node: node(to) }).await
+            Self::Migrate { to, via } => {
+                let via = via.clone().unwrap_or_default();
+                client.migrate_vm(v1::MigrateVmRequest { vm, node: node(to), via }).await
             }
             Self::Shutdown => client.shutdown_vm(v1::StopVmRequest { vm }).await,
             Self::Stop => client.stop_vm(v1::StopVmRequest { vm }).await,
@@ -221,11 +222,13 @@ pub async fn plan(
     session: &Session<'_>,
     vms: &VmSelection,
     to: Option<String>,
+    via: Option<String>,
 ) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
+    let (node, via) = (to.unwrap_or_default(), via.unwrap_or_default());
     let plan_of = async |vm: &str| {
         let request =
-            v1::MigrateVmRequest { vm: vm.to_owned(), node: to.clone().unwrap_or_default() };
+            v1::MigrateVmRequest { vm: vm.to_owned(), node: node.clone(), via: via.clone() };
         let call = async |mut client: Client| client.plan_migration(request.clone()).await;
         cluster
             .ask(&format!("plan the migration of VM {vm}"), &Subject::Vm(vm.to_owned()), call)

@@ -256,7 +256,7 @@ impl Admin for MockAdmin {
         self.work("migrate", &request.vm, task).await
     }
     async fn plan_migration(&self, request: Request<MigrateVmRequest>) -> Answer<MigrationPlan> {
-        let MigrateVmRequest { vm, node } = request.into_inner();
+        let MigrateVmRequest { vm, node, .. } = request.into_inner();
         self.enter(format!("plan {vm} {node}")).await?;
         let plan = MigrationPlan { vm, destination: "n2".into(), ..Default::default() };
         Ok(Response::new(plan))

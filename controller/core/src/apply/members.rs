@@ -388,6 +388,7 @@ impl State {
         for id in here {
             if let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) {
                 vm.pending = None;
+                self.index.note_run(vm);
             }
         }
     }

@@ -8,6 +8,7 @@ mod ceph;
 mod checkpoint;
 mod choose;
 mod cluster_tasks;
+mod direct;
 mod directories;
 mod disk_move;
 mod dr;
@@ -230,6 +231,10 @@ impl State {
         let sealed = |vm: &Vm| matches!(vm.place, crate::state::Place::Sealed { .. });
         if let Some(vm) = self.vms.values().find(|vm| vm.coming_back().is_some() && !sealed(vm)) {
             return Err(format!("VM {} could run on partly reverted disks", vm.spec.name));
+        }
+        let is_in_no_file = |vm: &&Vm| matches!(&vm.place, crate::state::Place::Sealed { file, .. } if file.is_direct());
+        if let Some(vm) = self.vms.values().find(is_in_no_file) {
+            return Err(format!("VM {} is saved in state that no node can load", vm.spec.name));
         }
         let undoable = |vm: &&Vm| vm.untouched.is_some() && vm.coming_back().is_none();
         if let Some(vm) = self.vms.values().find(undoable) {

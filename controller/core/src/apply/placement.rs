@@ -19,6 +19,7 @@ impl State {
     pub(super) fn change_placement(&mut self, at: u64, change: PlacementChange) -> Applied {
         match change {
             PlacementChange::SetPolicy(patch) => self.set_cluster_policy(at, patch),
+            PlacementChange::Migrate { request, via } => self.begin_migration(at, request, via),
             PlacementChange::Resume { node, return_vms } => self.resume_node(at, node, return_vms),
             PlacementChange::GiveUp { vm, node, why } => {
                 let followed = self.give_up_following(at, vm, node, &why);

@@ -5,6 +5,7 @@ use bellwether_types::{FenceProof, StateFileRef, VmId};
 use super::Applied;
 use super::transition::{Next, Transition};
 use crate::command::Outcome;
+use crate::direct::Via;
 use crate::saga;
 use crate::state::{Desired, Dirtying, Node, Place, Runner, State};
 use crate::task::{Attempt, Measures, Step, StepEvent, TaskKind, Then};
@@ -29,7 +30,12 @@ impl Transition<'_> {
             return Next::Step(Step::Choose);
         }
         let (path, node) = (file.path.display(), self.state.node_name(old.node));
-        self.say(format!("{node} had sealed the VM's state in {path} ({} bytes)", file.bytes));
+        self.say(match Via::of(&file) {
+            Via::Network => format!("{node} had paused the VM for a migration, and still holds it"),
+            Via::Storage => {
+                format!("{node} had sealed the VM's state in {path} ({} bytes)", file.bytes)
+            }
+        });
         self.task.measures.extend(measures);
         self.vm.place = Place::Sealed { sealer: Some(old), file };
         match saga::can_claim_back(self.state, &self.task, &self.vm) {
@@ -181,7 +187,7 @@ impl Transition<'_> {
                     return Next::Ignore;
                 };
                 self.task.measures.extend(measures);
-                self.say(format!("sealed in {} ({} bytes)", file.path.display(), file.bytes));
+                self.note_seal(&file);
                 self.vm.place = Place::Sealed { file, sealer: Some(source.clone()) };
                 match to {
                     Some(attempt) => Next::Step(Step::Load(attempt)),
@@ -196,8 +202,28 @@ impl Transition<'_> {
         }
     }
 
+    /// Records the path that the memory has really taken.
+    fn note_seal(&mut self, file: &StateFileRef) {
+        let (asked, used) = (self.task.via, Via::of(file));
+        if (asked, used) == (Via::Network, Via::Storage) {
+            self.say(
+                "the agent or VMM of a node is too old for the network path, so storage was used",
+            );
+        }
+        self.task.via = used;
+        self.say(match used {
+            Via::Network => format!("sealed after {} bytes were sent over the network", file.bytes),
+            Via::Storage => format!("sealed in {} ({} bytes)", file.path.display(), file.bytes),
+        });
+    }
+
     /// Commits that the source may run its sealed VM again, under a higher epoch.
-    fn claim_back(&mut self, sealer: &Runner, file: StateFileRef, error: String) -> Next {
+    pub(super) fn claim_back(
+        &mut self,
+        sealer: &Runner,
+        file: StateFileRef,
+        error: String,
+    ) -> Next {
         let source = Attempt { node: sealer.node, epoch: self.vm.next_epoch() };
         self.vm.place = Place::Runner(Runner { epoch: source.epoch, ..sealer.clone() });
         Next::Step(Step::ClaimBack { source, sealed: sealer.epoch, file, error })
@@ -222,6 +248,13 @@ impl Transition<'_> {
                     )),
                     _ => Next::Failed(format!("{}; VM {name} resumed on the source node", error)),
                 }
+            }
+            StepEvent::Failed { error, .. } if file.is_direct() => {
+                let Some(runner) = self.vm.place.runner().cloned() else { return Next::Ignore };
+                self.revoke_sealer(
+                    runner,
+                    &format!("the source could not take the VM back: {error}"),
+                )
             }
             // It did not run again, so the sealed file still is the VM.
             StepEvent::Failed { error, .. } => {

@@ -42,6 +42,12 @@ impl Transition<'_> {
             (Step::Resume { attempt, from, file, .. }, event) => {
                 self.resumed((attempt, from, file), event)
             }
+            // The source was told to let go, so only a failover can find out whether it still holds the VM.
+            (
+                Step::Activate { attempt, from: Some(from), file: Some(file) },
+                StepEvent::Failed { error, .. },
+            ) if file.is_direct() => self
+                .revoke_sealer(from, &format!("{}: {error}", self.state.node_name(attempt.node))),
             (Step::Activate { attempt, file, .. }, event) => {
                 if matches!(event, StepEvent::Failed { .. }) {
                     self.never_ran(file);
@@ -241,7 +247,15 @@ impl Transition<'_> {
                 self.vm.place = Place::Revoked(runner.clone());
                 self.task.is_cancelled = false;
                 let step = self.task.step.name();
-                Next::Failed(format!("{name} was lost during `{step}`; a failover follows"))
+                let cost = match &self.task.step {
+                    Step::Activate { file: Some(file), .. } | Step::Resume { file, .. }
+                        if file.is_direct() =>
+                    {
+                        ". The VM was sent over the network, so its memory is lost unless the guest runs there"
+                    }
+                    _ => "",
+                };
+                Next::Failed(format!("{name} was lost during `{step}`; a failover follows{cost}"))
             }
             Place::Sealed { .. } if matches!(self.task.step, Step::Release(_)) => self.saved(),
             _ => Next::Ignore,

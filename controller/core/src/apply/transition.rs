@@ -66,6 +66,7 @@ impl State {
         let mut transition = Transition { state: self, at, task, vm };
         let is_to_stop = transition.is_to_stop();
         let next = transition.take(event);
+        let next = transition.return_direct_state(next);
         let next = if is_to_stop { transition.stop_afterwards(next) } else { next };
         let next = transition.look_at_devices(next);
         let Transition { task, mut vm, .. } = transition;

@@ -337,6 +337,8 @@ impl State {
     ) -> TaskId {
         let id = TaskId(self.next_task);
         self.next_task += 1;
+        let migrating = self.vms.get(&request.vm).filter(|_| request.kind == TaskKind::Migrate);
+        let via = migrating.map(|vm| self.default_via(vm)).unwrap_or_default();
         let Some(vm) = self.vms.get_mut(&request.vm) else {
             return id;
         };
@@ -395,6 +397,7 @@ impl State {
             log: Vec::new(),
             pool,
             is_cancelled: false,
+            via,
         };
         task.say(at, &text);
         self.tasks.insert(id, task);

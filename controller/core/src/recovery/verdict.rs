@@ -220,7 +220,8 @@ impl<'a> Evidence<'a> {
             let cluster = self.state.cluster.as_ref();
             cluster.is_some_and(|it| state_file::check(&it.storage, vm.id, runner, file).is_ok())
         };
-        match (it.state, it.sealed.clone().filter(is_valid)) {
+        // State that was sent over the network is in no file. The failover has its sealer resume it.
+        match (it.state, it.sealed.clone().filter(|file| is_valid(file) && !file.is_direct())) {
             (VmState::Running | VmState::Paused, _) => {
                 let news = if is_known { "" } else { "was found running on NODE" };
                 (Place::Runner(runner.clone()), desired, news)

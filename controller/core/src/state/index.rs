@@ -5,10 +5,11 @@
 //! `State::invariants` compares it with a freshly built one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-use bellwether_types::{BootId, NodeId, Strength, TaskId, VmId};
+use bellwether_types::{BootId, Epoch, NodeId, Strength, TaskId, VmId};
 
 use super::rule_index::RuleIndex;
 use super::{Place, State, Vm};
@@ -44,16 +45,38 @@ pub(crate) struct Members {
     pub hard: u32,
 }
 
+/// What each lease renewal needs of a VM that has a runner. The entries of a node are adjacent, unlike its VMs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Run {
+    pub boot_id: BootId,
+    pub epoch: Epoch,
+    /// Whether [`Vm::held_for`] has a reason.
+    pub is_held: bool,
+    pub asked_back_mib: u64,
+}
+
+/// A normalised path. Keys are equal if their paths are, but comparing them does not parse them again.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct PathKey(OsString);
+
+impl PathKey {
+    fn of(path: &Path) -> Self {
+        let mut normal = PathBuf::with_capacity(path.as_os_str().len());
+        normal.extend(path.components());
+        Self(normal.into_os_string())
+    }
+}
+
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Index {
     names: BTreeMap<String, VmId>,
-    disks: BTreeMap<PathBuf, BTreeSet<VmId>>,
+    disks: BTreeMap<PathKey, BTreeSet<VmId>>,
     /// Like `disks`, with the files of checkpoints.
-    referrers: BTreeSet<(PathBuf, VmId)>,
+    referrers: BTreeSet<(PathKey, VmId)>,
     loads: BTreeMap<NodeId, NodeLoad>,
     /// Of the labelled nodes. It is rebuilt when a label changes, and when a node joins or is removed.
     pub(crate) positions: BTreeMap<NodeId, Position>,
-    runs: BTreeSet<(NodeId, VmId)>,
+    runs: BTreeMap<(NodeId, VmId), Run>,
     groups: BTreeMap<String, BTreeMap<NodeId, Members>>,
     /// Who is started only after a VM: pairs of that VM and the one that waits.
     after: BTreeSet<(VmId, VmId)>,
@@ -123,15 +146,16 @@ impl Index {
     pub(crate) fn put_in(&mut self, vm: &Vm, state: &State) {
         self.names.insert(vm.spec.name.clone(), vm.id);
         self.rules.put_in(vm);
-        self.referrers.extend(vm.referenced_files().into_iter().map(|path| (path.into(), vm.id)));
+        self.referrers
+            .extend(vm.referenced_files().into_iter().map(|path| (PathKey::of(path), vm.id)));
         for disk in vm.all_disks() {
-            self.disks.entry(disk.path.clone()).or_default().insert(vm.id);
+            self.disks.entry(PathKey::of(&disk.path)).or_default().insert(vm.id);
         }
         for other in &vm.rules.start_after {
             self.after.insert((*other, vm.id));
         }
+        self.note_run(vm);
         if let Some(runner) = vm.place.runner() {
-            self.runs.insert((runner.node, vm.id));
             *self.runners.entry((runner.node, runner.boot_id)).or_default() += 1;
         }
         if state.is_free(vm) && vm.is_unsettled() {
@@ -172,18 +196,31 @@ impl Index {
         }
     }
 
+    /// Adds or updates the [`Run`] of a VM that has a runner.
+    pub(crate) fn note_run(&mut self, vm: &Vm) {
+        let Some(runner) = vm.place.runner() else { return };
+        let run = Run {
+            boot_id: runner.boot_id,
+            epoch: runner.epoch,
+            is_held: vm.held_for().is_some(),
+            asked_back_mib: vm.spec.asked_back_mib(),
+        };
+        self.runs.insert((runner.node, vm.id), run);
+    }
+
     /// Takes out again what [`Index::put_in`] has added.
     pub(crate) fn take_out(&mut self, vm: &Vm, state: &State) {
         self.names.remove(&vm.spec.name);
         self.rules.take_out(vm);
         for path in vm.referenced_files() {
-            self.referrers.remove(&(path.into(), vm.id));
+            self.referrers.remove(&(PathKey::of(path), vm.id));
         }
         for disk in vm.all_disks() {
-            if let Some(users) = self.disks.get_mut(&disk.path) {
+            let key = PathKey::of(&disk.path);
+            if let Some(users) = self.disks.get_mut(&key) {
                 users.remove(&vm.id);
                 if users.is_empty() {
-                    self.disks.remove(&disk.path);
+                    self.disks.remove(&key);
                 }
             }
         }
@@ -271,7 +308,7 @@ impl Index {
 
     /// The VMs that have a disk with this path.
     pub(crate) fn users_of(&self, disk: &Path) -> impl Iterator<Item = VmId> {
-        self.disks.get(disk).into_iter().flatten().copied()
+        self.disks.get(&PathKey::of(disk)).into_iter().flatten().copied()
     }
 
     pub(crate) fn named_after(&self, name: &str) -> impl Iterator<Item = VmId> + use<'_> {
@@ -279,8 +316,9 @@ impl Index {
     }
 
     pub(crate) fn referrers_of<'a>(&'a self, file: &'a Path) -> impl Iterator<Item = VmId> {
-        let from = self.referrers.range((file.to_owned(), VmId::MIN)..);
-        from.take_while(move |(path, _)| path == file).map(|(_, vm)| *vm)
+        let key = PathKey::of(file);
+        let from = self.referrers.range((key.clone(), VmId::MIN)..);
+        from.take_while(move |(path, _)| *path == key).map(|(_, vm)| *vm)
     }
 
     pub(crate) fn load(&self, node: NodeId) -> Option<&NodeLoad> {
@@ -296,9 +334,13 @@ impl Index {
         self.loads.iter().map(|(node, load)| (*node, *load))
     }
 
-    pub(crate) fn runs(&self, node: NodeId) -> impl Iterator<Item = VmId> {
-        let first = (node, VmId::MIN);
-        self.runs.range(first..).take_while(move |(at, _)| *at == node).map(|(_, vm)| *vm)
+    pub(crate) fn runs(&self, node: NodeId) -> impl Iterator<Item = (VmId, Run)> {
+        let from = self.runs.range((node, VmId::MIN)..);
+        from.take_while(move |((at, _), _)| *at == node).map(|((_, vm), run)| (*vm, *run))
+    }
+
+    pub(crate) fn run(&self, node: NodeId, vm: VmId) -> Option<Run> {
+        self.runs.get(&(node, vm)).copied()
     }
 
     /// The members of a group, node by node.
@@ -350,5 +392,24 @@ fn held_by(vm: &Vm) -> Option<NodeId> {
         Place::Runner(runner) => Some(runner.node),
         Place::Sealed { sealer: Some(sealer), .. } if vm.task.is_some() => Some(sealer.node),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_equal_if_and_only_if_their_paths_are() {
+        let paths = ["/a/b", "//a//b/", "/a/./b", "/a/../a/b", "/ab", "a/b", "./a/b", "/", ".", ""];
+        for one in paths.map(Path::new) {
+            for other in paths.map(Path::new) {
+                assert_eq!(
+                    PathKey::of(one) == PathKey::of(other),
+                    one == other,
+                    "{one:?} {other:?}"
+                );
+            }
+        }
     }
 }

@@ -23,10 +23,8 @@ impl AdminApi {
         by: String,
     ) -> Result<v1::MigrationPlan, Status> {
         let vm = self.find_vm(&request.vm)?;
-        let node = match request.node.as_str() {
-            "" => None,
-            name => Some(self.find_node(name)?.id),
-        };
+        self.checked_via(&vm, &request.via)?;
+        let node = self.named_node(&request.node)?;
         let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
         let plan = self.plan_with(vm.clone(), request.clone(), None).await?;
         // Not by its refusals: whether a move that has a destination gives up depends on the rate.

@@ -3,6 +3,7 @@
 use bellwether_core::command::Change;
 use bellwether_core::hardware::drives::lacks_nvram;
 use bellwether_core::hardware::needs::unmet;
+use bellwether_core::placement::PlacementChange;
 use bellwether_core::task::TaskRequest;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -152,7 +153,15 @@ impl AdminApi {
         request: v1::MigrateVmRequest,
         by: String,
     ) -> Result<v1::VmReply, Status> {
-        self.begin(TaskKind::Migrate, &request.vm, &request.node, by).await
+        let vm = self.find_vm(&request.vm)?;
+        let via = self.checked_via(&vm, &request.via)?;
+        let node = self.named_node(&request.node)?;
+        let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
+        let change = match via {
+            Some(via) => Change::Placement(PlacementChange::Migrate { request, via }),
+            None => Change::BeginTask(request),
+        };
+        self.commit_task(&vm, change).await
     }
 
     pub(super) async fn restore_vm(
@@ -188,21 +197,27 @@ impl AdminApi {
         by: String,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(vm)?;
-        let node = match node {
-            "" => None,
-            name => Some(self.find_node(name)?.id),
-        };
+        let node = self.named_node(node)?;
         match (kind, &vm.place) {
             (TaskKind::Start, Place::Stopped) => self.check_no_saved_user(&vm).await?,
             (TaskKind::Shutdown, Place::Runner(runner)) => self.check_disks_named(&vm, runner)?,
             _ => {}
         }
         let request = TaskRequest { vm: vm.id, kind, node, by };
-        let task = match commit(&self.controller, Change::BeginTask(request)).await? {
+        self.commit_task(&vm, Change::BeginTask(request)).await
+    }
+
+    /// The node that a request names; none lets the planner choose.
+    pub(super) fn named_node(&self, name: &str) -> Result<Option<NodeId>, Status> {
+        (!name.is_empty()).then(|| self.find_node(name).map(|node| node.id)).transpose()
+    }
+
+    async fn commit_task(&self, vm: &Vm, change: Change) -> Result<v1::VmReply, Status> {
+        let task = match commit(&self.controller, change).await? {
             Outcome::Task(task) => task.0,
             _ => 0,
         };
-        self.vm_reply(&vm, task)
+        self.vm_reply(vm, task)
     }
 
     /// A shutdown promises that nothing is lost, but it would close the only handle on a deleted disk file.

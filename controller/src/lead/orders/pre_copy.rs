@@ -2,6 +2,7 @@
 //! pieces are complete and the source which have been read, and decides when the guest may be paused (ADR 0013).
 
 mod mirrored;
+mod network;
 
 use std::collections::VecDeque;
 use std::future::{Future, pending};
@@ -325,6 +326,7 @@ impl Orders {
             compress: self.task.kind == TaskKind::SavePacked,
             checkpoint: self.task.kind == TaskKind::Checkpoint,
             distant: false,
+            destination: None,
         })
     }
 

@@ -439,9 +439,14 @@ impl Host for VmHost {
                 return Ok(Done::Other(OrderReply::DiskReady));
             }
         }
-        if let Details::PreCopy { may_give_up } = order.details
+        let generation = order.stamped.task;
+        if let Details::PreCopy { may_give_up, to } = order.details
             && let VmmReply::Copied(copied) = self
-                .call(VmmCall::PreCopy { may_give_up }, PRE_COPY_MAX, Some(&order.stamped))
+                .call(
+                    VmmCall::PreCopy { may_give_up, to, generation },
+                    PRE_COPY_MAX,
+                    Some(&order.stamped),
+                )
                 .await?
         {
             return Ok(Done::Other(OrderReply::Copied(copied)));

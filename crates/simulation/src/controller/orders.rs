@@ -6,6 +6,7 @@ use std::rc::Rc;
 use bellwether_agent_core::{Answer, Order as What, Stamped};
 use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
 use bellwether_core::answer::{self, Failure, Kind};
+use bellwether_core::direct::{Via, lock_wait_ms};
 use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::state::Runner;
 use bellwether_core::storage_fencing::Terms;
@@ -27,6 +28,7 @@ pub struct Orders {
     controller: This,
     term: u64,
     task: TaskId,
+    via: Via,
     vm_id: VmId,
     vm: Option<Vm>,
 }
@@ -69,8 +71,9 @@ impl Agents for Orders {
         if let Some(attempt) = load_at {
             self.ask(attempt, What::LoadAhead, Details::Plain).await?;
         }
-        let details =
-            Details::PreCopy { may_give_up: self.vm()?.rules.pre_copy == PreCopy::GiveUp };
+        let may_give_up = self.vm()?.rules.pre_copy == PreCopy::GiveUp;
+        let to = load_at.filter(|_| self.via == Via::Network);
+        let details = Details::PreCopy { may_give_up, to };
         let OrderReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await? else {
             return Ok((Measures::new(), None));
         };
@@ -106,7 +109,7 @@ impl Agents for Orders {
     }
 
     async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent> {
-        let wait_ms = self.controller.world.timing.lock_wait_ms;
+        let wait_ms = lock_wait_ms(&self.controller.world.timing, file);
         let paused = file.is_some() && self.vm()?.stays_paused();
         let details = Details::Activate { wait_ms, paused };
         let what = What::Activate { hash: file.map(|file| file.hash) };
@@ -176,7 +179,14 @@ impl Orders {
     pub fn new(leadership: &Leadership, task: &Task) -> Self {
         let Leadership { this, term } = leadership;
         let vm = this.state().vms.get(&task.vm).cloned();
-        Self { controller: Rc::clone(this), term: *term, task: task.id, vm_id: task.vm, vm }
+        Self {
+            controller: Rc::clone(this),
+            term: *term,
+            task: task.id,
+            via: task.via,
+            vm_id: task.vm,
+            vm,
+        }
     }
 
     async fn give(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply, Status> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::direct::Via;
 use bellwether_core::policy::{HostShutdown, Policy, PolicyPatch};
 use bellwether_core::shutdown::ShutdownMode;
 use bellwether_types::{ClusterPatch, Failback, PreCopy, RestartLimit, RestartPolicy, Strength};
@@ -385,6 +386,10 @@ pub fn settings(words: &mut Words<'_>) -> Result<(ClusterPatch, PolicyPatch)> {
             "enforce-rules" => policy.enforce_rules = Some(on_off(value)?),
             "balance" => policy.balance = Some(on_off(value)?),
             "balance-threshold" => policy.balance_threshold_percent = Some(number(value)?),
+            "migrate-via" => {
+                let bad = || format!("`{value}`: write storage or network");
+                policy.migrate_via = Some(Via::from_word(value).ok_or_else(bad)?);
+            }
             "host-shutdown" => {
                 let bad =
                     || format!("`{value}`: write stop, migrate-or-save or migrate-or-shut-down");
@@ -394,7 +399,7 @@ pub fn settings(words: &mut Words<'_>) -> Result<(ClusterPatch, PolicyPatch)> {
                 return Err(format!(
                     "`{other}` is not a setting; supported: reserve-nodes, quarantine-after, \
                      quarantine-window, quarantine-time, return-after-drain, enforce-rules, balance, \
-                     balance-threshold, host-shutdown"
+                     balance-threshold, host-shutdown, migrate-via"
                 ));
             }
         }

@@ -101,6 +101,7 @@ fn policy(patch: &PolicyPatch) -> String {
         ("balance", on_off(patch.balance)),
         ("balance-threshold", patch.balance_threshold_percent.map(|it| it.to_string())),
         ("host-shutdown", patch.host_shutdown.map(|it| it.as_str().to_owned())),
+        ("migrate-via", patch.migrate_via.map(|it| it.as_str().to_owned())),
     ];
     options.into_iter().filter_map(|(name, value)| Some(format!(" --{name} {}", value?))).collect()
 }

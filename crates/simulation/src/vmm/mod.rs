@@ -5,6 +5,7 @@
 //! acknowledged after a flush. So the next write reveals a disk that lost data, or memory that is older than its
 //! disk.
 
+mod direct;
 mod disk_move;
 mod guest;
 mod lapse;
@@ -17,6 +18,7 @@ use std::rc::Rc;
 
 use bellwether_agent_core::{SaveTimings, SealedState, VmmSight, VmmState};
 use bellwether_claim::record::Slot;
+use bellwether_core::Attempt;
 use bellwether_lifecycle::{self as lifecycle, Phase, Verb};
 use bellwether_types::{Arbiter, Epoch, FencingMethod, Handover, NodeId, StateFileRef, VmId};
 
@@ -93,6 +95,8 @@ struct State {
     memory_complete: bool,
     consume: bool,
     sealed: Option<(StateFileRef, u64)>,
+    /// The generation that a pre-copy has sent over the network, and the VMM that received it.
+    peer: Option<(u64, ProcId)>,
 }
 
 struct Vmm {
@@ -140,6 +144,7 @@ pub fn start(world: &Shared, fact: Fact) -> ProcId {
         memory_complete: true,
         consume: false,
         sealed: None,
+        peer: None,
     };
     let vmm = Rc::new(Vmm {
         world: Rc::clone(world),
@@ -177,8 +182,8 @@ fn listen(vmm: &This) {
                     responder.answer(Ok(Response::Vmm(VmmReply::Status(this.sight()))))
                 }
                 // A thread of its own writes, while the guest runs and the driver serves.
-                VmmCall::PreCopy { may_give_up } => {
-                    let copied = this.pre_copy(may_give_up).await;
+                VmmCall::PreCopy { may_give_up, to, generation } => {
+                    let copied = this.pre_copy(may_give_up, to, generation).await;
                     responder.answer(copied.map(Response::Vmm));
                 }
                 VmmCall::Stop => {
@@ -320,7 +325,11 @@ impl Vmm {
     async fn load(self: &Rc<Self>, file: StateFileRef) -> Result<VmmReply, Status> {
         let phase = self.next(Verb::Load)?;
         let path = file.path.display().to_string();
-        let found = self.world.storage.read_state(self.host(), path).await.map_err(io)?;
+        let is_direct = file.is_direct();
+        let found = match is_direct {
+            true => self.await_received(&file).await?,
+            false => self.world.storage.read_state(self.host(), path).await.map_err(io)?,
+        };
         self.takes(MS, 60 * MS).await;
         if found.vm != self.vm || found.epoch != file.epoch || found.hash != file.hash {
             return Err(status(Code::DataLoss, "it is not the file that was sealed"));
@@ -333,9 +342,12 @@ impl Vmm {
         }
         state.counter = found.counter;
         state.loaded = Some(file);
-        state.memory_complete = false;
+        state.memory_complete = is_direct;
         state.phase = phase;
         drop(state);
+        if is_direct {
+            return Ok(VmmReply::Done);
+        }
         let this = Rc::clone(self);
         self.world.kernel.spawn(self.process, async move {
             this.takes(50 * MS, 4 * SECOND).await;
@@ -351,7 +363,11 @@ impl Vmm {
         let path = {
             let mut state = self.state.borrow_mut();
             match state.memory_complete && state.consume {
-                true => state.loaded.take().map(|file| file.path.display().to_string()),
+                true => state
+                    .loaded
+                    .take()
+                    .filter(|file| !file.is_direct())
+                    .map(|file| file.path.display().to_string()),
                 false => None,
             }
         };
@@ -405,7 +421,7 @@ impl Vmm {
             state.sealed.take()
         };
         // The VM runs, so the file from which it could have been resumed is worth nothing.
-        if let Some((file, _)) = sealed {
+        if let Some((file, _)) = sealed.filter(|(file, _)| !file.is_direct()) {
             let path = file.path.display().to_string();
             let _stays_behind = self.world.storage.remove_state(self.host(), path).await;
         }
@@ -508,7 +524,12 @@ impl Vmm {
 
     /// Rounds that take their time and change nothing of who may run the VM: what they write counts
     /// only with the seal.
-    async fn pre_copy(self: &Rc<Self>, may_give_up: bool) -> Result<VmmReply, Status> {
+    async fn pre_copy(
+        self: &Rc<Self>,
+        may_give_up: bool,
+        to: Option<Attempt>,
+        generation: u64,
+    ) -> Result<VmmReply, Status> {
         let (dirty, bandwidth) = (self.world.dirty_mib_s(self.vm), BANDWIDTH_MIB_S);
         let mut left = bandwidth;
         for round in 0..ROUNDS_MAX {
@@ -524,6 +545,8 @@ impl Vmm {
             }
         }
         self.next(Verb::PreCopy)?;
+        let peer = to.map(|to| self.reach(to)).transpose()?;
+        self.state.borrow_mut().peer = peer.map(|peer| (generation, peer));
         let gave_up = dirty >= bandwidth && may_give_up;
         self.world.hit(
             "pre-copy",
@@ -560,7 +583,13 @@ impl Vmm {
             return Err(status(Code::FailedPrecondition, "the VMM is stopping"));
         }
         self.set_hold(Hold::Save, true);
-        let saved = self.seal(generation, phase).await;
+        let peer = self.state.borrow_mut().peer.take();
+        let saved = match peer {
+            Some((sent, peer)) if sent == generation => {
+                self.seal_for(peer, generation, phase).await
+            }
+            _ => self.seal(generation, phase).await,
+        };
         if saved.is_ok() {
             self.set_hold(Hold::NotStarted, true);
         }
@@ -571,6 +600,7 @@ impl Vmm {
     /// Records in the claim that this runner has sealed the VM and lets go of it.
     async fn hand_over(&self) -> Result<VmmReply, Status> {
         self.next(Verb::HandOver)?;
+        self.store_sealed().await?;
         let sealed = self.state.borrow().sealed.clone();
         let Some((StateFileRef { hash, epoch, bytes, .. }, generation)) = sealed else {
             return Err(status(Code::Internal, "it is sealed into no file"));
@@ -586,7 +616,11 @@ impl Vmm {
         let is_due = {
             let state = self.state.borrow();
             let is_left = state.locks.as_ref().is_some_and(|locks| locks.slot.handover.is_some());
-            state.phase == Phase::Sealed && state.arbiter == Arbiter::Storage && !is_left
+            let is_stored = state.sealed.as_ref().is_some_and(|(file, _)| !file.is_direct());
+            state.phase == Phase::Sealed
+                && state.arbiter == Arbiter::Storage
+                && is_stored
+                && !is_left
         };
         if is_due {
             let _nothing_depends_on_it = self.hand_over().await;
@@ -594,11 +628,33 @@ impl Vmm {
     }
 
     async fn seal(&self, generation: u64, phase: Phase) -> Result<VmmReply, Status> {
+        self.sync_disk().await?;
+        let file = self.store(generation).await?;
+        self.state.borrow_mut().phase = phase;
+        Ok(VmmReply::Saved { file })
+    }
+
+    async fn sync_disk(&self) -> Result<(), Status> {
         self.drain().await;
-        if self.state.borrow().broken {
-            return Err(status(Code::Internal, "the disk does not sync"));
+        match self.state.borrow().broken {
+            true => Err(status(Code::Internal, "the disk does not sync")),
+            false => Ok(()),
         }
+    }
+
+    /// Writes the state file of a paused guest.
+    async fn store(&self, generation: u64) -> Result<StateFileRef, Status> {
         self.takes(20 * MS, 1_500 * MS).await;
+        let (state, file) = self.snapshot(generation);
+        let name = file.path.display().to_string();
+        let (storage, host) = (&self.world.storage, self.host());
+        storage.write_state(host, name.clone(), state).await.map_err(io)?;
+        storage.sync_state(host, name).await.map_err(io)?;
+        self.state.borrow_mut().sealed = Some((file.clone(), generation));
+        Ok(file)
+    }
+
+    fn snapshot(&self, generation: u64) -> (StateFile, StateFileRef) {
         let (counter, epoch, memory_mib) = {
             let state = self.state.borrow();
             let epoch = state.locks.as_ref().map_or(Epoch(0), |locks| locks.epoch);
@@ -609,16 +665,8 @@ impl Vmm {
         hash[..16].copy_from_slice(self.vm.uuid().as_bytes());
         hash[16..24].copy_from_slice(&self.world.chance.borrow_mut().next().to_le_bytes());
         hash[24..].copy_from_slice(&epoch.0.to_le_bytes());
-        let file = StateFile { vm: self.vm, epoch, hash, counter, memory_mib };
-        let name = path.display().to_string();
-        let (storage, host) = (&self.world.storage, self.host());
-        storage.write_state(host, name.clone(), file).await.map_err(io)?;
-        storage.sync_state(host, name).await.map_err(io)?;
-        let file = StateFileRef { path, hash, epoch, bytes: 1 << 20 };
-        let mut state = self.state.borrow_mut();
-        state.sealed = Some((file.clone(), generation));
-        state.phase = phase;
-        Ok(VmmReply::Saved { file })
+        let state = StateFile { vm: self.vm, epoch, hash, counter, memory_mib };
+        (state, StateFileRef { path, hash, epoch, bytes: 1 << 20 })
     }
 
     fn sight(&self) -> VmmSight {

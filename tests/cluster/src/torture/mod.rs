@@ -1,4 +1,4 @@
-//! Migrates and saves a VM for a given time, injecting faults at random moments of each step.
+//! Migrates a VM on both paths and saves it for a given time, injecting faults at random moments of each step.
 //!
 //! ```text
 //!   start a migration or a save ── into one step ───> fault ── a random delay ──> heal
@@ -105,6 +105,9 @@ impl Torture {
         let task = match round.step.verb {
             Verb::Save => self.cluster.admin().save(VM).await?,
             Verb::Migrate => self.cluster.admin().migrate(VM, &format!("node{to}")).await?,
+            Verb::Direct => {
+                self.cluster.admin().migrate_via(VM, &format!("node{to}"), "network").await?
+            }
         };
         hold.wait_reached(STEP_TIMEOUT).await?;
         if let Some(after) = round.after {

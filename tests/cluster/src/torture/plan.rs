@@ -12,6 +12,8 @@ use crate::migration::Victim;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verb {
     Migrate,
+    /// A migration over the network.
+    Direct,
     Save,
 }
 
@@ -20,6 +22,8 @@ pub enum Verb {
 enum Keeper {
     Source,
     File,
+    /// The source has it, and sends it to the destination.
+    Both,
     Destination,
 }
 
@@ -38,7 +42,7 @@ const fn step(verb: Verb, point: &'static str, keeper: Keeper, lasts_ms: u64) ->
     Step { verb, point, keeper, lasts_ms }
 }
 
-const STEPS: [Step; 9] = [
+const STEPS: [Step; 14] = [
     step(Verb::Migrate, "task.migrate.prepare.before", Keeper::Source, 60),
     step(Verb::Migrate, "task.migrate.pre-copy.before", Keeper::Source, 250),
     step(Verb::Migrate, "task.migrate.seal.before", Keeper::Source, 20),
@@ -47,6 +51,12 @@ const STEPS: [Step; 9] = [
     step(Verb::Migrate, "task.migrate.activate.before", Keeper::File, 10),
     // The last commit, the rest of the memory, and the removal of the file.
     step(Verb::Migrate, "task.migrate.activate.after", Keeper::Destination, 50),
+    step(Verb::Direct, "task.migrate.pre-copy.before", Keeper::Source, 250),
+    step(Verb::Direct, "task.migrate.seal.before", Keeper::Source, 20),
+    step(Verb::Direct, "task.migrate.seal.after", Keeper::Both, 10),
+    // Once the leader goes on from here, it releases the source.
+    step(Verb::Direct, "task.migrate.activate.before", Keeper::Destination, 10),
+    step(Verb::Direct, "task.migrate.activate.after", Keeper::Destination, 50),
     step(Verb::Save, "task.save.pre-copy.before", Keeper::Source, 250),
     step(Verb::Save, "task.save.seal.before", Keeper::Source, 20),
     // The commit of the seal, and the release of the source.
@@ -64,13 +74,21 @@ pub struct Round {
 }
 
 impl Round {
-    /// Whether the guest may have to boot anew: only if the one process dies that has its memory.
+    /// Whether the guest may have to boot anew: only if the one process is lost that has its memory.
     pub fn may_lose_memory(&self) -> bool {
         match self.fault {
-            Fault::Kill(Victim::SourceVmm) | Fault::TornTail => self.step.keeper == Keeper::Source,
+            Fault::Kill(Victim::SourceVmm) | Fault::TornTail => {
+                matches!(self.step.keeper, Keeper::Source | Keeper::Both)
+            }
             // A move that is not held may have come to its end.
             Fault::Kill(Victim::DestinationVmm) => {
                 self.step.keeper == Keeper::Destination || self.after.is_some()
+            }
+            // There is no file from which another node could resume a guest whose destination is taken for lost.
+            Fault::Kill(Victim::DestinationAgent)
+            | Fault::Stop(Victim::DestinationAgent | Victim::DestinationVmm) => {
+                self.step.verb == Verb::Direct
+                    && (self.step.keeper == Keeper::Destination || self.after.is_some())
             }
             _ => false,
         }
@@ -79,7 +97,8 @@ impl Round {
 
 impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { step: Step { point, .. }, fault, after, lasts } = self;
+        let Self { step: Step { verb, point, .. }, fault, after, lasts } = self;
+        write!(f, "{verb:?}: ")?;
         match after {
             Some(after) => write!(f, "{fault:?} {after:?} after {point} for {lasts:?}"),
             None => write!(f, "{fault:?} at {point} for {lasts:?}"),
@@ -100,9 +119,8 @@ impl Plan {
     /// There is at least one fault.
     pub fn new(seed: u64, faults: &[Fault]) -> Self {
         let with_each = |step| faults.iter().map(move |fault| (step, *fault));
-        let can_be = |(step, fault): &(Step, Fault)| {
-            step.verb == Verb::Migrate || !fault.needs_a_destination()
-        };
+        let can_be =
+            |(step, fault): &(Step, Fault)| step.verb != Verb::Save || !fault.needs_a_destination();
         let all = STEPS.into_iter().flat_map(with_each).filter(can_be).collect();
         Self { rng: Rng::new(seed), all, left: Vec::new(), drawn: 0 }
     }
@@ -145,8 +163,8 @@ mod tests {
         for _pass in 0..3 {
             let rounds = (0..plan.rounds_per_pass()).map(|_| plan.draw().1);
             let met: HashSet<_> =
-                rounds.map(|round| (round.step.point, format!("{:?}", round.fault))).collect();
-            assert_eq!(met.len(), 6 * 16 + 3 * 12, "a save has no destination");
+                rounds.map(|round| format!("{:?} {:?}", round.step, round.fault)).collect();
+            assert_eq!(met.len(), 11 * 16 + 3 * 12, "a save has no destination");
         }
     }
 }

@@ -60,6 +60,7 @@ function Figures({ task }: { task: Task }) {
       {(task.source || task.destination) && (
         <Stat label="Nodes" value={<Route from={task.source} to={task.destination} />} />
       )}
+      {task.via && <Stat label="Path" value={sentence(task.via)} />}
       <Stat label="Duration" value={duration(took)}>
         {task.outcome === 'running' && taskProgress(task)}
       </Stat>

@@ -12,16 +12,18 @@ type Plan = Schema<'MigrationPlan'>;
 
 export function Migrate({ vms }: { vms: Vm[] }) {
   const [node, setNode] = useState('');
+  const [via, setVia] = useState('');
   const nodes = useQuery(can('cluster.view') && (() => ok(api.GET('/nodes'))), [], { live: false }).data?.nodes ?? [];
   const targets = nodes.filter(({ name, phase }) => phase === 'online' && vms.some((vm) => vm.node !== name));
   const moving = vms.filter((vm) => vm.node !== node);
   const plan = (vm: Vm) =>
-    ok(api.GET('/vms/{vm}/migration-plan', { params: { ...about(vm).params, query: { node } } }));
-  const plans = useQuery(() => Promise.all(moving.map(plan)), [node], { live: false });
+    ok(api.GET('/vms/{vm}/migration-plan', { params: { ...about(vm).params, query: { node, via } } }));
+  const plans = useQuery(() => Promise.all(moving.map(plan)), [node, via], { live: false });
   const possible = moving.filter((_, index) => plans.data?.[index]?.destination);
   // One VM goes where its plan says. Each plan assumes that only its VM moves, so several are placed again.
   const to = vms.length === 1 ? plans.data?.[0]?.destination : node;
-  const migrate = () => forEach(possible, (vm) => api.POST('/vms/{vm}/migrate', { ...about(vm), body: { node: to } }));
+  const migrate = () =>
+    forEach(possible, (vm) => api.POST('/vms/{vm}/migrate', { ...about(vm), body: { node: to, via } }));
   return (
     <FormDialog
       wide
@@ -35,6 +37,16 @@ export function Migrate({ vms }: { vms: Vm[] }) {
         options={[['', 'The best node'], ...targets.map((it) => it.name)]}
         value={node}
         onChange={setNode}
+      />
+      <SelectField
+        label="Path"
+        options={[
+          ['', 'The cluster’s default'],
+          ['storage', 'Through shared storage'],
+          ['network', 'Over the network'],
+        ]}
+        value={via}
+        onChange={setVia}
       />
       {plans.loading ? (
         <Loading text="Measuring how fast the guest changes its memory…" />

@@ -1,0 +1,80 @@
+//! A migration over the network: the state goes into the memory of one VMM, and into no file.
+
+use std::rc::Rc;
+
+use bellwether_core::Attempt;
+use bellwether_lifecycle::Phase;
+use bellwether_types::StateFileRef;
+
+use super::{Vmm, status};
+use crate::direct::GROUP;
+use crate::kernel::{MS, Nanos, ProcId, SECOND};
+use crate::net::Address;
+use crate::storage::StateFile;
+use crate::wire::{Code, Status, VmmReply};
+
+/// How long a load waits for the rest of the state.
+const RECEIVE_MAX: Nanos = 3 * SECOND;
+const RECEIVE_POLL: Nanos = 20 * MS;
+
+impl Vmm {
+    /// The VMM of the destination, if it answers.
+    pub(super) fn reach(&self, to: Attempt) -> Result<ProcId, Status> {
+        let oracle = self.world.oracle.borrow();
+        let mut vmms = oracle.vmms.iter().filter(|(process, fact)| {
+            (fact.vm, fact.node, fact.home) == (self.vm, to.node, to.epoch) && self.hears(**process)
+        });
+        let unreachable = || status(Code::FailedPrecondition, "cannot reach the destination");
+        vmms.next().map(|(process, _)| *process).ok_or_else(unreachable)
+    }
+
+    fn hears(&self, peer: ProcId) -> bool {
+        self.world.net.hears(self.host(), Address::Vmm(peer))
+    }
+
+    /// Replies as soon as the guest is paused. The rest arrives later, or never.
+    pub(super) async fn seal_for(
+        self: &Rc<Self>,
+        peer: ProcId,
+        generation: u64,
+        phase: Phase,
+    ) -> Result<VmmReply, Status> {
+        self.sync_disk().await?;
+        self.takes(MS, 200 * MS).await;
+        let (state, mut file) = self.snapshot(generation);
+        file.path.set_extension(StateFileRef::DIRECT_EXTENSION);
+        self.state.borrow_mut().sealed = Some((file.clone(), generation));
+        self.state.borrow_mut().phase = phase;
+        let this = Rc::clone(self);
+        self.world.kernel.spawn(self.process, async move {
+            this.takes(MS, 300 * MS).await;
+            if this.hears(peer) {
+                this.world.received.borrow_mut().insert(peer, state);
+            }
+        });
+        Ok(VmmReply::Saved { file })
+    }
+
+    pub(super) async fn await_received(&self, file: &StateFileRef) -> Result<StateFile, Status> {
+        for _ in 0..RECEIVE_MAX / RECEIVE_POLL {
+            let received = self.world.received.borrow_mut().remove(&self.process);
+            if let Some(state) = received.filter(|state| state.hash == file.hash) {
+                self.world.hit(GROUP, "received");
+                return Ok(state);
+            }
+            self.sleep(RECEIVE_POLL).await;
+        }
+        self.world.hit(GROUP, "not received");
+        Err(status(Code::FailedPrecondition, "the state has not arrived over the network"))
+    }
+
+    /// Before a handover: writes the file that a seal for the network has left out.
+    pub(super) async fn store_sealed(&self) -> Result<(), Status> {
+        let sealed = self.state.borrow().sealed.clone();
+        if let Some((_, generation)) = sealed.filter(|(file, _)| file.is_direct()) {
+            self.store(generation).await?;
+            self.world.hit(GROUP, "handed over");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,62 @@
+//! The direct path of a migration: memory and device state go from VMM to VMM over mutual TLS (ADR 0052).
+//!
+//! ```text
+//!   source                                   destination
+//!                                            listens, and makes the keys of both sides
+//!   connects with its ticket --------------> accepts one connection with that key
+//!   Hello ---------------------------------> compares the VM and its memory regions; Done
+//!   batches of pages, Mark ----------------> puts them into memory; Done          (each round)
+//!   pauses the guest, and answers Save
+//!   the remaining pages, End --------------> Load sets the state of vCPUs and devices
+//! ```
+//!
+//! Either side can send `Failed` with a reason, which ends the transfer. Nothing is stored: the reference that `Save`
+//! returns names no file, and only the VMM that has received `End` with the same token can load it.
+
+mod link;
+mod receiver;
+mod sender;
+mod tls;
+
+use std::io;
+use std::net::SocketAddr;
+
+use bellwether_broker::tcp::Ports;
+use bellwether_memory::BatchError;
+pub use receiver::{Incoming, Received};
+pub use sender::Outgoing;
+pub use tls::Ticket;
+
+/// Where a source sends its memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    pub address: SocketAddr,
+    pub ticket: Ticket,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DirectError {
+    #[error(
+        "cannot listen for the migration on {}, ports {} to {}: {source}; check `migration_ports` and the \
+         migration network",
+        ports.ip, ports.first, ports.last
+    )]
+    Listen { ports: Ports, source: io::Error },
+    #[error(
+        "cannot reach the destination at {address}: {source}; check the route and the firewall between the \
+         nodes, or migrate with --via storage"
+    )]
+    Connect { address: SocketAddr, source: io::Error },
+    #[error("the connection to the destination at {address} has failed: {source}")]
+    Send { address: SocketAddr, source: io::Error },
+    #[error("receive the VM: {0}")]
+    Receive(String),
+    #[error("this VMM has not received the state {0} over the network, and no other can load it")]
+    NotReceived(String),
+}
+
+impl From<BatchError> for DirectError {
+    fn from(error: BatchError) -> Self {
+        Self::Receive(error.to_string())
+    }
+}

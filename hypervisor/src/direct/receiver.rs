@@ -1,0 +1,175 @@
+//! The destination's end: a thread that accepts the source and fills guest memory.
+
+use std::io;
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use bellwether_broker::tcp::{self, Ports};
+use bellwether_memory::{BatchError, BatchReceiver, GuestRam, StopSignal};
+use bellwether_statefile::Section;
+use bellwether_types::VmId;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustls::{ServerConfig, ServerConnection};
+
+use super::link::{Frame, Link, Message, POLL_INTERVAL, Timeout};
+use super::sender::PAUSED_STALL_MAX;
+use super::{DirectError, Ticket};
+
+/// How long a connection may take to prove its key. Others wait meanwhile.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of a VM whose memory has all arrived.
+pub struct Received {
+    pub token: [u8; 32],
+    pub sections: Vec<Section>,
+}
+
+/// A VM that is being received. Dropping this ends the thread.
+pub struct Incoming {
+    pub port: u16,
+    pub ticket: Ticket,
+    stop: Arc<StopSignal>,
+    bytes: Arc<AtomicU64>,
+    result: Receiver<Result<Received, DirectError>>,
+    thread: Option<JoinHandle<BatchReceiver>>,
+}
+
+impl Incoming {
+    /// Listens for the source of this VM, whose memory here must be fresh.
+    pub fn listen(ports: Ports, vm_id: VmId, ram: &Arc<GuestRam>) -> Result<Self, DirectError> {
+        let failed = |source| DirectError::Listen { ports, source };
+        let (ticket, config) = Ticket::issue().map_err(failed)?;
+        let listener = tcp::listen(ports).map_err(failed)?;
+        let port = listener.local_addr().map_err(failed)?.port();
+        let (stop, bytes) = (Arc::<StopSignal>::default(), Arc::<AtomicU64>::default());
+        let mut session = Session {
+            vm_id,
+            regions: regions(ram),
+            batches: BatchReceiver::new(Arc::clone(ram))?,
+            bytes: Arc::clone(&bytes),
+        };
+        let ((told, result), signal) = (sync_channel(1), Arc::clone(&stop));
+        let work = move || {
+            if let Some(mut link) = accept(listener, &config, &signal) {
+                let outcome = session.run(&mut link);
+                let reason = outcome.as_ref().err().map(ToString::to_string);
+                let _driver_gone = told.send(outcome.map_err(DirectError::from));
+                if let Some(reason) = reason {
+                    tracing::warn!(reason, "the incoming migration has failed");
+                    let _the_source_may_be_gone = link.send(&Message::Failed(reason));
+                }
+            }
+            session.batches
+        };
+        let thread = thread::Builder::new().name("receive".into()).spawn(work).map_err(failed)?;
+        Ok(Self { port, ticket, stop, bytes, result, thread: Some(thread) })
+    }
+
+    /// Waits for the rest of a VM that its source has paused, for as long as memory keeps arriving.
+    pub fn finish(&self, is_cancelled: impl Fn() -> bool) -> Result<Received, DirectError> {
+        let (mut bytes, mut heard_at) = (self.bytes.load(Ordering::Relaxed), Instant::now());
+        while !is_cancelled() && heard_at.elapsed() < PAUSED_STALL_MAX {
+            match self.result.recv_timeout(POLL_INTERVAL) {
+                Ok(outcome) => return outcome,
+                Err(RecvTimeoutError::Disconnected) => break,
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if std::mem::replace(&mut bytes, self.bytes.load(Ordering::Relaxed)) < bytes {
+                heard_at = Instant::now();
+            }
+        }
+        Err(DirectError::Receive(
+            "the source has stopped sending; check the migration network".into(),
+        ))
+    }
+
+    /// Stops receiving, and makes the memory fresh again.
+    pub fn discard(mut self) -> Result<(), DirectError> {
+        self.stop.set();
+        let batches = self.thread.take().and_then(|thread| thread.join().ok());
+        let batches =
+            batches.ok_or_else(|| DirectError::Receive("its thread has failed".into()))?;
+        Ok(batches.discard().map_err(BatchError::from)?)
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.stop.set();
+    }
+}
+
+pub(super) fn regions(ram: &GuestRam) -> Vec<(u64, u64)> {
+    ram.regions().iter().map(|region| (region.start, region.length)).collect()
+}
+
+/// The first connection that proves the ticket's key. The port is free again afterwards.
+fn accept(
+    listener: TcpListener,
+    config: &Arc<ServerConfig>,
+    stop: &Arc<StopSignal>,
+) -> Option<Link> {
+    let authenticate = |stream: TcpStream| {
+        let tls = ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?.into();
+        let timeout = Timeout::At(Instant::now() + HANDSHAKE_TIMEOUT);
+        let mut link = Link::new(tls, stream, Arc::clone(stop), timeout)?;
+        link.handshake()?;
+        // The leader decides when a silent source has failed.
+        link.set_timeout(Timeout::Never);
+        io::Result::Ok(link)
+    };
+    let (interval, mut has_warned) = (Timespec::try_from(POLL_INTERVAL).ok()?, false);
+    while !stop.is_set() {
+        let _accept_tells = poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&interval));
+        let Ok((stream, peer)) = listener.accept() else { continue };
+        match authenticate(stream) {
+            Ok(link) => return Some(link),
+            Err(_) if std::mem::replace(&mut has_warned, true) => {}
+            Err(error) => {
+                tracing::warn!(%peer, %error, "refused a connection to the migration port")
+            }
+        }
+    }
+    None
+}
+
+struct Session {
+    vm_id: VmId,
+    regions: Vec<(u64, u64)>,
+    batches: BatchReceiver,
+    bytes: Arc<AtomicU64>,
+}
+
+impl Session {
+    fn run(&mut self, link: &mut Link) -> Result<Received, BatchError> {
+        let refused = |why: &str| Err(io::Error::other(why).into());
+        match link.next()? {
+            Frame::Message(Message::Hello { vm_id, regions })
+                if vm_id == self.vm_id && regions == self.regions => {}
+            _ => return refused("the destination was prepared for another VM or memory size"),
+        }
+        link.send(&Message::Done)?;
+        loop {
+            match link.next()? {
+                Frame::Batch => {
+                    // At least one, so that pages of zeros count as progress.
+                    self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
+                }
+                Frame::Message(Message::Mark) => link.send(&Message::Done)?,
+                Frame::Message(Message::End { token, sections }) => {
+                    self.batches.finish();
+                    let section = |(kind, version, bytes)| Section { kind, version, bytes };
+                    return Ok(Received {
+                        token,
+                        sections: sections.into_iter().map(section).collect(),
+                    });
+                }
+                Frame::Message(_) => return refused("the source has sent an unexpected message"),
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The source's end of the connection.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_broker::tcp;
+use bellwether_memory::{
+    BatchSender, Copier, GuestRam, PageSet, PreCopyError, RoundStats, StopSignal,
+};
+use bellwether_statefile::Section;
+use bellwether_types::VmId;
+use rustls::ClientConnection;
+
+use super::link::{Frame, Link, Message, Timeout};
+use super::{DirectError, Target};
+
+/// How long the destination may take nothing while the guest runs, and while it is paused.
+const STALL_MAX: Duration = Duration::from_secs(15);
+pub(super) const PAUSED_STALL_MAX: Duration = Duration::from_secs(3);
+
+pub struct Outgoing {
+    address: SocketAddr,
+    batches: BatchSender<Link>,
+}
+
+impl Outgoing {
+    /// Begins to connect, without waiting. `abort` ends any later wait.
+    pub fn connect(target: &Target, abort: Arc<StopSignal>) -> Result<Self, DirectError> {
+        let address = target.address;
+        let link = || {
+            let tls = ClientConnection::new(target.ticket.client()?, address.ip().into());
+            let tls = tls.map_err(io::Error::other)?.into();
+            Link::new(tls, tcp::connect(address)?, abort, Timeout::Stall(STALL_MAX))
+        };
+        let link = link().map_err(|source| DirectError::Connect { address, source })?;
+        Ok(Self { address, batches: BatchSender::new(link) })
+    }
+
+    /// Returns when the destination has proved its key and accepted this VM.
+    pub fn greet(&mut self, vm_id: VmId, ram: &GuestRam) -> Result<(), DirectError> {
+        let address = self.address;
+        self.batches.sink.handshake().map_err(|source| DirectError::Connect { address, source })?;
+        self.ask(&Message::Hello { vm_id, regions: super::receiver::regions(ram) })
+    }
+
+    pub fn round_zero(&mut self, copier: &Copier<'_>) -> Result<RoundStats, PreCopyError> {
+        self.batches.round_zero(copier)
+    }
+
+    pub fn round(
+        &mut self,
+        copier: &Copier<'_>,
+        set: &mut PageSet,
+    ) -> Result<RoundStats, PreCopyError> {
+        self.batches.round(copier, set)
+    }
+
+    /// Returns when all that was sent is in the destination's memory.
+    pub fn flush(&mut self) -> Result<(), DirectError> {
+        self.ask(&Message::Mark)
+    }
+
+    /// The guest is paused from now on, so a stalled destination is given up sooner.
+    pub fn hurry(&mut self) {
+        self.batches.sink.set_timeout(Timeout::Stall(PAUSED_STALL_MAX));
+    }
+
+    /// Completes the state. Whether it has arrived shows when the destination loads it.
+    pub fn end(&mut self, token: [u8; 32], sections: Vec<Section>) -> Result<(), DirectError> {
+        let sections = sections.into_iter().map(|it| (it.kind, it.version, it.bytes)).collect();
+        self.batches.sink.send(&Message::End { token, sections }).map_err(self.failed())
+    }
+
+    /// Tells the destination why the state will not be completed, if it can be told at once.
+    pub fn fail(&mut self, reason: String) {
+        self.batches.sink.set_timeout(Timeout::Stall(super::link::POLL_INTERVAL));
+        let _its_load_fails_anyway = self.batches.sink.send(&Message::Failed(reason));
+    }
+
+    fn ask(&mut self, message: &Message) -> Result<(), DirectError> {
+        let link = &mut self.batches.sink;
+        let reply = link.send(message).and_then(|()| match link.next()? {
+            Frame::Message(Message::Done) => Ok(()),
+            _ => Err(io::Error::other("an unexpected reply")),
+        });
+        reply.map_err(self.failed())
+    }
+
+    fn failed(&self) -> impl FnOnce(io::Error) -> DirectError + use<> {
+        let address = self.address;
+        move |source| DirectError::Send { address, source }
+    }
+}

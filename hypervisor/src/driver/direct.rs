@@ -1,0 +1,85 @@
+//! A migration over the network, on its source and on its destination.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bellwether_broker::tcp::Ports;
+use bellwether_statefile::{Form, Identity};
+use bellwether_types::StateFileRef;
+
+use super::{Driver, VmmError};
+use crate::direct::{DirectError, Incoming, Received, Ticket};
+use crate::lifecycle::Verb;
+use crate::machine::Machine;
+use crate::precopy::Warm;
+use crate::snapshot::SaveError;
+use crate::status_cache::Sealed;
+
+impl Driver {
+    /// Listens for the source. Returns the port and the source's ticket, the same when asked again.
+    pub(crate) fn receive(&mut self, ports: Ports) -> Result<(u16, Ticket), VmmError> {
+        self.next(Verb::LoadAhead)?;
+        if let Some(incoming) = &self.incoming {
+            return Ok((incoming.port, incoming.ticket.clone()));
+        }
+        self.discard_ahead()?;
+        let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
+        let incoming = self.incoming.insert(Incoming::listen(ports, vm_id, &self.machine()?.ram)?);
+        tracing::info!(ip = %ports.ip, port = incoming.port, "listening for a migration");
+        Ok((incoming.port, incoming.ticket.clone()))
+    }
+
+    /// Waits for the state that this reference names. After an error the memory is of no use.
+    pub(super) fn take_received(&mut self, state: &StateFileRef) -> Result<Received, VmmError> {
+        let not_received = || DirectError::NotReceived(state.path.display().to_string());
+        let incoming = self.incoming.as_ref().ok_or_else(not_received)?;
+        let received = incoming.finish(|| self.cancel.load(Ordering::SeqCst));
+        let received =
+            received.and_then(|it| (it.token == state.hash).then_some(it).ok_or_else(not_received));
+        self.is_spoiled = received.is_err();
+        Ok(received?)
+    }
+
+    /// Makes memory fresh again that was received for a state which is not loaded after all.
+    pub(super) fn discard_incoming(&mut self) -> Result<(), VmmError> {
+        let discarded = self.incoming.take().map_or(Ok(()), Incoming::discard);
+        Ok(discarded.inspect_err(|_| self.is_spoiled = true)?)
+    }
+
+    /// Sends what is left of a VM that was sealed for the network. A failure shows when the destination loads, and
+    /// the leader then has the VM claimed back.
+    pub(super) fn send_unsent(&mut self) {
+        let Some(warm) = self.unsent.take() else { return };
+        let sealed = self.status_cache.view().sealed.clone();
+        let (Some(machine), Some(sealed)) = (&self.machine, sealed) else { return };
+        self.spent = Some(machine.send_residue(warm, sealed.file.hash));
+    }
+
+    /// Writes a state file for a VM that was sealed for the network, so that any node can resume it.
+    pub(super) fn store_sealed(&mut self, sealed: Sealed) -> Result<Sealed, VmmError> {
+        let machine = Arc::clone(self.machine()?);
+        let identity = self.save_identity(sealed.generation)?;
+        let directory = sealed.file.path.parent().unwrap_or(Path::new("."));
+        let writer = machine.create_state_file(directory, identity, Form::default())?;
+        let stored = Sealed::of(machine.save_into(writer)?, identity);
+        self.status_cache.update(|view| view.sealed = Some(stored.clone()));
+        Ok(stored)
+    }
+}
+
+/// Seals a paused VM without a file. Its reference has a random token in the place of a hash.
+pub(super) fn seal_for_network(
+    machine: &Machine,
+    warm: &mut Warm,
+    directory: &Path,
+    identity: Identity,
+) -> Result<Sealed, SaveError> {
+    let times = machine.pause_for_network(warm)?;
+    let hash =
+        ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(|_| SaveError::Token)?;
+    let path = directory.join(identity.file_name()).with_extension(StateFileRef::DIRECT_EXTENSION);
+    let file =
+        StateFileRef { path, hash: hash.expose(), epoch: identity.epoch, bytes: warm.sent_bytes };
+    Ok(Sealed { file, times, bytes_written: warm.sent_bytes, generation: identity.generation })
+}

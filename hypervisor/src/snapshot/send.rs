@@ -1,0 +1,55 @@
+//! The last part of a migration over the network. The save is answered between its two steps, so that the leader's
+//! commit and the transfer overlap.
+
+use bellwether_memory::{Copier, PageSet, PreCopyError, StopSignal, collect_dirty};
+
+use super::{SaveError, SaveTimes};
+use crate::clock;
+use crate::direct::Outgoing;
+use crate::machine::Machine;
+use crate::precopy::{Output, Spent, Warm};
+
+impl Machine {
+    /// Waits until nothing moves, and makes the disks durable. The caller has closed the gate.
+    pub fn pause_for_network(&self, warm: &mut Warm) -> Result<SaveTimes, SaveError> {
+        let begun = clock::boottime_ns();
+        let stopped_at_ns = self.quiesce()?;
+        (warm.throttle_guard, warm.hinting) = (None, None);
+        self.serial.console().flush();
+        Ok(SaveTimes { stop_us: clock::us_since(begun), stopped_at_ns, ..Default::default() })
+    }
+
+    /// Sends the remaining dirty memory and the state of the devices, or the reason why it cannot.
+    pub fn send_residue(&self, warm: Warm, token: [u8; 32]) -> Spent {
+        let Warm { output, mut rest, mut spent, .. } = warm;
+        if let Output::Network(mut outgoing) = output {
+            let begun = clock::boottime_ns();
+            match self.send_last(&mut outgoing, &mut rest, &spent, token) {
+                Ok(bytes) => tracing::info!(bytes, took_us = clock::us_since(begun), "sent the VM"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot send the rest of the VM");
+                    outgoing.fail(error.to_string());
+                }
+            }
+            spent.outgoing = Some(outgoing);
+        }
+        spent
+    }
+
+    fn send_last(
+        &self,
+        outgoing: &mut Outgoing,
+        rest: &mut PageSet,
+        spent: &Spent,
+        token: [u8; 32],
+    ) -> Result<u64, SaveError> {
+        outgoing.hurry();
+        let sections = self.sections()?;
+        // After the sections, because saving a vCPU or a device may write to guest memory.
+        collect_dirty(&self.ram, &spent.log, rest).map_err(PreCopyError::Log)?;
+        let never = StopSignal::default();
+        let stats = outgoing.round(&Copier::of_still(&self.ram, &spent.buffers, &never), rest)?;
+        outgoing.end(token, sections)?;
+        Ok(stats.bytes)
+    }
+}

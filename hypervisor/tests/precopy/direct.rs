@@ -1,0 +1,107 @@
+//! Migration over the network, between two VMMs on the loopback interface.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use bellwether_proto::v1::{HandOverRequest, MigrationTarget, ReceiveRequest};
+
+use super::*;
+
+impl Busy {
+    async fn destination(&self) -> (Vmm, MigrationTarget) {
+        let mut vmm = Vmm::created(self.path(), &self.config).await;
+        let request = ReceiveRequest { ip: "127.0.0.1".into(), ..Default::default() };
+        let reply = vmm.client.receive(request.clone()).await.unwrap().into_inner();
+        assert_eq!(vmm.client.receive(request).await.unwrap().into_inner(), reply);
+        (
+            vmm,
+            MigrationTarget { address: format!("127.0.0.1:{}", reply.port), ticket: reply.ticket },
+        )
+    }
+
+    /// Follows a pre-copy to this destination until it is in this phase.
+    async fn send(&mut self, generation: u64, to: MigrationTarget, phase: &str) -> PreCopyProgress {
+        let request = PreCopyRequest { destination: Some(to), ..self.request(generation) };
+        wait_phase(&mut self.pre_copy(request).await.unwrap(), phase).await
+    }
+}
+
+#[tokio::test]
+async fn a_busy_guest_arrives_whole_and_no_file_is_written() {
+    let mut busy = Busy::new(40).await;
+    for epoch in 2..4 {
+        let (mut destination, target) = busy.destination().await;
+        TcpStream::connect(&target.address).unwrap().write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+        assert!(busy.send(1, target, "ready").await.bytes_written > 48 * MIB);
+        let state = busy.save(1).await.unwrap().file.unwrap();
+        assert!(state.path.ends_with(".direct") && !Path::new(&state.path).exists());
+        assert_eq!(busy.save(1).await.unwrap().file.as_ref(), Some(&state));
+        destination.load(&state).await.unwrap();
+        assert_refused(destination.start(epoch).await, Code::FailedPrecondition, &["lock"]);
+        busy.vmm.stop().await;
+        destination.start_within(epoch, 1000, true).await.unwrap();
+        busy.vmm = destination;
+        busy.assert_no_file().await;
+    }
+}
+
+#[tokio::test]
+async fn a_request_with_other_limits_joins_the_transfer() {
+    let mut busy = Busy::new(8).await;
+    let (mut destination, target) = busy.destination().await;
+    busy.send(1, target.clone(), "ready").await;
+    let request = PreCopyRequest { destination: Some(target), downtime_ms: 77, ..busy.request(1) };
+    wait_phase(&mut busy.pre_copy(request).await.unwrap(), "ready").await;
+    destination.load(&busy.save(1).await.unwrap().file.unwrap()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_failure_before_the_pause_leaves_the_guest_running() {
+    let mut busy = Busy::new(8).await;
+    let ((mut destination, target), (_other, other)) =
+        (busy.destination().await, busy.destination().await);
+    let wrong_key = MigrationTarget { ticket: other.ticket, ..target.clone() };
+    let reason = busy.send(1, wrong_key, "ended").await.reason;
+    assert!(reason.contains(&target.address) && reason.contains("certificate"), "{reason}");
+
+    busy.send(2, target, "ready").await;
+    destination.kill();
+    assert_refused(busy.save(2).await, Code::FailedPrecondition, &["destination"]);
+    busy.assert_no_file().await;
+}
+
+#[tokio::test]
+async fn only_the_receiver_loads_the_state_and_the_source_can_take_it_back() {
+    let mut busy = Busy::new(8).await;
+    let (mut destination, target) = busy.destination().await;
+    busy.send(1, target, "ready").await;
+    let state = busy.save(1).await.unwrap().file.unwrap();
+    let mut third = Vmm::created(busy.path(), &busy.config).await;
+    assert_refused(third.load(&state).await, Code::FailedPrecondition, &["has not received"]);
+    let other = StateFile { hash: vec![7; 32], ..state };
+    assert_refused(destination.load(&other).await, Code::FailedPrecondition, &["has not received"]);
+    assert_refused(destination.start(2).await, Code::FailedPrecondition, &["stop this VMM"]);
+    assert_refused(busy.vmm.start(1).await, Code::Aborted, &["higher epoch"]);
+    busy.vmm.start(2).await.unwrap();
+    busy.assert_no_file().await;
+}
+
+#[tokio::test]
+async fn a_handover_stores_the_state_and_the_receiver_can_load_that_instead() {
+    let mut busy = Busy::new(8).await;
+    busy.vmm.stop().await;
+    busy.config.request.claim_path = busy.path().join("claim").display().to_string();
+    busy.vmm = Vmm::running(busy.path(), &busy.config, 1).await;
+    busy.vmm.console().await.wait_for("filled ").await;
+    let (mut destination, target) = busy.destination().await;
+    busy.send(1, target, "ready").await;
+    busy.save(1).await.unwrap();
+    let status = busy.vmm.client.hand_over(HandOverRequest {}).await.unwrap().into_inner();
+    let file = status.sealed.unwrap().file.unwrap();
+    assert_eq!(status.handover.unwrap().hash, file.hash);
+    busy.vmm.stop().await;
+    destination.load(&file).await.unwrap();
+    destination.start_within(2, 1000, true).await.unwrap();
+    busy.vmm = destination;
+    busy.assert_whole().await;
+}
