@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::command::{Profile, build_programs, forwarded, guest_cargo, is_installed, run};
-use crate::{apt, lab, scale, setup};
+use crate::{apt, bench_vmm, lab, scale, setup};
 
 /// Run, live-migrate and fail over a real VM on a three-node cluster on this machine.
 ///
@@ -37,6 +37,9 @@ pub struct Demo {
 /// the storage's direct I/O write throughput, measured in the same run. Also runs two migrations without pre-copy,
 /// and checkpoints, saves and restores. A full run takes hours. Sizes that do not fit twice into this machine's
 /// memory are skipped.
+///
+/// It also compares both migration paths with QEMU's live migration, in turns, with 1 and 4 GiB. That part takes a few
+/// minutes, and needs room for three VMs of each size. QEMU is installed if it is missing.
 #[derive(clap::Args)]
 pub struct BenchMigrate {
     /// Print the result as one JSON object on standard output
@@ -63,6 +66,21 @@ pub struct BenchMigrate {
     /// The storage to measure [default: a directory in /tmp]
     #[arg(long, value_name = "DIR")]
     storage: Option<String>,
+    /// Run only the comparison with QEMU
+    #[arg(long, conflicts_with_all = ["dirty", "moves", "baseline_moves", "saves"])]
+    only_comparison: bool,
+    /// Migrations of each contender in the comparison; 0 skips the comparison [default: 5]
+    #[arg(long, value_name = "N")]
+    turns: Option<String>,
+    /// The most turns that QEMU with its default settings takes; its bandwidth limit makes them long [default: 1]
+    #[arg(long, value_name = "N")]
+    qemu_default_turns: Option<String>,
+    /// Dirty rates of the comparison, in MiB/s [default: 50]
+    #[arg(long, value_name = "RATE,..")]
+    dirty_mib_s: Option<String>,
+    /// Contenders of the comparison [default: storage,network,qemu-default,qemu-tuned,qemu-tls]
+    #[arg(long, value_name = "NAME,..")]
+    contenders: Option<String>,
     /// Smoke test: 4 migrations each with 128 MiB and 256 MiB
     #[arg(long)]
     quick: bool,
@@ -170,6 +188,7 @@ pub enum Bench {
     Dr(BenchDr),
     Migrate(BenchMigrate),
     Scale(scale::Args),
+    Vmm(bench_vmm::Args),
 }
 
 pub fn torture(args: &TortureMigrate) -> Result<()> {
@@ -227,6 +246,7 @@ pub fn bench(which: &Bench) -> Result<()> {
         Bench::Backup(args) => return bench_backup(args),
         Bench::Dr(args) => return bench_dr(args),
         Bench::Scale(args) => return scale::bench(args),
+        Bench::Vmm(args) => return bench_vmm::bench(args),
         Bench::Migrate(args) => args,
     };
     let options = [
@@ -236,11 +256,19 @@ pub fn bench(which: &Bench) -> Result<()> {
         ("baseline-moves", &args.baseline_moves),
         ("saves", &args.saves),
         ("in-use", &args.in_use),
+        ("turns", &args.turns),
+        ("qemu-default-turns", &args.qemu_default_turns),
+        ("dirty-mib-s", &args.dirty_mib_s),
+        ("contenders", &args.contenders),
         ("storage", &args.storage),
     ];
     let profile = if args.debug { Profile::Dev } else { Profile::Release };
-    let arguments = forwarded(&[("json", args.json), ("quick", args.quick)], &options);
-    launch("bellwether-bench-migrate", profile, &arguments)
+    let flags =
+        [("json", args.json), ("quick", args.quick), ("only-comparison", args.only_comparison)];
+    if args.turns.as_deref() != Some("0") {
+        setup::ensure_qemu()?;
+    }
+    launch("bellwether-bench-migrate", profile, &forwarded(&flags, &options))
 }
 
 /// Builds the programs of a cluster, and runs one of them.

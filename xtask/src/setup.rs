@@ -151,6 +151,11 @@ pub fn ensure_linux_packages() -> Result<()> {
     ensure(&LINUX_PACKAGES)
 }
 
+/// The same for benchmarks that have QEMU as their peer.
+pub fn ensure_qemu() -> Result<()> {
+    ensure(&[(qemu::PROGRAM, &[qemu::PACKAGE]), SEABIOS])
+}
+
 /// Installs the packages of those programs that are missing.
 pub fn ensure(packages: &[(&str, &[&str])]) -> Result<()> {
     let is_present =

@@ -62,12 +62,15 @@ enum Scope {
 /// What only `--full` runs, as a filter of cargo-nextest. Each test takes up to a minute of CI's time, and those that
 /// compute all the while starve the clusters beside them.
 const SLOW_TESTS: &str = "\
-    (package(bellwether-model) & binary(standard) & test(/^(handover|lease|moves)$/)) \
+    (package(bellwether-model) & binary(standard) & test(/^(direct|handover|lease|moves)$/)) \
     | test(random_clusters_are_filled_to_within_five_percent_of_the_bound) \
     | test(threads_change_nothing_but_the_time) \
     | test(pre_copy::kill_anybody_while_rounds_are_written) \
     | test(migration_faults::kill_the_leader_at_every_step) \
     | test(migration_faults::kill_with_an_order_half_done) \
+    | test(migration_faults::kill_anybody_in_a_migration_over_the_network) \
+    | test(direct_migrations_under_random_faults) \
+    | test(a_direct_migration_survives_each_crash_at_each_step) \
     | test(migration_faults::kill_the_source_agent_at_every_step) \
     | test(migration_faults::kill_the_destination_agent_at_every_step) \
     | test(pre_copy::rules_say_whether_and_how) \

@@ -5,3 +5,4 @@
 pub mod loader;
 pub mod memory;
 pub mod own_network;
+pub mod qemu;

@@ -11,6 +11,7 @@ unsafe extern "C" {
     pub static exception_table: [u64; 22];
     pub static idt: [[AtomicU64; 2]; 256];
     pub static pml4: [AtomicU64; 512];
+    pub static wake: AtomicU32;
     pub static count_timer: AtomicU32;
     pub static count_disk: AtomicU32;
     pub static count_config: AtomicU32;

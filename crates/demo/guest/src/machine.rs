@@ -79,6 +79,9 @@ impl Machine {
         let params = Params::parse(info.cmdline(), warn_refused);
         fatal::power_off_on_fatal(params.power_off_on_fatal);
         let mut ram = Ram::new(info.ram());
+        if params.bench == 1 {
+            crate::bench::run(clock, &mut ram, params.tick_ms);
+        }
         let pattern = make_pattern(&mut ram, &params);
         let fill = make_fill(&mut ram, &params);
         console::drain();
@@ -333,7 +336,7 @@ impl Machine {
         if let Err(why) = params.set(word) {
             return warn_refused(word, why);
         }
-        let devices = |p: Params| (p.agent, p.watchdog_ms, p.balloon, p.net, p.vsock);
+        let devices = |p: Params| (p.agent, p.watchdog_ms, p.balloon, p.net, p.vsock, p.bench);
         let fixed = |p: Params| (p.mem_mib, p.journal_sectors, p.seed, p.fill, p.cpus, devices(p));
         if fixed(params) != fixed(self.params) {
             return println!("warn fixed parameter {word}");

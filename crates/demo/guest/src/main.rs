@@ -11,6 +11,7 @@
 
 mod acpi;
 mod agent;
+mod bench;
 mod boot;
 mod clock;
 mod console;

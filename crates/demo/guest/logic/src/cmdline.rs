@@ -30,6 +30,8 @@ pub struct Params {
     pub device: u64,
     /// The port of its host that it calls; 0 for no streams at all.
     pub vsock: u64,
+    /// Whether it is a load generator, and does nothing else.
+    pub bench: u64,
     pub power_off_on_fatal: bool,
 }
 
@@ -53,6 +55,7 @@ impl Default for Params {
             net: 0,
             device: 0,
             vsock: 0,
+            bench: 0,
             power_off_on_fatal: false,
         }
     }
@@ -114,6 +117,7 @@ impl Params {
             "net" => (&mut self.net, 0..=1),
             "device" => (&mut self.device, 0..=31),
             "vsock" => (&mut self.vsock, 0..=0xffff),
+            "bench" => (&mut self.bench, 0..=1),
             "cpus" => (&mut self.cpus, 1..=1024),
             _ => return None,
         })

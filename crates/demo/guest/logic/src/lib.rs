@@ -2,6 +2,7 @@
 //! checkers cannot disagree about a format.
 #![no_std]
 
+pub mod bench;
 pub mod budget;
 pub mod cmdline;
 pub mod command;

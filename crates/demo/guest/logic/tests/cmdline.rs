@@ -21,7 +21,7 @@ fn nothing_given_means_defaults() {
 fn every_key_is_taken() {
     let (params, refused) = parse(
         "tick_ms=1 tick_quiet_ms=50 mem_mib=2 dirty_mib_s=3 verify_mib_s=4 journal_ms=5 journal_sectors=6 seed=0x7f \
-         load_iops=8 fill=80 cpus=9 agent=1 watchdog_ms=10 balloon=1 net=1 device=1 vsock=5000 on_fatal=poweroff",
+         load_iops=8 fill=80 cpus=9 agent=1 watchdog_ms=10 balloon=1 net=1 device=1 vsock=5000 bench=1 on_fatal=poweroff",
     );
     let expected = Params {
         tick_ms: 1,
@@ -41,6 +41,7 @@ fn every_key_is_taken() {
         net: 1,
         device: 1,
         vsock: 5000,
+        bench: 1,
         power_off_on_fatal: true,
     };
     assert_eq!(params, expected);

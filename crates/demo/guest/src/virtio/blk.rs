@@ -11,15 +11,15 @@ use bellwether_guest_logic::journal::{Request, SCAN_SECTORS};
 use bellwether_guest_logic::journal_format::SECTOR_BYTES;
 use core::cell::UnsafeCell;
 
-const VENDOR_DEVICE: u32 = 0x1042_1af4;
+pub const VENDOR_DEVICE: u32 = 0x1042_1af4;
 const FEATURE_RO: u64 = 1 << 5;
-const FEATURE_FLUSH: u64 = 1 << 9;
+pub const FEATURE_FLUSH: u64 = 1 << 9;
 
-const TYPE_IN: u32 = 0;
-const TYPE_OUT: u32 = 1;
-const TYPE_FLUSH: u32 = 4;
+pub const TYPE_IN: u32 = 0;
+pub const TYPE_OUT: u32 = 1;
+pub const TYPE_FLUSH: u32 = 4;
 /// What the status byte holds before the device writes it: no status of the specification.
-const STATUS_UNWRITTEN: u8 = 0xff;
+pub const STATUS_UNWRITTEN: u8 = 0xff;
 const DATA_BYTES: usize = SCAN_SECTORS as usize * SECTOR_BYTES;
 
 #[repr(C)]

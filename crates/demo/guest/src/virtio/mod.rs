@@ -7,6 +7,6 @@ mod lane;
 mod msix;
 pub mod net;
 pub mod port;
-mod queue;
-mod transport;
+pub mod queue;
+pub mod transport;
 pub mod vsock;

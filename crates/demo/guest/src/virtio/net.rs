@@ -4,7 +4,7 @@ use super::lane::{Lane, Place};
 use super::transport::{DRIVER_OK, FEATURE_VERSION_1, Reason, Transport};
 use crate::{pci, println};
 
-const VENDOR_DEVICE: u32 = 0x1041_1af4;
+pub const VENDOR_DEVICE: u32 = 0x1041_1af4;
 const FEATURE_STATUS: u64 = 1 << 16;
 const FEATURE_CONTROL: u64 = 1 << 17;
 const FEATURE_ANNOUNCE: u64 = 1 << 21;

@@ -130,6 +130,18 @@ impl Transport {
         taken.then_some(true).ok_or("MSI-X vectors refused")
     }
 
+    /// Gives a queue the vector that `route_interrupts` gave to queue 0.
+    pub fn share_queue_vector(&self, queue: u16) {
+        self.select_queue(queue);
+        self.common.write(0x1a, 1u16);
+    }
+
+    /// The largest size of a queue that is not set up yet.
+    pub fn queue_size(&self, queue: u16) -> u16 {
+        self.select_queue(queue);
+        self.common.read(0x18)
+    }
+
     /// Sets a queue up. Returns the address to which its notifications are written.
     pub fn enable_queue(
         &self,

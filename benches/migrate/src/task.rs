@@ -1,0 +1,24 @@
+//! Waits for the cluster's tasks without disturbing them.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use bellwether_cluster_tests::Cluster;
+use bellwether_proto::v1;
+
+use crate::workload::ANSWER_TIME;
+
+pub const MIGRATION_TIMEOUT: Duration = Duration::from_secs(900);
+/// Polling is rare, because the threads that answer take the guest's CPU.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until a task has succeeded.
+pub async fn done(cluster: &Cluster, task: u64) -> Result<v1::Task> {
+    let (begun, mut looks) = (Instant::now(), tokio::time::interval(POLL_INTERVAL));
+    while begun.elapsed() < MIGRATION_TIMEOUT
+        && cluster.admin().task(task).await?.outcome == "running"
+    {
+        looks.tick().await;
+    }
+    cluster.admin().task_done(task, ANSWER_TIME).await
+}

@@ -1,0 +1,61 @@
+//! What the test guest does while it is migrated.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use bellwether_cluster_tests::lines::Line;
+
+pub const TICK_MS: u64 = 2;
+/// Filling 4 GiB takes a while where every first touch of a page is slow.
+pub const FILL_TIME: Duration = Duration::from_secs(300);
+pub const ANSWER_TIME: Duration = Duration::from_secs(30);
+/// How fast a guest checks its memory during the measurements, and after them.
+const VERIFY_MIB_S: u64 = 50;
+pub const VERIFY_AT_LAST_MIB_S: u64 = 10_000;
+
+#[derive(Clone, Copy)]
+pub struct Workload {
+    pub memory_mib: u64,
+    /// None if the guest fills all its memory.
+    pub in_use_mib: Option<u64>,
+}
+
+impl Workload {
+    /// The guest prints a tick at most every `quiet_ms`, or every tick if that is 0.
+    pub fn cmdline(&self, quiet_ms: u64) -> String {
+        let (rewritten_mib, fill) =
+            self.in_use_mib.map_or((self.memory_mib / 2, 100), |mib| (mib, 0));
+        format!(
+            "tick_ms={TICK_MS} tick_quiet_ms={quiet_ms} mem_mib={rewritten_mib} dirty_mib_s=0 \
+             verify_mib_s={VERIFY_MIB_S} journal_ms=100 fill={fill}"
+        )
+    }
+
+    /// Whether this line shows that the guest has written all the memory that it uses.
+    pub fn is_ready(&self, line: &Line) -> bool {
+        match self.in_use_mib {
+            Some(_) => matches!(line, Line::Pattern { .. }),
+            None => *line == Line::Filled,
+        }
+    }
+
+    /// Whether this many copies of the VM fit into the available memory, with their tables. Says so if not.
+    pub fn fits(&self, copies: u64, what: &str, available_mib: u64) -> bool {
+        let Self { memory_mib, in_use_mib } = *self;
+        let needed_mib = copies * in_use_mib.unwrap_or(memory_mib) + memory_mib / 16;
+        if needed_mib > available_mib {
+            eprintln!(
+                "skipping {memory_mib} MiB: {what} needs {needed_mib} MiB, and {available_mib} MiB are free"
+            );
+        }
+        needed_mib <= available_mib
+    }
+}
+
+/// From the reply to `stats`: the guest's time in seconds, and the MiB that it has rewritten until then.
+pub fn rewritten(reply: Line) -> Result<(f64, f64)> {
+    match reply {
+        Line::Stats { ns, written, .. } => Ok((ns as f64 / 1e9, written as f64 / 256.0)),
+        other => bail!("unexpected reply from the guest: {other:?}"),
+    }
+}

@@ -1,0 +1,72 @@
+//! QEMU, with the settings that suit each measurement best. It runs without a sandbox.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+use bellwether_test_support::qemu::{Boot, Machine};
+
+use crate::host::Host;
+use crate::vm::{CMDLINE, Devices, MEMORY_MIB, Vm};
+
+pub fn has_vhost_net() -> bool {
+    fs::File::options().read(true).write(true).open(Path::new("/dev/vhost-net")).is_ok()
+}
+
+/// For the report.
+pub fn settings() -> String {
+    let network =
+        if has_vhost_net() { "vhost-net" } else { "no vhost-net, because this host lacks it" };
+    format!(
+        "microvm for start and memory; else q35, io_uring, cache=none, an I/O thread, {network}"
+    )
+}
+
+fn command(host: &Host, machine: Machine) -> Result<Command> {
+    Ok(Boot { machine, guest: &host.guest, memory_mib: MEMORY_MIB, cmdline: CMDLINE }.command()?)
+}
+
+pub fn start(host: &Host, command: &mut Command) -> Result<Vm> {
+    Vm::on_stdio(command, host.run.0.join("qemu.log"))
+}
+
+pub fn with_devices(host: &Host, devices: &Devices) -> Result<Command> {
+    let Devices { disk, tap, mac } = devices;
+    let disk = disk.display().to_string().replace(',', ",,");
+    let vhost = if has_vhost_net() { "on" } else { "off" };
+    let mut command = command(host, Machine::Q35)?;
+    // The names tell the vCPU's thread from the others.
+    command.args(["-name", "bench,debug-threads=on", "-object", "iothread,id=io"]);
+    // Both sides use the same file, one at a time, and ours holds its lock.
+    command.arg("-drive").arg(format!(
+        "file={disk},file.locking=off,format=raw,if=none,id=disk,cache=none,aio=io_uring"
+    ));
+    command.args(["-device", "virtio-blk-pci,drive=disk,iothread=io,disable-legacy=on"]);
+    command.arg("-netdev");
+    command.arg(format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost={vhost}"));
+    command.arg("-device").arg(format!(
+        "virtio-net-pci,netdev=net,mac={mac},rx_queue_size=1024,disable-legacy=on,romfile="
+    ));
+    Ok(command)
+}
+
+/// The command for a `microvm`. The program in `PATH` may be a script, whose time is not QEMU's, so this starts it
+/// once and copies what it has executed.
+pub fn microvm(host: &Host) -> Result<Command> {
+    let vm = start(host, &mut command(host, Machine::Microvm)?)?;
+    vm.expect("boot ")?;
+    let process = Path::new("/proc").join(vm.processes.vmm_pid.to_string());
+    let (arguments, environment) =
+        (fs::read(process.join("cmdline"))?, fs::read(process.join("environ"))?);
+    let mut command = Command::new(fs::read_link(process.join("exe"))?);
+    command.args(words(&arguments).skip(1));
+    command.envs(words(&environment).filter_map(|it| it.to_str()?.split_once('=')));
+    Ok(command)
+}
+
+fn words(list: &[u8]) -> impl Iterator<Item = &OsStr> {
+    list.split(|byte| *byte == 0).filter(|word| !word.is_empty()).map(OsStr::from_bytes)
+}

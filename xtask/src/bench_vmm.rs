@@ -1,0 +1,61 @@
+//! `cargo xtask bench vmm`: our VMM beside QEMU.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::command::{Profile, build_programs, forwarded, run};
+use crate::{cluster, qemu, setup};
+
+const PROGRAM: &str = "bellwether-bench-vmm";
+
+/// Measure the disk, the network, the start time and the memory of a VMM, beside QEMU
+///
+/// Runs the test guest as a load generator under a jailed VMM and under QEMU with io_uring, direct I/O and an I/O
+/// thread, in turns. A full run takes under two minutes after the build. It needs root, and installs QEMU if it is
+/// missing.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Print the result as one JSON object on standard output
+    #[arg(long)]
+    json: bool,
+    /// Smoke test: 3 turns of 100 ms on a disk of 64 MiB
+    #[arg(long, conflicts_with_all = ["turns", "turn_ms", "size"])]
+    quick: bool,
+    /// Measure only these: read-1, read-32, write-1, write-32, read-seq, write-seq, flush, send-packets, send-bytes,
+    /// receive-packets, receive-bytes, start, memory; or the groups disk and network
+    #[arg(long, value_name = "ROW,..")]
+    only: Option<String>,
+    /// Turns of each side for each row [default: 15]
+    #[arg(long, value_name = "N")]
+    turns: Option<String>,
+    /// The length of a turn of disk requests or of sent frames [default: 200]
+    #[arg(long, value_name = "MS")]
+    turn_ms: Option<String>,
+    /// The disk's size [default: 1024]
+    #[arg(long, value_name = "MIB")]
+    size: Option<String>,
+    /// The directory in which the disk is created; it must support direct I/O [default: /tmp]
+    #[arg(long, value_name = "DIR")]
+    storage: Option<String>,
+}
+
+pub fn bench(args: &Args) -> Result<()> {
+    setup::ensure_packages()?;
+    setup::ensure_qemu()?;
+    setup::ensure(&[("ip", &["iproute2"]), ("unshare", &["util-linux"])])?;
+    setup::check_kvm()?;
+    cluster::build_guest()?;
+    // The agent's executable is the jailer.
+    build_programs(Profile::Release, &["bellwether-agent", "bellwether-vmm", PROGRAM])?;
+    let options = [
+        ("only", &args.only),
+        ("turns", &args.turns),
+        ("turn-ms", &args.turn_ms),
+        ("size", &args.size),
+        ("storage", &args.storage),
+    ];
+    let arguments = forwarded(&[("json", args.json), ("quick", args.quick)], &options);
+    let mut program = Command::new(Profile::Release.directory().join(PROGRAM));
+    run(program.args(arguments).env("PATH", qemu::search_path()?))
+}
