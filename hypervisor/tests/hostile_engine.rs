@@ -186,7 +186,13 @@ impl Rig {
     }
 
     fn face_all(&self) {
+        self.face_all_ignoring(&[]);
+    }
+
+    /// The device answers the `unseen` attacks, because it never reads the descriptor that is wrong.
+    fn face_all_ignoring(&self, unseen: &[&str]) {
         for (name, attack, end) in attacks(self.direction) {
+            let end = if unseen.contains(&name) { Answered } else { end };
             assert_eq!(self.face(&attack), end, "{name}");
             self.assert_works(name);
         }
@@ -278,7 +284,8 @@ fn a_network_card_survives_every_attack() {
         let mut receiving = net(0, WRITE);
         // A bridge sends what is for all to each port.
         receiving.poke = Box::new(move || drop(sender.send_to(&[7; 100], "10.9.0.255:9")));
-        receiving.face_all();
+        // For a short packet, it stops reading a chain once that has room for one.
+        receiving.face_all_ignoring(&["more than 4 GiB in all"]);
     });
 }
 

@@ -308,6 +308,7 @@ fn cluster(rng: &mut Rng) -> Cluster {
         settings: ClusterPatch { reserve_nodes, ..ClusterPatch::default() },
         policy: Default::default(),
         is_latest: false,
+        tries_home: true,
         tpm_nodes: 0,
         handover_after_ms: rng.within(1_000, 8_000),
         drift_ppm: i64::try_from(rng.below(500)).unwrap_or(0),

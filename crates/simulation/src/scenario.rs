@@ -59,6 +59,8 @@ pub struct Cluster {
     pub policy: PolicyPatch,
     /// Whether all hosts begin with the latest release instead of the first.
     pub is_latest: bool,
+    /// Whether agents move to their home controllers.
+    pub tries_home: bool,
     /// Nodes 1 to this number can emulate a TPM, and every second VM has one. It needs `is_latest`.
     pub tpm_nodes: u64,
     /// So long a node may be cut off before it hands its VMs over; 0 for never.
@@ -129,6 +131,7 @@ impl Cluster {
             settings: ClusterPatch::default(),
             policy: PolicyPatch::default(),
             is_latest: false,
+            tries_home: true,
             tpm_nodes: 0,
             handover_after_ms: HANDOVER_AFTER_MS,
             drift_ppm: 0,

@@ -41,7 +41,7 @@ pub async fn run(agent: This) {
             None => nanos(renewal.rotation.failed()),
         };
         let trial = async {
-            if has_renewed {
+            if has_renewed && agent.world.cluster.tries_home {
                 renewal.try_home().await;
             }
             std::future::pending::<()>().await;

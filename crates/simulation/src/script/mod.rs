@@ -96,7 +96,11 @@ impl Script {
 
     /// Runs it and holds the file against what came of it.
     pub fn play(&self) -> Played {
-        self.judge(&run_caught(&self.scenario))
+        let mut scenario = self.scenario.clone();
+        // Trials of the home controller shift the messages' timing, and with it the placements that 0.1 recorded.
+        scenario.cluster.tries_home &=
+            !self.recorded.as_ref().is_some_and(|it| released::is_released_log(&it.lines));
+        self.judge(&run_caught(&scenario))
     }
 
     pub(crate) fn judge(&self, run: &Run) -> Played {

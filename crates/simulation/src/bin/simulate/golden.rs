@@ -15,7 +15,11 @@ pub fn run(names: &[String], bless: bool, as_json: bool) -> Result<bool> {
     for path in &paths {
         let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
         let script = Script::parse(&text).with_context(|| path.display().to_string())?;
-        let played = script.play();
+        // A log of release 0.1 changes how its scenario runs, and a new log must not depend on the old one.
+        let played = match bless {
+            true => Script { recorded: None, ..script.clone() }.play(),
+            false => script.play(),
+        };
         let blessed = bless && write_log(path, &text, &played)?;
         if !as_json {
             print(path, &script, &played, blessed);
