@@ -62,7 +62,10 @@ impl FaultyDir {
         std::fs::create_dir(&front).context("make the mount point")?;
         let manner = Arc::<Switch>::default();
         let files = Files { dir: behind, manner: Arc::clone(&manner), known: Mutex::default() };
-        let session = fuser::spawn_mount(files, &front, &Config::default());
+        // Jailed VMMs run under other users than the one that mounts.
+        let mut config = Config::default();
+        config.acl = fuser::SessionACL::All;
+        let session = fuser::spawn_mount(files, &front, &config);
         let session = session.with_context(|| format!("mount {}", front.display()))?;
         std::os::unix::fs::symlink(&front, dir).context("link to the mount point")?;
         Ok(Self { manner, _session: session })
