@@ -16,7 +16,7 @@ use futures::future::join;
 use crate::io::no_such_order;
 use crate::{Agents, Leader, Locks, Progress, Result};
 
-/// The pause before the source of a migration over the network is asked again to let go.
+/// The pause before the source of a migration over the network is asked again to release the VM.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The agent commands of one step of a task.

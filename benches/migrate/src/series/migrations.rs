@@ -76,7 +76,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// How many processors the cluster keeps busy while a guest runs and nothing is moved.
+    /// How many CPUs the cluster keeps busy while a guest runs and nothing migrates.
     async fn processors_at_rest(&self) -> f64 {
         let (begun, taken_s) = (Instant::now(), processor_s(self.cluster.root()));
         tokio::time::sleep(IDLE_SAMPLE_TIME).await;
@@ -110,8 +110,8 @@ impl Run<'_> {
         let switchover = pauses.iter().filter(|pause| Some(pause.who) != source).map(inside).max();
         let stood: u64 = PAUSED_PHASES.iter().filter_map(|part| task.measures.get(*part)).sum();
         let inside = u64::try_from(outage.as_micros())?;
-        // The longest pause is the move, or a stall while memory comes after it: both are the
-        // guest's outage. A clock that stood still with the guest would be no measurement.
+        // The longest pause is the migration, or a later stall while memory loads. Both are the
+        // guest's downtime. A clock that paused with the guest would measure nothing.
         if inside < stood / 2 {
             bail!(
                 "the guest's clock counted {inside} us during a migration that paused it for {stood} us; \
@@ -186,7 +186,7 @@ fn parts(measures: &BTreeMap<String, u64>) -> String {
     format!("[{}, {rounds} rounds]", PARTS.iter().map(part).collect::<Vec<_>>().join(", "))
 }
 
-/// All of the guest's pauses, when it has told of the one that the move was, and has ticked on.
+/// All of the guest's pauses, once it has reported the migration's and has ticked again.
 async fn pauses_of_move(watch: &Watch, mark: usize, source: Option<usize>) -> Result<Vec<Pause>> {
     wait_for("the guest's ticks after the migration", MIGRATION_TIMEOUT, async || {
         let record = watch.record();

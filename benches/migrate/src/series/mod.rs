@@ -17,7 +17,7 @@ use crate::statistics::spread;
 use crate::workload::{ANSWER_TIME, FILL_TIME, VERIFY_AT_LAST_MIB_S, Workload, rewritten};
 
 const VM: &str = "bench";
-/// The guest prints where its ticks paused, and this often that they go on: each line takes processor time.
+/// The guest prints each pause of its ticks, but other ticks only this often, because each line takes CPU time.
 const QUIET_MS: u64 = 50;
 
 /// Returns its part of the report.

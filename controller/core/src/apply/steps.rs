@@ -42,7 +42,7 @@ impl Transition<'_> {
             (Step::Resume { attempt, from, file, .. }, event) => {
                 self.resumed((attempt, from, file), event)
             }
-            // The source was told to let go, so only a failover can find out whether it still holds the VM.
+            // The source was told to release the VM, so only a failover can find out whether it has.
             (
                 Step::Activate { attempt, from: Some(from), file: Some(file) },
                 StepEvent::Failed { error, .. },
