@@ -80,9 +80,7 @@ pub fn count(world: &World, change: &Change) {
 pub fn unrest(state: &State) -> Option<String> {
     let placement = &state.placement;
     let returning = placement.origins.keys().filter(|vm| state.return_due(**vm).is_some());
-    // One without a runner follows by starting, which may wait for a stopped VM. Other checks judge that wait.
-    let is_running = |id: &&_| state.vms.get(*id).is_some_and(|vm| vm.place.runner().is_some());
-    if let Some(vm) = returning.chain(placement.followers.keys().filter(is_running)).next() {
+    if let Some(vm) = returning.chain(placement.followers.keys()).next() {
         return Some(format!("{} is still to return, or to follow its group", state.vm_name(*vm)));
     }
     let may_stay = |vm: &Vm| vm.paused || vm.rules.pre_copy == PreCopy::GiveUp;

@@ -139,6 +139,33 @@ fn a_follower_that_an_operator_sends_elsewhere_takes_its_group_there() {
 }
 
 #[test]
+fn a_member_that_waits_for_a_stopped_vm_does_not_hold_up_its_group() {
+    let mut model = cluster();
+    let web = running_on(&mut model, "web", 1);
+    let [app, cache, db] = ["app", "cache", "db"].map(|name| model.create(name));
+    let after = |other| VmPatch { start_after: Some([other].into()), ..VmPatch::default() };
+    join(&mut model, web, &["shop"], VmPatch::default());
+    join(&mut model, app, &["shop"], after(cache));
+    join(&mut model, cache, &[], after(db));
+    let start = |model: &mut Model, vm| {
+        let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by: "admin".into() };
+        assert!(matches!(model.apply(Change::BeginTask(request)), Outcome::Task(_)));
+    };
+    start(&mut model, cache);
+    start(&mut model, app);
+    begin_on(&mut model, web, TaskKind::Migrate, 2);
+    model.settle(3);
+    model.apply(Change::Cordon { node: NodeId(2), cordoned: true });
+    model.settle(5);
+    assert_eq!(model.state.load_of(NodeId(2)), 0);
+
+    start(&mut model, db);
+    model.settle(8);
+    let nodes = nodes_of(&model, &[web, app]);
+    assert!(nodes[0] != 0 && nodes[0] == nodes[1], "{nodes:?}");
+}
+
+#[test]
 fn capacity_is_reserved_for_a_follower_from_the_choice_of_its_leaders_node() {
     let mut model = cluster();
     let vms = ["a", "b"].map(|name| running_on(&mut model, name, 1));

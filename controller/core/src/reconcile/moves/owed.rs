@@ -1,13 +1,15 @@
 //! Migrations to a node that the state has recorded: returns after a drain, and members of a hard affinity group that
 //! follow another one. Each of them either happens or is given up with a reason.
 
+use std::collections::BTreeSet;
+
 use bellwether_types::{NodeId, VmId};
 
 use super::{Round, Target, may_move, obstacle};
 use crate::command::Change;
 use crate::placement::{Follower, PlacementChange};
 use crate::planner::{Reason, destination};
-use crate::state::Vm;
+use crate::state::{Desired, State, Vm};
 
 /// For how long after the last progress an obstacle is waited for, milliseconds. It is longer than the pauses after
 /// a failed migration, and than the lease of an NFS server.
@@ -21,6 +23,12 @@ impl<'a> Round<'a> {
             let (vm, leader) = (state.vms.get(id)?, state.vms.get(&follower.leader)?);
             if destination(state, leader).is_some() || destination(state, vm).is_some() {
                 return None;
+            }
+            // Until an operator acts, it would keep the rest of its group from moving again.
+            if let Some(stopped) = stopped_dependency(state, vm) {
+                let why = format!("its start waits for VM {}, which is stopped", stopped.spec.name);
+                let change = PlacementChange::GiveUp { vm: *id, node: follower.node, why };
+                return Some(Change::Placement(change));
             }
             let because = format!("it follows VM {} of its hard affinity group", leader.spec.name);
             let is_free = may_move(state, vm, self.now);
@@ -88,6 +96,22 @@ impl<'a> Round<'a> {
             None => "it, or another VM of its hard affinity group, cannot migrate now".to_owned(),
         }
     }
+}
+
+/// A stopped VM that this one waits for in order to start, directly or through other VMs that wait.
+fn stopped_dependency<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a Vm> {
+    let (mut waiting, mut seen) = (vec![vm], BTreeSet::new());
+    while let Some(vm) = waiting.pop() {
+        if vm.place.runner().is_some() {
+            continue;
+        }
+        if vm.desired != Desired::Running {
+            return Some(vm);
+        }
+        let unseen = vm.rules.start_after.iter().filter(|id| seen.insert(**id));
+        waiting.extend(unseen.filter_map(|id| state.vms.get(id)));
+    }
+    None
 }
 
 /// Whether a node may soon be eligible without any change of rules or load, as after a reboot.
