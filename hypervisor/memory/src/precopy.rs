@@ -45,8 +45,8 @@ pub enum PreCopyError {
     Ram(#[from] RamError),
     #[error("pre-copy: dirty page log: {0}")]
     Log(#[source] io::Error),
-    #[error("pre-copy: send memory to the destination: {0}")]
-    Send(#[source] io::Error),
+    #[error("pre-copy: {0}")]
+    Send(io::Error),
 }
 
 /// A piece of the file that is complete, as a reader who tails it has to know it.

@@ -47,7 +47,10 @@ pub enum DirectError {
          nodes, or migrate with --via storage"
     )]
     Connect { address: SocketAddr, source: io::Error },
-    #[error("the connection to the destination at {address} has failed: {source}")]
+    #[error(
+        "the connection to the destination at {address} has failed: {source}; check that node and the network \
+         between the nodes"
+    )]
     Send { address: SocketAddr, source: io::Error },
     #[error("receive the VM: {0}")]
     Receive(String),

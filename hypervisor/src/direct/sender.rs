@@ -46,7 +46,7 @@ impl Outgoing {
     }
 
     pub fn round_zero(&mut self, copier: &Copier<'_>) -> Result<RoundStats, PreCopyError> {
-        self.batches.round_zero(copier)
+        self.batches.round_zero(copier).map_err(|error| self.with_address(error))
     }
 
     pub fn round(
@@ -54,7 +54,7 @@ impl Outgoing {
         copier: &Copier<'_>,
         set: &mut PageSet,
     ) -> Result<RoundStats, PreCopyError> {
-        self.batches.round(copier, set)
+        self.batches.round(copier, set).map_err(|error| self.with_address(error))
     }
 
     /// Returns when all that was sent is in the destination's memory.
@@ -86,6 +86,11 @@ impl Outgoing {
             _ => Err(io::Error::other("an unexpected reply")),
         });
         reply.map_err(self.failed())
+    }
+
+    fn with_address(&self, error: PreCopyError) -> PreCopyError {
+        let PreCopyError::Send(source) = error else { return error };
+        PreCopyError::Send(io::Error::other(self.failed()(source)))
     }
 
     fn failed(&self) -> impl FnOnce(io::Error) -> DirectError + use<> {

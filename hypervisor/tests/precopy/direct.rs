@@ -4,8 +4,41 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use bellwether_proto::v1::{HandOverRequest, MigrationTarget, ReceiveRequest};
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 
 use super::*;
+
+/// A link to a destination that stalls when it is told to: both connections stay open, and nothing passes.
+struct Relay {
+    target: MigrationTarget,
+    stall: oneshot::Sender<()>,
+    task: tokio::task::JoinHandle<[tokio::net::TcpStream; 2]>,
+}
+
+impl Relay {
+    async fn to(destination: MigrationTarget) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let (stall, stalled) = oneshot::channel();
+        let task = tokio::spawn(async move {
+            let mut from = listener.accept().await.unwrap().0;
+            let mut to = tokio::net::TcpStream::connect(destination.address).await.unwrap();
+            tokio::select! {
+                ended = copy_bidirectional(&mut from, &mut to) => panic!("the link closed: {ended:?}"),
+                _ = stalled => [from, to],
+            }
+        });
+        Self { target: MigrationTarget { address, ticket: destination.ticket }, stall, task }
+    }
+
+    /// Returns the connections, which close when they are dropped.
+    async fn stall(self) -> [tokio::net::TcpStream; 2] {
+        self.stall.send(()).unwrap();
+        self.task.await.unwrap()
+    }
+}
 
 impl Busy {
     async fn destination(&self) -> (Vmm, MigrationTarget) {
@@ -67,6 +100,32 @@ async fn a_failure_before_the_pause_leaves_the_guest_running() {
     busy.send(2, target, "ready").await;
     destination.kill();
     assert_refused(busy.save(2).await, Code::FailedPrecondition, &["destination"]);
+    busy.assert_no_file().await;
+}
+
+#[tokio::test]
+async fn a_link_that_stalls_in_the_pre_copy_is_given_up_and_the_guest_runs() {
+    let mut busy = Busy::new(8).await;
+    let (_destination, target) = busy.destination().await;
+    let relay = Relay::to(target).await;
+    let destination = Some(relay.target.clone());
+    let request = PreCopyRequest { destination, rate_bytes_per_s: 16 * MIB, ..busy.request(1) };
+    let mut stream = busy.pre_copy(request).await.unwrap();
+    while wait_phase(&mut stream, "copying").await.bytes_written == 0 {}
+    let (address, _open) = (relay.target.address.clone(), relay.stall().await);
+    let reason = wait_phase(&mut stream, "ended").await.reason;
+    assert!(reason.contains(&address) && reason.contains("no response"), "{reason}");
+    busy.assert_no_file().await;
+}
+
+#[tokio::test]
+async fn a_link_that_stalls_before_the_pause_leaves_the_guest_running() {
+    let mut busy = Busy::new(8).await;
+    let (_destination, target) = busy.destination().await;
+    let relay = Relay::to(target).await;
+    busy.send(1, relay.target.clone(), "ready").await;
+    let _open = relay.stall().await;
+    assert_refused(busy.save(1).await, Code::FailedPrecondition, &["no response"]);
     busy.assert_no_file().await;
 }
 
