@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::migration::{runs_once, verifies_all};
 use bellwether_cluster_tests::process::processes_of;
-use bellwether_cluster_tests::{Cases, Cluster, Options, Watch};
+use bellwether_cluster_tests::{Cases, Cluster, Options, Watch, wait_for};
 
 use crate::jail::is_root;
 
@@ -26,6 +26,7 @@ async fn a_guest_migrates_over_the_network_or_stays_at_its_source() -> Result<()
     cases.run("there and back", there_and_back(&cluster, &watch)).await;
     cases.run("no address in the migration network", no_address(&cluster)).await;
     cases.run("the destination is killed", killed_destination(&cluster, &watch)).await;
+    cases.run("it is cancelled", cancelled(&cluster, &watch)).await;
     cases.run("pre-copy is off", without_pre_copy(&cluster)).await;
     cases.finish()?;
     runs_once(&cluster, &watch, SOON).await?;
@@ -87,6 +88,27 @@ async fn killed_destination(cluster: &Cluster, watch: &Watch) -> Result<()> {
         ensure!(cluster.home_of(VM).await? == home, "{point}: {task:?}");
         watch.ticks_on(SOON).await?;
     }
+    verifies_all(cluster, watch, SOON).await
+}
+
+async fn cancelled(cluster: &Cluster, watch: &Watch) -> Result<()> {
+    let home = cluster.home_of(VM).await?;
+    // The guest dirties its memory faster than this.
+    cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "1"]).await?;
+    let id = cluster.admin().migrate(VM, "").await?;
+    let copying = wait_for("the pre-copy", SOON, async || {
+        let task = cluster.admin().task(id).await?;
+        Ok(task.measures.contains_key("precopy_bytes").then_some(task))
+    })
+    .await?;
+    cluster.bell().text(&["task", "cancel", &id.to_string()]).await?;
+    let task = cluster.admin().task_ended(id, SOON).await?;
+    cluster.bell().text(&["cluster", "set", "--pre-copy-mib-s", "0"]).await?;
+    ensure!(task.error.contains("cancelled"), "{task:?}");
+    ensure!(!copying.measures.contains_key("pieces_left_out"), "a measure of storage: {copying:?}");
+    ensure!(cluster.home_of(VM).await? == home, "{task:?}");
+    runs_once(cluster, watch, SOON).await?;
+    ensure!(cluster.migrate(VM, other_node(cluster).await?).await?.via == "network");
     verifies_all(cluster, watch, SOON).await
 }
 

@@ -44,6 +44,8 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct PreCopy<'a> {
     orders: &'a Orders,
     load_at: Option<Attempt>,
+    /// Whether the memory goes over the network, where no pieces are read.
+    is_direct: bool,
     progress: &'a Progress,
     /// The last message, without its pieces.
     last: v1::PreCopyProgress,
@@ -65,6 +67,7 @@ impl<'a> PreCopy<'a> {
         Self {
             orders,
             load_at,
+            is_direct: false,
             progress,
             last: v1::PreCopyProgress::default(),
             waiting: VecDeque::new(),
@@ -214,15 +217,15 @@ impl<'a> PreCopy<'a> {
             ("precopy_rounds", u64::from(last.round) + 1),
             ("precopy_bytes", last.bytes_written),
             ("precopy_us", last.elapsed_us),
-            ("held_back_us", last.held_back_us),
             ("residue_bytes", last.residue_bytes),
             ("dirty_bytes_per_s", last.dirty_bytes_per_s),
             ("bandwidth_bytes_per_s", last.bandwidth_bytes_per_s),
             ("predicted_outage_us", last.outage_us),
-            ("pieces_left_out", self.left_out),
         ];
+        let reading = [("held_back_us", last.held_back_us), ("pieces_left_out", self.left_out)];
+        let parts = parts.into_iter().chain(reading.into_iter().filter(|_| !self.is_direct));
         let slowed = Some(("slowed_percent", u64::from(last.slowed_percent)));
-        let parts = parts.into_iter().chain(slowed.filter(|(_, percent)| *percent > 0));
+        let parts = parts.chain(slowed.filter(|(_, percent)| *percent > 0));
         parts.map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

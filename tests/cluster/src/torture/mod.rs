@@ -226,7 +226,7 @@ pub fn run(seed: u64, time: Duration, clusters: NonZero<usize>) -> Result<usize>
     let plan = run.plan.into_inner().unwrap_or_else(PoisonError::into_inner);
     let (rounds, per_pass) = (plan.drawn(), plan.rounds_per_pass());
     eprintln!(
-        "{rounds} rounds passed in {:.0} s. Each fault was injected into each step {} times; \
+        "{rounds} rounds passed in {:.0} s. Complete passes, of each fault at each step: {}; \
          one pass takes {per_pass} rounds",
         begun.elapsed().as_secs_f64(),
         rounds / per_pass,

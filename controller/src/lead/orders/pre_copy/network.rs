@@ -20,16 +20,14 @@ impl PreCopy<'_> {
             return self.follow(source).await;
         }
         // The destination acknowledges to the source itself.
-        self.load_at = None;
+        (self.load_at, self.is_direct) = (None, true);
         let request =
             v1::StartPreCopyRequest { destination, ..self.orders.pre_copy_request(source, false)? };
         let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
             return Ok((Measures::new(), None));
         };
         self.until_ready(&mut stream).await?;
-        let mut measures = self.measures();
-        measures.retain(|name, _| !matches!(name.as_str(), "held_back_us" | "pieces_left_out"));
-        Ok((measures, None))
+        Ok((self.measures(), None))
     }
 }
 
