@@ -36,10 +36,10 @@ use crate::{linux_pc, qemu, setup};
 ///   watchdog         a guest that stops reloading its watchdog is stopped; with Debian's other kernel
 ///   hvc0             the kernel prints on the virtio console, and receives input from it
 ///   vsock            host and guest reach each other through sockets without a network (socat)
-///   ipxe             iPXE boots from a disk through SeaBIOS, is migrated at its prompt, and gets an address
+///   ipxe             iPXE boots through SeaBIOS, is migrated at its prompt, and gets an address
 ///   no-bridge        a NIC without its bridge is refused
-///   disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is migrated there with
-///                    pre-copy, accepts a login, and shuts down
+///   disk-image       Debian on a disk with GRUB boots through SeaBIOS to a login, is migrated
+///                    there with pre-copy, accepts a login, and shuts down
 ///
 /// Jobs for the machine type pc-1; all but netboot migrate their guest:
 ///   chipset          INTx, the ACPI PM timer, the RTC and SMBIOS
@@ -50,12 +50,12 @@ use crate::{linux_pc, qemu, setup};
 ///   display          Linux's driver sets a mode, and its console takes typed text
 ///   input            the PS/2 keyboard and the USB tablet
 ///   e1000            the driver's self-test, jumbo frames, TCP and hotplug
-///   legacy           a 32-bit kernel without virtio drivers on SATA, a CD and e1000, with verified traffic
+///   legacy           a 32-bit kernel without virtio drivers on SATA, a CD and e1000
 ///   tpm, hyperv      the TPM's state, and the Hyper-V clock
 ///   installer        Debian's installer in a cluster, driven by a VNC client through `bell vm vnc`
 ///
-/// A job takes some minutes and up to 3.5 GiB of memory. Missing packages are installed, such as QEMU, firmware
-/// and ISO images. The first run downloads 100 MB from the Debian archive, and
+/// A job takes some minutes and up to 3.5 GiB of memory. Missing packages are installed, such as QEMU,
+/// firmware and ISO images. The first run downloads 100 MB from the Debian archive, and
 /// 100 MB more for disk-image; LAB_MIRROR selects another mirror. The full output is in
 /// <target>/linux/console.log, and for pc-1 in <target>/linux/pc/.
 #[derive(clap::Args, Default)]
