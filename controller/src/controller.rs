@@ -58,7 +58,7 @@ pub struct Controller {
     pub screens: crate::api::screen::Slots,
     pub usage: crate::monitor::Usage,
     pub deliveries: crate::notify::Deliveries,
-    /// Held from the check to the commit, by a join of a controller and by a raise of the cluster version.
+    /// Held from the check to the commit, by a join and by a raise of the cluster version.
     pub version_turn: tokio::sync::Mutex<()>,
     observed: Mutex<Observed>,
     /// Commands that wait for the leader, so that no renewal waits for their commit.

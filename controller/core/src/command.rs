@@ -74,6 +74,7 @@ pub enum Change {
         name: String,
         address: String,
         ports: Ports,
+        host_secret_hash: [u8; 32],
     },
     RegisterNode(Registration),
     /// The node is unreachable. Ignored if it has registered under another boot meanwhile.

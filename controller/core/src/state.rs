@@ -162,6 +162,8 @@ pub struct Token {
     pub for_host: bool,
     /// The node that has used it, and whose host may still join as a controller.
     pub kept_for: Option<NodeId>,
+    /// The hash of the secret with which that controller proves that it is on the node's host.
+    pub host_secret_hash: Option<[u8; 32]>,
 }
 
 /// What the cluster holds of a node's life. Time-bounded leases are in the leader's memory.

@@ -214,7 +214,7 @@ message!(Topology => Topology { hosts, reserve });
 message!(Labels => Labels { site, rack });
 pair!((MemberRole, u64) => RemovedMember { role, id });
 pair!(([u8; 32], Token) => TokenEntry { hash, token });
-message!(Token => Token { role, expires_at, used_by, for_host, kept_for });
+message!(Token => Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash });
 oneof!(Liveness => Liveness in liveness { Joining, Online, Unknown { since }, Fenced { proof } });
 message!(StorageAccess => StorageAccess { lost, beats, trial });
 message!(Node => Node {
@@ -272,7 +272,7 @@ oneof!(Change => Change in change {
     CreateToken { hash, role, expires_at },
     RedeemToken { hash, role, name, address, ports },
     CreateHostToken { hash, expires_at },
-    RedeemTokenForBoth { hash, name, address, ports },
+    RedeemTokenForBoth { hash, name, address, ports, host_secret_hash },
     RegisterNode(registration),
     NodeUnknown { node, boot_id },
     NodeOnline { node, boot_id },

@@ -87,10 +87,18 @@ impl Join for JoinApi {
         let role = member_role(&message.role)?;
         self.require_leader().await?;
         check_name(&message.name).map_err(Status::invalid_argument)?;
+        // Until the commit, neither the cluster version nor the token may change.
+        let _turn = self.controller.version_turn.lock().await;
         // Looked at before anything is written: nobody whom the cluster refuses may fill the log.
         let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
         let (name, address) = (message.name.clone(), address(&message.address)?);
-        let checked = self.controller.state().check_newcomer(now, &hash, role, &name, &address);
+        let host = JoinSecret::from_wire(&message.host_secret).ok().map(|it| *it.hash().as_bytes());
+        let (checked, is_for_host) = {
+            let state = self.controller.state();
+            let checked = state.check_newcomer(now, &hash, role, &name, &address);
+            let is_for_host = state.tokens.get(&hash).is_some_and(|token| token.for_host);
+            (checked.and_then(|()| state.check_same_host(&hash, host)), is_for_host)
+        };
         checked.map_err(|refused| rejected(&refused))?;
         if message.max_cluster_version < version::MAINTENANCE
             && self.controller.state().authorities.rotation.is_some()
@@ -100,15 +108,16 @@ impl Join for JoinApi {
                 message.name
             )));
         }
-        let mut _no_raise_meanwhile = None;
         if role == MemberRole::Controller {
-            _no_raise_meanwhile = Some(self.controller.version_turn.lock().await);
             self.check_version(&message)?;
         }
-        let change = if role == MemberRole::Agent && self.keeps_token(&hash, &message) {
-            Change::RedeemTokenForBoth { hash, name, address, ports: ports(message.ports)? }
-        } else {
-            Change::RedeemToken { hash, role, name, address, ports: ports(message.ports)? }
+        let ports = ports(message.ports)?;
+        // An earlier release sends no host secret, and is too old to be a controller where host tokens exist.
+        let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
+            Some(host_secret_hash) => {
+                Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }
+            }
+            None => Change::RedeemToken { hash, role, name, address, ports },
         };
         let Outcome::Member(id) = commit(&self.controller, change).await? else {
             return Err(Status::internal("the token was redeemed, but no member was created"));
@@ -118,13 +127,6 @@ impl Join for JoinApi {
 }
 
 impl JoinApi {
-    /// Whether a joining agent's host may use its token again, for its controller.
-    fn keeps_token(&self, hash: &[u8; 32], request: &v1::JoinRequest) -> bool {
-        // An earlier release never says so, and is too old to be a controller where host tokens exist.
-        request.controller_follows
-            && self.controller.state().tokens.get(hash).is_some_and(|token| token.for_host)
-    }
-
     fn welcome(
         &self,
         role: MemberRole,

@@ -49,15 +49,26 @@ pub struct JoinOptions {
     pub ports: Ports,
 }
 
-/// Becomes a member: everything is written at once or nothing is.
-pub async fn join(options: JoinOptions) -> Result<MemberConfig, MemberError> {
-    join_host(options, false).await
+/// How a join relates to the host's other role. A host token admits both roles of one host, the agent first.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum OtherRole {
+    None,
+    /// The token is to stay valid for this host's controller.
+    ControllerFollows,
+    /// The data directory of the agent that has joined. Its key proves that this is the same host.
+    Agent(PathBuf),
 }
 
-/// The same with a host token, which stays valid for this host's controller if `controller_follows`.
+/// Becomes a member: everything is written at once or nothing is.
+pub async fn join(options: JoinOptions) -> Result<MemberConfig, MemberError> {
+    join_host(options, OtherRole::None).await
+}
+
+/// The same with a host token.
 pub async fn join_host(
     options: JoinOptions,
-    controller_follows: bool,
+    other: OtherRole,
 ) -> Result<MemberConfig, MemberError> {
     let data_dir = absolute(&options.data_dir)?;
     check_data_dir_free(&data_dir)?;
@@ -66,7 +77,17 @@ pub async fn join_host(
     // Made before the token is spent: a directory that cannot be written must not cost one.
     let staged = StagedDir::new(&data_dir)?;
     let key = KeyAndCsr::generate(&options.name).map_err(MemberError::pki("generate a key"))?;
-    let request = v1::JoinRequest { controller_follows, ..request(&token, &key, &options) };
+    let secret = match other {
+        OtherRole::None => None,
+        OtherRole::ControllerFollows => Some(key.host_secret()),
+        OtherRole::Agent(dir) => Some(
+            IdentityFiles::load(&dir)
+                .map_err(MemberError::pki("read the agent's key"))?
+                .host_secret(),
+        ),
+    };
+    let host_secret = secret.map(|it| it.to_wire().to_string()).unwrap_or_default();
+    let request = v1::JoinRequest { host_secret, ..request(&token, &key, &options) };
     let (endpoint, reply) = ask_in_turn(&token, &key, &request).await?;
     let config = accept(staged.path(), &token, &key, &options, reply)
         .map_err(|reason| MemberError::BadReply { endpoint, reason })?;
@@ -135,7 +156,7 @@ fn request(token: &JoinToken, key: &KeyAndCsr, options: &JoinOptions) -> v1::Joi
         role: options.role.as_str().to_owned(),
         address: options.address.to_string(),
         ports: Some(options.ports.into()),
-        controller_follows: false,
+        host_secret: String::new(),
     }
 }
 

@@ -42,7 +42,7 @@ pub use init::{
     AdminFiles, CERTIFICATE_DAYS, InitOptions, InitReport, check_new_storage, init_cluster,
     make_admin,
 };
-pub use join::{JoinOptions, join, join_host};
+pub use join::{JoinOptions, OtherRole, join, join_host};
 pub use live::{AddressNews, IdentityService, LiveIdentity};
 pub use restore::restore_controller;
 pub use runtime::start_runtime;

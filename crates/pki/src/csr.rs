@@ -83,6 +83,11 @@ impl KeyAndCsr {
         Zeroizing::new(self.key.serialize_pem())
     }
 
+    /// The secret with which a host's controller proves that it joins beside the agent with this key.
+    pub fn host_secret(&self) -> crate::JoinSecret {
+        crate::JoinSecret::of_key(&self.key_pem())
+    }
+
     /// The public key as SubjectPublicKeyInfo, in DER.
     pub fn spki(&self) -> Vec<u8> {
         self.key.subject_public_key_info()

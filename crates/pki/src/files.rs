@@ -291,6 +291,11 @@ impl IdentityFiles {
         disk::certificate_to_pem(&self.certificate)
     }
 
+    /// The same as [`KeyAndCsr::host_secret`](crate::KeyAndCsr::host_secret) of its key.
+    pub fn host_secret(&self) -> crate::JoinSecret {
+        crate::JoinSecret::of_key(&self.key_pem())
+    }
+
     /// The private key, for the file and nothing else.
     pub(crate) fn key_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(self.key.serialize_pem())

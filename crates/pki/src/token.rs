@@ -61,6 +61,12 @@ impl JoinSecret {
         Ok(Self(secret))
     }
 
+    /// A secret that only the holder of this private key can compute.
+    pub(crate) fn of_key(key_pem: &str) -> Self {
+        let labelled = Zeroizing::new(format!("bellwether host secret\n{key_pem}"));
+        Self(Zeroizing::new(sha256(labelled.as_bytes())))
+    }
+
     /// The text for the field `secret` of a join request.
     pub fn to_wire(&self) -> Zeroizing<String> {
         Zeroizing::new(URL_SAFE_NO_PAD.encode(*self.0))

@@ -224,6 +224,22 @@ async fn the_first_three_hosts_become_controllers_and_the_context_follows() -> R
 }
 
 #[tokio::test]
+async fn only_the_same_host_can_finish_a_join_in_both_roles() -> Result<()> {
+    let site = Site::new()?;
+    site.setup().await?;
+    let line = site.join_line("", 2).await?;
+    site.interrupt(&line, 2, Signal::INT).await?;
+    // Another host with the token claims the same name and address.
+    let controller_half = words(&line)[1].split(':').nth(5).context("no host token")?;
+    let hidden = site.root.join("hidden");
+    std::fs::rename(site.dir(2), &hidden)?;
+    site.refused(&site.line(&format!("join {controller_half}"), 2), 7, &["already used"]).await?;
+    std::fs::rename(&hidden, site.dir(2))?;
+    ensure!(site.json(&line).await?["roles"] == json!(["agent", "controller"]));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_refused_join_keeps_the_token_and_an_interrupted_one_the_identity() -> Result<()> {
     let site = Site::new()?;
     site.setup().await?;

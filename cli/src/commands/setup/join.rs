@@ -4,7 +4,7 @@
 //! serves when the agent's heartbeat changes, and that its controller does when a request reaches the leader.
 
 use bellwether_member::MemberRole::{Agent, Controller};
-use bellwether_member::{JoinOptions, MemberConfig, MemberRole, Ports};
+use bellwether_member::{JoinOptions, MemberConfig, MemberRole, OtherRole, Ports};
 use bellwether_pki::{IdentityFiles, ServerIdentity, client_config, connect_channel};
 use bellwether_proto::v1;
 use serde_json::json;
@@ -122,9 +122,16 @@ async fn become_member(
         address: host.address,
         ports: Ports::default(),
     };
-    let controller_follows =
-        role == Agent && roles.contains(&Controller) && host.controller.is_none();
-    let joined = bellwether_member::join_host(options, controller_follows);
+    let other = match role {
+        Agent if roles.contains(&Controller) && host.controller.is_none() => {
+            OtherRole::ControllerFollows
+        }
+        Controller if roles.contains(&Agent) || host.agent.is_some() => {
+            OtherRole::Agent(host.layout.data_dir(Agent))
+        }
+        _ => OtherRole::None,
+    };
+    let joined = bellwether_member::join_host(options, other);
     let member = joined.await.map_err(|error| member_failure(&error))?;
     run.keep();
     Ok(member)

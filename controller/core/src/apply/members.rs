@@ -18,6 +18,12 @@ const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
 /// How many ended boots of a node are remembered.
 const PAST_BOOTS_MAX: usize = 16;
 
+const NEW_TOKEN: &str = "create a new one with `bell cluster join-token`";
+
+fn already_used(user: &str) -> Rejection {
+    Rejection::denied(format!("the join token was already used by {user}; {NEW_TOKEN}"))
+}
+
 pub(super) struct Newcomer {
     pub name: String,
     pub address: String,
@@ -74,8 +80,11 @@ impl State {
         let text =
             format!("a join token for one {} was created", role.map_or("host", MemberRole::as_str));
         let (for_host, role) = (role.is_none(), role.unwrap_or(MemberRole::Agent));
-        self.tokens
-            .insert(hash, Token { role, expires_at, used_by: None, for_host, kept_for: None });
+        let (used_by, kept_for, host_secret_hash) = (None, None, None);
+        self.tokens.insert(
+            hash,
+            Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash },
+        );
         self.event(at, Level::Info, About::default(), text);
         Ok(Outcome::Done)
     }
@@ -113,13 +122,31 @@ impl State {
         &mut self,
         at: u64,
         hash: [u8; 32],
+        host_secret_hash: [u8; 32],
         newcomer: Newcomer,
     ) -> Applied {
         let outcome = self.redeem_token(at, hash, MemberRole::Agent, newcomer)?;
         if let (Outcome::Member(id), Some(token)) = (&outcome, self.tokens.get_mut(&hash)) {
             token.kept_for = token.for_host.then_some(NodeId(*id));
+            token.host_secret_hash = Some(host_secret_hash);
         }
         Ok(outcome)
+    }
+
+    /// Refuses the second use of a host token to anyone but the host that has used it first.
+    pub fn check_same_host(
+        &self,
+        hash: &[u8; 32],
+        host_secret_hash: Option<[u8; 32]>,
+    ) -> Result<(), Rejection> {
+        match self.tokens.get(hash) {
+            Some(Token { used_by: Some(user), host_secret_hash: known, .. })
+                if *known != host_secret_hash =>
+            {
+                Err(already_used(user))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether a newcomer with this token could be taken. Asked before a command is written, it keeps those who
@@ -132,7 +159,7 @@ impl State {
         name: &str,
         address: &str,
     ) -> Result<(), Rejection> {
-        let remedy = "create a new one with `bell cluster join-token`";
+        let remedy = NEW_TOKEN;
         let Some(token) = self.tokens.get(hash) else {
             return Err(Rejection::denied(format!(
                 "the join token is not known to this cluster; {remedy}"
@@ -142,9 +169,7 @@ impl State {
         let is_second_role = role == MemberRole::Controller
             && kept_for.is_some_and(|node| node.name == name && node.address == address);
         if let Some(user) = token.used_by.as_ref().filter(|_| !is_second_role) {
-            return Err(Rejection::denied(format!(
-                "the join token was already used by {user}; {remedy}"
-            )));
+            return Err(already_used(user));
         }
         if at >= token.expires_at {
             return Err(Rejection::denied(format!("the join token has expired; {remedy}")));

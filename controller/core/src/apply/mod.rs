@@ -142,8 +142,9 @@ impl State {
             Change::CreateHostToken { hash, expires_at } => {
                 self.create_token(at, hash, None, expires_at)
             }
-            Change::RedeemTokenForBoth { hash, name, address, ports } => {
-                self.redeem_token_for_both(at, hash, members::Newcomer { name, address, ports })
+            Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash } => {
+                let newcomer = members::Newcomer { name, address, ports };
+                self.redeem_token_for_both(at, hash, host_secret_hash, newcomer)
             }
             Change::RedeemToken { hash, role, name, address, ports } => {
                 self.redeem_token(at, hash, role, members::Newcomer { name, address, ports })

@@ -7,6 +7,7 @@ use super::model::Model;
 use crate::command::{Change, Outcome};
 
 const HASH: [u8; 32] = [77; 32];
+const HOST: [u8; 32] = [78; 32];
 const ADDRESS: &str = "10.0.0.9";
 
 fn with_host_token() -> Model {
@@ -23,7 +24,9 @@ fn joins(model: &mut Model, role: MemberRole, name: &str, address: &str) -> bool
 
 fn joins_for_both(model: &mut Model) -> bool {
     let (name, address, ports) = ("new".into(), ADDRESS.into(), Ports::default());
-    let outcome = model.apply(Change::RedeemTokenForBoth { hash: HASH, name, address, ports });
+    let (hash, host_secret_hash) = (HASH, HOST);
+    let outcome =
+        model.apply(Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash });
     matches!(outcome, Outcome::Member(_))
 }
 
@@ -44,6 +47,9 @@ fn the_second_role_is_only_for_the_same_host() {
     assert!(!joins(&mut model, Controller, "other", ADDRESS));
     assert!(!joins(&mut model, Controller, "new", "10.0.0.10"));
     assert!(!joins(&mut model, Agent, "other", "10.0.0.10"));
+    for (secret, is_same) in [(None, false), (Some([1; 32]), false), (Some(HOST), true)] {
+        assert_eq!(model.state.check_same_host(&HASH, secret).is_ok(), is_same);
+    }
     assert!(joins(&mut model, Controller, "new", ADDRESS));
     assert_eq!(model.state.tokens[&HASH].kept_for, None);
 }
