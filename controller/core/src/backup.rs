@@ -82,6 +82,8 @@ pub struct Repository {
     pub deleting: BTreeSet<String>,
     /// The VMs whose newest backup here was found damaged. Their last good backup is an older one, if any.
     pub newest_damaged: BTreeSet<VmId>,
+    /// Why a verification could not finish, although the repository was reachable. A complete one clears it.
+    pub verification_error: Option<String>,
 }
 
 /// Exactly one of `path` and `s3_url` is set.
@@ -251,6 +253,10 @@ pub enum BackupChange {
         damaged: BTreeSet<String>,
         is_complete: bool,
     },
+    NoteVerificationFailure {
+        repository: String,
+        error: String,
+    },
     /// `now`, here and below, is the leader's system time. Schedules follow it, whereas a command's time never jumps.
     SetPolicy {
         name: String,
@@ -304,7 +310,7 @@ impl BackupChange {
         match self {
             Self::SetPolicy { settings, .. } => !settings.vm_ids.is_empty(),
             Self::ReplaceDisks { replacement, .. } => !replacement.predecessors.is_empty(),
-            Self::Inherit { .. } => true,
+            Self::Inherit { .. } | Self::NoteVerificationFailure { .. } => true,
             _ => false,
         }
     }

@@ -116,7 +116,7 @@ enumeration!(TaskKind {
 message!(Backups => Backups { repositories, policies, deleted_vms });
 message!(DeletedVm => DeletedVm { id, name, quarantine });
 message!(Repository => Repository {
-    id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged,
+    id, location, secrets, damaged, revision, checked_revision, deleting, newest_damaged, verification_error,
 });
 message!(Location => Location { path, s3_url, s3_region, s3_ca_pem });
 message!(Secrets => Secrets { key, s3_access_key_id, s3_secret_access_key });
@@ -140,6 +140,7 @@ oneof!(BackupChange => BackupChange in backup_change {
     BeginDeletion { repository, backups },
     CorrectLast { repository, revision, corrections, deleted },
     NoteVerified { repository, count, damaged, is_complete },
+    NoteVerificationFailure { repository, error },
     SetPolicy { name, settings, now },
     DeletePolicy { name },
     AdvanceRun { policy, job, step, now },

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_core::backup::{Policy, Repository};
+use bellwether_core::backup::{BackupChange, Policy, PolicyJob, Repository};
 use bellwether_core::{Node, State, Vm, readiness};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
@@ -16,6 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::mover::{self, Access, Job, Mover, Output};
+use super::schedule::due_at;
+use crate::clock::wall_ms;
 use crate::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -24,6 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// An older result counts as none.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(120);
+const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
 /// Keeps a probe's job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
@@ -36,8 +39,6 @@ struct Findings {
     error: Option<String>,
     /// The VMs' last good backups that the repository lacks.
     missing: BTreeSet<String>,
-    /// Why the last verification could not finish, although the repository was reachable.
-    verification_error: Option<String>,
     /// Why the nodes that would restore VMs with possible owners cannot open it.
     errors_on: BTreeMap<NodeId, String>,
     /// Held during a probe, so that many requests do not use up the nodes' movers.
@@ -79,7 +80,9 @@ enum Unrestorable {
     Missing { repository: String },
     #[error("its newest backup in repository {repository} is damaged; back it up again")]
     Damaged { repository: String },
-    #[error("the last verification of repository {repository} failed: {error}")]
+    #[error(
+        "a verification of repository {repository} failed: {error}; fix the cause, then run `bell backup verify --repo {repository}`"
+    )]
     VerificationFailed { repository: String, error: String },
 }
 
@@ -157,11 +160,11 @@ impl Probes {
         match all.get(&repository.id).filter(is_recent) {
             None => Health::Unknown,
             Some(Findings { error: Some(error), .. }) => Health::Unreachable(error.clone()),
-            Some(Findings { verification_error: Some(error), .. }) => {
-                Health::VerificationFailed(error.clone())
-            }
-            Some(_) if repository.damaged.is_empty() => Health::Ok,
-            Some(_) => Health::Damaged(repository.damaged.len()),
+            Some(_) => match (&repository.verification_error, repository.damaged.len()) {
+                (Some(error), _) => Health::VerificationFailed(error.clone()),
+                (None, 0) => Health::Ok,
+                (None, count) => Health::Damaged(count),
+            },
         }
     }
 
@@ -186,7 +189,7 @@ impl Probes {
                 }
             }
         }
-        match (newest, policies.iter().find(|(_, policy)| is_overdue(policy, vm))) {
+        match (newest, policies.iter().find(|(_, policy)| has_left_out(policy, vm))) {
             (None, _) if policies.is_empty() => Err(Unrestorable::NotConfigured),
             (None, _) => Err(Unrestorable::NoBackup),
             (_, Some((policy, _))) => Err(Unrestorable::Overdue { policy: (*policy).clone() }),
@@ -223,12 +226,19 @@ impl Probes {
     }
 }
 
-/// Whether the policy's last run has left the VM without a new backup. A run that is still going counts only once it is
-/// late, or while the VM's last attempt has failed.
-fn is_overdue(Policy { settings, backups: runs, .. }: &Policy, vm: &Vm) -> bool {
+/// Whether a scheduled backup was missed, or is long past its time.
+pub fn is_overdue(policy: &Policy) -> bool {
+    let is_late = |due_ms: u64| due_ms.saturating_add(OVERDUE_AFTER_MS) < wall_ms();
+    policy.backups.is_owed || due_at(policy, PolicyJob::Backup).is_some_and(is_late)
+}
+
+/// Whether the policy's last run has left the VM without a new backup. A run that is still going counts only once the
+/// policy is overdue, or while the VM's last attempt has failed.
+fn has_left_out(policy: &Policy, vm: &Vm) -> bool {
+    let Policy { settings, backups: runs, .. } = policy;
     let last_at = vm.profile.last_backups.get(&settings.repository).map_or(0, |backup| backup.at);
-    let is_pending = runs.is_running && !runs.is_owed && vm.profile.backup_error.is_none();
-    last_at < runs.last_at && !is_pending
+    let is_pending = runs.is_running && vm.profile.backup_error.is_none();
+    last_at < runs.last_at && (!is_pending || is_overdue(policy))
 }
 
 pub async fn probe_regularly(controller: Arc<Controller>) {
@@ -338,18 +348,17 @@ async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Status> {
     Ok(missing)
 }
 
-/// Records how a verification has ended, and probes the repository, so that the status agrees with it at once.
+/// Probes the repository after a verification, so that the status agrees with it at once, and records a failure.
 pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Status>) {
     probe(controller, access).await;
-    let probes = &controller.backups.probes;
-    probes.edit(&access.repository, |it| match failure {
-        None => it.verification_error = None,
-        // An unreachable repository is reported as such, and only until it is back.
-        Some(status) if status.code() == Code::FailedPrecondition && it.error.is_none() => {
-            it.verification_error = Some(status.message().to_owned());
-        }
-        Some(_) => {}
-    });
+    // An unreachable repository is reported as such, and only until it is back.
+    let is_reachable = controller.backups.probes.edit(&access.repository, |it| it.error.is_none());
+    if let Some(status) = failure.filter(|it| is_reachable && it.code() == Code::FailedPrecondition)
+    {
+        let (repository, error) = (access.name.clone(), status.message().to_owned());
+        let failed = BackupChange::NoteVerificationFailure { repository, error };
+        let _the_caller_reports_it = super::change(controller, failed).await;
+    }
 }
 
 #[cfg(test)]
@@ -393,6 +402,10 @@ mod tests {
             state.backups.policies.insert("nightly".into(), policy.clone());
             assert_eq!(found(&state), expected);
         }
+        // A new leader has probed the repository, but has not seen its verification fail.
+        let failed = Repository { verification_error: Some("bad index".into()), ..nas.clone() };
+        state.backups.repositories.insert(repository(), failed);
+        assert!(matches!(found(&state), Err(Unrestorable::VerificationFailed { .. })));
         nas.newest_damaged.insert(id(1));
         state.backups.repositories.insert(repository(), nas);
         assert_eq!(found(&state), Err(Unrestorable::Damaged { repository: repository() }));

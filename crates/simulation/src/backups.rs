@@ -70,6 +70,13 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
                 Change::Catalog(CatalogChange::RenameDisk { path: path?, name }),
             ));
         }
+        10 if is_by_id => match state.backups.deleted_vms.back().zip(vm) {
+            Some((old, vm)) => (
+                "inherit",
+                BackupChange::Inherit { vm: vm.id, deleted: old.id, predecessors: <_>::default() },
+            ),
+            None => verify(state, name)?,
+        },
         _ => restore(vm?, name, path?, is_by_id),
     };
     Some((step, Change::Backup(change)))
@@ -83,6 +90,20 @@ fn add_repository(name: String) -> BackupChange {
         ..Repository::default()
     };
     BackupChange::AddRepository { name, repository }
+}
+
+/// A verification fails, and the next one succeeds.
+fn verify(state: &State, repository: String) -> Option<(&'static str, BackupChange)> {
+    let change = match state.repository(&repository).ok()?.1.verification_error {
+        None => BackupChange::NoteVerificationFailure { repository, error: "bad index".into() },
+        Some(_) => BackupChange::NoteVerified {
+            repository,
+            count: 1,
+            damaged: <_>::default(),
+            is_complete: true,
+        },
+    };
+    Some(("verify", change))
 }
 
 /// The next step of a deletion of the VM's backups.

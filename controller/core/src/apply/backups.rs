@@ -35,6 +35,13 @@ impl State {
             To::NoteVerified { repository, count, damaged, is_complete } => {
                 self.note_verified(at, &repository, count, damaged, is_complete)
             }
+            To::NoteVerificationFailure { repository, error } => {
+                let error = shorten(&error, ERROR_CHARS_MAX);
+                let text = format!("verification of repository {repository} failed: {error}");
+                self.repository_mut(&repository)?.verification_error = Some(error);
+                self.event(at, Level::Error, About::default(), text);
+                Ok(Outcome::Done)
+            }
             To::SetPolicy { name, settings, now } => self.set_policy(at, name, settings, now),
             To::DeletePolicy { name } => match self.backups.policies.remove(&name) {
                 Some(_) => self.done(at, format!("backup policy {name} was deleted")),
@@ -182,6 +189,7 @@ impl State {
         is_complete: bool,
     ) -> Applied {
         let repository = self.repository_mut(name)?;
+        repository.verification_error.take_if(|_| is_complete);
         let earlier = repository.damaged.iter().filter(|_| !is_complete);
         let all = damaged.iter().chain(earlier).take(DAMAGED_MAX).cloned().collect();
         if repository.damaged != all {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bellwether_core::TaskKind;
 
 use super::page::Page;
+use crate::backup::health::is_overdue;
 use crate::backup::health::{self, Health};
 use crate::controller::Controller;
 use crate::dr::link::contact;
 use crate::dr::outgoing::describe;
 use crate::monitor::lock;
-use crate::monitor::overview::is_overdue;
 
 pub fn tasks(page: &mut Page, controller: &Controller) {
     let (migrations, failovers) = {

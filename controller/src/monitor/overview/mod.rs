@@ -11,7 +11,6 @@ use bellwether_core::auth::{Permission, Rights};
 use bellwether_core::planner;
 use bellwether_core::state::Level;
 use bellwether_proto::v1;
-pub use protection::is_overdue;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 

@@ -2,24 +2,13 @@
 
 use std::sync::Arc;
 
-use bellwether_core::backup::{Policy, PolicyJob};
 use bellwether_core::state::Level::{Error, Warn};
 use bellwether_proto::v1::Attention;
 
 use super::item;
 use crate::backup::health::{self, Health};
-use crate::backup::schedule::due_at;
-use crate::clock::wall_ms;
 use crate::controller::Controller;
 use crate::dr::link::contact;
-
-const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
-
-/// Whether a scheduled backup was missed, or is long past its time.
-pub fn is_overdue(policy: &Policy) -> bool {
-    let is_late = |due_ms: u64| due_ms.saturating_add(OVERDUE_AFTER_MS) < wall_ms();
-    policy.backups.is_owed || due_at(policy, PolicyJob::Backup).is_some_and(is_late)
-}
 
 pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, mut items) = (controller.state(), Vec::new());
@@ -28,7 +17,7 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
             (Some(error), _) => {
                 (Error, format!("The last run of backup policy {name} failed: {error}"))
             }
-            _ if is_overdue(policy) => (Warn, format!("Backup policy {name} is overdue.")),
+            _ if health::is_overdue(policy) => (Warn, format!("Backup policy {name} is overdue.")),
             (_, Some(error)) => {
                 (Warn, format!("The last verification of backup policy {name} failed: {error}"))
             }

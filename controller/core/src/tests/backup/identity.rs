@@ -144,3 +144,18 @@ fn a_damaged_newest_backup_is_remembered_until_the_next_one() {
     note_backup(&mut model, web, NAS, 30);
     assert!(model.state.backups.repositories[NAS].newest_damaged.is_empty());
 }
+
+#[test]
+fn a_failed_verification_is_remembered_until_a_complete_one_succeeds() {
+    let mut model = at_version(BY_ID);
+    let (repository, error) = (NAS.into(), "bad index".into());
+    change(&mut model, BackupChange::NoteVerificationFailure { repository, error });
+    for (is_complete, expected) in [(false, Some("bad index")), (true, None)] {
+        let (repository, damaged) = (NAS.into(), Default::default());
+        change(
+            &mut model,
+            BackupChange::NoteVerified { repository, count: 1, damaged, is_complete },
+        );
+        assert_eq!(model.state.backups.repositories[NAS].verification_error.as_deref(), expected);
+    }
+}
