@@ -17,6 +17,7 @@
 
 use std::path::Path;
 
+use bellwether_types::capability::MOVED_CHECKPOINT;
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{Epoch, VmId, VmState};
 
@@ -153,13 +154,18 @@ impl Vm {
 impl State {
     /// Puts the new path of a disk into the VM, its checkpoints and its replication.
     pub(crate) fn relocate_disk(&mut self, vm: &mut Vm, Relocation { from, to }: &Relocation) {
-        let taken = vm.checkpoints.iter_mut().filter_map(|it| it.taken.as_mut());
-        let specs = taken.map(|it| &mut it.spec).chain([&mut vm.spec]);
+        let mut specs = vec![&mut vm.spec];
+        for taken in vm.checkpoints.iter_mut().filter_map(|it| it.taken.as_mut()) {
+            if taken.spec.disks.iter().any(|it| it.path == Path::new(from)) {
+                taken.needs.insert(MOVED_CHECKPOINT.into());
+                specs.push(&mut taken.spec);
+            }
+        }
         let replication = self.index.replication_of(vm.id);
         let replication = replication.and_then(|id| self.dr.replications.get_mut(id));
         let member = replication.and_then(|it| it.vms.get_mut(&vm.id));
         let first_disks = member.into_iter().flat_map(|it| &mut it.first_disks);
-        let disks = specs.flat_map(|spec| &mut spec.disks).chain(first_disks);
+        let disks = specs.into_iter().flat_map(|spec| &mut spec.disks).chain(first_disks);
         disks.filter(|it| it.path == Path::new(from)).for_each(|it| it.path = to.into());
         for checkpoint in &mut vm.profile.checkpoints {
             let copy = checkpoint.copies.remove(from);

@@ -6,6 +6,7 @@ use bellwether_core::dr::{
     Automatic, Dr, DrChange, Install, Invitation, Memory, PeerView, Plan, Prepared, ReplicaFile,
     ReplicaVm, Replication, Report, Role, Settings, Site, SiteEdit, SiteKey, Test, Vote,
 };
+use bellwether_core::profile::Quarantine;
 use bellwether_types::{ClusterId, Epoch, VmId};
 
 use crate::{Convert, DecodeError, pb};
@@ -84,10 +85,11 @@ oneof!(Role => ReplicationRole in replication_role {
     Surrendered { ran },
     Leaving { unreplicated, base_tokens },
     Replica,
-    Arriving { number, point, start, installed },
+    Arriving { number, point, start, installed, quarantines },
     Disabling,
     Removing { keeps_vms },
 });
+entries!(VmId, Quarantine => QuarantineEntry { vm, quarantine });
 entries!(VmId, ReplicaVm => ReplicaVmEntry { id, vm });
 message!(ReplicaVm => ReplicaVm { name, files, first_disks, networks });
 message!(ReplicaFile => ReplicaFile { storage, path, bytes });
@@ -123,7 +125,7 @@ oneof!(DrChange => DrChange in dr_change {
     Surrender { id, attempt, epochs },
     Prepare { id, generation, prepared },
     Accept { id, generation, attempt, objection },
-    Failover { id, generation, number, start, by },
+    Failover { id, generation, number, start, by, quarantines, vms },
     SetArrivalPlan { id, plan },
     Promoted { id, generation, point, base_tokens },
     Install { id, generation, vm },

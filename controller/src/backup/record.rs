@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use bellwether_core::catalog::{VolumeKind, VolumeState};
 use bellwether_core::definition::{Definition, Forward, NicSettings};
 use bellwether_core::hardware::drives::{self, is_cd};
+use bellwether_core::profile::Quarantine;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
@@ -82,7 +83,7 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     });
     let (pending, other_pending) = pending::encode(changes);
     let peer = state.replication_of(vm.id).map(|replication| replication.peer);
-    v1::BackedUpVm {
+    let mut record = v1::BackedUpVm {
         spec: Some((&spec).into()),
         rules: Some(view::rules(state, &rules, &affinity)),
         arbiter: arbiter.to_string(),
@@ -92,33 +93,42 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         heartbeat_restart_s,
         cpu_weight,
         cpu_limit_percent,
-        networks: nics.into_iter().map(|nic| network(nic, quarantine.is_some())).collect(),
+        networks: nics.into_iter().map(network).collect(),
         disks: disks.collect(),
         cluster_id: cluster_id(state),
         cdrom,
         is_complete: true,
-        quarantined: quarantine.is_some(),
-        quarantine_allow: quarantine
-            .iter()
-            .flat_map(|it| &it.allow)
-            .map(ToString::to_string)
-            .collect(),
+        quarantined: false,
+        quarantine_allow: Vec::new(),
         pending,
         other_pending,
         forwards: forwards.into_iter().map(forward).collect(),
         start_after_ids: rules.start_after.iter().map(ToString::to_string).collect(),
         peer_name: peer.map(|peer| state.site_name(peer)).unwrap_or_default(),
+    };
+    if let Some(quarantine) = &quarantine {
+        add_quarantine(&mut record, quarantine);
+    }
+    record
+}
+
+/// Changes nothing if the record has a quarantine already.
+pub fn add_quarantine(record: &mut v1::BackedUpVm, quarantine: &Quarantine) {
+    if std::mem::replace(&mut record.quarantined, true) {
+        return;
+    }
+    record.quarantine_allow = quarantine.allow.iter().map(ToString::to_string).collect();
+    for nic in &mut record.networks {
+        nic.firewall.splice(..0, QUARANTINE_RULES.map(str::to_owned));
     }
 }
 
-fn network(nic: NicSettings, is_quarantined: bool) -> v1::NicNetwork {
-    let NicSettings { mac, network, address, firewall } = nic;
-    let first = QUARANTINE_RULES.into_iter().filter(|_| is_quarantined).map(str::to_owned);
+fn network(NicSettings { mac, network, address, firewall }: NicSettings) -> v1::NicNetwork {
     v1::NicNetwork {
         mac: mac.to_string(),
         network,
         address: address.map(|it| it.to_string()).unwrap_or_default(),
-        firewall: first.chain(firewall.iter().map(ToString::to_string)).collect(),
+        firewall: firewall.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -22,12 +22,15 @@ pub const PAUSED_START: &str = "paused-start";
 /// The VMM serves `MirrorDisk`.
 pub const DISK_MOVE: &str = "disk-move";
 
+/// The VMM resumes a checkpoint whose disk was moved since.
+pub const MOVED_CHECKPOINT: &str = "moved-checkpoint";
+
 /// The VMM has the machine type `pc-1`, with all its devices.
 pub const MACHINE_PC_1: &str = "machine:pc-1";
 
 /// The capabilities of the VMM of this release.
 pub const OF_VMM: &[&str] =
-    &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START, MACHINE_PC_1];
+    &[STATE_DISK_FILES, CAPTURE, JAIL, DISK_MOVE, PAUSED_START, MACHINE_PC_1, MOVED_CHECKPOINT];
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
 pub const PC_HARDWARE: &str = "pc-hardware";

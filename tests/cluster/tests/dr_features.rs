@@ -19,7 +19,7 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
 
     pair.apply_plan(WEST, "name = 'all'\n[[tier]]\nname = 'all'\nvms = ['web', 'db']").await?;
     east.bell("vm checkpoint create db --name before").await?;
-    east.bell("vm set db --name data").await?;
+    east.bell("vm set db --name data --after web").await?;
     east.bell("cluster rotate-ca --yes").await?;
     let finish = async || east.bell("cluster rotate-ca --finish --yes").await.map(Some);
     wait_for("west to follow the rotation", SOON, finish).await?;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::catalog::Volume;
 use crate::hardware::HardwareChange;
-use crate::profile::Profile;
+use crate::profile::{Profile, Quarantine};
 use crate::version;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -163,6 +163,10 @@ pub enum DrChange {
         number: u64,
         start: bool,
         by: String,
+        /// See [`Role::Arriving`](super::Role::Arriving).
+        quarantines: BTreeMap<VmId, Quarantine>,
+        /// The VMs of the point `number`, unless empty. Refused if another one has joined the group meanwhile.
+        vms: BTreeSet<VmId>,
     },
     SetArrivalPlan {
         id: ReplicationId,
@@ -232,6 +236,11 @@ impl DrChange {
     pub(crate) fn min_version(&self) -> u32 {
         match self {
             Self::AddVms { .. } | Self::Joined { .. } | Self::Withdraw { .. } => version::BY_ID,
+            Self::Failover { quarantines, vms, .. }
+                if !quarantines.is_empty() || !vms.is_empty() =>
+            {
+                version::BY_ID
+            }
             _ => version::DR,
         }
     }

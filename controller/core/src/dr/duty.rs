@@ -70,7 +70,12 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
                 |vm: &Vm| replication.to_resume.contains(&vm.id) && is_stopping(state, vm);
             if kept().any(is_owed) { Duty::Wait } else { Duty::RemoveFiles }
         }
-        Role::Removing { .. } if kept().all(|vm| state.outlives_replica(vm)) => Duty::RemoveFiles,
+        Role::Removing { .. }
+            if kept()
+                .all(|vm| state.outlives_replica(vm) && free_dependent(state, vm).is_none()) =>
+        {
+            Duty::RemoveFiles
+        }
         Role::Removing { .. } => commit_first(kept().map(|vm| delete(state, vm))),
     }
 }
@@ -141,8 +146,9 @@ fn delete(state: &State, vm: &Vm) -> Option<Change> {
     if !vm.is_at_rest() {
         return bring_to_rest(state, vm);
     }
+    // The VM that runs is at the other site, so nothing may wait for this copy.
     if state.outlives_replica(vm) {
-        return None;
+        return free_dependent(state, vm);
     }
     prepare_deletion(state, vm).or_else(|| {
         let because = "it was a replica, and its replication was disabled".into();
@@ -150,13 +156,19 @@ fn delete(state: &State, vm: &Vm) -> Option<Change> {
     })
 }
 
+/// The next command that removes a start dependency on a VM.
+fn free_dependent(state: &State, vm: &Vm) -> Option<Change> {
+    let other = state.index.dependents(vm.id).find_map(|id| state.vms.get(&id))?;
+    let mut start_after = other.rules.start_after.clone();
+    start_after.retain(|id| *id != vm.id && state.vms.contains_key(id));
+    let patch = VmPatch { start_after: Some(start_after), ..VmPatch::default() };
+    Some(Change::SetVm { vm: other.id, patch })
+}
+
 /// The next command that removes a start dependency or a checkpoint which prevents the deletion of a VM.
 pub fn prepare_deletion(state: &State, vm: &Vm) -> Option<Change> {
-    if let Some(other) = state.index.dependents(vm.id).find_map(|id| state.vms.get(&id)) {
-        let mut start_after = other.rules.start_after.clone();
-        start_after.retain(|id| *id != vm.id && state.vms.contains_key(id));
-        let patch = VmPatch { start_after: Some(start_after), ..VmPatch::default() };
-        return Some(Change::SetVm { vm: other.id, patch });
+    if let Some(change) = free_dependent(state, vm) {
+        return Some(change);
     }
     // Checkpoints do not prevent the deletion of a VM whose revert to them is unfinished.
     let is_needed = |it: &&Checkpoint| it.is_coming_back && vm.place != Place::Stopped;

@@ -7,6 +7,7 @@ use bellwether_types::{ClusterId, VmId};
 
 use super::Encoded;
 use crate::catalog::VOLUME_BYTES_MAX;
+use crate::profile::Quarantine;
 
 /// A UUID, the same at both sites.
 pub type ReplicationId = String;
@@ -174,6 +175,8 @@ pub enum Role {
         point: Option<Encoded>,
         start: bool,
         installed: BTreeSet<VmId>,
+        /// The quarantines that began after the point, whose disks may hold their cause.
+        quarantines: BTreeMap<VmId, Quarantine>,
     },
     /// An owner that waits for the other site to drop the replica.
     Disabling,

@@ -194,7 +194,15 @@ fn accept(generation: u64, attempt: u64) -> DrChange {
 }
 
 fn failover(generation: u64) -> DrChange {
-    DrChange::Failover { id: id(), generation, number: 0, start: true, by: "admin".into() }
+    DrChange::Failover {
+        id: id(),
+        generation,
+        number: 0,
+        start: true,
+        by: "admin".into(),
+        quarantines: BTreeMap::new(),
+        vms: <_>::default(),
+    }
 }
 
 /// A VM as it arrives at the site where its disk has this path; with its memory if it is sealed.

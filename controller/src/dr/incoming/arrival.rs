@@ -100,11 +100,14 @@ fn check_changes_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     if theirs.record.pending.is_none() || !vm.changes.is_empty() {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
-        "the recovery site cannot keep the pending changes of VM {}; upgrade all its controllers, or switch over \
-         with --cold, which applies them",
-        theirs.spec.name
-    )))
+    Err(cannot_keep_changes(&theirs.spec.name))
+}
+
+pub fn cannot_keep_changes(vm: &str) -> Status {
+    Status::failed_precondition(format!(
+        "the recovery site cannot keep the pending changes of VM {vm}; upgrade all its controllers, or switch over \
+         with --cold, which applies them"
+    ))
 }
 
 /// A guest that keeps its memory also keeps the addresses that it has configured.

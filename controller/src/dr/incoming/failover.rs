@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use bellwether_core::State;
 use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
-use super::quarantine::LaterQuarantines;
+use super::quarantine::{self, Quarantines};
 use crate::controller::Controller;
 use crate::dr::{Progress, change, find, link, report};
 
@@ -32,17 +33,18 @@ pub async fn failover(
     // Its point could not be restored, so another one may be chosen.
     let is_stuck = matches!(replication.role, Role::Arriving { point: None, .. })
         && controller.dr.problems.of(id).is_some();
-    let mut later = LaterQuarantines::default();
+    let mut quarantines = Quarantines::new();
     let number = match &replication.role {
         role if *role == Role::Replica || is_stuck => {
             report(progress, "reading the recovery point", 0, 0);
-            let chosen = point(controller, replication, &choice).await?;
-            preview(&controller.state(), replication, &chosen, &mut told)?;
+            let mut chosen = point(controller, replication, &choice).await?;
             // The newest point may be unreadable, which must not prevent a failover to an older one.
             if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
-                later = LaterQuarantines::between(&chosen, &newest);
-                told.notes.append(&mut later.notes);
+                quarantines = quarantine::later(&chosen, &newest);
             }
+            told.notes.extend(quarantine_notes(replication, &quarantines));
+            quarantine::add(&mut chosen, &quarantines);
+            preview(&controller.state(), replication, &chosen, &mut told)?;
             // Without a choice, a point that is committed meanwhile is even better.
             Some(chosen.summary.filter(|_| is_chosen).map_or(0, |summary| summary.number))
         }
@@ -69,16 +71,17 @@ pub async fn failover(
     if !request.dry_run {
         let mut generation = replication.generation;
         if let Some(number) = number {
-            let (id, start, by) =
-                (id.clone(), !request.no_start && later.is_empty(), by.to_owned());
-            change(controller, DrChange::Failover { id, generation, number, start, by }).await?;
+            let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
+            let can_grow = is_chosen && controller.state().version >= BY_ID;
+            let vms = replication.vms.keys().copied().filter(|_| can_grow).collect();
+            change(
+                controller,
+                DrChange::Failover { id, generation, number, start, by, quarantines, vms },
+            )
+            .await?;
             generation = if is_stuck { generation } else { replication.next_generation() };
         }
         if number.is_some() || matches!(replication.role, Role::Arriving { .. }) {
-            follow(controller, id, generation, progress).await?;
-        }
-        if !later.is_empty() {
-            later.apply(controller, !request.no_start, by).await?;
             follow(controller, id, generation, progress).await?;
         }
         let rto_ms = controller.clock.now_ms().saturating_sub(begun_ms);
@@ -89,6 +92,11 @@ pub async fn failover(
     }
     told.ended_ms = controller.clock.now_ms();
     Ok(told)
+}
+
+fn quarantine_notes(replication: &Replication, later: &Quarantines) -> Vec<String> {
+    let names = later.keys().filter_map(|id| Some(&replication.vms.get(id)?.name));
+    names.map(|name| format!("VM {name}: it stays quarantined, as at its newest point")).collect()
 }
 
 /// One entry for each VM, in the order of their IDs.

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::described::{self, Described};
 use super::files::{self, Layout};
 use super::local::{LocalVm, arrival_plan, local_vm};
-use super::{points, reported, run};
+use super::{points, quarantine, reported, run};
 use crate::backup::mover::Job;
 use crate::controller::Controller;
 use crate::dr::change;
@@ -66,10 +66,11 @@ pub(super) fn build(
     replication: &Replication,
     id: VmId,
 ) -> Result<(Install, Vec<ReplicaFile>), Status> {
-    let Role::Arriving { point: Some(point), start, .. } = &replication.role else {
+    let Role::Arriving { point: Some(point), start, quarantines, .. } = &replication.role else {
         return Err(Status::aborted("no VMs are arriving"));
     };
-    let point = points::decode(point)?;
+    let mut point = points::decode(point)?;
+    quarantine::add(&mut point, quarantines);
     let sent = points::vm_of(replication, &point, id)?;
     reported::check(state, replication, sent)?;
     let paths = points::paths(sent);

@@ -51,6 +51,15 @@ pub fn local_vm(
     Ok(LocalVm { spec, changes, rules, arbiter, profile, notes })
 }
 
+/// Checks a VM that would arrive. It drops its dependencies on the VMs of its group that do not exist here yet.
+pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
+    vm.rules.start_after.retain(|other| state.vms.contains_key(other));
+    match state.vms.contains_key(&vm.id) {
+        true => state.check_addresses(vm).map_err(refusal),
+        false => state.check_replica_vm(vm).map_err(refusal),
+    }
+}
+
 /// What decides how VMs from one site arrive.
 pub struct Arrival<'a> {
     pub state: &'a State,
@@ -72,12 +81,7 @@ impl<'a> Arrival<'a> {
     /// The VM without its files, if this site could create it.
     pub fn draft(&self, sent: &v1::ReplicaVm) -> Result<(Vm, Vec<String>), Status> {
         let (mut vm, notes) = self.vm(sent, &Described::of(sent)?.placeholders())?;
-        // It may wait for a VM of its group that does not exist here yet.
-        vm.rules.start_after.retain(|other| self.state.vms.contains_key(other));
-        match self.state.vms.contains_key(&vm.id) {
-            true => self.state.check_addresses(&vm).map_err(refusal)?,
-            false => self.state.check_replica_vm(&vm).map_err(refusal)?,
-        }
+        check_creatable(self.state, &mut vm)?;
         Ok((vm, notes))
     }
 
@@ -140,7 +144,8 @@ impl<'a> Arrival<'a> {
         let stays = |other: &&VmId| !self.is_in_group_of(kept.id, **other);
         vm.rules.start_after.extend(kept.rules.start_after.iter().filter(stays));
         if !record.is_complete {
-            vm.profile.quarantine.clone_from(&kept.profile.quarantine);
+            vm.profile.quarantine =
+                vm.profile.quarantine.take().or_else(|| kept.profile.quarantine.clone());
             vm.changes = kept.changes.iter().filter(|it| it.is_portable()).cloned().collect();
         }
         let is_released = kept.profile.quarantine.is_some() && vm.profile.quarantine.is_none();

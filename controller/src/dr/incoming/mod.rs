@@ -20,15 +20,17 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use arrival::{await_arrival, check_arrival, switchover_here, take_ownership};
+pub use arrival::{
+    await_arrival, cannot_keep_changes, check_arrival, switchover_here, take_ownership,
+};
 use bellwether_core::dr::Replication;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 pub use failover::failover;
 pub use files::first_paths;
 pub use install::{install, promote};
-pub use local::local_vm;
-pub use points::{delete_point, point, points};
+pub use local::{check_creatable, local_vm};
+pub use points::{delete_point, not_in_point, point, points};
 pub use reception::{Incoming, status};
 pub use rehearsal::{rehearse, untested};
 pub use replica::{create, demote, extend, remove_files, seed};

@@ -75,12 +75,12 @@ pub(super) fn vm_of<'a>(
     point: &'a v1::ReplicaPoint,
     id: VmId,
 ) -> Result<&'a v1::ReplicaVm, Status> {
-    point.vms.iter().find(|vm| vm.vm_id == id.to_string()).ok_or_else(|| {
-        let name = replication.vms.get(&id).map_or("", |vm| vm.name.as_str());
-        Status::failed_precondition(format!(
-            "the recovery point lacks VM {name}; choose a newer one"
-        ))
-    })
+    let name = replication.vms.get(&id).map_or("", |vm| vm.name.as_str());
+    point.vms.iter().find(|vm| vm.vm_id == id.to_string()).ok_or_else(|| not_in_point(name))
+}
+
+pub fn not_in_point(vm: &str) -> Status {
+    Status::failed_precondition(format!("the recovery point lacks VM {vm}; choose a newer one"))
 }
 
 /// Where this site has the files of a VM, by their names.

@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::catalog::{Storage, Volume, VolumeKind, VolumeState};
-use bellwether_core::dr::{ReplicaVm, Replication, Role};
+use bellwether_core::dr::{Install, ReplicaVm, Replication, Role};
 use bellwether_core::network::{Network, Overlay};
 use bellwether_core::profile::{Attachment, Quarantine};
 use bellwether_core::readiness::{ProbeResult, Status as Readiness};
@@ -20,7 +20,7 @@ use super::files::{Layout, Origins, first_paths, origins, take_first_origins};
 use super::local::LocalVm;
 use super::receive::Memory;
 use super::rehearsal::{Rehearsal, Round};
-use super::{arrival, install, local_vm, points, rehearsal, replica, stream};
+use super::{arrival, install, local_vm, points, quarantine, rehearsal, replica, stream};
 use crate::backup::record;
 use crate::dr::plans::fixtures::{PEER, peer};
 
@@ -340,7 +340,7 @@ fn the_files_of_the_point_become_volumes_and_removed_ones_are_spare() {
     let mut vm = v1::ReplicaVm { epoch: 4, ..sent(&theirs) };
     Layout { state: &state, id: ID, peer: PEER }.direct(WEB, &mut vm, &placed);
     let point = Some(points::encode(v1::ReplicaPoint { vms: vec![vm], ..Default::default() }));
-    let role = Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new() };
+    let role = arriving_with(point, BTreeMap::new());
     let arriving = Replication { role, vms: [(WEB, placed)].into(), ..replication() };
     let (new, spare) = install::build(&state, &arriving, WEB).unwrap();
     let kinds = Vec::from_iter(new.volumes.values().map(|volume| volume.kind));
@@ -348,6 +348,29 @@ fn the_files_of_the_point_become_volumes_and_removed_ones_are_spare() {
     assert_eq!(new.spec.disks, [DiskSpec::raw(plain_path("disk-0"))]);
     assert_eq!((new.start, new.epoch.0), (true, 4));
     assert_eq!(Vec::from_iter(spare.into_iter().map(|file| file.path)), [plain_path("disk-1")]);
+}
+
+fn arriving_with(point: Option<Vec<u8>>, quarantines: quarantine::Quarantines) -> Role {
+    Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new(), quarantines }
+}
+
+#[test]
+fn any_leader_installs_a_vm_with_the_quarantine_of_a_later_point() {
+    let (state, mut theirs) = (here("10.1.0.0/24"), web("/there"));
+    let placed = place(&state, &theirs, &ReplicaVm::default(), &Origins::new());
+    let point = |theirs: &Vm| {
+        let mut vm = sent(theirs);
+        Layout { state: &state, id: ID, peer: PEER }.direct(WEB, &mut vm, &placed);
+        v1::ReplicaPoint { vms: vec![vm], ..Default::default() }
+    };
+    let chosen = point(&theirs);
+    theirs.profile.quarantine = Some(Quarantine { allow: vec!["10.0.5.0/24".parse().unwrap()] });
+    let later = quarantine::later(&chosen, &point(&theirs));
+    let role = arriving_with(Some(points::encode(chosen)), later);
+    let arriving = Replication { role, vms: [(WEB, placed)].into(), ..replication() };
+    let Install { profile, start, .. } = install::build(&state, &arriving, WEB).unwrap().0;
+    assert_eq!((profile.quarantine, start), (theirs.profile.quarantine, true));
+    assert_eq!(profile.firewalls, theirs.profile.firewalls);
 }
 
 #[test]
@@ -359,7 +382,7 @@ fn an_arriving_disk_keeps_its_name_if_that_is_free() {
     let placed = place(&state, &theirs, &ReplicaVm::default(), &Origins::new());
     Layout { state: &state, id: ID, peer: PEER }.direct(WEB, &mut vm, &placed);
     let point = Some(points::encode(v1::ReplicaPoint { vms: vec![vm], ..Default::default() }));
-    let role = Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new() };
+    let role = arriving_with(point, BTreeMap::new());
     let arriving = Replication { role, vms: [(WEB, placed)].into(), ..replication() };
     let name = |state: &State| {
         install::build(state, &arriving, WEB).unwrap().0.volumes[&plain_path("disk-0")].name.clone()
@@ -395,7 +418,7 @@ fn a_mover_cannot_give_an_arriving_vm_other_files() {
         let file = v1::StateFile { path: memory.into(), hash: vec![0; 32], epoch: 4, bytes: 1 };
         vm.memory = (!memory.is_empty()).then_some(file);
         let point = Some(points::encode(v1::ReplicaPoint { vms: vec![vm], ..Default::default() }));
-        let role = Role::Arriving { number: 0, point, start: true, installed: BTreeSet::new() };
+        let role = arriving_with(point, BTreeMap::new());
         let arriving = Replication { role, vms: [(WEB, placed.clone())].into(), ..replication() };
         let built = install::build(&state, &arriving, WEB);
         built.inspect_err(|it| assert!(it.message().contains("not one of its"), "{it}")).is_ok()

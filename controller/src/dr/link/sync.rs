@@ -92,6 +92,13 @@ pub async fn probe(controller: &Arc<Controller>, site: ClusterId) {
     }
 }
 
+/// Whether a site with a replica runs release 0.2, which does not test replicas.
+pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Result<bool, Status> {
+    let request = site_view(&controller.state(), site);
+    let reply = answer(controller, site, client(controller, site).await?.sync(request)).await?;
+    Ok(reply.replications.iter().any(|view| view.failover.is_none()))
+}
+
 /// Returns the round trip in microseconds.
 async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Status> {
     let mut client = client(controller, site).await?;

@@ -1,5 +1,6 @@
 //! Adds VMs to a consistency group. The steps at both sites are drawn in `bellwether_core`'s `apply/dr/groups.rs`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +40,9 @@ pub async fn add_vms(
         )));
     }
     let (vms, flow) = (records(subjects), controller.dr.outgoing.flow(group));
-    let added: Vec<VmId> = vms.keys().copied().collect();
+    let added: BTreeSet<VmId> = vms.keys().copied().collect();
+    // A VM that cannot be read would stop the whole group's points.
+    describe_files(controller, group, &added).await?;
     let mut answers = flow.extension.subscribe();
     change(controller, DrChange::AddVms { id: id.clone(), generation: *generation, vms }).await?;
     let is_answered = timeout(ANSWER_WAIT_MAX, answers.changed()).await.is_ok();

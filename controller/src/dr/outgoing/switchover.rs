@@ -15,6 +15,7 @@ use super::status::{problem, stranded};
 use super::switch::{Shared, Stage, Switch};
 use super::{CALL_TIMEOUT, Flow, generation, lock, switching};
 use crate::controller::Controller;
+use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::{Progress, change, find, link, report, until, warn};
 use crate::lead::orders::{is_unknown, within};
 
@@ -181,10 +182,18 @@ async fn check_arrival(
     mut vms: Vec<v1::ReplicaVm>,
     cold: bool,
 ) -> Result<(), Status> {
+    let mut with_changes = None;
     for described in vms.iter_mut().filter(|_| !cold) {
         if let Some(vm) = controller.state().find_vm(&described.vm_id) {
             describe_memory(vm, described);
+            with_changes = with_changes.or((!vm.changes.is_empty()).then(|| vm.spec.name.clone()));
         }
+    }
+    // Later releases check this themselves.
+    if let Some(name) = with_changes
+        && link::is_release_0_2(controller, replication.peer).await?
+    {
+        return Err(cannot_keep_changes(&name));
     }
     let request = v1::CheckArrivalRequest { of: Some(generation(replication)), vms, cold };
     let mut client = link::client(controller, replication.peer).await?;

@@ -17,7 +17,6 @@ use tonic::Status;
 
 use super::run::{MOVERS_MAX, Mode, Recovered, Run, about};
 use super::{Subject, cleanup, reports};
-use crate::api::refusal;
 use crate::dr::{self, Progress, incoming, link};
 
 /// How long a run waits for an arrival that an earlier one began.
@@ -145,11 +144,11 @@ impl Run<'_> {
     fn check_point(
         &mut self,
         point: &v1::RecoveryPoint,
-        vms: Vec<Recovered>,
+        mut vms: Vec<Recovered>,
     ) -> Result<(), Status> {
         let state = self.controller.state();
-        for new in vms.iter().filter(|it| !state.vms.contains_key(&it.vm.id)) {
-            state.check_replica_vm(&new.vm).map_err(refusal)?;
+        for new in vms.iter_mut().filter(|it| !state.vms.contains_key(&it.vm.id)) {
+            incoming::check_creatable(&state, &mut new.vm)?;
         }
         for recovered in vms {
             if self.mode == Mode::Failover {

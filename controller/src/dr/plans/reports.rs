@@ -121,7 +121,13 @@ mod tests {
         }
         let (installed, plan) =
             (Default::default(), v1::RecoveryPlan { name: "all".into(), ..Default::default() });
-        let arriving = Role::Arriving { number: 0, point: None, start: false, installed };
+        let arriving = Role::Arriving {
+            number: 0,
+            point: None,
+            start: false,
+            installed,
+            quarantines: <_>::default(),
+        };
         for (number, name, role) in [(1, "db", arriving), (2, "web", Role::Replica)] {
             add_replica(&mut state, name, &[(number, name)]);
             let replication = state.dr.replications.get_mut(name).unwrap();

@@ -293,7 +293,9 @@ impl<'a> Run<'a> {
                 let id = self.copies.get(&member.id).copied();
                 let id = match self.mode {
                     Mode::Switchover | Mode::Failover => member.id,
-                    Mode::Test | Mode::Drill => id.ok_or_else(|| not_in_point(&member.name))?,
+                    Mode::Test | Mode::Drill => {
+                        id.ok_or_else(|| incoming::not_in_point(&member.name))?
+                    }
                 };
                 started.push((index, id));
                 starts.push(self.start(id, &self.resolved.tiers[tier].gate));
@@ -330,10 +332,6 @@ impl<'a> Run<'a> {
 
 fn is_wanted(controller: &Controller, id: VmId) -> bool {
     controller.state().vms.get(&id).is_none_or(|vm| vm.desired == Desired::Running)
-}
-
-fn not_in_point(vm: &str) -> Status {
-    Status::failed_precondition(format!("the recovery point lacks VM {vm}; choose another point"))
 }
 
 #[cfg(test)]

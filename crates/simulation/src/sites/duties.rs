@@ -146,6 +146,16 @@ impl Lead {
         let has_point = self.site().files.get().point.is_some();
         (own.role != Role::Replica || has_point).then_some(())?;
         let (id, generation, by) = (own.id.clone(), own.generation, by.to_owned());
-        self.commit(DrChange::Failover { id, generation, number: 0, start: true, by }).await
+        let (quarantines, vms) = <_>::default();
+        self.commit(DrChange::Failover {
+            id,
+            generation,
+            number: 0,
+            start: true,
+            by,
+            quarantines,
+            vms,
+        })
+        .await
     }
 }

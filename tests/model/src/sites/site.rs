@@ -305,7 +305,15 @@ impl Site {
                 };
                 DrChange::Learn { id, view, is_fresh }
             }
-            Input::Failover => DrChange::Failover { id, generation, number: 0, start: true, by },
+            Input::Failover => DrChange::Failover {
+                id,
+                generation,
+                number: 0,
+                start: true,
+                by,
+                quarantines: <_>::default(),
+                vms: <_>::default(),
+            },
             Input::Doubt => DrChange::Doubt,
             Input::Confirm => DrChange::Confirm { id, by },
             Input::Disable => DrChange::Disable { id },

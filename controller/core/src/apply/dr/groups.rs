@@ -97,6 +97,18 @@ impl Update<'_> {
         warn(text)
     }
 
+    /// Refuses a failover to a point with these `vms` if it lacks a member, which could then never be installed.
+    pub(super) fn check_members(&self, vms: &BTreeSet<VmId>) -> Result<(), Rejection> {
+        let lacking = BTreeSet::from_iter(self.replication.joined().filter(|vm| !vms.contains(vm)));
+        match vms.is_empty() || lacking.is_empty() {
+            true => Ok(()),
+            false => Err(Rejection::conflict(format!(
+                "the recovery point lacks {}; choose a newer one",
+                self.list(&lacking)
+            ))),
+        }
+    }
+
     /// Names members for a message.
     pub(super) fn list(&self, vms: &BTreeSet<VmId>) -> String {
         let members = vms.iter().filter_map(|id| self.replication.vms.get(id));

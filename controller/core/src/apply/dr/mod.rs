@@ -122,8 +122,11 @@ impl State {
             To::Doubt => self.doubt(at),
             To::Confirm { id, by } => self.update(at, &id, |it| it.confirm(&by)),
             To::Learn { id, view, is_fresh } => self.update(at, &id, |it| it.learn(view, is_fresh)),
-            To::Failover { id, generation, number, start, by } => {
-                self.update(at, &id, |it| it.fail_over(generation, number, start, &by))
+            To::Failover { id, generation, number, start, by, quarantines, vms } => {
+                self.update(at, &id, |it| {
+                    it.check_members(&vms)?;
+                    it.fail_over(generation, number, start, &by, quarantines)
+                })
             }
             To::Left { id, generation, vms } => self.update(at, &id, |it| it.left(generation, vms)),
 

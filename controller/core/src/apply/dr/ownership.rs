@@ -9,6 +9,7 @@ use super::{Update, Updated, info, warn};
 use crate::apply::{About, Applied};
 use crate::command::Outcome;
 use crate::dr::{PeerView, ReplicaVm, Replication, Role};
+use crate::profile::Quarantine;
 use crate::state::{Level, State, Vm};
 
 impl Replication {
@@ -132,6 +133,7 @@ impl Update<'_> {
         number: u64,
         start: bool,
         by: &str,
+        quarantines: BTreeMap<VmId, Quarantine>,
     ) -> Updated {
         let it = &self.replication;
         if it.owns() && it.by_attempt == 0 && it.generation == it.own_generation_after(generation) {
@@ -139,15 +141,21 @@ impl Update<'_> {
         }
         self.check_generation(generation)?;
         // The point that was chosen first could not be restored.
-        if let Role::Arriving { number: chosen, point: None, .. } = &mut self.replication.role {
+        if let Role::Arriving { number: chosen, point: None, quarantines: known, .. } =
+            &mut self.replication.role
+        {
             *chosen = number;
+            known.extend(quarantines);
             return Ok(None);
         }
         let it = &self.replication;
         let (role, to_resume) = match &it.role {
             Role::Replica => {
                 let installed = BTreeSet::new();
-                (Role::Arriving { number, point: None, start, installed }, BTreeSet::new())
+                (
+                    Role::Arriving { number, point: None, start, installed, quarantines },
+                    BTreeSet::new(),
+                )
             }
             Role::Surrendered { ran } if start => (Role::Owner, ran.clone()),
             Role::Surrendered { .. } => (Role::Owner, BTreeSet::new()),

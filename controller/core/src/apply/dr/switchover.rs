@@ -131,7 +131,13 @@ impl Update<'_> {
                 let (generation, installed) = (it.next_generation(), BTreeSet::new());
                 it.enter(
                     generation,
-                    Role::Arriving { number: 0, point: Some(point), start: true, installed },
+                    Role::Arriving {
+                        number: 0,
+                        point: Some(point),
+                        start: true,
+                        installed,
+                        quarantines: <_>::default(),
+                    },
                 );
                 it.by_attempt = attempt;
                 info(format!(

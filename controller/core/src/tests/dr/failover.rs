@@ -117,6 +117,8 @@ fn an_owner_that_is_disabling_still_gives_way() {
 fn a_failover_without_a_start_leaves_the_vm_stopped() {
     let (a, mut b, vm) = two_sites();
     b.once(DrChange::Failover {
+        quarantines: BTreeMap::new(),
+        vms: <_>::default(),
         id: id(),
         generation: 1,
         number: 7,
@@ -140,6 +142,8 @@ fn a_failover_without_a_start_leaves_the_vm_stopped() {
 fn another_point_can_be_chosen_until_one_is_promoted() {
     let (_, mut b, _) = two_sites();
     let choose = |generation, number| DrChange::Failover {
+        quarantines: BTreeMap::new(),
+        vms: <_>::default(),
         id: id(),
         generation,
         number,
@@ -201,4 +205,15 @@ fn a_replica_does_not_fail_over_by_itself_while_its_site_suspends_failover() {
     assert!(!is_suspended(&b, b.now));
     crate::tests::ha::suspend(&mut b, None, 60_000);
     assert!(is_suspended(&b, b.now) && !is_suspended(&b, b.now + 60_000));
+}
+
+#[test]
+fn a_point_that_lacks_a_member_is_refused() {
+    let (_, mut b, vm) = upgraded_sites();
+    let choose = |vm: VmId| {
+        let (by, quarantines, vms) = ("admin".into(), BTreeMap::new(), [vm].into());
+        DrChange::Failover { id: id(), generation: 1, number: 7, start: true, by, quarantines, vms }
+    };
+    assert_refused(b.dr(choose(VmId::from_uuid(Uuid::max()))), "lacks VM web");
+    b.once(choose(vm));
 }

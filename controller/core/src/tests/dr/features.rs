@@ -87,9 +87,16 @@ fn a_checkpoint_stays_if_the_other_site_has_replaced_its_disk() {
 fn the_only_copy_of_a_checkpoint_outlives_the_replication() {
     let (mut a, mut b, vm) = upgraded_sites();
     take_checkpoint(&mut a, vm);
+    let app = a.create("app");
+    let patch = VmPatch { start_after: Some([vm].into()), ..VmPatch::default() };
+    a.apply(Change::SetVm { vm: app, patch });
     switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
     a.once(DrChange::Remove { id: id(), generation: 2 });
     assert_eq!(a.do_duties(), Duty::RemoveFiles);
+    assert!(
+        a.state.vms[&app].rules.start_after.is_empty(),
+        "it would wait for a copy that stays stopped"
+    );
     a.once(DrChange::Removed { id: id() });
     a.settle(3);
     assert_eq!(Vec::from_iter(a.state.vms[&vm].checkpoint_names()), ["before"]);
@@ -112,7 +119,9 @@ fn checkpoints_and_the_replication_follow_a_moved_disk() {
     assert_refused(move_disk(&mut a, DISK_AT_A), "site b owns web");
     assert_eq!(move_disk(&mut b, DISK_AT_B), Outcome::Done);
     let moved = &b.state.vms[&vm];
-    assert_eq!(moved.checkpoints[0].taken.as_ref().unwrap().spec.disks, moved.spec.disks);
+    let taken = moved.checkpoints[0].taken.as_ref().unwrap();
+    assert_eq!(taken.spec.disks, moved.spec.disks);
+    assert!(taken.needs.contains(bellwether_types::capability::MOVED_CHECKPOINT));
     assert_eq!(b.replication().vms[&vm].first_disks, moved.spec.disks);
     assert_eq!(state_of(&b, DISK_AT_B), VolumeState::Deleting);
 }
