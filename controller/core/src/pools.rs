@@ -187,17 +187,18 @@ impl State {
         if pool.is_empty() {
             return Ok(());
         }
-        let quota = self.pools.get(pool)?.quota.parts();
-        let each = quota.into_iter().zip(self.used_by_pool(pool).parts()).zip(growth.parts());
-        for (((what, limit, limit_text), (_, used, used_text)), (_, more, more_text)) in each {
-            if limit != 0 && more != 0 && used.saturating_add(more) > limit {
-                return Err(Rejection::conflict(format!(
-                    "the quota of pool {pool} for {what} is {limit_text}; the pool uses {used_text}, and this needs \
-                     {more_text} more. Free some, or have the quota raised with `bell pool set {pool}`"
-                )));
-            }
-        }
-        Ok(())
+        let (quota, used) = (self.pools.get(pool)?.quota, self.used_by_pool(pool));
+        let [quota, used, growth, excess] =
+            [quota, used, growth, used.plus(growth).minus(quota)].map(Amounts::parts);
+        let is_exceeded =
+            |index: &usize| [&quota, &growth, &excess].iter().all(|it| it[*index].1 != 0);
+        let Some(index) = (0..quota.len()).find(is_exceeded) else { return Ok(()) };
+        let [limit, used, more, excess] = [&quota, &used, &growth, &excess].map(|it| &it[index].2);
+        Err(Rejection::conflict(format!(
+            "the quota of pool {pool} for {} is {limit}; the pool uses {used}, and this needs {more} more. Free \
+             {excess}, or have the quota raised with `bell pool set {pool}`",
+            quota[index].0
+        )))
     }
 
     /// Checks the quota for a VM that is to be created, changed or moved to another pool.

@@ -227,6 +227,7 @@ async fn await_settled(
             let deleted = || Status::not_found("a VM of the backup was deleted");
             let vms = ids.iter().map(|id| state.vms.get(id).ok_or_else(deleted));
             let vms = vms.collect::<Result<Vec<_>, _>>()?;
+            ids.iter().try_for_each(|id| state.check_owned(*id, "back up")).map_err(refusal)?;
             vms.iter().try_for_each(|vm| check_whole(vm))?;
             match vms.iter().find_map(|vm| obstacle(&state, vm)) {
                 None => return Ok(vms.into_iter().cloned().collect()),

@@ -34,11 +34,21 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         if draft.rules.affinity.is_some_and(|wanted| wanted.groups != rules.affinity) {
             session.output.warning("the leader is too old for affinity groups; the VM has none");
         }
+        warn_of_quarantine(session, &reply);
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
     let id = provision(session, &cluster, draft).await?;
     conclude(session, &cluster, (&name, &id), args.start, &settings).await
+}
+
+/// A new VM gets the quarantine of its disks, or of the VM that it is cloned from.
+fn warn_of_quarantine(session: &Session<'_>, reply: &v1::VmReply) {
+    if let Some(name) = reply.vm.as_ref().filter(|vm| vm.quarantined).map(super::name_of) {
+        session.output.warning(&format!(
+            "VM {name} is quarantined, because its disks are; `bell vm quarantine {name} --release` ends that."
+        ));
+    }
 }
 
 /// Creates a stopped VM with its managed disks, and returns its ID.
@@ -122,6 +132,7 @@ async fn conclude(
             true => Verb::Start(None).send(cluster, name, id).await?,
             false => v1::VmReply { vm: Some(get(cluster, id).await?), task: 0 },
         };
+        warn_of_quarantine(session, &reply);
         let text = |vm: &v1::Vm, task: Option<&v1::Task>| {
             let next = next_steps(vm, settings, &cluster_options(session.global));
             next.iter().fold(summary(vm, task), |text, line| format!("{text}\n  {}", escape(line)))
