@@ -76,6 +76,17 @@ async fn disk_names(site: &Site) -> Result<()> {
     site.refused("disk rename a-root-replaced a-root", "already exists").await?;
     ensure!(site.bell("disk rename a-root boot").await?["used_by"] == json!(["a"]));
 
+    // A deletion that has chosen its disk hits no other one that takes the name.
+    let chosen = site.bell("disk create scratch --size 1M").await?["path"].take();
+    site.bell("disk rename scratch chosen").await?;
+    site.bell("disk create scratch --size 1M").await?;
+    let rest =
+        Rest::new(&site.cluster, 1)?.with_token(&site.cluster.token("admin", "admin").await?);
+    let url = format!("/api/v1/volumes/disk/scratch?path={}", chosen.as_str().context("no path")?);
+    ensure!(rest.send("DELETE", &url, None).await?.status == 200);
+    ensure!(rest.send("DELETE", &url, None).await?.status == 404);
+    site.bell("disk delete scratch --yes").await?;
+
     site.bell("vm delete a --yes").await?;
     apply(site, "a", "a-root").await?;
     ensure!(site.status("a").await?["policies"] == json!(["a-root"]));

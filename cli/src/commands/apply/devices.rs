@@ -249,14 +249,14 @@ impl Devices {
         Ok(())
     }
 
-    /// Creates and grows managed disks, and adds the rest to the request. `created` gets the names of the new disks.
+    /// Creates and grows managed disks, and adds the rest to the request. `created` gets the new disks.
     pub async fn prepare(
         self,
         session: &Session<'_>,
         cluster: &Cluster,
         vm: &str,
         hardware: &mut v1::HardwareChanges,
-        created: &mut Vec<String>,
+        created: &mut Vec<v1::Volume>,
     ) -> Result<(), Failure> {
         for request in self.grow_disks {
             let call = async |mut client: Storages| client.resize_volume(request.clone()).await;
@@ -268,8 +268,8 @@ impl Devices {
                 continue;
             };
             let volume = vm::create_disk_for(session, cluster, vm, new).await?;
-            hardware.add_disks.push(arg.at(volume.path));
-            created.push(volume.name);
+            hardware.add_disks.push(arg.at(volume.path.clone()));
+            created.push(volume);
         }
         for arg in &self.add_nics {
             hardware.add_nics.push(resolve::nic(cluster, arg).await?);

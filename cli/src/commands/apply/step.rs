@@ -199,8 +199,8 @@ impl VmChange {
         .await;
         // With an unknown outcome, the VM may be about to get the disks.
         if changed.as_ref().is_err_and(|failure| failure.exit != Exit::Unknown) {
-            for disk in created {
-                if vm::resolve::delete_disk(cluster, &disk).await.is_err() {
+            for v1::Volume { name: disk, path, .. } in created {
+                if vm::resolve::delete_disk(cluster, &disk, &path).await.is_err() {
                     session.output.warning(&format!("The unused disk {disk} is left."));
                 }
             }

@@ -72,14 +72,19 @@ pub async fn delete(
     let question = format!("Delete {word} {name} and all its data?");
     let list = format!("`bell {word} list` shows the {word}s");
     session.confirm(args.yes, &format!("{word} delete {name}"), &question, &list)?;
-    let deleted = remove(&session.cluster()?, kind, &args.name).await;
+    let deleted = remove(&session.cluster()?, kind, &args.name, "").await;
     deleted.map_err(|it| if it.exit == Exit::NotFound { it.remedy(list) } else { it })?;
     let json = json!({ "deleted": args.name });
     session.output.result(&json, || format!("{word} {} deleted", escape(&args.name)))
 }
 
-pub async fn remove(cluster: &Cluster, kind: Kind, name: &str) -> Result<(), Failure> {
-    let request = v1::VolumeRequest { kind: kind.word().into(), name: name.to_owned() };
+/// With a `path`, it deletes that volume, even if another one has taken its name.
+pub async fn remove(cluster: &Cluster, kind: Kind, name: &str, path: &str) -> Result<(), Failure> {
+    let request = v1::VolumeRequest {
+        kind: kind.word().into(),
+        name: name.to_owned(),
+        path: path.to_owned(),
+    };
     let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
     cluster.change(&format!("delete {} {name}", kind.word()), &Subject::Cluster, call).await?;
     Ok(())

@@ -248,9 +248,9 @@ async fn find_network(
 /// Returns a line for each volume that stays. If the VM was created after all, the cluster refuses to delete them.
 async fn delete_volumes(session: &Session<'_>, volumes: &[(Kind, v1::Volume)]) -> Vec<String> {
     let mut left = Vec::new();
-    for (kind, v1::Volume { name, .. }) in volumes {
+    for (kind, v1::Volume { name, path, .. }) in volumes {
         // A new client, because `--timeout` may have run out for the other one.
-        let deleted = async { volume::remove(&session.cluster()?, *kind, name).await };
+        let deleted = async { volume::remove(&session.cluster()?, *kind, name, path).await };
         if let Err(failure) = deleted.await {
             left.push(format!("{} {name} is left: {}", kind.word(), failure.message));
         }

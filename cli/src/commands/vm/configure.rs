@@ -175,13 +175,13 @@ async fn add_new_disk(
     new: &v1::NewDisk,
 ) -> Result<(), Failure> {
     let v1::Volume { name, path, .. } = create_disk_for(session, cluster, &vm, new).await?;
-    let add_disks = vec![disk.at(path)];
+    let add_disks = vec![disk.at(path.clone())];
     match set_hardware(cluster, vm, v1::HardwareChanges { add_disks, ..Default::default() }).await {
         Ok(reply) => conclude(session, cluster, reply).await,
         // With an unknown outcome, the VM may be about to get the disk.
         Err(failure)
             if failure.exit != Exit::Unknown
-                && resolve::delete_disk(cluster, &name).await.is_ok() =>
+                && resolve::delete_disk(cluster, &name, &path).await.is_ok() =>
         {
             Err(failure.details([format!("the new disk {name} was deleted again")]))
         }

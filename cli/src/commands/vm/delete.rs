@@ -74,19 +74,14 @@ pub async fn delete(
     }
 }
 
-/// The names of the managed disks that these VMs use, and no other VM does.
-async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<String>, Failure> {
+/// The managed disks that these VMs use, and no other VM does.
+async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<v1::Volume>, Failure> {
     let is_selected = |user: &String| vms.iter().any(|vm| name_of(vm) == user);
     let is_unshared = |disk: &v1::Volume| {
         vms.iter().any(|vm| vm.managed_disks.contains_key(&disk.path))
             && disk.used_by.iter().all(is_selected)
     };
-    Ok(managed_disks(cluster)
-        .await?
-        .into_iter()
-        .filter(is_unshared)
-        .map(|disk| disk.name)
-        .collect())
+    Ok(managed_disks(cluster).await?.into_iter().filter(is_unshared).collect())
 }
 
 /// Asks if saved state, TPM state or disks would be lost, or if tags chose the VMs, which the operator has then not
@@ -95,7 +90,7 @@ fn confirm(
     session: &Session<'_>,
     args: &ConfirmedSelection,
     vms: &[v1::Vm],
-    doomed: &[String],
+    doomed: &[v1::Volume],
 ) -> Result<(), Failure> {
     let is_saved = vms.iter().any(|vm| vm.state_file.is_some());
     let has_tpm = |vm: &v1::Vm| vm.spec.iter().flat_map(|spec| &spec.hardware).any(|it| it.tpm);
@@ -123,7 +118,7 @@ fn confirm(
         command.push_str(" --delete-disks");
         question.push_str(&format!(
             " These disks and all their data will be deleted: {}.",
-            doomed.join(", ")
+            Vec::from_iter(doomed.iter().map(|disk| disk.name.as_str())).join(", ")
         ));
         "without --delete-disks, the disks are kept".clone_into(&mut instead);
     }
@@ -148,28 +143,28 @@ async fn delete_vm(cluster: &Cluster, name: &str, id: &str) -> Deletion {
     }
 }
 
-/// Deletes or keeps each managed disk of a deleted VM. `gone` collects the disks deleted for any VM.
+/// Deletes or keeps each managed disk of a deleted VM. `gone` collects the paths of those deleted for any VM.
 async fn settle_disks(
     cluster: &Cluster,
     vm: &v1::Vm,
-    doomed: &[String],
+    doomed: &[v1::Volume],
     gone: &mut Vec<String>,
     deletion: &mut Deletion,
 ) {
-    for disk in vm.managed_disks.values() {
-        if doomed.contains(disk) && !gone.contains(disk) {
-            match delete_disk(cluster, disk).await {
-                Ok(()) => gone.push(disk.clone()),
+    for (path, disk) in &vm.managed_disks {
+        if doomed.iter().any(|it| it.path == *path) && !gone.contains(path) {
+            match delete_disk(cluster, disk, path).await {
+                Ok(()) => gone.push(path.clone()),
                 // A disk that lacked blocks has gone with its VM.
                 Err(failure)
                     if failure.exit == Exit::NotFound && !vm.restoring_backup.is_empty() =>
                 {
-                    gone.push(disk.clone())
+                    gone.push(path.clone())
                 }
                 Err(failure) => _ = deletion.failure.get_or_insert(failure),
             }
         }
-        let list = if gone.contains(disk) {
+        let list = if gone.contains(path) {
             &mut deletion.deleted_disks
         } else {
             &mut deletion.kept_disks

@@ -5,7 +5,7 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::NicSpec;
 
 use super::get_to;
-use crate::client::{Cluster, Networks, Storages};
+use crate::client::{Cluster, Networks};
 use crate::commands::disk::volume;
 use crate::commands::{Session, node};
 use crate::exit::{Exit, Failure, Subject};
@@ -13,7 +13,6 @@ use crate::parse::{DiskArg, DiskSource, NicArg};
 use crate::spec_file::{Draft, owner_numbers};
 
 const DEFAULT_NETWORK: &str = "default";
-const DISK_KIND: &str = "disk";
 
 /// The request for a draft. Disks that are still to be created have an empty path.
 pub async fn create_request(
@@ -95,10 +94,8 @@ pub async fn managed_disks(cluster: &Cluster) -> Result<Vec<v1::Volume>, Failure
     volume::all(cluster, volume::Kind::Disk).await
 }
 
-pub async fn delete_disk(cluster: &Cluster, name: &str) -> Result<(), Failure> {
-    let request = v1::VolumeRequest { kind: DISK_KIND.into(), name: name.to_owned() };
-    let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
-    cluster.change(&format!("delete disk {name}"), &Subject::Cluster, call).await.map(|_| ())
+pub async fn delete_disk(cluster: &Cluster, name: &str, path: &str) -> Result<(), Failure> {
+    volume::remove(cluster, volume::Kind::Disk, name, path).await
 }
 
 pub async fn nic(cluster: &Cluster, arg: &NicArg) -> Result<v1::Nic, Failure> {

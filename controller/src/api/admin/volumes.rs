@@ -278,7 +278,19 @@ impl AdminApi {
         &self,
         request: v1::VolumeRequest,
     ) -> Result<v1::Done, Status> {
-        let path = self.volume_to_change(kind_of(&request.kind)?, &request.name)?;
+        let v1::VolumeRequest { kind, name, path: wanted } = request;
+        let present = {
+            let state = self.controller.state();
+            let volume = state.catalog.volumes.get(&wanted);
+            volume.filter(|it| self.scope.sees_volume(&state, it)).map(|it| it.name.clone())
+        };
+        let path = self.volume_to_change(kind_of(&kind)?, present.as_ref().unwrap_or(&name))?;
+        if !wanted.is_empty() && wanted != path {
+            return Err(Status::not_found(format!(
+                "the {kind} {} is gone, and another one has its name now",
+                excerpt(&name)
+            )));
+        }
         files::delete_volume(&self.controller, &path).await?;
         Ok(v1::Done {})
     }
