@@ -180,7 +180,13 @@ impl Record {
 
     /// The time between the last tick of one incarnation and the first of the next.
     pub fn gap_at_move(&self, mark: usize) -> Option<Gap> {
-        self.gaps(mark).into_iter().find(|gap| gap.from != gap.to)
+        let mut gaps = self.gaps(mark).into_iter().skip_while(|gap| gap.from == gap.to);
+        let mut gap = gaps.next()?;
+        // A guest that is paused between reading its clock and printing it shows the pause one tick later.
+        if let Some(next) = gaps.next().filter(|_| gap.inside < gap.outside / 2) {
+            (gap.inside, gap.outside) = (gap.inside + next.inside, gap.outside + next.outside);
+        }
+        Some(gap)
     }
 
     /// The last lines, for reports.
@@ -308,6 +314,20 @@ mod tests {
             record.enter(&Incarnation { node, vm_id: "vm".into(), home, socket });
         }
         record
+    }
+
+    #[test]
+    fn a_pause_between_reading_the_clock_and_printing_it_is_measured() {
+        let mut record = record(&[(1, 1), (2, 2)]);
+        let start = Instant::now();
+        for (who, text, at_ms) in
+            [(0, "tick 1 0 1", 0), (1, "tick 2 5000000 1", 100), (1, "tick 3 101000000 1", 101)]
+        {
+            record.hear(who, text);
+            record.lines.last_mut().unwrap().at = start + Duration::from_millis(at_ms);
+        }
+        let gap = record.gap_at_move(0).unwrap();
+        assert_eq!((gap.inside.as_millis(), gap.outside.as_millis()), (101, 101));
     }
 
     #[test]
