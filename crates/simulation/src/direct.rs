@@ -21,7 +21,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
     let mut add = |at_ms, event| events.push(Timed { at_ms, event });
     let patch = PolicyPatch { migrate_via: Some(Via::Network), ..PolicyPatch::default() };
     add(times.0 - 1_400, Event::Request(Request::SetPolicy { patch }));
-    for _ in 0..rng.within(2, 5) {
+    for _ in 0..rng.within(4, 8) {
         let Some(vm) = rng.pick(&cluster.vms).map(|vm| vm.name.clone()) else { return };
         let (to, node) = (rng.within(1, cluster.nodes), rng.within(1, cluster.nodes));
         let (at_ms, for_ms) = (rng.within(times.0, times.1 - 12_000), rng.within(500, 8_000));
@@ -30,7 +30,7 @@ pub fn plan(seed: u64, cluster: &Cluster, events: &mut Vec<Timed>, times: (u64, 
             0 => Fault::Power { node, for_ms },
             1 => Fault::KillAgent { node, for_ms },
             2 => Fault::KillLeader { for_ms },
-            3 => Fault::KillVmm { vm },
+            3 | 4 => Fault::KillVmm { vm },
             _ => Fault::Split { side: vec![node], for_ms },
         };
         add(at_ms + rng.below(MIGRATION_MS), Event::Fault(fault));
