@@ -15,13 +15,13 @@ tree=$work/tree
 export E2FSPROGS_FAKE_TIME=1700000000
 
 # The packages are unpacked; what their scripts do is left to the host (users, at its boot) or done
-# here (enabling units).
+# here (enabling units, but no templates).
 unpack_packages() {
     mkdir "$tree"
     for package in "$packages"/*.deb; do
         dpkg-deb -x "$package" "$tree"
     done
-    for unit in "$tree"/usr/lib/systemd/system/*.service; do
+    for unit in "$tree"/usr/lib/systemd/system/*[^@].service; do
         for target in $(sed -n 's/^WantedBy=//p' "$unit"); do
             local wants=$tree/etc/systemd/system/$target.wants
             mkdir -p "$wants"
