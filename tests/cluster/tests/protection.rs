@@ -111,3 +111,33 @@ async fn a_vm_is_ready_exactly_if_it_would_fail_over() -> Result<()> {
     .await?;
     cluster.finish()
 }
+
+#[tokio::test]
+async fn with_a_hundred_vms_a_change_shows_within_a_minute() -> Result<()> {
+    let cluster = Cluster::start(Options { memory_mib: 16_384, ..Options::patient(3) }).await?;
+    let kernel = |number: usize| cluster.root().join(format!("kernel-{number}"));
+    for number in 0..100 {
+        std::fs::copy(&cluster.binaries().guest, kernel(number))?;
+        let (name, kernel) = (format!("vm{number}"), kernel(number).display().to_string());
+        let idle = "tick_ms=1000 mem_mib=1 dirty_mib_s=0 verify_mib_s=0";
+        let boot =
+            ["--kernel", &kernel, "--cmdline", idle, "--memory", "32M", "--no-nic", "--start"];
+        cluster.bell().text(&[&["vm", "create", &name], &boot[..]].concat()).await?;
+    }
+    // Unlike `bell protection`, neither the overview nor the events start a test.
+    let rest = Rest::new(&cluster, 1)?.with_token(&cluster.token("viewer", "viewer").await?);
+    let shows = async |count: usize, event: &str| {
+        let ready = rest.get("/api/v1/overview").await?.json["vms_failover_ready"].take();
+        let events = cluster.bell().text(&["event", "list"]).await?;
+        Ok((ready == count && events.contains(event)).then_some(()))
+    };
+    wait_for("all VMs to be ready", SOON, async || shows(100, "").await).await?;
+    let hidden = cluster.root().join("hidden");
+    std::fs::rename(kernel(99), &hidden)?;
+    wait_for("the loss", SOON, async || shows(99, "VM vm99 is not ready to fail over").await)
+        .await?;
+    std::fs::rename(&hidden, kernel(99))?;
+    wait_for("the repair", SOON, async || shows(100, "VM vm99 is ready to fail over again").await)
+        .await?;
+    cluster.finish()
+}

@@ -39,6 +39,7 @@ const SLOW_TESTS: &str = "\
     | test(boot_loaders::grub_goes_on_behind_a_restore_and_starts_what_it_loads_from_its_disk) \
     | test(golden_scenarios_are_as_their_files_say) \
     | test(a_rotation_shuts_nobody_out_and_ends_after_the_faults) \
+    | test(protection::with_a_hundred_vms_a_change_shows_within_a_minute) \
     | test(readiness_predicts_failover_in_more_clusters) \
     | test(one_seed_is_one_run_bit_for_bit) \
     | test(/^under_any_faults_(the_version_rises|a_vm_with_a_tpm)/) \
