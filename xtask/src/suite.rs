@@ -17,8 +17,8 @@ use crate::{cluster, lab, setup, sim, web};
 /// Set up, build, and run all tests.
 ///
 /// Runs the tests of all crates and of the test guest, clusters of real processes on /dev/kvm, the web console in
-/// Chromium, and the simulator's scenarios, crashes and 2000 seeds. Installs missing packages first. Uses
-/// cargo-nextest if it is installed. A test that needs something which this machine lacks, such as loop devices, is
+/// Chromium, the simulator's scenarios, crashes and 2000 seeds, and two minutes of the soak test. Installs missing
+/// packages first. Uses cargo-nextest if it is installed. A test that needs something which this machine lacks, such as loop devices, is
 /// listed as SKIPPED.
 ///
 /// Without /dev/kvm, the lab's standard scenarios on emulated hosts take the place of the clusters.
@@ -78,8 +78,11 @@ pub fn standard() -> Result<()> {
         || runner::run_tests(Scope::Standard, has_kvm),
         || sim::seeds_and_scenarios(2_000),
     )?;
-    // The lab needs a second build of the programs, and would add ten minutes.
-    if !has_kvm {
+    if has_kvm {
+        let (seed, minutes) = (Some("3".into()), Some("2".into()));
+        cluster::soak(&cluster::Soak { seed, minutes, ..Default::default() })?;
+    } else {
+        // The lab needs a second build of the programs, and would add ten minutes.
         lab::standard_set()?;
     }
     let which = if has_kvm { "all tests" } else { "the tests that were run" };

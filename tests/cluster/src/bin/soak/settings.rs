@@ -14,6 +14,7 @@ pub const MEMORY_TARGET: &str = "/spec/memory_target_mib";
 pub const GUEST_VALUE: &str = "/values/role";
 pub const AFFINITY: &str = "/rules/affinity";
 pub const ANTI_AFFINITY: &str = "/rules/anti_affinity";
+pub const PRE_COPY: &str = "/rules/pre_copy";
 pub const CDROM: &str = "/cdrom_image";
 pub const QUARANTINED: &str = "/quarantined";
 pub const QUARANTINE_ALLOW: &str = "/quarantine_allow";
@@ -22,7 +23,7 @@ pub const PRODUCTION_ONLY: [&str; 7] = [
     "/spec/priority",
     "/tags/tier",
     "/rules/downtime_ms",
-    "/rules/pre_copy",
+    PRE_COPY,
     "/rules/failback",
     ANTI_AFFINITY,
     AFFINITY,
@@ -74,7 +75,7 @@ pub const SETTINGS: &[Setting] = &[
     immediate("/cpu_limit_percent", &[("--cpu-limit off", "0"), ("--cpu-limit 150%", "150")]),
     immediate("/rules/downtime_ms", &[("--downtime-ms 0", "0"), ("--downtime-ms 200", "200")]),
     immediate(
-        "/rules/pre_copy",
+        PRE_COPY,
         &[("--pre-copy finish", r#""finish""#), ("--pre-copy never", r#""never""#)],
     ),
     immediate(

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
 use bellwether_cluster_tests::{tool, wait_for};
+use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Need, Operation};
@@ -92,7 +93,9 @@ async fn list(soak: &mut Soak) -> Result<()> {
     let shown = soak.command(site, &format!("backup show {}", backup.id())).await?;
     same("the VM of the backup", backup.vm.id.as_deref(), shown["vm_id"].as_str())?;
     let own = soak.model.sites[site].backups.iter().filter(|it| it.vm.key == backup.vm.key);
-    let found = items(&listed).iter().map(|it| text(&it["id"]));
+    // A name also finds the backups of deleted VMs that had it.
+    let is_namesake = |it: &&Value| it["vm_exists"] == false && it["vm_id"] != shown["vm_id"];
+    let found = items(&listed).iter().filter(|it| !is_namesake(it)).map(|it| text(&it["id"]));
     same("the listed backups", Vec::from_iter(own.map(Backup::id)), found.collect())
 }
 
@@ -101,7 +104,7 @@ async fn export(soak: &mut Soak) -> Result<()> {
     let to = soak.new_directory(backup.vm.site, "export")?;
     let line = format!("backup export {} --to {}", selection(soak, &backup), to.display());
     soak.command(backup.vm.site, &line).await?;
-    let spec: serde_json::Value = std::fs::read_to_string(to.join("vm.json"))?.parse()?;
+    let spec: Value = std::fs::read_to_string(to.join("vm.json"))?.parse()?;
     let disks = items(&spec["disks"]).iter().filter(|disk| disk["read_only"] != true);
     let found = disks.map(|disk| read(text(&disk["path"]))).collect::<Result<Vec<_>>>()?;
     same("the exported disks", backup.vm.disks.iter().map(|disk| disk.contents).collect(), found)

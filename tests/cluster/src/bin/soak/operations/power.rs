@@ -7,6 +7,7 @@ use super::Operation;
 use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
 use crate::model::{Power, Vm};
+use crate::settings::PRE_COPY;
 
 const SCOPE: Scope = Scope::Vms;
 
@@ -98,7 +99,12 @@ async fn migrate(soak: &mut Soak) -> Result<()> {
     if soak.rng.one_in(4) {
         soak.command(vm.site, &format!("vm migrate {} --dry-run", vm.name)).await?;
     }
-    soak.step(vm.site, format!("vm migrate {} --via {via}", vm.name)).changes_nothing().await?;
+    let line = format!("vm migrate {} --via {via}", vm.name);
+    if via == "network" && vm.settings.get(PRE_COPY).is_some_and(|it| it == "never") {
+        soak.refused(vm.site, &line).await?;
+        return require(false);
+    }
+    soak.step(vm.site, line).changes_nothing().await?;
     soak.check_guests(|it| it.key == vm.key).await
 }
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::replication::{PLAN, catch_up};
+use super::replication::{PLAN, apply_plan, catch_up};
 use super::{Operation, checkpoints};
 use crate::choice::{Choose, NothingDone, require};
 use crate::compare::{items, text};
@@ -161,6 +161,9 @@ async fn test(soak: &mut Soak) -> Result<()> {
 }
 
 async fn test_plan(soak: &mut Soak) -> Result<()> {
+    if planned(soak).is_err() {
+        apply_plan(soak).await?;
+    }
     let vms = planned(soak)?;
     run_test(soak, &vms, &format!("dr plan run {PLAN} --test")).await
 }

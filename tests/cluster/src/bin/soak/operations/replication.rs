@@ -183,7 +183,7 @@ async fn delete_standby(soak: &mut Soak, vm: &Vm) -> Result<()> {
 }
 
 /// The plan has all VMs that the other site replicates to this one, each in a tier of its own.
-async fn apply_plan(soak: &mut Soak) -> Result<()> {
+pub async fn apply_plan(soak: &mut Soak) -> Result<()> {
     let site = soak.vm(Vm::is_replicated)?.other_site();
     let vms = Vec::from_iter(soak.model.vms_at(1 - site).filter(|it| it.is_replicated()).cloned());
     require(!vms.is_empty())?;

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::Operation;
 use super::backups::{backup, local_vm, selection};
 use super::power::power_off;
-use crate::choice::Choose;
+use crate::choice::{Choose, require};
 use crate::driver::{Scope, Soak};
 use crate::model::{Backup, Disk, Model, Vm};
 use crate::settings::{CDROM, QUARANTINE_ALLOW, QUARANTINED};
@@ -67,6 +67,12 @@ async fn restore_copy(soak: &mut Soak) -> Result<()> {
 
 /// It gets back its name, its MAC addresses, its policy, and the names of the disks that no other VM has taken.
 async fn restore_deleted(soak: &mut Soak) -> Result<()> {
+    let mut all = soak.model.sites.iter().flat_map(|site| &site.backups);
+    if all.all(|it| soak.model.find(it.vm.key).is_some()) {
+        let vm = soak.vm(super::vms::is_deletable)?;
+        require(soak.model.sites[vm.site].backups.iter().any(|it| it.vm.key == vm.key))?;
+        super::vms::delete_vm(soak, &vm).await?;
+    }
     soak.new_vm_name()?;
     let backup = backup(soak, |model, it| {
         let has_mac = |vm: &Vm| vm.nics.iter().any(|a| it.vm.nics.iter().any(|b| a.mac == b.mac));

@@ -41,7 +41,8 @@ async fn create(soak: &mut Soak) -> Result<()> {
     let (image, contents) = soak.rng.one_of(images)?;
     let storage = soak.rng.one_of(STORAGES)?;
     let disk = Disk { storage: Some(storage.into()), ..Disk::new(None, *contents) };
-    let mut vm = Vm { is_pc: soak.rng.one_in(4), ..Vm::new(site, &name, vec![disk]) };
+    let is_pc = soak.rng.one_in(if soak.model.vms.iter().any(|vm| vm.is_pc) { 6 } else { 2 });
+    let mut vm = Vm { is_pc, ..Vm::new(site, &name, vec![disk]) };
     let mut nic = "--no-nic";
     if soak.rng.one_in(3) && soak.has_bridge {
         (nic, vm.nics) = ("--nic network=lan", vec![Nic::new(None)]);
@@ -206,8 +207,16 @@ async fn apply(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line).changes_vm(&vm, effect).await
 }
 
+pub fn is_deletable(vm: &Vm) -> bool {
+    vm.is_stopped() && !vm.is_replicated() && vm.checkpoints.is_empty()
+}
+
 async fn delete(soak: &mut Soak) -> Result<()> {
-    let vm = soak.vm(|vm| vm.is_stopped() && !vm.is_replicated() && vm.checkpoints.is_empty())?;
+    let vm = soak.vm(is_deletable)?;
+    delete_vm(soak, &vm).await
+}
+
+pub async fn delete_vm(soak: &mut Soak, vm: &Vm) -> Result<()> {
     if soak.rng.one_in(2) {
         let line = format!("vm delete {} --delete-disks --yes", vm.name);
         return soak
