@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::backup::{BackupChange, Policy, PolicyJob, Repository};
+use bellwether_core::version::BY_ID;
 use bellwether_core::{Node, State, Vm, readiness};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
@@ -30,6 +31,8 @@ const OVERDUE_AFTER_MS: u64 = 15 * 60 * 1_000;
 const PROBES_AT_ONCE: usize = 8;
 /// Keeps a probe's job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
+/// Cluster version 2 cannot record that a verification has failed, so this stands among the damaged backups instead.
+const ANY_BACKUP: &str = "possibly all";
 
 /// What this leader has found out about one repository.
 #[derive(Default)]
@@ -163,6 +166,9 @@ impl Probes {
             Some(_) => match (&repository.verification_error, repository.damaged.len()) {
                 (Some(error), _) => Health::VerificationFailed(error.clone()),
                 (None, 0) => Health::Ok,
+                (None, _) if repository.damaged.contains(ANY_BACKUP) => {
+                    Health::VerificationFailed("it could not finish".into())
+                }
                 (None, count) => Health::Damaged(count),
             },
         }
@@ -356,7 +362,12 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
     if let Some(status) = failure.filter(|it| is_reachable && it.code() == Code::FailedPrecondition)
     {
         let (repository, error) = (access.name.clone(), status.message().to_owned());
-        let failed = BackupChange::NoteVerificationFailure { repository, error };
+        let failed = if controller.state().version >= BY_ID {
+            BackupChange::NoteVerificationFailure { repository, error }
+        } else {
+            let damaged = [ANY_BACKUP.to_owned()].into();
+            BackupChange::NoteVerified { repository, count: 0, damaged, is_complete: false }
+        };
         let _the_caller_reports_it = super::change(controller, failed).await;
     }
 }

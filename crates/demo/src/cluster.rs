@@ -460,5 +460,6 @@ fn environment(failpoints: Option<&Failpoints>) -> Vec<(String, String)> {
 
 fn controller_toml(options: &Options) -> String {
     let lines = options.timing.iter().map(|(key, value)| format!("{key} = {value}\n"));
-    format!("[timing]\n{}", lines.collect::<String>())
+    let pin = options.max_cluster_version.map(|it| format!("max_cluster_version = {it}\n"));
+    format!("{}[timing]\n{}", pin.unwrap_or_default(), lines.collect::<String>())
 }

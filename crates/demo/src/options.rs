@@ -31,6 +31,8 @@ pub struct Options {
     pub wall_clocks: bool,
     /// Lines of `controller.toml` below `[timing]`.
     pub timing: Vec<(&'static str, u64)>,
+    /// The setting `max_cluster_version` of each controller.
+    pub max_cluster_version: Option<u32>,
     /// Lines of each node's `agent.toml`.
     pub agent: Vec<(&'static str, u64)>,
     /// Let agents set up networks. Those of one kernel would undo each other's work.
@@ -59,6 +61,7 @@ impl Default for Options {
             failpoints: false,
             wall_clocks: false,
             timing: Vec::new(),
+            max_cluster_version: None,
             agent: Vec::new(),
             manage_networks: true,
             agent_wrapper: Vec::new(),

@@ -15,9 +15,34 @@ async fn backups_and_disks_follow_a_vm_and_not_its_name() -> Result<()> {
     cases.run("a name that another VM has taken", reused_name(&site)).await;
     cases.run("the names of disks", disk_names(&site)).await;
     cases.run("a user called cluster", user_called_cluster(&site)).await;
+    cases.run("a failed verification", failed_verification(&site, "db")).await;
     cases.run("a lost repository", lost_repository(&site)).await;
     cases.finish()?;
     site.finish().await
+}
+
+#[tokio::test]
+async fn a_failed_verification_counts_at_cluster_version_2() -> Result<()> {
+    let site = Site::start(Options { max_cluster_version: Some(2), ..Options::patient(1) }).await?;
+    ensure!(site.bell("cluster status").await?["cluster_version"] == 2);
+    apply(&site, "db", "root").await?;
+    failed_verification(&site, "db").await?;
+    site.finish().await
+}
+
+async fn failed_verification(site: &Site, vm: &str) -> Result<()> {
+    site.back_up(vm).await?;
+    // A link to itself cannot be listed.
+    let index = site.repository().join("index");
+    std::os::unix::fs::symlink("index", &index)?;
+    site.refused("backup verify", "index").await?;
+    fs::remove_file(&index)?;
+    site.refused(&format!("protection {vm}"), "a verification of repository main failed").await?;
+    site.bell(&format!("backup verify {vm}")).await?;
+    ensure!(site.status(vm).await?["state"] == "not_ready");
+    site.bell("backup verify").await?;
+    ensure!(site.status(vm).await?["state"] == "ready");
+    Ok(())
 }
 
 /// Applies a file with a VM, its disk, and a policy that is named like the disk, and returns the changes.
