@@ -33,7 +33,7 @@ pub async fn failover(
     // Its point could not be restored, so another one may be chosen.
     let is_stuck = matches!(replication.role, Role::Arriving { point: None, .. })
         && controller.dr.problems.of(id).is_some();
-    let mut quarantines = Quarantines::new();
+    let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
     let number = match &replication.role {
         role if *role == Role::Replica || is_stuck => {
             report(progress, "reading the recovery point", 0, 0);
@@ -42,7 +42,8 @@ pub async fn failover(
             if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
                 quarantines = quarantine::later(&chosen, &newest);
             }
-            told.notes.extend(quarantine_notes(replication, &quarantines));
+            told.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
+            quarantines.retain(|_, _| is_by_id);
             quarantine::add(&mut chosen, &quarantines);
             preview(&controller.state(), replication, &chosen, &mut told)?;
             // Without a choice, a point that is committed meanwhile is even better.
@@ -72,8 +73,7 @@ pub async fn failover(
         let mut generation = replication.generation;
         if let Some(number) = number {
             let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
-            let can_grow = is_chosen && controller.state().version >= BY_ID;
-            let vms = replication.vms.keys().copied().filter(|_| can_grow).collect();
+            let vms = replication.vms.keys().copied().filter(|_| is_chosen && is_by_id).collect();
             change(
                 controller,
                 DrChange::Failover { id, generation, number, start, by, quarantines, vms },
@@ -94,9 +94,24 @@ pub async fn failover(
     Ok(told)
 }
 
-fn quarantine_notes(replication: &Replication, later: &Quarantines) -> Vec<String> {
-    let names = later.keys().filter_map(|id| Some(&replication.vms.get(id)?.name));
-    names.map(|name| format!("VM {name}: it stays quarantined, as at its newest point")).collect()
+/// Cluster version 2 cannot keep a later quarantine, so there the VM must not start.
+pub(super) fn quarantine_notes(
+    replication: &Replication,
+    later: &Quarantines,
+    can_keep: bool,
+    request: &v1::FailoverRequest,
+) -> Result<Vec<String>, Status> {
+    let note = |name: &String| match (can_keep, request.no_start) {
+        (true, _) => Ok(format!("VM {name}: it stays quarantined, as at its newest point")),
+        (false, true) => Ok(format!(
+            "VM {name}: it loses its quarantine; run `bell vm quarantine {name}` before you start it"
+        )),
+        (false, false) => Err(Status::failed_precondition(format!(
+            "VM {name} was quarantined after this point, and cluster version 2 cannot keep that; add --no-start, \
+             and quarantine it before you start it"
+        ))),
+    };
+    later.keys().filter_map(|id| Some(&replication.vms.get(id)?.name)).map(note).collect()
 }
 
 /// One entry for each VM, in the order of their IDs.

@@ -366,8 +366,18 @@ fn any_leader_installs_a_vm_with_the_quarantine_of_a_later_point() {
     let chosen = point(&theirs);
     theirs.profile.quarantine = Some(Quarantine { allow: vec!["10.0.5.0/24".parse().unwrap()] });
     let later = quarantine::later(&chosen, &point(&theirs));
-    let role = arriving_with(Some(points::encode(chosen)), later);
+    let role = arriving_with(Some(points::encode(chosen)), later.clone());
     let arriving = Replication { role, vms: [(WEB, placed)].into(), ..replication() };
+    for (can_keep, no_start, expected) in [
+        (true, false, "stays quarantined"),
+        (false, true, "loses its quarantine"),
+        (false, false, "add --no-start"),
+    ] {
+        let request = v1::FailoverRequest { no_start, ..Default::default() };
+        let notes = super::failover::quarantine_notes(&arriving, &later, can_keep, &request);
+        assert_eq!(notes.is_ok(), can_keep || no_start);
+        assert!(format!("{notes:?}").contains(expected), "{notes:?}");
+    }
     let Install { profile, start, .. } = install::build(&state, &arriving, WEB).unwrap().0;
     assert_eq!((profile.quarantine, start), (theirs.profile.quarantine, true));
     assert_eq!(profile.firewalls, theirs.profile.firewalls);
