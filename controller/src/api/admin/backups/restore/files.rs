@@ -15,7 +15,7 @@ use crate::api::admin::provision::placeholder;
 use crate::api::admin::vms::possible_node;
 use crate::api::admin::work::{self, NewVolumes};
 use crate::backup::Progress;
-use crate::backup::mover::{self, Job, Mover};
+use crate::backup::mover::{self, Job, Mover, Output};
 use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::files::no_worker;
 use crate::lead::orders;
@@ -147,7 +147,8 @@ impl AdminApi {
         new: &mut NewVolumes,
         progress: &Progress,
     ) -> Result<(), Status> {
-        progress.step(format!("restoring {}", vm.spec.name));
+        let step = format!("restoring {}", vm.spec.name);
+        progress.step(&step);
         let mut targets = Vec::new();
         for (index, file) in files.iter().enumerate() {
             if file.is_reused {
@@ -190,7 +191,14 @@ impl AdminApi {
         }
         let node = mover::node_for(&self.controller, &vm.spec).await?;
         let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
-        Mover::on(&self.controller, &node, access, job).await?.finish(progress).await.map(drop)
+        let mut mover = Mover::on(&self.controller, &node, access, job).await?;
+        // The mover knows only the name that the VM had in the backup.
+        let written = mover.drain(|output| {
+            if let Output::Progress(report) = output {
+                progress.report(v1::BackupProgress { step: step.clone(), ..report });
+            }
+        });
+        written.await.map(drop)
     }
 }
 
