@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, Subject};
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::wan::Cut;
 use bellwether_cluster_tests::{sites, wait_for};
 
 #[tokio::test]
@@ -81,7 +82,17 @@ async fn a_vm_joins_the_group(pair: &Pair) -> Result<Subject> {
     east.refused("replication enable db --group web --to west", "quota").await?;
     west.bell("site set east --quota 0").await?;
     let sent = pair.wan.bytes();
-    pair.enable("db --group web").await?;
+    pair.wan.cut(Cut::Reset);
+    let while_it_joins = async {
+        wait_for("db to be a member", SOON, async || {
+            Ok((sites::replication(&east.cluster, "web").await?.vms.len() == 2).then_some(()))
+        })
+        .await?;
+        east.refused("replication disable db --yes", "cannot leave it alone").await?;
+        pair.wan.heal();
+        Ok(())
+    };
+    tokio::try_join!(pair.enable("db --group web"), while_it_joins)?;
     pair.sent_only_changes(sent)?;
     ensure!(sites::replication(&west.cluster, "web").await?.vms.len() == 2);
     Ok(db)

@@ -61,6 +61,7 @@ impl AdminApi {
         request: v1::DisableReplicationRequest,
     ) -> Result<v1::Done, Status> {
         let replication = find(&self.controller, &request.name)?;
+        self.check_not_joining(&replication, &request.name)?;
         match replication.role {
             Role::Removing { .. } => {}
             _ if request.force => self.remove_replication(&replication, request.site_lost).await?,
@@ -72,6 +73,20 @@ impl AdminApi {
         }
         outgoing::await_removal(&self.controller, &replication).await?;
         Ok(v1::Done {})
+    }
+
+    /// Whoever names a VM that is being added to a group means to undo that, and not to end the group's replication.
+    fn check_not_joining(&self, group: &Replication, given: &str) -> Result<(), Status> {
+        let state = self.controller.state();
+        let is_joining = state.find_vm(given).is_some_and(|vm| group.joining.contains(&vm.id));
+        if !is_joining || group.name == given {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "VM {given} is being added to the group {0}, and cannot leave it alone; to end the replication of all \
+             its VMs, run `bell replication disable {0}`",
+            group.name
+        )))
     }
 
     /// Removes this site's part, and the replica at the other site if that answers.
