@@ -18,7 +18,7 @@ use crate::kernel::{HostId, MS};
 use crate::raft::{Applied, Image};
 use crate::rng::Rng;
 use crate::run::{Run, run_in};
-use crate::scenario::{Event, Request, Scenario};
+use crate::scenario::{Event, Fault, Request, Scenario, Timed};
 use crate::world::{Shared, World};
 use crate::{controller, faults};
 
@@ -85,6 +85,14 @@ pub fn random(seed: u64) -> (Scenario, QuorumLoss) {
         lost_at_ms,
         recovered_at_ms,
     };
+    if rng.below(5) == 0 {
+        // A node that the survivor reaches only after the recovery has gone on without it.
+        let (from, to, for_ms) = (loss.survivor, loss.survivor % 3 + 1, 30_000);
+        let event = Event::Fault(Fault::Cut { from, to, both: true, for_ms });
+        let index = scenario.events.partition_point(|it| it.at_ms <= lost_at_ms);
+        scenario.events.insert(index, Timed { at_ms: lost_at_ms, event });
+        scenario.heal_at_ms = scenario.heal_at_ms.max(lost_at_ms + for_ms);
+    }
     (scenario, loss)
 }
 
