@@ -52,7 +52,7 @@ add_modules() {
 
 skeleton() {
     mkdir -p "$1"/{bin,proc,sys,dev,tmp}
-    cp "$(command -v busybox)" "$1/bin/busybox"
+    add_program "$1" "$(command -v busybox)"
 }
 
 pack() {
@@ -81,11 +81,11 @@ make_watched() (
     cp "$vmlinuz" "$1/vmlinuz-watched"
 )
 
-# A program with the libraries that it needs.
+# A program with the libraries that it needs. ldd fails on a static one.
 add_program() {
     local tree=$1 program=$2
     cp "$program" "$tree/bin/"
-    ldd "$program" | awk '{ for (i = 1; i <= NF; i++) if ($i ~ /^\//) { print $i; break } }' |
+    { ldd "$program" 2>/dev/null || true; } | awk '{ for (i = 1; i <= NF; i++) if ($i ~ /^\//) { print $i; break } }' |
         while read -r library; do
             mkdir -p "$tree/$(dirname "$library")"
             cp -L "$library" "$tree/$library"

@@ -7,9 +7,9 @@
 //! tests/linux/jobs       what it does, one word each; each job that begins must pass
 //! ```
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -115,14 +115,38 @@ pub fn run_command(args: &Args) -> Result<()> {
             make_disk(&place)?;
         }
         let console = place.join("console.log");
-        boot_host(&place, &console, &jobs)?;
-        judge(&fs::read_to_string(&console).unwrap_or_default(), &jobs, &console)?;
+        run_jobs(&jobs, &console, |jobs| boot_host(&place, &console, jobs))?;
     }
     if !pc_jobs.is_empty() {
-        let console = linux_pc::run_jobs(&place, &binaries, &check, &pc_jobs)?;
-        judge(&String::from_utf8_lossy(&fs::read(&console)?), &pc_jobs, &console)?;
+        let place = place.join("pc");
+        let boot = |jobs: &[&str]| linux_pc::boot_host(&place, &binaries, &check, jobs);
+        run_jobs(&pc_jobs, &place.join("console.log"), boot)?;
     }
     Ok(())
+}
+
+/// The emulator sometimes freezes or aborts. A new host then continues with the interrupted job, once for each job.
+fn run_jobs(jobs: &[&str], console: &Path, boot: impl Fn(&[&str]) -> Result<()>) -> Result<()> {
+    let (mut text, mut left) = (String::new(), jobs);
+    loop {
+        eprintln!("host: {} jobs; its console is {}", left.len(), console.display());
+        let _none_yet = fs::remove_file(console);
+        let ended = boot(left);
+        let latest = String::from_utf8_lossy(&fs::read(console).unwrap_or_default()).into_owned();
+        text = format!("{text}\n{latest}");
+        let last = latest.lines().rfind(|line| line.starts_with("JOB ")).unwrap_or_default();
+        let begins = |job: &str| format!("JOB {job} begins");
+        match left.iter().position(|job| last.trim_end() == begins(job)) {
+            Some(index) if ended.is_err() && text.matches(&begins(left[index])).count() == 1 => {
+                eprintln!("the emulated host was lost during the job {}", left[index]);
+                left = &left[index..];
+            }
+            _ => {
+                fs::write(console, &text)?;
+                return ended.and(judge(&text, jobs, console));
+            }
+        }
+    }
 }
 
 fn build_programs(release: bool) -> Result<()> {
@@ -152,15 +176,12 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
         LONGEST_PER_JOB.as_secs(),
         jobs.join(",")
     );
-    File::create(console).with_context(|| format!("make {}", console.display()))?;
     // A job that hangs is ended in the host, where its logs are; this is for a host that hangs.
     let longest = LONGEST_PER_JOB * (jobs.len() as u32 + 1);
-    eprintln!("host: {} jobs; its console is {}", jobs.len(), console.display());
-    // Ctrl-C reaches it as well, and it ends at the latest when the longest time is over.
-    let mut command = Command::new("timeout");
+    let mut command = Command::new(root().join("tests/linux/run-host"));
     command
-        .args(["--foreground", "--signal=KILL", &longest.as_secs().to_string()])
-        .args(["setpriv", "--pdeathsig", "KILL", qemu::PROGRAM])
+        .arg(console)
+        .arg(longest.as_secs().to_string())
         .env("PATH", qemu::search_path()?)
         // The emulated AMD-V does not intercept XSETBV, so guests would lose what they enable by it. QEMU
         // goes on to offer AVX, which is nothing without it.
@@ -169,12 +190,7 @@ fn boot_host(place: &Path, console: &Path, jobs: &[&str]) -> Result<()> {
         // One processor for each vCPU of the largest guest: with fewer, QEMU's AMD-V writes into the host's own
         // memory now and then, and the host's kernel panics or its guest ends with a triple fault.
         .args(["-machine", "q35,usb=off,vmport=off", "-m", "1280", "-smp", "4"])
-        .args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"])
-        .args(["-device", "virtio-rng-pci"])
-        // A comma in a name ends it, unless it is doubled.
-        .args(["-serial", &format!("file:{}", console.display().to_string().replace(',', ",,"))])
-        .args(["-kernel", &file("vmlinuz"), "-initrd", &file("initrd"), "-append", &line])
-        .stdin(Stdio::null());
+        .args(["-kernel", &file("vmlinuz"), "-initrd", &file("initrd"), "-append", &line]);
     if jobs.contains(&DISK_IMAGE) {
         let disk = file("debian.raw").replace(',', ",,");
         command
@@ -214,6 +230,23 @@ mod tests {
         assert!(judge(text, &["boot-1"], &console).is_ok());
         let failed = judge(text, &["boot-1", "boot-4", "reboot"], &console).unwrap_err();
         assert!(failed.to_string().starts_with("failed: boot-4, reboot;"), "{failed}");
+    }
+
+    #[test]
+    fn a_job_is_repeated_once_if_its_host_is_lost() {
+        let console = std::env::temp_dir().join(format!("bw-console-{}", std::process::id()));
+        for (losses, expected_boots, passes) in [(0, 1, true), (1, 2, true), (9, 2, false)] {
+            let boots = std::cell::Cell::new(0);
+            let result = run_jobs(&["a", "b"], &console, |jobs| {
+                let is_lost = boots.replace(boots.get() + 1) < losses;
+                let before = if jobs == ["b"] { "" } else { "JOB a passed after 1 s\n" };
+                let after = if is_lost { "" } else { "JOB b passed after 1 s\n" };
+                fs::write(&console, format!("{before}JOB b begins\r\n{after}"))?;
+                if is_lost { bail!("killed") } else { Ok(()) }
+            });
+            assert_eq!((boots.get(), result.is_ok()), (expected_boots, passes));
+        }
+        fs::remove_file(console).unwrap();
     }
 
     #[test]

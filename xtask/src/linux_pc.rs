@@ -51,8 +51,8 @@ const PACKAGES: [(&str, &[&str]); 18] = [
     ("xorriso", &["xorriso"]),
 ];
 
-/// Runs the jobs with the programs in `binaries`. Returns the file with the host's console.
-pub fn run_jobs(place: &Path, binaries: &Path, check: &Path, jobs: &[&str]) -> Result<PathBuf> {
+/// Runs the jobs with the programs in `binaries`.
+pub fn boot_host(place: &Path, binaries: &Path, check: &Path, jobs: &[&str]) -> Result<()> {
     setup::ensure_test_packages()?;
     setup::ensure(&PACKAGES)?;
     let mut directories: Vec<PathBuf> = env::split_paths(&qemu::search_path()?).collect();
@@ -61,15 +61,11 @@ pub fn run_jobs(place: &Path, binaries: &Path, check: &Path, jobs: &[&str]) -> R
         run(cargo(&["build", "--workspace", "--bins"]).args(profile))?;
         directories.push(web::ensure_python_tool("vncdo", "vncdotool>=1.2,<2")?);
     }
-    let place = place.join("pc");
-    fs::create_dir_all(&place).with_context(|| format!("create {}", place.display()))?;
-    let console = place.join("console.log");
-    eprintln!("host: {} jobs; its console is {}", jobs.len(), console.display());
+    fs::create_dir_all(place).with_context(|| format!("create {}", place.display()))?;
     run(Command::new(root().join("tests/linux/pc/run.sh"))
-        .args([&place, &binaries.join("bellwether-vmm"), check])
+        .args([place, &binaries.join("bellwether-vmm"), check])
         .args(jobs)
-        .env("PATH", env::join_paths(directories)?))?;
-    Ok(console)
+        .env("PATH", env::join_paths(directories)?))
 }
 
 #[cfg(test)]

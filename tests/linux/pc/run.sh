@@ -44,11 +44,9 @@ read_screenshots &
 trap 'kill $!' EXIT
 jobs=$(IFS=, && echo "$*")
 # The emulated AMD-V does not intercept XSETBV, and is unreliable with several processors.
-timeout --foreground --signal=KILL $((longest * $# + 120)) setpriv --pdeathsig KILL qemu-system-x86_64 \
+"$here/../run-host" console.log $((longest * $# + 120)) \
     -accel tcg,tb-size=512 -cpu max,+svm,+npt,-xsave,-avx,-avx2 -machine q35,usb=off,vmport=off -m 3072 -smp 1 \
-    -nodefaults -no-user-config -display none -no-reboot -device virtio-rng-pci -serial file:console.log \
     -virtfs local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap \
     -virtfs local,path=run,mount_tag=run,security_model=none \
     -kernel "$(kernel_of amd64)" -initrd host.initrd \
-    -append "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check longest=$longest jobs=$jobs" \
-    </dev/null
+    -append "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check longest=$longest jobs=$jobs"
