@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use bellwether_core::catalog::CatalogChange;
+use bellwether_core::dr::Role;
 use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
 use bellwether_core::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm};
@@ -245,9 +246,27 @@ impl AdminApi {
         restricts: bool,
     ) -> Result<v1::Done, Status> {
         let vm = self.find_vm(name)?;
+        self.check_stays_here(&vm)?;
         self.change_profile(&vm, change).await?;
         configure_all(&self.controller).await;
+        // A switchover may have begun before the commit.
+        self.check_stays_here(&vm)?;
         self.enforced(|it| restricts && it.id == vm.id)
+    }
+
+    /// Rules for a VM that runs at another site, or is on its way there, would have no effect.
+    fn check_stays_here(&self, vm: &Vm) -> Result<(), Status> {
+        let state = self.controller.state();
+        let Some(replication) = state.replication_of(vm.id) else { return Ok(()) };
+        let (name, site) = (&vm.spec.name, state.site_name(replication.peer));
+        let why = match replication.role {
+            Role::Switching { .. } | Role::Surrendered { .. } | Role::Arriving { .. } => {
+                "it is moving between sites; repeat this at the site that has it afterwards".into()
+            }
+            _ if state.is_owned(vm.id) => return Ok(()),
+            _ => format!("site {site} owns it; run this command there"),
+        };
+        Err(Status::failed_precondition(format!("cannot filter the traffic of VM {name}: {why}")))
     }
 
     /// Fails if the recorded rules may not be in force on a node that runs one of these VMs, or is about to.
