@@ -14,7 +14,7 @@ pub enum ReplicationCommand {
     /// End a replication, and delete the replica with its recovery points
     ///
     /// Run it at the site that owns the VMs. They keep running. A VM that has checkpoints at the other site stays
-    /// there too, stopped.
+    /// there too, stopped. The name of a VM in a consistency group ends the replication of the whole group.
     #[command(after_help = "Examples:\n  bell replication disable web-1\n  \
         bell replication disable web-1 --force --yes")]
     Disable {

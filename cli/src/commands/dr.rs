@@ -79,7 +79,7 @@ async fn fail_over(
         if dry_run || is_hopeless {
             let text = || format!("{}nothing was changed", view::loss(&preview));
             let shown = session.output.result(&preview.to_json(), text);
-            return check(&preview).and(shown);
+            return check(&preview, "would fail").and(shown);
         }
         session.output.note(view::loss(&preview).trim_end());
         let question = "Fail over? The VMs will lack whatever they wrote after these points.";
@@ -112,14 +112,14 @@ fn conclude(session: &Session<'_>, report: &v1::RecoveryReport) -> Result<(), Fa
         let note = format!("the copies are still running; `bell dr end-test {test}` removes them");
         session.output.note(&escape(&note));
     }
-    check(report).and(shown)
+    check(report, "failed").and(shown)
 }
 
-fn check(report: &v1::RecoveryReport) -> Result<(), Failure> {
+fn check(report: &v1::RecoveryReport, failed: &str) -> Result<(), Failure> {
     if report.error.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(Exit::Refused, format!("the {} failed: {}", report.mode, report.error))
+    Err(Failure::new(Exit::Refused, format!("the {} {failed}: {}", report.mode, report.error))
         .remedy("`bell replication status` shows which site owns each VM now"))
 }
 

@@ -131,13 +131,24 @@ async fn disable(
     let flags = [(force, " --force"), (request.site_lost, " --site-lost")];
     let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
     let command = format!("replication disable {word}{flags}");
+    // The name of one VM stands for its whole group.
+    let found = match yes || session.output.can_ask() {
+        true => list(&session.cluster()?, &name).await.unwrap_or_default(),
+        false => Vec::new(),
+    };
+    let subject = match &found[..] {
+        [group] if group.vms.len() > 1 => {
+            escape(&format!("the whole group {} ({})", group.name, group.vms.join(", ")))
+        }
+        _ => escape(&name),
+    };
     let question =
-        format!("End the replication of {word}, and delete its replica and recovery points?");
+        format!("End the replication of {subject}, and delete its replica and recovery points?");
     let instead = format!("`bell replication pause {word}` keeps the replica");
     session.confirm(yes, &command, &question, &instead)?;
     let call = async |mut client: Replications| client.disable_replication(request.clone()).await;
     change(&session.cluster()?, &format!("disable the replication of {name}"), call).await?;
-    let text = || escape(&format!("replication of {name} disabled"));
+    let text = || format!("replication of {subject} disabled");
     session.output.result(&json!({ "disabled": name }), text)
 }
 

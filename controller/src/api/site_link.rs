@@ -95,7 +95,7 @@ fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result
     let name = &replication.name;
     let has_own_writes = match replication.role {
         Role::Leaving { unreplicated, .. } => unreplicated,
-        Role::Replica => points.iter().any(|point| point.kind == "unreplicated"),
+        Role::Replica => points.iter().any(incoming::is_unreplicated),
         _ => return Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
     };
     match has_own_writes {

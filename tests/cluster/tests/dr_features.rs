@@ -42,7 +42,10 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
     pair.is_replicated(WEST, "web").await?;
     pair.sent_only_changes(sent).context("after a disk move")?;
 
-    west.bell("replication disable web --yes").await?;
+    east.refused("vm quarantine web", "site west owns it").await?;
+    east.refused("vm firewall web --rule in,drop", "site west owns it").await?;
+    let disabled = west.cluster.bell().text(&["replication", "disable", "data", "--yes"]).await?;
+    ensure!(disabled.contains("the whole group web"), "{disabled}");
     east.event(&["checkpoints (before)"]).await?;
     let kept = east.bell("vm checkpoint list data").await?;
     ensure!(kept[0]["name"] == "before", "broken promise: the checkpoint is lost: {kept}");

@@ -80,6 +80,9 @@ async fn the_old_site_yields_to_a_failover_and_keeps_its_unreplicated_writes() -
     ensure!(newest[JOURNAL_BYTES..] != unreplicated[JOURNAL_BYTES..]);
     fail_back(&pair, &web).await?;
     ensure!(continues(&web.read()?, &newest), "broken promise: the failback has lost data");
+    pair.sites[EAST].refused("replication disable web --yes", "never replicated").await?;
+    pair.sites[EAST].bell(&format!("replication points web --delete {}", kept.number)).await?;
+    pair.sites[EAST].bell("replication disable web --yes").await?;
     drop(web);
     pair.finish()
 }

@@ -161,6 +161,9 @@ fn warnings(
     }
     if is_chosen {
         notes.push("recovery points that are newer than this one are discarded".into());
+        notes.push(
+            "the VMs get the names, firewall rules and other settings that they had then".into(),
+        );
     }
     notes
 }

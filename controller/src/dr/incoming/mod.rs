@@ -30,7 +30,7 @@ pub use failover::failover;
 pub use files::first_paths;
 pub use install::{install, promote};
 pub use local::{check_creatable, local_vm};
-pub use points::{delete_point, not_in_point, point, points};
+pub use points::{delete_point, is_unreplicated, not_in_point, point, points};
 pub use reception::{Incoming, status};
 pub use rehearsal::{rehearse, untested};
 pub use replica::{create, demote, extend, remove_files, seed};

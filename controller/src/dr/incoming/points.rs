@@ -37,6 +37,11 @@ pub async fn point(
     restored(replication, run(controller, replication, job).await?)
 }
 
+/// Whether a point holds the disks that this site had when the other one failed over.
+pub fn is_unreplicated(point: &v1::RecoveryPoint) -> bool {
+    point.kind == "unreplicated"
+}
+
 /// Deletes a point of the kind `unreplicated`.
 pub async fn delete_point(
     controller: &Arc<Controller>,

@@ -322,6 +322,9 @@ impl<'a> Run<'a> {
         let controller = self.controller;
         if self.mode != Mode::Switchover {
             let task = gate::start(controller, id, self.by).await?;
+            if let Some(why) = controller.state().barred(id) {
+                dr::report(self.progress, format!("waiting: {why}"), 0, 0);
+            }
             gate.pass(controller, id, task).await?;
         } else if is_wanted(controller, id) {
             gate.pass(controller, id, None).await?;

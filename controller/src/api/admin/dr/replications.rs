@@ -68,6 +68,7 @@ impl AdminApi {
             _ => {
                 let remedy = "disable its replication there, or delete the replica with --force";
                 self.require_owner(&replication, remedy)?;
+                self.check_nothing_to_rescue(&replication).await?;
                 change(&self.controller, DrChange::Disable { id: replication.id.clone() }).await?;
             }
         }
@@ -86,6 +87,24 @@ impl AdminApi {
             "VM {given} is being added to the group {0}, and cannot leave it alone; to end the replication of all \
              its VMs, run `bell replication disable {0}`",
             group.name
+        )))
+    }
+
+    /// A site that has lost a failover and has its VMs back may still hold the writes that were never replicated.
+    async fn check_nothing_to_rescue(&self, replication: &Replication) -> Result<(), Status> {
+        let Replication { name, generation, .. } = replication;
+        // Until the third generation, no VM has come back.
+        if *generation < 3 || replication.role != Role::Owner {
+            return Ok(());
+        }
+        let points = incoming::points(&self.controller, replication).await?;
+        let Some(point) = points.iter().find(|it| incoming::is_unreplicated(it)) else {
+            return Ok(());
+        };
+        Err(Status::failed_precondition(format!(
+            "this site has writes of {name} that were never replicated; delete their point with `bell replication \
+             points {name} --delete {}`, or add --force",
+            point.number
         )))
     }
 
