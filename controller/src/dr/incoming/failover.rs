@@ -43,7 +43,9 @@ pub async fn failover(
                 quarantines = quarantine::later(&chosen, &newest);
             }
             told.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
-            quarantines.retain(|_, _| is_by_id);
+            if !is_by_id {
+                quarantines.clear();
+            }
             quarantine::add(&mut chosen, &quarantines);
             preview(&controller.state(), replication, &chosen, &mut told)?;
             // Without a choice, a point that is committed meanwhile is even better.

@@ -76,7 +76,7 @@ impl AdminApi {
         Ok(v1::Done {})
     }
 
-    /// Whoever names a VM that is being added to a group means to undo that, and not to end the group's replication.
+    /// Refuses the name of a VM that is still being added, because the request would end the whole group's replication.
     fn check_not_joining(&self, group: &Replication, given: &str) -> Result<(), Status> {
         let state = self.controller.state();
         let is_joining = state.find_vm(given).is_some_and(|vm| group.joining.contains(&vm.id));
