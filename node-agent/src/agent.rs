@@ -105,6 +105,8 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     capabilities.extend(own_capabilities(&config));
     let (update_capabilities, capabilities) = tokio::sync::watch::channel(capabilities);
     let vmm = node.launcher.vmm.clone();
+    // Each check starts a process, which takes a slow host seconds.
+    let packages_interval = capacity::PACKAGES_INTERVAL.saturating_mul(config.patience);
     let renewal = Renewal::new(node, config, member, data_dir.into(), capacity, client_tls)
         .with_processor(processor)
         .with_told_controllers(told)
@@ -115,7 +117,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
         () = renewal.run() => anyhow::bail!("the lease renewal task exited"),
         () = heartbeat.run() => anyhow::bail!("the heartbeat task exited"),
         () = recoveries => anyhow::bail!("the task that watches for a recovery exited"),
-        () = capacity::follow_packages(&vmm, update_capabilities) => {
+        () = capacity::follow_packages(&vmm, packages_interval, update_capabilities) => {
             anyhow::bail!("the task that watches for new packages exited")
         }
         () = networks::reattach_taps() => anyhow::bail!("the task that watches the taps exited"),

@@ -55,16 +55,20 @@ pub async fn capabilities(vmm: &Path) -> Vec<String> {
 /// The capabilities that come and go with the host's packages.
 const OF_PACKAGES: [&str; 4] =
     [capability::UEFI, capability::VGA_BIOS, capability::NETWORK_BOOT, capability::TPM];
-const PACKAGES_INTERVAL: Duration = Duration::from_secs(10);
+pub const PACKAGES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the capabilities up to date as packages are installed and removed. It never returns.
-pub async fn follow_packages(vmm: &Path, capabilities: watch::Sender<Vec<String>>) {
+pub async fn follow_packages(
+    vmm: &Path,
+    interval: Duration,
+    capabilities: watch::Sender<Vec<String>>,
+) {
     let has_pc = capabilities.borrow().iter().any(|name| name == capability::MACHINE_PC_1);
     if !has_pc {
         return std::future::pending().await;
     }
     loop {
-        tokio::time::sleep(PACKAGES_INTERVAL).await;
+        tokio::time::sleep(interval).await;
         if let Ok(now) = ask(vmm, "capabilities").await {
             capabilities.send_modify(|known| update_packages(known, now));
         }

@@ -156,8 +156,9 @@ impl Machine {
     fn arguments(&self) -> Vec<String> {
         let mut words = vec![
             format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
-            // Its KVM is AMD-V with nested paging, whatever this machine's processor is.
-            "-cpu max,+svm,+npt -machine q35,usb=off,vmport=off".to_owned(),
+            // Its KVM is AMD-V with nested paging, whatever this machine's processor is. With ERMS, Linux would copy
+            // and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
+            "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
             "-nodefaults -no-user-config -display none".to_owned(),
             format!("-m {} -smp {}", self.spec.memory_mib, self.spec.processors),
             "-device virtio-rng-pci -device i6300esb -action watchdog=reset".to_owned(),
@@ -234,9 +235,10 @@ impl Machine {
             Role::Tests => "tests",
         };
         let ceph = self.spec.ceph_key.as_ref().map(|key| format!(" lab.ceph={key}"));
+        // With `norandmaps` and `init_on_alloc=0`, an emulated host starts processes in half the time.
         let line = format!(
             "console=ttyS0 quiet loglevel=4 panic=1 mitigations=off net.ifnames=0 no_timer_check \
-             tsc=reliable lab.name={} lab.index={} lab.role={role}{}",
+             norandmaps init_on_alloc=0 tsc=reliable lab.name={} lab.index={} lab.role={role}{}",
             self.spec.name,
             self.spec.index,
             ceph.unwrap_or_default()

@@ -45,8 +45,8 @@ trap 'kill $!' EXIT
 jobs=$(IFS=, && echo "$*")
 # The emulated AMD-V does not intercept XSETBV, and is unreliable with several processors.
 "$here/../run-host" console.log $((longest * $# + 120)) \
-    -accel tcg,tb-size=512 -cpu max,+svm,+npt,-xsave,-avx,-avx2 -machine q35,usb=off,vmport=off -m 3072 -smp 1 \
+    -accel tcg,tb-size=512 -cpu max,+svm,+npt,-xsave,-avx,-avx2,-erms -machine q35,usb=off,vmport=off -m 3072 -smp 1 \
     -virtfs local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap \
     -virtfs local,path=run,mount_tag=run,security_model=none \
     -kernel "$(kernel_of amd64)" -initrd host.initrd \
-    -append "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable no_timer_check longest=$longest jobs=$jobs"
+    -append "console=ttyS0 quiet panic=-1 mitigations=off norandmaps init_on_alloc=0 tsc=reliable no_timer_check longest=$longest jobs=$jobs"
