@@ -49,11 +49,13 @@ impl RaftHandle {
 
     /// Removes a controller, whether it votes or not. A leader that is removed hands over.
     pub async fn remove_member(&self, id: u64) -> Result<(), MembershipError> {
-        let status = self.status();
-        if status.voters.contains_key(&id) {
-            return self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await;
+        let is_learner = self.status().learners.contains_key(&id);
+        // A learner may be half-way to being a voter.
+        self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
+        if is_learner {
+            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
         }
-        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await
+        Ok(())
     }
 
     /// Records other addresses of a member, for instance after its host was renumbered.

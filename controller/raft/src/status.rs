@@ -36,6 +36,8 @@ pub struct RaftStatus {
     pub snapshot: Option<u64>,
     /// The last index that was removed from the log here.
     pub purged: Option<u64>,
+    /// While a change of voters is half done (joint consensus), the earlier ones: a quorum still needs their majority.
+    /// So a change that was interrupted shows as not made, and is repeated.
     pub voters: BTreeMap<u64, ControllerNode>,
     pub learners: BTreeMap<u64, ControllerNode>,
     /// On the leader: the last index that each other controller is known to have.
@@ -50,7 +52,10 @@ pub struct RaftStatus {
 impl RaftStatus {
     pub(crate) fn new(metrics: &RaftMetrics<TypeConfig>) -> Self {
         let membership = metrics.membership_config.membership();
-        let node = |id: u64| membership.get_node(&id).cloned().unwrap_or_default();
+        let is_voter =
+            |id: &u64| membership.get_joint_config().first().is_some_and(|it| it.contains(id));
+        let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
+        let (voters, learners) = nodes.partition(|(id, _)| is_voter(id));
         let stopped = metrics.running_state.as_ref().err().map(ToString::to_string);
         let replicated = metrics.replication.iter().flatten();
         let heard = metrics.heartbeat.iter().flatten().filter(|(id, _)| **id != metrics.id);
@@ -65,8 +70,8 @@ impl RaftStatus {
             last_applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),
             purged: metrics.purged.map(|id| id.index),
-            voters: membership.voter_ids().map(|id| (id, node(id))).collect(),
-            learners: membership.learner_ids().map(|id| (id, node(id))).collect(),
+            voters,
+            learners,
             replicated: replicated.map(|(id, at)| (*id, at.map(|id| id.index))).collect(),
             heard_ago: heard.filter_map(|(id, at)| Some((*id, (*at)?.elapsed()))).collect(),
             stopped,

@@ -6,6 +6,7 @@ mod crash;
 mod gate;
 mod golden;
 mod latency;
+mod membership;
 mod versions;
 mod wire;
 
