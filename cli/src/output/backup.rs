@@ -22,7 +22,7 @@ pub fn backups(backups: &[v1::Backup]) -> Table {
             backup.id.clone(),
             vm_name(backup).clone(),
             local_exact(backup.at_ms, per_second[&(vm_name(backup), backup.at_ms / 1000)] > 1),
-            backup.consistency.clone(),
+            if backup.is_damaged { "DAMAGED".into() } else { backup.consistency.clone() },
             describe(backup.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum))),
             describe(backup.stored_bytes),
             or_dash(&backup.policy),
@@ -48,6 +48,7 @@ pub fn backup(backup: &v1::Backup, now_ms: u64) -> String {
         .add("VM ID", &backup.vm_id)
         .add("Taken", taken)
         .add("Consistency", with_note(&backup.consistency, &backup.consistency_note))
+        .add("Damaged", if backup.is_damaged { "yes; it cannot be restored" } else { "" })
         .add("Group", &backup.group)
         .add("Policy", &backup.policy)
         .add("Read", describe(backup.read_bytes))

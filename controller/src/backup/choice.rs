@@ -37,11 +37,13 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     }
 }
 
-/// Adds what the cluster knows of the backup's VM.
+/// Adds what the cluster knows of the backup and its VM.
 pub fn describe(state: &State, backup: &mut v1::Backup) {
     let id = backup.vm_id.parse::<VmId>().ok();
     backup.vm_name = id.and_then(|id| state.last_name(id)).unwrap_or(&backup.vm).to_owned();
     backup.vm_exists = id.is_some_and(|id| state.vms.contains_key(&id));
+    let repository = state.backups.repositories.get(&backup.repository);
+    backup.is_damaged = repository.is_some_and(|it| it.damaged.contains(&backup.id));
 }
 
 /// The ID of the VM that a name means, among those with a backup up to `at_ms` (0 for any), and a note if the name could

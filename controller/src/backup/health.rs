@@ -32,7 +32,7 @@ const PROBES_AT_ONCE: usize = 8;
 /// Keeps a probe's job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
 /// Cluster version 2 cannot record that a verification has failed, so this stands among the damaged backups instead.
-const ANY_BACKUP: &str = "possibly all";
+pub const ANY_BACKUP: &str = "possibly all";
 
 /// What this leader has found out about one repository.
 #[derive(Default)]

@@ -110,6 +110,10 @@ async fn flipped_bit(site: &Site, web: &Subject) -> Result<()> {
     let answer = site.refused("backup verify", damaged[0].id()).await?;
     let said = format!("{}{}", answer.out, answer.err);
     ensure!(said.contains(damaged[1].id()) && !said.contains(sound.id()), "{said}");
+    let listed = site.bell("backup list web").await?;
+    let marked = listed.as_array().into_iter().flatten().filter(|it| it["is_damaged"] == true);
+    let marked = Vec::from_iter(marked.filter_map(|it| it["id"].as_str()));
+    ensure!(marked.contains(&damaged[1].id()) && !marked.contains(&sound.id()), "{listed}");
     site.export(&sound).await?;
     ensure!(site.export(&damaged[1]).await.is_err(), "damaged data was exported");
     // It must not build on the damaged block.

@@ -42,13 +42,14 @@ impl ToJson for v1::Backup {
             problem: _,
             vm_name,
             vm_exists,
+            is_damaged,
         } = self;
         json!({
             "id": id, "vm": vm, "vm_id": vm_id, "at_ms": at_ms, "consistency": consistency,
             "consistency_note": consistency_note, "group": group, "policy": policy,
             "files": files.to_json(), "read_bytes": read_bytes, "stored_bytes": stored_bytes,
             "pause_us": pause_us, "duration_ms": duration_ms, "repository": repository,
-            "vm_name": vm_name, "vm_exists": vm_exists,
+            "vm_name": vm_name, "vm_exists": vm_exists, "is_damaged": is_damaged,
         })
     }
 }

@@ -33,9 +33,9 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
             let remedy = format!("Fix the cause, then run `bell backup verify --repo {name}`.");
             items.push(item(Error, "backup", name, text, remedy));
         }
-        if !repository.damaged.is_empty() {
-            let text =
-                format!("Repository {name} has damaged backups: {}.", repository.damaged.len());
+        let damaged = repository.damaged.iter().filter(|id| *id != health::ANY_BACKUP).count();
+        if damaged > 0 {
+            let text = format!("Repository {name} has damaged backups: {damaged}.");
             let remedy =
                 format!("Back up the affected VMs again; see `bell backup list --repo {name}`.");
             items.push(item(Error, "backup", name, text, remedy));

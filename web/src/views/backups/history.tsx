@@ -114,6 +114,7 @@ function BackupTable({ rows, onDeleted }: { rows: Backup[]; onDeleted: (id: stri
             ) : (
               <>
                 <span class="strong">{it.vm_name}</span>
+                {it.is_damaged && <Badge tone="error">Damaged</Badge>}
                 {!it.vm_exists && <small>Not in this cluster</small>}
                 {it.vm !== it.vm_name && <small>Backed up as {it.vm}</small>}
               </>
