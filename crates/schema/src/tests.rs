@@ -25,6 +25,7 @@ const INTERNAL: &[&str] = &[
     "MemberIdentity",
     "Nodes",
     "Peers",
+    "Presence",
     "Raft",
     "SiteLink",
     "Vmm",

@@ -125,6 +125,42 @@ async fn a_site_that_restarts_starts_its_vms_only_if_it_still_owns_them() -> Res
     pair.finish()
 }
 
+#[tokio::test]
+async fn a_restart_of_the_leader_alone_is_no_outage_of_its_site() -> Result<()> {
+    let mut pair = Pair::start([Options::patient(3), Options::patient(1)], Shape::NEAR).await?;
+    pair.protected(VM).await?;
+    pair.wan.cut(Cut::Reset);
+
+    let mut is_reelected = false;
+    for _ in 0..5 {
+        let leader = pair.cluster(EAST).leader().await?;
+        let node = pair.sites[EAST].cluster.node(leader);
+        node.kill_controller();
+        // It calls an election sooner than the others, and so usually wins.
+        let settings = node.controller_dir().join("controller.toml");
+        let raft = "[raft]\nheartbeat_ms = 100\nelection_ms_min = 500\nelection_ms_max = 600\n";
+        fs::write(&settings, fs::read_to_string(&settings)? + raft)?;
+        node.start_controller()?;
+        // A leader decides whether its site was down before it carries out a task.
+        wait_for("a stop", SOON, async || {
+            pair.sites[EAST].bell("vm stop web --yes").await.map(Some)
+        })
+        .await?;
+        pair.sites[EAST].bell("vm start web").await?;
+        pair.sites[EAST].cluster.node(leader).write_controller_toml()?;
+        is_reelected = pair.cluster(EAST).leader().await? == leader;
+        if is_reelected {
+            break;
+        }
+    }
+    ensure!(is_reelected, "another controller has won each election");
+
+    pair.sites[EAST].cluster.power_off();
+    pair.sites[EAST].cluster.power_on().await?;
+    pair.state(EAST, VM, &["unconfirmed"]).await?;
+    pair.finish()
+}
+
 async fn fail_over(pair: &Pair, web: &Subject) -> Result<()> {
     let mark = web.watch.mark();
     web.watch.expect_forced_failover();

@@ -23,7 +23,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
-    HostRecovery HostScreens Peers Raft SiteLink Vmm VmmUsage";
+    HostRecovery HostScreens Peers Presence Raft SiteLink Vmm VmmUsage";
 
 /// Who may call what. `pool` is an administrator of one pool. This is deliberately not derived from the `.proto` files.
 const EXPECTED: &[(&str, &str)] = &[

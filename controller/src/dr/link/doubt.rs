@@ -1,9 +1,18 @@
 //! Notices that this site was down. The other site may have failed over meanwhile, so this one starts no replicated
 //! VM until its ownership is confirmed. An ordinary change of leader is no reason for that.
+//!
+//! Only a leader with a quorum knows that the site is up. The other controllers ask each other for that knowledge, so
+//! that whichever leads next has it, also after a restart.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bellwether_core::dr::{DrChange, Replication};
+use bellwether_proto::v1;
+use bellwether_proto::v1::presence_client::PresenceClient;
+use futures::future::join_all;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
 
 use super::{every_second, lock};
 use crate::controller::Controller;
@@ -11,36 +20,47 @@ use crate::dr::change;
 
 /// A site without a working leader for this long counts as down.
 const GAP_MS_MAX: u64 = 10_000;
-/// Another leader that has worked for this long has committed the doubt, if one was needed.
-const SETTLED_MS: u64 = 1_000;
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When this controller saw a working leader. A new process has seen none.
+/// What this controller knows of its site's leaders. A new process knows nothing.
 #[derive(Default)]
 pub(super) struct Presence {
-    seen_at: Option<u64>,
-    /// When the last gap ended, until a leader has dealt with it.
-    returned_at: Option<u64>,
+    /// When it last led with a quorum, or had a heartbeat. The sender of a heartbeat may lack a quorum.
+    heard_at: Option<u64>,
+    /// When a leader last had a quorum, and had dealt with every earlier gap.
+    up_at: Option<u64>,
+}
+
+fn is_recent(at: Option<u64>, now: u64) -> bool {
+    at.is_some_and(|at| now.saturating_sub(at) <= GAP_MS_MAX)
 }
 
 impl Presence {
-    fn is_in_gap(&self, now: u64) -> bool {
-        self.seen_at.is_none_or(|at| now.saturating_sub(at) > GAP_MS_MAX)
-    }
-
-    fn was_down(&self, now: u64) -> bool {
-        self.returned_at.is_some() || self.is_in_gap(now)
-    }
-
-    fn see(&mut self, now: u64) {
-        if self.is_in_gap(now) {
-            self.returned_at = Some(now);
+    /// A quorum alone does not end a gap; [`doubt_if_down`] does.
+    fn note_quorum(&mut self, at: u64) {
+        self.heard_at = self.heard_at.max(Some(at));
+        if is_recent(self.up_at, at) {
+            self.note_up(at);
         }
-        self.seen_at = Some(now);
     }
 
-    fn see_other(&mut self, now: u64) {
-        self.see(now);
-        self.returned_at.take_if(|at| now.saturating_sub(*at) >= SETTLED_MS);
+    fn note_up(&mut self, at: u64) {
+        self.up_at = self.up_at.max(Some(at));
+    }
+}
+
+/// Serves this controller's [`Presence`] to the others.
+pub struct PresenceService(pub Arc<Controller>);
+
+#[tonic::async_trait]
+impl v1::presence_server::Presence for PresenceService {
+    async fn get_presence(
+        &self,
+        _: Request<v1::PresenceRequest>,
+    ) -> Result<Response<v1::PresenceReply>, Status> {
+        let up_at = lock(&self.0.dr.links.presence).up_at;
+        let age_ms = up_at.map(|at| self.0.clock.now_ms().saturating_sub(at));
+        Ok(Response::new(v1::PresenceReply { age_ms }))
     }
 }
 
@@ -51,38 +71,54 @@ pub(super) fn is_sure(replication: &Replication) -> bool {
 
 /// Another controller has sent entries or a heartbeat as the leader.
 pub fn note_heartbeat(controller: &Controller) {
-    lock(&controller.dr.links.presence).see_other(controller.clock.now_ms());
+    lock(&controller.dr.links.presence).heard_at = Some(controller.clock.now_ms());
 }
 
 /// Whether this process has recently led, or had a heartbeat from another leader.
 pub fn has_working_leader(controller: &Controller) -> bool {
-    !lock(&controller.dr.links.presence).is_in_gap(controller.clock.now_ms())
+    is_recent(lock(&controller.dr.links.presence).heard_at, controller.clock.now_ms())
 }
 
-/// Notes each second in which this controller leads with a quorum. It runs as long as the process.
+/// Keeps the [`Presence`] current. It runs as long as the process.
 pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
     let mut tick = every_second();
     loop {
         tick.tick().await;
-        if controller.raft.status().is_leader()
-            && controller.raft.confirm_leadership().await.is_ok()
-        {
-            lock(&controller.dr.links.presence).see(controller.clock.now_ms());
+        let (began, status) = (controller.clock.now_ms(), controller.raft.status());
+        if status.is_leader() {
+            if controller.raft.confirm_leadership().await.is_ok() {
+                lock(&controller.dr.links.presence).note_quorum(began);
+            }
+        } else if !controller.state().dr.sites.is_empty() {
+            let others = status.voters.iter().filter(|(id, _)| **id != status.node_id);
+            let channels = others.filter_map(|(id, node)| controller.links.peer(*id, node).ok());
+            let asks = Vec::from_iter(channels.map(|channel| ask(&controller, channel)));
+            join_all(asks).await;
         }
+    }
+}
+
+/// Takes over what another controller knows. One of release 0.2 does not answer.
+async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
+    let (asked_at, mut client) = (controller.clock.now_ms(), PresenceClient::new(channel));
+    if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
+        && let Some(age_ms) = reply.get_ref().age_ms
+    {
+        lock(&controller.dr.links.presence).note_up(asked_at.saturating_sub(age_ms));
     }
 }
 
 /// Commits `Doubt` if the site was down. Returns whether the leader may plan.
 pub async fn doubt_if_down(controller: &Controller) -> bool {
-    let presence = &controller.dr.links.presence;
-    if !lock(presence).was_down(controller.clock.now_ms()) {
+    let (presence, now) = (&controller.dr.links.presence, controller.clock.now_ms());
+    if is_recent(lock(presence).up_at, now) {
         return true;
     }
     let is_needed = controller.state().dr.replications.values().any(is_sure);
     if is_needed && change(controller, DrChange::Doubt).await.is_err() {
         return false;
     }
-    *lock(presence) = Presence { seen_at: Some(controller.clock.now_ms()), returned_at: None };
+    lock(presence).note_up(now);
     true
 }
 
@@ -93,20 +129,19 @@ mod tests {
     #[test]
     fn a_new_process_that_leads_first_was_down() {
         let mut presence = Presence::default();
-        assert!(presence.was_down(0));
-        presence.see(0);
-        presence.see(5_000);
-        assert!(presence.was_down(5_000));
+        presence.note_quorum(0);
+        presence.note_quorum(5_000);
+        assert!(!is_recent(presence.up_at, 5_000));
     }
 
     #[test]
     fn an_election_is_no_outage_but_a_long_gap_is() {
         let mut presence = Presence::default();
-        presence.see_other(0);
-        assert!(presence.was_down(1), "that leader may not have committed its doubt yet");
-        presence.see_other(SETTLED_MS);
-        assert!(!presence.was_down(SETTLED_MS + GAP_MS_MAX));
-        presence.see(SETTLED_MS + GAP_MS_MAX + 1);
-        assert!(presence.was_down(SETTLED_MS + GAP_MS_MAX + 2));
+        presence.note_up(0);
+        presence.note_quorum(GAP_MS_MAX);
+        presence.note_up(1);
+        assert!(is_recent(presence.up_at, 2 * GAP_MS_MAX), "older news changes nothing");
+        presence.note_quorum(2 * GAP_MS_MAX + 1);
+        assert!(!is_recent(presence.up_at, 2 * GAP_MS_MAX + 2));
     }
 }

@@ -28,7 +28,7 @@ use bellwether_core::dr::{ReplicationId, Site};
 use bellwether_member::not_started;
 use bellwether_types::ClusterId;
 pub use connection::{MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
-pub use doubt::{doubt_if_down, has_working_leader, note_heartbeat, watch_quorum};
+pub use doubt::{PresenceService, doubt_if_down, has_working_leader, note_heartbeat, watch_quorum};
 pub use lease::{accept_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, is_release_0_2, peer_view, probe, view};
 use tokio::task::{AbortHandle, JoinSet};
