@@ -261,17 +261,22 @@ impl State {
 impl Vm {
     /// Every file that must not be deleted while this VM exists.
     pub fn referenced_files(&self) -> BTreeSet<&Path> {
-        let taken = self.checkpoints.iter().filter_map(|checkpoint| checkpoint.taken.as_ref());
-        let specs = taken.clone().map(|taken| &taken.spec).chain(&self.untouched);
-        let kernels = specs.chain([&self.spec]).flat_map(boot_files);
+        let kernels = self.untouched.iter().chain([&self.spec]).flat_map(boot_files);
         let coming = self.changes.iter().filter_map(|change| match change {
             HardwareChange::Kernel(path) | HardwareChange::Initrd(path) => path.as_deref(),
             _ => None,
         });
-        let disks = self.all_disks().chain(taken.flat_map(|taken| &taken.spec.disks));
+        let disks = self.all_disks().map(|disk| disk.path.as_path());
+        disks.chain(kernels).chain(coming).chain(self.checkpointed_files()).collect()
+    }
+
+    /// The files that a revert to one of its checkpoints needs.
+    pub fn checkpointed_files(&self) -> impl Iterator<Item = &Path> {
+        let specs = self.checkpoints.iter().filter_map(|it| Some(&it.taken.as_ref()?.spec));
+        let disks = specs.clone().flat_map(|spec| &spec.disks).map(|disk| disk.path.as_path());
         let copies = self.profile.checkpoints.iter().flat_map(|checkpoint| &checkpoint.copies);
         let copies = copies.flat_map(|(disk, copy)| [Path::new(disk), Path::new(copy)]);
-        disks.map(|disk| disk.path.as_path()).chain(copies).chain(kernels).chain(coming).collect()
+        disks.chain(specs.flat_map(boot_files)).chain(copies)
     }
 }
 

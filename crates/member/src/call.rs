@@ -59,7 +59,7 @@ impl CallFailure {
         // A status that came over the wire has no source; one that was made here has.
         let Some(cause) = status.source() else { return Self::of_answer(status) };
         let unconnected = chain(cause).any(|error| error.is::<ConnectError>());
-        let innermost = || chain(cause).last().map(ToString::to_string).unwrap_or_default();
+        let innermost = || chain(cause).last().map(describe).unwrap_or_default();
         match (unconnected, refusal_by_peer(cause)) {
             (true, Some(reason)) => Self::ServerRefused(reason),
             (true, None) => Self::NotConnected(innermost()),
@@ -77,6 +77,14 @@ impl CallFailure {
     }
 }
 
+/// When a peer's process ends, rustls reports a missing `close_notify` and refers to its manual.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    match error.to_string() {
+        text if text.contains("close_notify") => "the connection was closed unexpectedly".into(),
+        text => text,
+    }
+}
+
 fn chain<'a>(first: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(first), |error| (**error).source())
 }
@@ -84,6 +92,14 @@ fn chain<'a>(first: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_that_has_died_is_reported_without_the_terms_of_tls() {
+        let error =
+            std::io::Error::other("peer closed connection without sending TLS close_notify");
+        let lost = CallFailure::Lost("the connection was closed unexpectedly".into());
+        assert_eq!(CallFailure::of(&Status::from_error(error.into())), lost);
+    }
 
     #[test]
     fn only_a_marked_status_says_that_nothing_was_done() {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use tonic::{Response, Status, Streaming};
@@ -74,9 +75,10 @@ pub async fn recover<S: Service>(
 pub fn broken(what: &str, status: &Status) -> Failure {
     let failure = Failure::from_status(what, &Subject::Recovery, status);
     match failure.exit {
-        Exit::Unknown | Exit::Unreachable => {
-            Failure::outcome_unknown(what, status.message()).remedy(CHECK)
-        }
+        Exit::Unknown | Exit::Unreachable => match CallFailure::of(status) {
+            CallFailure::Lost(reason) => Failure::outcome_unknown(what, &reason).remedy(CHECK),
+            _ => Failure::outcome_unknown(what, status.message()).remedy(CHECK),
+        },
         _ => failure,
     }
 }

@@ -6,6 +6,7 @@ use bellwether_types::{ClusterId, VmId};
 use super::{ReplicaFile, Replication, Role, Site};
 use crate::command::Rejection;
 use crate::hardware::drives::is_cd;
+use crate::network::Network;
 use crate::saga::live_sealer;
 use crate::state::{State, Vm};
 use crate::task::TaskKind;
@@ -180,6 +181,24 @@ impl State {
             )
         };
         covering.map(warning).collect()
+    }
+
+    /// One warning for each network whose firewall rules would no longer apply to VMs of this replication.
+    pub fn abandoned_firewalls(&self, replication: &Replication) -> Vec<String> {
+        let vms = || replication.vms.keys().filter_map(|id| self.vms.get(id));
+        let is_used =
+            |network: &Network| vms().flat_map(|vm| &vm.spec.nics).any(|it| network.has(it));
+        let networks = self.catalog.networks.iter();
+        let filtering = networks.filter(|(_, it)| !it.firewall.is_empty() && is_used(it));
+        let warning = |(name, _)| {
+            format!(
+                "the firewall rules of network {name} stay at this site; check that the network of {} at site {} has \
+                 them too",
+                replication.name,
+                self.site_name(replication.peer)
+            )
+        };
+        filtering.map(warning).collect()
     }
 
     /// Whether a VM that this site has kept stays when its replica is deleted. Checkpoints are not replicated, so these

@@ -10,11 +10,11 @@ use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_
 use bellwether_core::profile::{ProfileChange, Quarantine};
 use bellwether_core::{Node, Place, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicOptions, NicSpec};
+use bellwether_types::{NodeId, VmId};
 use tonic::Status;
 
 use super::listing::PAGES;
@@ -246,27 +246,37 @@ impl AdminApi {
         restricts: bool,
     ) -> Result<v1::Done, Status> {
         let vm = self.find_vm(name)?;
-        self.check_stays_here(&vm)?;
+        let name = &vm.spec.name;
+        if let Some(why) = self.why_away(vm.id) {
+            let text = format!("cannot filter the traffic of VM {name}: {why}");
+            return Err(Status::failed_precondition(text));
+        }
         self.change_profile(&vm, change).await?;
-        configure_all(&self.controller).await;
         // A switchover may have begun before the commit.
-        self.check_stays_here(&vm)?;
+        let left = self.why_away(vm.id);
+        configure_all(&self.controller).await;
+        if let Some(why) = left {
+            let text = format!("the change was recorded here, but may not follow VM {name}: {why}");
+            return Err(Status::unknown(text));
+        }
         self.enforced(|it| restricts && it.id == vm.id)
     }
 
     /// Rules for a VM that runs at another site, or is on its way there, would have no effect.
-    fn check_stays_here(&self, vm: &Vm) -> Result<(), Status> {
+    fn why_away(&self, vm: VmId) -> Option<String> {
         let state = self.controller.state();
-        let Some(replication) = state.replication_of(vm.id) else { return Ok(()) };
-        let (name, site) = (&vm.spec.name, state.site_name(replication.peer));
-        let why = match replication.role {
-            Role::Switching { .. } | Role::Surrendered { .. } | Role::Arriving { .. } => {
-                "it is moving between sites; repeat this at the site that has it afterwards".into()
-            }
-            _ if state.is_owned(vm.id) => return Ok(()),
-            _ => format!("site {site} owns it; run this command there"),
-        };
-        Err(Status::failed_precondition(format!("cannot filter the traffic of VM {name}: {why}")))
+        let replication = state.replication_of(vm)?;
+        match (&replication.role, state.is_owned(vm)) {
+            (Role::Switching { .. } | Role::Surrendered { .. }, _)
+            | (Role::Arriving { .. }, false) => Some(
+                "it is moving between sites; repeat this at the site that has it afterwards".into(),
+            ),
+            (_, true) => None,
+            (_, false) => Some(format!(
+                "site {} owns it; run this command there",
+                state.site_name(replication.peer)
+            )),
+        }
     }
 
     /// Fails if the recorded rules may not be in force on a node that runs one of these VMs, or is about to.

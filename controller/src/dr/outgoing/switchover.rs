@@ -42,6 +42,7 @@ pub async fn switchover(
     let begun_ms = controller.clock.now_ms();
     let mut notes = controller.state().separated_dependencies(replication);
     notes.extend(controller.state().interrupted_policies(replication));
+    notes.extend(controller.state().abandoned_firewalls(replication));
     warn(progress, notes.clone());
     let (replication, vms) = await_point(controller, &replication.id, cold, progress).await?;
     let site = controller.state().site_name(replication.peer);

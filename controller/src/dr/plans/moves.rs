@@ -115,7 +115,10 @@ impl Run<'_> {
         let (mut away, mut failures) = (Vec::new(), Vec::new());
         for replication in self.resolved.replications.values() {
             if replication.owns() {
-                self.report.notes.push(format!("this site already owns {}", replication.name));
+                self.report.notes.push(format!(
+                    "this site already owns {}, so this run does not measure its recovery",
+                    replication.name
+                ));
             } else if let Err(status) = self.check_movable(replication) {
                 failures.push((replication.id.clone(), status));
             } else {

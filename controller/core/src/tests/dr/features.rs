@@ -70,6 +70,20 @@ fn a_switchover_warns_of_the_backups_that_it_ends() {
 }
 
 #[test]
+fn a_switchover_warns_of_the_network_rules_that_it_leaves_behind() {
+    let (mut a, _, vm) = upgraded_sites();
+    for (name, rules) in [("lan", 1), ("open", 0), ("unused", 1)] {
+        let firewall = vec!["in,drop".parse().unwrap(); rules];
+        let network = Network { bridge: name.into(), vlan: 0, overlay: None, firewall };
+        a.state.catalog.networks.insert(name.into(), network);
+    }
+    let nics = ["lan", "open"].map(bellwether_types::vm::NicSpec::on);
+    a.state.vms.entry(vm).and_modify(|vm| vm.spec.nics = nics.into());
+    let warnings = a.state.abandoned_firewalls(a.replication());
+    assert!(matches!(&warnings[..], [only] if only.contains("network lan")), "{warnings:?}");
+}
+
+#[test]
 fn a_checkpoint_stays_if_the_other_site_has_replaced_its_disk() {
     let (mut a, mut b, vm) = upgraded_sites();
     take_checkpoint(&mut a, vm);

@@ -103,14 +103,21 @@ impl AdminApi {
 /// A note for each disk that has given its name to a restored one, and is kept.
 fn renamed(state: &State, names: &Predecessors) -> Vec<String> {
     let note = |(new, old): (&String, &String)| {
-        let old = state.catalog.volumes.get(old).filter(|it| it.state == VolumeState::Ready)?;
-        Some(format!(
-            "the previous disk {} was detached and kept as {1}; delete it with `bell disk delete {1}`",
-            state.catalog.volumes.get(new)?.name,
-            old.name
-        ))
+        let kept =
+            &state.catalog.volumes.get(old).filter(|it| it.state == VolumeState::Ready)?.name;
+        let (name, remedy) = (&state.catalog.volumes.get(new)?.name, disposal(state, old, kept));
+        Some(format!("the previous disk {name} was detached and kept as {kept}; {remedy}"))
     };
     names.iter().filter_map(note).collect()
+}
+
+/// How to delete a disk that its VM has lost.
+fn disposal(state: &State, path: &str, name: &str) -> String {
+    let command = format!("delete it with `bell disk delete {name}`");
+    match state.users_of(path).any(|vm| vm.checkpointed_files().any(|it| it == Path::new(path))) {
+        true => format!("once no checkpoint has it, {command}"),
+        false => command,
+    }
 }
 
 /// A note for each disk that a VM loses, except those that [`renamed`] reports.
@@ -130,8 +137,9 @@ fn detached(state: &State, old: &Vm, new: &VmSpec, names: &Predecessors) -> Vec<
         )),
         Some(_) if names.values().any(|it| disk.path == Path::new(it)) => None,
         Some(volume) if volume.kind == VolumeKind::Disk => Some(format!(
-            "the previous disk {0} was detached and kept; delete it with `bell disk delete {0}`",
-            volume.name
+            "the previous disk {} was detached and kept; {}",
+            volume.name,
+            disposal(state, &disk.path.display().to_string(), &volume.name)
         )),
         Some(volume) if volume.kind == VolumeKind::Nvram => {
             Some("the previous UEFI variables and TPM state were discarded".to_owned())
