@@ -56,6 +56,11 @@ impl Watch {
         let mut vms = self.lock();
         let vm = vms.entry(vm_id.to_owned()).or_default();
         let known = vm.incarnations.get(&(host.to_owned(), epoch));
+        // A console that is attached again repeats its last lines, which are no sign of life.
+        let latest = known.and_then(|it| tick_number(&it.last_tick_line));
+        if tick_number(line).is_some_and(|number| Some(number) <= latest) {
+            return;
+        }
         let before = known.filter(|it| it.last_tick.is_some_and(|last| now - last > NOTED_SILENCE));
         let before = before.map(|it| it.last_tick_line.clone());
         vm.take(host, epoch, line, now);
@@ -107,6 +112,10 @@ impl Watch {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vm>> {
         self.shared.vms.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn tick_number(line: &str) -> Option<u64> {
+    line.strip_prefix("tick ")?.split(' ').next()?.parse().ok()
 }
 
 impl Vm {
