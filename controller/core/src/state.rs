@@ -565,8 +565,8 @@ impl State {
         !matches!(kind, Some(TaskKind::Start | TaskKind::Restore | TaskKind::Failover))
     }
 
-    /// How many VMs keep a node from being empty: those that it may run, and those that it has
-    /// sealed and still holds.
+    /// How many VMs keep a node from being empty: those that it may run, those that it has
+    /// sealed and still holds, and those that are migrating away.
     pub fn load_of(&self, node: NodeId) -> usize {
         self.index.load(node).map_or(0, |load| load.keep_it_busy)
     }

@@ -158,7 +158,10 @@ fn start(world: &Shared, id: NodeId, name: Option<&str>) {
             .borrow_mut()
             .fail(format!("maintenance: n{id} is worked on while it runs VM {vm}"));
     }
-    world.say("host", format!("n{id} runs {}", name.unwrap_or("its reboot command")));
+    world.say(
+        "host",
+        format!("n{id} runs {}, and has no VMs", name.unwrap_or("its reboot command")),
+    );
     let (node, for_ms) = (id.0, SHUTDOWN_MS);
     let effects = match name {
         Some(_) => {

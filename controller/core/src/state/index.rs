@@ -16,7 +16,7 @@ use super::{Place, State, Vm};
 use crate::dr::{Replication, ReplicationId};
 use crate::hardware::needs::reserved_mib;
 use crate::pools::Usage;
-use crate::task::Task;
+use crate::task::{Task, TaskKind};
 use crate::topology::{Position, positions};
 
 /// What the VMs of one node take from it.
@@ -28,7 +28,7 @@ pub struct NodeLoad {
     /// What their guests change of what the storage takes, in ten-thousandths; together it can be more
     /// than all of it.
     pub dirty_permyriad: u64,
-    /// VMs that it may run, or has sealed and still holds.
+    /// VMs that it may run, has sealed and still holds, or gets back if their migration fails.
     pub(crate) keep_it_busy: usize,
 }
 
@@ -173,7 +173,7 @@ impl Index {
             self.sealed.insert(vm.id);
         }
         let task = vm.task.and_then(|id| state.tasks.get(&id));
-        if let Some(node) = held_by(vm) {
+        for node in held_by(vm, task) {
             self.loads.entry(node).or_default().keep_it_busy += 1;
         }
         for node in nodes_of(vm, task) {
@@ -236,7 +236,7 @@ impl Index {
         self.moving_disks.remove(&vm.id);
         self.sealed.remove(&vm.id);
         let task = vm.task.and_then(|id| state.tasks.get(&id));
-        if let Some(node) = held_by(vm) {
+        for node in held_by(vm, task) {
             self.lighten(node, |load| load.keep_it_busy -= 1);
         }
         for node in nodes_of(vm, task) {
@@ -385,13 +385,15 @@ impl Index {
     }
 }
 
-/// The node that is not empty because of this VM.
-fn held_by(vm: &Vm) -> Option<NodeId> {
-    match &vm.place {
+/// The nodes that are not empty because of this VM. A migration can return to its source until it has ended.
+fn held_by(vm: &Vm, task: Option<&Task>) -> impl Iterator<Item = NodeId> + use<> {
+    let at = match &vm.place {
         Place::Runner(runner) => Some(runner.node),
         Place::Sealed { sealer: Some(sealer), .. } if vm.task.is_some() => Some(sealer.node),
         _ => None,
-    }
+    };
+    let source = task.filter(|task| task.kind == TaskKind::Migrate).and_then(|task| task.source);
+    at.into_iter().chain(source.filter(|source| at != Some(*source)))
 }
 
 #[cfg(test)]

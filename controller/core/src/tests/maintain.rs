@@ -2,7 +2,7 @@
 
 use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
-use super::model::Model;
+use super::model::{Fate, Model};
 use crate::command::{Change, Outcome};
 use crate::maintain::{
     Action, Controllers, HostEvent, HostStep, HostWork, MaintainChange, Maintenance,
@@ -89,6 +89,22 @@ fn resume(model: &mut Model) -> Outcome {
 
 fn cancel(model: &mut Model, task: TaskId) {
     assert_eq!(model.apply(Change::CancelTask { task, by: "kim".into() }), Outcome::Done);
+}
+
+#[test]
+fn a_host_is_not_empty_until_the_migration_of_its_last_vm_has_ended() {
+    let (mut model, vm, _) = begun();
+    pass_until(&mut model, HostStep::Drain);
+    model.plan();
+    let migration = model.state.vms[&vm].task.unwrap();
+    for _ in 0..20 {
+        if model.state.vms[&vm].task != Some(migration) {
+            break;
+        }
+        assert!(matches!(action(&model), Action::Wait(_)), "{:?}", model.place(vm));
+        model.step(migration, Fate::Done);
+    }
+    assert_eq!(action(&model), Action::Pass);
 }
 
 #[test]

@@ -130,7 +130,9 @@ impl Script {
 
 impl Recorded {
     fn differs(&self, log: &[String]) -> Option<Difference> {
-        let (index, now) = match released::is_released_log(&self.lines) {
+        let is_released = released::is_released_log(&self.lines)
+            || released::has_released_maintenance(&self.lines);
+        let (index, now) = match is_released {
             true => released::first_difference(&self.lines, log)?,
             false => {
                 let mut all = 0..self.lines.len().max(log.len());

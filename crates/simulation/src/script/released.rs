@@ -12,6 +12,12 @@ pub fn is_released_log(log: &[String]) -> bool {
     log.first().is_some_and(|line| line.ends_with(" leads"))
 }
 
+/// Whether release 0.2 recorded a maintenance in this log. It began a host's command before the last migration had
+/// ended, so the times differ from there on.
+pub fn has_released_maintenance(log: &[String]) -> bool {
+    log.iter().any(|line| line.contains("s  host     ") && !line.ends_with(", and has no VMs"))
+}
+
 /// The first recorded start of a VM that did not happen again: its index, and the start that happened instead.
 pub fn first_difference<'a>(
     recorded: &[String],
