@@ -85,10 +85,17 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
         let task = vm.task.and_then(|id| state.tasks.get(&id));
         task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
     };
+    // A guest that this command has sealed in no file runs no more. Its takeover still has to wait.
+    let was_sealed = |old: &Vm| {
+        let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
+        matches!(outcome, Some(Err(error)) if error.contains("was sent over the network"))
+    };
     for old in before.vms.values().filter(|vm| before.ha.covering(vm.id).is_some()) {
         let Some(new) = after.vms.get(&old.id) else { continue };
         let what = match (&old.place, &new.place) {
-            (Place::Runner(runner), Place::Revoked(_)) if is_silent(runner) => "was revoked",
+            (Place::Runner(runner), Place::Revoked(_)) if is_silent(runner) && !was_sealed(old) => {
+                "was revoked"
+            }
             (Place::Revoked(runner), Place::Revoked(_))
                 if is_silent(runner) && !prepares(before, old) && prepares(after, new) =>
             {

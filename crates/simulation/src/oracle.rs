@@ -395,6 +395,12 @@ impl Oracle {
             )
         });
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
+        // As in `instruction`: a boot that hung on the storage until its locks were revoked goes on, but cannot write.
+        let is_expelled =
+            !fact.leased && self.storage.server(|server| server.was_expelled(process));
+        if epoch < began && file.is_none() && is_expelled {
+            return;
+        }
         self.check(epoch >= began, || {
             format!("1: {name} begins under epoch {epoch} after epoch {began} has begun")
         });

@@ -416,11 +416,12 @@ impl Storage {
     pub async fn copy_disk(
         &self,
         host: HostId,
-        from: String,
+        (from, from_stamp): (String, u64),
         (to, stamp): (String, u64),
     ) -> Result<(), IoError> {
         self.ask(host, move |server| {
             server.check_space()?;
+            server.check_lock(&from, from_stamp)?;
             server.check_lock(&to, stamp)?;
             let records = server.disks.get(&from).cloned().unwrap_or_default();
             server.disks.insert(to, records);
@@ -575,7 +576,10 @@ impl Server {
             }
             self.expel(held.host);
         }
-        self.expelled.remove(&ours.process);
+        // The lock on the target of a disk move does not give a VMM its claim back.
+        if path.ends_with(".claim") {
+            self.expelled.remove(&ours.process);
+        }
         self.next_stamp += 1;
         let stamp = self.next_stamp;
         self.locks.insert(path, Lock { stamp, ..ours });
