@@ -395,7 +395,7 @@ impl Oracle {
             )
         });
         let began = self.began.get(&vm).copied().unwrap_or(Epoch(0));
-        // As in `instruction`: a boot that hung on the storage until its locks were revoked goes on, but cannot write.
+        // As in `instruction`: a boot that hung on the storage until its locks were revoked continues, but cannot write.
         let is_expelled =
             !fact.leased && self.storage.server(|server| server.was_expelled(process));
         if epoch < began && file.is_none() && is_expelled {

@@ -156,7 +156,7 @@ impl Machine {
     fn arguments(&self) -> Vec<String> {
         let mut words = vec![
             format!("-accel tcg,thread=multi,tb-size={TRANSLATION_MIB}"),
-            // Its KVM is AMD-V with nested paging, whatever this machine's processor is. With ERMS, Linux would copy
+            // Its KVM is AMD-V with nested paging, whatever this machine's CPU is. With ERMS, Linux would copy
             // and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
             "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
             "-nodefaults -no-user-config -display none".to_owned(),

@@ -22,7 +22,7 @@ use crate::dr::change;
 const GAP_MS_MAX: u64 = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this controller knows of its site's leaders. A new process knows nothing.
+/// The last signs of a leader at this site. A new process has none.
 #[derive(Default)]
 pub(super) struct Presence {
     /// When it last led with a quorum, or had a heartbeat. The sender of a heartbeat may lack a quorum.
