@@ -8,8 +8,9 @@ use crate::command::{cargo, forwarded, run, target_dir};
 ///
 /// core: ten in-memory clusters of up to 1,000 nodes and 100,000 VMs, each in its own process. Measures the state's
 /// memory, commands per second, snapshot size and write and read time, recovery time of a restarted controller (a
-/// snapshot and up to 5,000 later commands), an idle planning round, the first round of draining a tenth of the
-/// nodes, and all planning when a tenth of the nodes fails at once. Times are CPU time on one core.
+/// snapshot and up to 5,000 later commands), an idle planning round, the failover readiness of all VMs, the first
+/// round of draining a tenth of the nodes, and all planning when a tenth of the nodes fails at once. Times are CPU
+/// time on one core.
 ///
 /// packing: fills random clusters until no more VMs fit. This must use 95 percent of their capacity; no plan can
 /// exceed 100 percent.

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bellwether_core::TaskKind;
 use bellwether_core::command::Change;
+use bellwether_core::readiness::{Host, ProbeResult, Survey, Visit};
 use bellwether_encoding::{decode_state, encode_state};
 use bellwether_types::NodeId;
 use rustix::time::{ClockId, clock_gettime};
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 
 /// What grows with the cluster.
-pub const MEASURES: [&str; 10] = [
+pub const MEASURES: [&str; 12] = [
     "state_bytes",
     "commands_per_s",
     "snapshot_bytes",
@@ -19,6 +20,8 @@ pub const MEASURES: [&str; 10] = [
     "read_ms",
     "recover_ms",
     "idle_plan_ms",
+    "readiness_plan_ms",
+    "readiness_answer_ms",
     "drain_plan_ms",
     "failover_plan_ms",
     "failover_apply_ms",
@@ -56,6 +59,7 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
         "the planner proposed a change for a healthy cluster: {:?}",
         idle.first()
     );
+    let (readiness_plan_ms, readiness_answer_ms) = readiness(&cluster)?;
     let drain = drain(&mut cluster, nodes)?;
     let failover = failover(&mut cluster, nodes)?;
     Ok(json!({
@@ -64,9 +68,28 @@ pub fn measure(nodes: u64, vms: u64) -> Result<Value> {
         "snapshot_bytes": image.len(), "encode_ms": encode_ms,
         "read_ms": read_ms, "recover_ms": recover_ms,
         "idle_plan_ms": idle_plan_ms, "drain_plan_ms": drain,
+        "readiness_plan_ms": readiness_plan_ms, "readiness_answer_ms": readiness_answer_ms,
         "failover_vms": failover.vms, "failover_plan_ms": failover.plan_ms,
         "failover_apply_ms": failover.apply_ms,
     }))
+}
+
+/// Times planning the loss of every node, with tests that all pass, and then the answer for every VM.
+fn readiness(cluster: &Cluster) -> Result<(f64, f64)> {
+    let Cluster { state, observed, now, .. } = cluster;
+    let (mut survey, host) = (Survey::default(), Host::default());
+    let ((), plan_ms) = timed(|| {
+        for node in state.nodes.keys() {
+            let mut visit = Visit::plan(state, observed, *node, host);
+            survey.add_probes(state, &mut visit, *now, *now);
+            let passed = visit.probes.iter().map(|probe| (*probe, ProbeResult::Passed)).collect();
+            survey.record(state, visit, &passed);
+        }
+    });
+    let mut answers = state.vms.values().map(|vm| survey.status(state, vm, host, *now));
+    let (problem, answer_ms) = timed(|| answers.find(|status| !status.is_ready()));
+    ensure!(problem.is_none(), "a VM of a healthy cluster is not ready: {problem:?}");
+    Ok((plan_ms, answer_ms))
 }
 
 /// The first round of planning when a tenth of the nodes is to be emptied.
