@@ -1,8 +1,9 @@
 //! The controller's clock: Unix time in milliseconds, read once at start-up and advanced by the monotonic clock, so
 //! that a jump of the system clock affects no decision.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
@@ -16,6 +17,12 @@ pub struct Clock {
 #[allow(clippy::disallowed_methods)]
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX / 2)
+}
+
+/// Milliseconds since the host booted. Unlike [`Clock`], it also counts the time for which the host was suspended.
+pub fn boot_ms() -> u64 {
+    let since = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX / 2)
 }
 

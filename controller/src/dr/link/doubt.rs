@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{every_second, lock};
+use crate::clock::boot_ms;
 use crate::controller::Controller;
 use crate::dr::change;
 
@@ -22,7 +23,7 @@ use crate::dr::change;
 const GAP_MS_MAX: u64 = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The last signs of a leader at this site. A new process has none.
+/// The last signs of a leader at this site, by [`boot_ms`]. A new process has none.
 #[derive(Default)]
 pub(super) struct Presence {
     /// When it last led with a quorum, or had a heartbeat. The sender of a heartbeat may lack a quorum.
@@ -47,6 +48,11 @@ impl Presence {
     fn note_up(&mut self, at: u64) {
         self.up_at = self.up_at.max(Some(at));
     }
+
+    /// A time before this host's boot is ignored.
+    fn note_reply(&mut self, asked_at: u64, age_ms: u64) {
+        self.up_at = self.up_at.max(asked_at.checked_sub(age_ms));
+    }
 }
 
 /// Serves this controller's [`Presence`] to the others.
@@ -59,7 +65,7 @@ impl v1::presence_server::Presence for PresenceService {
         _: Request<v1::PresenceRequest>,
     ) -> Result<Response<v1::PresenceReply>, Status> {
         let up_at = lock(&self.0.dr.links.presence).up_at;
-        let age_ms = up_at.map(|at| self.0.clock.now_ms().saturating_sub(at));
+        let age_ms = up_at.map(|at| boot_ms().saturating_sub(at));
         Ok(Response::new(v1::PresenceReply { age_ms }))
     }
 }
@@ -71,12 +77,12 @@ pub(super) fn is_sure(replication: &Replication) -> bool {
 
 /// Another controller has sent entries or a heartbeat as the leader.
 pub fn note_heartbeat(controller: &Controller) {
-    lock(&controller.dr.links.presence).heard_at = Some(controller.clock.now_ms());
+    lock(&controller.dr.links.presence).heard_at = Some(boot_ms());
 }
 
 /// Whether this process has recently led, or had a heartbeat from another leader.
 pub fn has_working_leader(controller: &Controller) -> bool {
-    is_recent(lock(&controller.dr.links.presence).heard_at, controller.clock.now_ms())
+    is_recent(lock(&controller.dr.links.presence).heard_at, boot_ms())
 }
 
 /// Keeps the [`Presence`] current. It runs as long as the process.
@@ -84,7 +90,7 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
     let mut tick = every_second();
     loop {
         tick.tick().await;
-        let (began, status) = (controller.clock.now_ms(), controller.raft.status());
+        let (began, status) = (boot_ms(), controller.raft.status());
         if status.is_leader() {
             if controller.raft.confirm_leadership().await.is_ok() {
                 lock(&controller.dr.links.presence).note_quorum(began);
@@ -100,19 +106,23 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
 
 /// Takes over what another controller knows. One of release 0.2 does not answer.
 async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
-    let (asked_at, mut client) = (controller.clock.now_ms(), PresenceClient::new(channel));
+    let (asked_at, mut client) = (boot_ms(), PresenceClient::new(channel));
     if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
         && let Some(age_ms) = reply.get_ref().age_ms
     {
-        lock(&controller.dr.links.presence).note_up(asked_at.saturating_sub(age_ms));
+        lock(&controller.dr.links.presence).note_reply(asked_at, age_ms);
     }
 }
 
 /// Commits `Doubt` if the site was down. Returns whether the leader may plan.
 pub async fn doubt_if_down(controller: &Controller) -> bool {
-    let (presence, now) = (&controller.dr.links.presence, controller.clock.now_ms());
+    let (presence, now) = (&controller.dr.links.presence, boot_ms());
     if is_recent(lock(presence).up_at, now) {
         return true;
+    }
+    // A leader that is cut off does not step down, and its state may lack a replication that the site now owns.
+    if controller.raft.confirm_leadership().await.is_err() {
+        return false;
     }
     let is_needed = controller.state().dr.replications.values().any(is_sure);
     if is_needed && change(controller, DrChange::Doubt).await.is_err() {
@@ -132,6 +142,15 @@ mod tests {
         presence.note_quorum(0);
         presence.note_quorum(5_000);
         assert!(!is_recent(presence.up_at, 5_000));
+    }
+
+    #[test]
+    fn old_news_is_not_recent_on_a_host_that_has_just_booted() {
+        let mut presence = Presence::default();
+        presence.note_reply(5_000, 60_000);
+        assert!(!is_recent(presence.up_at, 5_000));
+        presence.note_reply(5_000, 1_000);
+        assert!(is_recent(presence.up_at, 5_000));
     }
 
     #[test]
