@@ -32,7 +32,7 @@ const PROBES_AT_ONCE: usize = 8;
 /// Keeps a probe's job within the size of a gRPC message.
 const EXPECTED_MAX: usize = 200_000;
 /// Cluster version 2 cannot record that a verification has failed, so this stands among the damaged backups instead.
-pub const ANY_BACKUP: &str = "possibly all";
+const ANY_BACKUP: &str = "possibly all";
 
 /// What this leader has found out about one repository.
 #[derive(Default)]
@@ -352,6 +352,10 @@ async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Status> {
         ))
     })??;
     Ok(missing)
+}
+
+pub fn damaged_backups(repository: &Repository) -> usize {
+    repository.damaged.iter().filter(|id| *id != ANY_BACKUP).count()
 }
 
 /// Probes the repository after a verification, so that the status agrees with it at once, and records a failure.

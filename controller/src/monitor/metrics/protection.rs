@@ -58,7 +58,7 @@ pub fn backups(page: &mut Page, controller: &Controller) {
     let repositories = Vec::from_iter(&state.backups.repositories);
     page.table(&repositories, |it| vec![("repository", it.0.clone())])
         .gauge("backups_damaged", "Backups that verification has found damaged.", |it| {
-            it.1.damaged.len() as u64
+            health::damaged_backups(it.1) as u64
         })
         .gauge(
             "backup_repository_healthy",

@@ -33,7 +33,7 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
             let remedy = format!("Fix the cause, then run `bell backup verify --repo {name}`.");
             items.push(item(Error, "backup", name, text, remedy));
         }
-        let damaged = repository.damaged.iter().filter(|id| *id != health::ANY_BACKUP).count();
+        let damaged = health::damaged_backups(repository);
         if damaged > 0 {
             let text = format!("Repository {name} has damaged backups: {damaged}.");
             let remedy =
