@@ -88,7 +88,7 @@ pub fn check(before: &State, after: &State) -> Result<(), String> {
     // A guest that this command has sealed in no file runs no more. Its takeover still has to wait.
     let was_sealed = |old: &Vm| {
         let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
-        matches!(outcome, Some(Err(error)) if error.contains("was sent over the network"))
+        matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))
     };
     for old in before.vms.values().filter(|vm| before.ha.covering(vm.id).is_some()) {
         let Some(new) = after.vms.get(&old.id) else { continue };

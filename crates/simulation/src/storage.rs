@@ -416,12 +416,11 @@ impl Storage {
     pub async fn copy_disk(
         &self,
         host: HostId,
-        (from, from_stamp): (String, u64),
+        from: String,
         (to, stamp): (String, u64),
     ) -> Result<(), IoError> {
         self.ask(host, move |server| {
             server.check_space()?;
-            server.check_lock(&from, from_stamp)?;
             server.check_lock(&to, stamp)?;
             let records = server.disks.get(&from).cloned().unwrap_or_default();
             server.disks.insert(to, records);

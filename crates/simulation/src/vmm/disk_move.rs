@@ -119,9 +119,7 @@ impl Vmm {
         if !owns_disk {
             return Err(refused("the disk cannot be copied now"));
         }
-        // NFS fails reads under a lock that it has revoked.
-        let from = (self.disk(), self.state.borrow().locks.as_ref().map_or(0, |locks| locks.disk));
-        self.world.storage.copy_disk(self.host(), from, (to, stamps.0)).await.map_err(io)
+        self.world.storage.copy_disk(self.host(), self.disk(), (to, stamps.0)).await.map_err(io)
     }
 
     async fn switch(&self, Moving { to, stamps, .. }: Moving) -> Result<(), Status> {
