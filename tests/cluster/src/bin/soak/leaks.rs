@@ -121,6 +121,7 @@ pub async fn delete_everything(soak: &mut Soak) -> Result<()> {
         soak.model.sites[site] = Site { images, ..Site::default() };
     }
     soak.model.vms.clear();
+    soak.model.deleted.clear();
     soak.verify(EAST, Scope::BothSites).await
 }
 

@@ -17,6 +17,8 @@ pub type Key = u32;
 #[derive(Clone, Default, Debug)]
 pub struct Model {
     pub vms: Vec<Vm>,
+    /// As they were when they were deleted.
+    pub deleted: Vec<Vm>,
     pub sites: [Site; 2],
     last_key: Key,
 }
@@ -148,7 +150,7 @@ impl Model {
     }
 
     pub fn remove(&mut self, key: Key) {
-        self.vms.retain(|vm| vm.key != key);
+        self.deleted.extend(self.vms.extract_if(.., |vm| vm.key == key));
     }
 
     /// Gives a VM these disks, and keeps those that it loses as detached ones.

@@ -22,18 +22,20 @@ pub const OPERATIONS: &[Operation] = &[
 
 /// A restored VM is quarantined if the original is or was, or has left its quarantine with a disk.
 fn inherit_quarantine(model: &Model, backup: &Backup, vm: &mut Vm) {
-    let (then, now) = (&backup.vm, model.find(backup.vm.key));
+    let then = &backup.vm;
+    let mut known = model.vms.iter().chain(&model.deleted);
+    let last = known.find(|it| it.key == then.key && it.site == then.site);
     let is_original = |disk: &&Disk| then.disks.iter().any(|it| it.path == disk.path);
     let is_marked = model.disks_at(then.site).filter(is_original).any(|it| it.is_quarantined);
-    let source = local_vm(model, backup).into_iter().chain([then]).find(|it| it.is_quarantined());
+    let source = last.into_iter().chain([then]).find(|it| it.is_quarantined());
     if source.is_some() || is_marked {
         vm.settings.insert(QUARANTINED, json!(true));
         vm.settings.remove(QUARANTINE_ALLOW);
         vm.settings
             .extend(source.map(|it| (QUARANTINE_ALLOW, it.settings[QUARANTINE_ALLOW].clone())));
     }
-    // The site knows such an original only as it was when it left.
-    if now.is_some_and(|it| it.site != then.site && it.standby().is_some()) {
+    // The site knows an original that went to the other site only as it was when it left.
+    if last.is_none() {
         vm.settings.remove(QUARANTINE_ALLOW);
         if !vm.is_quarantined() {
             vm.settings.remove(QUARANTINED);
