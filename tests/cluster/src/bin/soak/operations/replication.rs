@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::Operation;
 use super::backups::{backup, local_vm};
+use crate::OVERDUE_AFTER;
 use crate::choice::{Choose, require};
 use crate::compare::{compare_checkpoints, items};
 use crate::driver::{SITE_NAMES, Scope, Soak};
@@ -70,6 +71,10 @@ async fn enable_group(soak: &mut Soak) -> Result<()> {
 }
 
 async fn add_to_group(soak: &mut Soak) -> Result<()> {
+    // Groups are too rare for a long run to rely on meeting one.
+    if soak.performed >= OVERDUE_AFTER && soak.model.vms.iter().all(|vm| vm.group().is_none()) {
+        enable_group(soak).await?;
+    }
     let member = soak.vm(|vm| vm.group().is_some())?;
     let vm = soak.vm(|vm| !vm.is_replicated() && vm.site == member.site)?;
     enable_for(soak, std::slice::from_ref(&vm), member.group()).await?;
