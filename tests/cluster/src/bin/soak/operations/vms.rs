@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::{Need, Operation};
+use crate::OVERDUE_AFTER;
 use crate::choice::{Choose, require};
 use crate::compare::same;
 use crate::driver::{Scope, Soak};
@@ -36,12 +37,17 @@ pub const OPERATIONS: &[Operation] = &[
 ];
 
 async fn create(soak: &mut Soak) -> Result<()> {
+    create_vm(soak, false).await
+}
+
+async fn create_vm(soak: &mut Soak, needs_pc: bool) -> Result<()> {
     let (name, site) = (soak.new_vm_name()?, soak.site());
     let images = soak.model.sites[site].images.iter().filter(|(name, _)| *name != CD_IMAGE);
     let (image, contents) = soak.rng.one_of(images)?;
     let storage = soak.rng.one_of(STORAGES)?;
     let disk = Disk { storage: Some(storage.into()), ..Disk::new(None, *contents) };
-    let is_pc = soak.rng.one_in(if soak.model.vms.iter().any(|vm| vm.is_pc) { 6 } else { 2 });
+    let has_pc = soak.model.vms.iter().any(|vm| vm.is_pc);
+    let is_pc = soak.rng.one_in(if has_pc { 6 } else { 2 }) || needs_pc;
     let mut vm = Vm { is_pc, ..Vm::new(site, &name, vec![disk]) };
     let mut nic = "--no-nic";
     if soak.rng.one_in(3) && soak.has_bridge {
@@ -114,7 +120,14 @@ async fn set_start_order(soak: &mut Soak) -> Result<()> {
 }
 
 async fn use_screen(soak: &mut Soak) -> Result<()> {
-    let vm = soak.vm(|vm| vm.is_pc && vm.is_running())?;
+    let has_screen = |vm: &Vm| vm.is_pc && vm.is_running();
+    // Such VMs are too rare for a long run to rely on meeting one.
+    if soak.performed >= OVERDUE_AFTER && !soak.model.vms.iter().any(has_screen) {
+        create_vm(soak, true).await?;
+        let vm = soak.model.vms.last().context("no VM was created")?.clone();
+        soak.step(vm.site, format!("vm start {}", vm.name)).changes_vm(&vm, Vm::boot).await?;
+    }
+    let vm = soak.vm(has_screen)?;
     let file = soak.new_directory(vm.site, "screen")?.join("screen.png");
     soak.command(vm.site, &format!("vm send-keys {} shift", vm.name)).await?;
     soak.command(vm.site, &format!("vm screenshot {} --to {}", vm.name, file.display())).await?;
