@@ -7,29 +7,33 @@
 //! ```
 #![forbid(unsafe_code)]
 
-mod addresses;
 mod api;
 mod audit;
 mod backup;
+mod base;
 pub mod certificates;
-mod clock;
 mod config;
-mod controller;
+mod consoles;
 mod directory;
 mod dr;
-mod files;
+mod fencing;
 mod forward;
 mod guard;
 mod identity;
-mod inventory;
 mod lead;
-mod links;
+mod maintenance;
+mod members;
 mod monitor;
+mod network;
 mod notify;
 mod recovery;
+mod sagas;
 mod scope;
 mod serve;
-mod storage_probe;
+mod storage;
+mod tasks;
+mod validate;
+mod vms;
 mod web;
 
 pub use config::{ConfigError, ControllerConfig};

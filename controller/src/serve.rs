@@ -28,12 +28,13 @@ use tonic::{Request, Status};
 use tower::Layer;
 use tower::util::MapRequestLayer;
 
+use crate::base::controller::{Controller, Settings};
+use crate::base::leadership::{controller_node, hand_over};
+use crate::base::links::Links;
 use crate::config::ControllerConfig;
-use crate::controller::{Controller, Settings};
 use crate::dr::link;
 use crate::forward::ForwardLayer;
 use crate::guard::GuardLayer;
-use crate::links::Links;
 use crate::recovery::shut_out;
 use crate::{api, audit, lead, web};
 
@@ -84,7 +85,7 @@ pub async fn run(data_dir: &Path) -> anyhow::Result<()> {
     ports.serve(&controller, api.clone(), &mut tasks)?;
     bootstrap(&controller).await?;
     tasks.spawn(link::watch_quorum(Arc::clone(&controller)));
-    tasks.spawn(crate::addresses::keep(Arc::clone(&controller)));
+    tasks.spawn(crate::members::addresses::keep(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
     tasks.spawn(audit::keep(Arc::clone(&controller)));
     tasks.spawn(web::run(Arc::clone(&controller), config.web, api));
@@ -129,28 +130,6 @@ async fn removal(controller: &Controller) {
             // Raft has stopped, which somebody else waits for.
             std::future::pending::<()>().await;
         }
-    }
-}
-
-/// A leader that stops or leaves lets the one lead that has the most of the log, so that nobody has
-/// to wait for an election. Whether it works or not, the leader goes.
-pub async fn hand_over(raft: &RaftHandle) {
-    hand_over_to(raft, |_| true).await;
-}
-
-/// The same, to one of the controllers whose ID is eligible.
-pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) {
-    let status = raft.status();
-    if !status.is_leader() {
-        return;
-    }
-    let others = status.replicated.iter().filter(|(id, _)| status.voters.contains_key(id));
-    let others = others.filter(|(id, _)| is_eligible(**id));
-    let next = others.filter(|(id, _)| **id != status.node_id).max_by_key(|(id, at)| (**at, **id));
-    let Some((to, _)) = next else { return };
-    match raft.transfer_leadership(*to).await {
-        Ok(()) => tracing::info!(to, "leadership transferred"),
-        Err(error) => tracing::warn!(%error, "cannot transfer the leadership"),
     }
 }
 
@@ -202,17 +181,6 @@ fn first_member(member: &MemberConfig) -> Member {
         name: member.name.clone(),
         address: member.address.to_string(),
         ports: member.ports,
-    }
-}
-
-/// A controller as Raft's membership names it.
-pub fn controller_node(member: &Member) -> ControllerNode {
-    ControllerNode {
-        name: member.name.clone(),
-        address: member.address.clone(),
-        api_port: member.ports.api,
-        raft_port: member.ports.raft,
-        join_port: member.ports.join,
     }
 }
 

@@ -29,8 +29,8 @@ fn parts() -> (PathBuf, PathBuf) {
     let target = own.parent().and_then(Path::parent).expect("target/debug/deps");
     let build = "build it with `cargo build -p bellwether-vmm`";
     let vmm = find("BELLWETHER_VMM", target.join("bellwether-vmm"), build);
-    let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/guest/target/release");
-    let build = "build it with `cargo build --release` in crates/demo/guest";
+    let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/guest/target/release");
+    let build = "build it with `cargo build --release` in demo/guest";
     let guest = find("BELLWETHER_TEST_GUEST", guests.join("bellwether-guest"), build);
     let kvm = std::fs::File::options().read(true).write(true).open("/dev/kvm");
     kvm.expect("/dev/kvm is needed, and the right to open it (often the group kvm)");

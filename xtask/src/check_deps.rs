@@ -1,6 +1,7 @@
 //! Which crate may use what. The lists are in this file, so that a change of them is seen in review.
 
 mod features;
+mod layers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,6 +19,8 @@ use crate::source;
 ///   and their source names no file system, network, clock or chance.
 /// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
+/// - Nothing below crates/ depends on a crate outside it, except proto.
+/// - The top-level modules of the controller use only those of lower layers.
 /// - Every crate forbids unsafe code but those that must have it.
 /// - There is one version each of the crates whose types cross crate boundaries.
 /// - Tests enable no dependency feature that programs lack, so both share one build.
@@ -118,6 +121,8 @@ pub fn run() -> Result<()> {
     let workspace = Workspace::read(&metadata)?;
     let mut problems = workspace.forbidden_edges();
     problems.extend(workspace.shipped_test_code(&root()));
+    problems.extend(workspace.upward_edges(&root()));
+    problems.extend(layers::check(&root().join("controller/src"))?);
     problems.extend(workspace.double_versions());
     problems.extend(workspace.missing_forbids()?);
     problems.extend(workspace.impure_sources()?);
@@ -198,6 +203,21 @@ impl Workspace {
             let used = self.members.iter().filter(|it| member.dependencies.contains(&it.name));
             for test in used.filter(|it| is_below(it, "tests")) {
                 problems.push(format!("{} depends on the test crate {}", member.name, test.name));
+            }
+        }
+        problems
+    }
+
+    fn upward_edges(&self, root: &Path) -> Vec<String> {
+        let is_shared = |it: &&Member| {
+            ["crates", "proto"].iter().any(|name| it.directory.starts_with(root.join(name)))
+        };
+        let mut problems = Vec::new();
+        for member in self.members.iter().filter(is_shared) {
+            let used = self.members.iter().filter(|it| member.dependencies.contains(&it.name));
+            for above in used.filter(|it| !is_shared(it)) {
+                problems
+                    .push(format!("the shared crate {} depends on {}", member.name, above.name));
             }
         }
         problems

@@ -34,7 +34,7 @@ fn is_about_this_package(variable: &OsStr) -> bool {
 /// The same in the test guest's own workspace.
 pub fn guest_cargo(arguments: &[&str]) -> Command {
     let mut command = cargo(arguments);
-    command.current_dir(root().join("crates/demo/guest"));
+    command.current_dir(root().join("demo/guest"));
     // The place of the guest is part of the harness' knowledge; one target directory for all would move it.
     command.env_remove("CARGO_TARGET_DIR");
     command

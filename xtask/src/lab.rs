@@ -222,7 +222,7 @@ fn make_layer(place: &Path, profile: Profile, released: Option<&Path>) -> Result
     let packages = package::make_for_lab(profile)?;
     build_lab(profile)?;
     build_guest()?;
-    let guest = root().join("crates/demo/guest/target/release/bellwether-guest");
+    let guest = root().join("demo/guest/target/release/bellwether-guest");
     let agent = profile.directory().join("bellwether-lab-agent");
     run(Command::new(root().join(RECIPE).join("layer.sh"))
         .args([place, &packages, &agent, &guest])

@@ -1,6 +1,6 @@
 //! Mutation testing: breaks one rule of the product at a time, and requires the simulator to detect it.
 //!
-//! Each mutation is a small file in `crates/simulation/mutations/`. It is applied to a copy of the tree under the
+//! Each mutation is a small file in `simulation/mutations/`. It is applied to a copy of the tree under the
 //! target directory. The copy has its own target directory, so that only the affected crates are rebuilt.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use crate::sim::{PROFILE, PROGRAM, target};
 
 /// Break one rule of the product at a time, and check that the simulator detects it.
 ///
-/// Each file in crates/simulation/mutations names a source file, the exact text to find in it, its replacement, the
+/// Each file in simulation/mutations names a source file, the exact text to find in it, its replacement, the
 /// seed budget, and the rule that it breaks. The command fails if a text is not found exactly once, if a mutation
 /// does not compile, or if the simulator does not catch it within its budget. The unchanged tree must pass 200
 /// seeds first.
@@ -113,8 +113,8 @@ fn read(path: &Path) -> Result<String> {
 }
 
 fn mutations() -> Result<Vec<Mutation>> {
-    let directory = root().join("crates/simulation/mutations");
-    let entries = fs::read_dir(&directory).context("read crates/simulation/mutations")?;
+    let directory = root().join("simulation/mutations");
+    let entries = fs::read_dir(&directory).context("read simulation/mutations")?;
     let mut paths: Vec<PathBuf> = entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
     paths.sort();
     let parse = |path: &PathBuf| {

@@ -26,7 +26,7 @@ const PACKAGES: [&str; 2] = ["hypervisor", "node-agent"];
 const IN_REAL_TIME: &str = "fencing";
 /// Programs that these tests start.
 const PROGRAMS: [&str; 3] = ["bellwether-vmm", "bellwether-agent", "examples/stand_in_vmm"];
-const GUEST: &str = "crates/demo/guest/target/release/bellwether-guest";
+const GUEST: &str = "demo/guest/target/release/bellwether-guest";
 const FIRMWARE: &str = "/usr/share/seabios";
 /// What makes images and boot loaders for the tests; the hosts have none of it.
 const TOOLS: [&str; 2] = ["qemu-img", "grub-mkimage"];

@@ -20,11 +20,20 @@ fn what_the_failure_model_names_exists() {
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .collect();
     assert!(names.len() > 80, "cannot parse the tables: {names:?}");
-    let crates = ["controller", "crates", "hypervisor", "node-agent", "proto", "tests"];
+    let crates = [
+        "controller",
+        "crates",
+        "demo",
+        "hypervisor",
+        "node-agent",
+        "proto",
+        "simulation",
+        "tests",
+    ];
     let mut source = String::new();
     crates.iter().for_each(|name| gather(&root().join(name), &mut source));
     let exists = |name: &str| match (name.strip_prefix("golden/"), name.ends_with(".scenario")) {
-        (Some(file), _) => root().join("crates/simulation/golden").join(file).is_file(),
+        (Some(file), _) => root().join("simulation/golden").join(file).is_file(),
         (None, true) => root().join("tests/lab/scenarios").join(name).is_file(),
         (None, false) => source.contains(&format!("fn {name}(")),
     };

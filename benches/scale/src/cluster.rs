@@ -2,7 +2,7 @@
 
 use bellwether_core::command::{Change, Registration};
 use bellwether_core::observe::{NodeReport, VmReport};
-use bellwether_core::task::{Measures, StepEvent};
+use bellwether_core::tasks::task::{Measures, StepEvent};
 use bellwether_core::{Command, Observed, Outcome, Place, State, TaskKind, Timing, reconcile};
 use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{
@@ -137,7 +137,7 @@ impl Cluster {
         let memory_mib = 512 << self.rng.below(4);
         let vm = self.define(number, memory_mib, vcpus);
         let (kind, by) = (TaskKind::Start, "admin".to_owned());
-        let request = bellwether_core::task::TaskRequest { vm, kind, node: None, by };
+        let request = bellwether_core::tasks::task::TaskRequest { vm, kind, node: None, by };
         self.apply(Change::BeginTask(request));
     }
 

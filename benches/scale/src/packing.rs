@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use bellwether_core::planner::{Planner, Wish, urgency};
+use bellwether_core::placement::planner::{Planner, Wish, urgency};
 use bellwether_core::{State, Vm};
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use bellwether_jail::Groups;
 use tokio::runtime::Runtime;
 
 const BUILT_GUEST: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/demo/guest/target/release/bellwether-guest");
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../demo/guest/target/release/bellwether-guest");
 
 pub struct Host {
     /// It is the jailer.

@@ -10,30 +10,30 @@ use bellwether_types::{
     TaskId, VmId, VmPatch, VmRules,
 };
 
-use crate::access::AccessNews;
-use crate::audit::AuditChange;
-use crate::auth::AuthChange;
+use crate::access::audit::AuditChange;
+use crate::access::auth::AuthChange;
+use crate::access::directories::DirectoryChange;
+use crate::access::pools::PoolChange;
 use crate::backup::BackupChange;
-use crate::catalog::{CatalogChange, CopiedAt, Finished};
-use crate::cluster_task::CopyChange;
-use crate::directories::DirectoryChange;
-use crate::disk_move::DiskMoveChange;
 use crate::dr::DrChange;
-use crate::eviction::CephChange;
-use crate::fence::NodeWatchdog;
-use crate::ha::HaChange;
-use crate::hardware::HardwareChange;
-use crate::maintain::MaintainChange;
+use crate::fencing::eviction::CephChange;
+use crate::fencing::ha::HaChange;
+use crate::fencing::storage_access::AccessNews;
+use crate::fencing::watchdog::NodeWatchdog;
+use crate::maintenance::rolling::MaintainChange;
+use crate::maintenance::shutdown::ShutdownChange;
+use crate::members::rotation::IdentityChange;
 use crate::notifications::NotificationChange;
-use crate::placement::PlacementChange;
-use crate::pools::PoolChange;
-use crate::profile::{Profile, ProfileChange};
+use crate::placement::returns::PlacementChange;
+use crate::placement::topology::TopologyChange;
 use crate::readiness::ReadinessChange;
-use crate::rotation::IdentityChange;
-use crate::shutdown::ShutdownChange;
 use crate::state::{Dirtying, Member};
-use crate::task::{StepEvent, TaskRequest};
-use crate::topology::TopologyChange;
+use crate::storage::catalog::{CatalogChange, CopiedAt, Finished};
+use crate::storage::disk_move::DiskMoveChange;
+use crate::tasks::cluster_task::CopyChange;
+use crate::tasks::task::{StepEvent, TaskRequest};
+use crate::vm::hardware::HardwareChange;
+use crate::vm::profile::{Profile, ProfileChange};
 
 /// One change, with the leader's clock in milliseconds since 1970.
 #[derive(Clone, PartialEq, Debug)]

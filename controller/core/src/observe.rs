@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState};
 
-use crate::access::Witness;
-use crate::balance::Loads;
-use crate::eviction::Evictions;
-use crate::fence::{self, LeaderTiming, NodeWatchdog};
-use crate::power::{Holders, PowerSwitch};
+use crate::fencing::eviction::Evictions;
+use crate::fencing::power::{Holders, PowerSwitch};
+use crate::fencing::shut_out::Methods;
+use crate::fencing::storage_access::Witness;
+use crate::fencing::watchdog::{self, LeaderTiming, NodeWatchdog};
+use crate::members::voters::Voters;
+use crate::placement::balance::Loads;
 use crate::reconcile::is_expected;
 use crate::state::{Node, Run, State, Vm};
-use crate::storage_fencing::Methods;
-use crate::voters::Voters;
 
 /// One VMM incarnation as its agent sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -135,7 +135,7 @@ impl Observed {
             return false;
         }
         let begun = self.promises.get(&node.id).filter(|begun| same_boot(begun.boot_id));
-        if fence::repeats(node, said) && (begun.is_none() || begun == node.watchdog.as_ref()) {
+        if watchdog::repeats(node, said) && (begun.is_none() || begun == node.watchdog.as_ref()) {
             return false;
         }
         self.promises.insert(node.id, said.clone());

@@ -14,13 +14,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::auth::AuthChange;
-use crate::catalog::CatalogChange;
+use crate::access::auth::AuthChange;
 use crate::command::{Change, Rejection};
-use crate::hardware::HardwareChange;
 use crate::notifications::NotificationChange;
 use crate::state::State;
-use crate::task::StepEvent;
+use crate::storage::catalog::CatalogChange;
+use crate::tasks::task::StepEvent;
+use crate::vm::hardware::HardwareChange;
 
 /// The version of the first release, which reports none. A new cluster begins with it, too.
 pub const FIRST: u32 = 1;

@@ -1,6 +1,6 @@
 //! The tables of `audit.proto`; see `tables.rs`.
 
-use bellwether_core::audit::{Audit, AuditChange, Key, KeyAnswer, KeyChange};
+use bellwether_core::access::audit::{Audit, AuditChange, Key, KeyAnswer, KeyChange};
 use bellwether_types::audit::Entry;
 
 use crate::{Convert, DecodeError, pb};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use bellwether_core::auth::{
+use bellwether_core::access::auth::{
     AdminCertificate, ApiToken, Auth, AuthChange, CertificateId, CustomRole, Grant, LoginMethod,
     PasswordHash, PasswordProof, RevokedName, Secret, Session, Shared, User,
 };

@@ -1,6 +1,6 @@
 //! Maps the nodes' Ceph clients to the messages of `ceph.proto`.
 
-use bellwether_core::eviction::{CephChange, CephClient};
+use bellwether_core::fencing::eviction::{CephChange, CephClient};
 
 use crate::pb;
 

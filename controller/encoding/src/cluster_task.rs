@@ -1,6 +1,6 @@
 //! Maps cluster tasks to the messages of `cluster_task.proto`.
 
-use bellwether_core::cluster_task::{ClusterTask, ClusterTaskKind, CopyChange, Copying};
+use bellwether_core::tasks::cluster_task::{ClusterTask, ClusterTaskKind, CopyChange, Copying};
 
 use crate::pb;
 

@@ -1,6 +1,6 @@
 //! The tables of `directories.proto`; see `tables.rs`.
 
-use bellwether_core::directories::{
+use bellwether_core::access::directories::{
     Directories, Directory, DirectoryChange, LdapSettings, OidcSettings, ServerSecret, Source,
 };
 

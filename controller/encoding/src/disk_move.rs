@@ -1,6 +1,6 @@
 //! Maps disk moves to the messages of `disk_move.proto`.
 
-use bellwether_core::disk_move::{DiskMove, DiskMoveChange, Relocation};
+use bellwether_core::storage::disk_move::{DiskMove, DiskMoveChange, Relocation};
 
 use crate::pb;
 

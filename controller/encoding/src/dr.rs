@@ -6,7 +6,7 @@ use bellwether_core::dr::{
     Automatic, Dr, DrChange, Install, Invitation, Memory, PeerView, Plan, Prepared, ReplicaFile,
     ReplicaVm, Replication, Report, Role, Settings, Site, SiteEdit, SiteKey, Test, Vote,
 };
-use bellwether_core::profile::Quarantine;
+use bellwether_core::vm::profile::Quarantine;
 use bellwether_types::{ClusterId, Epoch, VmId};
 
 use crate::{Convert, DecodeError, pb};

@@ -1,6 +1,6 @@
 //! Maps the suspensions of failover to the messages of `ha.proto`.
 
-use bellwether_core::ha::{Ha, HaChange, Suspension};
+use bellwether_core::fencing::ha::{Ha, HaChange, Suspension};
 use bellwether_types::VmId;
 
 use crate::{Convert, DecodeError, pb};

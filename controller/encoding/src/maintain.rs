@@ -1,6 +1,8 @@
 //! Maps a rolling maintenance to the messages of `maintain.proto`.
 
-use bellwether_core::maintain::{HostEvent, HostStep, HostWork, MaintainChange, Maintenance};
+use bellwether_core::maintenance::rolling::{
+    HostEvent, HostStep, HostWork, MaintainChange, Maintenance,
+};
 
 use crate::pb;
 

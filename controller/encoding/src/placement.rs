@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::direct::Via;
-use bellwether_core::placement::{Follower, NotReturned, Origin, Placement, PlacementChange};
-use bellwether_core::policy::{HostShutdown, Policy, PolicyPatch};
+use bellwether_core::placement::policy::{HostShutdown, Policy, PolicyPatch};
+use bellwether_core::placement::returns::{
+    Follower, NotReturned, Origin, Placement, PlacementChange,
+};
+use bellwether_core::saga::direct::Via;
 use bellwether_types::VmId;
 
 use crate::{Convert, DecodeError, pb};

@@ -1,6 +1,6 @@
 //! Maps pools to the messages of `pools.proto`.
 
-use bellwether_core::pools::{Amounts, Pool, PoolChange, Pools};
+use bellwether_core::access::pools::{Amounts, Pool, PoolChange, Pools};
 
 use crate::pb;
 

@@ -1,6 +1,8 @@
 //! Maps the rotation of the CA to the messages of `rotation.proto`.
 
-use bellwether_core::rotation::{Authorities, Authority, IdentityChange, Rotation, RotationPhase};
+use bellwether_core::members::rotation::{
+    Authorities, Authority, IdentityChange, Rotation, RotationPhase,
+};
 
 use crate::pb;
 
@@ -18,7 +20,7 @@ oneof!(IdentityChange => IdentityChange in identity_change {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_core::directories::ServerSecret;
+    use bellwether_core::access::directories::ServerSecret;
     use bellwether_core::{State, version};
     use bellwether_types::{ClusterId, TaskId};
 

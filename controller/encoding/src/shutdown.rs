@@ -1,6 +1,6 @@
 //! Maps shutdowns to the messages of `shutdown.proto`.
 
-use bellwether_core::shutdown::{
+use bellwether_core::maintenance::shutdown::{
     ClusterShutdown, Leaving, ParkStage, Parked, Shutdown, ShutdownChange, ShutdownMode,
     ShutdownPhase,
 };

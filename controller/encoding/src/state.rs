@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::cluster_task::ClusterTask;
 use bellwether_core::state::{Index, Token};
+use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::{Member, Node, State, Task, Vm};
 
 use crate::{Convert, DecodeError, check_version, pb};

@@ -2,25 +2,25 @@
 
 use std::net::Ipv4Addr;
 
-use bellwether_core::access::{AccessNews, StorageAccess};
 use bellwether_core::backup::{
     BackupChange, Backups, Correction, DeletedVm, LastBackup, Location, Policy, PolicyJob,
     PolicySettings, Replacement, Repository, Restoring, Retention, RunStep, Runs, Secrets,
 };
-use bellwether_core::catalog::{
+use bellwether_core::command::{Change, Registration};
+use bellwether_core::fencing::storage_access::{AccessNews, StorageAccess};
+use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
+use bellwether_core::network::{Network, Overlay, PortForward};
+use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
+use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token};
+use bellwether_core::storage::catalog::{
     Catalog, CatalogChange, CopiedAt, Storage, Volume, VolumeKind, VolumeState,
 };
-use bellwether_core::checkpoint::Taken;
-use bellwether_core::command::{Change, Registration};
-use bellwether_core::fence::{NodeWatchdog, Promise};
-use bellwether_core::hardware::Plugged;
-use bellwether_core::network::{Network, Overlay, PortForward};
-use bellwether_core::profile::{
+use bellwether_core::tasks::task::{Retry, TaskRequest, Then};
+use bellwether_core::vm::checkpoint::Taken;
+use bellwether_core::vm::hardware::Plugged;
+use bellwether_core::vm::profile::{
     Attachment, DiskCheckpoint, Edit, Profile, ProfileChange, Quarantine,
 };
-use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token};
-use bellwether_core::task::{Retry, TaskRequest, Then};
-use bellwether_core::topology::{DomainKind, Labels, Topology, TopologyChange};
 use bellwether_core::{
     Attempt, Checkpoint, Command, Desired, HardwareChange, Liveness, Member, Node, Place, Runner,
     Step, StepEvent, Task, TaskKind, Vm,
@@ -31,10 +31,10 @@ use bellwether_types::vm::{
 };
 use bellwether_types::{
     Arbiter, ClusterPatch, ClusterSettings, CpuModel, Discard, DiskCache, DiskErrorPolicy,
-    DiskFormat, DiskLimits, Failback, FenceProof, LinkState, MemberRole, Ports, PreCopy, Processor,
-    RestartLimit, RestartPolicy, Spoofing, StateFileRef, Strength, VmPatch, VmRules, WatchdogBound,
+    DiskFormat, DiskLimits, Failback, FenceProof, LinkState, Mac, MemberRole, NodeId, Ports,
+    PreCopy, Processor, RestartLimit, RestartPolicy, Spoofing, StateFileRef, Strength, VmPatch,
+    VmRules, WatchdogBound,
 };
-use bellwether_types::{Mac, NodeId};
 
 use crate::{Convert, pb};
 

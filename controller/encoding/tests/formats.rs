@@ -3,8 +3,8 @@
 
 use bellwether_core::backup::{Repository, Secrets};
 use bellwether_core::command::{Change, Registration};
-use bellwether_core::task::{Measures, StepEvent, TaskRequest};
-use bellwether_core::topology::{DomainKind, TopologyChange};
+use bellwether_core::placement::topology::{DomainKind, TopologyChange};
+use bellwether_core::tasks::task::{Measures, StepEvent, TaskRequest};
 use bellwether_core::{Command, Member, State, TaskKind, version};
 use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
 use bellwether_types::vm::{DiskSpec, VmOptions, VmSpec};

@@ -12,7 +12,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use bellwether_core::power::{SwitchAnswer, SwitchStep, switch_step};
+use bellwether_core::fencing::power::{SwitchAnswer, SwitchStep, switch_step};
 use rustix::event::{Timespec, poll};
 
 use crate::config::SwitchConfig;

@@ -9,12 +9,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bellwether_core::audit::Log;
+use bellwether_core::access::audit::Log;
 use bellwether_types::audit::Entry;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 
 const FILE_BYTES_MAX: u64 = 8 << 20;
 const FILES_MAX: usize = 128;

@@ -13,10 +13,10 @@ mod service;
 
 use std::sync::Arc;
 
-pub use recorder::{Recorder, commit, defer, flush, is_kept, refusal};
-pub use service::add_routes;
+use crate::base::controller::Controller;
 
-use crate::controller::Controller;
+pub use recorder::{commit, defer, flush, is_kept, refusal};
+pub use service::add_routes;
 
 /// Commits what is queued, and copies what is committed to this controller's files.
 pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_core::audit::{AuditChange, KeyChange};
+use bellwether_core::access::audit::{AuditChange, KeyChange};
 use bellwether_core::command::Change;
 use bellwether_core::{Outcome, version};
 use bellwether_member::not_started;
@@ -16,7 +16,7 @@ use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use super::refusals::Refusals;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 
 /// How long an entry that nobody waits for may stay in the queue.
 const LINGER: Duration = Duration::from_millis(250);
@@ -112,12 +112,15 @@ pub async fn commit(
     entry: Entry,
     key: Option<KeyChange>,
 ) -> Result<u64, Status> {
-    controller.audit.push_and_wait(Item { entry: Some(entry), key, waiter: None }).await
+    controller
+        .part::<Recorder>()
+        .push_and_wait(Item { entry: Some(entry), key, waiter: None })
+        .await
 }
 
 /// Queues an entry or a change of a key, without waiting.
 pub fn defer(controller: &Controller, entry: Option<Entry>, key: Option<KeyChange>) {
-    controller.audit.queue().push(Item { entry, key, waiter: None });
+    controller.part::<Recorder>().queue().push(Item { entry, key, waiter: None });
 }
 
 /// Queues a refusal, or only counts it. Returns whether it was queued.
@@ -125,7 +128,7 @@ pub fn refusal(controller: &Controller, entry: Entry) -> bool {
     if !is_kept(controller) {
         return false;
     }
-    let mut queue = controller.audit.queue();
+    let mut queue = controller.part::<Recorder>().queue();
     let entries = Vec::from_iter(queue.refusals.note(entry));
     let is_queued = !entries.is_empty();
     queue.push_all(entries);
@@ -135,15 +138,15 @@ pub fn refusal(controller: &Controller, entry: Entry) -> bool {
 /// Commits what is queued. `with_counts` includes the refusals that have only been counted so far.
 pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Status> {
     if with_counts {
-        let mut queue = controller.audit.queue();
+        let mut queue = controller.part::<Recorder>().queue();
         let counted = queue.refusals.take_counted();
         queue.push_all(counted);
     }
-    controller.audit.push_and_wait(Item::default()).await.map(drop)
+    controller.part::<Recorder>().push_and_wait(Item::default()).await.map(drop)
 }
 
 pub(super) async fn keep(controller: &Controller) -> Infallible {
-    let recorder = &controller.audit;
+    let recorder = &controller.part::<Recorder>();
     let mut tick = tokio::time::interval(LINGER);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bellwether_types::audit::{Entry, REFUSED};
 
-use crate::guard::CallerKind;
+use crate::base::caller::CallerKind;
 
 const WINDOW_MS: u64 = 60_000;
 /// Different refusals in one window: of one caller or anonymous address, of all anonymous callers, and in all.

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use bellwether_core::audit::Log;
+use bellwether_core::access::audit::Log;
 use bellwether_proto::v1;
 use bellwether_proto::v1::audit_server::{Audit, AuditServer};
 use bellwether_types::audit::Entry;
@@ -13,9 +13,9 @@ use tonic::service::Routes;
 
 use super::archive::Archive;
 use super::page::Page;
-use crate::api::require_access;
-use crate::api::serve::{BoxStream, serve};
-use crate::controller::Controller;
+use crate::base::commit::require_access;
+use crate::base::controller::Controller;
+use crate::base::rpc::{BoxStream, serve};
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
     routes.add_service(AuditServer::new(AuditApi { controller: Arc::clone(controller) }))

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::mover::Access;
 use super::repository;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 
 /// How a name or ID relates to the VM of a backup. A greater one is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

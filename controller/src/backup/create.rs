@@ -12,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::backup::BackupChange;
-use bellwether_core::catalog::CopiedAt;
+use bellwether_core::storage::catalog::CopiedAt;
 use bellwether_core::{Node, Place, State, Step, TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
@@ -26,10 +26,11 @@ use uuid::Uuid;
 
 use super::mover::{self, Access, Input, Job, Mover, Output};
 use super::{Progress, Running, change, record, repository};
-use crate::api::refusal;
-use crate::clock::wall_ms;
-use crate::controller::Controller;
-use crate::lead::orders;
+use crate::backup::Activity;
+use crate::base::agents;
+use crate::base::clock::wall_ms;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
 
 const RETRIES_MAX: u32 = 3;
 /// Doubles with each retry. It lets the leader notice a lost node or VMM before the next attempt.
@@ -64,7 +65,7 @@ pub async fn run(
 ) -> Result<v1::BackupProgress, Status> {
     let result = with_retries(controller, plan, running).await;
     if result.is_ok() {
-        controller.backups.probes.note_reachable(&plan.access.repository);
+        controller.part::<Activity>().probes.note_reachable(&plan.access.repository);
     }
     for (index, &vm) in plan.vms.iter().enumerate() {
         let repository = plan.access.name.clone();
@@ -290,7 +291,7 @@ impl Part {
                 runner: vm.place.runner().map(|_| v1::RunnerRef { vm_id: vm.id.to_string() }),
                 vm: Some(record::of(&state, vm)),
                 sources: record::sources(&state, vm),
-                storage: orders::storage(&state),
+                storage: agents::storage(&state),
                 ..settings
             };
             (job, vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)).cloned())

@@ -18,8 +18,9 @@ use tonic::{Code, Status};
 
 use super::mover::{self, Access, Job, Mover, Output};
 use super::schedule::due_at;
-use crate::clock::wall_ms;
-use crate::controller::Controller;
+use crate::backup::Activity;
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// After a probe without a result, as when its node was lost.
@@ -123,12 +124,12 @@ impl From<Unrestorable> for readiness::Status {
 }
 
 pub fn of_repository(controller: &Controller, repository: &Repository) -> Health {
-    controller.backups.probes.health(repository)
+    controller.part::<Activity>().probes.health(repository)
 }
 
 /// Whether a VM could be restored from its newest backup, and from that of each of its policies. It does no I/O.
 pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Status {
-    let restorable = controller.backups.probes.restorable(state, vm);
+    let restorable = controller.part::<Activity>().probes.restorable(state, vm);
     restorable.map_or_else(Into::into, |()| readiness::Status::Ready(String::new()))
 }
 
@@ -260,7 +261,7 @@ pub async fn probe_regularly(controller: Arc<Controller>) {
 pub async fn probe_now(controller: &Controller, limit: Duration) -> BTreeSet<String> {
     let begun = Instant::now();
     let _found_below = timeout(limit, probe_all(controller)).await;
-    let (state, findings) = (controller.state(), controller.backups.probes.lock());
+    let (state, findings) = (controller.state(), controller.part::<Activity>().probes.lock());
     let has_answered = |id| findings.get(id).is_some_and(|it| it.probed_at >= Some(begun));
     let all = state.backups.repositories.iter();
     all.filter(|(_, it)| !has_answered(&it.id)).map(|(name, _)| name.clone()).collect()
@@ -268,10 +269,13 @@ pub async fn probe_now(controller: &Controller, limit: Duration) -> BTreeSet<Str
 
 async fn probe_all(controller: &Controller) {
     let all = controller.state().backups.repositories.clone();
-    controller.backups.probes.lock().retain(|id, _| all.values().any(|it| it.id == *id));
+    controller.part::<Activity>().probes.lock().retain(|id, _| all.values().any(|it| it.id == *id));
     let probe_one = |(name, repository)| async move {
         let access = Access { name, repository };
-        let turn = controller.backups.probes.edit(&access.repository, |it| Arc::clone(&it.turn));
+        let turn = controller
+            .part::<Activity>()
+            .probes
+            .edit(&access.repository, |it| Arc::clone(&it.turn));
         let _turn = turn.lock().await;
         probe_on_owners(controller, &access).await;
         probe(controller, &access).await;
@@ -303,7 +307,7 @@ async fn probe_on_owners(controller: &Controller, access: &Access) {
     let errors: Vec<_> =
         stream::iter(nodes).map(failure).buffer_unordered(PROBES_AT_ONCE).collect().await;
     let errors = errors.into_iter().flatten().collect();
-    controller.backups.probes.edit(&access.repository, |it| it.errors_on = errors);
+    controller.part::<Activity>().probes.edit(&access.repository, |it| it.errors_on = errors);
 }
 
 /// The node was lost or is busy, which says nothing about the repository.
@@ -321,7 +325,7 @@ async fn probe(controller: &Controller, access: &Access) {
     if let (Err(error), false) = (&missing, was_unreachable) {
         tracing::error!(repository = access.name, error, "a backup repository is unreachable");
     }
-    controller.backups.probes.note_probe(&access.repository, missing);
+    controller.part::<Activity>().probes.note_probe(&access.repository, missing);
 }
 
 /// The VMs' last good backups that the repository lacks.
@@ -362,7 +366,8 @@ pub fn damaged_backups(repository: &Repository) -> usize {
 pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Status>) {
     probe(controller, access).await;
     // An unreachable repository is reported as such, and only until it is back.
-    let is_reachable = controller.backups.probes.edit(&access.repository, |it| it.error.is_none());
+    let is_reachable =
+        controller.part::<Activity>().probes.edit(&access.repository, |it| it.error.is_none());
     if let Some(status) = failure.filter(|it| is_reachable && it.code() == Code::FailedPrecondition)
     {
         let (repository, error) = (access.name.clone(), status.message().to_owned());

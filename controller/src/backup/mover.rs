@@ -8,9 +8,6 @@ use bellwether_core::{Node, State};
 use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_backups_client::HostBackupsClient;
-pub use bellwether_proto::v1::mover_input::Kind as Input;
-pub use bellwether_proto::v1::mover_job::Kind as Job;
-pub use bellwether_proto::v1::mover_output::Kind as Output;
 use bellwether_types::capability::BACKUPS;
 use bellwether_types::vm::VmSpec;
 use tokio::sync::mpsc;
@@ -19,10 +16,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::Progress;
-use crate::api::refusal;
-use crate::controller::Controller;
-use crate::files::{NODES_TRIED_MAX, Worker, no_worker};
-use crate::links::Use;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::files::{NODES_TRIED_MAX, Worker, no_worker};
+use crate::base::links::Use;
+
+pub use bellwether_proto::v1::mover_input::Kind as Input;
+pub use bellwether_proto::v1::mover_job::Kind as Job;
+pub use bellwether_proto::v1::mover_output::Kind as Output;
 
 /// A mover reports every second, so one that is silent for this long is lost.
 const SILENCE_MAX: Duration = Duration::from_secs(30);

@@ -7,19 +7,20 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use bellwether_core::catalog::{VolumeKind, VolumeState};
-use bellwether_core::definition::{Definition, Forward, NicSettings};
-use bellwether_core::hardware::drives::{self, is_cd};
-use bellwether_core::profile::Quarantine;
+use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
+use bellwether_core::vm::definition::{Definition, Forward, NicSettings};
+use bellwether_core::vm::hardware::drives::{self, is_cd};
+use bellwether_core::vm::profile::Quarantine;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, VmSpec};
 use tonic::Status;
 
+use crate::base::files::file_ref;
+use crate::base::view;
+
 pub use self::read::{Nics, Recorded, quarantine, read, revive};
-use crate::api::view;
-use crate::files::file_ref;
 
 pub const KERNEL: &str = "kernel";
 pub const INITRD: &str = "initrd";

@@ -11,7 +11,8 @@ use tonic::Status;
 
 use super::mover::{Access, Input, Job, Mover, Output};
 use super::{Progress, change, choice, health, record};
-use crate::controller::Controller;
+use crate::backup::Activity;
+use crate::base::controller::Controller;
 
 /// Calls `each` for every backup in the repository.
 pub async fn list(
@@ -93,7 +94,7 @@ pub async fn take_turn(
     repository: &str,
     progress: &Progress,
 ) -> OwnedMutexGuard<()> {
-    let turn = controller.backups.turn(repository);
+    let turn = controller.part::<Activity>().turn(repository);
     if turn.try_lock().is_err() {
         progress.step(format!("waiting for a prune of repository {repository} to end"));
     }
@@ -152,7 +153,7 @@ async fn follow_prune(
 
 fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     // Before the state is read: a restore releases its pin only after the commit that marks the VM.
-    let mut pinned = controller.backups.pinned(repository);
+    let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
     let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
     pinned.extend(marks.map(|(_, mark)| mark.backup.clone()));
@@ -164,7 +165,7 @@ pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Sta
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
     // After the revision is read: the deletion that has raised it must be over.
-    let is_deleting = controller.backups.turn(name).try_lock().is_err();
+    let is_deleting = controller.part::<Activity>().turn(name).try_lock().is_err();
     if is_deleting || revision == access.repository.checked_revision {
         return Ok(());
     }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use bellwether_core::access::directories::{Directory, DirectoryChange, Source};
 use bellwether_core::command::Change;
-use bellwether_core::directories::{Directory, DirectoryChange, Source};
 use bellwether_outbound::Error;
 use bellwether_outbound::ldap::{self, Account};
 use bellwether_outbound::oidc::{Provider, stable_user_claim};
@@ -14,9 +14,9 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::{Person, convert};
-use crate::api::serve::serve;
-use crate::api::{commit, refusal};
-use crate::controller::Controller;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+use crate::base::rpc::serve;
 use crate::notify::outbound_status;
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
@@ -85,7 +85,7 @@ impl DirectoriesApi {
         }
         let person = Person::new(&request.name, &name, &groups).map_err(outbound_status)?;
         let grants =
-            crate::identity::grants_of(&self.controller.state(), &person.name, &person.groups);
+            crate::base::view::grants_of(&self.controller.state(), &person.name, &person.groups);
         Ok(v1::DirectoryTest { server, dn, groups: person.groups, grants })
     }
 }
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(convert::shown("", &new).oidc.unwrap().user_claim, "oid");
         assert!(chosen(Some(&new)) == new && chosen(Some(&given)) == given);
 
-        let mut directories = bellwether_core::directories::Directories::default();
+        let mut directories = bellwether_core::access::directories::Directories::default();
         directories.all.extend([("new".to_owned(), new), ("old".to_owned(), given)]);
         let warnings = crate::directory::unstable_names(&directories);
         assert!(warnings.len() == 1 && warnings[0].starts_with("directory old"), "{warnings:?}");

@@ -1,6 +1,8 @@
 //! Converts directories between the API and the replicated state.
 
-use bellwether_core::directories::{Directory, LdapSettings, OidcSettings, ServerSecret, Source};
+use bellwether_core::access::directories::{
+    Directory, LdapSettings, OidcSettings, ServerSecret, Source,
+};
 use bellwether_proto::v1;
 use tonic::Status;
 

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bellwether_core::auth::SUBJECT_BYTES_MAX;
-use bellwether_core::directories::{Directories, Directory, Source};
+use bellwether_core::access::auth::SUBJECT_BYTES_MAX;
+use bellwether_core::access::directories::{Directories, Directory, Source};
 use bellwether_outbound::oidc::{Attempt, Provider, stable_user_claim};
 use bellwether_outbound::{Error, ldap};
 use bellwether_proto::v1;
@@ -19,8 +19,9 @@ use bellwether_types::text::{excerpt, needs_escape};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
+use crate::base::controller::Controller;
+
 pub use self::api::add_routes;
-use crate::controller::Controller;
 
 /// How many logins may talk to one directory at a time, and how long a further one waits.
 const LOGINS_MAX: usize = 16;
@@ -69,7 +70,8 @@ impl Client {
         let Some(directory) = controller.state().directories.all.get(name).cloned() else {
             return Ok(None);
         };
-        let mut clients = controller.directories.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients =
+            controller.part::<Clients>().0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(name).filter(|client| client.directory == directory) {
             return Ok(Some(Arc::clone(client)));
         }
@@ -126,8 +128,9 @@ pub async fn begin_oidc(
     let key = controller.state_key().map_err(Status::failed_precondition)?;
     let begun = provider.begin(name, &request.redirect_url).await;
     let (url, attempt) = begun.map_err(|error| oidc_status(name, error))?;
-    let attempt =
-        attempt.seal(&key, crate::clock::wall_ms()).map_err(|error| oidc_status(name, error))?;
+    let attempt = attempt
+        .seal(&key, crate::base::clock::wall_ms())
+        .map_err(|error| oidc_status(name, error))?;
     Ok(v1::OidcRedirect { url, attempt })
 }
 
@@ -136,7 +139,8 @@ pub async fn finish_oidc(
     request: &v1::FinishOidcLoginRequest,
 ) -> Result<Person, Status> {
     let key = controller.state_key().map_err(Status::failed_precondition)?;
-    let attempt = Attempt::open(&request.attempt, &request.state, &key, crate::clock::wall_ms());
+    let attempt =
+        Attempt::open(&request.attempt, &request.state, &key, crate::base::clock::wall_ms());
     let attempt = attempt.map_err(|error| oidc_status("", error))?;
     let name = attempt.directory.as_str();
     let client = Client::of(controller, name)?.ok_or_else(|| no_provider(name))?;

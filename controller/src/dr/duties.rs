@@ -10,9 +10,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{incoming, link, outgoing, plans, until};
-use crate::api::commit;
-use crate::controller::Controller;
+use super::{incoming, link, outgoing, plans};
+use crate::base::commit::{commit, until};
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
+use crate::dr::outgoing::Outgoing;
 
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
@@ -44,9 +46,9 @@ impl Problems {
 
 /// Runs while this controller leads.
 pub async fn keep(controller: Arc<Controller>) {
-    controller.dr.problems.lock().clear();
-    controller.dr.outgoing.forget();
-    controller.dr.incoming.forget();
+    controller.part::<Problems>().lock().clear();
+    controller.part::<Outgoing>().forget();
+    controller.part::<Incoming>().forget();
     let mut tasks = JoinSet::new();
     tasks.spawn(link::keep(Arc::clone(&controller)));
     tasks.spawn(outgoing::watch_rpo(Arc::clone(&controller)));
@@ -86,7 +88,7 @@ async fn follow(controller: Arc<Controller>, id: ReplicationId) {
             let state = controller.state();
             state.dr.replications.get(&id).cloned().zip(standing(&state, &id))
         };
-        let Some((replication, now)) = now else { return controller.dr.problems.clear(&id) };
+        let Some((replication, now)) = now else { return controller.part::<Problems>().clear(&id) };
         let changed =
             until(&controller, |state| (standing(state, &id).as_ref() != Some(&now)).then_some(()));
         let attempt = async {
@@ -96,7 +98,7 @@ async fn follow(controller: Arc<Controller>, id: ReplicationId) {
                 pause = RETRY_MIN;
             }
             if let Err(status) = result {
-                controller.dr.problems.note(&id, status.message());
+                controller.part::<Problems>().note(&id, status.message());
             }
             sleep(pause).await;
         };
@@ -107,7 +109,7 @@ async fn follow(controller: Arc<Controller>, id: ReplicationId) {
         };
         pause = if has_changed { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
         if has_changed {
-            controller.dr.problems.clear(&id);
+            controller.part::<Problems>().clear(&id);
         }
     }
 }

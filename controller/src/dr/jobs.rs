@@ -6,14 +6,15 @@ use bellwether_proto::v1;
 use bellwether_types::capability::REPLICATION;
 use tonic::{Code, Status};
 
-use crate::api::refusal;
 use crate::backup::mover::{self, Job, Mover};
 use crate::backup::record;
-use crate::controller::Controller;
-use crate::files::{NODES_TRIED_MAX, storage_ref};
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::files::{NODES_TRIED_MAX, storage_ref};
 
 pub fn replica_ref(state: &State, replication: &Replication) -> Result<v1::ReplicaRef, Status> {
-    let storage = state.storage(bellwether_core::catalog::DEFAULT_STORAGE).map_err(refusal)?;
+    let storage =
+        state.storage(bellwether_core::storage::catalog::DEFAULT_STORAGE).map_err(refusal)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
     let storages = state.storages().into_values();
     let files = replication.vms.values().flat_map(|vm| vm.files.values());

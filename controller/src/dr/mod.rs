@@ -15,28 +15,19 @@ pub mod link;
 pub mod outgoing;
 pub mod plans;
 mod readiness;
+pub mod service;
 
 use bellwether_core::Outcome;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
-pub use duties::keep;
-pub use readiness::{failover_readiness, refresh_readiness};
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::api::{commit, refusal};
-use crate::controller::Controller;
-
-/// What only the leader knows. A new leadership begins without it.
-#[derive(Default)]
-pub struct Activity {
-    pub links: link::Links,
-    pub outgoing: outgoing::Outgoing,
-    pub incoming: incoming::Incoming,
-    pub plans: plans::Runs,
-    pub problems: duties::Problems,
-}
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+pub use duties::{Problems, keep};
+pub use readiness::{failover_readiness, refresh_readiness};
 
 /// Where long work says how far it has come.
 pub type Progress = watch::Sender<v1::RecoveryProgress>;
@@ -73,18 +64,4 @@ pub async fn note_joined(controller: &Controller, opened: &Replication) -> Resul
 /// A replication by its ID, or by a name as in `ReplicationRequest`.
 pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> {
     controller.state().find_replication(name).cloned().map_err(refusal)
-}
-
-/// Waits until `test` finds something in the replicated state.
-pub async fn until<T>(
-    controller: &Controller,
-    mut test: impl FnMut(&bellwether_core::State) -> Option<T>,
-) -> Result<T, Status> {
-    let mut states = controller.raft.watch_state();
-    loop {
-        if let Some(found) = test(&controller.state()) {
-            return Ok(found);
-        }
-        states.changed().await.map_err(|_| Status::aborted("this controller is stopping"))?;
-    }
 }

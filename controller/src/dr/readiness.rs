@@ -13,7 +13,9 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::{incoming, link};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
+use crate::dr::outgoing::Outgoing;
 
 /// How long a request waits for tests that are under way.
 const TEST_WAIT_MAX: Duration = Duration::from_secs(4);
@@ -30,7 +32,7 @@ pub fn failover_readiness(
         return known;
     }
     if replication.role == Role::Replica {
-        let tested = controller.dr.incoming.readiness(replication);
+        let tested = controller.part::<Incoming>().readiness(replication);
         let age_ms = || incoming::status(controller, &replication.id).age_ms;
         return match tested {
             Readiness::Ready(_) => match age_ms() {
@@ -44,7 +46,7 @@ pub fn failover_readiness(
     if !link::contact(controller, replication.peer).reachable {
         return Readiness::Unknown(format!("site {site} is unreachable"));
     }
-    match controller.dr.outgoing.readiness(replication) {
+    match controller.part::<Outgoing>().readiness(replication) {
         Some(Readiness::Ready(_)) => Readiness::Ready(format!("at {site}")),
         Some(Readiness::NotReady(why)) => Readiness::NotReady(format!("site {site}: {why}")),
         Some(other) => Readiness::Unknown(format!("site {site}: {}", other.detail())),

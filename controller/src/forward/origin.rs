@@ -17,8 +17,8 @@ use tonic::body::Body;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
-use crate::controller::Controller;
-use crate::guard::{Certificate, Credential};
+use crate::base::caller::{Certificate, Credential};
+use crate::base::controller::Controller;
 
 /// The URI of the client's certificate, or [`WEB_CLIENT`].
 const ON_BEHALF_OF: &str = "bellwether-on-behalf-of";

@@ -5,13 +5,15 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
 use bellwether_gateway::Rate;
 use tonic::Status;
 
 use super::call::Call;
-use super::{CallerKind, rights};
-use crate::identity::rate_limited;
+use super::rights;
+use crate::base::caller::CallerKind;
+use crate::base::rpc::rate_limited;
+use crate::guard::Locks;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Budget {
@@ -67,7 +69,7 @@ pub fn admit(call: &Call) -> Result<(), Status> {
     if has_session && operation.method.name() == "Logout" {
         return Ok(());
     }
-    let (budgets, now_ms) = (&controller.guard.budgets, controller.clock.now_ms());
+    let (budgets, now_ms) = (&controller.part::<Locks>().budgets, controller.clock.now_ms());
     if !caller.rights.has(Permission::AccessManage) {
         budgets.check(&(Budget::Failures, account(call)), now_ms)?;
     }
@@ -83,7 +85,7 @@ pub fn note_failure(call: &Call) {
     let Call { controller, operation, caller, .. } = call;
     if !operation.read_only && !caller.rights.has(Permission::AccessManage) {
         let key = (Budget::Failures, account(call));
-        controller.guard.budgets.charge(key, controller.clock.now_ms());
+        controller.part::<Locks>().budgets.charge(key, controller.clock.now_ms());
     }
 }
 

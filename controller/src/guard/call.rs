@@ -13,8 +13,9 @@ use tonic::{Code, Status};
 
 use super::idempotency::{self, Claim, Lookup};
 use super::record::{self, Started};
-use super::{Caller, budget, encoded, login, precondition, rights, wire};
-use crate::controller::Controller;
+use super::{budget, encoded, login, precondition, rights, wire};
+use crate::base::caller::Caller;
+use crate::base::controller::Controller;
 use crate::{audit, scope};
 
 /// The largest message that is decoded in full: for a `started` entry, and for a refusal or anything else.

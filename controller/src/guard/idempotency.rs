@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bellwether_core::audit::{Key, KeyAnswer, KeyChange, REPLY_BYTES_MAX};
+use bellwether_core::access::audit::{Key, KeyAnswer, KeyChange, REPLY_BYTES_MAX};
 use bellwether_schema::REPLAYED_HEADER;
 use bellwether_types::audit::Hash;
 use bellwether_types::text::shorten;
@@ -24,7 +24,8 @@ use tonic::{Code, Status};
 use super::call::{Call, undecodable};
 use super::record::ERROR_CHARS_MAX;
 use super::{encoded, wire};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::guard::Locks;
 
 const HEADER: &str = "idempotency-key";
 const KEY_LEN_MAX: usize = 255;
@@ -54,7 +55,7 @@ pub struct Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.controller.guard.keys.ids().remove(&self.key.id);
+        self.controller.part::<Locks>().keys.ids().remove(&self.key.id);
     }
 }
 
@@ -90,13 +91,13 @@ pub fn look_up(call: &Call, headers: &HeaderMap) -> Result<Lookup, Status> {
         )));
     }
     let controller = &call.controller;
-    crate::api::require_access(controller)?;
+    crate::base::commit::require_access(controller)?;
     let caller = format!("{} {}", call.caller.kind.as_str(), call.caller.name);
     let id = hash(&[caller.as_bytes(), text.as_bytes()]);
     let (request, at_ms) = (fingerprint(call, text.as_bytes())?, controller.clock.now_ms());
 
     // Under the lock, so that the first request cannot end between the two looks.
-    let mut running = controller.guard.keys.ids();
+    let mut running = controller.part::<Locks>().keys.ids();
     let stored = controller.state().audit.keys.get(&caller, &id, at_ms).cloned();
     match stored {
         Some(key) if key.request != request => Err(Status::invalid_argument(

@@ -12,7 +12,6 @@
 
 mod budget;
 mod call;
-mod caller;
 mod encoded;
 mod idempotency;
 mod login;
@@ -27,7 +26,6 @@ use std::task::{Context, Poll};
 
 use bellwether_pki::{ConnectInfo, RequireRole, Role};
 use bellwether_proto::v1::{nodes_server, peers_server};
-pub use caller::*;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -38,9 +36,11 @@ use tonic::service::Routes;
 use tower::{Layer, Service};
 
 use self::call::Call;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::forward::Origin;
 use crate::{audit, identity};
+
+pub use crate::base::caller::*;
 
 /// The longest first message of a caller with a certificate, which is also tonic's limit.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;

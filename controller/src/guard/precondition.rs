@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use super::call::Call;
 use super::wire;
+use crate::guard::Locks;
 
 /// The most changes that share one lock.
 const SHARES: u32 = 1 << 16;
@@ -59,7 +60,7 @@ pub async fn check(
             )),
         };
     };
-    let lock = call.controller.guard.resources.lock_of(resource(call, get, &request));
+    let lock = call.controller.part::<Locks>().resources.lock_of(resource(call, get, &request));
     let shares = if condition.is_some() { SHARES } else { 1 };
     let Ok(Ok(held)) = tokio::time::timeout(LOCK_TIMEOUT, lock.acquire_many_owned(shares)).await
     else {

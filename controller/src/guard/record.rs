@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bellwether_core::audit::KeyChange;
+use bellwether_core::access::audit::KeyChange;
 use bellwether_member::CallFailure;
 use bellwether_schema::hide_url_password;
 use bellwether_types::audit::{DONE, Entry, FAILED, REFUSED, STARTED, UNKNOWN};
@@ -11,11 +11,12 @@ use bellwether_types::text::{escape, shorten};
 use tonic::codegen::Bytes;
 use tonic::{Code, Status};
 
+use super::budget;
 use super::call::{Call, DECODED_BYTES_MAX};
 use super::idempotency::Claim;
-use super::{Caller, budget};
 use crate::audit;
-use crate::controller::Controller;
+use crate::base::caller::Caller;
+use crate::base::controller::Controller;
 
 pub const NAME_CHARS_MAX: usize = 128;
 const REQUEST_BYTES_MAX: usize = 2048;

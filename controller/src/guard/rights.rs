@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bellwether_core::auth::{Permission, Rights};
+use bellwether_core::access::auth::{Permission, Rights};
 use bellwether_schema::Operation;
 use tonic::Status;
 
-use super::Caller;
 use super::call::Call;
+use crate::base::caller::Caller;
 use crate::{identity, scope};
 
 /// The two words that `Operation::permission` can have besides the name of a permission.

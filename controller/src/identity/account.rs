@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 
 use bellwether_core::State;
-use bellwether_core::auth::{AuthChange, Permission, Rights, Secret};
+use bellwether_core::access::auth::{AuthChange, Permission, Rights, Secret};
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::authenticate::Holder;
 use super::secret::{key_of, random};
-use super::{IdentityApi, grants_of, totp};
-use crate::api::refusal;
-use crate::clock::wall_ms;
-use crate::controller::Controller;
-use crate::guard::{Caller, CallerKind, Credential};
+use super::{IdentityApi, totp};
+use crate::base::caller::{Caller, CallerKind, Credential};
+use crate::base::clock::wall_ms;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::view::grants_of;
+use crate::identity::Logins;
 
 impl IdentityApi {
     pub(super) async fn get_session(
@@ -55,7 +57,7 @@ impl IdentityApi {
     ) -> Result<v1::Done, Status> {
         let key = local_session(&caller)?;
         self.check_own_password(&caller, &request.old_password).await?;
-        let password = self.controller.logins.hasher.hash(&request.new_password).await?;
+        let password = self.controller.part::<Logins>().hasher.hash(&request.new_password).await?;
         self.commit(AuthChange::ChangePassword { key, password }).await
     }
 
@@ -86,8 +88,11 @@ impl IdentityApi {
             )
         })?;
         let now_ms = controller.clock.now_ms();
-        let attempt =
-            controller.logins.throttle.begin(Some(&caller.name), caller.address, now_ms)?;
+        let attempt = controller.part::<Logins>().throttle.begin(
+            Some(&caller.name),
+            caller.address,
+            now_ms,
+        )?;
         let step = totp::matching_step(&secret, &request.code, wall_ms()).ok_or_else(|| {
             Status::invalid_argument(
                 "the code is wrong; enter the current one, and check the clocks of the device and the controllers",
@@ -99,7 +104,7 @@ impl IdentityApi {
 
     /// A stolen session must not be a faster way to guess the password than a login.
     async fn check_own_password(&self, caller: &Caller, password: &str) -> Result<(), Status> {
-        let (controller, logins) = (&self.controller, &self.controller.logins);
+        let (controller, logins) = (&self.controller, &self.controller.part::<Logins>());
         let stored = controller.state().auth.user(&caller.name).map_err(refusal)?.password.clone();
         let attempt =
             logins.throttle.begin(Some(&caller.name), caller.address, controller.clock.now_ms())?;

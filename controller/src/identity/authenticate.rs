@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use bellwether_core::auth::{ApiToken, Auth, LoginMethod, Rights, Session};
+use bellwether_core::access::auth::{ApiToken, Auth, LoginMethod, Rights, Session};
 use tonic::Status;
 
 use super::certificates::note_in_background;
 use super::secret::{SESSION_PREFIX, key_of};
-use crate::controller::Controller;
-use crate::guard::{Caller, CallerKind, Credential};
+use crate::base::caller::{Caller, CallerKind, Credential};
+use crate::base::controller::Controller;
 
 /// What a bearer's secret stands for.
 pub(super) enum Holder<'a> {

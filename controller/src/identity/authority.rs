@@ -3,19 +3,19 @@
 use std::time::SystemTime;
 
 use bellwether_core::Outcome;
+use bellwether_core::access::directories::ServerSecret;
 use bellwether_core::command::Change;
-use bellwether_core::directories::ServerSecret;
-use bellwether_core::rotation::{self, IdentityChange, RotationPhase};
+use bellwether_core::members::rotation::{self, IdentityChange, RotationPhase};
 use bellwether_pki::{Ca, is_renewal_due, serial_of};
 use bellwether_proto::v1;
 use bellwether_proto::v1::authority_server::Authority;
 use tonic::Status;
 
 use super::IdentityApi;
-use crate::api::commit;
-use crate::api::serve::serve;
+use crate::base::caller::{Caller, Credential};
+use crate::base::commit::commit;
+use crate::base::rpc::serve;
 use crate::certificates::{NO_CA_KEY, five_years};
-use crate::guard::{Caller, Credential};
 
 serve! {
     impl Authority for IdentityApi {

@@ -6,16 +6,17 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use bellwether_core::auth::{AdminCertificate, Auth, AuthChange};
+use bellwether_core::access::auth::{AdminCertificate, Auth, AuthChange};
 use bellwether_core::{State, version};
 use bellwether_pki::Validity;
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::{IdentityApi, commit, non_empty};
-use crate::clock::wall_ms;
-use crate::controller::Controller;
-use crate::guard::{Caller, Certificate, Credential};
+use crate::base::caller::{Caller, Certificate, Credential};
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
+use crate::identity::Logins;
 
 /// The change that records a certificate's first use, unless that is known or cannot be recorded.
 fn first_use(state: &State, certificate: &Certificate) -> Option<AuthChange> {
@@ -40,7 +41,7 @@ pub(super) fn note_in_background(
     let Some(change) = first_use(state, certificate) else { return };
     let (controller, serial) = (Arc::clone(controller), certificate.serial.clone());
     if !controller
-        .logins
+        .part::<Logins>()
         .noting
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -53,7 +54,12 @@ pub(super) fn note_in_background(
         if let Err(status) = commit(&controller, change).await {
             tracing::debug!(serial, error = status.message(), "cannot record a certificate's use");
         }
-        controller.logins.noting.lock().unwrap_or_else(PoisonError::into_inner).remove(&serial);
+        controller
+            .part::<Logins>()
+            .noting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&serial);
     });
 }
 

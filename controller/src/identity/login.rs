@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::auth::{
+use bellwether_core::access::auth::{
     AuthChange, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SUBJECT_BYTES_MAX, User,
 };
 use bellwether_proto::v1;
@@ -14,10 +14,11 @@ use super::account::describe_holder;
 use super::authenticate::Holder;
 use super::secret::{SESSION_PREFIX, generate, key_of};
 use super::{IdentityApi, commit, totp};
-use crate::clock::wall_ms;
-use crate::controller::Controller;
+use crate::base::caller::{Caller, CallerKind};
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
 use crate::directory::{self, Person};
-use crate::guard::{Caller, CallerKind};
+use crate::identity::Logins;
 
 /// How long the only LDAP directory may take for a name without `@`. Every failure of such a name takes this long,
 /// so that the time does not reveal whether it is a local user's.
@@ -58,7 +59,8 @@ impl IdentityApi {
         }
         let ldap = controller.state().directories.ldap_names();
         let (account, now_ms) = (account_of(&name, &ldap), controller.clock.now_ms());
-        let attempt = controller.logins.throttle.begin(Some(&account), caller.address, now_ms)?;
+        let attempt =
+            controller.part::<Logins>().throttle.begin(Some(&account), caller.address, now_ms)?;
         let reply = match self.check(&name, &ldap, &request).await {
             Ok(Verdict::Wrong) => return Err(wrong_login(&ldap)),
             Ok(Verdict::Local(proof)) => {
@@ -96,7 +98,7 @@ impl IdentityApi {
         }
         let user = controller.state().auth.users.get(name).cloned();
         let stored = user.as_ref().map(|user| &user.password);
-        let is_right = controller.logins.hasher.verify(password, stored).await?;
+        let is_right = controller.part::<Logins>().hasher.verify(password, stored).await?;
         let deadline = Instant::now() + FALLBACK_TIME;
         let verdict = match (user, ldap) {
             (Some(user), _) if is_right && !user.disabled => check_code(user, &request.code),
@@ -132,7 +134,12 @@ impl IdentityApi {
         // Only failures count. Nothing can be guessed here, and other people may share the address.
         let person = directory::finish_oidc(controller, &request).await.map_err(|status| {
             let now_ms = controller.clock.now_ms();
-            controller.logins.throttle.begin(None, caller.address, now_ms).err().unwrap_or(status)
+            controller
+                .part::<Logins>()
+                .throttle
+                .begin(None, caller.address, now_ms)
+                .err()
+                .unwrap_or(status)
         })?;
         match open_session(controller, &person.name, CallerKind::Oidc, person.groups).await {
             Err(status) if person.lacks_groups && status.code() == Code::PermissionDenied => {

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bellwether_core::auth::AuthChange;
+use bellwether_core::access::auth::AuthChange;
 use bellwether_core::command::Change;
 use bellwether_core::{State, version};
 use bellwether_proto::v1;
@@ -29,11 +29,10 @@ use bellwether_proto::v1::users_server::{Users, UsersServer};
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::base::controller::Controller;
+use crate::base::rpc::serve;
+
 pub use self::authenticate::authenticate;
-pub use self::roles::grants_of;
-pub use self::throttle::rate_limited;
-use crate::api::serve::serve;
-use crate::controller::Controller;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Strangers can send these requests. The longest has the code of an OpenID Connect provider.
@@ -60,7 +59,7 @@ impl IdentityApi {
 }
 
 async fn commit(controller: &Controller, change: AuthChange) -> Result<v1::Done, Status> {
-    crate::api::commit(controller, Change::Auth(change)).await.map(|_| v1::Done {})
+    crate::base::commit::commit(controller, Change::Auth(change)).await.map(|_| v1::Done {})
 }
 
 /// The API's empty text means "none".

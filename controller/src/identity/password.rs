@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use bellwether_core::auth::{PasswordHash, Secret};
+use bellwether_core::access::auth::{PasswordHash, Secret};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::secret::random;
-use super::throttle::rate_limited;
+use crate::base::rpc::rate_limited;
 
 const PASSWORD_CHARS: RangeInclusive<usize> = 10..=256;
 /// The parameters that OWASP recommends.

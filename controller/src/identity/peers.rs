@@ -1,6 +1,6 @@
 //! What other controllers tell the leader.
 
-use bellwether_core::auth::AuthChange;
+use bellwether_core::access::auth::AuthChange;
 use bellwether_pki::Role;
 use bellwether_proto::v1;
 use bellwether_proto::v1::peers_server::Peers;

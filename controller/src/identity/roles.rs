@@ -1,12 +1,12 @@
 //! Managing roles and grants.
 
-use bellwether_core::State;
-use bellwether_core::auth::{Auth, AuthChange, BuiltInRole, CustomRole, Grant, Permission};
+use bellwether_core::access::auth::{Auth, AuthChange, BuiltInRole, CustomRole, Grant, Permission};
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::account::names;
 use super::{IdentityApi, non_empty};
+use crate::base::view::grant_view;
 
 impl IdentityApi {
     pub(super) async fn list_roles(
@@ -83,22 +83,4 @@ fn grant_from(wire: v1::RoleGrant) -> Result<Grant, Status> {
         role: wire.role,
         pool: non_empty(wire.pool),
     })
-}
-
-fn grant_view(grant: &Grant) -> v1::RoleGrant {
-    let (user, group) = match grant.is_group {
-        true => (String::new(), grant.subject.clone()),
-        false => (grant.subject.clone(), String::new()),
-    };
-    v1::RoleGrant {
-        user,
-        group,
-        role: grant.role.clone(),
-        pool: grant.pool.clone().unwrap_or_default(),
-    }
-}
-
-/// The grants to a user and to their groups.
-pub fn grants_of(state: &State, user: &str, groups: &[String]) -> Vec<v1::RoleGrant> {
-    state.auth.grants_of(user, groups).into_iter().map(grant_view).collect()
 }

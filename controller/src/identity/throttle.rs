@@ -10,9 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_gateway::{Rate, client_of};
-use bellwether_schema::CODE_HEADER;
 use tonic::Status;
-use tonic::metadata::AsciiMetadataValue;
+
+use crate::base::rpc::rate_limited;
 
 const BUCKETS_MAX: usize = 16_384;
 const FAMILIAR_MAX: usize = 4096;
@@ -126,14 +126,6 @@ impl Attempt<'_> {
         }
         self.refund();
     }
-}
-
-pub fn rate_limited(cause: &str, wait: Duration) -> Status {
-    let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
-    let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));
-    status.metadata_mut().insert(CODE_HEADER, AsciiMetadataValue::from_static("rate_limited"));
-    status.metadata_mut().insert("retry-after", AsciiMetadataValue::from(seconds));
-    status
 }
 
 #[cfg(test)]

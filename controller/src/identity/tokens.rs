@@ -1,6 +1,6 @@
 //! Creating, listing and revoking API tokens.
 
-use bellwether_core::auth::{
+use bellwether_core::access::auth::{
     ApiToken, Auth, AuthChange, CertificateId, Permission, TOKEN_DEFAULT_MS,
 };
 use bellwether_proto::v1;
@@ -10,8 +10,8 @@ use tonic::Status;
 use super::authenticate::Holder;
 use super::secret::{TOKEN_PREFIX, generate, key_of};
 use super::{IdentityApi, non_empty};
-use crate::api::refusal;
-use crate::guard::{Caller, CallerKind, Credential};
+use crate::base::caller::{Caller, CallerKind, Credential};
+use crate::base::commit::refusal;
 
 impl IdentityApi {
     pub(super) async fn list_tokens(
@@ -152,11 +152,11 @@ fn view(token: &ApiToken, now_ms: u64) -> v1::ApiToken {
 mod tests {
     use std::sync::Arc;
 
-    use bellwether_core::auth::{LoginMethod, Rights, Session};
+    use bellwether_core::access::auth::{LoginMethod, Rights, Session};
 
     use super::super::secret::SESSION_PREFIX;
     use super::*;
-    use crate::guard::Certificate;
+    use crate::base::caller::Certificate;
 
     fn create(auth: &Auth, kind: CallerKind, credential: Credential) -> ApiToken {
         let (rights, address) = (Arc::new(Rights::all()), [127, 0, 0, 1].into());

@@ -1,6 +1,6 @@
 //! Time-based one-time passwords (RFC 6238), with the parameters that all authenticator apps support.
 
-use bellwether_core::auth::Secret;
+use bellwether_core::access::auth::Secret;
 use bellwether_proto::v1;
 use data_encoding::BASE32_NOPAD;
 use ring::hmac;

@@ -1,13 +1,15 @@
 //! Managing local users.
 
 use bellwether_core::State;
-use bellwether_core::auth::{AuthChange, Grant, PasswordHash, User};
+use bellwether_core::access::auth::{AuthChange, Grant, PasswordHash, User};
 use bellwether_proto::v1;
 use tonic::Status;
 
 use super::secret::random_text;
-use super::{IdentityApi, grants_of, non_empty};
-use crate::api::refusal;
+use super::{IdentityApi, non_empty};
+use crate::base::commit::refusal;
+use crate::base::view::grants_of;
+use crate::identity::Logins;
 
 /// 120 bits, as 24 characters.
 const GENERATED_PASSWORD_BYTES: usize = 15;
@@ -99,7 +101,7 @@ impl IdentityApi {
             _ => String::new(),
         };
         let password = if given.is_empty() { generated.as_str() } else { given };
-        let hash = self.controller.logins.hasher.hash(password).await?;
+        let hash = self.controller.part::<Logins>().hasher.hash(password).await?;
         Ok((hash, generated))
     }
 }

@@ -10,8 +10,9 @@ use bellwether_types::VmId;
 use tokio::time::{Instant, sleep};
 
 use super::protection::Protections;
-use super::{blocking, readiness, scan};
-use crate::controller::Controller;
+use super::{blocking, scan};
+use crate::base::controller::Controller;
+use crate::vms::readiness;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Each scan of the VMs is followed by at least this many times as much rest.

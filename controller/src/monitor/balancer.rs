@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use bellwether_core::State;
-use bellwether_core::balance::{self, INTERVAL_MS, Loads, Mode, Plan};
+use bellwether_core::placement::balance::{self, INTERVAL_MS, Loads, Mode, Plan};
 use tokio::sync::MutexGuard;
 use tonic::Status;
 
 use super::blocking;
-use crate::api::commit;
-use crate::controller::Controller;
+use crate::base::commit::commit;
+use crate::base::controller::Controller;
+use crate::monitor::Usage;
 
 /// Held from a plan until its migrations have begun, so that two plans never correct the same imbalance.
 pub async fn turn(controller: &Controller) -> MutexGuard<'_, ()> {
-    controller.usage.balancing.lock().await
+    controller.part::<Usage>().balancing.lock().await
 }
 
 pub async fn plan(controller: &Controller, mode: Mode) -> Result<Plan, Status> {

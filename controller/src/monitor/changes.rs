@@ -1,40 +1,27 @@
 //! `WatchCluster`: one stream that tells a client when to fetch again, with the new events and the current tasks.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bellwether_core::State;
-use bellwether_core::cluster_task::AnyTask;
 use bellwether_core::state::Event;
+use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_proto::v1;
 use futures::stream;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::api::serve::BoxStream;
-use crate::api::{confirm, view};
-use crate::controller::Controller;
-use crate::guard::Caller;
+use crate::base::caller::Caller;
+use crate::base::commit::confirm;
+use crate::base::controller::Controller;
+use crate::base::rpc::BoxStream;
+use crate::base::view;
 use crate::scope::{self, Scope};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const FIRST_EVENTS: usize = 50;
 const TASKS_MAX: usize = 50;
-
-/// Changes whenever something that the API shows may have. Audit entries and lease renewals leave it alone, because a
-/// client that fetches again could cause the next change itself.
-pub fn revision(controller: &Controller) -> u64 {
-    let view = controller.raft.view();
-    let (term, reports) =
-        (view.last_applied.map(|at| at.term), *controller.watch_reports().borrow());
-    let volatile = controller.usage.volatile_changes.load(Ordering::Relaxed);
-    let mut hasher = DefaultHasher::new();
-    (term, view.changes, reports, volatile).hash(&mut hasher);
-    hasher.finish()
-}
 
 struct Watcher {
     controller: Arc<Controller>,
@@ -77,7 +64,7 @@ impl Watcher {
                 self.confirmed_at = Instant::now();
             }
             let is_due = self.has_running || sent_at.elapsed() >= SILENCE_MAX;
-            if is_due || revision(&self.controller) != sent {
+            if is_due || self.controller.revision() != sent {
                 break;
             }
         }
@@ -86,7 +73,7 @@ impl Watcher {
 
     fn message(&mut self) -> v1::ClusterChange {
         // Read first, so that a change in between gives another message.
-        let revision = revision(&self.controller);
+        let revision = self.controller.revision();
         let state = self.controller.state();
         let (tasks, tasks_running) = self.tasks(&state);
         let events = self.events(&state);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bellwether_core::balance::Usage;
+use bellwether_core::placement::balance::Usage;
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, VmId};
 

@@ -6,11 +6,11 @@
 //! | [`poll`], [`history`] | ask the nodes for their counters, and turn them into totals and charts |
 //! | [`balancer`] | evens out the measured load |
 //! | [`tally`] | counts migrations and failovers |
-//! | [`readiness`] | tests whether each VM would fail over |
 //! | [`protection`], [`announce`] | say whether each protection of a VM would work, and raise events when that changes |
 //! | [`overview`], [`metrics`], [`changes`] | answer the RPCs |
 
 mod announce;
+pub mod availability;
 pub mod balancer;
 mod changes;
 mod history;
@@ -18,29 +18,32 @@ mod metrics;
 mod overview;
 mod poll;
 pub mod protection;
-pub mod readiness;
 mod scan;
+pub mod space;
 mod tally;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bellwether_core::readiness::Survey;
 use bellwether_proto::v1;
 use bellwether_proto::v1::monitoring_server::{Monitoring, MonitoringServer};
 use bellwether_types::text::excerpt;
-pub use metrics::controller_metrics;
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::api::serve::{BoxStream, serve};
+use crate::base::caller::Caller;
+use crate::base::controller::Controller;
+use crate::base::lock;
+use crate::base::rpc::{BoxStream, serve};
 use crate::certificates::{self, Expiring};
-use crate::controller::Controller;
-use crate::guard::Caller;
 use crate::scope;
+use crate::vms::readiness;
+use crate::vms::readiness::Readiness;
+
+pub use metrics::controller_metrics;
 
 /// A new leader has more urgent work than a handshake with every member.
 const CERTIFICATES_DELAY: Duration = Duration::from_secs(60);
@@ -53,29 +56,14 @@ const SPACE_AGE_MS_MAX: u64 = 60_000;
 pub struct Usage {
     history: Mutex<history::History>,
     tally: Mutex<tally::Tally>,
-    survey: Mutex<Survey>,
-    /// Held from the plan for a node's loss until its results are recorded, so that older results replace no newer.
-    surveying: tokio::sync::Mutex<()>,
-    hung_tests: Mutex<readiness::HungTests>,
     expiring: Mutex<Vec<Expiring>>,
     /// By storage, with the time of the reading.
     space: Mutex<BTreeMap<String, (u64, v1::StorageSpace)>>,
     summaries: overview::Cache,
     balancing: tokio::sync::Mutex<()>,
-    /// Counts changes that are in neither the state nor the agents' reports.
-    volatile_changes: AtomicU64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Usage {
-    /// Tells the clients of `WatchCluster` that something in the leader's memory has changed.
-    pub fn note_change(&self) {
-        self.volatile_changes.fetch_add(1, Ordering::Relaxed);
-    }
-
     pub fn note_space(&self, storage: &str, now_ms: u64, space: v1::StorageSpace) {
         let mut known = lock(&self.space);
         known.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) <= SPACE_AGE_MS_MAX);
@@ -91,9 +79,9 @@ impl Usage {
 /// Collects while this controller leads.
 pub async fn keep(controller: Arc<Controller>) {
     // Scrapers have seen another leader's counters since, so those of an earlier leadership must not continue.
-    *lock(&controller.usage.history) = history::History::default();
-    *lock(&controller.usage.tally) = tally::Tally::new(&controller.state());
-    *lock(&controller.usage.survey) = Survey::default();
+    *lock(&controller.part::<Usage>().history) = history::History::default();
+    *lock(&controller.part::<Usage>().tally) = tally::Tally::new(&controller.state());
+    *lock(&controller.part::<Readiness>().survey) = Survey::default();
     tokio::join!(
         poll::keep(&controller),
         balancer::keep(&controller),
@@ -109,7 +97,7 @@ async fn watch_certificates(controller: &Controller) {
     sleep(CERTIFICATES_DELAY).await;
     loop {
         let expiring = certificates::expiring(controller).await;
-        *lock(&controller.usage.expiring) = expiring;
+        *lock(&controller.part::<Usage>().expiring) = expiring;
         sleep(CERTIFICATES_INTERVAL).await;
     }
 }
@@ -184,7 +172,7 @@ impl MonitoringApi {
         caller: Caller,
     ) -> Result<v1::UsageHistory, Status> {
         let id = scope::find_vm(&caller, &self.controller.state(), &request.vm)?.id;
-        let history = lock(&self.controller.usage.history);
+        let history = lock(&self.controller.part::<Usage>().history);
         let now_ms = self.controller.clock.now_ms();
         Ok(history.vms.get(&id).map(|vm| vm.chart.samples(now_ms)).unwrap_or_default())
     }
@@ -198,7 +186,7 @@ impl MonitoringApi {
             let name = excerpt(&request.node);
             Status::not_found(format!("there is no node `{name}`; see `bell node list`"))
         })?;
-        let history = lock(&self.controller.usage.history);
+        let history = lock(&self.controller.part::<Usage>().history);
         let now_ms = self.controller.clock.now_ms();
         Ok(history.nodes.get(&id).map(|node| node.chart.samples(now_ms)).unwrap_or_default())
     }

@@ -11,10 +11,11 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
 use super::history::{Reading, Totals};
-use super::lock;
-use crate::controller::Controller;
-use crate::lead::orders::within;
-use crate::links::Use;
+use crate::base::agents::within;
+use crate::base::controller::Controller;
+use crate::base::links::Use;
+use crate::base::lock;
+use crate::monitor::Usage;
 
 const INTERVAL_MS_MIN: u64 = 5_000;
 /// A large cluster is asked less often: for at most 2,000 VMs and 50 nodes per second.
@@ -90,13 +91,13 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let readings = vmms.into_iter().filter_map(reading).collect();
     let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
-    let used = lock(&controller.usage.history).record(node, at_ms, host, readings);
+    let used = lock(&controller.part::<Usage>().history).record(node, at_ms, host, readings);
     controller.observed().loads.hear(node, cpus, used, (at_ms, valid_ms));
 }
 
 async fn prune(controller: &Controller) {
     let (vms, mut deleted_nodes): (Vec<VmId>, Vec<NodeId>) = {
-        let history = lock(&controller.usage.history);
+        let history = lock(&controller.part::<Usage>().history);
         (history.vms.keys().copied().collect(), history.nodes.keys().copied().collect())
     };
     deleted_nodes.retain(|id| !controller.state().nodes.contains_key(id));
@@ -105,7 +106,7 @@ async fn prune(controller: &Controller) {
         deleted_vms.extend(deleted(&controller.state(), ids));
         tokio::task::yield_now().await;
     }
-    lock(&controller.usage.history).prune(&deleted_vms, &deleted_nodes);
+    lock(&controller.part::<Usage>().history).prune(&deleted_vms, &deleted_nodes);
 }
 
 fn deleted(state: &State, ids: &[VmId]) -> Vec<VmId> {

@@ -5,19 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
 use bellwether_core::readiness::{Host, Protection, Status};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, VmId};
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{blocking, lock, readiness, scan};
-use crate::api::serve::BoxStream;
+use super::{blocking, scan};
 use crate::backup::health;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::base::lock;
+use crate::base::rpc::BoxStream;
 use crate::dr;
 use crate::scope::Scope;
+use crate::vms::readiness;
+use crate::vms::readiness::Readiness;
 
 /// The most VMs that a request can name.
 const NAMED_MAX: usize = 1_000;
@@ -67,7 +70,7 @@ impl<'a> Protections<'a> {
 
     fn failover(&self, state: &State, vm: &Vm) -> Status {
         let host = vm.runs_on().and_then(|node| self.hosts.get(&node)).copied().unwrap_or_default();
-        let survey = lock(&self.controller.usage.survey);
+        let survey = lock(&self.controller.part::<Readiness>().survey);
         match survey.status(state, vm, host, self.now_ms) {
             Status::Ready(_) if !survey.is_tested_since(vm.id, self.tests.since_ms) => {
                 Status::Unknown("its test has not finished; a node or a storage is slow".into())

@@ -3,8 +3,8 @@
 use bellwether_core::{Desired, State, Vm};
 use bellwether_types::VmState;
 
-use crate::api::view;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::base::view;
 
 const VMS_AT_ONCE: usize = 256;
 

@@ -7,8 +7,9 @@ use bellwether_core::{State, Task, TaskKind};
 use bellwether_types::TaskId;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::lock;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::base::lock;
+use crate::monitor::Usage;
 
 /// The state keeps 500 ended tasks, and fewer than that end in this time.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -90,6 +91,6 @@ impl Tally {
 pub async fn keep(controller: &Controller) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        lock(&controller.usage.tally).update(&controller.state());
+        lock(&controller.part::<Usage>().tally).update(&controller.state());
     }
 }

@@ -11,9 +11,9 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use super::{convert, outbound_status, sender, targets};
-use crate::api::serve::serve;
-use crate::api::{commit, refusal};
-use crate::controller::Controller;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+use crate::base::rpc::serve;
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
     routes.add_service(NotificationsServer::new(NotificationsApi {

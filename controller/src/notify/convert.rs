@@ -1,6 +1,6 @@
 //! Converts notification targets between the API and the replicated state.
 
-use bellwether_core::directories::ServerSecret;
+use bellwether_core::access::directories::ServerSecret;
 use bellwether_core::notifications::{
     Channel, EventFilter, MailSettings, TargetSettings, WebhookSettings,
 };

@@ -12,9 +12,10 @@ use bellwether_outbound::Error;
 use bellwether_proto::v1;
 use tonic::Status;
 
+use crate::base::controller::Controller;
+
 pub use self::api::add_routes;
 pub use self::sender::keep;
-use crate::controller::Controller;
 
 /// The latest error of each failing target. Only the first one of an outage is committed.
 #[derive(Default)]
@@ -37,7 +38,7 @@ pub fn targets(controller: &Controller) -> Vec<v1::Notification> {
     let view = |(name, target): (&String, &Target)| v1::Notification {
         pending: target.waiting(&state).count() as u64,
         last_sent_ms: target.delivery.sent_at,
-        last_error: controller.deliveries.last_error(name, target).unwrap_or_default(),
+        last_error: controller.part::<Deliveries>().last_error(name, target).unwrap_or_default(),
         ..convert::shown(&state, name, &target.settings)
     };
     state.notifications.targets.iter().map(view).collect()

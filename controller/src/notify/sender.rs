@@ -19,8 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::convert;
-use crate::api::view;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::base::view;
+use crate::notify::Deliveries;
 
 /// How often the targets and the event log are looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,7 +42,7 @@ pub async fn keep(controller: Arc<Controller>) {
         senders.retain(|name, (settings, _)| {
             targets.get(name).is_some_and(|it| it.settings == *settings)
         });
-        controller.deliveries.errors().retain(|name, _| senders.contains_key(name));
+        controller.part::<Deliveries>().errors().retain(|name, _| senders.contains_key(name));
         for (name, target) in targets {
             senders.entry(name.clone()).or_insert_with(|| {
                 let mut task = JoinSet::new();
@@ -124,7 +125,7 @@ async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings)
         };
         match send(controller, settings, &notice).await {
             Ok(()) => {
-                controller.deliveries.errors().remove(name);
+                controller.part::<Deliveries>().errors().remove(name);
                 if record(controller, receipt).await {
                     return notice.events.len();
                 }
@@ -138,7 +139,7 @@ async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings)
 
 async fn note_failure(controller: &Controller, name: &str, error: String) {
     tracing::warn!(notification = name, %error, "cannot send a notification");
-    controller.deliveries.errors().insert(name.to_owned(), error.clone());
+    controller.part::<Deliveries>().errors().insert(name.to_owned(), error.clone());
     let is_first =
         controller.state().notifications.get(name).is_ok_and(|it| it.delivery.error.is_none());
     if is_first {

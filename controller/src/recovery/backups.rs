@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::file::{self, Contents};
-use crate::api::serve::{BoxStream, serve};
-use crate::api::{commit, confirm, refusal};
-use crate::controller::Controller;
-use crate::lead::orders::{storage, within};
+use crate::base::agents::{storage, within};
+use crate::base::commit::{commit, confirm, refusal};
+use crate::base::controller::Controller;
+use crate::base::rpc::{BoxStream, serve};
 
 /// Without any change a backup is still written this often, because the data directory may have changed.
 pub const INTERVAL_MS_MAX: u64 = 24 * 3_600_000;
@@ -128,7 +128,7 @@ async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, S
     let data = make(controller).await?;
     let (storage, created_at_ms) = (storage(&controller.state()), controller.clock.now_ms());
     let request = v1::StoreConfigurationRequest { storage, created_at_ms, data };
-    let stored = super::on_any_node(controller, |mut agent| {
+    let stored = crate::base::agents::on_any_node(controller, |mut agent| {
         let request = within(STORE_TIMEOUT, request.clone());
         async move { agent.store_configuration(request).await }
     });

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::auth::Secret;
+use bellwether_core::access::auth::Secret;
 use bellwether_core::recovery::KEY_BYTES;
 use data_encoding::BASE32_NOPAD;
 use prost::Message;

@@ -9,7 +9,6 @@
 mod backups;
 pub mod cli;
 mod file;
-pub mod moves;
 mod offline;
 mod reconcile;
 pub mod shut_out;
@@ -17,21 +16,15 @@ mod survey;
 
 use std::sync::Arc;
 
-pub use backups::keep as keep_backups;
-use bellwether_core::{Node, State};
+use bellwether_core::State;
 use bellwether_proto::v1;
 use bellwether_proto::v1::configuration_backups_server::ConfigurationBackupsServer;
-use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
-pub use reconcile::{finish, survey_late_nodes};
-use tonic::Status;
 use tonic::service::Routes;
-use tonic::transport::Channel;
 
-use crate::controller::Controller;
-use crate::links::Use;
+use crate::base::controller::Controller;
 
-/// A survey names every VM of the cluster.
-const REPLY_BYTES_MAX: usize = 256 << 20;
+pub use backups::keep as keep_backups;
+pub use reconcile::{finish, survey_late_nodes};
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
     let api = backups::BackupsApi { controller: Arc::clone(controller) };
@@ -71,30 +64,4 @@ pub fn check_backups(state: &State, now_ms: u64) -> Result<String, String> {
     } else {
         Ok("the configuration is backed up to the shared storage".into())
     }
-}
-
-fn agent(controller: &Controller, node: &Node) -> Result<HostRecoveryClient<Channel>, Status> {
-    let channel = controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
-    Ok(HostRecoveryClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
-}
-
-/// The answer of the first online node that gives one. `work` must be safe to repeat.
-async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
-    controller: &Controller,
-    work: impl Fn(HostRecoveryClient<Channel>) -> F,
-) -> Result<T, Status> {
-    let mut nodes: Vec<Node> =
-        controller.state().nodes.values().filter(|node| node.is_online()).cloned().collect();
-    nodes.sort_by_key(|node| node.storage_refusal().is_some());
-    let mut reason = "no node is online".to_owned();
-    for node in nodes {
-        match work(agent(controller, &node)?).await {
-            Ok(reply) => return Ok(reply.into_inner()),
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                reason = format!("the agent of {} is too old; upgrade it", node.name);
-            }
-            Err(status) => reason = format!("{}: {}", node.name, status.message()),
-        }
-    }
-    Err(Status::failed_precondition(reason))
 }

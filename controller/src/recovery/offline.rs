@@ -16,8 +16,8 @@ use bellwether_types::NodeId;
 
 use super::file::Contents;
 use super::shut_out;
+use crate::base::leadership::controller_node;
 use crate::config::ControllerConfig;
-use crate::serve::controller_node;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -12,9 +12,10 @@ use tonic::Status;
 
 use super::shut_out::with_term;
 use super::survey;
-use crate::api::{commit, view};
-use crate::controller::Controller;
-use crate::lead::orders::{storage, within};
+use crate::base::agents::{storage, within};
+use crate::base::commit::commit;
+use crate::base::controller::Controller;
+use crate::base::view;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -75,7 +76,7 @@ async fn announce(controller: &Controller) -> bool {
         (state.nodes.values().cloned().collect(), announcement)
     };
     let tell = |node: Node| {
-        let agent = super::agent(controller, &node);
+        let agent = crate::base::agents::recovery_client(controller, &node);
         let request = with_term(within(ANNOUNCE_TIMEOUT, announcement.clone()), announcement.term);
         async move {
             let told = async { agent?.announce_recovery(request).await };

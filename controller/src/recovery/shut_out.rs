@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request};
 
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 
 /// What a controller answers to the Raft calls of one that was removed.
 pub const REFUSAL: &str = "the calling controller was removed from the cluster";

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use bellwether_core::disk_move::{MoveVerb, Relocation};
 use bellwether_core::recovery::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, nodes_to_survey,
 };
+use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
 use bellwether_core::{Node, Runner};
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
@@ -15,8 +15,8 @@ use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
 use futures::{StreamExt, stream};
 use tonic::{Code, Status};
 
-use crate::controller::Controller;
-use crate::lead::orders::{storage, within};
+use crate::base::agents::{storage, within};
+use crate::base::controller::Controller;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,7 +43,7 @@ pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, 
             Err(it) => return Err(Status::unavailable(format!("{}: {}", node.name, it.message()))),
         }
     }
-    let read = super::on_any_node(controller, |mut agent| {
+    let read = crate::base::agents::on_any_node(controller, |mut agent| {
         let request = within(STORAGE_TIMEOUT, v1::SurveyRequest { storage: storage.clone() });
         async move { agent.survey_storage(request).await }
     });
@@ -52,7 +52,10 @@ pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, 
 
 async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Status> {
     let request = within(NODE_TIMEOUT, v1::SurveyRequest::default());
-    let survey = match super::agent(controller, node)?.survey_node(request).await {
+    let survey = match crate::base::agents::recovery_client(controller, node)?
+        .survey_node(request)
+        .await
+    {
         Err(status) if status.code() == Code::Unimplemented => {
             controller.observed().nodes.get(&node.id).map(NodeSurvey::of_report).ok_or(status)?
         }

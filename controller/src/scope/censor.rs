@@ -8,8 +8,8 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use bellwether_core::State;
-use bellwether_core::auth::Permission;
-use bellwether_core::catalog::VolumeKind;
+use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_proto::v1;
 use tonic::{Code, Status};
 

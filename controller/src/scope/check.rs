@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bellwether_core::State;
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
 use bellwether_proto::v1;
 use bellwether_schema::Operation;
 use prost::Message;
 use tonic::Status;
 
 use super::Scope;
-use crate::controller::Controller;
-use crate::guard::Caller;
+use crate::base::caller::Caller;
+use crate::base::controller::Controller;
 
 /// What keeps an RPC within the pools of a delegated caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,6 +12,8 @@
 
 mod censor;
 mod check;
+pub mod handler;
+pub mod listing;
 mod paths;
 mod service;
 mod spec;
@@ -20,19 +22,20 @@ mod tests;
 
 use std::sync::Arc;
 
-use bellwether_core::auth::{Permission, Rights};
-use bellwether_core::catalog::{Volume, VolumeKind};
-use bellwether_core::cluster_task::AnyTask;
-use bellwether_core::pools::{Pool, no_pool};
+use bellwether_core::access::auth::{Permission, Rights};
+use bellwether_core::access::pools::{Pool, no_pool};
 use bellwether_core::state::Event;
+use bellwether_core::storage::catalog::{Volume, VolumeKind};
+use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_core::{State, Vm};
 use bellwether_types::TaskId;
-pub use check::check;
-pub use service::add_routes;
 use tonic::Status;
 
-use crate::api::refusal;
-use crate::guard::Caller;
+use crate::base::caller::Caller;
+use crate::base::commit::refusal;
+
+pub use check::check;
+pub use service::add_routes;
 
 /// A task belongs to the pool that its VM was in, whatever has become of the VM or its name since.
 pub fn sees_task(caller: &Caller, _: &State, task: AnyTask<'_>) -> bool {

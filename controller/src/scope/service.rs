@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bellwether_core::State;
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
+use bellwether_core::access::pools::{Amounts, Pool, PoolChange};
 use bellwether_core::command::Change;
-use bellwether_core::pools::{Amounts, Pool, PoolChange};
 use bellwether_proto::v1;
 use bellwether_proto::v1::pools_server::{Pools, PoolsServer};
 use tonic::Status;
 use tonic::service::Routes;
 
 use super::Scope;
-use crate::api::serve::serve;
-use crate::api::{commit, refusal};
-use crate::controller::Controller;
-use crate::guard::Caller;
+use crate::base::caller::Caller;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+use crate::base::rpc::serve;
 
 struct PoolsApi {
     controller: Arc<Controller>,

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use bellwether_core::affinity::Groups;
-use bellwether_core::auth::Permission;
-use bellwether_core::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
-use bellwether_core::profile::{Edit, Profile};
-use bellwether_core::{HardwareChange, State, Vm, all_nics, hardware};
+use bellwether_core::access::auth::Permission;
+use bellwether_core::placement::affinity::Groups;
+use bellwether_core::storage::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
+use bellwether_core::vm::hardware;
+use bellwether_core::vm::profile::{Edit, Profile};
+use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, NicSpec};

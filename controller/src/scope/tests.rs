@@ -1,11 +1,11 @@
 //! The rules for an operator of the pool `dev`, beside a VM of the pool `dev-eu`.
 
-use bellwether_core::auth::BuiltInRole;
-use bellwether_core::catalog::VolumeState;
+use bellwether_core::access::auth::BuiltInRole;
 use bellwether_core::network::Network;
-use bellwether_core::planner::{NoNode, Reason};
-use bellwether_core::profile::{self, Profile};
+use bellwether_core::placement::planner::{NoNode, Reason};
 use bellwether_core::state::Index;
+use bellwether_core::storage::catalog::VolumeState;
+use bellwether_core::vm::profile::{self, Profile};
 use bellwether_core::{HardwareChange, Node};
 use bellwether_proto::v1;
 use bellwether_schema::{operation, operations};
@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::check::{Target, target};
 use super::*;
-use crate::api::admin::work;
+use crate::storage::new_volumes;
 
 fn operator(pool: Option<&str>, permission: Permission) -> Scope {
     let mut rights = Rights::default();
@@ -51,7 +51,7 @@ fn cluster() -> State {
         (VolumeKind::Image, "debian", ""),
         (VolumeKind::Image, "windows", ""),
     ] {
-        let volume = work::volume(kind, name, "", "");
+        let volume = new_volumes::volume(kind, name, "", "");
         let volume = Volume { pool: pool.into(), state: VolumeState::Ready, ..volume };
         state.catalog.volumes.insert(format!("/s/{name}"), volume);
     }

@@ -9,8 +9,9 @@ use bellwether_input::read_text;
 use bellwether_pki::{CaPin, WEB_CERTIFICATE_DAYS, WebCertificate};
 use rustls::ServerConfig;
 
-use super::{Warning, WebConfig};
-use crate::controller::Controller;
+use super::Warning;
+use crate::base::controller::Controller;
+use crate::config::web::WebConfig;
 
 /// Half of a certificate's life.
 const RENEW_AFTER: Duration = Duration::from_secs(WEB_CERTIFICATE_DAYS * 24 * 60 * 60 / 2);

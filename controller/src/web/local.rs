@@ -4,12 +4,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
 use bellwether_gateway::Local;
 use tonic::Status;
 
-use crate::controller::Controller;
-use crate::guard::Credential;
+use crate::base::caller::Credential;
+use crate::base::controller::Controller;
 use crate::{identity, monitor};
 
 /// A follower that has not answered for this long does not count towards the quorum.

@@ -2,7 +2,6 @@
 //! warns, and tries again.
 
 mod certificate;
-mod config;
 mod local;
 
 use std::net::SocketAddr;
@@ -11,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bellwether_core::version;
-pub use bellwether_gateway::Api;
 use bellwether_gateway::{Gateway, WebRuntime, at_home};
 use bellwether_proto::v1::WebReport;
 use bellwether_proto::v1::peers_client::PeersClient;
@@ -22,10 +20,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::certificate::Certificates;
-pub use self::config::WebConfig;
 use self::local::LocalAnswers;
-use crate::controller::Controller;
-use crate::links::Use;
+use crate::base::controller::Controller;
+use crate::base::links::Use;
+
+pub use bellwether_gateway::Api;
+
+pub use crate::config::web::WebConfig;
 
 /// How often a busy port is tried, the certificate's files are read, and a failed report is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -3,9 +3,9 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use bellwether_core::answer::Failure;
 use bellwether_core::command::Change;
-use bellwether_core::leading::StepTimer;
+use bellwether_core::members::leading::StepTimer;
+use bellwether_core::saga::answer::Failure;
 use bellwether_core::saga::{Action, given_up, is_overtaken, own_action, timed_out};
 use bellwether_core::state::{Dirtying, Runner};
 use bellwether_core::{Attempt, Step, StepEvent, Task};

@@ -3,12 +3,12 @@
 use std::ops::Deref;
 use std::time::Duration;
 
-use bellwether_core::answer::Failure;
 use bellwether_core::command::Change;
-use bellwether_core::disk_move::{MoveVerb, Relocation};
+use bellwether_core::fencing::shut_out::Terms;
 use bellwether_core::reconcile::Stray;
-use bellwether_core::storage_fencing::Terms;
-use bellwether_core::task::Measures;
+use bellwether_core::saga::answer::Failure;
+use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
+use bellwether_core::tasks::task::Measures;
 use bellwether_core::{Attempt, Observed, Runner, State, StepEvent, Task, Timing, Vm};
 use bellwether_types::{Epoch, NodeId, PausePromise, StateFileRef, TaskId};
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::leading::StepTimer;
-use bellwether_core::maintain::{
+use bellwether_core::maintenance::rolling::{
     Action, Controllers, HostEvent, HostStep, MaintainChange, Maintenance, next_action,
 };
+use bellwether_core::members::leading::StepTimer;
 use bellwether_types::{BootId, NodeId};
 
 use crate::Leader;

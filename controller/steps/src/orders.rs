@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bellwether_core::answer::Failure;
+use bellwether_core::fencing::shut_out::{self, Terms};
 use bellwether_core::observe::Seen;
 use bellwether_core::reconcile::strays_of;
+use bellwether_core::saga::answer::Failure;
 use bellwether_core::saga::{self, Action};
-use bellwether_core::storage_fencing::{self, Terms};
-use bellwether_core::task::Retry;
+use bellwether_core::tasks::task::Retry;
 use bellwether_core::{Attempt, Place, Runner, StepEvent, Task, TaskKind, Vm};
 use bellwether_types::{Epoch, FencingMethod, NodeId, PausePromise, StateFileRef, TaskId};
 use futures::future::join;
@@ -87,7 +87,7 @@ impl<'a, L: Leader> Orders<'a, L> {
     fn terms(&self) -> Result<Terms> {
         let (leader, vm) = (self.leader, self.agents.vm()?);
         let (state, observed) = (leader.state(), leader.observed());
-        Ok(storage_fencing::terms(&state, &observed, leader.timing(), vm, leader.now_ms()))
+        Ok(shut_out::terms(&state, &observed, leader.timing(), vm, leader.now_ms()))
     }
 
     async fn take_over(&self, attempt: Attempt) -> Result<StepEvent> {
@@ -122,8 +122,7 @@ impl<'a, L: Leader> Orders<'a, L> {
     async fn await_pause(&self, old: &Runner, promise: PausePromise) {
         let leader = self.leader;
         let now = leader.now_ms();
-        let until =
-            storage_fencing::commit_at(&leader.observed(), leader.timing(), old, promise, now);
+        let until = shut_out::commit_at(&leader.observed(), leader.timing(), old, promise, now);
         while let left_ms @ 1.. = until.saturating_sub(leader.now_ms()) {
             leader.sleep(Duration::from_millis(left_ms)).await;
         }

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use bellwether_core::task::Measures;
+use bellwether_core::tasks::task::Measures;
 
 /// The first and the latest report.
 #[derive(Default)]

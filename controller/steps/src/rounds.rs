@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::leading::StallDetector;
+use bellwether_core::members::leading::StallDetector;
 use bellwether_core::reconcile;
 
 use crate::Leader;

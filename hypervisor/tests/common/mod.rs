@@ -30,7 +30,7 @@ pub fn guest() -> PathBuf {
     if let Some(path) = std::env::var_os("BELLWETHER_TEST_GUEST") {
         return PathBuf::from(path);
     }
-    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/guest/target");
+    let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/guest/target");
     ["x86_64-unknown-linux-gnu/release", "release"]
         .iter()
         .map(|profile| built.join(profile).join("bellwether-guest"))
@@ -38,7 +38,7 @@ pub fn guest() -> PathBuf {
         .unwrap_or_else(|| {
             panic!(
                 "the test guest is not built: run `cargo build --release --manifest-path \
-                 crates/demo/guest/Cargo.toml`, or name it in BELLWETHER_TEST_GUEST"
+                 demo/guest/Cargo.toml`, or name it in BELLWETHER_TEST_GUEST"
             )
         })
 }

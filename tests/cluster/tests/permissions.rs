@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::rest::Rest;
 use bellwether_cluster_tests::{Cases, Cluster, Options, wait_for};
-use bellwether_core::auth::Permission;
+use bellwether_core::access::auth::Permission;
 use bellwether_pki::{ServerIdentity, client_config, connect_channel};
 use bellwether_proto::v1;
 use bellwether_proto::v1::pools_client::PoolsClient;

@@ -1,7 +1,7 @@
 //! Checks the journal on a guest's disk, as the storage host has it: every acknowledged record must be there, and
 //! no fenced guest may have written.
 //!
-//! Each record contains the checksum of its predecessor (`crates/demo/guest/logic/src/journal_format.rs`). A stale guest that
+//! Each record contains the checksum of its predecessor (`demo/guest/logic/src/journal_format.rs`). A stale guest that
 //! writes after a newer one has started overwrites a record that the newer guest's next record refers to, which
 //! breaks the chain. The chain cannot reveal an overwrite of the newest record; the count of acknowledged records
 //! does, unless both records have the same number.

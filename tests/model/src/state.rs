@@ -74,7 +74,7 @@ pub struct Runner {
     pub boot: Boot,
 }
 
-/// As in `controller/core/src/state.rs`. A state file is named by the epoch that sealed it.
+/// As in `controller/core/src/state/mod.rs`. A state file is named by the epoch that sealed it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Place {
     Stopped,
@@ -89,7 +89,7 @@ pub struct Attempt {
     pub epoch: Epoch,
 }
 
-/// As in `controller/core/src/task.rs`; `Abandon` takes no time here.
+/// As in `controller/core/src/tasks/task.rs`; `Abandon` takes no time here.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Step {
     Choose,

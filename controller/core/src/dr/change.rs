@@ -9,10 +9,10 @@ use super::{
     Automatic, Encoded, Invitation, PeerView, Prepared, ReplicaVm, ReplicationId, Settings, Site,
     SiteKey, Test, Vote,
 };
-use crate::catalog::Volume;
-use crate::hardware::HardwareChange;
-use crate::profile::{Profile, Quarantine};
+use crate::storage::catalog::Volume;
 use crate::version;
+use crate::vm::hardware::HardwareChange;
+use crate::vm::profile::{Profile, Quarantine};
 
 #[derive(Clone, PartialEq, Debug)]
 pub enum DrChange {

@@ -4,12 +4,12 @@
 use bellwether_types::{VmId, VmPatch};
 
 use super::{DrChange, Replication, Role};
-use crate::checkpoint::Checkpoint;
 use crate::command::Change;
-use crate::profile::ProfileChange;
 use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Place, State, Vm};
-use crate::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::tasks::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::vm::checkpoint::Checkpoint;
+use crate::vm::profile::ProfileChange;
 
 #[derive(Clone, PartialEq, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a duty is short-lived")]

@@ -15,6 +15,7 @@
 //! Fields of the type [`Encoded`] hold messages of the public API, which `apply` does not look into, apart from the
 //! names in a [`Plan`].
 
+pub(crate) mod apply;
 mod change;
 mod duty;
 mod plan;

@@ -5,12 +5,12 @@ use bellwether_types::{ClusterId, VmId};
 
 use super::{ReplicaFile, Replication, Role, Site};
 use crate::command::Rejection;
-use crate::hardware::drives::is_cd;
 use crate::network::Network;
 use crate::saga::live_sealer;
 use crate::state::{State, Vm};
-use crate::task::TaskKind;
+use crate::tasks::task::TaskKind;
 use crate::version;
+use crate::vm::hardware::drives::is_cd;
 
 /// The sentence for a reason that [`State::barred`] has given.
 pub(crate) fn cannot_run(vm: &str, why: &str) -> String {
@@ -264,7 +264,7 @@ impl State {
     /// unconfirmed, because that starts nothing.
     pub(crate) fn barred_in(&self, vm: &Vm, kind: Option<TaskKind>) -> Option<String> {
         if self.is_kept_down(vm, kind) {
-            return Some(crate::shutdown::SHUT_DOWN.into());
+            return Some(crate::maintenance::shutdown::SHUT_DOWN.into());
         }
         let why = self.barred(vm.id)?;
         let is_migrating = kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();

@@ -6,8 +6,8 @@ use bellwether_types::vm::DiskSpec;
 use bellwether_types::{ClusterId, VmId};
 
 use super::Encoded;
-use crate::catalog::VOLUME_BYTES_MAX;
-use crate::profile::Quarantine;
+use crate::storage::catalog::VOLUME_BYTES_MAX;
+use crate::vm::profile::Quarantine;
 
 /// A UUID, the same at both sites.
 pub type ReplicationId = String;

@@ -12,20 +12,22 @@
 //! node with a finding, but still tries it last: a finding can be out of date, and must never keep a VM down. Forecasts
 //! and the cluster's own migrations treat that node as not eligible.
 
+pub(crate) mod apply;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Arbiter, NodeId, VmId};
-pub use survey::{Probe, ProbeResult, Survey, Visit};
 
-use crate::auth::Shared;
+use crate::access::auth::Shared;
 use crate::config::Timing;
-use crate::fence;
+use crate::fencing::power::PowerSwitch;
+use crate::fencing::watchdog;
+use crate::members::voters::{Quorum, voter_on};
 use crate::observe::Observed;
-use crate::power::PowerSwitch;
 use crate::state::{State, Vm};
-use crate::voters::{Quorum, voter_on};
+
+pub use survey::{Probe, ProbeResult, Survey, Visit};
 
 /// The most findings that are stored. Beyond it, a VM is reported as not ready, but placement does not know why.
 pub const FINDINGS_MAX: usize = 20_000;
@@ -139,10 +141,10 @@ pub struct Host {
 
 impl Host {
     pub fn of(state: &State, observed: &Observed, timing: &Timing, node: NodeId) -> Self {
-        let proofs = state.nodes.get(&node).map(|node| fence::yields(observed, node, timing));
+        let proofs = state.nodes.get(&node).map(|node| watchdog::yields(observed, node, timing));
         let proofs = proofs.into_iter().flatten().filter(|it| it.arbiter == Arbiter::Lease);
         let has_bmc = observed.switches.get(&node).is_some_and(PowerSwitch::is_bmc);
-        let proofs = proofs.filter(|it| !(has_bmc && it.proof == fence::BY_POWER));
+        let proofs = proofs.filter(|it| !(has_bmc && it.proof == watchdog::BY_POWER));
         let voter = voter_on(state, observed, node);
         Self {
             quorum_without: voter.map(|id| observed.voters.without(&[id].into())),

@@ -8,10 +8,10 @@ use bellwether_types::vm::VmSpec;
 use bellwether_types::{Arbiter, BootId, NodeId, RestartPolicy, VmId};
 
 use super::{BATCH_MAX, Finding, Host, ReadinessChange, Status};
+use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::planner::{Planner, Wish, urgency};
+use crate::placement::planner::{Planner, Wish, urgency};
 use crate::state::{Desired, Place, Runner, State, Vm};
-use crate::storage_fencing::limited_to_locks;
 use crate::version;
 
 const RETEST_MS_MIN: u64 = 20_000;
@@ -295,10 +295,10 @@ fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Op
         return Some("the cluster is recovering from a lost quorum".into());
     }
     if state.is_shut_down() {
-        return Some(crate::shutdown::SHUT_DOWN.into());
+        return Some(crate::maintenance::shutdown::SHUT_DOWN.into());
     }
     if state.failover_suspended(vm.id, now) {
-        return Some(crate::ha::WAITING.into());
+        return Some(crate::fencing::ha::WAITING.into());
     }
     if let Some(quorum) = host.quorum_without.filter(|it| !it.is_kept()) {
         let remedy = if quorum.left + 1 < quorum.voters {

@@ -8,15 +8,16 @@ mod owed;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{Failback, NodeId, PreCopy, VmId};
-pub(crate) use enforce::why_not_enforced;
 
 use super::{Need, begin, is_lost};
-use crate::apply::is_due;
 use crate::command::Change;
 use crate::config::Timing;
-use crate::planner::{Choice, NoNode, Planner, Wish};
+use crate::placement::planner::{Choice, NoNode, Planner, Wish};
+use crate::saga::transition::is_due;
 use crate::state::{ALL, Node, Placed, State, Vm};
-use crate::task::TaskKind;
+use crate::tasks::task::TaskKind;
+
+pub(crate) use enforce::why_not_enforced;
 
 /// So long a guest that was too busy to be moved is left alone, milliseconds.
 const BUSY_GUEST_BACKOFF_MS: u64 = 600_000;

@@ -5,14 +5,14 @@
 //! Shared storage may keep a dead host's locks for a while. A task that runs into them waits briefly and retries. Its
 //! capacity stays reserved meanwhile; otherwise a VM of lower priority could take it before the locks are released.
 
-use crate::apply::is_due;
 use crate::command::Change;
+use crate::fencing::shut_out::limited_to_locks;
 use crate::observe::Observed;
-use crate::planner::{Planner, Wish, urgency};
+use crate::placement::planner::{Planner, Wish, urgency};
+use crate::saga::transition::is_due;
 use crate::saga::{is_known, needs_node, without_placement};
 use crate::state::{Place, State, Vm};
-use crate::storage_fencing::limited_to_locks;
-use crate::task::{StepEvent, Task};
+use crate::tasks::task::{StepEvent, Task};
 
 pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Change> {
     let all = state.active_tasks().filter_map(|task| with_vm(state, task));

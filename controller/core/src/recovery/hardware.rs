@@ -5,8 +5,8 @@ use std::path::Path;
 use bellwether_types::vm::VmSpec;
 
 use super::survey::{Incarnation, Moved};
-use crate::disk_move::{DiskMove, MoveVerb};
 use crate::state::{Runner, Vm};
+use crate::storage::disk_move::{DiskMove, MoveVerb};
 
 /// The disk move whose decision the runner may be waiting for. It deletes no file.
 pub(super) fn open_move(vm: &Vm, vmm: Option<(&Runner, &Incarnation)>) -> Option<DiskMove> {

@@ -10,6 +10,7 @@
 //! [`Survey`] of the nodes and the storage, and commits what [`reconcile`] makes of it. After a crash it starts over:
 //! a VM that is settled twice gets the same place again.
 
+pub(crate) mod apply;
 mod hardware;
 mod survey;
 mod verdict;
@@ -18,16 +19,17 @@ use std::collections::BTreeSet;
 
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId};
+
+use crate::access::auth::Secret;
+use crate::command::{Change, Rejection};
+use crate::state::{Desired, Place, State, Vm};
+use crate::storage::disk_move::DiskMove;
+
 pub use survey::{
     ClaimSeen, Claimed, Incarnation, Moved, NodeSurvey, StorageSurvey, Survey, is_overdue,
     is_ready, nodes_to_survey,
 };
 pub use verdict::reconcile;
-
-use crate::auth::Secret;
-use crate::command::{Change, Rejection};
-use crate::disk_move::DiskMove;
-use crate::state::{Desired, Place, State, Vm};
 
 /// How many epochs of one VM the lost controllers may have issued without leaving a trace. A failover that is retried
 /// uses about one per second. A LUN reservation has 32 bits for the epoch.

@@ -9,9 +9,9 @@ use bellwether_types::{
 };
 
 use crate::config::Timing;
-use crate::disk_move::{MoveVerb, Relocation};
 use crate::observe::NodeReport;
 use crate::state::{Liveness, Runner, State};
+use crate::storage::disk_move::{MoveVerb, Relocation};
 
 /// After this many leases every agent that reaches the storage has read that the lost controllers are shut out, and
 /// every pause promise to them has run out.

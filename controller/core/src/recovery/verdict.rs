@@ -26,8 +26,8 @@ use super::{EPOCH_MARGIN, RecoveryChange, Verdict};
 use crate::command::Change;
 use crate::dr::Role;
 use crate::state::{Desired, Place, Runner, State, Vm};
-use crate::state_file;
-use crate::task::{Step, Task};
+use crate::tasks::task::{Step, Task};
+use crate::vm::state_file;
 
 /// The commands that bring the state in line with a survey. The last one must be committed after all others.
 ///

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 
 use bellwether_types::vm::{DiskBus, DiskOptions, DiskSpec, VmOptions, VmSpec};
 
-use crate::planner::{self, NoNode, Wish};
+use crate::placement::planner::{self, NoNode, Wish};
 use crate::state::{Desired, Node, Place, State, Vm};
-use crate::task::StepEvent;
+use crate::tasks::task::StepEvent;
 
 /// The most memory that a VMM is created with when it only takes locks.
 const MEMORY_MIB_MAX: u64 = 64;

@@ -1,11 +1,11 @@
 //! What a failover without a fence proof, and a migration without its destination, do while failover is suspended
-//! ([`crate::ha`]).
+//! ([`crate::fencing::ha`]).
 
 use super::{Action, ask_living, asks_claim_first};
-use crate::ha::{STRANDED, WAITING};
+use crate::fencing::ha::{STRANDED, WAITING};
 use crate::observe::Observed;
 use crate::state::{Desired, Runner, State, Vm};
-use crate::task::{Step, StepEvent, Task, TaskKind};
+use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
 
 /// The failover's next action, or `None` if no suspension is in its way.
 pub(super) fn hold(

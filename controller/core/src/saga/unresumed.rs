@@ -5,9 +5,9 @@ use bellwether_types::{Arbiter, StateFileRef, VmId, VmState};
 
 use super::reported;
 use crate::observe::Observed;
-use crate::planner;
+use crate::placement::planner;
 use crate::state::{Desired, Place, Runner, State, Vm};
-use crate::task::{Step, StepEvent, Task};
+use crate::tasks::task::{Step, StepEvent, Task};
 
 /// Whether a node that is back has not let the guest go on from its file, as far as it reports. A release would prove
 /// it gone and lose the memory; a takeover finds out more. That is tried once, since this node may hold the locks,

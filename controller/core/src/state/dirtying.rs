@@ -2,7 +2,7 @@
 //! during the pre-copy of each migration and save, where that costs nothing extra; continuous tracking would slow
 //! every guest down. A VM that has never been pre-copied has no measurement, and counts as having a dirty rate of 0.
 
-use crate::task::Measures;
+use crate::tasks::task::Measures;
 
 /// All of what the storage takes, in the unit of [`Dirtying::permyriad`].
 pub const ALL: u64 = 10_000;

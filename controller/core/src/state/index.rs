@@ -13,11 +13,11 @@ use bellwether_types::{BootId, Epoch, NodeId, Strength, TaskId, VmId};
 
 use super::rule_index::RuleIndex;
 use super::{Place, State, Vm};
+use crate::access::pools::Usage;
 use crate::dr::{Replication, ReplicationId};
-use crate::hardware::needs::reserved_mib;
-use crate::pools::Usage;
-use crate::task::{Task, TaskKind};
-use crate::topology::{Position, positions};
+use crate::placement::topology::{Position, positions};
+use crate::tasks::task::{Task, TaskKind};
+use crate::vm::hardware::needs::reserved_mib;
 
 /// What the VMs of one node take from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -4,8 +4,8 @@ use bellwether_types::{Arbiter, NodeId, VmId};
 
 use super::fence::{BOUND, running};
 use super::model::Model;
-use crate::access::{AccessNews, AccessReport, Beat, to_watch};
 use crate::command::Change;
+use crate::fencing::storage_access::{AccessNews, AccessReport, Beat, to_watch};
 use crate::saga::{Action, next_action};
 use crate::{Outcome, Place, TaskKind};
 

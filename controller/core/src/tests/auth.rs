@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::model::Model;
-use crate::auth::{
+use crate::access::auth::{
     AdminCertificate, ApiToken, AuthChange, BuiltInRole, CertificateId, CustomRole, Grant,
     LoginMethod, PasswordHash, PasswordProof, Permission, SESSION_MS, SESSIONS_PER_USER_MAX,
     Secret,
 };
+use crate::access::directories::{Directory, DirectoryChange, LdapSettings, Source};
 use crate::command::Change;
-use crate::directories::{Directory, DirectoryChange, LdapSettings, Source};
 use crate::{Command, Outcome, RejectionKind, State};
 
 fn apply(state: &mut State, at: u64, change: AuthChange) -> Result<(), RejectionKind> {

@@ -12,10 +12,10 @@ use crate::backup::{
     BackupChange, Correction, LATENESS_MS_MAX, LastBackup, Location, PolicyJob, PolicySettings,
     Replacement, Repository, Restoring, RunStep, Runs, Secrets,
 };
-use crate::catalog::{CatalogChange, VolumeKind, VolumeState};
 use crate::command::Change;
 use crate::state::Level;
-use crate::task::TaskRequest;
+use crate::storage::catalog::{CatalogChange, VolumeKind, VolumeState};
+use crate::tasks::task::TaskRequest;
 use crate::{Command, HardwareChange, Outcome, TaskKind};
 
 const NAS: &str = "nas";

@@ -1,13 +1,13 @@
-//! Which migrations the balancer plans. `crates/simulation/tests/balance.rs` runs it over days.
+//! Which migrations the balancer plans. `simulation/tests/balance.rs` runs it over days.
 
 use bellwether_types::{ClusterPatch, NodeId, VmId, VmPatch};
 
 use super::ha::suspend;
 use super::model::Model;
-use crate::balance::{self, COOL_DOWN_MS, Loads, Mode, Plan, SMOOTHING_MS, Usage};
 use crate::command::Change;
+use crate::placement::balance::{self, COOL_DOWN_MS, Loads, Mode, Plan, SMOOTHING_MS, Usage};
 use crate::state::Dirtying;
-use crate::task::TaskRequest;
+use crate::tasks::task::TaskRequest;
 use crate::{TaskKind, Timing, version};
 
 /// VMs by their node, their memory, and their CPU use in percent of a node.

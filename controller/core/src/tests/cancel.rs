@@ -5,10 +5,10 @@ use bellwether_types::{NodeId, TaskId, VmId};
 
 use super::model::{Fate, Model};
 use super::scenarios::{running, until};
-use crate::cancel::MIGRATION_PAUSE_MS;
-use crate::cluster_task::{ClusterTaskKind, CopyChange, Copying, ENDED_MAX};
 use crate::command::Change;
-use crate::task::{Measures, Retry, TaskRequest};
+use crate::tasks::cancel::MIGRATION_PAUSE_MS;
+use crate::tasks::cluster_task::{ClusterTaskKind, CopyChange, Copying, ENDED_MAX};
+use crate::tasks::task::{Measures, Retry, TaskRequest};
 use crate::{Desired, Outcome, Place, StepEvent, TaskKind, version};
 
 fn upgraded() -> (Model, VmId, NodeId) {

@@ -7,11 +7,11 @@ use bellwether_types::vm::{DiskSpec, NicSpec, VmSpec};
 use bellwether_types::{Arbiter, NodeId, VmId};
 
 use super::model::Model;
-use crate::catalog::{CatalogChange, CopiedAt, Finished, Volume, VolumeKind, VolumeState};
 use crate::command::Change;
 use crate::network::{Network, Overlay, PortForward};
-use crate::profile::{DiskCheckpoint, Edit, Profile, ProfileChange};
-use crate::task::TaskRequest;
+use crate::storage::catalog::{CatalogChange, CopiedAt, Finished, Volume, VolumeKind, VolumeState};
+use crate::tasks::task::TaskRequest;
+use crate::vm::profile::{DiskCheckpoint, Edit, Profile, ProfileChange};
 use crate::{HardwareChange, Outcome, TaskKind};
 
 fn change(model: &mut Model, change: CatalogChange) -> Outcome {

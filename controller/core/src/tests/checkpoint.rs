@@ -4,9 +4,9 @@ use bellwether_types::{NodeId, VmId, VmPatch};
 
 use super::model::{Fate, Model};
 use super::scenarios::{refused_until, running, until};
-use crate::checkpoint::CHECKPOINTS_MAX;
 use crate::command::Change;
-use crate::task::{Retry, TaskRequest};
+use crate::tasks::task::{Retry, TaskRequest};
+use crate::vm::checkpoint::CHECKPOINTS_MAX;
 use crate::{HardwareChange, Outcome, Place, RejectionKind, StepEvent, TaskKind};
 
 fn begin(model: &mut Model, vm: VmId, kind: TaskKind, name: &str) -> Outcome {

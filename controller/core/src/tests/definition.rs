@@ -5,13 +5,13 @@ use bellwether_types::{Mac, VmId};
 
 use super::catalog::{add_volume, assert_refused, delete, provision, with_network};
 use super::model::Model;
-use crate::catalog::{CatalogChange, VolumeKind};
 use crate::command::Change;
-use crate::definition::Definition;
-use crate::hardware::drives::disk_on;
-use crate::profile::{DiskCheckpoint, ProfileChange, Quarantine};
 use crate::state::Index;
-use crate::task::TaskRequest;
+use crate::storage::catalog::{CatalogChange, VolumeKind};
+use crate::tasks::task::TaskRequest;
+use crate::vm::definition::Definition;
+use crate::vm::hardware::drives::disk_on;
+use crate::vm::profile::{DiskCheckpoint, ProfileChange, Quarantine};
 use crate::{HardwareChange, Outcome, TaskKind, Vm, version};
 
 /// A cluster of this version with the VM `web` on a network, and the path of its disk.

@@ -5,9 +5,9 @@ use bellwether_types::{NodeId, PreCopy, StateFileRef, TaskId, VmId, VmPatch};
 use super::model::Model;
 use super::scenarios::{running, until};
 use crate::command::Change;
-use crate::direct::Via;
-use crate::placement::PlacementChange;
-use crate::task::{Measures, Retry, TaskRequest};
+use crate::placement::returns::PlacementChange;
+use crate::saga::direct::Via;
+use crate::tasks::task::{Measures, Retry, TaskRequest};
 use crate::{Outcome, Place, Runner, Step, StepEvent, TaskKind};
 
 fn migrate(model: &mut Model, vm: VmId, via: Via) -> Outcome {
@@ -144,7 +144,7 @@ fn a_load_has_time_for_a_long_last_transfer() {
     let Sealing { model, task, .. } = Sealing::new();
     let mut task = model.state.tasks[&task].clone();
     task.measures.insert("predicted_outage_us".into(), 50_000_000);
-    assert_eq!(crate::leading::reading_ms(&model.state, &task), 200_000);
+    assert_eq!(crate::members::leading::reading_ms(&model.state, &task), 200_000);
     task.via = Via::Storage;
-    assert_eq!(crate::leading::reading_ms(&model.state, &task), 0);
+    assert_eq!(crate::members::leading::reading_ms(&model.state, &task), 0);
 }

@@ -4,10 +4,11 @@ use bellwether_types::{NodeId, PreCopy, VmId, VmPatch};
 
 use super::model::Model;
 use crate::command::Change;
-use crate::forecast::{Pace, Scenario, forecast};
+use crate::placement::explain;
+use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::state::{ALL, Dirtying};
-use crate::task::Measures;
-use crate::{StepEvent, TaskKind, Timing, explain};
+use crate::tasks::task::Measures;
+use crate::{StepEvent, TaskKind, Timing};
 
 /// A guest that changes so many hundredths of what the storage takes.
 fn changes(model: &mut Model, vm: VmId, percent: u64) {

@@ -5,7 +5,7 @@ use bellwether_types::VmId;
 use super::model::Model;
 use super::scenarios::{running, until};
 use crate::command::Change;
-use crate::task::Retry;
+use crate::tasks::task::Retry;
 use crate::{Outcome, Place, StepEvent, TaskKind};
 
 /// A VM that stands in a file, and what its memory was.

@@ -5,11 +5,11 @@ use bellwether_types::{TaskId, VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused, state_of};
 use super::model::{Fate, Model};
-use crate::catalog::VolumeState::{Creating, Deleting, Ready};
-use crate::catalog::{CatalogChange, VolumeKind};
 use crate::command::Change;
-use crate::disk_move::{DiskMoveChange, Relocation};
-use crate::task::TaskRequest;
+use crate::storage::catalog::VolumeState::{Creating, Deleting, Ready};
+use crate::storage::catalog::{CatalogChange, VolumeKind};
+use crate::storage::disk_move::{DiskMoveChange, Relocation};
+use crate::tasks::task::TaskRequest;
 use crate::{HardwareChange, Outcome, Step, StepEvent, TaskKind, version};
 
 const BYTES: u64 = 1 << 20;

@@ -15,13 +15,13 @@ use uuid::Uuid;
 
 use super::catalog::provision;
 use super::model::{Fate, Model};
-use crate::catalog::{Volume, VolumeKind, VolumeState};
 use crate::command::Change;
 use crate::dr::{
     DrChange, Duty, Install, Memory, Prepared, ReplicaFile, ReplicaVm, Replication, Settings, Site,
     duty,
 };
 use crate::state::Level;
+use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
 use crate::{Outcome, Place, Step, TaskKind, Vm};
 
 const ID: &str = "00000000-0000-0000-0000-0000000000aa";

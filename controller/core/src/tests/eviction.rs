@@ -4,9 +4,9 @@ use bellwether_types::{Arbiter, NodeId};
 
 use super::fence::running;
 use super::model::{Fate, Model};
-use crate::access::AccessNews;
 use crate::command::Change;
-use crate::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
+use crate::fencing::eviction::{CLIENTS_MAX, CephReport, Eviction, Watch};
+use crate::fencing::storage_access::AccessNews;
 use crate::{Step, StepEvent, TaskKind, Timing, version};
 
 /// Three nodes with the clients 101, 102 and 103.

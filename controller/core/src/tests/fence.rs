@@ -3,15 +3,17 @@
 use bellwether_types::{Arbiter, BootId, FenceProof, NodeId, VmId, WatchdogBound, WatchdogTiming};
 
 use super::model::Model;
-use crate::access::{AccessReport, Beat};
 use crate::command::Change;
-use crate::contact::{Contact, Next};
-use crate::fence::{LeaderTiming, NodeWatchdog, Promise, yields};
-use crate::gate::{self, Turn};
-use crate::power::{PowerSwitch, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off};
+use crate::fencing::gate::{self, Turn};
+use crate::fencing::power::{
+    PowerSwitch, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
+};
+use crate::fencing::storage_access::{AccessReport, Beat};
+use crate::fencing::watchdog::{LeaderTiming, NodeWatchdog, Promise, yields};
+use crate::members::contact::{Contact, Next};
+use crate::members::voters::Voters;
 use crate::saga::{Action, next_action, own_action};
 use crate::state::Member;
-use crate::voters::Voters;
 use crate::{Outcome, Place, StepEvent, TaskKind, Timing};
 
 pub(super) const BOUND: WatchdogBound =

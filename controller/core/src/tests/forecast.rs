@@ -6,10 +6,11 @@ use bellwether_types::{ClusterPatch, NodeId, PreCopy, Strength, VmId, VmPatch, V
 
 use super::model::Model;
 use crate::command::Change;
-use crate::forecast::{DirtyRate, Forecast, Pace, Scenario, forecast, migration};
+use crate::placement::explain;
+use crate::placement::forecast::{DirtyRate, Forecast, Pace, Scenario, forecast, migration};
 use crate::state::Dirtying;
-use crate::task::TaskRequest;
-use crate::{StepEvent, TaskKind, Timing, explain};
+use crate::tasks::task::TaskRequest;
+use crate::{StepEvent, TaskKind, Timing};
 
 fn of(model: &Model, scenario: Scenario) -> Forecast {
     forecast(&model.state, &Timing::default(), &Pace::default(), scenario, model.now)

@@ -5,12 +5,12 @@ use bellwether_types::{Arbiter, NodeId, TaskId, VmId};
 use super::fence::{BOUND, running};
 use super::model::{Fate, Model};
 use super::scenarios::until;
-use crate::access::AccessNews;
 use crate::command::Change;
-use crate::eviction::{CephChange, CephClient, CephReport};
-use crate::forecast::{Pace, Scenario, forecast};
-use crate::ha::{DURATION_MS_MAX, HaChange, WAITING};
-use crate::power::{PowerSwitch, to_switch_off};
+use crate::fencing::eviction::{CephChange, CephClient, CephReport};
+use crate::fencing::ha::{DURATION_MS_MAX, HaChange, WAITING};
+use crate::fencing::power::{PowerSwitch, to_switch_off};
+use crate::fencing::storage_access::AccessNews;
+use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::saga::{given_up, is_overtaken};
 use crate::{Outcome, Place, TaskKind, Timing, version};
 

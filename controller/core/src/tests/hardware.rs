@@ -6,7 +6,7 @@ use bellwether_types::{Arbiter, Balloon, Mac, NodeId, VmId, VmPatch};
 use super::model::{Fate, Model};
 use super::scenarios::until;
 use crate::command::Change;
-use crate::task::TaskRequest;
+use crate::tasks::task::TaskRequest;
 use crate::{HardwareChange, Outcome, Place, Rejection, RejectionKind, TaskKind};
 
 fn reconfigure(model: &mut Model, vm: VmId, hardware: Vec<HardwareChange>) -> Outcome {

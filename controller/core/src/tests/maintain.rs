@@ -4,11 +4,11 @@ use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
 use super::model::{Fate, Model};
 use crate::command::{Change, Outcome};
-use crate::maintain::{
+use crate::maintenance::rolling::{
     Action, Controllers, HostEvent, HostStep, HostWork, MaintainChange, Maintenance,
     check_capacity, check_quorum, next_action, order, plan_hosts,
 };
-use crate::voters::Voters;
+use crate::members::voters::Voters;
 use crate::{TaskKind, Timing, version};
 
 const FIRST: NodeId = NodeId(1);
@@ -200,7 +200,7 @@ fn a_cancellation_lets_the_command_end_and_skips_the_rest() {
     pass(&mut model);
     assert_eq!(
         model.state.cluster_tasks[&task].outcome,
-        Some(Err(crate::cancel::cancelled_by("kim")))
+        Some(Err(crate::tasks::cancel::cancelled_by("kim")))
     );
     assert_eq!(home(&model, vm), FIRST);
 }

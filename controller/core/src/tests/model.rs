@@ -13,12 +13,12 @@ use bellwether_types::{
 use uuid::Uuid;
 
 use crate::command::{Change, Command, Registration};
-use crate::hardware::Plugged;
-use crate::leading::StepTimer;
+use crate::members::leading::StepTimer;
 use crate::observe::{NodeReport, VmReport};
 use crate::saga::{Action, next_action, own_action, timed_out};
 use crate::state::{Member, Runner};
-use crate::task::{Measures, Retry, Task, TaskRequest};
+use crate::tasks::task::{Measures, Retry, Task, TaskRequest};
+use crate::vm::hardware::Plugged;
 use crate::{
     Attempt, Observed, Outcome, Place, State, Step, StepEvent, TaskKind, Timing, reconcile,
 };
@@ -471,7 +471,9 @@ impl Model {
             }
             Action::Purge(_) | Action::Cancel(_) => Ok(StepEvent::Purged),
             Action::MoveDisk { verb, .. } => Ok(match verb {
-                crate::disk_move::MoveVerb::Copy { .. } => StepEvent::DiskCopied { bytes: 1 << 20 },
+                crate::storage::disk_move::MoveVerb::Copy { .. } => {
+                    StepEvent::DiskCopied { bytes: 1 << 20 }
+                }
                 _ => StepEvent::DiskSettled,
             }),
             Action::Plug { runner, ask } => self.plug(vm, &runner, ask),

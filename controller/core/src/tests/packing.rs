@@ -42,8 +42,12 @@ fn a_crooked_cluster_is_left_alone() {
     let vms: Vec<VmId> = (0..6).map(|n| model.create(&format!("vm-{n}"))).collect();
     for vm in &vms {
         let node = Some(NodeId(1));
-        let request =
-            crate::task::TaskRequest { vm: *vm, kind: TaskKind::Start, node, by: "kim".into() };
+        let request = crate::tasks::task::TaskRequest {
+            vm: *vm,
+            kind: TaskKind::Start,
+            node,
+            by: "kim".into(),
+        };
         model.apply(crate::command::Change::BeginTask(request));
     }
     model.settle(6);

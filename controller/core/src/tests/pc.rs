@@ -8,11 +8,12 @@ use bellwether_types::{Arbiter, NodeId, VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused, delete, state_of};
 use super::model::Model;
-use crate::catalog::{CatalogChange, VolumeKind, VolumeState};
 use crate::command::Change;
-use crate::hardware::drives::{append, disk_on, take_cd};
-use crate::task::TaskRequest;
-use crate::{HardwareChange, Outcome, Place, TaskKind, planner, saga, version};
+use crate::placement::planner;
+use crate::storage::catalog::{CatalogChange, VolumeKind, VolumeState};
+use crate::tasks::task::TaskRequest;
+use crate::vm::hardware::drives::{append, disk_on, take_cd};
+use crate::{HardwareChange, Outcome, Place, TaskKind, saga, version};
 
 /// One node for each list of packages. All have the machine type.
 fn cluster(nodes: &[&[&str]]) -> Model {

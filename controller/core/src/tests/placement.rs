@@ -3,12 +3,12 @@
 use bellwether_types::{NodeId, Strength, VmId, VmPatch};
 
 use super::model::Model;
-use crate::affinity::MEMBERS_MAX;
 use crate::command::Change;
-use crate::placement::{Placement, PlacementChange};
-use crate::policy::PolicyPatch;
-use crate::task::TaskRequest;
-use crate::violations::Rule;
+use crate::placement::affinity::MEMBERS_MAX;
+use crate::placement::policy::PolicyPatch;
+use crate::placement::returns::{Placement, PlacementChange};
+use crate::placement::violations::Rule;
+use crate::tasks::task::TaskRequest;
 use crate::{Outcome, TaskKind, Timing, version};
 
 const N1: NodeId = NodeId(1);

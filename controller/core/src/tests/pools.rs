@@ -5,10 +5,10 @@ use bellwether_types::{VmId, VmPatch};
 
 use super::catalog::{add_volume, assert_refused};
 use super::model::Model;
-use crate::catalog::{CatalogChange, Volume, VolumeKind};
+use crate::access::pools::{Amounts, Pool, PoolChange};
 use crate::command::Change;
-use crate::pools::{Amounts, Pool, PoolChange};
-use crate::task::TaskRequest;
+use crate::storage::catalog::{CatalogChange, Volume, VolumeKind};
+use crate::tasks::task::TaskRequest;
 use crate::{HardwareChange, Outcome, TaskKind};
 
 const MIB: u64 = 1 << 20;

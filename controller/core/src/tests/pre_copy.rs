@@ -6,7 +6,7 @@ use super::model::{Fate, Model};
 use super::scenarios::{running, until};
 use crate::command::Change;
 use crate::saga::{self, Action};
-use crate::task::Measures;
+use crate::tasks::task::Measures;
 use crate::{Place, Step, StepEvent, Task, TaskKind};
 
 /// A task that has come to the step.

@@ -37,7 +37,7 @@ fn set_cpu(model: &mut Model, vm: VmId, cpu: CpuModel) -> Outcome {
 fn started(model: &mut Model, cpu: CpuModel) -> VmId {
     let vm = model.create("web");
     set_cpu(model, vm, cpu);
-    let request = crate::task::TaskRequest {
+    let request = crate::tasks::task::TaskRequest {
         vm,
         kind: TaskKind::Start,
         node: Some(NodeId(1)),

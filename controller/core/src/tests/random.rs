@@ -5,9 +5,9 @@ use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 
 use super::model::{Fate, Model, Phase};
 use crate::command::Change;
-use crate::hardware::Plugged;
 use crate::state::Desired;
-use crate::task::TaskRequest;
+use crate::tasks::task::TaskRequest;
+use crate::vm::hardware::Plugged;
 use crate::{HardwareChange, Outcome, Place, TaskKind};
 
 /// A small generator (xorshift64*), so that a run is its seed.

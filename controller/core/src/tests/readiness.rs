@@ -5,12 +5,12 @@ use bellwether_types::{Arbiter, NodeId, RestartLimit, RestartPolicy, VmId, VmPat
 use super::fence::{BOUND, running};
 use super::model::Model;
 use crate::command::Change;
-use crate::forecast::{Forecast, Pace, Scenario, forecast};
-use crate::power::PowerSwitch;
+use crate::fencing::power::PowerSwitch;
+use crate::members::voters::Quorum;
+use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::readiness::{
     Host, Probe, ProbeResult, Protection, ReadinessChange, Status, Survey, Visit,
 };
-use crate::voters::Quorum;
 use crate::{TaskKind, Timing, version};
 
 const NO_DISK: &str = "its disk does not exist";
@@ -188,7 +188,10 @@ fn the_findings_of_one_vm_do_not_use_up_the_reserve() {
     it.test(&it.others.clone());
     it.model.state.settings.reserve_nodes = 1;
     let other = it.model.create("other");
-    assert_eq!(crate::planner::admit(&it.model.state, &it.model.state.vms[&other]), Ok(()));
+    assert_eq!(
+        crate::placement::planner::admit(&it.model.state, &it.model.state.vms[&other]),
+        Ok(())
+    );
 }
 
 #[test]

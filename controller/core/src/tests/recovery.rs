@@ -6,12 +6,13 @@ use bellwether_types::{BootId, Epoch, Handover, MemberRole, NodeId, Ports, TaskI
 use super::model::Model;
 use super::scenarios::running;
 use crate::command::{Change, Registration};
-use crate::disk_move::{DiskMove, MoveVerb, Relocation};
-use crate::ha::HaChange;
+use crate::fencing::ha::HaChange;
 use crate::recovery::{
     self, ClaimSeen, Claimed, EPOCH_MARGIN, Incarnation, Moved, NodeSurvey, Survey, term_after,
 };
-use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile, state_file};
+use crate::storage::disk_move::{DiskMove, MoveVerb, Relocation};
+use crate::vm::state_file;
+use crate::{Desired, Member, Outcome, Place, Runner, TaskKind, reconcile};
 
 /// A recovering cluster whose state has one VM, and the evidence that a test adds.
 pub struct Case {

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{MemberRole, NodeId, Ports, TaskId, capability};
 
 use super::random::Chance;
-use crate::auth::AdminCertificate;
+use crate::access::auth::AdminCertificate;
 use crate::command::Change;
-use crate::rotation::{Authority, IdentityChange, RotationPhase};
+use crate::members::rotation::{Authority, IdentityChange, RotationPhase};
 use crate::{Command, Member, Node, Outcome, State, version};
 
 const OLD: &str = "aaaaaaaaaaaa";

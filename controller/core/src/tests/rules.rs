@@ -101,7 +101,7 @@ fn a_vm_that_the_cluster_moved_goes_back_when_it_may() {
 fn a_vm_that_a_person_moved_stays() {
     let mut model = Model::new(3);
     let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
-    let request = crate::task::TaskRequest {
+    let request = crate::tasks::task::TaskRequest {
         vm,
         kind: TaskKind::Migrate,
         node: Some(NodeId(1)),
@@ -122,7 +122,7 @@ fn a_start_or_restore_fails_back_unless_the_operator_named_the_node() {
             model.settle(8);
             model.power_off(NodeId(3));
             model.settle(20);
-            let request = crate::task::TaskRequest { vm, kind, node, by: "kim".into() };
+            let request = crate::tasks::task::TaskRequest { vm, kind, node, by: "kim".into() };
             model.apply(Change::BeginTask(request));
             model.settle(8);
             assert_eq!(node_of(&model, vm), 1);
@@ -188,7 +188,7 @@ fn a_vm_that_a_person_moved_stays_whatever_the_cluster_has_tried() {
         let mut model = Model::new(3);
         let vm = started(&mut model, "web", prefers(&[3], Failback::Immediately));
         let (kind, node, by) = (TaskKind::Migrate, Some(NodeId(1)), "kim".into());
-        model.apply(Change::BeginTask(crate::task::TaskRequest { vm, kind, node, by }));
+        model.apply(Change::BeginTask(crate::tasks::task::TaskRequest { vm, kind, node, by }));
         model.settle(4);
         if is_drained {
             model.apply(Change::Cordon { node: NodeId(1), cordoned: true });

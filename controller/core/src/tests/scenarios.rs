@@ -4,7 +4,7 @@ use bellwether_types::{FenceProof, NodeId, VmState};
 
 use super::model::{Fate, Model, Phase};
 use crate::command::{Change, Registration};
-use crate::contact::{Contact, Next};
+use crate::members::contact::{Contact, Next};
 use crate::state::Desired;
 use crate::{Outcome, Place, RejectionKind, Step, TaskKind};
 
@@ -296,7 +296,7 @@ fn delete_needs_a_stopped_vm_and_leaves_nothing() {
 fn begin_on(model: &mut Model, vm: bellwether_types::VmId, kind: TaskKind, node: u64) -> Outcome {
     let node = Some(NodeId(node));
     let by = "admin".into();
-    model.apply(Change::BeginTask(crate::task::TaskRequest { vm, kind, node, by }))
+    model.apply(Change::BeginTask(crate::tasks::task::TaskRequest { vm, kind, node, by }))
 }
 
 /// A start that no node could serve was once begun again for ever.

@@ -6,9 +6,9 @@ use bellwether_types::{FenceProof, NodeId, StateFileRef, VmId};
 use super::model::{Fate, Model, Phase};
 use super::scenarios::{refused_until, running, until, until_adopted};
 use crate::command::Change;
-use crate::leading::reading_ms;
+use crate::members::leading::reading_ms;
 use crate::saga::held_with;
-use crate::task::TaskRequest;
+use crate::tasks::task::TaskRequest;
 use crate::{Outcome, Place, Step, StepEvent, TaskKind, reconcile};
 
 /// Rounds of the model (250 ms) in which the reply timeout expires, with some to spare.
@@ -495,7 +495,8 @@ fn what_a_deposed_leader_says_of_its_claim_comes_too_late() {
     let step_no = model.state.tasks[&task].step_no;
     model.step(task, Fate::Slow);
     let place = model.place(vm).clone();
-    let event = StepEvent::Failed { error: "no".into(), retry: crate::task::Retry::OtherNode };
+    let event =
+        StepEvent::Failed { error: "no".into(), retry: crate::tasks::task::Retry::OtherNode };
     model.apply(Change::Advance { task, step_no, event });
     assert_eq!(model.place(vm), &place);
     assert_eq!(model.state.tasks[&task].step.name(), "activate");

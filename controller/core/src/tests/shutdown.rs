@@ -5,9 +5,9 @@ use bellwether_types::{NodeId, TaskId, VmId, VmPatch};
 use super::model::{Fate, Model};
 use super::scenarios::until;
 use crate::command::Change;
-use crate::policy::HostShutdown;
-use crate::shutdown::{Departure, PARALLEL, ParkStage, ShutdownChange, ShutdownMode};
-use crate::task::TaskRequest;
+use crate::maintenance::shutdown::{Departure, PARALLEL, ParkStage, ShutdownChange, ShutdownMode};
+use crate::placement::policy::HostShutdown;
+use crate::tasks::task::TaskRequest;
 use crate::{Outcome, Place, Step, StepEvent, TaskKind, version};
 
 const N1: NodeId = NodeId(1);

@@ -6,11 +6,11 @@ use bellwether_types::{Arbiter, FencingMethod, NodeId, PausePromise, VmId};
 
 use super::fence::running;
 use super::model::{Fate, Model};
-use crate::access::AccessNews;
 use crate::command::Change;
-use crate::storage_fencing::{
+use crate::fencing::shut_out::{
     StorageMethod, Terms, commit_at, expected_ms, stopped_at, terms, waiting_for_lease,
 };
+use crate::fencing::storage_access::AccessNews;
 use crate::{Place, Step, StepEvent, TaskKind, Timing, version};
 
 const fn promise(beyond_lease_ms: u32) -> PausePromise {

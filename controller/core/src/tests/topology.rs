@@ -8,9 +8,10 @@ use bellwether_types::{
 
 use super::model::Model;
 use crate::command::Change;
-use crate::topology::{DomainKind, TopologyChange};
-use crate::voters::Voters;
-use crate::{Outcome, RejectionKind, TaskKind, forecast};
+use crate::members::voters::Voters;
+use crate::placement::forecast;
+use crate::placement::topology::{DomainKind, TopologyChange};
+use crate::{Outcome, RejectionKind, TaskKind};
 
 fn label(model: &mut Model, host: &str, site: Option<&str>, rack: Option<&str>) -> Outcome {
     let (host, site, rack) = (host.to_owned(), site.map(str::to_owned), rack.map(str::to_owned));

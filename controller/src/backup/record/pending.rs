@@ -4,7 +4,7 @@ use bellwether_core::HardwareChange;
 use bellwether_proto::v1;
 use tonic::Status;
 
-use crate::api::admin::hardware;
+use crate::vms::hardware;
 
 /// The changes that can wait at another site too, if there are any, and the others in words.
 pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec<String>) {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use bellwether_core::definition::{Definition, Forward, NicSettings, Purpose};
-use bellwether_core::hardware::drives::is_cd;
-use bellwether_core::profile::{Edit, Profile, Quarantine};
 use bellwether_core::version::BY_ID;
+use bellwether_core::vm::definition::{Definition, Forward, NicSettings, Purpose};
+use bellwether_core::vm::hardware::drives::is_cd;
+use bellwether_core::vm::profile::{Edit, Profile, Quarantine};
 use bellwether_core::{State, Vm};
 use bellwether_proto::{rules, v1};
 use bellwether_types::network::RULES_MAX;
@@ -16,7 +16,7 @@ use bellwether_types::{Arbiter, NodeId, VmId, VmRules};
 use tonic::Status;
 
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
-use crate::api::refusal;
+use crate::base::commit::refusal;
 
 /// A record in the terms of this cluster, but still with its old paths, and without its CD.
 pub struct Recorded {

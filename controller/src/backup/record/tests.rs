@@ -1,8 +1,8 @@
-use bellwether_core::definition::Purpose;
 use bellwether_core::dr::{ReplicaVm, Replication};
 use bellwether_core::network::{Network, Overlay, PortForward};
-use bellwether_core::profile::{Attachment, Quarantine};
 use bellwether_core::state::{Cluster, Index};
+use bellwether_core::vm::definition::Purpose;
+use bellwether_core::vm::profile::{Attachment, Quarantine};
 use bellwether_core::{HardwareChange, Node, version};
 use bellwether_types::vm::{
     BootDevice, Display, Firmware, Hardware, MachineType, NicSpec, VmOptions,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::catalog::DEFAULT_STORAGE;
 use bellwether_core::dr::{DrChange, ReplicaFile, Replication, Role};
-use bellwether_core::planner::{Planner, Wish};
+use bellwether_core::placement::planner::{Planner, Wish};
+use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::{Desired, Place, State, TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
@@ -19,8 +19,8 @@ use tonic::Status;
 use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
 use super::{files, points};
-use crate::controller::Controller;
-use crate::dr::{Progress, change, find, link, report, warn};
+use crate::base::controller::Controller;
+use crate::dr::{Problems, Progress, change, find, link, report, warn};
 
 /// How often a wait looks for problems, which are not part of the replicated state.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
@@ -139,7 +139,7 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     for (number, vm) in (1..).zip(&mut vms) {
         vm.id = stand_in(number);
     }
-    vms.sort_by_key(bellwether_core::planner::urgency);
+    vms.sort_by_key(bellwether_core::placement::planner::urgency);
     let (mut planner, tried) = (Planner::new(state), BTreeSet::new());
     for vm in &vms {
         let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
@@ -284,10 +284,10 @@ async fn wait(
     loop {
         let waiting = {
             let state = controller.state();
-            look(&state, state.find_replication(id).map_err(crate::api::refusal)?)?
+            look(&state, state.find_replication(id).map_err(crate::base::commit::refusal)?)?
         };
         let Some((mut step, problem)) = waiting else { return Ok(()) };
-        match problem.or_else(|| controller.dr.problems.of(id)) {
+        match problem.or_else(|| controller.part::<Problems>().of(id)) {
             None => good_at = Instant::now(),
             Some(problem) => step = format!("{step}: {problem}"),
         }

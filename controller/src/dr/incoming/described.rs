@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use bellwether_core::State;
-use bellwether_core::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
-use bellwether_core::hardware::drives::is_cd;
+use bellwether_core::storage::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
+use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::VmSpec;

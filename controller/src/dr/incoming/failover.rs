@@ -12,8 +12,8 @@ use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
-use crate::controller::Controller;
-use crate::dr::{Progress, change, find, link, report};
+use crate::base::controller::Controller;
+use crate::dr::{Problems, Progress, change, find, link, report};
 
 /// Fails over, or with `dry_run` reports what that would lose.
 pub async fn failover(
@@ -32,7 +32,7 @@ pub async fn failover(
     told.vms = own_vms(&controller.state(), replication);
     // Its point could not be restored, so another one may be chosen.
     let is_stuck = matches!(replication.role, Role::Arriving { point: None, .. })
-        && controller.dr.problems.of(id).is_some();
+        && controller.part::<Problems>().of(id).is_some();
     let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
     let number = match &replication.role {
         role if *role == Role::Replica || is_stuck => {

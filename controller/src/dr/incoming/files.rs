@@ -16,11 +16,11 @@ use bellwether_types::{ClusterId, VmId};
 use tonic::Status;
 
 use super::described::{Described, File};
-use crate::api::refusal;
 use crate::backup::record;
-use crate::controller::Controller;
-use crate::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
-use crate::lead::orders::within;
+use crate::base::agents::within;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
 
 const DIRECTORY: &str = "replicas";
 /// Bounds the record of a VM whose disks come and go.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bellwether_core::State;
-use bellwether_core::catalog::{Volume, VolumeKind, VolumeState, check_name};
 use bellwether_core::dr::{DrChange, Install, Memory, ReplicaFile, Replication, Role};
+use bellwether_core::storage::catalog::{Volume, VolumeKind, VolumeState, check_name};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::{Epoch, StateFileRef, VmId};
@@ -16,8 +16,9 @@ use super::files::{self, Layout};
 use super::local::{LocalVm, arrival_plan, local_vm};
 use super::{points, quarantine, reported, run};
 use crate::backup::mover::Job;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::change;
+use crate::dr::incoming::Incoming;
 
 /// Reverts the replica to the point of a failover.
 pub async fn promote(
@@ -26,7 +27,7 @@ pub async fn promote(
 ) -> Result<(), Status> {
     let Role::Arriving { number, .. } = replication.role else { return Ok(()) };
     let (id, generation) = (replication.id.clone(), replication.generation);
-    controller.dr.incoming.end_stream(&id);
+    controller.part::<Incoming>().end_stream(&id);
     let job = |replica| Job::Promote(v1::PromoteJob { replica, number });
     let point = points::restored(replication, run(controller, replication, job).await?)?;
     failpoint::hold("dr.arrival.promoted").await;
@@ -45,7 +46,7 @@ pub async fn install(
     replication: &Replication,
     vm: VmId,
 ) -> Result<(), Status> {
-    let turn = Arc::clone(&controller.dr.incoming.install_turn).lock_owned().await;
+    let turn = Arc::clone(&controller.part::<Incoming>().install_turn).lock_owned().await;
     let (new, spare) = build(&controller.state(), replication, vm)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
     let controller = Arc::clone(controller);

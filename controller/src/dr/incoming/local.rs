@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use bellwether_core::definition::Purpose;
 use bellwether_core::dr::Replication;
-use bellwether_core::hardware::changed;
 use bellwether_core::network::Overlay;
-use bellwether_core::profile::{Attachment, Edit, Profile};
 use bellwether_core::version::BY_ID;
+use bellwether_core::vm::definition::Purpose;
+use bellwether_core::vm::hardware::changed;
+use bellwether_core::vm::profile::{Attachment, Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
@@ -18,8 +18,8 @@ use bellwether_types::{Arbiter, ClusterId, Mac, VmId, VmRules};
 use tonic::{Code, Status};
 
 use super::described::{Described, invalid, network_name};
-use crate::api::refusal;
 use crate::backup::record::{self, Recorded};
+use crate::base::commit::refusal;
 
 /// The guest value that carries a plan's address where the cluster serves no DHCP.
 pub const ADDRESS_VALUE: &str = "dr.address";

@@ -26,6 +26,11 @@ pub use arrival::{
 use bellwether_core::dr::Replication;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
+use tonic::Status;
+
+use super::jobs;
+use crate::backup::mover::{Job, Mover, Output};
+use crate::base::controller::Controller;
 pub use failover::failover;
 pub use files::first_paths;
 pub use install::{install, promote};
@@ -35,11 +40,6 @@ pub use reception::{Incoming, status};
 pub use rehearsal::{rehearse, untested};
 pub use replica::{create, demote, extend, remove_files, seed};
 pub use stream::replicate;
-use tonic::Status;
-
-use super::jobs;
-use crate::backup::mover::{Job, Mover, Output};
-use crate::controller::Controller;
 
 /// Starts a job on the replica's files.
 async fn start(
@@ -48,7 +48,7 @@ async fn start(
     job: impl FnOnce(Option<v1::ReplicaRef>) -> Job,
 ) -> Result<Mover, Status> {
     let replica = jobs::replica_ref(&controller.state(), replication)?;
-    let turn = controller.dr.incoming.next_turn(&replication.id);
+    let turn = controller.part::<Incoming>().next_turn(&replication.id);
     jobs::anywhere(controller, turn, job(Some(replica))).await
 }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::run;
 use crate::backup::mover::Job;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 
 /// The oldest first.
 pub async fn points(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::profile::Quarantine;
+use bellwether_core::vm::profile::Quarantine;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use prost::Message;

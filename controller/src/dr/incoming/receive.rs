@@ -19,7 +19,8 @@ use super::files::{self, Layout, Origins};
 use super::reception::Newest;
 use super::{arrival, points, reported};
 use crate::backup::record;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
 use crate::dr::{change, find, note_joined};
 
 /// A state file holds the memory, and the pages that each round of a pre-copy has written again.
@@ -53,7 +54,7 @@ impl<'a> Receiving<'a> {
     }
 
     pub fn count(&self, bytes: usize) {
-        self.controller.dr.incoming.count(&self.replication.id, bytes, self.now_ms());
+        self.controller.part::<Incoming>().count(&self.replication.id, bytes, self.now_ms());
     }
 
     fn now_ms(&self) -> u64 {
@@ -62,19 +63,23 @@ impl<'a> Receiving<'a> {
 
     /// What the other site is told of a frame of the receiver.
     pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Status> {
-        let (dr, id) = (&self.controller.dr, &self.replication.id);
+        let (controller, id) = (&self.controller, &self.replication.id);
         match kind {
             Kind::Base(base) => {
                 let at = Newest::At(self.now_ms().saturating_sub(base.age_ms));
-                dr.incoming.note_newest(id, if base.has_point { at } else { Newest::Absent });
+                controller
+                    .part::<Incoming>()
+                    .note_newest(id, if base.has_point { at } else { Newest::Absent });
                 Ok(Some(Kind::Base(base)))
             }
             Kind::Committed(point) => {
                 let at_ms = self.ended_ms.load(Ordering::Relaxed);
                 self.committed_ms.store(at_ms, Ordering::Relaxed);
-                dr.incoming.note_newest(id, Newest::At(at_ms));
-                dr.incoming.note_fingerprint(id, self.begun.load(Ordering::Relaxed));
-                dr.problems.clear(id);
+                controller.part::<Incoming>().note_newest(id, Newest::At(at_ms));
+                controller
+                    .part::<Incoming>()
+                    .note_fingerprint(id, self.begun.load(Ordering::Relaxed));
+                controller.part::<crate::dr::Problems>().clear(id);
                 // Before the owner hears of the point.
                 note_joined(self.controller, self.replication).await?;
                 let (number, attempt) = (point.number, point.attempt);

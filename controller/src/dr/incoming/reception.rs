@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::points::point;
 use super::rehearsal::untested;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::find;
 
 /// The link's rate is the average over this time.
@@ -67,7 +67,7 @@ pub struct Reception {
 }
 
 pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
-    let incoming = &controller.dr.incoming;
+    let incoming = &controller.part::<Incoming>();
     if incoming.replace_newest(id, Newest::Unknown, Newest::Asked) {
         tokio::spawn(read_newest(Arc::clone(controller), id.to_owned()));
     }
@@ -76,13 +76,15 @@ pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
 
 /// A new leader gets no stream while the other site is down, so it has to ask the journal.
 async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
-    let Ok(replication) = find(&controller, &id) else { return controller.dr.incoming.remove(&id) };
+    let Ok(replication) = find(&controller, &id) else {
+        return controller.part::<Incoming>().remove(&id);
+    };
     let newest = match point(&controller, &replication, &v1::PointChoice::default()).await {
         Ok(point) => Newest::At(point.summary.map_or(0, |it| it.until_ms)),
         Err(status) if status.code() == Code::NotFound => Newest::Absent,
         Err(_) => Newest::Unknown,
     };
-    controller.dr.incoming.replace_newest(&id, Newest::Asked, newest);
+    controller.part::<Incoming>().replace_newest(&id, Newest::Asked, newest);
 }
 
 impl Incoming {

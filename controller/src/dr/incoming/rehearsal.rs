@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::dr::{Replication, ReplicationId, Role};
-use bellwether_core::planner::{Planner, Wish, urgency};
+use bellwether_core::maintenance::shutdown::SHUT_DOWN;
+use bellwether_core::placement::planner::{Planner, Wish, urgency};
 use bellwether_core::readiness::{Probe, ProbeResult, Status as Readiness};
-use bellwether_core::shutdown::SHUT_DOWN;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::vm::VmSpec;
@@ -23,8 +23,9 @@ use super::arrival::stand_in;
 use super::local::{Arrival, local_vm};
 use super::reception::Version;
 use super::{points, reported};
-use crate::controller::Controller;
-use crate::monitor::readiness::test_start;
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
+use crate::vms::readiness::test_start;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Each unit of planning is followed by this many units of rest.
@@ -80,7 +81,7 @@ pub fn untested() -> Readiness {
 
 /// Runs while this controller leads.
 pub async fn rehearse(controller: Arc<Controller>) {
-    let (mut rehearsal, incoming) = (Rehearsal::default(), &controller.dr.incoming);
+    let (mut rehearsal, incoming) = (Rehearsal::default(), &controller.part::<Incoming>());
     loop {
         rehearsal.read_points(&controller).await;
         let (planning, mut round, mut work) =
@@ -113,7 +114,7 @@ impl Rehearsal {
         {
             let (state, mut known) = (controller.state(), std::mem::take(&mut self.points));
             for replica in state.dr.replications.values().filter(|it| it.role == Role::Replica) {
-                let version = controller.dr.incoming.version(replica);
+                let version = controller.part::<Incoming>().version(replica);
                 let read = known.remove(&replica.id).filter(|it| it.version == version);
                 let due_ms = read.as_ref().map_or(0, |it| it.due_ms);
                 due.extend((due_ms <= now_ms).then(|| (due_ms, version, replica.clone())));

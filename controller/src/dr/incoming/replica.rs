@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bellwether_core::catalog::{DEFAULT_STORAGE, check_name};
 use bellwether_core::dr::{DrChange, ReplicaFile, ReplicaVm, Replication, Role, Settings};
+use bellwether_core::storage::catalog::{DEFAULT_STORAGE, check_name};
 use bellwether_core::{State, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
@@ -19,10 +19,11 @@ use super::files::{self, Layout, Origins};
 use super::local::Arrival;
 use super::reception::Newest;
 use super::{described, run};
-use crate::api::refusal;
 use crate::backup::mover::{Access, Job, Mover};
-use crate::backup::{record, repository};
-use crate::controller::Controller;
+use crate::backup::{Activity, record, repository};
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
 use crate::dr::{change, find, outgoing};
 
 /// Serves `SiteLink.CreateReplica`. It refuses what would otherwise be found only in a disaster.
@@ -63,7 +64,7 @@ pub async fn create(
         seed_repository,
     };
     change(controller, created).await?;
-    controller.dr.incoming.note_newest(&id, Newest::Absent);
+    controller.part::<Incoming>().note_newest(&id, Newest::Absent);
     Ok(())
 }
 
@@ -171,7 +172,7 @@ async fn restore(
     backup: &v1::Backup,
     vm: &ReplicaVm,
 ) -> Result<(), Status> {
-    let _pin = controller.backups.pin(&access.name, &backup.id);
+    let _pin = controller.part::<Activity>().pin(&access.name, &backup.id);
     let target = |stored: &v1::BackupFile| {
         // A larger file is another disk, and the quota does not cover it.
         let file = vm.files.get(&stored.name).filter(|file| stored.bytes <= file.bytes)?;
@@ -195,7 +196,7 @@ pub async fn demote(controller: &Arc<Controller>, replication: &Replication) -> 
     run(controller, replication, job).await?;
     failpoint::hold("dr.leaving.demoted").await;
     let (id, generation) = (replication.id.clone(), replication.generation);
-    controller.dr.incoming.note_newest(&id, Newest::Unknown);
+    controller.part::<Incoming>().note_newest(&id, Newest::Unknown);
     change(controller, DrChange::Left { id, generation, vms }).await.map(drop)
 }
 
@@ -258,11 +259,11 @@ pub async fn remove_files(
     replication: &Replication,
 ) -> Result<(), Status> {
     let id = replication.id.clone();
-    controller.dr.incoming.end_stream(&id);
+    controller.part::<Incoming>().end_stream(&id);
     let files = spare_files(&controller.state(), replication);
     let job = |replica| Job::RemoveReplica(v1::RemoveReplicaJob { replica, files, number: 0 });
     run(controller, replication, job).await?;
-    controller.dr.incoming.remove(&id);
+    controller.part::<Incoming>().remove(&id);
     change(controller, DrChange::Removed { id }).await.map(drop)
 }
 

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::described::Described;
 use super::files::Layout;
 use crate::backup::record;
-use crate::lead::orders;
+use crate::base::agents;
 
 /// Refuses a VM with a file that this site has not chosen for it.
 pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Result<(), Status> {
@@ -48,7 +48,7 @@ pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Re
 
 /// Whether it is `<storage>/state/<vm>.<epoch>.<number>.state`.
 fn is_state_file(state: &State, id: VmId, file: &v1::StateFile) -> bool {
-    let prefix = Path::new(&orders::storage(state)).join(format!("state/{id}.{}.", file.epoch));
+    let prefix = Path::new(&agents::storage(state)).join(format!("state/{id}.{}.", file.epoch));
     let rest = prefix.to_str().and_then(|prefix| file.path.strip_prefix(prefix));
     rest.and_then(|rest| rest.strip_suffix(".state")).is_some_and(|it| it.parse::<u64>().is_ok())
 }

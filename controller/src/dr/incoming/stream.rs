@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::catalog::check_name;
 use bellwether_core::dr::{DrChange, Replication, Role, Settings};
+use bellwether_core::storage::catalog::check_name;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::ClusterId;
@@ -18,12 +18,13 @@ use tonic::{Code, Status, Streaming};
 
 use super::receive::{Inbound, Receiving};
 use super::start;
-use crate::api::refusal;
-use crate::api::serve::BoxStream;
 use crate::backup::mover::{Input, Job, Mover, Output};
-use crate::backup::while_leading;
-use crate::controller::Controller;
-use crate::dr::{change, jobs, outgoing, until};
+use crate::base::commit::{refusal, until};
+use crate::base::controller::Controller;
+use crate::base::leadership::while_leading;
+use crate::base::rpc::BoxStream;
+use crate::dr::incoming::Incoming;
+use crate::dr::{Problems, change, jobs, outgoing};
 
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a caller that has closed its direction can still get answers.
@@ -45,7 +46,7 @@ pub async fn replicate(
     };
     let known = controller.state().dr.replications.get(&open.id).cloned();
     let mut replication = check_open(known.filter(|it| it.peer == peer), &open)?;
-    let displaced = controller.dr.incoming.begin_stream(&open.id, open.term)?;
+    let displaced = controller.part::<Incoming>().begin_stream(&open.id, open.term)?;
     configure(controller, &mut replication, open).await?;
 
     // A stalled link stops polling the reply. The receiver must end all the same, because a failover needs its locks.
@@ -124,7 +125,7 @@ async fn serve(
         result = relayed => result,
     };
     if let Some(status) = result.as_ref().err().filter(|it| it.code() != Code::Aborted) {
-        controller.dr.problems.note(id, status.message());
+        controller.part::<Problems>().note(id, status.message());
     }
     result
 }

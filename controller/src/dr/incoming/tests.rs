@@ -1,11 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_core::catalog::{Storage, Volume, VolumeKind, VolumeState};
 use bellwether_core::dr::{Install, ReplicaVm, Replication, Role};
 use bellwether_core::network::{Network, Overlay};
-use bellwether_core::profile::{Attachment, Quarantine};
 use bellwether_core::readiness::{ProbeResult, Status as Readiness};
 use bellwether_core::state::{Cluster, Index};
+use bellwether_core::storage::catalog::{Storage, Volume, VolumeKind, VolumeState};
+use bellwether_core::vm::profile::{Attachment, Quarantine};
 use bellwether_core::{Liveness, Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::{MACHINE_PC_1, NETWORKS, PC_HARDWARE};

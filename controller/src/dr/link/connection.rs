@@ -19,8 +19,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::{excerpt, lock, pairing, site_with_key};
-use crate::controller::Controller;
-use crate::dr::until;
+use crate::base::commit::until;
+use crate::base::controller::Controller;
+use crate::dr::link::Links;
 
 /// A frame of 16 MiB, and its envelope.
 pub const MESSAGE_LEN_MAX: usize = (16 << 20) + 1_024;
@@ -94,7 +95,7 @@ impl Peer {
 }
 
 fn peer(controller: &Controller, site: ClusterId) -> Arc<Peer> {
-    Arc::clone(lock(&controller.dr.links.peers).entry(site).or_default())
+    Arc::clone(lock(&controller.part::<Links>().peers).entry(site).or_default())
 }
 
 /// A client of the site's leader, for short calls.

@@ -15,9 +15,10 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{every_second, lock};
-use crate::clock::boot_ms;
-use crate::controller::Controller;
+use crate::base::clock::boot_ms;
+use crate::base::controller::Controller;
 use crate::dr::change;
+use crate::dr::link::Links;
 
 /// A site without a working leader for this long counts as down.
 const GAP_MS_MAX: u64 = 10_000;
@@ -64,7 +65,7 @@ impl v1::presence_server::Presence for PresenceService {
         &self,
         _: Request<v1::PresenceRequest>,
     ) -> Result<Response<v1::PresenceReply>, Status> {
-        let up_at = lock(&self.0.dr.links.presence).up_at;
+        let up_at = lock(&self.0.part::<Links>().presence).up_at;
         let age_ms = up_at.map(|at| boot_ms().saturating_sub(at));
         Ok(Response::new(v1::PresenceReply { age_ms }))
     }
@@ -77,12 +78,12 @@ pub(super) fn is_sure(replication: &Replication) -> bool {
 
 /// Another controller has sent entries or a heartbeat as the leader.
 pub fn note_heartbeat(controller: &Controller) {
-    lock(&controller.dr.links.presence).heard_at = Some(boot_ms());
+    lock(&controller.part::<Links>().presence).heard_at = Some(boot_ms());
 }
 
 /// Whether this process has recently led, or had a heartbeat from another leader.
 pub fn has_working_leader(controller: &Controller) -> bool {
-    is_recent(lock(&controller.dr.links.presence).heard_at, boot_ms())
+    is_recent(lock(&controller.part::<Links>().presence).heard_at, boot_ms())
 }
 
 /// Keeps the [`Presence`] current. It runs as long as the process.
@@ -93,7 +94,7 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
         let (began, status) = (boot_ms(), controller.raft.status());
         if status.is_leader() {
             if controller.raft.confirm_leadership().await.is_ok() {
-                lock(&controller.dr.links.presence).note_quorum(began);
+                lock(&controller.part::<Links>().presence).note_quorum(began);
             }
         } else if !controller.state().dr.sites.is_empty() {
             let others = status.voters.iter().filter(|(id, _)| **id != status.node_id);
@@ -110,13 +111,13 @@ async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
     if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
         && let Some(age_ms) = reply.get_ref().age_ms
     {
-        lock(&controller.dr.links.presence).note_reply(asked_at, age_ms);
+        lock(&controller.part::<Links>().presence).note_reply(asked_at, age_ms);
     }
 }
 
 /// Commits `Doubt` if the site was down. Returns whether the leader may plan.
 pub async fn doubt_if_down(controller: &Controller) -> bool {
-    let (presence, now) = (&controller.dr.links.presence, boot_ms());
+    let (presence, now) = (&controller.part::<Links>().presence, boot_ms());
     if is_recent(lock(presence).up_at, now) {
         return true;
     }

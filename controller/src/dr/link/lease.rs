@@ -4,15 +4,16 @@
 use std::sync::Arc;
 
 use bellwether_core::dr::{Automatic, DrChange, Replication, Role};
-use bellwether_core::fence;
+use bellwether_core::fencing::watchdog;
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, ClusterId, Epoch, VmId};
 use tonic::{Code, Status};
 
 use super::connection::{answer, client};
 use super::{every_second, timers};
-use crate::api::refusal;
-use crate::controller::Controller;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::dr::link::Links;
 use crate::dr::{change, find};
 
 const FENCE_MS_MAX: u64 = 3_600_000;
@@ -120,7 +121,7 @@ fn fence_ms(controller: &Controller) -> Result<u64, Status> {
     let (state, observed) = (controller.state(), controller.observed());
     let mut longest_ms = controller.timing.lease_ms;
     for node in state.nodes.values() {
-        let proofs = fence::yields(&observed, node, &controller.timing);
+        let proofs = watchdog::yields(&observed, node, &controller.timing);
         for proof in proofs.iter().filter(|proof| proof.proof == "watchdog") {
             longest_ms = longest_ms.max(proof.after_ms.ok_or_else(|| {
                 Status::failed_precondition(format!(
@@ -142,7 +143,7 @@ pub async fn set_witness(
     replication: &Replication,
     site_name: &str,
 ) -> Result<(), Status> {
-    let _turn = controller.dr.links.mode_turn.lock().await;
+    let _turn = controller.part::<Links>().mode_turn.lock().await;
     let own = find(controller, &replication.id)?;
     if own.role != Role::Owner || !own.is_announced {
         return Err(Status::failed_precondition(format!(
@@ -249,7 +250,7 @@ pub async fn accept_witness(
         "" => None,
         witness => Some(checked_mode(controller, own, witness, request.fence_ms)?),
     };
-    let _no_failover_meanwhile = controller.dr.links.mode.write().await;
+    let _no_failover_meanwhile = controller.part::<Links>().mode.write().await;
     commit_mode(controller, own, automatic).await
 }
 

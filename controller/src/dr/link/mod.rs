@@ -27,16 +27,17 @@ use bellwether_core::dr::witness::{Grants, SiteLease, Standby};
 use bellwether_core::dr::{ReplicationId, Site};
 use bellwether_member::not_started;
 use bellwether_types::ClusterId;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Interval, MissedTickBehavior};
+use tonic::Status;
+
+use crate::base::controller::Controller;
+
 pub use connection::{MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
 pub use doubt::{PresenceService, doubt_if_down, has_working_leader, note_heartbeat, watch_quorum};
 pub use lease::{accept_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, is_release_0_2, peer_view, probe, view};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Interval, MissedTickBehavior};
-use tonic::Status;
 pub use witness::answer_claims;
-
-use crate::controller::Controller;
 
 /// No replication gets this far, and the next generation after it cannot overflow.
 const GENERATION_MAX: u64 = 1 << 62;
@@ -66,7 +67,7 @@ struct Timers {
 
 /// The timers of the leadership of `term`, which a quorum must have confirmed.
 fn timers(controller: &Controller, term: u64) -> Result<MutexGuard<'_, Timers>, Status> {
-    let mut timers = lock(&controller.dr.links.timers);
+    let mut timers = lock(&controller.part::<Links>().timers);
     if term > timers.term {
         *timers = Timers { term, since: controller.clock.now_ms(), ..Timers::default() };
     }
@@ -102,7 +103,7 @@ pub async fn keep(controller: Arc<Controller>) {
             break confirmed.term;
         }
     };
-    lock(&controller.dr.links.peers).values().for_each(|peer| peer.forget_contact());
+    lock(&controller.part::<Links>().peers).values().for_each(|peer| peer.forget_contact());
     let mut tasks = JoinSet::new();
     tasks.spawn(standby::keep(Arc::clone(&controller), term));
     let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
@@ -111,7 +112,7 @@ pub async fn keep(controller: Arc<Controller>) {
         while tasks.try_join_next().is_some() {}
         {
             let state = controller.state();
-            lock(&controller.dr.links.peers).retain(|id, _| state.dr.sites.contains_key(id));
+            lock(&controller.part::<Links>().peers).retain(|id, _| state.dr.sites.contains_key(id));
             followed.retain(|id, handles| {
                 let is_paired = state.dr.sites.contains_key(id);
                 if !is_paired {

@@ -22,7 +22,7 @@ use tonic::Status;
 
 use super::connection::{Connection, first_answer, internal, named, tls};
 use super::site_with_key;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::change;
 
 const VALID_S_DEFAULT: u64 = 3_600;

@@ -16,8 +16,10 @@ use tonic::Status;
 
 use super::lease::{self, ask, claim, witnessed};
 use super::{every_second, timers};
-use crate::controller::Controller;
-use crate::dr::{Progress, find, incoming, until};
+use crate::base::commit::until;
+use crate::base::controller::Controller;
+use crate::dr::link::Links;
+use crate::dr::{Problems, Progress, find, incoming};
 
 /// Uses the record of the replication's generation, which begins when this leader first sees that generation.
 fn with<T>(
@@ -133,7 +135,7 @@ async fn take_over(controller: Arc<Controller>, term: u64, own: Replication) {
     tracing::warn!(replication = own.name, "the witness has voted for a failover to this site");
     let Err(status) = wait_and_fail_over(&controller, term, &own).await else { return };
     let problem = format!("automatic failover has failed: {}", status.message());
-    controller.dr.problems.note(&own.id, &problem);
+    controller.part::<Problems>().note(&own.id, &problem);
     // This changes nothing. Once it is committed, no `Failover` with an unknown outcome can follow a new promise.
     let barrier =
         DrChange::Learn { id: own.id.clone(), view: PeerView::default(), is_fresh: false };
@@ -153,7 +155,7 @@ async fn wait_and_fail_over(
         standby.fenced_at(fence_ms).map(|at| at.saturating_sub(now))
     })?;
     tokio::time::sleep(Duration::from_millis(wait_ms.ok_or_else(cancelled)?)).await;
-    let _mode_stays = controller.dr.links.mode.read().await;
+    let _mode_stays = controller.part::<Links>().mode.read().await;
     let current = find(controller, &own.id)?;
     if current.generation != own.generation {
         return Ok(());

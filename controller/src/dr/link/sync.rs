@@ -16,7 +16,9 @@ use tonic::Status;
 
 use super::connection::{answer, client, note_contact};
 use super::{GENERATION_MAX, every_second, excerpt, lease, pairing, standby};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::dr::incoming::Incoming;
+use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, readiness};
 
 /// More than the files of the largest group.
@@ -144,7 +146,9 @@ fn note_readiness(
     for own in shared(&state, site).filter(|own| announced.contains(&own.id)) {
         let view = views.get(&own.id).copied();
         let is_current = view.is_none_or(|view| view.generation == own.generation);
-        controller.dr.outgoing.note_readiness(own, is_current.then(|| readiness::from_wire(view)));
+        controller
+            .part::<Outgoing>()
+            .note_readiness(own, is_current.then(|| readiness::from_wire(view)));
     }
 }
 
@@ -162,7 +166,8 @@ pub async fn answer_sync(
     let mut reply = site_view(&state, site);
     for (view, replication) in reply.replications.iter_mut().zip(shared(&state, site)) {
         view.promise_ms = standby::promise(controller, term, replication)?;
-        view.failover = Some(readiness::to_wire(&controller.dr.incoming.readiness(replication)));
+        view.failover =
+            Some(readiness::to_wire(&controller.part::<Incoming>().readiness(replication)));
     }
     Ok(reply)
 }

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tonic::Status;
 
 use super::{GENERATION_MAX, timers};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::change;
 
 /// The most claims in a request, and the most replications of one site that a witness records.

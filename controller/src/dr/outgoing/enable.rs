@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::backup::GROUP_MAX;
-use bellwether_core::catalog::DEFAULT_STORAGE;
 use bellwether_core::dr::{DrChange, ReplicaVm, Replication, Settings};
+use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -21,11 +21,12 @@ use super::figures::{Demand, per_s};
 use super::sender::{Sender, Subject, subjects};
 use super::status::problem;
 use super::{CALL_TIMEOUT, describe, remove, settings, wire_settings};
-use crate::api::refusal;
-use crate::controller::Controller;
-use crate::dr::{change, find, jobs, link, until};
-use crate::files::storage_ref;
-use crate::lead::orders::within;
+use crate::base::agents::within;
+use crate::base::commit::{refusal, until};
+use crate::base::controller::Controller;
+use crate::base::files::storage_ref;
+use crate::dr::outgoing::Outgoing;
+use crate::dr::{change, find, jobs, link};
 
 /// For how long the guests' write rate is measured.
 const MEASURING_TIME: Duration = Duration::from_secs(1);
@@ -67,7 +68,7 @@ pub async fn enable(
     change(controller, create).await?;
     let replication = find(controller, &id)?;
     {
-        let flow = controller.dr.outgoing.flow(&replication);
+        let flow = controller.part::<Outgoing>().flow(&replication);
         let mut figures = flow.figures();
         figures.has_point.get_or_insert(false);
         figures.demand = Demand { written_bytes_per_s, link_bytes_per_s: written_bytes_per_s };

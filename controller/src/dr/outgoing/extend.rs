@@ -14,9 +14,11 @@ use tonic::{Code, Status};
 use super::enable::{describe_files, is_refusal, records};
 use super::sender::Subject;
 use super::{CALL_TIMEOUT, Flow, describe, generation, settings};
-use crate::controller::Controller;
-use crate::dr::{change, find, link, until};
-use crate::lead::orders::within;
+use crate::base::agents::within;
+use crate::base::commit::until;
+use crate::base::controller::Controller;
+use crate::dr::outgoing::Outgoing;
+use crate::dr::{change, find, link};
 
 /// How long a request waits for the other site's answer.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -39,7 +41,7 @@ pub async fn add_vms(
              group with `bell replication set {name}`"
         )));
     }
-    let (vms, flow) = (records(subjects), controller.dr.outgoing.flow(group));
+    let (vms, flow) = (records(subjects), controller.part::<Outgoing>().flow(group));
     let added: BTreeSet<VmId> = vms.keys().copied().collect();
     // A VM that cannot be read would stop the whole group's points.
     describe_files(controller, group, &added).await?;

@@ -3,9 +3,9 @@
 //! This belongs to the stream, because a receiver keeps a state file only for as long as its stream lasts, and because
 //! a switchover that has stopped the VMs continues without its client.
 
-use bellwether_core::catalog::DEFAULT_STORAGE;
 use bellwether_core::command::Change;
-use bellwether_core::task::TaskRequest;
+use bellwether_core::storage::catalog::DEFAULT_STORAGE;
+use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::{Outcome, Place, State, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
@@ -21,9 +21,9 @@ use super::status::capacity;
 use super::stream::{Stream, input};
 use super::switch::{Stage, Switch};
 use super::switching;
-use crate::api::{commit, refusal};
 use crate::backup::mover::{Job, Mover};
-use crate::dr::{jobs, until};
+use crate::base::commit::{commit, refusal, until};
+use crate::dr::jobs;
 
 /// A pre-copy is taken to be at least this fast, in case the link was measured during a stall.
 const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;

@@ -31,18 +31,20 @@ use bellwether_core::readiness::Status as Readiness;
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
-pub use enable::{announce, await_removal, enable};
 use figures::{Figures, Line};
-pub use status::{describe, watch_rpo};
 use switch::Switch;
-pub use switch::{Mirror, is_for_switchover};
-pub use switchover::switchover;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
-use super::{change, find, link, until};
-use crate::controller::Controller;
-use crate::lead::orders::within;
+use super::{change, find, link};
+use crate::base::agents::within;
+use crate::base::commit::until;
+use crate::base::controller::Controller;
+
+pub use enable::{announce, await_removal, enable};
+pub use status::{describe, watch_rpo};
+pub use switch::Mirror;
+pub use switchover::switchover;
 
 /// For a call that the other site answers after one commit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -133,7 +135,7 @@ fn generation(replication: &Replication) -> v1::Generation {
 
 /// Sends points until something fails, or until a switchover has surrendered the VMs.
 pub async fn send(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
-    let (id, flow) = (replication.id.as_str(), controller.dr.outgoing.flow(replication));
+    let (id, flow) = (replication.id.as_str(), controller.part::<Outgoing>().flow(replication));
     loop {
         let current = find(controller, id)?;
         if !current.joining.is_empty()
@@ -208,7 +210,7 @@ pub async fn offer(controller: &Arc<Controller>, replication: &Replication) -> R
     let view = link::peer_view(reply.into_inner());
     if view.generation == replication.generation
         && view.refused_attempt >= attempt
-        && let Some(switch) = controller.dr.outgoing.flow(replication).switch(attempt)
+        && let Some(switch) = controller.part::<Outgoing>().flow(replication).switch(attempt)
     {
         let site = controller.state().site_name(peer);
         switch.fail(&format!("site {site} refused it: {}", view.refusal));

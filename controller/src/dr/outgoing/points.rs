@@ -27,7 +27,8 @@ use super::lock;
 use super::sender::{Sender, Subject, describe_memory, subjects};
 use super::stream::Stream;
 use super::switch::Switch;
-use crate::dr::{jobs, note_joined, until};
+use crate::base::commit::until;
+use crate::dr::{Problems, jobs, note_joined};
 
 /// During a switchover points follow each other at once, unless they take even less time than this.
 const SWITCHING_INTERVAL_MS: u64 = 50;
@@ -267,7 +268,7 @@ impl Points<'_> {
         }
         self.senders.iter_mut().for_each(|sender| sender.follows = true);
         self.committed_ms = Some(self.asked_ms);
-        self.stream.controller.dr.problems.clear(&self.stream.replication.id);
+        self.stream.controller.part::<Problems>().clear(&self.stream.replication.id);
         let mut figures = self.stream.flow.figures();
         (figures.has_point, figures.point_ms) = (Some(true), self.committed_ms);
         (figures.backlog_bytes, figures.done_bytes) = (0, 0);

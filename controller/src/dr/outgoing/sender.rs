@@ -14,8 +14,8 @@ use super::stream::{Stream, input};
 use crate::backup::create::check_whole;
 use crate::backup::mover::{self, Input, Job, Mover, Output};
 use crate::backup::record;
-use crate::controller::Controller;
-use crate::dr::{incoming, jobs};
+use crate::base::controller::Controller;
+use crate::dr::{Problems, incoming, jobs};
 
 /// A stream that has made progress for this long has overcome what ended the one before.
 const RECOVERED_AFTER_MS: u64 = 5_000;
@@ -238,7 +238,7 @@ fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
     // A long comparison may find nothing to send.
     let now_ms = stream.note_moved();
     if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
-        stream.controller.dr.problems.clear(&stream.replication.id);
+        stream.controller.part::<Problems>().clear(&stream.replication.id);
     }
     let mut figures = stream.flow.figures();
     figures.done_bytes += sent.done_bytes.saturating_sub(last.done_bytes);

@@ -11,8 +11,9 @@ use tokio::time::sleep;
 
 use super::figures::Demand;
 use super::{lock, wire_settings};
-use crate::controller::Controller;
-use crate::dr::{change, failover_readiness, incoming, link};
+use crate::base::controller::Controller;
+use crate::dr::outgoing::Outgoing;
+use crate::dr::{Problems, change, failover_readiness, incoming, link};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A missed RPO is met again once it has been kept for one RPO, or for this long.
@@ -28,7 +29,7 @@ pub struct Capacity {
 pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Capacity> {
     let peer = replication.peer;
     let site_limit = controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
-    let measured = lock(&controller.dr.outgoing.line(peer)).measured_bytes_per_s;
+    let measured = lock(&controller.part::<Outgoing>().line(peer)).measured_bytes_per_s;
     let bounds = [
         (replication.settings.bytes_per_s, "the replication's bandwidth limit"),
         (site_limit, "the site's bandwidth limit"),
@@ -63,7 +64,7 @@ pub fn stranded(name: &str, site: &str) -> String {
 pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
     let obstacle = || {
         let is_sending = replication.role == Role::Owner && !replication.is_paused;
-        let flow = is_sending.then(|| controller.dr.outgoing.flow(replication))?;
+        let flow = is_sending.then(|| controller.part::<Outgoing>().flow(replication))?;
         flow.figures().obstacle.clone()
     };
     let silence = || {
@@ -71,7 +72,7 @@ pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Optio
         let site = controller.state().site_name(replication.peer);
         (!contact.reachable).then(|| format!("site {site} is unreachable"))
     };
-    controller.dr.problems.of(&replication.id).or_else(silence).or_else(obstacle)
+    controller.part::<Problems>().of(&replication.id).or_else(silence).or_else(obstacle)
 }
 
 /// A replication in either role.
@@ -124,7 +125,7 @@ fn as_owner(
     common: v1::Replication,
 ) -> v1::Replication {
     let (capacity, now_ms) = (capacity(controller, replication), controller.clock.now_ms());
-    let flow = controller.dr.outgoing.flow(replication);
+    let flow = controller.part::<Outgoing>().flow(replication);
     let figures = flow.figures();
     let state = match replication.role {
         Role::Switching { .. } => "switching",
@@ -218,13 +219,13 @@ fn rpo_news(
     watches: &mut BTreeMap<ReplicationId, Watch>,
 ) -> Vec<DrChange> {
     let (state, now_ms) = (controller.state(), controller.clock.now_ms());
-    controller.dr.outgoing.forget_removed(&state);
+    controller.part::<Outgoing>().forget_removed(&state);
     let (mut earlier, mut news) = (std::mem::take(watches), Vec::new());
     for (id, replication) in &state.dr.replications {
         if replication.role != Role::Owner || replication.is_paused || !replication.is_announced {
             continue;
         }
-        let flow = controller.dr.outgoing.flow(replication);
+        let flow = controller.part::<Outgoing>().flow(replication);
         if flow.figures().has_point == Some(false) {
             continue;
         }

@@ -17,8 +17,9 @@ use tonic::{Status, Streaming};
 use super::figures::Line;
 use super::{Flow, handover, lock, points, wire_settings};
 use crate::backup::mover::Input;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::link;
+use crate::dr::outgoing::Outgoing;
 
 /// What waits here delays the final point of a switchover, so it is little.
 const QUEUED_FRAMES_MAX: usize = 2;
@@ -58,7 +59,7 @@ pub async fn run(
         flow: Arc::clone(flow),
         opened_ms,
         routes: Mutex::default(),
-        line: controller.dr.outgoing.line(replication.peer),
+        line: controller.part::<Outgoing>().line(replication.peer),
         frames,
         awaited: Mutex::default(),
         moved_ms: AtomicU64::new(opened_ms),

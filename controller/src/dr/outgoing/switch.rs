@@ -10,7 +10,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bellwether_core::{Place, Task, Vm};
+use bellwether_core::tasks::task::FOR_SWITCHOVER;
+use bellwether_core::{Place, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::memory_piece::Piece;
 use bellwether_replica::wire::PAGE_BYTES;
@@ -18,10 +19,9 @@ use bellwether_types::{StateFileRef, VmId};
 use tokio::sync::watch;
 
 use super::switching;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::dr::outgoing::Outgoing;
 
-/// How `Task::by` ends for the tasks of a switchover, so that any leader knows them.
-const TASK_SUFFIX: &str = " for a switchover";
 /// A point that took longer has let many new changes collect, which would be sent during the downtime.
 const POINT_MS_MAX: u64 = 500;
 /// How long VMs that are ready wait for such a point.
@@ -76,15 +76,11 @@ pub struct Member {
     pub is_sent: bool,
 }
 
-pub fn is_for_switchover(task: &Task) -> bool {
-    task.by.ends_with(TASK_SUFFIX)
-}
-
 impl Switch {
     pub fn new(attempt: u64, cold: bool, by: &str, vms: impl Iterator<Item = VmId>) -> Self {
         let members = vms.map(|id| (id, Member::default())).collect();
         let shared = watch::Sender::new(Shared { members, ..Shared::default() });
-        Self { attempt, cold, by: format!("{by}{TASK_SUFFIX}"), shared }
+        Self { attempt, cold, by: format!("{by}{FOR_SWITCHOVER}"), shared }
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&Shared) -> T) -> T {
@@ -236,7 +232,7 @@ impl Mirror {
         let state = controller.state();
         let replication = state.replication_of(vm)?;
         let attempt = switching(&state, &replication.id)?;
-        Self::of(controller.dr.outgoing.flow(replication).switch(attempt)?, vm)
+        Self::of(controller.part::<Outgoing>().flow(replication).switch(attempt)?, vm)
     }
 
     fn of(switch: Arc<Switch>, vm: VmId) -> Option<Self> {

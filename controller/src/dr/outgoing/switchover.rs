@@ -14,10 +14,12 @@ use super::sender::describe_memory;
 use super::status::{problem, stranded};
 use super::switch::{Shared, Stage, Switch};
 use super::{CALL_TIMEOUT, Flow, generation, lock, switching};
-use crate::controller::Controller;
+use crate::base::agents::{is_unknown, within};
+use crate::base::commit::until;
+use crate::base::controller::Controller;
 use crate::dr::incoming::cannot_keep_changes;
-use crate::dr::{Progress, change, find, link, report, until, warn};
-use crate::lead::orders::{is_unknown, within};
+use crate::dr::outgoing::Outgoing;
+use crate::dr::{Progress, change, find, link, report, warn};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the client waits for a task to end, or for the link to return.
@@ -49,7 +51,8 @@ pub async fn switchover(
     report(progress, format!("checking that site {site} can run the VMs"), 0, 0);
     check_arrival(controller, &replication, vms.clone(), cold).await?;
 
-    let (flow, attempt) = (controller.dr.outgoing.flow(&replication), replication.attempt + 1);
+    let (flow, attempt) =
+        (controller.part::<Outgoing>().flow(&replication), replication.attempt + 1);
     let switch = Arc::new(Switch::new(attempt, cold, by, replication.vms.keys().copied()));
     register(&flow, &switch, &replication.name)?;
     let _cancel = CancelOnDrop(Arc::clone(&switch));
@@ -150,7 +153,7 @@ async fn await_point(
         if let Some(why) = refusal(&controller.state(), &replication, cold) {
             return Err(Status::failed_precondition(why));
         }
-        let flow = controller.dr.outgoing.flow(&replication);
+        let flow = controller.part::<Outgoing>().flow(&replication);
         if let Some(why) = hindrance(controller, &replication) {
             if unhindered.elapsed() >= HINDRANCE_MAX {
                 let text = format!("cannot switch {} over: {why}", replication.name);

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::catalog::VolumeState;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Test, prepare_deletion};
-use bellwether_core::task::TaskRequest;
+use bellwether_core::storage::catalog::VolumeState;
+use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::{Place, State, TaskKind};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -17,10 +17,12 @@ use tonic::{Code, Status};
 
 use super::Subject;
 use super::isolation::ORIGINAL_TAG;
-use crate::api::admin::AdminApi;
-use crate::api::commit;
-use crate::controller::Controller;
-use crate::{dr, files};
+use crate::base::commit::commit;
+use crate::base::controller::Controller;
+use crate::base::{commit, files};
+use crate::dr;
+use crate::dr::plans::Runs;
+use crate::scope::handler::AdminApi;
 
 const BY_TEST: &str = "a recovery test";
 pub const ORIGINAL_ARRIVES: &str =
@@ -53,7 +55,7 @@ pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Op
 /// Removes a test. A request that is still working on it fails with `why`.
 pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Status> {
     let subject = Subject::Test(name.into());
-    let _claim = controller.dr.plans.take_over(&subject, why).await;
+    let _claim = controller.part::<Runs>().take_over(&subject, why).await;
     remove(controller, name).await
 }
 
@@ -122,7 +124,7 @@ async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Status> {
         {
             return Err(status);
         }
-        let idle = dr::until(controller, |state| task_of(state).is_none().then_some(()));
+        let idle = commit::until(controller, |state| task_of(state).is_none().then_some(()));
         timeout(TASK_WAIT_MAX, idle).await.unwrap_or(Ok(()))?;
     }
     let name = controller.state().vm_name(id);
@@ -133,14 +135,14 @@ async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_core::catalog::VolumeKind;
+    use bellwether_core::storage::catalog::VolumeKind;
     use bellwether_types::Mac;
     use bellwether_types::vm::NicSpec;
 
     use super::super::fixtures::{id, vm};
     use super::super::isolation::bare_copy;
     use super::*;
-    use crate::api::admin::work::volume;
+    use crate::storage::new_volumes::volume;
 
     #[test]
     fn a_test_is_over_once_it_is_abandoned_or_has_expired() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::catalog::VolumeKind;
 use bellwether_core::dr::{DrChange, Replication, Test};
+use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -15,13 +15,14 @@ use tonic::Status;
 use super::isolation::{self, Networks, Port, TestNetwork};
 use super::run::{Recovered, Run, about};
 use super::{Subject, cleanup};
-use crate::api::admin::AdminApi;
-use crate::api::admin::provision::new_id;
-use crate::api::admin::work::{self, NewVolumes};
-use crate::api::refusal;
 use crate::backup::mover::{Job, Output};
 use crate::backup::record::{INITRD, KERNEL};
+use crate::base::commit::refusal;
+use crate::dr::plans::Runs;
 use crate::dr::{self, jobs};
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes};
+use crate::vms::provision::new_id;
 
 /// How many points are copied at once.
 const COPY_JOBS_MAX: usize = 4;
@@ -49,7 +50,8 @@ struct DraftVm {
 
 impl Run<'_> {
     pub(super) async fn test(&mut self, keep_s: u64, dry_run: bool) -> Result<(), Status> {
-        let (controller, name) = (self.controller, format!("test-{}", work::random_suffix()));
+        let (controller, name) =
+            (self.controller, format!("test-{}", new_volumes::random_suffix()));
         let draft = self.draft(&name).await?;
         if dry_run {
             return Ok(());
@@ -60,7 +62,8 @@ impl Run<'_> {
             expires_at: 0,
         };
         let is_new = is_unused(&controller.state(), &name, &record);
-        let claim = controller.dr.plans.claim(&Subject::Test(name.clone())).filter(|_| is_new);
+        let claim =
+            controller.part::<Runs>().claim(&Subject::Test(name.clone())).filter(|_| is_new);
         let mut claim =
             claim.ok_or_else(|| Status::aborted(format!("{name} is in use; try again")))?;
         let result = tokio::select! {
@@ -174,7 +177,7 @@ impl Run<'_> {
             for (index, file) in stored.files.iter().enumerate() {
                 let replica =
                     replication.vms.get(&original.id).and_then(|it| it.files.get(&file.name));
-                let volume = work::volume(
+                let volume = new_volumes::volume(
                     kind_of(&vm.record, &file.name),
                     &format!("{}-{test}-{index}", original.spec.name),
                     replica.map_or("", |it| it.storage.as_str()),
@@ -189,7 +192,7 @@ impl Run<'_> {
         }
         let copied = self.copy_point(turn, group, targets).await;
         copied.map_err(|status| about(&replication.name, &status))?;
-        let (_naming, mut notes) = (controller.dr.plans.naming.lock().await, Vec::new());
+        let (_naming, mut notes) = (controller.part::<Runs>().naming.lock().await, Vec::new());
         for (vm, new, paths) in written {
             let (copy, changes) = self.complete(test, replication, vm, &paths)?;
             api.commit_provision(copy, &new, None).await?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use bellwether_core::State;
-use bellwether_core::catalog::check_name;
 use bellwether_core::dr::{Plan, Replication, ReplicationId};
+use bellwether_core::storage::catalog::check_name;
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -15,8 +15,8 @@ use prost::Message;
 use tonic::Status;
 
 use super::gate::Gate;
-use crate::api::refusal;
 use crate::backup::schedule;
+use crate::base::commit::refusal;
 
 const TIERS_MAX: usize = 20;
 const VMS_MAX: usize = 500;
@@ -291,9 +291,9 @@ fn reserving(state: &State, address: Ipv4Addr) -> Option<&String> {
 
 #[cfg(test)]
 mod tests {
-    use bellwether_core::catalog::CatalogChange;
     use bellwether_core::command::Change;
     use bellwether_core::dr::DrChange;
+    use bellwether_core::storage::catalog::CatalogChange;
     use bellwether_core::{Command, Outcome};
 
     use super::super::fixtures::{add_network, add_replica, id};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::profile::{Edit, Profile};
-use bellwether_core::task::TaskRequest;
+use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::vm::profile::{Edit, Profile};
 use bellwether_core::{Desired, Outcome, Place, State, TaskKind};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
@@ -12,8 +12,8 @@ use bellwether_types::{Epoch, TaskId, VmId};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use crate::api::{commit, refusal};
-use crate::controller::Controller;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
 
 const TIMEOUT_S_DEFAULT: u64 = 300;
 const TIMEOUT_S_MAX: u64 = 86_400;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use bellwether_core::definition::{Definition, Purpose};
-use bellwether_core::profile::Attachment;
+use bellwether_core::vm::definition::{Definition, Purpose};
+use bellwether_core::vm::profile::Attachment;
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
@@ -12,7 +12,7 @@ use bellwether_types::vm::VmSpec;
 use bellwether_types::{ClusterId, Mac, VmId};
 use tonic::Status;
 
-use crate::api::refusal;
+use crate::base::commit::refusal;
 
 /// The tags of a copy: the name of its test, and the ID of its original.
 pub const TEST_TAG: &str = "dr-test";

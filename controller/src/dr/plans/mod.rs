@@ -19,15 +19,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_proto::v1;
-pub use cleanup::end_test;
-pub use reports::view as report_view;
-pub use run::{Mode, run, test_one};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
 use super::Progress;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+
+pub use cleanup::end_test;
+pub use reports::view as report_view;
+pub use run::{Mode, run, test_one};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// After a test could not be removed, or a drill could not begin.
@@ -122,7 +123,7 @@ pub async fn keep(controller: Arc<Controller>) {
 
 /// The tests to remove and the plans to drill, each with the reason.
 fn due(controller: &Controller) -> Vec<(Subject, &'static str)> {
-    let claims = controller.dr.plans.claims();
+    let claims = controller.part::<Runs>().claims();
     let (state, now) = (controller.state(), controller.clock.now_ms());
     let mut due = Vec::new();
     for (name, test) in &state.dr.tests {

@@ -17,7 +17,9 @@ use tonic::Status;
 
 use super::run::{MOVERS_MAX, Mode, Recovered, Run, about};
 use super::{Subject, cleanup, reports};
-use crate::dr::{self, Progress, incoming, link};
+use crate::base::commit;
+use crate::dr::plans::Runs;
+use crate::dr::{self, Problems, Progress, incoming, link};
 
 /// How long a run waits for an arrival that an earlier one began.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -170,7 +172,7 @@ impl Run<'_> {
     }
 
     fn check_movable(&self, replication: &Replication) -> Result<(), Status> {
-        let runs = &self.controller.dr.plans;
+        let runs = &self.controller.part::<Runs>();
         let is_running = |plan: &String| runs.claims().contains_key(&Subject::Plan(plan.clone()));
         let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
         let contact = link::contact(self.controller, replication.peer);
@@ -243,12 +245,12 @@ impl Run<'_> {
             if member.tier != tier || !entry.error.is_empty() {
                 continue;
             }
-            let arrived = dr::until(self.controller, |state| {
+            let arrived = commit::until(self.controller, |state| {
                 let role = state.dr.replications.get(&member.replication).map(|it| &it.role);
                 (!matches!(role, Some(Role::Arriving { .. }))).then_some(())
             });
             if !matches!(timeout_at(deadline, arrived).await, Ok(Ok(()))) {
-                let why = self.controller.dr.problems.of(&member.replication);
+                let why = self.controller.part::<Problems>().of(&member.replication);
                 entry.error = format!(
                     "it has not arrived yet: {}; run the plan again once it has",
                     why.as_deref().unwrap_or("its disks are being prepared")

@@ -7,8 +7,9 @@ use bellwether_types::text::shorten;
 use prost::Message;
 use tonic::Status;
 
+use super::Runs;
 use super::{Claim, Claims, Mode, Subject};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr;
 
 /// These keep a report small enough for the replicated state.
@@ -25,11 +26,11 @@ pub(super) async fn open<'a>(
     controller: &'a Controller,
     report: &mut v1::RecoveryReport,
 ) -> Result<Claim<'a>, Status> {
-    let _beginning = controller.dr.plans.beginning.lock().await;
+    let _beginning = controller.part::<Runs>().beginning.lock().await;
     // Once the plan is claimed, the remains of its last run would count as those of this one.
     clear_remains(controller).await;
     let claim =
-        controller.dr.plans.claim(&Subject::Plan(report.plan.clone())).ok_or_else(|| {
+        controller.part::<Runs>().claim(&Subject::Plan(report.plan.clone())).ok_or_else(|| {
             let text =
                 format!("recovery plan {} is already running; wait for its end", report.plan);
             Status::failed_precondition(text)
@@ -62,13 +63,13 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
 
 /// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
-    let _beginning = controller.dr.plans.beginning.lock().await;
+    let _beginning = controller.part::<Runs>().beginning.lock().await;
     clear_remains(controller).await
 }
 
 async fn clear_remains(controller: &Controller) -> bool {
     let changes = {
-        let claims = controller.dr.plans.claims();
+        let claims = controller.part::<Runs>().claims();
         remains(&controller.state(), &claims, controller.clock.now_ms())
     };
     let mut is_tidy = true;
@@ -108,7 +109,6 @@ fn remains(state: &State, claims: &Claims, now_ms: u64) -> Vec<DrChange> {
 mod tests {
     use bellwether_core::dr::Role;
 
-    use super::super::Runs;
     use super::super::fixtures::add_replica;
     use super::*;
 

@@ -15,9 +15,9 @@ use tonic::Status;
 use super::definition::{self, Resolved};
 use super::gate::{self, Gate};
 use super::reports;
-use crate::api::admin::provision::placeholder;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::{self, Progress, incoming};
+use crate::vms::provision::placeholder;
 
 const KEEP_S_MAX: u64 = 30 * 86_400;
 /// How many replications may each occupy a data mover at once.

@@ -5,8 +5,9 @@ use bellwether_proto::v1::HostCounters;
 
 use super::MIB;
 use super::page::Page;
-use crate::controller::Controller;
-use crate::monitor::lock;
+use crate::base::controller::Controller;
+use crate::base::lock;
+use crate::monitor::Usage;
 
 pub fn controllers(page: &mut Page, controller: &Controller) {
     let (state, voters) = (controller.state(), controller.observed().voters.clone());
@@ -21,7 +22,7 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
         "1 if this voter answers the leader.",
         |it| voters.0.get(&it.id).copied(),
     );
-    let expiring = lock(&controller.usage.expiring).len() as u64;
+    let expiring = lock(&controller.part::<Usage>().expiring).len() as u64;
     page.gauge(
         "certificates_expiring",
         "Members whose certificates expire within 90 days.",
@@ -31,7 +32,7 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
 
 pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
     let hosts: Vec<_> = {
-        let history = lock(&controller.usage.history);
+        let history = lock(&controller.part::<Usage>().history);
         let fresh = history.nodes.iter().filter(|(_, node)| node.at_ms >= fresh_since_ms);
         fresh.map(|(id, node)| (*id, node.last.clone())).collect()
     };
@@ -75,7 +76,7 @@ pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
 pub fn storages(page: &mut Page, controller: &Controller) {
     let (state, now_ms) = (controller.state(), controller.clock.now_ms());
     let names = Vec::from_iter(state.storages().into_keys());
-    let space = |name: &str| controller.usage.space(name, now_ms);
+    let space = |name: &str| controller.part::<Usage>().space(name, now_ms);
     page.table(&names, |name| vec![("storage", name.clone())])
         .gauge("storage_size_bytes", "The size of its file system.", |name| {
             space(name).map(|it| it.total_bytes)

@@ -14,8 +14,8 @@ use tonic::Status;
 
 use self::page::Page;
 use super::{blocking, poll};
-use crate::api::serve::BoxStream;
-use crate::controller::Controller;
+use crate::base::controller::Controller;
+use crate::base::rpc::BoxStream;
 
 /// A part ends with the first line that reaches this size, far below gRPC's limit.
 const PART_BYTES: usize = 256 << 10;

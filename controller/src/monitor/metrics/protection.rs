@@ -5,16 +5,16 @@ use std::sync::Arc;
 use bellwether_core::TaskKind;
 
 use super::page::Page;
-use crate::backup::health::is_overdue;
-use crate::backup::health::{self, Health};
-use crate::controller::Controller;
+use crate::backup::health::{self, Health, is_overdue};
+use crate::base::controller::Controller;
+use crate::base::lock;
 use crate::dr::link::contact;
 use crate::dr::outgoing::describe;
-use crate::monitor::lock;
+use crate::monitor::Usage;
 
 pub fn tasks(page: &mut Page, controller: &Controller) {
     let (migrations, failovers) = {
-        let tally = lock(&controller.usage.tally);
+        let tally = lock(&controller.part::<Usage>().tally);
         (tally.migrations.clone(), tally.failovers.clone())
     };
     let outcomes = [

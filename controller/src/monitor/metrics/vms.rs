@@ -8,10 +8,11 @@ use bellwether_types::VmState;
 
 use super::MIB;
 use super::page::Page;
-use crate::clock::wall_ms;
-use crate::controller::Controller;
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
+use crate::base::lock;
 use crate::monitor::protection::Protections;
-use crate::monitor::{lock, scan};
+use crate::monitor::{Usage, scan};
 
 struct Row {
     name: String,
@@ -37,7 +38,10 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
     let (protections, now_ms) = (Protections::new(controller), wall_ms());
     let mut rows = Vec::new();
     scan::each_vm(controller, |state, vm, seen, _| {
-        let usage = lock(&controller.usage.history).vms.get(&vm.id).map(|it| (it.totals, it.last));
+        let usage = lock(&controller.part::<Usage>().history)
+            .vms
+            .get(&vm.id)
+            .map(|it| (it.totals, it.last));
         let runner = vm.place.runner();
         let fresh = usage.filter(|(_, last)| runner.is_some() && last.at_ms >= fresh_since_ms);
         let is_ready = |it| protections.status(state, vm, it).is_ready_if_configured();

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use bellwether_core::shutdown::ShutdownPhase;
+use bellwether_core::maintenance::shutdown::ShutdownPhase;
+use bellwether_core::members::voters::Quorum;
 use bellwether_core::state::Level::{Error, Info, Warn};
-use bellwether_core::voters::Quorum;
 use bellwether_core::{Liveness, Node, State};
 use bellwether_proto::v1::Attention;
 use bellwether_types::size;
 
 use super::item;
-use crate::controller::Controller;
-use crate::monitor::lock;
+use crate::base::controller::Controller;
+use crate::base::lock;
+use crate::monitor::Usage;
 
 pub fn controllers(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, voters) = (controller.state(), controller.observed().voters.clone());
@@ -138,7 +139,7 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
 pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, now_ms) = (controller.state(), controller.clock.now_ms());
     let low = state.catalog.low_on_space.iter().map(|name| {
-        let space = controller.usage.space(name, now_ms);
+        let space = controller.part::<Usage>().space(name, now_ms);
         let free = space.map(|it| format!(": {} are free", size::describe(it.free_bytes)));
         let text = format!("Storage {name} is nearly full{}.", free.unwrap_or_default());
         let remedy = "Enlarge it, or delete disks, images or checkpoints that are not needed.";
@@ -162,7 +163,7 @@ pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
 
 pub fn certificates(controller: &Arc<Controller>) -> Vec<Attention> {
     let remedy = "Renew it; see `bellwether-controller renew --help`.";
-    let expiring = lock(&controller.usage.expiring);
+    let expiring = lock(&controller.part::<Usage>().expiring);
     let items = expiring.iter().map(|member| {
         let problem = member.text.split_once(": ").map_or(member.text.as_str(), |(it, _)| it);
         let text = format!("On {}, {problem}.", member.name);

@@ -7,15 +7,16 @@ mod vms;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::auth::{Permission, Rights};
-use bellwether_core::planner;
+use bellwether_core::access::auth::{Permission, Rights};
+use bellwether_core::placement::planner;
 use bellwether_core::state::Level;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{blocking, changes};
-use crate::controller::Controller;
+use super::blocking;
+use crate::base::controller::Controller;
+use crate::monitor::Usage;
 
 const ATTENTION_MAX: usize = 100;
 /// The summaries also change with time, as backups age.
@@ -65,8 +66,8 @@ pub async fn overview(
 }
 
 async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Status> {
-    let (asked_at, asked_revision) = (Instant::now(), changes::revision(controller));
-    let mut cached = controller.usage.summaries.0.lock().await;
+    let (asked_at, asked_revision) = (Instant::now(), controller.revision());
+    let mut cached = controller.part::<Usage>().summaries.0.lock().await;
     if let Some(scan) = cached.as_ref() {
         let is_current = scan.revision == asked_revision && scan.begun.elapsed() < CACHE_AGE_MAX;
         if is_current || scan.begun > asked_at {
@@ -77,7 +78,7 @@ async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Sta
             tokio::time::sleep_until(scan.begun + scan.took * TIME_PER_SCAN).await;
         }
     }
-    let (revision, begun) = (changes::revision(controller), Instant::now());
+    let (revision, begun) = (controller.revision(), Instant::now());
     let scanner = Arc::clone(controller);
     let summaries = Arc::new(blocking(move || vms::summarise(&scanner)).await?);
     *cached =
@@ -129,7 +130,7 @@ pub async fn watch(controller: &Arc<Controller>) {
         let items: Vec<_> = items.map(|item| (item.level, item.kind, item.name)).collect();
         if items != known {
             known = items;
-            controller.usage.note_change();
+            controller.note_volatile_change();
         }
     }
 }

@@ -7,7 +7,7 @@ use bellwether_proto::v1::Attention;
 
 use super::item;
 use crate::backup::health::{self, Health};
-use crate::controller::Controller;
+use crate::base::controller::Controller;
 use crate::dr::link::contact;
 
 pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {

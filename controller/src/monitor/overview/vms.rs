@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bellwether_core::auth::{Permission, Rights};
+use bellwether_core::access::auth::{Permission, Rights};
 use bellwether_core::readiness::{Protection, Status};
 use bellwether_core::state::Level;
 use bellwether_core::{State, Vm};
@@ -11,8 +11,8 @@ use bellwether_proto::v1;
 use bellwether_types::{Strength, VmState};
 
 use super::item;
-use crate::clock::wall_ms;
-use crate::controller::Controller;
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
 use crate::monitor::protection::{Protections, permission};
 use crate::monitor::scan;
 

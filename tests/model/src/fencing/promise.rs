@@ -1,11 +1,11 @@
 //! A timed model of one runner that is shut out, over the product's rules in [`bellwether_lease::promise`] and
-//! [`bellwether_core::storage_fencing`].
+//! [`bellwether_core::fencing::shut_out`].
 //!
 //! Time advances in ticks, and the runner's clock is almost a tenth slower than the others. The runner may or may not
 //! renew its lease and write its claim in any tick, which covers the loss of either network, and a freeze. Both take
 //! no time, because a delay only shortens what they allow. Eviction has the same effect as a change of owner.
 
-use bellwether_core::storage_fencing::stopped_at;
+use bellwether_core::fencing::shut_out::stopped_at;
 use bellwether_lease::promise::{Holder, QuietWatch, promise, run_until_ns};
 use bellwether_types::PausePromise;
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Duty, PeerView, Prepared, Replication, Role, duty};
 use bellwether_core::saga::{Action, next_action};
-use bellwether_core::task::{Measures, Retry, TaskRequest};
+use bellwether_core::tasks::task::{Measures, Retry, TaskRequest};
 use bellwether_core::{
     Command, Observed, Outcome, Place, State, Step, StepEvent, Task, TaskKind, Timing, reconcile,
 };

@@ -9,9 +9,9 @@ use bellwether_types::{NodeId, Strength};
 
 use super::{Round, Target, obstacle};
 use crate::command::Change;
-use crate::planner::NoNode;
+use crate::placement::planner::NoNode;
+use crate::placement::violations::{Rule, Violation};
 use crate::state::{Desired, State, Vm};
-use crate::violations::{Rule, Violation};
 
 /// A VM, where it is to go, and the rule that it violates.
 type Correction<'a> = (&'a Vm, Target, Violation);

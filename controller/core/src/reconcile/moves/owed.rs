@@ -7,8 +7,8 @@ use bellwether_types::{NodeId, VmId};
 
 use super::{Round, Target, may_move, obstacle};
 use crate::command::Change;
-use crate::placement::{Follower, PlacementChange};
-use crate::planner::{Reason, destination};
+use crate::placement::planner::{Reason, destination};
+use crate::placement::returns::{Follower, PlacementChange};
 use crate::state::{Desired, State, Vm};
 
 /// For how long after the last progress an obstacle is waited for, milliseconds. It is longer than the pauses after

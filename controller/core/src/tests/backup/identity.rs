@@ -1,12 +1,12 @@
 //! Policies, notification filters and the names of disks follow what they refer to.
 
 use super::*;
-use crate::directories::ServerSecret;
+use crate::access::directories::ServerSecret;
 use crate::notifications::{
     Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
 };
-use crate::profile::Quarantine;
 use crate::version::{BY_ID, CATALOG};
+use crate::vm::profile::Quarantine;
 
 const NAME: &str = "nightly";
 

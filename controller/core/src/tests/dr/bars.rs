@@ -3,9 +3,9 @@
 use bellwether_types::{Arbiter, VmPatch};
 
 use super::*;
-use crate::catalog::CopiedAt;
 use crate::dr::Automatic;
-use crate::task::{StepEvent, TaskRequest};
+use crate::storage::catalog::CopiedAt;
+use crate::tasks::task::{StepEvent, TaskRequest};
 use crate::tests::catalog::assert_refused;
 use crate::{HardwareChange, Timing, reconcile};
 

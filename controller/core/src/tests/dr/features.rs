@@ -3,11 +3,11 @@
 use bellwether_types::VmPatch;
 
 use super::*;
-use crate::catalog::CatalogChange;
-use crate::disk_move::{DiskMoveChange, Relocation};
 use crate::dr::SiteEdit;
 use crate::network::Network;
-use crate::task::TaskRequest;
+use crate::storage::catalog::CatalogChange;
+use crate::storage::disk_move::{DiskMoveChange, Relocation};
+use crate::tasks::task::TaskRequest;
 use crate::tests::catalog::{add_volume, assert_refused, state_of};
 
 fn take_checkpoint(model: &mut Model, vm: VmId) {
@@ -94,7 +94,10 @@ fn a_checkpoint_stays_if_the_other_site_has_replaced_its_disk() {
     replaced.promote();
     replaced.once(replaced.install(arriving(&a.state.vms[&vm], "/s/replicas/new.disk-0")));
     assert_eq!(Vec::from_iter(replaced.state.vms[&vm].checkpoint_names()), ["before"]);
-    assert_eq!(replaced.state.catalog.volumes[DISK_AT_A].state, crate::catalog::VolumeState::Ready);
+    assert_eq!(
+        replaced.state.catalog.volumes[DISK_AT_A].state,
+        crate::storage::catalog::VolumeState::Ready
+    );
 }
 
 #[test]

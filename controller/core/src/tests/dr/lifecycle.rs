@@ -3,9 +3,9 @@
 use bellwether_types::VmPatch;
 
 use super::*;
-use crate::catalog::{CatalogChange, Storage};
 use crate::dr::{Invitation, REPORTS_MAX, SiteEdit, SiteKey, Vote};
-use crate::task::TaskRequest;
+use crate::storage::catalog::{CatalogChange, Storage};
+use crate::tasks::task::TaskRequest;
 use crate::tests::catalog::assert_refused;
 
 const OTHER_ID: &str = "00000000-0000-0000-0000-0000000000bb";

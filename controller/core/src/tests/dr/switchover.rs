@@ -119,8 +119,12 @@ fn an_objection_refuses_a_prepared_attempt() {
 #[test]
 fn a_kept_vm_keeps_its_rules_checkpoints_and_pending_changes() {
     let (mut a, mut b, vm) = two_sites();
-    let request =
-        crate::task::TaskRequest { vm, kind: TaskKind::Checkpoint, node: None, by: "admin".into() };
+    let request = crate::tasks::task::TaskRequest {
+        vm,
+        kind: TaskKind::Checkpoint,
+        node: None,
+        by: "admin".into(),
+    };
     a.apply(Change::BeginCheckpoint { request, name: "before".into() });
     a.settle(3);
     let patch = VmPatch { preferred_owners: Some(vec![NodeId(2)]), ..VmPatch::default() };

@@ -1,0 +1,189 @@
+//! The newest part of the audit log, and the idempotency keys. Both are shared between copies of the state.
+
+pub(crate) mod apply;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bellwether_types::audit::{Entry, Hash};
+
+/// How much of the log the state keeps. Older entries are only in the controllers' files.
+pub const ENTRIES_MAX: u64 = 100_000;
+pub const LOG_BYTES_MAX: usize = 16 << 20;
+pub const ENTRY_BYTES_MAX: usize = 48 << 10;
+/// Entries are shared and dropped in segments of this many.
+const SEGMENT_LEN: u64 = 256;
+
+pub const KEY_LIFE_MS: u64 = 24 * 60 * 60 * 1000;
+/// The size of all keys with their replies. A key counts as at least [`KEY_BYTES_MIN`].
+pub const KEYS_BYTES_MAX: usize = 16 << 20;
+pub const KEY_BYTES_MIN: usize = 1 << 10;
+pub const REPLY_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Audit {
+    pub log: Log,
+    pub keys: Keys,
+}
+
+/// What the leader has queued since its last commit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuditChange {
+    /// The number of the newest entry. The change is refused if it is another, so the leader knows the new numbers.
+    pub after: u64,
+    /// Their numbers and hashes are assigned when the change is applied.
+    pub entries: Vec<Entry>,
+    pub keys: Vec<KeyChange>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum KeyChange {
+    /// Adds a key, or replaces the one with the same ID.
+    Put { caller: String, key: Key },
+    /// Removes the key that was added at that time, because its request did not start.
+    Free { caller: String, id: Hash, at_ms: u64 },
+}
+
+/// A request that came with an idempotency key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Key {
+    /// The hashes of the key and of the request.
+    pub id: Hash,
+    pub request: Hash,
+    pub at_ms: u64,
+    pub answer: KeyAnswer,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum KeyAnswer {
+    /// The request is running, or its outcome is unknown.
+    Unknown,
+    /// The encoded reply, or the last message of a stream.
+    Reply(Vec<u8>),
+    /// It succeeded, but the reply held a secret or was too large.
+    Withheld,
+    /// With a gRPC code.
+    Failed { code: u32, message: String },
+}
+
+impl Key {
+    pub fn bytes(&self) -> usize {
+        KEY_BYTES_MIN.max(match &self.answer {
+            KeyAnswer::Reply(reply) => reply.len(),
+            KeyAnswer::Failed { message, .. } => message.len(),
+            KeyAnswer::Unknown | KeyAnswer::Withheld => 0,
+        })
+    }
+
+    fn has_expired(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.at_ms) >= KEY_LIFE_MS
+    }
+}
+
+/// Consecutive entries, the oldest first.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Log {
+    segments: VecDeque<Arc<Vec<Entry>>>,
+    bytes: usize,
+}
+
+impl Log {
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.segments.iter().flat_map(|segment| segment.iter())
+    }
+
+    /// The entries with a higher number.
+    pub fn after(&self, seq: u64) -> impl Iterator<Item = &Entry> {
+        let is_older = |segment: &Arc<Vec<Entry>>| segment.last().is_some_and(|it| it.seq <= seq);
+        let newer = self.segments.range(self.segments.partition_point(is_older)..);
+        newer.flat_map(|segment| segment.iter()).filter(move |entry| entry.seq > seq)
+    }
+
+    /// The number of the oldest entry, or 1 if there is none yet.
+    pub fn first_seq(&self) -> u64 {
+        self.entries().next().map_or(1, |entry| entry.seq)
+    }
+
+    /// The number and the hash of the newest entry, or zeros.
+    pub fn head(&self) -> (u64, Hash) {
+        self.entries().next_back().map(|entry| (entry.seq, entry.hash)).unwrap_or_default()
+    }
+
+    /// Adds an entry that is chained already. Segments begin at fixed numbers, so that a log that was loaded from a
+    /// snapshot drops the same entries as the others.
+    pub fn push(&mut self, entry: Entry) {
+        self.bytes += entry.bytes();
+        let seq = entry.seq;
+        match self.segments.back_mut() {
+            Some(last) if seq % SEGMENT_LEN != 1 => Arc::make_mut(last).push(entry),
+            _ => self.segments.push_back(Arc::new(vec![entry])),
+        }
+        while self.segments.len() > 1
+            && (self.bytes > LOG_BYTES_MAX || seq.saturating_sub(self.first_seq()) >= ENTRIES_MAX)
+            && let Some(oldest) = self.segments.pop_front()
+        {
+            self.bytes -= oldest.iter().map(Entry::bytes).sum::<usize>();
+        }
+    }
+}
+
+/// The idempotency keys, by caller.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Keys(BTreeMap<String, Arc<CallerKeys>>);
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+struct CallerKeys {
+    /// The oldest first.
+    keys: VecDeque<Arc<Key>>,
+    bytes: usize,
+}
+
+impl Keys {
+    pub fn get(&self, caller: &str, id: &Hash, now_ms: u64) -> Option<&Key> {
+        let key = self.0.get(caller)?.keys.iter().rfind(|key| key.id == *id)?;
+        (!key.has_expired(now_ms)).then_some(&**key)
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = (&String, &Key)> {
+        self.0.iter().flat_map(|(caller, own)| own.keys.iter().map(move |key| (caller, &**key)))
+    }
+
+    /// Adds a key whose ID the caller does not have yet.
+    pub fn push(&mut self, caller: String, key: Key) {
+        let own = Arc::make_mut(self.0.entry(caller).or_default());
+        own.bytes += key.bytes();
+        own.keys.push_back(Arc::new(key));
+    }
+
+    /// Removes the caller's oldest key that matches.
+    pub(crate) fn remove(&mut self, caller: &str, matches: impl Fn(&Key) -> bool) {
+        let Some(own) = self.0.get_mut(caller) else { return };
+        let Some(position) = own.keys.iter().position(|key| matches(key)) else { return };
+        let own = Arc::make_mut(own);
+        own.bytes -= own.keys.remove(position).map_or(0, |key| key.bytes());
+        if own.keys.is_empty() {
+            self.0.remove(caller);
+        }
+    }
+
+    /// Drops expired keys. Beyond the limit, the caller who has the most loses their oldest, so that nobody can
+    /// displace the keys of others.
+    pub(crate) fn trim(&mut self, now_ms: u64) {
+        self.0.retain(|_, own| {
+            while let Some(bytes) =
+                own.keys.front().filter(|key| key.has_expired(now_ms)).map(|key| key.bytes())
+            {
+                let own = Arc::make_mut(own);
+                own.keys.pop_front();
+                own.bytes -= bytes;
+            }
+            !own.keys.is_empty()
+        });
+        while self.0.values().map(|own| own.bytes).sum::<usize>() > KEYS_BYTES_MAX
+            && let Some(largest) =
+                self.0.iter().max_by_key(|(_, own)| own.bytes).map(|(caller, _)| caller.clone())
+        {
+            self.remove(&largest, |_| true);
+        }
+    }
+}

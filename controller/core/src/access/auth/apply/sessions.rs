@@ -1,0 +1,101 @@
+//! Opening and ending sessions.
+
+use super::Applied;
+use crate::access::auth::{
+    ApiToken, Auth, LoginMethod, PasswordProof, SESSION_GROUPS_MAX, SESSIONS_MAX,
+    SESSIONS_PER_USER_MAX, Session,
+};
+use crate::command::{Outcome, Rejection};
+use crate::state::State;
+
+impl State {
+    pub(super) fn open_session(
+        &mut self,
+        at: u64,
+        key: String,
+        session: Session,
+        proof: Option<PasswordProof>,
+    ) -> Applied {
+        match session.method {
+            LoginMethod::Local => self.auth.accept_proof(at, &session.user, proof)?,
+            LoginMethod::Ldap | LoginMethod::Oidc => {
+                self.check_directory_login(&session)?;
+                self.auth.update_groups_of_tokens(&session);
+            }
+        }
+        self.auth.end_oldest_session(SESSIONS_PER_USER_MAX, |it| it.user == session.user);
+        self.auth.end_oldest_session(SESSIONS_MAX, |_| true);
+        self.auth.sessions.insert(key, session);
+        Ok(Outcome::Done)
+    }
+
+    fn check_directory_login(&self, session: &Session) -> Result<(), Rejection> {
+        let Session { user, groups, .. } = session;
+        self.check_directory_subject(user)?;
+        if groups.len() > SESSION_GROUPS_MAX {
+            return Err(Rejection::invalid(format!(
+                "a session has at most {SESSION_GROUPS_MAX} groups"
+            )));
+        }
+        match self.auth.grants_of(user, groups).is_empty() {
+            true => Err(Rejection::denied(format!(
+                "{user} has no role in this cluster; ask an administrator to grant one with `bell role grant`"
+            ))),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Auth {
+    /// Records a local login, unless the account has changed since the leader checked it or the code has been used.
+    fn accept_proof(
+        &mut self,
+        at: u64,
+        name: &str,
+        proof: Option<PasswordProof>,
+    ) -> Result<(), Rejection> {
+        let changed = || Rejection::denied("the account has just been changed; log in again");
+        let (user, proof) = self.users.get_mut(name).zip(proof).ok_or_else(changed)?;
+        let lacks_code = user.totp.is_some() && proof.totp_step.is_none();
+        if user.disabled || user.password.salt != proof.salt || lacks_code {
+            return Err(changed());
+        }
+        if proof.totp_step.is_some_and(|step| step <= user.totp_step) {
+            return Err(Rejection::denied("this code has been used; wait for the next one"));
+        }
+        user.totp_step = proof.totp_step.unwrap_or(user.totp_step);
+        user.last_login_ms = at;
+        Ok(())
+    }
+
+    /// A login is the only time at which the cluster learns a directory user's groups.
+    fn update_groups_of_tokens(&mut self, login: &Session) {
+        let is_stale =
+            |it: &ApiToken| it.owner.as_ref() == Some(&login.user) && it.groups != login.groups;
+        // A mutable borrow copies the shared table.
+        if self.tokens.values().any(is_stale) {
+            for token in self.tokens.values_mut().filter(|token| is_stale(token)) {
+                token.groups.clone_from(&login.groups);
+            }
+        }
+    }
+
+    /// Makes room for one more among the selected sessions.
+    fn end_oldest_session(&mut self, max: usize, select: impl Fn(&Session) -> bool) {
+        let selected = || self.sessions.iter().filter(|(_, session)| select(session));
+        if selected().count() < max {
+            return;
+        }
+        let oldest = selected().min_by_key(|(_, it)| it.expires_ms).map(|(key, _)| key.clone());
+        if let Some(key) = oldest {
+            self.sessions.remove(&key);
+        }
+    }
+
+    /// Returns whether there were any.
+    pub(super) fn end_sessions(&mut self, user: &str, except: Option<&str>) -> bool {
+        let before = self.sessions.len();
+        self.sessions.retain(|key, session| session.user != user || Some(key.as_str()) == except);
+        self.sessions.len() < before
+    }
+}

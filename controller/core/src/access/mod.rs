@@ -1,0 +1,6 @@
+//! Who may do what: users and roles, directories, pools, and the audit log.
+
+pub mod audit;
+pub mod auth;
+pub mod directories;
+pub mod pools;

@@ -1,0 +1,288 @@
+//! Pools: sets of VMs and managed disks with a quota, on which roles can be granted.
+//!
+//! A VM names its pool in its profile, and a volume in its record. A volume follows the VMs that use it: when all
+//! of them are in one pool, or in none, so is the volume. A VM that has a disk only in a checkpoint does not count.
+//!
+//! The index keeps what each pool uses. `apply` refuses a command that would make this grow beyond the quota, so
+//! concurrent requests cannot exceed it together. A pool that is above a lowered quota keeps what it has.
+
+pub(crate) mod apply;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bellwether_types::VmId;
+use bellwether_types::size::describe;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::VmSpec;
+
+use crate::command::Rejection;
+use crate::state::{State, Vm};
+use crate::storage::catalog::{DEFAULT_STORAGE, Volume, VolumeKind};
+use crate::vm::hardware::HardwareChange;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Pools {
+    /// By name.
+    pub all: BTreeMap<String, Pool>,
+}
+
+impl Pools {
+    pub fn contains(&self, name: &str) -> bool {
+        self.all.contains_key(name)
+    }
+
+    pub fn get(&self, name: &str) -> Result<&Pool, Rejection> {
+        self.all.get(name).ok_or_else(|| no_pool(name))
+    }
+}
+
+pub fn no_pool(name: &str) -> Rejection {
+    Rejection::not_found(format!("there is no pool `{}`; see `bell pool list`", excerpt(name)))
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Pool {
+    pub description: String,
+    /// 0 in a field means no limit.
+    pub quota: Amounts,
+    /// The names of what the pool's users may give to its VMs.
+    pub networks: BTreeSet<String>,
+    pub images: BTreeSet<String>,
+    /// Empty for the default storage alone.
+    pub storages: BTreeSet<String>,
+}
+
+impl Pool {
+    pub fn has_storage(&self, name: &str) -> bool {
+        self.storages.contains(name) || (self.storages.is_empty() && name == DEFAULT_STORAGE)
+    }
+
+    /// The storage of a new disk that names none.
+    pub fn first_storage(&self) -> &str {
+        let other = self.storages.first().filter(|_| !self.has_storage(DEFAULT_STORAGE));
+        other.map_or(DEFAULT_STORAGE, String::as_str)
+    }
+}
+
+/// The resources that a quota limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Amounts {
+    pub vms: u64,
+    pub vcpus: u64,
+    pub memory_mib: u64,
+    pub disk_bytes: u64,
+}
+
+impl Amounts {
+    pub fn disk(disk_bytes: u64) -> Self {
+        Self { disk_bytes, ..Self::default() }
+    }
+
+    pub fn plus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_add)
+    }
+
+    /// No field falls below 0.
+    pub fn minus(self, other: Self) -> Self {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    fn combine(self, other: Self, each: fn(u64, u64) -> u64) -> Self {
+        Self {
+            vms: each(self.vms, other.vms),
+            vcpus: each(self.vcpus, other.vcpus),
+            memory_mib: each(self.memory_mib, other.memory_mib),
+            disk_bytes: each(self.disk_bytes, other.disk_bytes),
+        }
+    }
+
+    /// Each amount with its name and as text.
+    fn parts(self) -> [(&'static str, u64, String); 4] {
+        [
+            ("VMs", self.vms, self.vms.to_string()),
+            ("vCPUs", self.vcpus, self.vcpus.to_string()),
+            ("memory", self.memory_mib, format!("{} MiB", self.memory_mib)),
+            ("disk space", self.disk_bytes, describe(self.disk_bytes)),
+        ]
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PoolChange {
+    /// Creates a pool, or replaces its settings.
+    Set {
+        name: String,
+        pool: Pool,
+    },
+    Delete {
+        name: String,
+    },
+    /// Moves a VM into a pool, or with an empty name out of its pool.
+    Assign {
+        vm: VmId,
+        pool: String,
+    },
+    /// Sets [`Volume::peak_bytes`]: before a disk is grown, and back again if that has failed.
+    Reserve {
+        path: String,
+        bytes: u64,
+    },
+}
+
+impl PoolChange {
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Assign { vm, .. } => Some(*vm),
+            Self::Set { .. } | Self::Delete { .. } | Self::Reserve { .. } => None,
+        }
+    }
+}
+
+impl Vm {
+    /// What it takes from a quota, without its volumes. Of the sizes that it has, will have after its pending
+    /// changes, or gets back if a checkpoint restore is undone, the largest counts.
+    pub fn share(&self) -> Amounts {
+        let (mut vcpus, mut memory_mib) = (self.spec.vcpus, self.spec.memory_mib);
+        if let Some(before) = &self.untouched {
+            (vcpus, memory_mib) = (vcpus.max(before.vcpus), memory_mib.max(before.memory_mib));
+        }
+        for change in &self.changes {
+            match change {
+                HardwareChange::Vcpus(next) => vcpus = vcpus.max(*next),
+                HardwareChange::MemoryMib(next) => memory_mib = memory_mib.max(*next),
+                _ => {}
+            }
+        }
+        let taken = self.checkpoints.iter().filter_map(|it| Some(it.taken.as_ref()?.bytes));
+        let disk_bytes = taken.fold(self.profile.checkpoint_reserve_bytes, u64::saturating_add);
+        Amounts { vms: 1, vcpus: vcpus.into(), memory_mib, disk_bytes }
+    }
+
+    /// Whether it has this disk now or after its pending changes. Checkpoints do not count.
+    fn has_disk_at(&self, path: &Path) -> bool {
+        self.all_disks().any(|disk| disk.path == path)
+    }
+}
+
+impl Volume {
+    /// What it takes from a quota. Seeds, kernels and NVRAM disks are too small to matter.
+    pub fn share(&self) -> Amounts {
+        match self.kind {
+            VolumeKind::Disk | VolumeKind::Snapshot => {
+                Amounts::disk(self.bytes.max(self.peak_bytes))
+            }
+            VolumeKind::Image | VolumeKind::Seed | VolumeKind::Kernel | VolumeKind::Nvram => {
+                Amounts::default()
+            }
+        }
+    }
+}
+
+impl State {
+    pub fn used_by_pool(&self, pool: &str) -> Amounts {
+        self.index.pools.used(pool)
+    }
+
+    /// Checks that a pool exists, and that its quota has room for this much more. An empty name is no pool.
+    pub fn check_quota(&self, pool: &str, growth: Amounts) -> Result<(), Rejection> {
+        if pool.is_empty() {
+            return Ok(());
+        }
+        let (quota, used) = (self.pools.get(pool)?.quota, self.used_by_pool(pool));
+        let [quota, used, growth, excess] =
+            [quota, used, growth, used.plus(growth).minus(quota)].map(Amounts::parts);
+        let is_exceeded =
+            |index: &usize| [&quota, &growth, &excess].iter().all(|it| it[*index].1 != 0);
+        let Some(index) = (0..quota.len()).find(is_exceeded) else { return Ok(()) };
+        let [limit, used, more, excess] = [&quota, &used, &growth, &excess].map(|it| &it[index].2);
+        Err(Rejection::conflict(format!(
+            "the quota of pool {pool} for {} is {limit}; the pool uses {used}, and this needs {more} more. Free \
+             {excess}, or have the quota raised with `bell pool set {pool}`",
+            quota[index].0
+        )))
+    }
+
+    /// Checks the quota for a VM that is to be created, changed or moved to another pool.
+    pub fn check_vm_quota(&self, vm: &Vm) -> Result<(), Rejection> {
+        let pool = &vm.profile.pool;
+        if pool.is_empty() {
+            return Ok(());
+        }
+        let before = self.vms.get(&vm.id).filter(|before| before.profile.pool == *pool);
+        let own = vm.share().minus(before.map(Vm::share).unwrap_or_default());
+        let joining = self.volumes_joining(vm).into_iter();
+        self.check_quota(pool, joining.fold(own, |sum, (_, volume)| sum.plus(volume.share())))
+    }
+
+    /// The sizes of a VM's writable managed disks, which a clone or a checkpoint copies.
+    pub fn writable_bytes(&self, vm: &Vm) -> u64 {
+        let writable = vm.spec.disks.iter().filter(|disk| !disk.read_only);
+        let volumes = writable.filter_map(|disk| self.volume_at(&disk.path));
+        volumes.map(|volume| volume.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The volumes that are to follow a VM into its pool, with their paths.
+    pub(crate) fn volumes_joining(&self, vm: &Vm) -> Vec<(&String, &Volume)> {
+        let (pool, files) = (&vm.profile.pool, vm.referenced_files().into_iter());
+        let volumes = files.filter_map(|path| self.catalog.volumes.get_key_value(path.to_str()?));
+        let joins = |(path, volume): &(&String, &Volume)| {
+            let counts =
+                |user: &Vm| volume.kind != VolumeKind::Disk || user.has_disk_at(Path::new(path));
+            let agrees =
+                |user: &Vm| user.id == vm.id || user.profile.pool == *pool || !counts(user);
+            volume.kind != VolumeKind::Image
+                && volume.pool != *pool
+                && counts(vm)
+                && self.users_of(path).all(agrees)
+        };
+        volumes.filter(joins).collect()
+    }
+
+    /// Refuses a checkpoint's specification that would give a VM back a disk from outside its pool.
+    pub(crate) fn check_disks_in_pool(&self, vm: &Vm, spec: &VmSpec) -> Result<(), Rejection> {
+        let returning = spec.disks.iter().filter(|disk| !vm.has_disk_at(&disk.path));
+        let mut volumes = returning.filter_map(|disk| self.volume_at(&disk.path));
+        match volumes.find(|it| it.kind == VolumeKind::Disk && it.pool != vm.profile.pool) {
+            None => Ok(()),
+            Some(volume) => Err(Rejection::conflict(format!(
+                "the checkpoint has the disk {0}, which is no longer in the same pool as VM {1}; have an \
+                 administrator add it again with `bell vm disk add {1}`",
+                volume.name, vm.spec.name
+            ))),
+        }
+    }
+}
+
+/// What each pool uses. Unlike the rest of the index, it still counts a VM while a command changes that VM.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Usage(BTreeMap<String, Amounts>);
+
+impl Usage {
+    pub fn of(state: &State) -> Self {
+        let mut usage = Self::default();
+        state.vms.values().for_each(|vm| usage.add(&vm.profile.pool, vm.share()));
+        state.catalog.volumes.values().for_each(|volume| usage.add(&volume.pool, volume.share()));
+        usage
+    }
+
+    pub fn used(&self, pool: &str) -> Amounts {
+        self.0.get(pool).copied().unwrap_or_default()
+    }
+
+    pub fn add(&mut self, pool: &str, share: Amounts) {
+        self.set(pool, self.used(pool).plus(share));
+    }
+
+    pub fn remove(&mut self, pool: &str, share: Amounts) {
+        self.set(pool, self.used(pool).minus(share));
+    }
+
+    fn set(&mut self, pool: &str, used: Amounts) {
+        if used == Amounts::default() {
+            self.0.remove(pool);
+        } else if !pool.is_empty() {
+            self.0.insert(pool.to_owned(), used);
+        }
+    }
+}

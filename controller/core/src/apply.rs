@@ -1,0 +1,297 @@
+//! The deterministic application of commands to the state.
+
+use bellwether_types::{TaskId, VmId};
+
+use crate::command::{Change, Command, Outcome, Rejection};
+use crate::members::apply::Newcomer;
+use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
+use crate::storage::catalog::VolumeState;
+
+/// The result of one kind of command.
+pub(crate) type Applied = Result<Outcome, Rejection>;
+
+impl State {
+    /// Applies one command. The same commands in the same order give the same state and outcomes
+    /// on every controller; nothing else is read.
+    pub fn apply(&mut self, command: Command) -> Outcome {
+        if let Err(rejection) = self.check_recovered(&command.change) {
+            return Outcome::Rejected(rejection);
+        }
+        let (at, touched) = (command.at, command.change.vm(self));
+        let outcome = self.change_and_settle(at, touched, |state| state.change(command));
+        debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
+        outcome
+    }
+
+    /// Makes a change, and then updates everything that depends on the VM that it touches.
+    pub(crate) fn change_and_settle(
+        &mut self,
+        at: u64,
+        touched: Option<VmId>,
+        change: impl FnOnce(&mut Self) -> Applied,
+    ) -> Outcome {
+        let task = touched.and_then(|id| self.unindex(id));
+        let volumes = touched.map(|id| self.dependent_volumes(id)).unwrap_or_default();
+        let share = touched.and_then(|id| self.pool_share(id));
+        let name = touched.and_then(|id| self.vms.get(&id)).map(|vm| vm.spec.name.clone());
+        let containment = touched.map(|id| self.containment(id)).unwrap_or_default();
+        let outcome = change(self).unwrap_or_else(Outcome::Rejected);
+        if let Some(id) = touched {
+            self.settle_disk_move(at, id);
+            self.undo_restore(id);
+            self.make_waiting_changes(at, id);
+            self.forget_processors(id);
+            self.forget_incomplete(id);
+            self.settle_placement(id);
+            self.settle_containment(at, id, containment);
+            self.attach(id);
+            self.reindex(id, task);
+            if self.vms.get(&id).map(|vm| &vm.spec.name) != name.as_ref() {
+                self.bind_vm_names();
+            }
+            self.delete_unused(volumes);
+            self.settle_pool(id, share);
+            if !matches!(outcome, Outcome::Rejected(_)) {
+                self.settle_moves(at, id, task);
+                self.move_volumes_to_pool(id);
+            }
+        }
+        outcome
+    }
+
+    /// Takes out of the index what a VM adds, and says which task works on it.
+    fn unindex(&mut self, id: VmId) -> Option<TaskId> {
+        let mut index = std::mem::take(&mut self.index);
+        let vm = self.vms.get(&id);
+        if let Some(vm) = vm {
+            index.take_out(vm, self);
+        }
+        let task = vm.and_then(|vm| vm.task);
+        self.index = index;
+        task
+    }
+
+    /// Puts in what it adds now; `before` is the task that worked on it.
+    fn reindex(&mut self, id: VmId, before: Option<TaskId>) {
+        let mut index = std::mem::take(&mut self.index);
+        let vm = self.vms.get(&id);
+        if let Some(vm) = vm {
+            index.put_in(vm, self);
+        }
+        let tasks = [before, vm.and_then(|vm| vm.task)];
+        for task in tasks.into_iter().flatten().filter_map(|id| self.tasks.get(&id)) {
+            index.note_task(task);
+        }
+        self.index = index;
+        self.trim_tasks();
+    }
+
+    fn change(&mut self, command: Command) -> Applied {
+        let at = command.at;
+        match command.change {
+            Change::InitCluster { id, name, storage, first } => {
+                self.init_cluster(at, crate::state::Cluster { id, name, storage }, first)
+            }
+            Change::CreateToken { hash, role, expires_at } => {
+                self.create_token(at, hash, Some(role), expires_at)
+            }
+            Change::CreateHostToken { hash, expires_at } => {
+                self.create_token(at, hash, None, expires_at)
+            }
+            Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash } => {
+                let newcomer = Newcomer { name, address, ports };
+                self.redeem_token_for_both(at, hash, host_secret_hash, newcomer)
+            }
+            Change::RedeemToken { hash, role, name, address, ports } => {
+                self.redeem_token(at, hash, role, Newcomer { name, address, ports })
+            }
+            Change::RegisterNode(registration) => {
+                self.register_node(at, registration).inspect(|_| self.assign_node_addresses())
+            }
+            Change::NodeUnknown { node, boot_id } => self.node_unknown(at, node, boot_id),
+            Change::NodeOnline { node, boot_id } => self.node_online(at, node, boot_id),
+            Change::Cordon { node, cordoned: true } => self.cordon(at, node, true),
+            Change::Cordon { node, cordoned: false } => {
+                self.resume_node(at, node, self.policy.return_after_drain)
+            }
+            Change::Placement(change) => self.change_placement(at, change),
+            Change::ConfirmDown { node, who } => self.confirm_down(at, node, who),
+            Change::CreateVm { id, spec, rules, arbiter } => {
+                self.create_vm(at, Vm { arbiter, ..Vm::new(id, spec, rules, at) })
+            }
+            Change::BeginTask(request) => self
+                .begin_task(at, request.clone(), None)
+                .map(|it| self.keep_down(at, &request, it)),
+            Change::Advance { task, step_no, event } => self.advance(at, task, step_no, event),
+            Change::SetPaused { vm, paused } => self.set_paused(at, vm, paused),
+            Change::SwitchedOff { node, boot_id, device } => {
+                self.switched_off(at, node, boot_id, device)
+            }
+            Change::NoteWatchdog { node, said } => self.note_watchdog(at, node, said),
+            Change::SetVm { vm, patch } => self.reconfigure(at, vm, None, patch, Vec::new()),
+            Change::Reconfigure { vm, name, patch, hardware } => {
+                self.reconfigure(at, vm, name, patch, hardware)
+            }
+            Change::ReconfigureNow { request, name, patch, hardware } => {
+                self.reconfigure_now(at, request, name, patch, hardware)
+            }
+            Change::BeginCheckpoint { request, name } => self.begin_checkpoint(at, request, name),
+            Change::SetCluster { patch } => self.set_cluster(at, patch),
+            Change::LiftQuarantine { node, by } => self.lift_quarantine(at, node, &by),
+            Change::Begin { request, because } => self.begin_task(at, request, Some(because)),
+            Change::Stays { vm, node, why } => self.stays(at, vm, node, &why),
+            Change::GuestHeld { vm, node, why } => self.guest_held(at, vm, node, why),
+            Change::NoteDirtying { vm, dirtying } => self.note_dirtying(vm, dirtying),
+            Change::NoteAccess { node, boot_id, news } => self.note_access(at, node, boot_id, news),
+            Change::SetLink { vm, mac, link } => self.set_link(at, vm, mac, link),
+            Change::NoteProcessor { node, boot_id, processor } => {
+                self.note_processor(node, boot_id, processor)
+            }
+            Change::NoteCapabilities { node, boot_id, capabilities } => {
+                Ok(self.note_capabilities(node, boot_id, capabilities))
+            }
+            Change::RemoveMember { role, id, by } => {
+                self.remove_member(at, role, id, &by).inspect(|_| self.assign_node_addresses())
+            }
+            Change::Topology(change) => self.change_topology(at, change),
+            Change::Catalog(change) => self.change_catalog(at, change),
+            Change::Backup(change) => self.change_backups(at, change),
+            Change::Auth(change) => self.change_auth(at, change),
+            Change::Directory(change) => self.change_directories(at, change),
+            Change::Pool(change) => self.change_pools(at, change),
+            Change::Audit(change) => self.change_audit(at, change),
+            Change::Notification(change) => self.change_notifications(at, change),
+            Change::Ceph(change) => Ok(self.change_ceph(at, change)),
+            Change::Ha(change) => self.change_ha(at, change),
+            Change::Readiness(change) => Ok(self.change_readiness(at, change)),
+            Change::CancelTask { task, by } => self.cancel_task(at, task, &by),
+            Change::Copy(change) => self.change_copies(at, change),
+            Change::Shutdown(change) => self.change_shutdown(at, change),
+            Change::DiskMove(change) => self.change_disk_move(at, change),
+            Change::Maintain(change) => self.change_maintenance(at, change),
+            Change::Identity(change) => self.change_identities(at, change),
+            Change::Dr(change) => self.change_dr(at, change),
+            Change::Recovery(change) => self.change_recovery(at, change),
+            Change::Profile { vm, change } => self.change_profile(at, vm, change),
+            Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {
+                let vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, at) };
+                self.provision(at, vm, &volumes, copied)
+            }
+            Change::RaiseVersion { to, supported_by } => self.raise_version(at, to, &supported_by),
+        }
+    }
+
+    /// What must hold after every command; asserted in debug builds, in tests and in simulation.
+    pub fn invariants(&self) -> Result<(), String> {
+        for vm in self.vms.values() {
+            let epoch = match &vm.place {
+                crate::state::Place::Runner(runner) | crate::state::Place::Revoked(runner) => {
+                    runner.epoch
+                }
+                crate::state::Place::Sealed { file, .. } => file.epoch,
+                crate::state::Place::Stopped => continue,
+            };
+            if epoch > vm.epoch {
+                return Err(format!("VM {}: epoch {epoch} was never issued", vm.spec.name));
+            }
+        }
+        for task in self.active_tasks() {
+            let owned = self.vms.get(&task.vm).and_then(|vm| vm.task);
+            if owned != Some(task.id) {
+                return Err(format!("task {} works on a VM that it does not own", task.id));
+            }
+        }
+        let sealed = |vm: &Vm| matches!(vm.place, crate::state::Place::Sealed { .. });
+        if let Some(vm) = self.vms.values().find(|vm| vm.coming_back().is_some() && !sealed(vm)) {
+            return Err(format!("VM {} could run on partly reverted disks", vm.spec.name));
+        }
+        let is_in_no_file = |vm: &&Vm| matches!(&vm.place, crate::state::Place::Sealed { file, .. } if file.is_direct());
+        if let Some(vm) = self.vms.values().find(is_in_no_file) {
+            return Err(format!("VM {} is saved in state that no node can load", vm.spec.name));
+        }
+        let undoable = |vm: &&Vm| vm.untouched.is_some() && vm.coming_back().is_none();
+        if let Some(vm) = self.vms.values().find(undoable) {
+            return Err(format!("VM {} could undo a restore that is not under way", vm.spec.name));
+        }
+        self.check_catalog()?;
+        self.check_backups().map_err(|broken| broken.text)?;
+        self.check_dr()?;
+        match self.index == Index::of(self) {
+            true => Ok(()),
+            false => Err("the index does not match the state".into()),
+        }
+    }
+
+    /// No two NICs or nodes have one address, and no VM refers to a volume that is incomplete or being deleted.
+    fn check_catalog(&self) -> Result<(), String> {
+        let of_vms = self.vms.values().flat_map(|vm| &vm.profile.attachments);
+        let overlays = self.catalog.networks.values().filter_map(|it| it.overlay.as_ref());
+        let of_nodes = overlays.flat_map(|overlay| &overlay.nodes).map(|(_, address)| *address);
+        let mut seen = std::collections::BTreeSet::new();
+        let mut addresses = of_vms.filter_map(|attachment| attachment.address).chain(of_nodes);
+        if let Some(address) = addresses.find(|address| !seen.insert(*address)) {
+            return Err(format!("the address {address} is assigned twice"));
+        }
+        let mut unready =
+            self.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
+        match unready.find(|(path, _)| self.users_of(path).next().is_some()) {
+            Some((path, volume)) => {
+                Err(format!("a VM uses {path}, which is {}", volume.state.as_str()))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn event(
+        &mut self,
+        at: u64,
+        level: Level,
+        about: About<'_>,
+        text: impl Into<String>,
+    ) {
+        let vm = about.vm.and_then(|id| self.vms.get(&id));
+        let event = Event {
+            seq: self.next_event,
+            at,
+            level,
+            vm: vm.map(|vm| vm.spec.name.clone()),
+            vm_id: vm.map(|vm| vm.id).filter(|_| self.version >= crate::version::BY_ID),
+            node: about.node.map(str::to_owned),
+            task: about.task,
+            text: text.into(),
+            pool: vm.map(|vm| vm.profile.pool.clone()).unwrap_or_default(),
+        };
+        self.next_event += 1;
+        if self.events.len() == EVENTS_MAX {
+            self.drop_oldest_event();
+        }
+        self.events.push_back(event);
+    }
+
+    /// Forgets the oldest ended tasks beyond the bound.
+    pub(crate) fn trim_tasks(&mut self) {
+        while let Some(oldest) = self.index.pop_ended(ENDED_TASKS_MAX) {
+            self.tasks.remove(&oldest);
+        }
+    }
+}
+
+/// What an event is about.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct About<'a> {
+    pub vm: Option<VmId>,
+    pub node: Option<&'a str>,
+    pub task: Option<TaskId>,
+}
+
+impl<'a> About<'a> {
+    pub fn vm(vm: VmId) -> Self {
+        Self { vm: Some(vm), ..Self::default() }
+    }
+    pub fn node(node: &'a str) -> Self {
+        Self { node: Some(node), ..Self::default() }
+    }
+    pub fn task(vm: VmId, task: TaskId) -> Self {
+        Self { vm: Some(vm), task: Some(task), ..Self::default() }
+    }
+}

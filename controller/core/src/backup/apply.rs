@@ -1,0 +1,429 @@
+//! Commands that change repositories and policies, and record backups and restores. See [`crate::backup`].
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use bellwether_types::VmId;
+use bellwether_types::text::shorten;
+use bellwether_types::vm::{Hardware, VmSpec};
+
+use super::{
+    BackupChange, Correction, DAMAGED_MAX, LastBackup, POLICIES_MAX, PolicyJob, PolicySettings,
+    Predecessors, REPOSITORIES_MAX, Replacement, Repository, Restoring, RunStep,
+};
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::state::{Level, State, Vm};
+use crate::storage::catalog::{VolumeKind, VolumeState, check_name};
+use crate::version::BY_ID;
+use crate::vm::profile::Profile;
+
+const ERROR_CHARS_MAX: usize = 1_000;
+/// How many damaged backups an event names.
+const NAMED_MAX: usize = 8;
+
+impl State {
+    pub(crate) fn change_backups(&mut self, at: u64, change: BackupChange) -> Applied {
+        use BackupChange as To;
+        match change {
+            To::AddRepository { name, repository } => self.add_repository(at, name, repository),
+            To::RemoveRepository { name } => self.remove_repository(at, &name),
+            To::BeginDeletion { repository, backups } => self.begin_deletion(&repository, backups),
+            To::CorrectLast { repository, revision, corrections, deleted } => {
+                self.correct_last(&repository, revision, corrections, &deleted)
+            }
+            To::NoteVerified { repository, count, damaged, is_complete } => {
+                self.note_verified(at, &repository, count, damaged, is_complete)
+            }
+            To::NoteVerificationFailure { repository, error } => {
+                let error = shorten(&error, ERROR_CHARS_MAX);
+                let text = format!("verification of repository {repository} failed: {error}");
+                self.repository_mut(&repository)?.verification_error = Some(error);
+                self.event(at, Level::Error, About::default(), text);
+                Ok(Outcome::Done)
+            }
+            To::SetPolicy { name, settings, now } => self.set_policy(at, name, settings, now),
+            To::DeletePolicy { name } => match self.backups.policies.remove(&name) {
+                Some(_) => self.done(at, format!("backup policy {name} was deleted")),
+                None => Err(Rejection::not_found(format!(
+                    "there is no backup policy `{name}`; see `bell backup policy list`"
+                ))),
+            },
+            To::AdvanceRun { policy, job, step, now } => {
+                self.advance_run(at, &policy, job, step, now)
+            }
+            To::NoteBackup { vm, repository, backup } => {
+                self.note_backup(at, vm, repository, backup)
+            }
+            To::NoteFailure { vm, repository, error } => self.note(at, vm, |name, profile| {
+                let error = shorten(&error, ERROR_CHARS_MAX);
+                let text = format!("the backup of VM {name} to {repository} failed: {error}");
+                profile.backup_error = Some(error);
+                Some((Level::Error, text))
+            }),
+            To::ReplaceDisks { vm, replacement } => self.replace_disks(at, vm, replacement),
+            To::NoteFeed { vm, error } => self.note_feed(at, vm, error),
+            To::EndRestore { vm, backup } => self.note(at, vm, |name, profile| {
+                profile.restoring.take_if(|it| it.backup == backup);
+                let text = format!("VM {name} was restored from backup {backup}");
+                profile.restoring.is_none().then_some((Level::Info, text))
+            }),
+            To::Inherit { vm, deleted, predecessors } => {
+                Ok(self.inherit(at, vm, deleted, &predecessors))
+            }
+        }
+    }
+
+    /// Changes a VM's profile. `change` gets the VM's name, and returns the event if it has changed anything.
+    fn note(
+        &mut self,
+        at: u64,
+        id: VmId,
+        change: impl FnOnce(&str, &mut Profile) -> Option<(Level, String)>,
+    ) -> Applied {
+        let news = self.vms.get_mut(&id).and_then(|vm| change(&vm.spec.name, &mut vm.profile));
+        let Some((level, text)) = news else { return Ok(Outcome::Unchanged) };
+        self.event(at, level, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    fn repository_mut(&mut self, name: &str) -> Result<&mut Repository, Rejection> {
+        self.backups.repositories.get_mut(name).ok_or_else(|| no_repository(name))
+    }
+
+    /// Unlike [`State::repository`], it takes no empty name.
+    fn check_repository_known(&self, name: &str) -> Result<(), Rejection> {
+        self.backups.repositories.get(name).map(drop).ok_or_else(|| no_repository(name))
+    }
+
+    /// Checks that a repository can be added. Its ID may still be empty.
+    pub fn check_new_repository(&self, name: &str, new: &Repository) -> Result<(), Rejection> {
+        check_name("repository", name)?;
+        new.check()?;
+        let all = &self.backups.repositories;
+        let taken = match all.iter().find(|(_, known)| known.id == new.id) {
+            _ if all.contains_key(name) => format!("a repository named {name} already exists"),
+            Some((other, _)) => format!("the cluster already has this repository, as {other}"),
+            None if all.len() < REPOSITORIES_MAX => return Ok(()),
+            None => {
+                let text = format!("the limit is {REPOSITORIES_MAX} backup repositories");
+                return Err(Rejection::conflict(text));
+            }
+        };
+        Err(Rejection::new(RejectionKind::AlreadyExists, taken))
+    }
+
+    fn add_repository(&mut self, at: u64, name: String, repository: Repository) -> Applied {
+        self.check_new_repository(&name, &repository)?;
+        let text = format!("backup repository {name} was added");
+        // It may hold backups of this cluster's VMs already.
+        let repository = Repository { revision: 1, checked_revision: 0, ..repository };
+        self.backups.repositories.insert(name, repository);
+        self.done(at, text)
+    }
+
+    fn remove_repository(&mut self, at: u64, name: &str) -> Applied {
+        self.check_repository_known(name)?;
+        let mut policies = self.backups.policies.iter();
+        if let Some((policy, _)) = policies.find(|(_, it)| it.settings.repository == name) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove repository {name}: policy {policy} uses it; run `bell backup policy delete \
+                 {policy}` first"
+            )));
+        }
+        if let Some((vm, _)) = self.restoring().find(|(_, it)| it.repository == name) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove repository {name}: VM {} is being restored from it; wait for that, or delete the VM",
+                vm.spec.name
+            )));
+        }
+        self.backups.repositories.remove(name);
+        self.vms.values_mut().for_each(|vm| drop(vm.profile.last_backups.remove(name)));
+        self.done(at, format!("backup repository {name} was removed; its contents stay"))
+    }
+
+    fn begin_deletion(&mut self, name: &str, backups: BTreeSet<String>) -> Applied {
+        let needs = |it: &Restoring| it.repository == name && backups.contains(&it.backup);
+        if let Some((vm, restoring)) = self.restoring().find(|(_, it)| needs(it)) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete backup {}: VM {} is being restored from it; wait for that, and see `bell backup \
+                 status`",
+                restoring.backup, vm.spec.name
+            )));
+        }
+        let repository = self.repository_mut(name)?;
+        repository.deleting.extend(backups);
+        repository.revision += 1;
+        Ok(Outcome::Done)
+    }
+
+    fn correct_last(
+        &mut self,
+        name: &str,
+        revision: u64,
+        corrections: Vec<Correction>,
+        deleted: &BTreeSet<String>,
+    ) -> Applied {
+        let repository = self.repository_mut(name)?;
+        if repository.revision != revision || repository.checked_revision == revision {
+            return Ok(Outcome::Unchanged);
+        }
+        repository.checked_revision = revision;
+        repository.deleting.retain(|id| !deleted.contains(id));
+        for Correction { vm, from, to } in corrections {
+            let known = self.vms.get_mut(&vm).map(|vm| &mut vm.profile.last_backups);
+            if let Some(known) = known.filter(|known| known.get(name) == from.as_ref()) {
+                known.remove(name);
+                known.extend(to.map(|backup| (name.to_owned(), backup)));
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn note_verified(
+        &mut self,
+        at: u64,
+        name: &str,
+        count: u64,
+        damaged: BTreeSet<String>,
+        is_complete: bool,
+    ) -> Applied {
+        let repository = self.repository_mut(name)?;
+        repository.verification_error.take_if(|_| is_complete);
+        let earlier = repository.damaged.iter().filter(|_| !is_complete);
+        let all = damaged.iter().chain(earlier).take(DAMAGED_MAX).cloned().collect();
+        if repository.damaged != all {
+            repository.damaged = all;
+            repository.revision += 1;
+        }
+        self.note_newest_damaged(name);
+        if damaged.is_empty() {
+            let text =
+                format!("verification of repository {name} found no damage; backups read: {count}");
+            return self.done(at, text);
+        }
+        let named = Vec::from_iter(damaged.iter().take(NAMED_MAX).map(String::as_str)).join(", ");
+        let more = if damaged.len() > NAMED_MAX { " and others" } else { "" };
+        let text = format!(
+            "verification of repository {name} failed: damaged backups cannot be restored ({named}{more}); see \
+             `bell backup verify --repo {name}`"
+        );
+        self.event(at, Level::Error, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Marks the VMs whose last backup is damaged, before the leader replaces it by an older one. A mark lasts until the
+    /// VM's next backup, or until the repository has no damage.
+    fn note_newest_damaged(&mut self, name: &str) {
+        let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
+        let Some(Repository { damaged, newest_damaged, .. }) = repository else { return };
+        newest_damaged.retain(|id| !damaged.is_empty() && self.vms.contains_key(id));
+        let is_hit =
+            |vm: &&Vm| vm.profile.last_backups.get(name).is_some_and(|it| damaged.contains(&it.id));
+        newest_damaged.extend(self.vms.values().filter(is_hit).map(|vm| vm.id));
+    }
+
+    fn set_policy(&mut self, at: u64, name: String, settings: PolicySettings, now: u64) -> Applied {
+        check_name("policy", &name)?;
+        settings.check()?;
+        self.check_repository_known(&settings.repository)?;
+        let all = &mut self.backups.policies;
+        let done = match all.get(&name) {
+            Some(old) if old.settings == settings => return Ok(Outcome::Unchanged),
+            Some(_) => "changed",
+            None if all.len() < POLICIES_MAX => "created",
+            None => {
+                let text = format!("the limit is {POLICIES_MAX} backup policies");
+                return Err(Rejection::conflict(text));
+            }
+        };
+        let text = format!("backup policy {name} was {done}");
+        let policy = all.entry(name).or_default();
+        let old = std::mem::replace(&mut policy.settings, settings);
+        for job in PolicyJob::ALL {
+            let new = &policy.settings;
+            // The past times of a new schedule were not missed.
+            if old.schedule_of(job) != new.schedule_of(job) || old.time_zone != new.time_zone {
+                let runs = policy.runs_mut(job);
+                (runs.handled_until, runs.is_owed) = (now, false);
+            }
+        }
+        self.bind_vm_names();
+        self.done(at, text)
+    }
+
+    fn advance_run(
+        &mut self,
+        at: u64,
+        name: &str,
+        job: PolicyJob,
+        step: RunStep,
+        now: u64,
+    ) -> Applied {
+        let Some(runs) = self.backups.policies.get_mut(name).map(|it| it.runs_mut(job)) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let news = match (step, runs.is_running) {
+            (RunStep::Begin, false) => {
+                runs.is_making_up = std::mem::take(&mut runs.is_owed);
+                (runs.is_running, runs.last_at) = (true, now);
+                runs.handled_until = runs.handled_until.max(now);
+                None
+            }
+            (RunStep::End { error }, true) => {
+                runs.is_running = false;
+                runs.last_error = error.map(|error| shorten(&error, ERROR_CHARS_MAX));
+                runs.last_error.as_ref().map(|error| (Level::Error, format!("failed: {error}")))
+            }
+            (RunStep::Interrupt, true) => {
+                runs.is_running = false;
+                runs.is_owed |= !runs.is_making_up;
+                runs.last_error = Some("interrupted by a change of leader".into());
+                let next = if runs.is_owed { "runs again now" } else { "waits for its next time" };
+                Some((Level::Warn, format!("was interrupted by a change of leader, and {next}")))
+            }
+            (RunStep::Miss, is_running) if runs.handled_until < now => {
+                (runs.handled_until, runs.is_owed) = (now, true);
+                let why = match is_running {
+                    true => "the previous one is still going; it runs when that has ended",
+                    false => "the cluster had no leader, or its clock jumped; it runs now",
+                };
+                Some((Level::Warn, format!("was missed, because {why}")))
+            }
+            (RunStep::Rewind, _) if runs.handled_until > now => {
+                runs.handled_until = now;
+                None
+            }
+            _ => return Ok(Outcome::Unchanged),
+        };
+        if let Some((level, news)) = news {
+            let text = format!("a {} of policy {name} {news}", job.noun());
+            self.event(at, level, About::default(), text);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn note_backup(&mut self, at: u64, id: VmId, repository: String, new: LastBackup) -> Applied {
+        self.repository_mut(&repository)?.newest_damaged.remove(&id);
+        self.note(at, id, |name, profile| {
+            let text = format!(
+                "VM {name} was backed up to {repository}: backup {}, consistency {}",
+                new.id, new.consistency
+            );
+            profile.last_backups.insert(repository, new);
+            profile.backup_error = None;
+            Some((Level::Info, text))
+        })
+    }
+
+    fn note_feed(&mut self, at: u64, id: VmId, error: Option<String>) -> Applied {
+        self.note(at, id, |name, profile| {
+            let is_news = |it: &&mut Restoring| it.error.is_some() != error.is_some();
+            let restoring = profile.restoring.as_mut().filter(is_news)?;
+            restoring.error = error.map(|error| shorten(&error, ERROR_CHARS_MAX));
+            Some(match &restoring.error {
+                None => (Level::Info, format!("the restore of VM {name} continues")),
+                Some(error) => {
+                    let text = format!(
+                        "the restore of VM {name} is stalled, and its guest waits for missing blocks: {error}; \
+                         the cluster keeps trying"
+                    );
+                    (Level::Error, text)
+                }
+            })
+        })
+    }
+
+    /// Checks that a VM can be given the disks of a backup.
+    pub fn check_replaceable(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.check_stopped(vm)?;
+        vm.check_not_reverting()
+    }
+
+    /// Swaps the disks and completes their volumes, or does neither. Disks that still lack blocks are deleted.
+    fn replace_disks(&mut self, at: u64, id: VmId, replacement: Replacement) -> Applied {
+        let Replacement {
+            disks,
+            kernel,
+            initrd,
+            cmdline,
+            hardware,
+            volumes,
+            restoring,
+            source,
+            predecessors,
+        } = replacement;
+        let no_vm = || Rejection::not_found(format!("there is no VM {id}"));
+        let mut vm = self.vms.get(&id).ok_or_else(no_vm)?.clone();
+        self.check_replaceable(&vm)?;
+        vm.spec = VmSpec { disks, kernel, initrd, cmdline, ..vm.spec };
+        vm.spec.options.hardware =
+            Hardware { machine: vm.spec.options.hardware.machine, ..hardware };
+        vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        crate::vm::hardware::drives::check_nvram(&vm.spec)?;
+        vm.profile.restoring = restoring;
+        for (repository, backup) in source {
+            vm.profile.last_backups.entry(repository).or_insert(backup);
+        }
+        // No copy of the old disks that is under way may count.
+        vm.next_epoch();
+        self.with_finished(&volumes, |state| {
+            state.check_disks_free(&vm.spec)?;
+            state.check_restoring(&vm)?;
+            state.check_vm_quota(&vm)?;
+            let text = format!("the disks of VM {} were replaced from a backup", vm.spec.name);
+            state.vms.insert(id, vm);
+            state.event(at, Level::Info, About::vm(id), text);
+            state.pass_disk_names(at, &predecessors);
+            Ok(Outcome::Done)
+        })
+    }
+
+    fn inherit(
+        &mut self,
+        at: u64,
+        vm: VmId,
+        deleted: VmId,
+        predecessors: &Predecessors,
+    ) -> Outcome {
+        if !self.vms.contains_key(&vm) || self.vms.contains_key(&deleted) {
+            return Outcome::Unchanged;
+        }
+        self.pass_references(deleted, vm);
+        self.pass_disk_names(at, predecessors);
+        Outcome::Done
+    }
+
+    /// A restore needs its repository and its backup, and fills only managed disks, which can be deleted with the VM.
+    pub(crate) fn check_restoring(&self, vm: &Vm) -> Result<(), Rejection> {
+        vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
+        let Some(restoring) = &vm.profile.restoring else { return Ok(()) };
+        let name = &restoring.repository;
+        let repository = self.backups.repositories.get(name).ok_or_else(|| no_repository(name))?;
+        repository.check_not_deleting(&restoring.backup)?;
+        let is_managed = |path: &String| {
+            let volume = self.volume_at(Path::new(path));
+            volume.is_some_and(|it| (it.kind, it.state) == (VolumeKind::Disk, VolumeState::Ready))
+        };
+        match restoring.fits(&vm.spec.disks) && restoring.files.keys().all(is_managed) {
+            true => Ok(()),
+            false => Err(Rejection::invalid(format!(
+                "VM {}: a restore can fill only its writable, managed disks",
+                vm.spec.name
+            ))),
+        }
+    }
+
+    /// Nothing names a repository that is gone, and a VM that is being restored has the disks that lack blocks.
+    pub(crate) fn check_backups(&self) -> Result<(), Rejection> {
+        let of_policies = self.backups.policies.values().map(|it| &it.settings.repository);
+        let of_vms = self.vms.values().flat_map(|vm| vm.profile.last_backups.keys());
+        of_policies.chain(of_vms).try_for_each(|name| self.check_repository_known(name))?;
+        self.restoring().try_for_each(|(vm, _)| self.check_restoring(vm))
+    }
+}
+
+fn no_repository(name: &str) -> Rejection {
+    let text = format!("there is no backup repository `{name}`; see `bell backup repo list`");
+    Rejection::not_found(text)
+}

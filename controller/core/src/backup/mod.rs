@@ -1,0 +1,523 @@
+//! What the cluster knows of backups: repositories, policies, each VM's last good backup, and unfinished restores.
+//!
+//! The list of backups is only in the repository. Before anything is deleted there, and after damage was found, the
+//! repository's `revision` rises. The leader then lists the repository and corrects the VMs' last good backups, so
+//! that an interrupted deletion leaves no wrong record behind.
+//!
+//! A data mover deletes only backups that are in the repository's `deleting`, and no backup is both there and the
+//! source of an instant restore. A mover can outlive its request and its leader, so an ID leaves `deleting` only when
+//! the backup is gone.
+//!
+//! A policy has two jobs, each with its own [`Runs`]. The leader computes the times, and [`Runs::next_step`] decides:
+//!
+//! ```text
+//!   idle -- Begin (due, or owed) --> running -- End --> idle
+//!     |                                 |\-- Miss (due again): a run is owed
+//!     |                                 \--- Interrupt (another leader) --> idle: a run is owed, unless this one was
+//!     \-- Miss (due long ago): a run is owed
+//! ```
+
+pub(crate) mod apply;
+pub mod references;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use bellwether_types::VmId;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::{DiskSpec, Hardware};
+
+use crate::command::Rejection;
+use crate::state::{State, Vm};
+use crate::storage::catalog::Finished;
+use crate::vm::profile::Quarantine;
+
+pub const REPOSITORIES_MAX: usize = 32;
+pub const POLICIES_MAX: usize = 256;
+/// The most VMs, and the most tags, of one policy.
+pub const SELECTORS_MAX: usize = 256;
+/// The most VMs that are backed up at one instant.
+pub const GROUP_MAX: usize = 32;
+/// The most damaged backups that are remembered of one repository.
+pub const DAMAGED_MAX: usize = 1_000;
+/// The most deleted VMs whose last names are remembered.
+pub const DELETED_VMS_MAX: usize = 4_096;
+/// A run that begins later than this counts as missed.
+pub const LATENESS_MS_MAX: u64 = 30_000;
+/// A stored time that lies further ahead than this comes from a clock that was wrong.
+const CLOCK_LEAD_MS_MAX: u64 = 600_000;
+const KEY_BYTES_MAX: usize = 64 << 10;
+const CERTIFICATES_BYTES_MAX: usize = 256 << 10;
+const TEXT_BYTES_MAX: usize = 1_024;
+const RETAINED_MAX: u32 = 100_000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Backups {
+    /// By name.
+    pub repositories: BTreeMap<String, Repository>,
+    /// By name.
+    pub policies: BTreeMap<String, Policy>,
+    /// The oldest first. A backup has only the name that its VM had when it was taken.
+    pub deleted_vms: VecDeque<DeletedVm>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DeletedVm {
+    pub id: VmId,
+    pub name: String,
+    pub quarantine: Option<Quarantine>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Repository {
+    /// The random ID in the repository itself.
+    pub id: String,
+    pub location: Location,
+    pub secrets: Secrets,
+    /// The IDs of the backups that verification has found damaged.
+    pub damaged: BTreeSet<String>,
+    /// Rises whenever a VM's last good backup in this repository may have become another one.
+    pub revision: u64,
+    /// The revision for which the VMs' last good backups were last corrected.
+    pub checked_revision: u64,
+    /// The IDs of the backups that a data mover was allowed to delete, and that are not known to be gone.
+    pub deleting: BTreeSet<String>,
+    /// The VMs whose newest backup here was found damaged. Their last good backup is an older one, if any.
+    pub newest_damaged: BTreeSet<VmId>,
+    /// Why a verification could not finish, although the repository was reachable. A complete one clears it.
+    pub verification_error: Option<String>,
+}
+
+/// Exactly one of `path` and `s3_url` is set.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Location {
+    pub path: String,
+    pub s3_url: String,
+    pub s3_region: String,
+    pub s3_ca_pem: String,
+}
+
+/// What opens a repository. Its `Debug` form shows nothing.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Secrets {
+    pub key: Vec<u8>,
+    pub s3_access_key_id: String,
+    pub s3_secret_access_key: String,
+}
+
+impl fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secrets").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Policy {
+    pub settings: PolicySettings,
+    pub backups: Runs,
+    pub verifications: Runs,
+}
+
+/// What an operator sets of a policy. The leader checks the schedules and the time zone.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PolicySettings {
+    pub repository: String,
+    pub vm_ids: BTreeSet<VmId>,
+    /// Names that are not resolved to IDs yet; see `references.rs`.
+    pub vms: BTreeSet<String>,
+    pub tags: BTreeSet<String>,
+    pub schedule: String,
+    pub time_zone: String,
+    pub keep: Retention,
+    pub bytes_per_s: u64,
+    /// Empty for never.
+    pub verify_schedule: String,
+    pub together: bool,
+    pub no_freeze: bool,
+}
+
+/// All zero keeps every backup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Retention {
+    pub last: u32,
+    pub hourly: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum PolicyJob {
+    Backup,
+    Verify,
+}
+
+/// The state of one job of a policy.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Runs {
+    /// Every scheduled time up to this one has had its run, or was reported as missed.
+    pub handled_until: u64,
+    pub is_running: bool,
+    /// Whether a missed or interrupted run is still to be made up for.
+    pub is_owed: bool,
+    /// Whether the newest run made up for another.
+    pub is_making_up: bool,
+    /// When the newest run began; 0 for never.
+    pub last_at: u64,
+    pub last_error: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RunStep {
+    Begin,
+    End {
+        error: Option<String>,
+    },
+    Miss,
+    Interrupt,
+    /// The schedule continues from an earlier time, because a clock was set back or another leader's is behind.
+    Rewind,
+}
+
+/// A VM's newest backup in one repository that is not known to be damaged. Until a restored VM has one of its own,
+/// this is the backup that it was restored from.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LastBackup {
+    pub id: String,
+    pub at: u64,
+    pub consistency: String,
+}
+
+/// Replaces a VM's last good backup, unless that is no longer `from`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Correction {
+    pub vm: VmId,
+    pub from: Option<LastBackup>,
+    pub to: Option<LastBackup>,
+}
+
+/// Marks a VM whose disks still lack blocks of a backup.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Restoring {
+    pub repository: String,
+    pub backup: String,
+    /// The name of each file in the backup, by the path of its disk.
+    pub files: BTreeMap<String, String>,
+    /// Why no blocks arrive, if an event has reported that.
+    pub error: Option<String>,
+}
+
+/// What a stopped VM gets from a backup in place of its own disks and boot files.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Replacement {
+    pub disks: Vec<DiskSpec>,
+    pub kernel: Option<PathBuf>,
+    pub initrd: Option<PathBuf>,
+    pub cmdline: String,
+    /// With the firmware, TPM and boot order that go with the disks. The VM keeps its machine type.
+    pub hardware: Hardware,
+    pub volumes: Finished,
+    pub restoring: Option<Restoring>,
+    /// The backup, by the name of its repository. It becomes the last good one if the VM has none there.
+    pub source: BTreeMap<String, LastBackup>,
+    pub predecessors: Predecessors,
+}
+
+/// By the path of a restored disk, the path of the disk whose name it takes. That disk gets another name.
+pub type Predecessors = BTreeMap<String, String>;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BackupChange {
+    AddRepository {
+        name: String,
+        repository: Repository,
+    },
+    RemoveRepository {
+        name: String,
+    },
+    /// These backups are about to be deleted. Refused if an instant restore reads one of them.
+    BeginDeletion {
+        repository: String,
+        backups: BTreeSet<String>,
+    },
+    /// The result of listing a repository. Ignored if its revision has risen since.
+    CorrectLast {
+        repository: String,
+        revision: u64,
+        corrections: Vec<Correction>,
+        /// Those of [`Repository::deleting`] that the listing lacks.
+        deleted: BTreeSet<String>,
+    },
+    /// The result of verifying `count` backups, which were all of them if `is_complete`.
+    NoteVerified {
+        repository: String,
+        count: u64,
+        damaged: BTreeSet<String>,
+        is_complete: bool,
+    },
+    NoteVerificationFailure {
+        repository: String,
+        error: String,
+    },
+    /// `now`, here and below, is the leader's system time. Schedules follow it, whereas a command's time never jumps.
+    SetPolicy {
+        name: String,
+        settings: PolicySettings,
+        now: u64,
+    },
+    DeletePolicy {
+        name: String,
+    },
+    AdvanceRun {
+        policy: String,
+        job: PolicyJob,
+        step: RunStep,
+        now: u64,
+    },
+    NoteBackup {
+        vm: VmId,
+        repository: String,
+        backup: LastBackup,
+    },
+    NoteFailure {
+        vm: VmId,
+        repository: String,
+        error: String,
+    },
+    ReplaceDisks {
+        vm: VmId,
+        replacement: Replacement,
+    },
+    /// The blocks of a restore have stopped arriving, or arrive again.
+    NoteFeed {
+        vm: VmId,
+        error: Option<String>,
+    },
+    /// The VM's disks have all blocks of this backup.
+    EndRestore {
+        vm: VmId,
+        backup: String,
+    },
+    /// A VM that was restored in place of a deleted one takes its place in policies and notification filters.
+    Inherit {
+        vm: VmId,
+        deleted: VmId,
+        predecessors: Predecessors,
+    },
+}
+
+impl BackupChange {
+    /// Whether it needs [`crate::version::BY_ID`].
+    pub(crate) fn is_by_id(&self) -> bool {
+        match self {
+            Self::SetPolicy { settings, .. } => !settings.vm_ids.is_empty(),
+            Self::ReplaceDisks { replacement, .. } => !replacement.predecessors.is_empty(),
+            Self::Inherit { .. } | Self::NoteVerificationFailure { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// The VM whose files this can change.
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::ReplaceDisks { vm, .. } | Self::EndRestore { vm, .. } => Some(*vm),
+            _ => None,
+        }
+    }
+}
+
+impl Repository {
+    /// Refuses an instant restore from a backup that may disappear under the guest.
+    pub fn check_not_deleting(&self, backup: &str) -> Result<(), Rejection> {
+        match self.deleting.contains(backup) {
+            true => Err(Rejection::conflict(format!(
+                "cannot restore backup {backup} instantly: its deletion has begun; choose another backup, or use \
+                 --copy-first"
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks the location and the secrets. No error quotes the URL, which may hold a credential by mistake.
+    pub fn check(&self) -> Result<(), Rejection> {
+        let (Location { path, s3_url, s3_region, s3_ca_pem }, secrets) =
+            (&self.location, &self.secrets);
+        let texts =
+            [path, s3_url, s3_region, &secrets.s3_access_key_id, &secrets.s3_secret_access_key];
+        let is_url = ["http://", "https://", "s3://"].iter().any(|it| s3_url.starts_with(it));
+        let is_plain_path = path.starts_with('/') && Path::new(path).iter().all(|it| it != "..");
+        let problem = if path.is_empty() == s3_url.is_empty() {
+            "give either a directory or an S3 URL"
+        } else if s3_url.contains(['@', '?', '#']) {
+            "the S3 URL must not contain credentials or a query; give the credentials separately"
+        } else if !texts.into_iter().all(|text| is_line(text)) {
+            "the path, URL, region and credentials must each be one line of at most 1024 bytes"
+        } else if path.is_empty() && !is_url {
+            "the S3 URL must be http(s)://HOST[:PORT]/BUCKET[/PREFIX] or s3://BUCKET[/PREFIX]"
+        } else if s3_url.is_empty() && !is_plain_path {
+            "the repository's directory must be an absolute path without `..`"
+        } else if !(1..=KEY_BYTES_MAX).contains(&secrets.key.len()) {
+            "the repository's key must not be empty, or longer than 64 KiB"
+        } else if s3_ca_pem.len() > CERTIFICATES_BYTES_MAX {
+            "the certificates exceed 256 KiB; give only those that the S3 server needs"
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::invalid(problem))
+    }
+}
+
+fn is_line(text: &str) -> bool {
+    text.len() <= TEXT_BYTES_MAX && !text.contains(char::is_control)
+}
+
+impl Retention {
+    pub fn check(&self) -> Result<(), Rejection> {
+        let counts = [self.last, self.hourly, self.daily, self.weekly, self.monthly];
+        match counts.iter().all(|count| *count <= RETAINED_MAX) {
+            true => Ok(()),
+            false => Err(Rejection::invalid(format!(
+                "each count of a retention can be at most {RETAINED_MAX}"
+            ))),
+        }
+    }
+}
+
+impl PolicySettings {
+    pub(crate) fn check(&self) -> Result<(), Rejection> {
+        let selectors = || self.vms.iter().chain(&self.tags);
+        let mut texts = selectors().chain([&self.schedule, &self.verify_schedule, &self.time_zone]);
+        let vms = self.vm_ids.len() + self.vms.len();
+        let problem = if vms == 0 && self.tags.is_empty() {
+            "a policy needs at least one VM or tag".to_owned()
+        } else if vms.max(self.tags.len()) > SELECTORS_MAX {
+            format!("a policy can name at most {SELECTORS_MAX} VMs and {SELECTORS_MAX} tags")
+        } else if self.together && vms > GROUP_MAX {
+            format!("at most {GROUP_MAX} VMs can be backed up together")
+        } else if selectors().any(|it| it.is_empty() || it.starts_with('=')) {
+            "a policy's VM names and tag keys must not be empty".to_owned()
+        } else if let Some(text) = texts.find(|text| !is_line(text)) {
+            format!("`{}` is not one line of at most {TEXT_BYTES_MAX} bytes", excerpt(text))
+        } else {
+            return self.keep.check();
+        };
+        Err(Rejection::invalid(problem))
+    }
+
+    pub fn covers(&self, vm: &Vm) -> bool {
+        self.vm_ids.contains(&vm.id)
+            || self.vms.contains(&vm.spec.name)
+            || self.tags.iter().any(|tag| vm.profile.has_tag(tag))
+    }
+
+    pub fn schedule_of(&self, job: PolicyJob) -> &str {
+        match job {
+            PolicyJob::Backup => &self.schedule,
+            PolicyJob::Verify => &self.verify_schedule,
+        }
+    }
+}
+
+impl PolicyJob {
+    pub const ALL: [Self; 2] = [Self::Backup, Self::Verify];
+
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Backup => "backup run",
+            Self::Verify => "verification",
+        }
+    }
+}
+
+impl Policy {
+    pub fn runs(&self, job: PolicyJob) -> &Runs {
+        match job {
+            PolicyJob::Backup => &self.backups,
+            PolicyJob::Verify => &self.verifications,
+        }
+    }
+
+    pub(crate) fn runs_mut(&mut self, job: PolicyJob) -> &mut Runs {
+        match job {
+            PolicyJob::Backup => &mut self.backups,
+            PolicyJob::Verify => &mut self.verifications,
+        }
+    }
+}
+
+impl Runs {
+    /// What the leader must commit now. `due_at` is the first scheduled time after `handled_until`, and
+    /// `is_under_way` says whether this leader is executing a run.
+    pub fn next_step(&self, due_at: Option<u64>, now: u64, is_under_way: bool) -> Option<RunStep> {
+        let lateness_ms = due_at.and_then(|due_at| now.checked_sub(due_at));
+        if self.is_running && !is_under_way {
+            Some(RunStep::Interrupt)
+        } else if self.handled_until.saturating_sub(now) > CLOCK_LEAD_MS_MAX {
+            Some(RunStep::Rewind)
+        } else if lateness_ms.is_some_and(|ms| self.is_running || ms > LATENESS_MS_MAX) {
+            Some(RunStep::Miss)
+        } else {
+            (!is_under_way && (lateness_ms.is_some() || self.is_owed)).then_some(RunStep::Begin)
+        }
+    }
+}
+
+impl State {
+    /// A repository with its name. An empty name selects the only one.
+    pub fn repository(&self, name: &str) -> Result<(&String, &Repository), Rejection> {
+        let all = &self.backups.repositories;
+        match (name, all.len()) {
+            ("", 2..) => Err(Rejection::invalid(
+                "the cluster has several backup repositories; choose one with --repo NAME",
+            )),
+            ("", _) => all.first_key_value().ok_or_else(|| {
+                Rejection::not_found(
+                    "the cluster has no backup repository; add one with `bell backup repo add`",
+                )
+            }),
+            _ => all.get_key_value(name).ok_or_else(|| {
+                Rejection::not_found(format!(
+                    "there is no backup repository `{}`; see `bell backup repo list`",
+                    excerpt(name)
+                ))
+            }),
+        }
+    }
+
+    /// The VMs whose disks are being filled.
+    pub fn restoring(&self) -> impl Iterator<Item = (&Vm, &Restoring)> {
+        let vms = self.index.restoring().filter_map(|id| self.vms.get(&id));
+        vms.filter_map(|vm| Some((vm, vm.profile.restoring.as_ref()?)))
+    }
+}
+
+impl Vm {
+    /// Its newest good backup, with the name of the repository.
+    pub fn last_backup(&self) -> Option<(&String, &LastBackup)> {
+        self.profile.last_backups.iter().max_by_key(|(_, backup)| backup.at)
+    }
+
+    /// Refuses an `action`, such as "clone", that would read or change disks which still lack blocks.
+    pub fn check_not_restoring(&self, action: &str) -> Result<(), Rejection> {
+        let Some(restoring) = &self.profile.restoring else { return Ok(()) };
+        let name = &self.spec.name;
+        let remedy = match self.place.runner() {
+            Some(_) => "wait until `bell backup status` shows that the restore is complete".into(),
+            None => format!("the restore continues while the VM runs, so start VM {name} and wait"),
+        };
+        Err(Rejection::conflict(format!(
+            "cannot {action} VM {name}: its disks are still being restored from backup {}; {remedy}",
+            restoring.backup
+        )))
+    }
+}
+
+impl Restoring {
+    /// Whether each disk that is being filled is a writable one of these.
+    pub(crate) fn fits(&self, disks: &[DiskSpec]) -> bool {
+        let has =
+            |path: &String| disks.iter().any(|it| it.path == Path::new(path) && !it.read_only);
+        self.files.keys().all(has)
+    }
+}

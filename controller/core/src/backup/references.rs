@@ -1,0 +1,117 @@
+//! The VMs that backup policies and notification filters select.
+//!
+//! From cluster version 3 on they hold IDs. They hold a name only below that version, or while no VM has had it: the
+//! first VM that gets the name then takes its place. The ID of a deleted VM stays, so that a policy reports it as missing
+//! and a filter does not widen, until the VM is restored under its own name.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::VmId;
+
+use super::{DELETED_VMS_MAX, DeletedVm};
+use crate::state::{State, Vm};
+use crate::version::BY_ID;
+use crate::vm::profile::Quarantine;
+
+impl State {
+    /// A VM's name, or the last one of a deleted VM that had backups or was selected.
+    pub fn last_name(&self, id: VmId) -> Option<&str> {
+        let deleted = || Some(&self.deleted_vm(id)?.name);
+        self.vms.get(&id).map(|vm| &vm.spec.name).or_else(deleted).map(String::as_str)
+    }
+
+    /// A VM's quarantine, or the one that it had when it was deleted.
+    pub fn last_quarantine(&self, id: VmId) -> Option<&Quarantine> {
+        match self.vms.get(&id) {
+            Some(vm) => vm.profile.quarantine.as_ref(),
+            None => self.deleted_vm(id)?.quarantine.as_ref(),
+        }
+    }
+
+    fn deleted_vm(&self, id: VmId) -> Option<&DeletedVm> {
+        self.backups.deleted_vms.iter().find(|it| it.id == id)
+    }
+
+    /// How to show a selected VM: by its last name, or by its ID if another VM has that name.
+    pub fn vm_label(&self, id: VmId) -> String {
+        let is_its_own = |name: &&str| self.index.named(name).is_none_or(|holder| holder == id);
+        self.last_name(id).filter(is_its_own).map_or_else(|| id.to_string(), str::to_owned)
+    }
+
+    /// The IDs for names or IDs that an operator has typed, and the words that mean no VM. `selected` are the VMs of
+    /// the settings that are being replaced, among which there may be deleted ones.
+    pub fn resolve_vms(
+        &self,
+        typed: Vec<String>,
+        selected: &BTreeSet<VmId>,
+    ) -> (BTreeSet<VmId>, Vec<String>) {
+        let (mut ids, mut names) = (BTreeSet::new(), typed);
+        names.retain(|word| {
+            let is_it = |id: &VmId| self.last_name(*id) == Some(word) || id.to_string() == *word;
+            let deleted = || selected.iter().copied().find(is_it);
+            let id = self.find_vm(word).map(|vm| vm.id).or_else(deleted);
+            let id = id.filter(|_| self.version >= BY_ID);
+            ids.extend(id);
+            id.is_none()
+        });
+        (ids, names)
+    }
+
+    /// Replaces stored names by IDs, when the cluster version rises to 3.
+    pub(crate) fn migrate_vm_references(&mut self) {
+        // A filter must still match the events that wait for its target.
+        for event in &mut self.events {
+            event.vm_id = event.vm.as_deref().and_then(|name| self.index.named(name));
+        }
+        self.bind_vm_names();
+    }
+
+    /// Replaces each stored name that a VM has by the ID of that VM.
+    pub(crate) fn bind_vm_names(&mut self) {
+        if self.version < BY_ID {
+            return;
+        }
+        let stays = |name: &String, ids: &mut BTreeSet<VmId>| {
+            let id = self.index.named(name);
+            ids.extend(id);
+            id.is_none()
+        };
+        for it in self.backups.policies.values_mut().map(|policy| &mut policy.settings) {
+            it.vms.retain(|name| stays(name, &mut it.vm_ids));
+        }
+        for it in self.notifications.targets.values_mut().map(|it| &mut it.settings.filter) {
+            it.vms.retain(|name| stays(name, &mut it.vm_ids));
+        }
+    }
+
+    fn selections(&mut self) -> impl Iterator<Item = &mut BTreeSet<VmId>> {
+        let policies = self.backups.policies.values_mut().map(|it| &mut it.settings.vm_ids);
+        let targets = self.notifications.targets.values_mut();
+        policies.chain(targets.map(|it| &mut it.settings.filter.vm_ids))
+    }
+
+    /// Remembers the name and the quarantine of a VM that is being deleted, if anything refers to its ID.
+    pub(crate) fn remember_deleted(&mut self, vm: &Vm) {
+        let has_backups = !vm.profile.last_backups.is_empty();
+        if self.version < BY_ID || !(has_backups || self.selections().any(|it| it.contains(&vm.id)))
+        {
+            return;
+        }
+        let deleted = &mut self.backups.deleted_vms;
+        deleted.retain(|it| it.id != vm.id);
+        if deleted.len() >= DELETED_VMS_MAX {
+            deleted.pop_front();
+        }
+        let (name, quarantine) = (vm.spec.name.clone(), vm.profile.quarantine.clone());
+        deleted.push_back(DeletedVm { id: vm.id, name, quarantine });
+    }
+
+    /// Selects `heir` wherever the deleted VM is selected.
+    pub(crate) fn pass_references(&mut self, deleted: VmId, heir: VmId) {
+        for ids in self.selections() {
+            if ids.remove(&deleted) {
+                ids.insert(heir);
+            }
+        }
+    }
+}

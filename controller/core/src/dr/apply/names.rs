@@ -1,0 +1,55 @@
+//! Keeps plans and replications with their VMs when those are renamed.
+
+use std::collections::BTreeMap;
+
+use bellwether_types::VmId;
+
+use crate::dr::Plan;
+use crate::state::State;
+use crate::version;
+
+impl State {
+    /// Records which VM each name of a plan means now. A name that means none is looked up when the plan runs.
+    pub(super) fn bound(&self, plan: Plan) -> Plan {
+        let bind = |name: &str| Some((name.to_owned(), self.find_replicated_vm(name).ok()?.1));
+        let mut vms = BTreeMap::from_iter(plan.vm_names().filter_map(bind));
+        // An address has the plain name, which is unique only among the plan's VMs.
+        for name in plan.addressed_names() {
+            let is_it = |id: &VmId| self.replicated_name(*id) == Some(name);
+            let found = vms.values().copied().find(is_it);
+            vms.extend(found.map(|id| (name.to_owned(), id)));
+        }
+        Plan { vms, ..plan }
+    }
+
+    /// Migrates to cluster version 3. Until then, an owner and its plans have kept the first name of a renamed VM.
+    pub(crate) fn bind_replicated_names(&mut self) {
+        let plans = std::mem::take(&mut self.dr.plans).into_iter();
+        self.dr.plans = plans.map(|(name, plan)| (name, self.bound(plan))).collect();
+        for replication in self.dr.replications.values_mut().filter(|it| it.owns()) {
+            for (id, member) in &mut replication.vms {
+                if let Some(vm) = self.vms.get(id) {
+                    member.name.clone_from(&vm.spec.name);
+                }
+            }
+        }
+    }
+
+    /// A replication that is named after its only VM takes the new name too, if that is free. The replica learns both
+    /// names from the owner's stream.
+    pub(crate) fn rename_replicated_vm(&mut self, vm: VmId, name: &str) {
+        let owned = self.replication_of(vm).filter(|it| it.may_run(vm));
+        let Some(mut replication) = owned.filter(|_| self.version >= version::BY_ID).cloned()
+        else {
+            return;
+        };
+        let mut with_site = self.dr.replications.values().filter(|it| it.peer == replication.peer);
+        let follows = replication.vms.len() == 1 && with_site.all(|it| it.name != name);
+        let Some(member) = replication.vms.get_mut(&vm) else { return };
+        if follows && replication.name == member.name {
+            name.clone_into(&mut replication.name);
+        }
+        name.clone_into(&mut member.name);
+        self.dr.replications.insert(replication.id.clone(), replication);
+    }
+}

@@ -1,0 +1,51 @@
+//! Records the nodes' Ceph clients and their eviction.
+
+use super::{CLIENTS_MAX, CephChange, CephClient};
+use crate::apply::About;
+use crate::command::Outcome;
+use crate::state::{Level, State};
+
+impl State {
+    pub(crate) fn change_ceph(&mut self, at: u64, change: CephChange) -> Outcome {
+        let is_changed = match change {
+            CephChange::Mounted(client) => self.add_ceph_client(client),
+            CephChange::Evicted(client) => self.note_eviction(at, &client),
+            CephChange::Gone(client) => self.ceph_clients.remove(&client),
+        };
+        if is_changed { Outcome::Done } else { Outcome::Unchanged }
+    }
+
+    fn add_ceph_client(&mut self, new: CephClient) -> bool {
+        let is_current =
+            self.nodes.get(&new.node).is_some_and(|it| it.boot_id == Some(new.boot_id));
+        if !is_current || self.ceph_clients.contains(&new) {
+            return false;
+        }
+        // A mount can outlast a boot only where a node is not a whole host.
+        let is_replaced = |it: &CephClient| it.node == new.node && it.is_same_mount(&new);
+        self.ceph_clients.retain(|it| self.nodes.contains_key(&it.node) && !is_replaced(it));
+        let of_node = || self.ceph_clients.iter().filter(|it| it.node == new.node);
+        // Ceph's IDs rise. If the oldest client is still mounted, its node reports it again.
+        let surplus = of_node().min_by_key(|it| it.id).filter(|_| of_node().count() >= CLIENTS_MAX);
+        if let Some(oldest) = surplus.cloned() {
+            self.ceph_clients.remove(&oldest);
+        }
+        self.ceph_clients.insert(new)
+    }
+
+    fn note_eviction(&mut self, at: u64, client: &CephClient) -> bool {
+        if !self.ceph_clients.remove(client) {
+            return false;
+        }
+        if let Some(node) = self.nodes.get(&client.node) {
+            let (name, id) = (node.name.clone(), client.id);
+            let (level, why) = match node.boot_id == Some(client.boot_id) {
+                true => (Level::Warn, "was unreachable and wrote nothing to the storage"),
+                false => (Level::Info, "has rebooted"),
+            };
+            let text = format!("{name} {why}: its Ceph client {id} was evicted and blocklisted");
+            self.event(at, level, About::node(&name), text);
+        }
+        true
+    }
+}

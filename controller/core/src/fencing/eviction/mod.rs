@@ -1,0 +1,229 @@
+//! Fencing on CephFS: whose Ceph clients are evicted, and by which node.
+//!
+//! ```text
+//!   a renewal names a client --> Mounted
+//!   its node is unreachable ---> an online node watches its heartbeat and claims
+//!                                  one changes, or Ceph stalls: tried again later, by the next node
+//!                                  none does: the client is blocklisted --> Evicted
+//!   its heartbeat advances ----> spared, so that it can hand its VMs over
+//!   its node has rebooted -----> blocklisted without a watch -------------> Evicted
+//!   Ceph has no session for it -------------------------------------------> Gone
+//! ```
+//!
+//! An eviction is no fence proof. It frees the locks, and the takeover that follows is the proof. A node without VMs
+//! is evicted too, because its client can block other nodes' access to any file that it has used.
+
+pub(crate) mod apply;
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{Arbiter, BootId, NodeId, VmId};
+
+use super::shut_out::pause_ms;
+use crate::command::Change;
+use crate::config::Timing;
+use crate::state::{Liveness, Node, Place, State, Vm};
+use crate::version;
+
+/// The most clients that are kept for a node.
+pub const CLIENTS_MAX: usize = 16;
+/// The most that one renewal may name. It leaves room for those of earlier boots and mounts.
+pub const REPORTED_MAX: usize = 8;
+/// Two storage heartbeats.
+const QUIET_MIN_MS: u64 = 2_000;
+/// The delay before another attempt grows by this, up to the maximum.
+const RETRY_STEP_MS: u64 = 500;
+const RETRY_MAX_MS: u64 = 5_000;
+
+/// A mount of CephFS, as Ceph knows it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct CephClient {
+    pub node: NodeId,
+    pub boot_id: BootId,
+    /// The Ceph cluster.
+    pub fsid: String,
+    pub id: u64,
+}
+
+impl CephClient {
+    pub(crate) fn is_same_mount(&self, other: &Self) -> bool {
+        self.id == other.id && self.fsid == other.fsid
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CephChange {
+    Mounted(CephClient),
+    Evicted(CephClient),
+    /// It was unmounted, or Ceph evicted it by itself.
+    Gone(CephClient),
+}
+
+/// What a renewal says about Ceph.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CephReport {
+    pub boot_id: BootId,
+    pub fsid: String,
+    pub clients: Vec<u64>,
+    pub can_evict: bool,
+}
+
+/// An order to evict the clients of one boot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Eviction {
+    pub node: NodeId,
+    pub boot_id: BootId,
+    pub fsid: String,
+    pub clients: Vec<u64>,
+    /// The node that carries it out.
+    pub by: NodeId,
+    /// None if the host has rebooted.
+    pub watch: Option<Watch>,
+}
+
+/// The node's heartbeat and these VMs' claims must stay unchanged for `quiet_ms`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Watch {
+    pub quiet_ms: u64,
+    pub vms: Vec<VmId>,
+}
+
+impl Eviction {
+    /// What to commit once `evicted` are blocklisted, and the others were found to have no session.
+    pub fn changes(&self, evicted: &[u64]) -> Vec<Change> {
+        let change = |id: &u64| {
+            let (node, boot_id, fsid) = (self.node, self.boot_id, self.fsid.clone());
+            let client = CephClient { node, boot_id, fsid, id: *id };
+            Change::Ceph(match evicted.contains(id) {
+                true => CephChange::Evicted(client),
+                false => CephChange::Gone(client),
+            })
+        };
+        self.clients.iter().map(change).collect()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Attempts {
+    ended: u64,
+    is_running: bool,
+    not_before: u64,
+}
+
+/// What a leader knows about evictions; in its memory alone.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Evictions {
+    reports: BTreeMap<NodeId, CephReport>,
+    attempts: BTreeMap<(NodeId, BootId), Attempts>,
+}
+
+impl Evictions {
+    /// Takes in a renewal. `report` is none for a node without CephFS.
+    pub fn hear(&mut self, node: NodeId, report: Option<CephReport>) {
+        let Some(mut report) = report else {
+            self.reports.remove(&node);
+            return;
+        };
+        let key = (node, report.boot_id);
+        if self.attempts.get(&key).is_some_and(|it| !it.is_running) {
+            self.attempts.remove(&key);
+        }
+        report.clients.truncate(REPORTED_MAX);
+        self.reports.insert(node, report);
+    }
+
+    /// The commands that record clients which online nodes have reported.
+    pub fn news(&self, state: &State) -> Vec<Change> {
+        if state.version < version::STORAGE_FENCING {
+            return Vec::new();
+        }
+        let clients = self.of_online(state).flat_map(|(node, report)| {
+            let (boot_id, fsid) = (report.boot_id, &report.fsid);
+            let client = move |id: &u64| CephClient { node, boot_id, fsid: fsid.clone(), id: *id };
+            report.clients.iter().map(client)
+        });
+        let new = clients.filter(|client| !state.ceph_clients.contains(client));
+        new.map(|client| Change::Ceph(CephChange::Mounted(client))).collect()
+    }
+
+    /// The evictions to carry out now. None of them is returned again before [`Self::end`].
+    pub fn begin(&mut self, state: &State, timing: &Timing, now: u64) -> Vec<Eviction> {
+        let mut lost: BTreeMap<(NodeId, BootId, &str), Vec<u64>> = BTreeMap::new();
+        for client in state.ceph_clients.iter().filter(|client| is_lost(state, client, now)) {
+            let key = (client.node, client.boot_id, client.fsid.as_str());
+            lost.entry(key).or_default().push(client.id);
+        }
+        let mut due = Vec::new();
+        for ((node, boot_id, fsid), clients) in lost {
+            let attempts = self.attempts.get(&(node, boot_id)).copied().unwrap_or_default();
+            if attempts.is_running || now < attempts.not_before {
+                continue;
+            }
+            let Some(by) = self.evictor(state, node, fsid, attempts.ended) else { continue };
+            self.attempts.insert((node, boot_id), Attempts { is_running: true, ..attempts });
+            let watch = watch(state, timing, node, boot_id);
+            due.push(Eviction { node, boot_id, fsid: fsid.to_owned(), clients, by, watch });
+        }
+        due
+    }
+
+    /// An attempt has ended, with any result.
+    pub fn end(&mut self, eviction: &Eviction, now: u64) {
+        let attempts = self.attempts.entry((eviction.node, eviction.boot_id)).or_default();
+        let delay_ms = attempts.ended.saturating_mul(RETRY_STEP_MS).min(RETRY_MAX_MS);
+        let not_before = now.saturating_add(delay_ms);
+        *attempts = Attempts { ended: attempts.ended + 1, is_running: false, not_before };
+    }
+
+    pub(crate) fn is_running(&self, node: NodeId, boot_id: BootId) -> bool {
+        self.attempts.get(&(node, boot_id)).is_some_and(|it| it.is_running)
+    }
+
+    fn of_online(&self, state: &State) -> impl Iterator<Item = (NodeId, &CephReport)> {
+        let reports = self.reports.iter().map(|(node, report)| (*node, report));
+        reports.filter(move |(node, report)| is_online_in(state, *node, report.boot_id))
+    }
+
+    /// The nodes take turns, beginning after the lost one, so that several losses spread over the cluster.
+    fn evictor(&self, state: &State, lost: NodeId, fsid: &str, turn: u64) -> Option<NodeId> {
+        let able = self.of_online(state).filter(|(_, it)| it.can_evict && it.fsid == fsid);
+        let mut able: Vec<NodeId> = able.map(|(node, _)| node).collect();
+        able.sort_by_key(|node| (*node <= lost, *node));
+        let index = turn.checked_rem(able.len() as u64)?;
+        able.get(index as usize).copied()
+    }
+}
+
+fn is_online_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.is_online() && node.boot_id == Some(boot_id))
+}
+
+/// Nodes on one kernel can share a client. It is lost only with the last of them.
+fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
+    let is_online = |it: &CephClient| is_online_in(state, it.node, it.boot_id);
+    let is_suspended = |node: &Node| {
+        matches!(node.liveness, Liveness::Unknown { .. }) && state.withholds_eviction(node.id, now)
+    };
+    let is_spared = |node: &Node| {
+        node.boot_id == Some(client.boot_id) && (node.is_cut_off() || is_suspended(node))
+    };
+    state.nodes.get(&client.node).is_some_and(|node| !is_spared(node))
+        && !is_online(client)
+        && !state.ceph_clients.iter().any(|other| other.is_same_mount(client) && is_online(other))
+}
+
+fn watch(state: &State, timing: &Timing, node: NodeId, boot_id: BootId) -> Option<Watch> {
+    let is_current = |node: &&Node| node.boot_id == Some(boot_id);
+    state.nodes.get(&node).filter(is_current)?;
+    let holds_claim = |vm: &&Vm| match &vm.place {
+        Place::Runner(it) | Place::Revoked(it) | Place::Sealed { sealer: Some(it), .. } => {
+            it.node == node
+        }
+        Place::Stopped | Place::Sealed { sealer: None, .. } => false,
+    };
+    let vms: Vec<&Vm> = state.vms.values().filter(holds_claim).collect();
+    // VMs under the lease arbiter write nothing while their agent is down, and cannot fail over this early anyway.
+    let are_leased = !vms.is_empty() && vms.iter().all(|vm| vm.arbiter() == Arbiter::Lease);
+    let quiet_ms = if are_leased { timing.switch_off_after_ms() } else { pause_ms(timing).into() };
+    Some(Watch { quiet_ms: quiet_ms.max(QUIET_MIN_MS), vms: vms.iter().map(|vm| vm.id).collect() })
+}

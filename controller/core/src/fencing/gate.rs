@@ -1,0 +1,53 @@
+//! Storage fencing: decides which nodes the leader blocks from shared storage, and when it unblocks them.
+//!
+//! ```text
+//!   a node is proven off
+//!     --> its storage fence agent: `off`, then `status`
+//!           off -----------> the storage has dropped the node's locks, and rejects its writes
+//!           anything else -> shown as the reason; retried after a delay
+//!   the node is reachable again, and runs no stray VMM --> `on`
+//! ```
+//!
+//! An NFS server keeps a dead client's locks until the lease expires, 90 s by default. **Storage fencing is not a
+//! fence proof, and safety does not depend on it**: as always, a VM starts elsewhere only once the locks of its claim
+//! are taken there. So none of this is in the replicated state, a new leader asks the fence agent for the status,
+//! and a fence agent that answers wrongly only costs time.
+//!
+//! **A node is never blocked merely because it is unreachable.** A VMM pauses its guest before the server's lease can
+//! expire. If the locks were dropped sooner, the guest could execute in two places, although only one could write.
+//! So a host that may be alive is powered off first, even for VMs under the storage arbiter ([`crate::fencing::power`]).
+
+use bellwether_types::NodeId;
+
+use crate::observe::Observed;
+use crate::state::{Liveness, Node, State};
+
+/// What is done with a node's way to the storage.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Turn {
+    Shut,
+    Open,
+}
+
+/// What is to be done now; nothing by who never led.
+pub fn due(state: &State, observed: &Observed, now: u64) -> Vec<(NodeId, Turn)> {
+    let due = observed.gates.iter().filter(|(_, gate)| gate.is_due(now));
+    due.filter_map(|(id, _)| Some((*id, wanted(state, observed, *id)?))).collect()
+}
+
+/// What is to be done with a node. Whoever is about to do it looks once more: the node may be back.
+pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> {
+    let (node, gate) = (state.nodes.get(&node)?, observed.gates.get(&node)?);
+    let is_proven_off = matches!(node.liveness, Liveness::Fenced { .. });
+    match gate.is_off() {
+        true => may_open(observed, node).then_some(Turn::Open),
+        false => (is_proven_off && observed.leader_timing.is_some()).then_some(Turn::Shut),
+    }
+}
+
+/// Whether a node is well, and has no VMM any more that another one may have taken over from.
+fn may_open(observed: &Observed, node: &Node) -> bool {
+    let report = observed.nodes.get(&node.id);
+    let is_heard = node.is_online() && report.map(|report| report.boot_id) == node.boot_id;
+    is_heard && !observed.surplus().any(|(on, ..)| on == node.id)
+}

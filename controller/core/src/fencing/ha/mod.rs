@@ -1,0 +1,199 @@
+//! Suspension of failover and fencing, for the cluster or for single VMs.
+//!
+//! ```text
+//!   on --- Suspend ---> suspended --- Resume (an operator) or Expire (the leader) ---> on
+//!                        ^      |
+//!                        +------+ Suspend: a new end
+//! ```
+//!
+//! A suspension only withholds actions. It changes no lease, pause promise or fence proof, so safety does not
+//! depend on it.
+//!
+//! | the VM's node | while suspended |
+//! |---|---|
+//! | is unreachable | the runner is not revoked, and the VM's task waits |
+//! | has lost its storage | the VM stays there |
+//! | has rebooted | the failover waits, unless the VM is to be stopped |
+//! | is fenced | the failover goes ahead: an operator has confirmed it, or it was already powered off |
+//!
+//! A migration whose destination is lost after the seal resumes at the source, unless the destination may have been
+//! told to run. Then only fencing can make it safe, and the migration waits.
+//!
+//! A failover that is under way finishes its current attempt, which may have shut the old runner out already, and
+//! begins no other. If the old runner returns, it is reinstated.
+
+pub(crate) mod apply;
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{NodeId, VmId};
+
+use crate::command::Change;
+use crate::dr::Replication;
+use crate::saga::transition::is_from_another_clock;
+use crate::state::{Liveness, Runner, State, Vm};
+
+/// The shortest suspension.
+pub const DURATION_MS_MIN: u64 = 1_000;
+/// The longest suspension. It can be renewed.
+pub const DURATION_MS_MAX: u64 = 24 * 3_600_000;
+/// The most VMs that can have a suspension of their own.
+pub const VMS_MAX: usize = 1_000;
+
+/// Why a failover that has begun does not continue.
+pub(crate) const WAITING: &str = "failover is suspended; `bell cluster status` shows until when";
+/// How the reason begins for which a migration waits for its unreachable destination.
+pub(crate) const STRANDED: &str = "the migration cannot finish or be undone: ";
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Suspension {
+    pub since: u64,
+    pub until: u64,
+    pub by: String,
+}
+
+impl Suspension {
+    /// Never more than was asked for, even if this leader's clock is behind the one that began it.
+    pub fn remaining_ms(&self, now: u64) -> u64 {
+        self.until.saturating_sub(now.max(self.since))
+    }
+
+    /// A leader whose clock is far behind cannot tell how long it has lasted, and ends it.
+    fn is_over(&self, now: u64) -> bool {
+        self.until <= now || is_from_another_clock(self.since, now)
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ha {
+    pub cluster: Option<Suspension>,
+    pub vms: BTreeMap<VmId, Suspension>,
+}
+
+impl Ha {
+    /// The suspension of exactly this VM, or of the cluster.
+    pub fn get(&self, vm: Option<VmId>) -> Option<&Suspension> {
+        vm.map_or(self.cluster.as_ref(), |vm| self.vms.get(&vm))
+    }
+
+    /// The suspension that covers a VM for longest.
+    pub fn covering(&self, vm: VmId) -> Option<&Suspension> {
+        self.cluster.iter().chain(self.vms.get(&vm)).max_by_key(|it| it.until)
+    }
+
+    /// The cluster's suspension, then those of VMs.
+    pub fn all(&self) -> impl Iterator<Item = (Option<VmId>, &Suspension)> {
+        let vms = self.vms.iter().map(|(vm, it)| (Some(*vm), it));
+        self.cluster.iter().map(|it| (None, it)).chain(vms)
+    }
+}
+
+/// Without `vm`, a change is about the cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HaChange {
+    Suspend {
+        vm: Option<VmId>,
+        duration_ms: u64,
+        by: String,
+    },
+    Resume {
+        vm: Option<VmId>,
+        by: String,
+    },
+    /// Ignored if the suspension has been given another end meanwhile.
+    Expire {
+        vm: Option<VmId>,
+        until: u64,
+    },
+}
+
+/// For how long an isolated agent must not hand its VMs over. Every reply to a renewal says it anew.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HandoverHold {
+    pub all_ms: u64,
+    pub vms: Vec<(VmId, u64)>,
+}
+
+impl State {
+    /// Whether the cluster must not fail this VM over, or restart it for a missed heartbeat.
+    pub fn failover_suspended(&self, vm: VmId, now: u64) -> bool {
+        self.fencing_suspended(now) || self.ha.vms.get(&vm).is_some_and(|it| !it.is_over(now))
+    }
+
+    /// Whether the cluster must not act against any unreachable host.
+    pub fn fencing_suspended(&self, now: u64) -> bool {
+        self.is_shut_down() || self.ha.cluster.as_ref().is_some_and(|it| !it.is_over(now))
+    }
+
+    /// The silence of a guest after which its VMM restarts it; 0 for never.
+    pub fn heartbeat_restart_s(&self, vm: &Vm, now: u64) -> u32 {
+        if self.failover_suspended(vm.id, now) { 0 } else { vm.profile.heartbeat_restart_s }
+    }
+
+    /// Whether this site must not ask the witness for a replication's VMs.
+    pub fn site_failover_suspended(&self, replication: &Replication, now: u64) -> bool {
+        replication.vms.keys().any(|vm| self.failover_suspended(*vm, now))
+    }
+
+    /// Whether the failover from this runner has to wait. It does until the end of the suspension is committed,
+    /// so the planner and the task's executor agree without a clock.
+    pub(crate) fn holds_failover(&self, vm: VmId, runner: &Runner) -> bool {
+        let is_waiting = |node: &crate::Node| !matches!(node.liveness, Liveness::Fenced { .. });
+        (self.is_shut_down() || self.ha.covering(vm).is_some())
+            && self.nodes.get(&runner.node).is_some_and(is_waiting)
+    }
+
+    /// Whether the runner's node is unreachable, and the runner keeps the VM all the same.
+    pub(crate) fn awaits_runner(&self, vm: VmId, runner: &Runner) -> bool {
+        let is_silent = |node: &crate::Node| {
+            matches!(node.liveness, Liveness::Unknown { .. })
+                && node.boot_id == Some(runner.boot_id)
+        };
+        self.holds_failover(vm, runner) && self.nodes.get(&runner.node).is_some_and(is_silent)
+    }
+
+    /// Whether an unreachable node is left alone: fencing is suspended, or the failover of all its VMs is.
+    pub(crate) fn withholds_eviction(&self, node: NodeId, now: u64) -> bool {
+        let has_only_suspended = || {
+            let mut suspended = self.vms_of(node).map(|vm| self.failover_suspended(vm.id, now));
+            // A revoked runner counts towards the node's load, but is not among its VMs.
+            suspended.all(|it| it) && self.vms_of(node).count() == self.used_on(node).vms.max(1)
+        };
+        self.fencing_suspended(now) || has_only_suspended()
+    }
+
+    /// The rest of a sentence that begins with "failover", and the command that ends the suspension.
+    pub fn describe_suspension(
+        &self,
+        vm: Option<VmId>,
+        suspension: &Suspension,
+        now: u64,
+    ) -> (String, String) {
+        let (minutes, by) = (suspension.remaining_ms(now).div_ceil(60_000), &suspension.by);
+        let rest = format!("suspended for another {minutes} min, by {by}");
+        match vm.map(|vm| self.vm_name(vm)) {
+            Some(vm) => (format!("of VM {vm} is {rest}"), format!("bell cluster ha on --vm {vm}")),
+            None => (format!("and fencing are {rest}"), "bell cluster ha on".into()),
+        }
+    }
+
+    /// What the reply to a node's renewal says about handovers.
+    pub fn handover_hold(&self, node: NodeId, now: u64) -> HandoverHold {
+        let all_ms = match self.is_shut_down() {
+            true => DURATION_MS_MAX,
+            false => self.ha.cluster.as_ref().map_or(0, |it| it.remaining_ms(now)),
+        };
+        let runs_there = |vm: &VmId| {
+            self.vms.get(vm).and_then(|vm| vm.place.runner()).is_some_and(|it| it.node == node)
+        };
+        let vms = self.ha.vms.iter().filter(|(vm, _)| runs_there(vm));
+        HandoverHold { all_ms, vms: vms.map(|(vm, it)| (*vm, it.remaining_ms(now))).collect() }
+    }
+}
+
+/// The commands that end the suspensions whose time is over, or whose VM was deleted.
+pub(crate) fn expiries(state: &State, now: u64) -> impl Iterator<Item = Change> {
+    let is_deleted = |vm: Option<VmId>| vm.is_some_and(|vm| !state.vms.contains_key(&vm));
+    let over = state.ha.all().filter(move |(vm, it)| it.is_over(now) || is_deleted(*vm));
+    over.map(|(vm, it)| Change::Ha(HaChange::Expire { vm, until: it.until }))
+}

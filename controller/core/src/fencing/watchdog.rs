@@ -1,0 +1,219 @@
+//! The `watchdog` fence proof: when it exists, or why it does not.
+//!
+//! ```text
+//! renewal from the node ---> watchdog promise differs from the committed one? commit it ---> grants
+//!                            (so no grant is older than the watchdog promise in the state)
+//! last renewal, or this leader's election, whichever is later
+//!   |<---------------------------- W -------------------------->|  the proof exists
+//! ```
+//!
+//! A grant by an earlier leader was confirmed by a quorum before this leader was elected, so its timestamp is older
+//! than the election. W is validated against the values that the node's fencer has read back and the lease that this
+//! controller grants ([`WatchdogTiming`]).
+//!
+//! The proof applies only to VMs under the lease arbiter: their VMMs stop at their deadline or are killed, or the
+//! host is reset. A VM under the storage arbiter keeps running without a lease, and its node keeps petting the
+//! watchdog, so elapsed time proves nothing about such a VM.
+
+use bellwether_types::{Arbiter, BootId, FenceProof, WatchdogBound, WatchdogTiming};
+
+use super::power::{self, PowerSwitch};
+use super::shut_out::StorageMethod;
+use crate::config::Timing;
+use crate::observe::Observed;
+use crate::state::{Node, Runner, State};
+
+/// What a node's agent says of its watchdog.
+pub type Promise = Result<WatchdogBound, String>;
+
+/// What was committed of a node's watchdog before anything was granted on it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeWatchdog {
+    pub boot_id: BootId,
+    /// The nonce of the renewal that reported this. A later renewal supersedes it.
+    pub nonce: u64,
+    /// The bound, or why the node yields no proof.
+    pub promise: Promise,
+}
+
+/// A leader's own knowledge of time, in its memory alone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeaderTiming {
+    /// None: the times of this controller allow no proof.
+    pub timing: Option<WatchdogTiming>,
+    pub lease_ms: u64,
+    /// When this leadership began, by the clock of `heard_at`.
+    pub leading_since: u64,
+}
+
+/// What becomes of the proof.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ProofEstimate {
+    Proven(FenceProof),
+    /// It exists from this time on, if the node stays silent.
+    At(u64),
+    /// It never will, for this reason.
+    Never(String),
+}
+
+/// The proof for an old runner whose node is silent.
+pub fn watchdog(state: &State, observed: &Observed, old: &Runner, now: u64) -> ProofEstimate {
+    let bound = match promise(state, old) {
+        Ok(bound) => bound,
+        Err(reason) => return ProofEstimate::Never(reason),
+    };
+    let Some(leader_timing) = &observed.leader_timing else {
+        return ProofEstimate::Never("this controller has no watchdog timing configured".into());
+    };
+    let wait_ms = match leader_timing.wait_ms(bound) {
+        Ok(wait_ms) => wait_ms,
+        Err(reason) => return ProofEstimate::Never(reason),
+    };
+    if let Some(witness) = contradiction(state, observed, old, now) {
+        return ProofEstimate::Never(witness);
+    }
+    let since = observed.silent_since(old.node, leader_timing.leading_since);
+    match now.checked_sub(since) {
+        Some(waited_ms) if waited_ms >= wait_ms => {
+            ProofEstimate::Proven(FenceProof::Watchdog { waited_ms })
+        }
+        _ => ProofEstimate::At(since.saturating_add(wait_ms)),
+    }
+}
+
+impl LeaderTiming {
+    /// W for a node with this bound, or why there is none.
+    fn wait_ms(&self, bound: WatchdogBound) -> Result<u64, String> {
+        let Some(timing) = self.timing else {
+            return Err("the controllers' timing settings do not allow watchdog fencing: add a \
+                        [watchdog] section that fits lease_ms to controller.toml"
+                .into());
+        };
+        match timing.validate_for(self.lease_ms, bound) {
+            Ok(()) => Ok(timing.wait_ms),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+/// Whether the node's heartbeat on the storage still shows guests whose time is over. One that only
+/// advances does not: a node that is cut off, and whose VMs stand still, need not be reset.
+fn contradiction(state: &State, observed: &Observed, old: &Runner, now: u64) -> Option<String> {
+    let beat = observed.witness.beat_of(old.node, old.boot_id, now)?;
+    (beat.leased_running > 0).then(|| {
+        format!(
+            "its storage heartbeat is active and reports that {} of its VMs under the lease arbiter are still \
+             running: check {} immediately",
+            beat.leased_running,
+            state.node_name(old.node)
+        )
+    })
+}
+
+/// What was promised under the boot in which the runner ran.
+fn promise(state: &State, old: &Runner) -> Promise {
+    let Some(node) = state.nodes.get(&old.node) else {
+        return Err(format!("node {} is no longer a member of the cluster", old.node));
+    };
+    let of_boot = node.watchdog.as_ref().filter(|known| known.boot_id == old.boot_id);
+    match of_boot {
+        Some(known) => known.promise.clone(),
+        None => Err("its agent has not reported an armed watchdog".into()),
+    }
+}
+
+/// Describes for operators whether a node can provide one kind of fence proof.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Yield {
+    pub proof: &'static str,
+    /// Whose VMs it helps.
+    pub arbiter: Arbiter,
+    /// From the node's last sign of life to the proof, if that is known and there is one.
+    pub after_ms: Option<u64>,
+    /// When it comes, or why it does not.
+    pub text: String,
+}
+
+/// The [`Yield::proof`] of a fence device.
+pub const BY_POWER: &str = "power";
+
+/// Which proofs a node can yield by itself, and after how long.
+pub fn yields(observed: &Observed, node: &Node, timing: &Timing) -> Vec<Yield> {
+    let storage = Yield {
+        proof: "storage",
+        arbiter: Arbiter::Storage,
+        after_ms: Some(timing.suspect_after_ms),
+        text: by_storage(observed, node),
+    };
+    let by_watchdog = by_watchdog(observed, node, timing.suspect_after_ms);
+    vec![storage, by_watchdog, by_power(observed, node, timing.switch_off_after_ms())]
+}
+
+fn by_storage(observed: &Observed, node: &Node) -> String {
+    if observed.fencing.storages(node.id).iter().any(StorageMethod::shuts_out) {
+        return "another node takes the VM's locks, as soon as the fencing method of its storages allows"
+            .to_owned();
+    }
+    let gate = observed.gates.get(&node.id);
+    let gives_up = match gate.map(|gate| (&gate.device, gate.failure(), gate.is_off())) {
+        None => "an NFSv4 server releases them when its lease expires".to_owned(),
+        Some((agent, None, true)) => {
+            format!("they are released, and {agent} blocks the node's storage access")
+        }
+        Some((agent, None, false)) => {
+            format!("{agent} releases them once the host is proven to be off")
+        }
+        Some((agent, Some(reason), _)) => format!("{agent} cannot release them sooner: {reason}"),
+    };
+    format!("takeover is retried until shared storage releases the node's locks: {gives_up}")
+}
+
+fn by_watchdog(observed: &Observed, node: &Node, suspect_after_ms: u64) -> Yield {
+    let known = node.watchdog.as_ref().filter(|known| Some(known.boot_id) == node.boot_id);
+    let promise = known.map(|known| known.promise.clone());
+    let wait_ms = match (promise, &observed.leader_timing) {
+        (None, _) => Err("its agent has not reported an armed watchdog".to_owned()),
+        (Some(Err(reason)), _) => Err(reason),
+        (Some(Ok(_)), None) => Err("ask the leader".to_owned()),
+        (Some(Ok(bound)), Some(leader_timing)) => {
+            leader_timing.wait_ms(bound).map(|wait| (wait, bound))
+        }
+    };
+    let (after_ms, text) = match wait_ms {
+        Ok((wait_ms, bound)) => {
+            let text = format!("its watchdog resets it after {} ms", bound.watchdog_ms);
+            (Some(wait_ms.max(suspect_after_ms)), text)
+        }
+        Err(reason) => (None, reason),
+    };
+    Yield { proof: "watchdog", arbiter: Arbiter::Lease, after_ms, text }
+}
+
+fn by_power(observed: &Observed, node: &Node, switch_off_after_ms: u64) -> Yield {
+    let (after_ms, text) = match observed.switches.get(&node.id) {
+        None => (None, "no fence device is configured for it on the leader".to_owned()),
+        Some(PowerSwitch { device, .. }) if power::is_of_another_host(observed, node.id) => {
+            (None, format!("{device}: {}", power::OF_ANOTHER_HOST))
+        }
+        Some(PowerSwitch { device, said, .. }) => match said {
+            None => (Some(switch_off_after_ms), format!("{device}, not tested yet")),
+            Some((_, Ok(true))) => {
+                (Some(switch_off_after_ms), format!("{device} reports that the host is on"))
+            }
+            Some((_, Ok(false))) => {
+                (Some(switch_off_after_ms), format!("{device} reports that the host is off"))
+            }
+            Some((_, Err(reason))) => (None, format!("{device}: {reason}")),
+        },
+    };
+    Yield { proof: BY_POWER, arbiter: Arbiter::Lease, after_ms, text }
+}
+
+/// Whether a word of a node's watchdog is no other than what the cluster knows.
+pub(crate) fn repeats(node: &Node, said: &NodeWatchdog) -> bool {
+    match node.watchdog.as_ref().filter(|known| known.boot_id == said.boot_id) {
+        Some(known) => known.promise == said.promise,
+        // Nothing is known of a boot that never promised anything: that is the same.
+        None => said.promise.is_err(),
+    }
+}

@@ -1,0 +1,4 @@
+//! Rolling maintenance and planned shutdowns.
+
+pub mod rolling;
+pub mod shutdown;

@@ -1,0 +1,125 @@
+//! The order of the hosts, whether each can be spared, and what its turn costs.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use bellwether_types::{Arbiter, NodeId};
+
+use super::Controllers;
+use crate::command::{Change, Command};
+use crate::config::Timing;
+use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
+use crate::placement::returns::PlacementChange;
+use crate::state::State;
+
+/// The forecast for one host. It cannot know how long the command and the reboot take.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HostPlan {
+    /// The VMs that migrate away and back.
+    pub vms: usize,
+    /// The drain and the return together.
+    pub migration_ms: u64,
+    /// The longest downtime of a guest in one migration.
+    pub downtime_ms: u64,
+    /// Why the drain would not finish.
+    pub obstacle: Option<String>,
+}
+
+/// Drained hosts come first, because they need no capacity, beginning with the one that a failed maintenance left.
+/// The leader's host comes last, so that the leadership moves only once.
+pub fn order(state: &State, nodes: &BTreeSet<NodeId>, controllers: &Controllers) -> Vec<NodeId> {
+    let mut hosts: Vec<NodeId> = nodes.iter().copied().collect();
+    hosts.sort_by_key(|id| {
+        let is_drained = state.nodes.get(id).is_some_and(|node| node.cordoned);
+        (left_drained(state) != Some(*id), !is_drained, controllers.leads(*id))
+    });
+    hosts
+}
+
+fn left_drained(state: &State) -> Option<NodeId> {
+    state.maintenance.as_ref()?.drained
+}
+
+/// Whether the controller on a host may go down.
+///
+/// One or two controllers have no quorum without either. That is allowed if all are up, and no VM needs its lease.
+pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> Result<(), String> {
+    let Some(own) = controllers.by_node.get(&node) else { return Ok(()) };
+    let voters = &controllers.voters;
+    let quorum = voters.without(&[*own].into());
+    if quorum.is_kept() {
+        return Ok(());
+    }
+    if quorum.voters > 2 || voters.0.values().any(|is_heard| !is_heard) {
+        return Err(format!(
+            "without its controller, {} of {} would be left, which is no quorum; `bell cluster status` shows \
+             which are unreachable",
+            quorum.left, quorum.voters
+        ));
+    }
+    let mut running = state.vms.values().filter(|vm| vm.place.runner().is_some());
+    match running.find(|vm| vm.arbiter == Arbiter::Lease) {
+        None => Ok(()),
+        Some(vm) => Err(format!(
+            "there is no quorum without its controller, and VM {} would lose its lease; shut the VM down, or \
+             add controllers until there are three",
+            vm.spec.name
+        )),
+    }
+}
+
+/// Whether the other nodes can take all VMs of this one.
+pub fn check_capacity(
+    state: &State,
+    timing: &Timing,
+    node: NodeId,
+    now: u64,
+) -> Result<(), String> {
+    plan_host(state, timing, node, now).obstacle.map_or(Ok(()), Err)
+}
+
+/// The forecasts for these hosts, each computed when it is asked for. A host that a failed maintenance left drained
+/// can take VMs again after its turn.
+pub fn plan_hosts(
+    state: &State,
+    timing: &Timing,
+    hosts: &[NodeId],
+    now: u64,
+) -> impl Iterator<Item = HostPlan> {
+    let mut state = Cow::Borrowed(state);
+    hosts.iter().map(move |&node| {
+        let plan = plan_host(&state, timing, node, now);
+        if left_drained(&state) == Some(node) {
+            let change = Change::Placement(PlacementChange::Resume { node, return_vms: true });
+            state.to_mut().apply(Command { at: now, change });
+        }
+        plan
+    })
+}
+
+fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan {
+    if state.load_of(node) == 0 {
+        return HostPlan::default();
+    }
+    let drain = Scenario::Drain([node].into());
+    let told = forecast(state, timing, &Pace::measured(state), drain, now);
+    let away = || told.moves.iter().filter(|it| it.from == Some(node));
+    HostPlan {
+        vms: away().count(),
+        migration_ms: 2 * away().map(|it| it.at_ms).max().unwrap_or(0),
+        downtime_ms: away().map(|it| it.outage_ms).max().unwrap_or(0),
+        obstacle: obstacle(state, node, &told),
+    }
+}
+
+fn obstacle(state: &State, node: NodeId, told: &Forecast) -> Option<String> {
+    let here: BTreeSet<&str> = state.vms_of(node).map(|vm| vm.spec.name.as_str()).collect();
+    // A drain that outlasts the forecast leaves VMs behind too, but nothing is wrong with them.
+    let mut stuck = told.stuck.iter().filter(|it| told.finished && here.contains(it.vm.as_str()));
+    let Some(first) = stuck.next() else { return told.refused.clone() };
+    let others = match stuck.count() {
+        0 => String::new(),
+        count => format!(" (and {count} more)"),
+    };
+    Some(format!("VM {}{others} {}", first.vm, first.reason))
+}

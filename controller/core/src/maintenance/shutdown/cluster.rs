@@ -1,0 +1,157 @@
+//! Decides the next steps of a cluster shutdown or start.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bellwether_types::{NodeId, TaskId, VmId};
+
+use super::{
+    ClusterShutdown, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownPhase, has_passed,
+};
+use crate::command::Change;
+use crate::reconcile::{BY_CLUSTER, is_lost};
+use crate::state::{Desired, Liveness, Place, Runner, State, Vm};
+use crate::tasks::cancel::yields_to_shutdown;
+use crate::tasks::task::Task;
+
+/// How long a shutdown waits for an unreachable node.
+const LOST_NODE_MS: u64 = 15_000;
+/// How long a start waits for a VM that is pending, before it reports the reason.
+const PENDING_MS: u64 = 30_000;
+
+/// What to do about one VM.
+enum Verdict {
+    /// Nothing for now.
+    Wait,
+    /// A task works on it, and counts against its node's limit.
+    Busy,
+    /// Another task is in the way.
+    Cancel(TaskId),
+    Enter(ParkStage),
+}
+
+pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<Change> {
+    let judge = match shutdown.phase {
+        ShutdownPhase::Stopping => stop,
+        ShutdownPhase::Starting => start,
+        ShutdownPhase::Down => return Vec::new(),
+    };
+    let open = state.shutdown.parked.values().filter(|it| !it.stage.is_final());
+    let mut open: Vec<_> = open.map(|it| (it, state.vms.get(&it.vm))).collect();
+    if open.is_empty() {
+        return vec![Change::Shutdown(ShutdownChange::Finish { task: shutdown.task })];
+    }
+    open.sort_by_key(|(it, vm)| (Reverse(vm.map(|vm| vm.spec.priority)), it.vm));
+    let (mut changes, mut ready) = (Vec::new(), Vec::new());
+    let mut busy: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
+    let step =
+        |vm, stage| Change::Shutdown(ShutdownChange::Step { task: Some(shutdown.task), vm, stage });
+    for (parked, vm) in open {
+        let deleted = Verdict::Enter(ParkStage::Done);
+        match vm.map_or(deleted, |vm| judge(state, shutdown, parked, vm, now)) {
+            Verdict::Wait => {}
+            Verdict::Busy => *busy.entry(parked.node).or_default() += 1,
+            Verdict::Cancel(task) => {
+                changes.push(Change::CancelTask { task, by: BY_CLUSTER.into() })
+            }
+            Verdict::Enter(stage) if stage.is_final() => changes.push(step(parked.vm, stage)),
+            Verdict::Enter(stage) => ready.push((parked, stage)),
+        }
+    }
+    for (parked, stage) in ready {
+        let count = busy.entry(parked.node).or_default();
+        if *count < PARALLEL {
+            *count += 1;
+            changes.push(step(parked.vm, stage));
+        }
+    }
+    changes
+}
+
+fn stop(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now: u64) -> Verdict {
+    let task = task_of(state, vm);
+    match &vm.place {
+        Place::Stopped | Place::Sealed { .. } => {
+            // A task that waits for a node gets none, except a migration that can still end.
+            let is_idle = |it: &Task| it.is_waiting() && state.is_kept_down(vm, Some(it.kind));
+            if task.is_none_or(is_idle) { Verdict::Enter(ParkStage::Done) } else { Verdict::Busy }
+        }
+        Place::Revoked(runner) => without_runner(state, vm, runner, now),
+        Place::Runner(runner) if is_lost(state, runner) => without_runner(state, vm, runner, now),
+        Place::Runner(_) => match task {
+            Some(task) if yields_to_shutdown(task, vm) => Verdict::Cancel(task.id),
+            Some(_) => Verdict::Busy,
+            None if state.index.dependents(vm.id).any(|it| is_open(state, it)) => Verdict::Wait,
+            None => Verdict::Enter(parked.stage.escalated(vm, shutdown.mode)),
+        },
+    }
+}
+
+/// A VM whose runner cannot be told anything. It keeps its place, and fails over at the start if it has to.
+fn without_runner(state: &State, vm: &Vm, runner: &Runner, now: u64) -> Verdict {
+    let node = state.nodes.get(&runner.node).filter(|it| it.boot_id == Some(runner.boot_id));
+    let since = match node.map(|node| &node.liveness) {
+        None | Some(Liveness::Fenced { .. }) => return Verdict::Enter(ParkStage::Done),
+        Some(Liveness::Unknown { since }) => *since,
+        Some(Liveness::Online | Liveness::Joining) => vm.changed_at,
+    };
+    if !has_passed(since, LOST_NODE_MS, now) {
+        return Verdict::Wait;
+    }
+    let node = state.node_name(runner.node);
+    Verdict::Enter(ParkStage::Failed(format!("it may still run on {node}, which does not answer")))
+}
+
+fn start(state: &State, shutdown: &ClusterShutdown, parked: &Parked, vm: &Vm, now: u64) -> Verdict {
+    let failed = |why: &str| Verdict::Enter(ParkStage::Failed(why.to_owned()));
+    if !parked.returns {
+        return Verdict::Enter(ParkStage::Done);
+    }
+    if let Some(task) = task_of(state, vm) {
+        let since = task.created_at.max(shutdown.since);
+        return match &vm.pending {
+            Some(why) if has_passed(since, PENDING_MS, now) => failed(why),
+            Some(_) => Verdict::Wait,
+            None => Verdict::Busy,
+        };
+    }
+    let has_waited = has_passed(shutdown.since, shutdown.node_timeout_ms, now);
+    match &vm.place {
+        Place::Runner(runner) if !is_lost(state, runner) => Verdict::Enter(ParkStage::Done),
+        // A failover follows, unless that is suspended.
+        Place::Runner(runner) | Place::Revoked(runner) => {
+            match has_passed(shutdown.since, PENDING_MS, now) && state.holds_failover(vm.id, runner)
+            {
+                true => failed("its node was lost, and failover is suspended"),
+                false => Verdict::Wait,
+            }
+        }
+        _ if parked.stage == ParkStage::Starting && vm.desired != Desired::Running => {
+            failed(state.last_error(vm.id).unwrap_or("it stopped again"))
+        }
+        _ if parked.stage == ParkStage::Starting => failed("it crashed, and is being restarted"),
+        _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => Verdict::Wait,
+        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, it)) => Verdict::Wait,
+        _ => Verdict::Enter(ParkStage::Starting),
+    }
+}
+
+/// Whether a node may be booting, or has yet to show that it can take VMs.
+fn is_expected(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| match node.liveness {
+        Liveness::Online => {
+            node.storage_refusal().is_some() || state.shutdown.leaving.contains_key(&node.id)
+        }
+        Liveness::Unknown { .. } => true,
+        Liveness::Joining | Liveness::Fenced { .. } => false,
+    })
+}
+
+fn is_open(state: &State, vm: VmId) -> bool {
+    state.shutdown.parked.get(&vm).is_some_and(|it| !it.stage.is_final())
+}
+
+/// The task that keeps others from beginning.
+fn task_of<'a>(state: &'a State, vm: &Vm) -> Option<&'a Task> {
+    state.tasks.get(&vm.task?).filter(|task| !task.gives_way())
+}

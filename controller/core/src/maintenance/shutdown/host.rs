@@ -1,0 +1,171 @@
+//! Decides what happens to the VMs of a host that shuts down, and when the host may go.
+
+use bellwether_types::NodeId;
+
+use super::{
+    Leaving, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownMode, ShutdownPhase, has_passed,
+};
+use crate::command::Change;
+use crate::members::voters::controller_on;
+use crate::placement::policy::HostShutdown;
+use crate::reconcile::{BY_CLUSTER, why_it_stays};
+use crate::state::{Desired, Node, Place, State, Vm};
+use crate::tasks::cancel::{can_interrupt, yields_to_shutdown};
+use crate::tasks::task::{Task, TaskKind};
+
+/// No VM leaves for this long after a host's announcement. Hosts that shut down together announce it within that
+/// time, and so do not migrate their VMs to each other.
+const SETTLE_MS: u64 = 3_000;
+/// A host that is still up this long after its timeout is not shutting down.
+const OVERDUE_MS: u64 = 120_000;
+/// A VM is parked after this many failed migrations.
+const MIGRATIONS_MAX: usize = 2;
+
+/// What a host that shuts down waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Departure {
+    /// Nothing, for this reason.
+    Free(&'static str),
+    /// It has to be marked as leaving first.
+    Unannounced,
+    /// Its own VMs, and those that need its controller to be taken down elsewhere.
+    Waiting { own: usize, others: usize },
+}
+
+impl State {
+    pub fn departure(&self, node: &Node) -> Departure {
+        let own = self.load_of(node.id);
+        // The others lose the quorum if it goes first.
+        let has_controller = controller_on(self, node.id).is_some();
+        if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
+            let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
+            let elsewhere = open.filter(|it| it.node != Some(node.id));
+            let others = if has_controller { elsewhere.count() } else { 0 };
+            return match shutdown.phase == ShutdownPhase::Stopping && own + others > 0 {
+                true => Departure::Waiting { own, others },
+                false => Departure::Free("the cluster is shut down"),
+            };
+        }
+        if self.policy.host_shutdown == HostShutdown::Stop {
+            return Departure::Free("the cluster's policy for host shutdowns is `stop`");
+        }
+        if !self.is_leaving(node.id) || !node.cordoned {
+            return Departure::Unannounced;
+        }
+        let others = leaving(self).filter(|it| has_controller && it.node != node.id);
+        match (own, others.map(|it| self.load_of(it.node)).sum()) {
+            (0, 0) => Departure::Free("no VM is left on this host"),
+            (own, others) => Departure::Waiting { own, others },
+        }
+    }
+
+    /// Whether it is too early or too late for the drain of a leaving node to begin a migration.
+    pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
+        let mark = self.shutdown.leaving.get(&node);
+        mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
+    }
+}
+
+/// Whether a host has to wait for other hosts' announcements.
+fn is_settling(mark: &Leaving, now: u64) -> bool {
+    !mark.is_drained && !has_passed(mark.since, SETTLE_MS, now)
+}
+
+/// The marks of the nodes that are still up, and that no operator has resumed.
+fn leaving(state: &State) -> impl Iterator<Item = &Leaving> {
+    let is_up = |node: &Node| node.is_online() && node.cordoned && state.is_leaving(node.id);
+    state.shutdown.leaving.values().filter(move |it| state.nodes.get(&it.node).is_some_and(is_up))
+}
+
+/// Removes the marks that no longer apply.
+pub(super) fn returns(state: &State, now: u64) -> Vec<ShutdownChange> {
+    let is_back = |mark: &&Leaving| {
+        let is_overdue = has_passed(mark.since, mark.timeout_ms + OVERDUE_MS, now);
+        let is_up = |node: &Node| node.is_online() && (!state.is_leaving(node.id) || is_overdue);
+        state.nodes.get(&mark.node).is_none_or(is_up)
+    };
+    let back = state.shutdown.leaving.values().filter(is_back);
+    back.map(|it| ShutdownChange::Back { node: it.node, boot_id: it.boot_id }).collect()
+}
+
+/// Cancels the tasks on leaving hosts that may outlast the timeout, after which their VMs would lose power.
+pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
+    let vms = leaving(state).flat_map(|mark| state.vms_of(mark.node).map(move |vm| (mark, vm)));
+    let late = vms.filter_map(|(mark, vm)| {
+        state.tasks.get(&vm.task?).filter(|task| is_too_slow(state, mark, task, vm, now))
+    });
+    late.map(|task| Change::CancelTask { task: task.id, by: BY_CLUSTER.into() }).collect()
+}
+
+fn is_too_slow(state: &State, mark: &Leaving, task: &Task, vm: &Vm, now: u64) -> bool {
+    match task.kind {
+        TaskKind::MoveDisk => yields_to_shutdown(task, vm),
+        // A shutdown of the guest follows, unless it is paused or the save began too late for that.
+        TaskKind::Save if task.by == BY_CLUSTER && state.shutdown.cluster.is_none() => {
+            mark.is_too_late_to_save(now)
+                && !mark.is_too_late_to_save(task.created_at)
+                && !vm.paused
+                && can_interrupt(task, vm)
+        }
+        _ => mark.is_too_late_to_migrate(now) && yields_to_shutdown(task, vm),
+    }
+}
+
+pub(super) fn plan(state: &State, now: u64) -> Vec<ShutdownChange> {
+    let mode = match state.policy.host_shutdown {
+        HostShutdown::MigrateOrShutDown => ShutdownMode::ShutDown,
+        HostShutdown::MigrateOrSave | HostShutdown::Stop => ShutdownMode::Save,
+    };
+    let parked = &state.shutdown.parked;
+    let mut steps: Vec<_> =
+        parked.values().filter_map(|it| Some((it.vm, next_stage(state, it, mode)?))).collect();
+    for mark in leaving(state).filter(|it| !is_settling(it, now)) {
+        let (busy, others): (Vec<&Vm>, Vec<&Vm>) =
+            state.vms_of(mark.node).partition(|vm| parked.contains_key(&vm.id));
+        let staying = others.into_iter().filter(|vm| must_park(state, mark, vm, now));
+        let first = staying.take(PARALLEL.saturating_sub(busy.len()));
+        steps.extend(first.map(|vm| (vm.id, ParkStage::Waiting.escalated(vm, mode))));
+    }
+    steps.into_iter().map(|(vm, stage)| ShutdownChange::Step { task: None, vm, stage }).collect()
+}
+
+/// Whether a VM cannot migrate, or not in time.
+fn must_park(state: &State, mark: &Leaving, vm: &Vm, now: u64) -> bool {
+    let runs_here = |id| {
+        let runner = state.vms.get(&id).and_then(|vm| vm.place.runner());
+        runner.is_some_and(|runner| runner.node == mark.node)
+    };
+    state.is_free(vm)
+        && vm.desired == Desired::Running
+        && !state.index.dependents(vm.id).any(runs_here)
+        && (mark.is_too_late_to_migrate(now)
+            || keeps_failing(state, mark, vm)
+            || why_it_stays(state, vm, now).is_some())
+}
+
+fn keeps_failing(state: &State, mark: &Leaving, vm: &Vm) -> bool {
+    // A failed migration sets the time of the next attempt, which spares the other VMs this search.
+    vm.retry_at > mark.since && {
+        let own = state.tasks.values().filter(|it| it.vm == vm.id && it.ended_at >= mark.since);
+        let failed =
+            own.filter(|it| it.kind == TaskKind::Migrate && matches!(it.outcome, Some(Err(_))));
+        failed.count() >= MIGRATIONS_MAX
+    }
+}
+
+/// What follows for a parked VM. `Done` forgets it.
+fn next_stage(state: &State, parked: &Parked, mode: ShutdownMode) -> Option<ParkStage> {
+    let Some(vm) = state.vms.get(&parked.vm) else { return Some(ParkStage::Done) };
+    if !state.is_free(vm) {
+        return None;
+    }
+    let has_to_go = |node| leaving(state).any(|it| it.node == node);
+    Some(match &vm.place {
+        _ if parked.stage == ParkStage::Starting || parked.stage.is_final() => ParkStage::Done,
+        _ if !parked.returns => ParkStage::Done,
+        Place::Stopped | Place::Sealed { .. } => ParkStage::Starting,
+        Place::Runner(runner) if has_to_go(runner.node) => parked.stage.escalated(vm, mode),
+        // Its host is gone or stays, so it is a VM like any other.
+        Place::Runner(_) | Place::Revoked(_) => ParkStage::Done,
+    })
+}

@@ -1,0 +1,257 @@
+//! Planned shutdowns: of the whole cluster, and of a host that was not drained.
+//!
+//! ```text
+//!             cluster shutdown            every VM is dealt with, or cancelled
+//!   running ------------------> Stopping --------------------------------------> Down
+//!      ^                         ^    |  <-------------- cluster shutdown -------- |
+//!      |        cluster shutdown |    | cluster start                              | cluster start
+//!      |                         |    v                                            |
+//!      \-- done, or cancelled -- Starting <----------------------------------------/
+//! ```
+//!
+//! Both kinds *park* VMs: they take them down with ordinary tasks, and remember how to bring them back. Each step is
+//! committed together with the task that it begins, so a new leader continues where the previous one stopped.
+//!
+//! ```text
+//!   Waiting --> Saving -- failed --> ShuttingDown -- failed --> PoweringOff
+//!                  \---------------------+--------------------------/
+//!                                        v
+//!                            Done or Failed -- start --> Waiting --> Starting --> Done or Failed
+//! ```
+//!
+//! A host that shuts down is marked as [`Leaving`] and cordoned, so the drain migrates its VMs. The others are parked,
+//! and start again as soon as a node can take them. The mark goes when the host has rebooted.
+
+pub(crate) mod apply;
+mod cluster;
+mod host;
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{BootId, NodeId, TaskId, VmId};
+
+use crate::command::Change;
+use crate::saga::live_sealer;
+use crate::state::{Place, State, Vm};
+use crate::tasks::task::TaskKind;
+
+pub use self::host::Departure;
+
+/// How long a guest may take to shut down, unless the request says otherwise.
+pub const GUEST_TIMEOUT_MS: u64 = 120_000;
+/// How long a start waits for a VM's former node, unless the request says otherwise.
+pub const NODE_TIMEOUT_MS: u64 = 60_000;
+/// The longest timeout that a request may name.
+pub const TIMEOUT_MS_MAX: u64 = 3_600_000;
+/// How many VMs of one node are taken down or started at a time.
+pub const PARALLEL: usize = 4;
+/// Why nothing starts, and the remedy.
+pub const SHUT_DOWN: &str = "the cluster is shut down; start it with `bell cluster start`";
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Shutdown {
+    /// Present from the beginning of a cluster shutdown to the end of the start.
+    pub cluster: Option<ClusterShutdown>,
+    pub leaving: BTreeMap<NodeId, Leaving>,
+    /// With `cluster`, the VMs that it works on; otherwise those that could not leave a host.
+    pub parked: BTreeMap<VmId, Parked>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterShutdown {
+    /// The shutdown, or in the phase `Starting` the start.
+    pub task: TaskId,
+    pub phase: ShutdownPhase,
+    pub mode: ShutdownMode,
+    pub guest_timeout_ms: u64,
+    pub node_timeout_ms: u64,
+    /// Who requested the task, and when.
+    pub by: String,
+    pub since: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ShutdownPhase {
+    Stopping,
+    Down,
+    Starting,
+}
+
+impl ShutdownPhase {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Stopping => "stopping",
+            Self::Down => "down",
+            Self::Starting => "starting",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ShutdownMode {
+    Save,
+    ShutDown,
+}
+
+/// A node whose host is shutting down.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Leaving {
+    pub node: NodeId,
+    /// The mark counts only in this boot.
+    pub boot_id: BootId,
+    pub since: u64,
+    /// How long the host waits for its VMs.
+    pub timeout_ms: u64,
+    /// Somebody else has drained the node, so it stays cordoned afterwards.
+    pub is_drained: bool,
+}
+
+impl Leaving {
+    /// The second half of the timeout is left for parking.
+    fn is_too_late_to_migrate(&self, now: u64) -> bool {
+        has_passed(self.since, self.timeout_ms / 2, now)
+    }
+
+    fn guest_timeout_ms(&self) -> u64 {
+        GUEST_TIMEOUT_MS.min(self.timeout_ms / 4)
+    }
+
+    /// Whether a guest has just the time left to shut down.
+    fn is_too_late_to_save(&self, now: u64) -> bool {
+        has_passed(self.since, self.timeout_ms - self.guest_timeout_ms(), now)
+    }
+}
+
+/// A VM that a shutdown takes down.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Parked {
+    pub vm: VmId,
+    /// Where it ran; none if it was waiting for a node.
+    pub node: Option<NodeId>,
+    /// False if an operator was already stopping or saving it, or has asked for that since.
+    pub returns: bool,
+    pub stage: ParkStage,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ParkStage {
+    Waiting,
+    Saving,
+    ShuttingDown,
+    PoweringOff,
+    Starting,
+    Done,
+    Failed(String),
+}
+
+impl ParkStage {
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Done | Self::Failed(_))
+    }
+
+    /// The next way to take a running VM down. A paused guest cannot shut itself down.
+    fn escalated(&self, vm: &Vm, mode: ShutdownMode) -> Self {
+        match self {
+            Self::Waiting if mode == ShutdownMode::Save || vm.paused => Self::Saving,
+            Self::Waiting | Self::Saving if !vm.paused => Self::ShuttingDown,
+            Self::Waiting | Self::Saving | Self::ShuttingDown => Self::PoweringOff,
+            _ => Self::Failed("it could not be powered off".into()),
+        }
+    }
+
+    /// The task that this stage begins.
+    pub(crate) fn task(&self, vm: &Vm) -> Option<TaskKind> {
+        match (self, &vm.place) {
+            (Self::Saving, _) => Some(TaskKind::Save),
+            (Self::ShuttingDown, _) => Some(TaskKind::Shutdown),
+            (Self::PoweringOff, _) => Some(TaskKind::Stop),
+            (Self::Starting, Place::Sealed { .. }) => Some(TaskKind::Restore),
+            (Self::Starting, _) => Some(TaskKind::Start),
+            (Self::Waiting | Self::Done | Self::Failed(_), _) => None,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ShutdownChange {
+    /// `bell cluster shutdown`.
+    Stop { mode: ShutdownMode, guest_timeout_ms: u64, by: String },
+    /// `bell cluster start`.
+    Start { node_timeout_ms: u64, by: String },
+    /// Takes a VM to a stage, and begins the task of that stage. Ignored unless `task` is the cluster's shutdown or
+    /// start; it is none for a VM of a leaving host.
+    Step { task: Option<TaskId>, vm: VmId, stage: ParkStage },
+    /// Ends a shutdown or start that has dealt with every VM.
+    Finish { task: TaskId },
+    /// A host is shutting down, and waits this long for its VMs.
+    Leave { node: NodeId, boot_id: BootId, timeout_ms: u64 },
+    /// The host has rebooted, or has not shut down after all.
+    Back { node: NodeId, boot_id: BootId },
+}
+
+impl ShutdownChange {
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Step { vm, .. } => Some(*vm),
+            _ => None,
+        }
+    }
+}
+
+impl State {
+    /// True from the beginning of `cluster shutdown` until `cluster start`.
+    pub fn is_shut_down(&self) -> bool {
+        self.shutdown.cluster.as_ref().is_some_and(|it| it.phase != ShutdownPhase::Starting)
+    }
+
+    /// Whether a node's host has announced that it shuts down, and has not rebooted since.
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        let boot_id = self.nodes.get(&node).and_then(|node| node.boot_id);
+        self.shutdown.leaving.get(&node).is_some_and(|it| Some(it.boot_id) == boot_id)
+    }
+
+    /// Whether the shutdown keeps a task from giving its VM a runner. A migration under way may end.
+    pub(crate) fn is_kept_down(&self, vm: &Vm, kind: Option<TaskKind>) -> bool {
+        let is_migrating = || kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
+        self.is_shut_down() && vm.place.runner().is_none() && !is_migrating()
+    }
+
+    /// Whether a paused VM is being parked, and will stay paused when it is restored.
+    pub(crate) fn saves_paused(&self, vm: &Vm) -> bool {
+        let parked = self.shutdown.parked.get(&vm.id);
+        parked.is_some_and(|it| it.stage == ParkStage::Saving) && !self.is_pinned_by_pause(vm)
+    }
+
+    /// The node on which a parked VM ran.
+    pub(crate) fn former_node(&self, vm: &Vm) -> Option<NodeId> {
+        self.shutdown.parked.get(&vm.id).filter(|_| vm.place.runner().is_none())?.node
+    }
+
+    /// How long a guest that is being parked may take to shut down. After that it is powered off.
+    pub fn guest_timeout_ms(&self, vm: VmId) -> Option<u64> {
+        let parked = self.shutdown.parked.get(&vm)?;
+        let of_host = || {
+            let leaving = parked.node.and_then(|node| self.shutdown.leaving.get(&node));
+            leaving.map_or(GUEST_TIMEOUT_MS, Leaving::guest_timeout_ms)
+        };
+        let timeout_ms =
+            self.shutdown.cluster.as_ref().map_or_else(of_host, |it| it.guest_timeout_ms);
+        (parked.stage == ParkStage::ShuttingDown).then_some(timeout_ms)
+    }
+}
+
+/// The commands that advance the shutdowns under way.
+pub(crate) fn plan(state: &State, now: u64) -> Vec<Change> {
+    let mut changes: Vec<_> = host::returns(state, now).into_iter().map(Change::Shutdown).collect();
+    changes.extend(host::cancellations(state, now));
+    match &state.shutdown.cluster {
+        Some(shutdown) => changes.extend(cluster::plan(state, shutdown, now)),
+        None => changes.extend(host::plan(state, now).into_iter().map(Change::Shutdown)),
+    }
+    changes
+}
+
+/// Whether a period is over. Another leader's clock may have written `since`.
+fn has_passed(since: u64, period_ms: u64, now: u64) -> bool {
+    now.abs_diff(since) >= period_ms
+}

@@ -1,0 +1,482 @@
+//! Commands about the cluster, its controllers and its nodes.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
+
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Registration, Rejection, RejectionKind};
+use crate::fencing::storage_access::AccessNews;
+use crate::fencing::watchdog::{self, NodeWatchdog};
+use crate::placement::topology::positions;
+use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token};
+use crate::version::BY_ID;
+
+/// Used and expired tokens are forgotten this long after they expired, milliseconds.
+const TOKEN_MEMORY_MS: u64 = 24 * 3_600 * 1_000;
+
+/// How many ended boots of a node are remembered.
+const PAST_BOOTS_MAX: usize = 16;
+
+const NEW_TOKEN: &str = "create a new one with `bell cluster join-token`";
+
+fn already_used(user: &str) -> Rejection {
+    Rejection::denied(format!("the join token was already used by {user}; {NEW_TOKEN}"))
+}
+
+pub(crate) struct Newcomer {
+    pub name: String,
+    pub address: String,
+    pub ports: Ports,
+}
+
+impl State {
+    pub(crate) fn init_cluster(&mut self, at: u64, cluster: Cluster, first: Member) -> Applied {
+        if let Some(old) = &self.cluster {
+            return match old.id == cluster.id {
+                true => Ok(Outcome::Unchanged),
+                false => Err(Rejection::conflict(format!(
+                    "the cluster is already initialised, with the name {}",
+                    old.name
+                ))),
+            };
+        }
+        self.next_member = first.id + 1;
+        self.controllers.insert(first.id, first);
+        let text = format!("cluster {} was created", cluster.name);
+        self.cluster = Some(cluster);
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn raise_version(
+        &mut self,
+        at: u64,
+        to: u32,
+        supported_by: &BTreeSet<u64>,
+    ) -> Applied {
+        if to <= self.version || self.controllers.keys().any(|id| !supported_by.contains(id)) {
+            return Ok(Outcome::Unchanged);
+        }
+        let from = std::mem::replace(&mut self.version, to);
+        if from < BY_ID && to >= BY_ID {
+            self.migrate_vm_references();
+            self.bind_replicated_names();
+        }
+        let text = format!("the cluster version is now {to}; all controllers support it");
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Without a role, it is a host token.
+    pub(crate) fn create_token(
+        &mut self,
+        at: u64,
+        hash: [u8; 32],
+        role: Option<MemberRole>,
+        expires_at: u64,
+    ) -> Applied {
+        self.tokens.retain(|_, token| token.expires_at.saturating_add(TOKEN_MEMORY_MS) > at);
+        let text =
+            format!("a join token for one {} was created", role.map_or("host", MemberRole::as_str));
+        let (for_host, role) = (role.is_none(), role.unwrap_or(MemberRole::Agent));
+        let (used_by, kept_for, host_secret_hash) = (None, None, None);
+        self.tokens.insert(
+            hash,
+            Token { role, expires_at, used_by, for_host, kept_for, host_secret_hash },
+        );
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn redeem_token(
+        &mut self,
+        at: u64,
+        hash: [u8; 32],
+        role: MemberRole,
+        newcomer: Newcomer,
+    ) -> Applied {
+        self.check_newcomer(at, &hash, role, &newcomer.name, &newcomer.address)?;
+        let id = self.member_id(role, &newcomer.name);
+        if let Some(token) = self.tokens.get_mut(&hash) {
+            (token.used_by, token.kept_for) = (Some(newcomer.name.clone()), None);
+        }
+        let text = format!("{} joined as {}", newcomer.name, role.as_str());
+        self.event(at, Level::Info, About::node(&newcomer.name), text);
+        let Newcomer { name, address, ports } = newcomer;
+        match role {
+            MemberRole::Controller => {
+                self.controllers.insert(id, Member { id, name, address, ports });
+            }
+            MemberRole::Agent => {
+                let node = Node::joining(NodeId(id), name, address, ports.agent);
+                self.nodes.insert(node.id, node);
+                // The host may have been labelled as a controller.
+                self.index.positions = positions(self);
+            }
+        }
+        Ok(Outcome::Member(id))
+    }
+
+    pub(crate) fn redeem_token_for_both(
+        &mut self,
+        at: u64,
+        hash: [u8; 32],
+        host_secret_hash: [u8; 32],
+        newcomer: Newcomer,
+    ) -> Applied {
+        let outcome = self.redeem_token(at, hash, MemberRole::Agent, newcomer)?;
+        if let (Outcome::Member(id), Some(token)) = (&outcome, self.tokens.get_mut(&hash)) {
+            token.kept_for = token.for_host.then_some(NodeId(*id));
+            token.host_secret_hash = Some(host_secret_hash);
+        }
+        Ok(outcome)
+    }
+
+    /// Refuses the second use of a host token to anyone but the host that has used it first.
+    pub fn check_same_host(
+        &self,
+        hash: &[u8; 32],
+        host_secret_hash: Option<[u8; 32]>,
+    ) -> Result<(), Rejection> {
+        match self.tokens.get(hash) {
+            Some(Token { used_by: Some(user), host_secret_hash: known, .. })
+                if *known != host_secret_hash =>
+            {
+                Err(already_used(user))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a newcomer with this token could be taken. Asked before a command is written, it keeps those who
+    /// could not out of the log.
+    pub fn check_newcomer(
+        &self,
+        at: u64,
+        hash: &[u8; 32],
+        role: MemberRole,
+        name: &str,
+        address: &str,
+    ) -> Result<(), Rejection> {
+        let remedy = NEW_TOKEN;
+        let Some(token) = self.tokens.get(hash) else {
+            return Err(Rejection::denied(format!(
+                "the join token is not known to this cluster; {remedy}"
+            )));
+        };
+        let kept_for = token.kept_for.and_then(|id| self.nodes.get(&id));
+        let is_second_role = role == MemberRole::Controller
+            && kept_for.is_some_and(|node| node.name == name && node.address == address);
+        if let Some(user) = token.used_by.as_ref().filter(|_| !is_second_role) {
+            return Err(already_used(user));
+        }
+        if at >= token.expires_at {
+            return Err(Rejection::denied(format!("the join token has expired; {remedy}")));
+        }
+        if token.role != role && !token.for_host {
+            return Err(Rejection::denied(format!(
+                "the join token is for the role {}, not {}; {remedy} --role {}",
+                token.role.as_str(),
+                role.as_str(),
+                role.as_str(),
+            )));
+        }
+        self.check_member_name(role, name)
+    }
+
+    fn check_member_name(&self, role: MemberRole, name: &str) -> Result<(), Rejection> {
+        let fits = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && name.len() <= bellwether_types::spec::NAME_LEN_MAX
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+            // A node is also found by its number, so a name must not look like one.
+            && !name.chars().all(|c| c.is_ascii_digit());
+        if !fits {
+            return Err(Rejection::invalid(format!(
+                "`{name}` is not a valid host name: use letters, digits and hyphens, and not only digits"
+            )));
+        }
+        let taken = match role {
+            MemberRole::Controller => self.controllers.values().any(|member| member.name == name),
+            MemberRole::Agent => self.nodes.values().any(|node| node.name == name),
+        };
+        match taken {
+            true => Err(Rejection::new(
+                RejectionKind::AlreadyExists,
+                format!("another {} is already named {name}", role.as_str()),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// The controller and the agent of one host have the same number when they have the same name, unless
+    /// somebody who was removed had it: that one's certificate is still good.
+    fn member_id(&mut self, role: MemberRole, name: &str) -> u64 {
+        let twin = match role {
+            MemberRole::Agent => self.controllers.values().find(|m| m.name == name).map(|m| m.id),
+            MemberRole::Controller => {
+                self.nodes.values().find(|n| n.name == name).map(|node| node.id.0)
+            }
+        };
+        let free = twin.filter(|id| !self.removed.contains(&(role, *id)));
+        free.unwrap_or_else(|| {
+            let id = self.next_member;
+            self.next_member += 1;
+            id
+        })
+    }
+
+    pub(crate) fn register_node(&mut self, at: u64, new: Registration) -> Applied {
+        self.readmit_registering(at, &new);
+        let Some(node) = self.nodes.get_mut(&new.node) else {
+            return Err(Rejection::not_found(format!(
+                "node {} is not a member of this cluster; join it again with a new token",
+                new.node
+            )));
+        };
+        if node.past_boots.contains(&new.boot_id) {
+            return Err(Rejection::conflict(format!(
+                "cannot register {}: boot {} has ended and a later boot has already registered; check whether \
+                 two hosts share one identity",
+                node.name, new.boot_id
+            )));
+        }
+        let known = node.boot_id.filter(|known| *known != new.boot_id);
+        if known.is_some() && new.replaces != known {
+            return Err(Rejection::conflict(format!(
+                "cannot register {}: another boot is registered, and the request from boot {} does not name \
+                 that boot, so it may be stale",
+                node.name, new.boot_id
+            )));
+        }
+        if let Some(past) = known {
+            node.past_boots.push(past);
+            let surplus = node.past_boots.len().saturating_sub(PAST_BOOTS_MAX);
+            node.past_boots.drain(..surplus);
+            node.access = None;
+        }
+        let text = match (&node.liveness, node.boot_id) {
+            (Liveness::Online, Some(boot)) if boot == new.boot_id => None,
+            (_, Some(boot)) if boot == new.boot_id => Some("reconnected without rebooting"),
+            (_, Some(_)) => {
+                Some("registered after a reboot; no VM from its previous boot is running")
+            }
+            (_, None) => Some("registered"),
+        };
+        node.liveness = Liveness::Online;
+        node.boot_id = Some(new.boot_id);
+        node.address = new.address;
+        node.agent_port = new.agent_port;
+        node.memory_mib = new.memory_mib;
+        node.vcpus = new.vcpus;
+        node.version = new.version;
+        let name = node.name.clone();
+        self.forget_beats(new.node);
+        if let Some(text) = text {
+            self.event(at, Level::Info, About::node(&name), format!("{name} {text}"));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn node_unknown(&mut self, at: u64, id: NodeId, boot_id: BootId) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Ok(Outcome::Unchanged);
+        };
+        if node.boot_id != Some(boot_id) || node.liveness != Liveness::Online {
+            return Ok(Outcome::Unchanged);
+        }
+        node.liveness = Liveness::Unknown { since: at };
+        let name = node.name.clone();
+        if self.is_being_maintained(id) {
+            let text = format!("{name} is down for maintenance");
+            self.event(at, Level::Info, About::node(&name), text);
+            return Ok(Outcome::Done);
+        }
+        if (self.is_shut_down() || self.is_leaving(id)) && self.used_on(id).vms == 0 {
+            self.event(at, Level::Info, About::node(&name), format!("{name} is shut down"));
+            return Ok(Outcome::Done);
+        }
+        let text = format!("{name} is unreachable; it may still be running its VMs");
+        self.event(at, Level::Warn, About::node(&name), text);
+        if !self.fencing_suspended(at) && !self.is_leaving(id) {
+            self.count_loss(at, id);
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn node_online(&mut self, at: u64, id: NodeId, boot_id: BootId) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let back =
+            matches!(node.liveness, Liveness::Unknown { .. }) && node.boot_id == Some(boot_id);
+        if !back {
+            return Ok(Outcome::Unchanged);
+        }
+        node.liveness = Liveness::Online;
+        let name = node.name.clone();
+        self.forget_beats(id);
+        self.event(at, Level::Info, About::node(&name), format!("{name} is reachable again"));
+        Ok(Outcome::Done)
+    }
+
+    /// The heartbeat of a node that is heard from itself is nobody else's business.
+    fn forget_beats(&mut self, id: NodeId) {
+        if let Some(access) = self.nodes.get_mut(&id).and_then(|node| node.access.as_mut()) {
+            access.beats = false;
+        }
+    }
+
+    /// What a renewal said of its node's watchdog.
+    pub(crate) fn note_watchdog(&mut self, at: u64, id: NodeId, said: NodeWatchdog) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let newer =
+            |known: &NodeWatchdog| known.boot_id == said.boot_id && known.nonce >= said.nonce;
+        if node.boot_id != Some(said.boot_id) || node.watchdog.as_ref().is_some_and(newer) {
+            return Ok(Outcome::Unchanged);
+        }
+        // Who repeats a word has overtaken another one, which must not count when it comes.
+        if watchdog::repeats(node, &said) {
+            node.watchdog = Some(said);
+            return Ok(Outcome::Done);
+        }
+        let name = node.name.clone();
+        let (level, text) = match &said.promise {
+            Ok(bound) => (
+                Level::Info,
+                format!(
+                    "{name} has armed its watchdog, which resets it after {} ms",
+                    bound.watchdog_ms
+                ),
+            ),
+            Err(reason) => {
+                (Level::Warn, format!("{name} can no longer be fenced by its watchdog: {reason}"))
+            }
+        };
+        node.watchdog = Some(said);
+        self.event(at, level, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn note_access(
+        &mut self,
+        at: u64,
+        id: NodeId,
+        boot_id: BootId,
+        news: AccessNews,
+    ) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.boot_id == Some(boot_id))
+        else {
+            return Ok(Outcome::Unchanged);
+        };
+        let is_loss = matches!(news, AccessNews::Lost(_));
+        let Some((is_alarm, mut text)) = node.access.get_or_insert_default().take(news) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let name = node.name.clone();
+        if is_loss && self.fencing_suspended(at) {
+            text.push_str(" once failover is no longer suspended");
+        }
+        let level = if is_alarm { Level::Warn } else { Level::Info };
+        self.event(at, level, About::node(&name), format!("{name} {text}"));
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn cordon(&mut self, at: u64, id: NodeId, cordoned: bool) -> Applied {
+        if !cordoned {
+            self.release_from_maintenance(id)?;
+        }
+        self.note_drain(id, cordoned);
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Err(Rejection::not_found(format!("there is no node {id}")));
+        };
+        if node.cordoned == cordoned {
+            return Ok(Outcome::Unchanged);
+        }
+        node.cordoned = cordoned;
+        let name = node.name.clone();
+        if !cordoned {
+            self.forget_stays(id);
+        }
+        self.placement.not_returned.retain(|it| it.node != id);
+        let text = match cordoned {
+            true => format!(
+                "{name} is draining: its VMs are migrated away, and it is excluded from placement"
+            ),
+            false => format!("{name} is available for placement again"),
+        };
+        self.event(at, Level::Info, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Says once that a VM stays where everything is to leave, and why. The VM is pending meanwhile.
+    pub(crate) fn stays(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> Applied {
+        let leaves = self.nodes.get(&node).filter(|node| node.cordoned && node.is_online());
+        let (Some(leaves), Some(vm)) = (leaves, self.vms.get_mut(&id)) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let here = vm.place.runner().is_some_and(|runner| runner.node == node);
+        if !here || vm.task.is_some() || vm.pending.is_some() {
+            return Ok(Outcome::Unchanged);
+        }
+        let stays = format!("stays on {}, which is draining: {why}", leaves.name);
+        let text = format!("VM {} {stays}", vm.spec.name);
+        vm.pending = Some(stays);
+        self.event(at, Level::Warn, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    /// What runs on a node that takes VMs again may stay there.
+    fn forget_stays(&mut self, node: NodeId) {
+        let here: Vec<VmId> = self.vms_of(node).map(|vm| vm.id).collect();
+        for id in here {
+            if let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) {
+                vm.pending = None;
+                self.index.note_run(vm);
+            }
+        }
+    }
+
+    /// A word about a boot that is over, or about a node that is heard from after all, is no proof.
+    pub(crate) fn switched_off(
+        &mut self,
+        at: u64,
+        id: NodeId,
+        boot_id: BootId,
+        device: String,
+    ) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Ok(Outcome::Unchanged);
+        };
+        let is_silent = matches!(node.liveness, Liveness::Unknown { .. });
+        if !is_silent || node.boot_id != Some(boot_id) {
+            return Ok(Outcome::Unchanged);
+        }
+        let (name, text) =
+            (node.name.clone(), format!("fence device {device} powered off {}", node.name));
+        node.liveness = Liveness::Fenced { proof: FenceProof::Power { device } };
+        self.event(at, Level::Warn, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn confirm_down(&mut self, at: u64, id: NodeId, who: String) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Err(Rejection::not_found(format!("there is no node {id}")));
+        };
+        if node.is_online() {
+            return Err(Rejection::conflict(format!(
+                "cannot confirm that {} is down: it is online. To migrate its VMs away, use `bell node drain {0}`",
+                node.name
+            )));
+        }
+        let proof = FenceProof::Operator { who: who.clone() };
+        node.liveness = Liveness::Fenced { proof };
+        let name = node.name.clone();
+        let text =
+            format!("{who} confirmed that {name} is down; its VMs fail over without further proof");
+        self.event(at, Level::Warn, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+}

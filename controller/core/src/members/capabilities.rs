@@ -1,0 +1,97 @@
+//! What the software on a node can do, and what a VM needs of it.
+//!
+//! An agent reports its capabilities and those of its installed VMM as names. The controller needs to know none of
+//! them in advance. A name that begins with [`STATE_PREFIX`] stands for something that this VMM writes into state
+//! files, so a VM that has run there can be migrated to or restored on only a node with the same name. A boot needs
+//! none of these, unless the VM's disks are still being restored from a backup. What its hardware needs is in
+//! [`crate::vm::hardware::needs`].
+
+use std::collections::BTreeSet;
+
+use bellwether_types::capability::{BACKUPS, CAPTURE, PAUSED_START, STATE_PREFIX};
+use bellwether_types::{BootId, NodeId};
+
+use crate::command::{Change, Outcome};
+use crate::state::{Node, Place, State, Vm};
+
+impl Vm {
+    /// A capability that the node lacks, and needs to resume this VM's memory or to fill its disks.
+    /// A running VM that is not `migrating` is being placed for a failover, in which it boots.
+    pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
+        let has_memory = self.resumes(migrating);
+        let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
+        // An older VMM would take the missing blocks for zeros.
+        let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
+        // `needs` has it only once the migration has begun.
+        let is_paused = self.paused && self.place.runner().is_some();
+        let for_pause =
+            (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
+        lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
+    }
+
+    /// Whether its guest resumes on the node that is being chosen, instead of booting there.
+    pub(crate) fn resumes(&self, migrating: bool) -> bool {
+        match self.place {
+            Place::Runner(_) => migrating,
+            Place::Sealed { .. } => true,
+            Place::Stopped | Place::Revoked(_) => false,
+        }
+    }
+
+    /// Whether its memory comes from the migration of a paused VM, so that whoever loads it must not run the guest.
+    pub fn stays_paused(&self) -> bool {
+        self.paused && self.needs.contains(PAUSED_START)
+    }
+}
+
+impl Node {
+    /// A capability that it lacks, and needs to run a VM whose disks are being restored.
+    pub fn lacking_for_restore(&self) -> Option<&'static str> {
+        [CAPTURE, BACKUPS].into_iter().find(|name| !self.capabilities.contains(*name))
+    }
+
+    /// Whether this is its current boot, or it is about to register its first.
+    fn may_be_in(&self, boot_id: BootId) -> bool {
+        self.boot_id.is_none_or(|known| known == boot_id)
+    }
+}
+
+impl State {
+    /// The command that records what a node has reported, if that is new and the cluster version allows it.
+    pub fn capability_news(
+        &self,
+        node: NodeId,
+        boot_id: BootId,
+        capabilities: BTreeSet<String>,
+    ) -> Option<Change> {
+        let known = self.nodes.get(&node).filter(|node| node.may_be_in(boot_id))?;
+        let is_new = known.capabilities != capabilities;
+        let change = Change::NoteCapabilities { node, boot_id, capabilities };
+        (is_new && change.min_version() <= self.version).then_some(change)
+    }
+
+    pub(crate) fn note_capabilities(
+        &mut self,
+        node: NodeId,
+        boot_id: BootId,
+        capabilities: BTreeSet<String>,
+    ) -> Outcome {
+        match self.nodes.get_mut(&node) {
+            Some(node) if node.may_be_in(boot_id) && node.capabilities != capabilities => {
+                node.capabilities = capabilities;
+                Outcome::Done
+            }
+            _ => Outcome::Unchanged,
+        }
+    }
+
+    /// Whether a VM cannot migrate because it is paused, as in the first cluster version.
+    pub fn is_pinned_by_pause(&self, vm: &Vm) -> bool {
+        vm.paused && self.version < crate::version::MAINTENANCE
+    }
+
+    pub(crate) fn needs_after_running_on(&self, node: NodeId) -> BTreeSet<String> {
+        let all = self.nodes.get(&node).into_iter().flat_map(|node| &node.capabilities);
+        all.filter(|name| name.starts_with(STATE_PREFIX)).cloned().collect()
+    }
+}

@@ -1,0 +1,269 @@
+//! Processes one message from an agent: a registration, or a lease renewal with a report.
+//!
+//! ```text
+//!   unconfirmed --a quorum confirms leadership--> confirmed --> noted --> heard --> settled
+//!                                                    |            |         (commit: its watchdog)
+//!                                                    |            (commit: registered, or online again)
+//!                                                    \--> the node has to register first
+//! ```
+//!
+//! A quorum must confirm the receiver's leadership *after the message arrived*. Only then is a grant valid
+//! (protocol 1), and only then does a report count. The report is recorded before the node is committed as online,
+//! so that the planner never sees an online node without a report.
+//!
+//! Pure: the shell calls [`Contact::next`], does what it returns, and calls it again. The shell owns the record,
+//! which lives as long as the message. If the leader dies midway, the agent retries with the next leader.
+
+use bellwether_types::{BootId, Epoch, NodeId, VmId};
+
+use crate::command::{Change, Registration};
+use crate::fencing::watchdog::{NodeWatchdog, Promise};
+use crate::observe::{NodeReport, Observed, VmReport};
+use crate::reconcile;
+use crate::state::{Liveness, State};
+
+/// What the shell does next.
+// There is one at a time, and it is gone with the message.
+#[allow(clippy::large_enum_variant)]
+#[derive(Clone, PartialEq, Debug)]
+pub enum Next {
+    /// Ask a quorum whether this controller leads, and call [`Contact::confirmed`].
+    Confirm,
+    /// Take note of the report.
+    Note {
+        node: NodeId,
+        report: NodeReport,
+    },
+    Commit(Change),
+    /// Answer that the cluster knows this boot of the node, which a registration has to name:
+    /// whoever lives asks again, and a message of a dead boot that comes late does nothing.
+    Known {
+        boot_id: BootId,
+    },
+    /// Answer that the node has to register: nothing of what it said counts.
+    Unregistered {
+        term: u64,
+    },
+    /// Answer, with what the node may run.
+    Done {
+        term: u64,
+        grants: Vec<(VmId, Epoch)>,
+    },
+}
+
+#[derive(Clone, PartialEq, Debug)]
+enum Message {
+    Register(Registration),
+    Renew { node: NodeId, boot_id: BootId },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Unconfirmed,
+    Confirmed { term: u64 },
+    Noted { term: u64 },
+    Heard { term: u64 },
+    Settled { term: u64 },
+}
+
+/// One message of one agent.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Contact {
+    message: Message,
+    /// It grows with every message of one boot, so that one that was held up is not taken for news.
+    nonce: u64,
+    vms: Vec<VmReport>,
+    promise: Option<Promise>,
+    stage: Stage,
+}
+
+impl Contact {
+    pub fn registration(registration: Registration, nonce: u64, vms: Vec<VmReport>) -> Self {
+        Self::new(Message::Register(registration), nonce, vms)
+    }
+
+    pub fn renewal(node: NodeId, boot_id: BootId, nonce: u64, vms: Vec<VmReport>) -> Self {
+        Self::new(Message::Renew { node, boot_id }, nonce, vms)
+    }
+
+    fn new(message: Message, nonce: u64, vms: Vec<VmReport>) -> Self {
+        Self { message, nonce, vms, promise: None, stage: Stage::Unconfirmed }
+    }
+
+    /// What the renewal says of its node's watchdog.
+    pub fn with_promise(self, promise: Promise) -> Self {
+        Self { promise: Some(promise), ..self }
+    }
+
+    /// A quorum has said, since the message came in, that this controller leads in `term`.
+    pub fn confirmed(&mut self, term: u64) {
+        self.stage = Stage::Confirmed { term };
+    }
+
+    /// What to do next, given the newest state here, what this leader has heard, and its clock in milliseconds.
+    pub fn next(&mut self, state: &State, observed: &mut Observed, now: u64) -> Next {
+        match self.stage {
+            Stage::Unconfirmed => Next::Confirm,
+            Stage::Confirmed { term } if !self.counts(state) => Next::Unregistered { term },
+            Stage::Confirmed { term } => match self.unnamed(state) {
+                Some(boot_id) => Next::Known { boot_id },
+                None => {
+                    self.stage = Stage::Noted { term };
+                    match self.has_ended(state) {
+                        // The state refuses it, and says why. Noted, it would pass for a word of the node.
+                        true => self.next(state, observed, now),
+                        false => self.note(now),
+                    }
+                }
+            },
+            Stage::Noted { term } => {
+                self.stage = Stage::Heard { term };
+                let (node, boot_id) = self.sender();
+                let is_old = observed.has_newer(node, boot_id, self.nonce);
+                match self.change(state).filter(|_| !is_old) {
+                    Some(change) => Next::Commit(change),
+                    None => self.next(state, observed, now),
+                }
+            }
+            Stage::Heard { term } => {
+                self.stage = Stage::Settled { term };
+                match self.news_of_watchdog(state, observed) {
+                    Some(change) => Next::Commit(change),
+                    None => self.next(state, observed, now),
+                }
+            }
+            Stage::Settled { term } => Next::Done { term, grants: self.grants(state) },
+        }
+    }
+
+    /// A report of a boot that is not the node's, or of a fenced node, says nothing.
+    fn counts(&self, state: &State) -> bool {
+        match &self.message {
+            Message::Register(_) => true,
+            Message::Renew { node, boot_id, .. } => {
+                let known = state.nodes.get(node).filter(|node| node.boot_id == Some(*boot_id));
+                known.is_some_and(|node| !matches!(node.liveness, Liveness::Fenced { .. }))
+            }
+        }
+    }
+
+    /// The boot that a registration would replace without naming it.
+    fn unnamed(&self, state: &State) -> Option<BootId> {
+        let Message::Register(new) = &self.message else { return None };
+        let known = state.nodes.get(&new.node)?.boot_id?;
+        (known != new.boot_id && new.replaces != Some(known)).then_some(known)
+    }
+
+    /// Whether a later boot has registered since the one that registers: two hosts use one identity.
+    fn has_ended(&self, state: &State) -> bool {
+        let Message::Register(new) = &self.message else { return false };
+        state.nodes.get(&new.node).is_some_and(|node| node.past_boots.contains(&new.boot_id))
+    }
+
+    fn sender(&self) -> (NodeId, BootId) {
+        match &self.message {
+            Message::Register(new) => (new.node, new.boot_id),
+            Message::Renew { node, boot_id } => (*node, *boot_id),
+        }
+    }
+
+    fn note(&mut self, heard_at: u64) -> Next {
+        let ((node, boot_id), nonce) = (self.sender(), self.nonce);
+        let vms = std::mem::take(&mut self.vms);
+        Next::Note { node, report: NodeReport { boot_id, heard_at, nonce, vms } }
+    }
+
+    fn change(&self, state: &State) -> Option<Change> {
+        match &self.message {
+            Message::Register(registration) => Some(Change::RegisterNode(registration.clone())),
+            Message::Renew { node, boot_id, .. } => {
+                let liveness = state.nodes.get(node).map(|node| &node.liveness);
+                let back = matches!(liveness, Some(Liveness::Unknown { .. }));
+                back.then_some(Change::NodeOnline { node: *node, boot_id: *boot_id })
+            }
+        }
+    }
+
+    /// What was promised has to be known to every later leader before anything is granted on it.
+    fn news_of_watchdog(&self, state: &State, observed: &mut Observed) -> Option<Change> {
+        let Message::Renew { node, boot_id } = self.message else { return None };
+        let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
+        let is_news = observed.begins_to_commit(state.nodes.get(&node)?, &said);
+        is_news.then_some(Change::NoteWatchdog { node, said })
+    }
+
+    fn grants(&self, state: &State) -> Vec<(VmId, Epoch)> {
+        match &self.message {
+            Message::Register(_) => Vec::new(),
+            Message::Renew { node, boot_id, .. } => reconcile::grants(state, *node, *boot_id),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Outcome;
+    use crate::tests::model::Model;
+
+    const NODE: NodeId = NodeId(1);
+
+    #[test]
+    fn nothing_counts_before_a_quorum_has_confirmed() {
+        let mut model = Model::new(1);
+        let boot = model.hosts[&NODE].boot;
+        let mut contact = Contact::renewal(NODE, boot, 7, vec![]);
+        for _ in 0..3 {
+            assert_eq!(contact.next(&model.state, &mut model.observed, 5), Next::Confirm);
+        }
+        contact.confirmed(4);
+        let Next::Note { report, .. } = contact.next(&model.state, &mut model.observed, 5) else {
+            panic!("the report is not noted")
+        };
+        assert_eq!(report.nonce, 7);
+        assert_eq!(
+            contact.next(&model.state, &mut model.observed, 5),
+            Next::Done { term: 4, grants: vec![] }
+        );
+    }
+
+    #[test]
+    fn a_node_is_heard_before_it_is_online_again() {
+        let mut model = Model::new(1);
+        let boot_id = model.hosts[&NODE].boot;
+        model.apply(Change::NodeUnknown { node: NODE, boot_id });
+        let mut contact = Contact::renewal(NODE, boot_id, model.now + 1, vec![]);
+        contact.confirmed(4);
+        assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Note { .. }));
+        let online = Change::NodeOnline { node: NODE, boot_id };
+        assert_eq!(contact.next(&model.state, &mut model.observed, 5), Next::Commit(online));
+        assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Done { .. }));
+    }
+
+    /// It registers about once a second, and names the boot that has replaced its own.
+    #[test]
+    fn a_second_host_with_the_identity_of_a_dead_one_does_not_keep_it_online() {
+        let mut model = Model::new(1);
+        let ended = model.hosts[&NODE].boot;
+        model.hosts.get_mut(&NODE).unwrap().boot = BootId::from_uuid(uuid::Uuid::from_u128(99));
+        model.register(NODE);
+        let registration = Registration { boot_id: ended, ..model.registration(NODE) };
+        let mut contact = Contact::registration(registration, 7, vec![]);
+        contact.confirmed(4);
+        let next = contact.next(&model.state, &mut model.observed, model.now);
+        let Next::Commit(change) = next else { panic!("{next:?}") };
+        assert!(matches!(model.apply(change), Outcome::Rejected(_)));
+    }
+
+    #[test]
+    fn a_renewal_of_another_boot_says_nothing() {
+        let mut model = Model::new(1);
+        let other = BootId::from_uuid(uuid::Uuid::from_u128(99));
+        let mut contact = Contact::renewal(NODE, other, 7, vec![]);
+        contact.confirmed(4);
+        assert_eq!(
+            contact.next(&model.state, &mut model.observed, 5),
+            Next::Unregistered { term: 4 }
+        );
+    }
+}

@@ -1,0 +1,130 @@
+//! The leader's own timers: whether it has stalled, and how long it has waited for a reply. Pure: the shell passes in
+//! its clock, in milliseconds.
+
+use bellwether_types::VmState;
+
+use crate::observe::Observed;
+use crate::saga;
+use crate::saga::direct::Via;
+use crate::state::State;
+use crate::tasks::task::{Step, StepEvent, Task};
+
+/// The least time between two stalls of its own that a leader excuses.
+const STALL_INTERVAL_MS_MIN: u64 = 10_000;
+/// A loop that comes round later than this was held up.
+const STALL_MS: u64 = 500;
+/// So long an order to a node that is online may stay without an answer. Then a step that cannot
+/// have let a guest run is tried elsewhere, and one that can have is treated as a lost node: the
+/// locks decide.
+const REPLY_TIMEOUT_MS: u64 = 30_000;
+/// What an order to load allows for each MiB: 100 MiB/s. It is given a second time before the timeout,
+/// so half of that speed is enough.
+const READ_MS_PER_MIB: u64 = 10;
+/// The last transfer over the network may take this many times its forecast.
+const TRANSFER_MARGIN: u64 = 4;
+
+/// Tracks since when this leader has been able to receive reports.
+///
+/// A stalled leader receives nothing, which is not the nodes' fault, so their timeouts restart. That does not happen
+/// twice in a row, or a leader that is always slow would never detect a lost node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StallDetector {
+    since: u64,
+    last_round: u64,
+    excused_at: u64,
+}
+
+impl StallDetector {
+    pub fn new(since: u64) -> Self {
+        Self { since, last_round: since, excused_at: 0 }
+    }
+
+    /// Silence is counted from here at the earliest.
+    pub fn since(&self) -> u64 {
+        self.since
+    }
+
+    /// Call once per iteration of the leader's loop. Returns the length of a stall that restarts the timeouts.
+    pub fn round(&mut self, now: u64) -> Option<u64> {
+        let stood_still = now.saturating_sub(self.last_round);
+        self.last_round = now;
+        let excused =
+            stood_still > STALL_MS && now.saturating_sub(self.excused_at) > STALL_INTERVAL_MS_MIN;
+        if excused {
+            (self.since, self.excused_at) = (now, now);
+        }
+        excused.then_some(stood_still)
+    }
+}
+
+/// How long a task has waited in a step, or for the reply to its command. It is kept in the leader's memory, so a new
+/// leader starts from zero.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct StepTimer {
+    /// The step, and when it was noted first.
+    noted: Option<(u32, u64)>,
+}
+
+impl StepTimer {
+    /// Once more there was no answer. Says what to make of it when that has been so for too long. Only
+    /// silence counts: however long a seal takes, it is waited for while its agent reports it as going on.
+    pub fn unanswered(
+        &mut self,
+        state: &State,
+        observed: &Observed,
+        task: &Task,
+        error: String,
+        now: u64,
+    ) -> Option<StepEvent> {
+        if is_sealing(state, observed, task) {
+            *self = Self::default();
+            return None;
+        }
+        let is_over = self.waited_ms(task.step_no, now) > REPLY_TIMEOUT_MS;
+        is_over.then(|| saga::given_up(state, task, error)).flatten()
+    }
+
+    /// Notes that this step waits, and for how long it has.
+    pub fn waited_ms(&mut self, step_no: u32, now: u64) -> u64 {
+        let (_, since) = *self.noted.insert(match self.noted {
+            Some((step, since)) if step == step_no => (step, since),
+            _ => (step_no, now),
+        });
+        now.saturating_sub(since)
+    }
+}
+
+/// How much longer than other commands a load may take: a host without userfaultfd reads all memory before it
+/// replies. A guest that could resume on its source node is not kept paused for that.
+///
+/// Over the network, the load also waits for the last transfer. The VMM itself ends one that stalls.
+pub fn reading_ms(state: &State, task: &Task) -> u64 {
+    let forecast_us = task.measures.get("predicted_outage_us").filter(|_| task.via == Via::Network);
+    let transfer_ms = forecast_us.map_or(0, |us| (us / 1000).saturating_mul(TRANSFER_MARGIN));
+    let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Load(_)));
+    let vm = vm.filter(|vm| saga::can_claim_back(state, task, vm).is_none());
+    vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB)).max(transfer_ms)
+}
+
+/// Whether the runner writes the state file that a task waits for, by its agent's last report.
+fn is_sealing(state: &State, observed: &Observed, task: &Task) -> bool {
+    let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Seal(_)));
+    let runner = vm.and_then(|vm| Some((vm, vm.place.runner()?)));
+    runner.and_then(|(vm, runner)| saga::reported(observed, vm, runner)) == Some(VmState::Saving)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_is_excused_but_not_twice_in_a_row() {
+        let mut stall_detector = StallDetector::new(20_000);
+        assert_eq!(stall_detector.round(20_100), None);
+        assert_eq!(stall_detector.round(21_000), Some(900));
+        assert_eq!(stall_detector.since(), 21_000);
+        assert_eq!(stall_detector.round(22_000), None);
+        assert_eq!(stall_detector.since(), 21_000);
+        assert_eq!(stall_detector.round(32_000), Some(10_000));
+    }
+}

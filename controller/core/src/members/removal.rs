@@ -1,0 +1,91 @@
+//! Permanent removal of controllers and nodes from the cluster.
+
+use bellwether_types::{MemberRole, NodeId};
+
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection};
+use crate::state::{Index, Level, State, Vm, nodes_of};
+
+impl State {
+    pub(crate) fn remove_member(
+        &mut self,
+        at: u64,
+        role: MemberRole,
+        id: u64,
+        by: &str,
+    ) -> Applied {
+        let name = match role {
+            MemberRole::Controller => self.remove_controller(id)?,
+            MemberRole::Agent => self.remove_node(NodeId(id))?,
+        };
+        self.removed.insert((role, id));
+        self.forget_labels(&name);
+        let what = match role {
+            MemberRole::Controller => "controller",
+            MemberRole::Agent => "node",
+        };
+        let text = format!("{by} removed the {what} {name} from the cluster");
+        self.event(at, Level::Warn, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+
+    /// The leader takes its vote away afterwards, and makes sure before that the others can do without.
+    fn remove_controller(&mut self, id: u64) -> Result<String, Rejection> {
+        let Some(member) = self.controllers.get(&id) else {
+            return Err(Rejection::not_found(format!("there is no controller {id}")));
+        };
+        if self.controllers.len() == 1 {
+            let text = format!("cannot remove {}: it is the only controller", member.name);
+            return Err(Rejection::conflict(text));
+        }
+        let name = member.name.clone();
+        self.controllers.remove(&id);
+        Ok(name)
+    }
+
+    /// Only a node on which nothing runs, and nothing can: one that is silent may go on for ever.
+    fn remove_node(&mut self, id: NodeId) -> Result<String, Rejection> {
+        let Some(node) = self.nodes.get(&id) else {
+            return Err(Rejection::not_found(format!("there is no node {id}")));
+        };
+        let name = node.name.clone();
+        if node.is_online() && !node.cordoned {
+            let text = format!(
+                "cannot remove {name}: it is online and available for placement; drain it first with `bell node \
+                 drain {name}`"
+            );
+            return Err(Rejection::conflict(text));
+        }
+        let task = |vm: &Vm| vm.task.and_then(|id| self.tasks.get(&id));
+        if let Some(vm) = self.vms.values().find(|vm| nodes_of(vm, task(vm)).any(|at| at == id)) {
+            return Err(Rejection::conflict(format!(
+                "VM {} may still be running on {name}; wait until it has migrated or failed over. If {name} is \
+                 permanently off, run `bell node confirm-down {name}`",
+                vm.spec.name
+            )));
+        }
+        let only_here = |vm: &&Vm| vm.spec.possible_owners.iter().eq([&id]);
+        if let Some(vm) = self.vms.values().find(only_here) {
+            return Err(Rejection::conflict(format!(
+                "{name} is the only possible owner of VM {0}; set other owners first with `bell vm set {0} \
+                 --owner NODE`",
+                vm.spec.name
+            )));
+        }
+        self.forget_node(id);
+        Ok(name)
+    }
+
+    fn forget_node(&mut self, id: NodeId) {
+        self.nodes.remove(&id);
+        self.forget_origins(|_, origin| origin == id);
+        self.placement.not_returned.retain(|it| it.node != id);
+        self.placement.followers.retain(|_, follower| follower.node != id);
+        for vm in self.vms.values_mut() {
+            vm.spec.possible_owners.remove(&id);
+            vm.rules.preferred_owners.retain(|owner| *owner != id);
+        }
+        // Which node a VM likes best is in the index, and this may have changed it for many of them.
+        self.index = Index::of(self);
+    }
+}

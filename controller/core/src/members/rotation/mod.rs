@@ -1,0 +1,234 @@
+//! The rotation of the cluster's CA, and changes of a controller's address.
+//!
+//! ```text
+//!          all trust both        all have a new certificate       --finish          all trust only the new CA
+//! Trust ------------------> Issue ------------------------> Ready ---------> Retire -------------------------> done
+//!   \-- cancel --> Withdraw -- all trust only the old CA --> gone
+//! ```
+//!
+//! The leader brings each member's files to [`Rotation::target`], and commits `Confirm`. A phase ends when every
+//! member has confirmed it, so no member ever shows a certificate that another one does not trust. The next leader
+//! repeats whatever was not confirmed.
+
+pub(crate) mod apply;
+
+use std::collections::BTreeSet;
+
+use bellwether_types::{ClusterId, MemberRole, TaskId};
+
+use crate::access::auth::AdminCertificate;
+use crate::access::directories::ServerSecret;
+use crate::dr::Site;
+use crate::state::State;
+
+/// The serial number of a certificate has so many digits of its CA's pin, after its first two.
+const MARK_DIGITS: usize = 8;
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Authorities {
+    /// The pin of the newest CA that all controllers serve with; empty before the first rotation.
+    pub pin: String,
+    pub rotation: Option<Rotation>,
+}
+
+/// One CA.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Authority {
+    pub pin: String,
+    /// Its certificate and its key.
+    pub pem: ServerSecret,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RotationPhase {
+    Trust,
+    Issue,
+    /// Waits for the operator, while administrators and paired sites change to the new CA.
+    Ready,
+    Retire,
+    /// The task was cancelled, and the members forget the new CA.
+    Withdraw,
+}
+
+impl RotationPhase {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Trust => "trust",
+            Self::Issue => "issue",
+            Self::Ready => "ready",
+            Self::Retire => "retire",
+            Self::Withdraw => "withdraw",
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rotation {
+    pub task: TaskId,
+    pub phase: RotationPhase,
+    pub old: Authority,
+    pub new: Authority,
+    /// The members that have confirmed this phase.
+    pub controllers: BTreeSet<u64>,
+    pub agents: BTreeSet<u64>,
+    /// The paired sites that have pinned the new CA.
+    pub sites: BTreeSet<ClusterId>,
+    /// The members that the task's log last named as missing.
+    pub noted: String,
+}
+
+/// What the files of every member must hold.
+pub struct Target<'a> {
+    /// The oldest first.
+    pub trusted: Vec<&'a Authority>,
+    /// The CA of its certificate; `None` if either will do.
+    pub issuer: Option<&'a Authority>,
+}
+
+impl Rotation {
+    pub fn target(&self) -> Target<'_> {
+        let (old, new) = (&self.old, &self.new);
+        let (trusted, issuer) = match self.phase {
+            RotationPhase::Trust => (vec![old, new], None),
+            RotationPhase::Issue | RotationPhase::Ready => (vec![old, new], Some(new)),
+            RotationPhase::Retire => (vec![new], Some(new)),
+            RotationPhase::Withdraw => (vec![old], Some(old)),
+        };
+        Target { trusted, issuer }
+    }
+
+    pub fn has_confirmed(&self, role: MemberRole, id: u64) -> bool {
+        match role {
+            MemberRole::Controller => self.controllers.contains(&id),
+            MemberRole::Agent => self.agents.contains(&id),
+        }
+    }
+
+    /// Whether the new CA has issued the certificate with this serial number.
+    pub fn has_issued(&self, serial: &str) -> bool {
+        let mark = serial.get(2..2 + MARK_DIGITS);
+        mark.is_some_and(|mark| self.new.pin.starts_with(mark))
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum IdentityChange {
+    BeginRotation {
+        old: Authority,
+        new: Authority,
+        by: String,
+    },
+    /// These members have the target of `phase`. All others were tried, and have not answered or have failed.
+    Confirm {
+        task: TaskId,
+        phase: RotationPhase,
+        controllers: BTreeSet<u64>,
+        agents: BTreeSet<u64>,
+    },
+    /// With `force`, administrators and sites that still use the old CA are shut out.
+    FinishRotation {
+        by: String,
+        force: bool,
+    },
+    /// A paired site has told its own CA, and which CA it expects of this cluster. An empty pin changes nothing.
+    NoteSitePins {
+        site: ClusterId,
+        own: String,
+        expected: String,
+    },
+    /// A controller has announced that it listens on another address.
+    SetAddress {
+        controller: u64,
+        address: String,
+    },
+}
+
+pub type MemberId = (MemberRole, u64);
+/// The rotation that is under way, and its phase.
+pub type Stage = Option<(TaskId, RotationPhase)>;
+
+pub fn stage(state: &State) -> Stage {
+    state.authorities.rotation.as_ref().map(|it| (it.task, it.phase))
+}
+
+/// The command that records a leader's round over the members, if it has anything new.
+pub fn confirmation(
+    state: &State,
+    asked_in: Stage,
+    done: &[MemberId],
+    was_asked: bool,
+) -> Option<IdentityChange> {
+    let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
+    let new = |role| -> BTreeSet<u64> {
+        let of_role = done.iter().filter(|it| it.0 == role && !rotation.has_confirmed(role, it.1));
+        of_role.map(|it| it.1).collect()
+    };
+    let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
+    let is_needed = match state.rotation_waits_for().is_empty() {
+        // The last member that was missing has been removed.
+        true => rotation.phase != RotationPhase::Ready,
+        false => {
+            !controllers.is_empty()
+                || !agents.is_empty()
+                || (was_asked && rotation.noted.is_empty())
+        }
+    };
+    let Rotation { task, phase, .. } = *rotation;
+    is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })
+}
+
+impl State {
+    /// The members that have not confirmed the present phase, such as `agent n2`.
+    pub fn rotation_waits_for(&self) -> Vec<String> {
+        let Some(rotation) = &self.authorities.rotation else { return Vec::new() };
+        let controllers =
+            self.controllers.values().map(|it| (MemberRole::Controller, it.id, &it.name));
+        let agents = self.nodes.values().map(|it| (MemberRole::Agent, it.id.0, &it.name));
+        let missing = controllers.chain(agents).filter(|it| !rotation.has_confirmed(it.0, it.1));
+        missing.map(|(role, _, name)| format!("{role} {name}")).collect()
+    }
+
+    /// The valid administrator identities that have been used, but never with a certificate of the new CA.
+    pub fn administrators_of_old_ca(&self, now_ms: u64) -> BTreeSet<&str> {
+        let Some(rotation) = &self.authorities.rotation else { return BTreeSet::new() };
+        // All renewals of one identity have the same name and start.
+        fn identity(it: &AdminCertificate) -> (&str, u64) {
+            (&it.name, it.not_before_ms)
+        }
+        let all = self.auth.certificates.iter();
+        let renewed = all.clone().filter(|(serial, _)| rotation.has_issued(serial));
+        let renewed: BTreeSet<_> = renewed.map(|(_, it)| identity(it)).collect();
+        all.filter(|(_, it)| it.not_after_ms > now_ms)
+            .map(|(_, it)| identity(it))
+            .filter(|it| !renewed.contains(it) && self.auth.revoked_ms(it.0, it.1).is_none())
+            .map(|(name, _)| name)
+            .collect()
+    }
+
+    /// The paired sites that have not pinned the new CA.
+    pub fn sites_of_old_ca(&self) -> impl Iterator<Item = &Site> {
+        let rotation = self.authorities.rotation.as_ref();
+        self.dr
+            .sites
+            .values()
+            .filter(move |site| rotation.is_some_and(|it| !it.sites.contains(&site.id)))
+    }
+
+    /// The command that records what a site has said about the two CAs, if that is new.
+    pub fn site_pin_news(
+        &self,
+        site: ClusterId,
+        own: &str,
+        expected: &str,
+    ) -> Option<IdentityChange> {
+        let has_rotated = !own.is_empty() && self.dr.sites.get(&site)?.ca_pin != own;
+        let rotation = self.authorities.rotation.as_ref();
+        let has_followed =
+            rotation.is_some_and(|it| it.new.pin == expected && !it.sites.contains(&site));
+        (has_rotated || has_followed).then(|| IdentityChange::NoteSitePins {
+            site,
+            own: own.to_owned(),
+            expected: expected.to_owned(),
+        })
+    }
+}

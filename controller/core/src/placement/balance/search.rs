@@ -1,0 +1,226 @@
+//! Finds one migration after another, each with the largest gain that the rules allow.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use bellwether_types::NodeId;
+
+use super::{Load, Loads, Mode, Move, NodeBalance, rules};
+use crate::placement::planner;
+use crate::state::{Node, State, Vm};
+use crate::vm::hardware::needs::reserved_mib;
+
+/// CPU and memory: the indexes of an [`Amounts`].
+const RESOURCES: [usize; 2] = [0, 1];
+const NAMES: [&str; 2] = ["CPU", "memory"];
+/// A migration must narrow the difference between its two nodes by so many percentage points.
+const NARROWING_MIN: f64 = 1.0;
+/// No migration makes a node the fuller of the two and loads it beyond this percentage.
+const FULL: f64 = 90.0;
+/// The most candidates that one plan puts to the planner.
+const TRIES_MAX: usize = 2_000;
+
+/// CPU time per second in microseconds, and memory in KiB.
+type Amounts = [f64; 2];
+
+struct Host<'a> {
+    node: &'a Node,
+    capacity: Amounts,
+    before: Amounts,
+    used: Amounts,
+    movable: Vec<(&'a Vm, Amounts)>,
+}
+
+/// The indexes are those of `Search::hosts`, and of the source's `movable`.
+struct Candidate {
+    gain: f64,
+    vm: usize,
+    to: usize,
+}
+
+pub(super) struct Search<'a> {
+    /// With the moves so far. It is copied only if there is a candidate.
+    draft: Cow<'a, State>,
+    hosts: Vec<Host<'a>>,
+    left_out: Vec<NodeBalance>,
+    /// What all hosts offer.
+    total: Amounts,
+    threshold: f64,
+    /// Sources that had no move for a resource.
+    stuck: BTreeSet<(usize, usize)>,
+    tries: usize,
+}
+
+impl<'a> Host<'a> {
+    fn of(
+        state: &'a State,
+        node: &'a Node,
+        loads: &Loads,
+        (mode, now): (Mode, u64),
+    ) -> Result<Self, &'static str> {
+        if !node.is_online() {
+            return Err("it is not online");
+        }
+        if node.cordoned || node.quarantined_until.is_some() || node.storage_refusal().is_some() {
+            return Err("it is excluded from placement");
+        }
+        let cpus = loads.cpus(node.id, now).ok_or("it has no recent measurement")?;
+        let cpus = f64::from(cpus.min(node.vcpus).max(1));
+        let capacity = [cpus * 1e6, node.memory_mib.max(1) as f64 * 1024.0];
+        let (mut used, mut movable) = ([0.0; 2], Vec::new());
+        for vm in state.vms_of(node.id) {
+            let (usage, measured_ms) =
+                loads.of_vm(vm.id, now).ok_or("one of its VMs has not been measured yet")?;
+            let usage = [usage.cpu_us as f64, usage.memory_kib as f64];
+            used = RESOURCES.map(|resource| used[resource] + usage[resource]);
+            if rules::may_move(state, vm, mode, measured_ms, now) {
+                movable.push((vm, usage));
+            }
+        }
+        Ok(Self { node, capacity, before: used, used, movable })
+    }
+
+    /// The load in percent, with `more` added.
+    fn percent(&self, resource: usize, more: f64) -> f64 {
+        (self.used[resource] + more).max(0.0) * 100.0 / self.capacity[resource]
+    }
+
+    fn load(&self, used: Amounts) -> Load {
+        let [cpu, memory] = RESOURCES.map(|it| used[it].max(0.0) * 100.0 / self.capacity[it]);
+        Load { cpu, memory }
+    }
+}
+
+impl<'a> Search<'a> {
+    pub fn new(state: &'a State, loads: &Loads, mode: Mode, now: u64) -> Self {
+        let (mut hosts, mut left_out) = (Vec::new(), Vec::new());
+        for node in state.nodes.values() {
+            match Host::of(state, node, loads, (mode, now)) {
+                Ok(host) => hosts.push(host),
+                Err(why) => left_out.push(NodeBalance { node: node.id, load: Err(why) }),
+            }
+        }
+        Self {
+            draft: Cow::Borrowed(state),
+            total: RESOURCES.map(|it| hosts.iter().map(|host| host.capacity[it]).sum()),
+            hosts,
+            left_out,
+            threshold: state.policy.balance_threshold().into(),
+            stuck: BTreeSet::new(),
+            tries: 0,
+        }
+    }
+
+    /// Why there are not two nodes to compare.
+    pub fn lacks_nodes(&self) -> Option<String> {
+        let first = self.left_out.first().filter(|_| self.hosts.len() < 2)?;
+        let (name, why) = (self.draft.node_name(first.node), first.load.err()?);
+        Some(format!("fewer than two nodes can take part; {name} cannot, because {why}"))
+    }
+
+    pub fn nodes(&self) -> Vec<NodeBalance> {
+        let hosts = self.hosts.iter().map(|host| NodeBalance {
+            node: host.node.id,
+            load: Ok((host.load(host.before), host.load(host.used))),
+        });
+        let mut nodes: Vec<_> = hosts.chain(self.left_out.clone()).collect();
+        nodes.sort_by_key(|it| it.node);
+        nodes
+    }
+
+    pub fn is_balanced(&self) -> bool {
+        self.overloaded().is_empty()
+    }
+
+    /// The hosts and resources that exceed the lowest load by more than the threshold; the largest excess first.
+    fn overloaded(&self) -> Vec<(usize, usize)> {
+        let mut found = Vec::new();
+        for resource in RESOURCES {
+            let loads = self.hosts.iter().map(|host| host.percent(resource, 0.0));
+            let lowest = loads.clone().fold(f64::INFINITY, f64::min);
+            found.extend(loads.enumerate().map(|(host, load)| (load - lowest, (host, resource))));
+        }
+        found.retain(|(excess, _)| *excess > self.threshold);
+        found.sort_by(|a, b| b.0.total_cmp(&a.0));
+        found.into_iter().map(|(_, source)| source).collect()
+    }
+
+    pub fn next_move(&mut self) -> Option<Move> {
+        for (from, resource) in self.overloaded() {
+            if self.stuck.contains(&(from, resource)) {
+                continue;
+            }
+            for candidate in self.candidates(from, resource) {
+                self.tries += 1;
+                if self.tries > TRIES_MAX {
+                    return None;
+                }
+                let (vm, to) = (self.hosts[from].movable[candidate.vm].0, self.id(candidate.to));
+                if rules::try_move(self.draft.to_mut(), vm, to) {
+                    return Some(self.take(from, resource, &candidate));
+                }
+            }
+            self.stuck.insert((from, resource));
+        }
+        None
+    }
+
+    fn id(&self, host: usize) -> NodeId {
+        self.hosts[host].node.id
+    }
+
+    /// The best first. Of two that are equal, the VM with less memory migrates sooner.
+    fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
+        let (source, mut found) = (&self.hosts[from], Vec::new());
+        for (to, target) in self.hosts.iter().enumerate() {
+            // Idle nodes that are fully allocated would use up the tries.
+            let free = planner::free(&self.draft, target.node);
+            let fits =
+                |vm: &Vm| reserved_mib(&vm.spec) <= free.memory_mib && vm.spec.vcpus <= free.vcpus;
+            let may_go = |vm: &Vm| fits(vm) && rules::may_go(vm, source.node.id, target.node.id);
+            let allowed = source.movable.iter().enumerate().filter(|(_, it)| may_go(it.0));
+            found.extend(allowed.filter_map(|(vm, (_, usage))| {
+                Some(Candidate { gain: self.gain(source, target, resource, *usage)?, vm, to })
+            }));
+        }
+        let memory_mib = |it: &Candidate| source.movable[it.vm].0.spec.memory_mib;
+        found.sort_by(|a, b| b.gain.total_cmp(&a.gain).then(memory_mib(a).cmp(&memory_mib(b))));
+        found
+    }
+
+    /// By how much a move lowers the sum of the squared loads, if it is worth a migration.
+    fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
+        let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
+        let (before, after) = (gap(0.0), gap(usage[resource]));
+        // A move that mostly swaps the nodes' roles would be undone by the next small change.
+        if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
+            return None;
+        }
+        let overfills = |it: usize| to.percent(it, usage[it]) > from.percent(it, 0.0).max(FULL);
+        let squares = |it: usize, moved: f64| {
+            let square = |host: &Host<'_>, more| host.percent(it, more).powi(2) * host.capacity[it];
+            (square(from, -moved) + square(to, moved)) / self.total[it]
+        };
+        let gains = RESOURCES.map(|it| squares(it, 0.0) - squares(it, usage[it]));
+        let gain: f64 = gains.iter().sum();
+        // The other resource may lose at most half of what this one gains.
+        let is_real = gain > 0.0 && gain >= gains[resource] / 2.0;
+        (is_real && !RESOURCES.into_iter().any(overfills)).then_some(gain)
+    }
+
+    fn take(&mut self, from: usize, resource: usize, candidate: &Candidate) -> Move {
+        let (vm, usage) = self.hosts[from].movable.swap_remove(candidate.vm);
+        let [source, target] = [(from, -1.0), (candidate.to, 1.0)].map(|(host, sign)| {
+            let host = &mut self.hosts[host];
+            let before = host.percent(resource, 0.0);
+            host.used = RESOURCES.map(|it| host.used[it] + sign * usage[it]);
+            format!(
+                "from {before:.0}% to {:.0}% on {}",
+                host.percent(resource, 0.0),
+                host.node.name
+            )
+        });
+        let why = format!("{} load goes {source}, and {target}", NAMES[resource]);
+        Move { vm: vm.id, from: self.id(from), to: self.id(candidate.to), why }
+    }
+}

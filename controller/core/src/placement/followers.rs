@@ -1,0 +1,86 @@
+//! Records which VMs follow a member of their hard affinity group. Whoever moves one member, for whatever reason,
+//! thereby moves the group.
+
+use bellwether_types::{NodeId, VmId};
+
+use super::apply::count_failure;
+use super::planner::{Planner, destination};
+use super::returns::Follower;
+use crate::apply::About;
+use crate::state::{Desired, Level, State};
+use crate::tasks::task::{Task, TaskKind};
+
+impl State {
+    /// `migration` is the VM's migration that the command has ended, if any.
+    pub(crate) fn settle_followers(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
+        // A follower that is sent to another node leads its group there.
+        if let Some(node) = self.vms.get(&id).and_then(|vm| destination(self, vm))
+            && self.placement.followers.get(&id).is_some_and(|follower| follower.node != node)
+        {
+            self.placement.followers.remove(&id);
+        }
+        match self.placement.followers.contains_key(&id) {
+            true => self.settle_follower(at, id, migration),
+            false => self.settle_leader(at, id),
+        }
+        let mut followers = std::mem::take(&mut self.placement.followers);
+        followers.retain(|vm, follower| self.still_follows(*vm, follower));
+        self.placement.followers = followers;
+    }
+
+    fn settle_leader(&mut self, at: u64, id: VmId) {
+        let Some(vm) = self.vms.get(&id).filter(|vm| !vm.profile.affinity.is_empty()) else {
+            return;
+        };
+        let Some(node) = destination(self, vm) else { return };
+        // After a takeover or a start, members that run elsewhere stay there.
+        let task = vm.task.and_then(|task| self.tasks.get(&task));
+        let migrates = task.is_some_and(|task| task.kind == TaskKind::Migrate);
+        let companions = Planner::new(self).companions(vm, node, migrates);
+        for other in Vec::from_iter(companions.iter().map(|other| other.id)) {
+            let follower = Follower { leader: id, node, since: at, failures: 0 };
+            self.placement.followers.insert(other, follower);
+        }
+        self.note_progress(at, id);
+    }
+
+    fn settle_follower(&mut self, at: u64, id: VmId, migration: Option<&Task>) {
+        let (Some(follower), Some(task)) = (self.placement.followers.get_mut(&id), migration)
+        else {
+            return;
+        };
+        let Follower { leader, node, .. } = *follower;
+        if let Some(why) = count_failure(task, &mut follower.failures) {
+            self.give_up_following(at, id, node, &why);
+        }
+        self.note_progress(at, leader);
+    }
+
+    fn note_progress(&mut self, at: u64, leader: VmId) {
+        let followers = self.placement.followers.values_mut();
+        followers.filter(|it| it.leader == leader).for_each(|it| it.since = at);
+    }
+
+    fn still_follows(&self, id: VmId, follower: &Follower) -> bool {
+        let (Some(vm), Some(leader)) = (self.vms.get(&id), self.vms.get(&follower.leader)) else {
+            return false;
+        };
+        let has_arrived = vm.task.is_none() && vm.runs_on() == Some(follower.node);
+        vm.desired == Desired::Running
+            && !has_arrived
+            && destination(self, leader).or(leader.runs_on()) == Some(follower.node)
+            && self.bound_to(leader).iter().any(|other| other.id == id)
+    }
+
+    /// Says whether the VM was to follow its group there.
+    pub(crate) fn give_up_following(&mut self, at: u64, id: VmId, node: NodeId, why: &str) -> bool {
+        if self.placement.followers.get(&id).is_none_or(|follower| follower.node != node) {
+            return false;
+        }
+        self.placement.followers.remove(&id);
+        let (name, node) = (self.vm_name(id), self.node_name(node));
+        let text = format!("VM {name} does not follow its affinity group to {node}: {why}");
+        self.event(at, Level::Warn, About::vm(id), text);
+        true
+    }
+}

@@ -1,0 +1,122 @@
+//! A dry run of one migration: its destination and the reason for it, its cost, and anything that would block it.
+//! It runs the real command and planner on a copy of the state.
+
+use bellwether_converge::Verdict;
+use bellwether_types::NodeId;
+
+use super::{DirtyRate, Pace, copy};
+use crate::command::{Change, Command, Outcome};
+use crate::config::Timing;
+use crate::placement::planner::{self, Wish};
+use crate::reconcile::too_fast;
+use crate::state::{Dirtying, State, Vm};
+use crate::tasks::task::TaskRequest;
+
+/// The predicted result of a migration.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Plan {
+    pub from: Option<NodeId>,
+    pub to: Option<NodeId>,
+    /// What speaks for that node and against the others.
+    pub why: String,
+    /// Why it would not begin, or would end with the guest where it was.
+    pub refusals: Vec<String>,
+    /// None for a VM that does not run.
+    pub effort: Option<Effort>,
+}
+
+/// The predicted cost of a migration.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Effort {
+    /// Memory can be written faster than the guest changes it.
+    pub converges: bool,
+    /// Rounds in which memory is written while the guest runs, and what they write.
+    pub rounds: u32,
+    pub bytes: u64,
+    /// From the command until the guest runs on the destination node.
+    pub duration_ms: u64,
+    /// The guest's downtime.
+    pub outage_us: u64,
+    pub bandwidth_bytes_per_s: u64,
+    /// No copy, of this VM or another, has measured that.
+    pub is_bandwidth_assumed: bool,
+    /// What the guest changes now; it counts instead of the rate in `dirtying`.
+    pub sampled: Option<DirtyRate>,
+    /// What its last copy has measured. Without this and a sample it is taken to change nothing.
+    pub dirtying: Option<Dirtying>,
+    /// How much the guest's vCPUs are throttled beforehand, in percent of the time.
+    pub slowed_percent: u8,
+}
+
+/// Predicts the result of a request to migrate a VM. `sampled` is its guest's current dirty rate, and `now` is the
+/// leader's clock.
+pub fn migration(
+    state: &State,
+    timing: &Timing,
+    pace: &Pace,
+    request: TaskRequest,
+    sampled: Option<DirtyRate>,
+    now: u64,
+) -> Plan {
+    let Some(vm) = state.vms.get(&request.vm) else { return Plan::default() };
+    let effort = vm.place.runner().map(|_| effort(state, timing, pace, vm, sampled));
+    let from = vm.runs_on();
+    let plan = Plan { from, effort, ..Plan::default() };
+    match choose(state, request, now) {
+        Ok((to, why)) => {
+            let gives_up = effort.is_some_and(|effort| copy::gives_up(vm, effort.converges));
+            let refusals = gives_up.then(|| too_fast(vm)).into_iter().collect();
+            Plan { to: Some(to), why, refusals, ..plan }
+        }
+        Err(refusal) => Plan { refusals: vec![refusal], ..plan },
+    }
+}
+
+/// Begins the task on a copy of the state, and asks the planner for its node.
+fn choose(state: &State, request: TaskRequest, now: u64) -> Result<(NodeId, String), String> {
+    let mut begun = state.clone();
+    let task = match begun.apply(Command { at: now, change: Change::BeginTask(request) }) {
+        Outcome::Task(task) => task,
+        Outcome::Rejected(rejection) => return Err(rejection.text),
+        _ => return Err("there is nothing to do".into()),
+    };
+    let task = begun.tasks.get(&task).ok_or("the task no longer exists")?;
+    let vm = begun.vms.get(&task.vm).ok_or("the VM no longer exists")?;
+    let choice = planner::choose(&begun, &Wish::of(task, vm)).map_err(|none| none.to_string())?;
+    Ok((choice.node, choice.to_string()))
+}
+
+fn effort(
+    state: &State,
+    timing: &Timing,
+    pace: &Pace,
+    vm: &Vm,
+    sampled: Option<DirtyRate>,
+) -> Effort {
+    let estimate = copy::estimate(state, timing, pace, vm, memory_bytes(vm, sampled), sampled);
+    let us = u64::try_from(estimate.outage.as_micros()).unwrap_or(u64::MAX);
+    // Behind the seal: its commit and the load at the same time, then the locks and the first instruction.
+    let behind_ms = pace.commit_ms.max(pace.load_ms) + pace.activate_ms;
+    let outage_us = us.saturating_add(behind_ms * 1_000);
+    let running_ms = pace.prepare_ms.saturating_add(copy::ms(estimate.took));
+    let known = vm.dirtying.as_ref();
+    Effort {
+        converges: estimate.verdict == Verdict::Converged,
+        rounds: estimate.rounds,
+        bytes: estimate.bytes,
+        duration_ms: running_ms.saturating_add(outage_us / 1_000),
+        outage_us,
+        bandwidth_bytes_per_s: copy::bandwidth(known, pace),
+        is_bandwidth_assumed: known.is_none() && pace.is_bandwidth_assumed,
+        sampled,
+        dirtying: known.copied(),
+        slowed_percent: estimate.brake,
+    }
+}
+
+/// Pages that a guest has never touched are not copied. Only a sample tells how many there are: an earlier
+/// copy does not, since the guest may have filled its memory meanwhile.
+fn memory_bytes(vm: &Vm, sampled: Option<DirtyRate>) -> u64 {
+    let all = vm.spec.memory_mib << 20;
+    sampled.and_then(|now| now.in_use_bytes).map_or(all, |bytes| bytes.min(all))
+}

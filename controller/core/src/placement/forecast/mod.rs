@@ -1,0 +1,192 @@
+//! What-if forecasts: runs the real planner, sagas and timing on a copy of the state.
+//!
+//! The copy runs in virtual time. Every node that is up reports the VMs that it should run, agent commands succeed
+//! and take as long as [`Pace`] says, and nothing happens except the scenario. A forecast therefore shows what the
+//! cluster will decide, with best-case times. It cannot foresee a second fault, or shared storage that keeps a dead
+//! node's locks for longer.
+
+mod copy;
+mod migration;
+mod pace;
+mod run;
+
+use std::collections::BTreeSet;
+
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, NodeId, NodePhase, VmId, VmRules};
+
+use super::affinity::Groups;
+use super::planner::{self, Free};
+use crate::config::Timing;
+use crate::reconcile;
+use crate::state::{Desired, Place, State, Vm};
+use crate::tasks::task::TaskKind;
+
+pub use self::copy::rate_bytes_per_s;
+pub use self::migration::{Effort, Plan, migration};
+pub use self::pace::Pace;
+pub use bellwether_converge::DirtyRate;
+
+/// What is supposed to happen.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Scenario {
+    /// These nodes lose power at once.
+    NodesDown(BTreeSet<NodeId>),
+    /// These nodes are to be emptied.
+    Drain(BTreeSet<NodeId>),
+    /// A VM is created and started.
+    AddVm(Box<(VmSpec, VmRules, Groups)>),
+}
+
+/// What the cluster would make of it. Times are milliseconds from now.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Forecast {
+    /// VMs that migrate, fail over or start, in chronological order.
+    pub moves: Vec<Move>,
+    /// VMs that should run and do not, and VMs that cannot leave a node that is drained.
+    pub stuck: Vec<Stuck>,
+    pub nodes: Vec<NodeAfter>,
+    /// The events of the copy, in order.
+    pub events: Vec<(u64, String)>,
+    /// When nothing was left to do.
+    pub ends_ms: u64,
+    /// False when it would have gone on for longer than was looked at.
+    pub finished: bool,
+    /// The cluster would not even begin.
+    pub refused: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Move {
+    pub vm: String,
+    pub kind: TaskKind,
+    pub from: Option<NodeId>,
+    pub to: NodeId,
+    /// When its guest runs there; a boot after a failover comes on top.
+    pub at_ms: u64,
+    /// The guest's downtime.
+    pub outage_ms: u64,
+    pub why: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Stuck {
+    pub vm: String,
+    pub reason: String,
+    /// It does not run today either.
+    pub before: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeAfter {
+    pub node: NodeId,
+    pub name: String,
+    pub phase: &'static str,
+    pub before: Free,
+    pub after: Free,
+}
+
+/// What would follow from a scenario. `now` is the leader's clock.
+pub fn forecast(
+    state: &State,
+    timing: &Timing,
+    pace: &Pace,
+    scenario: Scenario,
+    now: u64,
+) -> Forecast {
+    let drained = match &scenario {
+        Scenario::Drain(nodes) => nodes.clone(),
+        Scenario::NodesDown(_) | Scenario::AddVm(_) => BTreeSet::new(),
+    };
+    let mut run = run::Run::new(state, timing, pace, now);
+    if let Err(refused) = run.begin(scenario) {
+        return Forecast { refused: Some(refused), finished: true, ..Forecast::default() };
+    }
+    let finished = run.play_out();
+    let after = &run.state;
+    let new = after.events.iter().filter(|event| event.seq >= state.next_event);
+    let staying = drained.iter().flat_map(|node| staying(after, *node, run.last_change));
+    Forecast {
+        stuck: staying.chain(stuck(state, after)).collect(),
+        nodes: after.nodes.keys().filter_map(|id| node_after(state, after, *id)).collect(),
+        events: new.map(|event| (event.at.saturating_sub(now), event.text.clone())).collect(),
+        ends_ms: run.last_change - now,
+        moves: run.moves,
+        finished,
+        refused: None,
+    }
+}
+
+/// What follows if these nodes fail together with the controllers' quorum: nothing is decided any more.
+pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
+    let stops = |vm: &Vm| {
+        let reason = match lost.contains(&vm.runs_on()?) {
+            true => "its node is down, and no failover begins without quorum",
+            false if vm.arbiter == Arbiter::Lease => "its lease is not renewed without quorum",
+            false => return None,
+        };
+        Some(Stuck { vm: vm.spec.name.clone(), reason: reason.into(), before: false })
+    };
+    let mut stuck: Vec<Stuck> = state.vms.values().filter_map(stops).collect();
+    stuck.sort_by(|a, b| a.vm.cmp(&b.vm));
+    let nodes = state.nodes.keys().filter_map(|id| node_after(state, state, *id));
+    let nodes = nodes.map(|node| match lost.contains(&node.node) {
+        true => NodeAfter { phase: NodePhase::Unknown.as_str(), ..node },
+        false => node,
+    });
+    Forecast { stuck, nodes: nodes.collect(), finished: true, ..Forecast::default() }
+}
+
+fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {
+    let node = after.nodes.get(&id)?;
+    Some(NodeAfter {
+        node: id,
+        name: node.name.clone(),
+        phase: node.phase(after.load_of(id)).as_str(),
+        before: planner::free(before, before.nodes.get(&id)?),
+        after: planner::free(after, node),
+    })
+}
+
+/// The VMs that still run on a drained node in the end, each with what keeps it there. Clients tell them
+/// from VMs that do not run by the first words of the reason.
+fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
+    let running = after.vms_of(node).filter(|vm| after.is_up(vm.id));
+    let mut staying: Vec<Stuck> = running
+        .map(|vm| {
+            let why = reconcile::why_it_stays(after, vm, now);
+            let why = why.as_deref().unwrap_or("its migration does not finish");
+            let reason = format!("keeps running on {}: {why}", after.node_name(node));
+            Stuck { vm: vm.spec.name.clone(), reason, before: false }
+        })
+        .collect();
+    staying.sort_by(|a, b| a.vm.cmp(&b.vm));
+    staying
+}
+
+fn stuck(before: &State, after: &State) -> Vec<Stuck> {
+    // While failover is suspended, a lost node stays the runner of its VMs.
+    let is_held =
+        |state: &State, vm: &Vm| vm.place.runner().is_some_and(|it| state.awaits_runner(vm.id, it));
+    let runs = |state: &State, id: VmId| {
+        let vm = state.vms.get(&id);
+        vm.is_some_and(|vm| matches!(vm.place, Place::Runner(_)) && !is_held(state, vm))
+    };
+    let held = |vm: &Vm| is_held(after, vm).then(|| crate::fencing::ha::WAITING.to_owned());
+    let wanted = after.vms.values().filter(|vm| {
+        vm.desired == Desired::Running && !runs(after, vm.id)
+            || vm.task.is_some() && !after.is_up(vm.id)
+    });
+    let mut stuck: Vec<Stuck> = wanted
+        .map(|vm| Stuck {
+            vm: vm.spec.name.clone(),
+            reason: held(vm).or(vm.pending.clone()).or(vm.halted.clone()).unwrap_or_else(|| {
+                let step = vm.task.and_then(|id| after.tasks.get(&id)).map(|task| task.step.name());
+                format!("its task is stuck at `{}`", step.unwrap_or("the beginning"))
+            }),
+            before: before.vms.contains_key(&vm.id) && !runs(before, vm.id),
+        })
+        .collect();
+    stuck.sort_by(|a, b| (a.before, &a.vm).cmp(&(b.before, &b.vm)));
+    stuck
+}

@@ -1,0 +1,100 @@
+//! How long agent commands take: this cluster's own measurements, or else defaults for a typical host.
+
+use crate::state::State;
+use crate::tasks::task::{Task, TaskKind};
+
+/// Durations in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pace {
+    /// A VMM is made: process, memory, devices, disks opened.
+    pub prepare_ms: u64,
+    /// A new runner gets the locks of a node that is off.
+    pub take_over_ms: u64,
+    /// How long data takes to become durable, microseconds.
+    pub sync_us: u64,
+    /// What the storage takes of the memory of a VM that was never copied.
+    pub bandwidth_bytes_per_s: u64,
+    /// No copy has measured that.
+    pub is_bandwidth_assumed: bool,
+    /// The throughput of a migration that its destination limits; none if most migrations were not limited.
+    pub destination_bytes_per_s: Option<u64>,
+    pub load_ms: u64,
+    /// From the locks to the first instruction.
+    pub activate_ms: u64,
+    pub release_ms: u64,
+    /// How long a guest takes to shut down.
+    pub shutdown_ms: u64,
+    /// The commit that each step ends with.
+    pub commit_ms: u64,
+    /// From the loss of the nodes until a watchdog or fence device proves that they are off, if one does.
+    pub fence_proof_ms: Option<u64>,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            prepare_ms: 100,
+            take_over_ms: 20,
+            sync_us: 4_000,
+            bandwidth_bytes_per_s: 1_000 << 20,
+            is_bandwidth_assumed: true,
+            destination_bytes_per_s: None,
+            load_ms: 10,
+            activate_ms: 20,
+            release_ms: 50,
+            shutdown_ms: 5_000,
+            commit_ms: 5,
+            fence_proof_ms: None,
+        }
+    }
+}
+
+impl Pace {
+    /// The medians of what ended tasks have measured, where there are any.
+    pub fn measured(state: &State) -> Self {
+        let guess = Self::default();
+        let parts = |names: &'static [&'static str]| median(state, move |task| sum(task, names));
+        let bandwidth = median(state, |task| {
+            let measured = task.measures.get("bandwidth_bytes_per_s").copied();
+            measured.filter(|bandwidth| *bandwidth > 0)
+        });
+        Self {
+            // A seal syncs twice.
+            sync_us: parts(&["seal_us"]).map_or(guess.sync_us, |us| us / 2),
+            bandwidth_bytes_per_s: bandwidth.unwrap_or(guess.bandwidth_bytes_per_s),
+            is_bandwidth_assumed: bandwidth.is_none(),
+            destination_bytes_per_s: median(state, held_back_to).filter(|rate| *rate < u64::MAX),
+            load_ms: parts(&["load_us"]).map_or(guess.load_ms, ms),
+            activate_ms: parts(&["lock_us", "resume_us"]).map_or(guess.activate_ms, ms),
+            commit_ms: parts(&["commit_us"]).map_or(guess.commit_ms, ms),
+            ..guess
+        }
+    }
+}
+
+/// The bytes a second of a move over the time in which it wrote or waited for its destination; without a limit
+/// if it never waited. Waits for a rate that was set do not count: that may be another one next time.
+fn held_back_to(task: &Task) -> Option<u64> {
+    let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
+    let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;
+    let writing_s = bytes / part("bandwidth_bytes_per_s")? as f64;
+    let rate = |waited_us: u64| (bytes / (writing_s + waited_us as f64 / 1e6)) as u64;
+    Some(part("held_back_us").map_or(u64::MAX, rate))
+}
+
+/// Microseconds as milliseconds, rounded up: nothing takes no time.
+fn ms(us: u64) -> u64 {
+    us.div_ceil(1_000).max(1)
+}
+
+/// The sum of some measures, if a task has all of them.
+fn sum(task: &Task, names: &[&str]) -> Option<u64> {
+    names.iter().map(|name| task.measures.get(*name).copied()).sum()
+}
+
+fn median(state: &State, value: impl Fn(&Task) -> Option<u64>) -> Option<u64> {
+    let ended = state.tasks.values().filter(|task| task.outcome == Some(Ok(())));
+    let mut values: Vec<u64> = ended.filter_map(value).collect();
+    values.sort_unstable();
+    values.get(values.len() / 2).copied()
+}

@@ -1,0 +1,533 @@
+//! Placement: selects a node for a VM, and explains why the others were rejected. Pure.
+//!
+//! A [`Planner`] tracks each node's free capacity, minus what its own round has assigned so far. A node that violates
+//! a hard rule is rejected with a reason. The eligible nodes are ranked as follows, so that the same state always
+//! gives the same answer:
+//!
+//! 1. room for the rest of the VM's hard affinity group,
+//! 2. the fewest VMs of its anti-affinity groups in the node's site, then in its rack, then on the node itself,
+//! 3. the most VMs of its soft affinity groups, then room for the rest of them,
+//! 4. the highest position among its preferred owners,
+//! 5. the lowest load including the VM: the largest of the memory share, the vCPU share, and the guests' dirty rate
+//!    as a share of the storage bandwidth,
+//! 6. the fewest VMs, then the lowest node id.
+//!
+//! For a takeover, nodes that would wait for the storage server's lease come after all others. Last come the nodes
+//! on which the VM failed its [readiness test](crate::readiness). Forecasts, and migrations that the
+//! cluster would begin by itself, do not choose those at all.
+//!
+//! VMs are never migrated to free up capacity.
+
+mod reason;
+mod reserve;
+mod spread;
+mod together;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_types::capability::NETWORKS;
+use bellwether_types::{NodeId, Processor, Strength, TaskId, VmId};
+
+use self::spread::Spread;
+use self::together::{Fit, Together};
+use super::processor::Need;
+use super::topology::Position;
+use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
+use crate::tasks::task::{Task, TaskKind};
+use crate::vm::hardware::needs::{reserved_mib, unmet};
+
+pub(crate) use self::reason::NOT_WANTED;
+pub use self::reason::{Choice, NoNode, Reason};
+pub use self::reserve::admit;
+pub(crate) use self::reserve::keeps_reserve;
+pub use self::spread::Crowding;
+pub(crate) use self::together::destination;
+
+/// How many refused nodes a decision names; the others it counts.
+const NAMED_MAX: usize = 4;
+
+/// What is wanted of a placement.
+#[derive(Clone, Debug)]
+pub struct Wish<'a> {
+    pub vm: &'a Vm,
+    /// The only node that will do, when somebody named one.
+    pub wanted: Option<NodeId>,
+    /// Nodes on which this task has failed already.
+    pub tried: &'a BTreeSet<NodeId>,
+    /// The node that the VM is leaving.
+    pub leaving: Option<NodeId>,
+    /// The task's own reservation must not count against it.
+    pub task: Option<TaskId>,
+}
+
+impl<'a> Wish<'a> {
+    /// The wish of a task that needs a node for its VM.
+    pub fn of(task: &'a Task, vm: &'a Vm) -> Self {
+        let leaving = match task.kind {
+            TaskKind::Migrate => vm.runs_on(),
+            _ => None,
+        };
+        Self { vm, wanted: task.wanted, tried: &task.tried, leaving, task: Some(task.id) }
+    }
+}
+
+/// Memory and vCPUs that a node has left, and what its VMs make of the storage.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Free {
+    pub memory_mib: u64,
+    pub vcpus: u32,
+    pub vms: usize,
+    /// What their guests change of what the storage takes, as far as that was measured.
+    pub dirty_permyriad: u64,
+}
+
+/// What is left on a node, VMs under way to it included.
+pub fn free(state: &State, node: &Node) -> Free {
+    left(node, state.used_on(node.id))
+}
+
+fn left(node: &Node, used: NodeLoad) -> Free {
+    Free {
+        memory_mib: node.memory_mib.saturating_sub(used.memory_mib),
+        vcpus: node.vcpus.saturating_sub(used.vcpus),
+        vms: used.vms,
+        dirty_permyriad: used.dirty_permyriad,
+    }
+}
+
+/// The node for one VM, or why each node will not do.
+pub fn choose(state: &State, wish: &Wish<'_>) -> Result<Choice, NoNode> {
+    Planner::new(state).choose(wish)
+}
+
+/// Why a node that was chosen a moment ago will not do any more: something else has taken its room.
+pub(crate) fn taken(state: &State, task: &Task, vm: &Vm, node: NodeId) -> Option<String> {
+    let node = state.nodes.get(&node)?;
+    let candidate = Candidate::new(node, state.used_on(node.id), state.index.position(node.id));
+    let (planner, wish) = (Planner::of(state, vec![candidate]), Wish::of(task, vm));
+    let (demand, together) = (planner.demand(vm), planner.together(&wish));
+    let judged = planner.rank(planner.nodes.first()?, &wish, &demand, &together);
+    judged
+        .err()
+        .map(|reason| format!("{} was selected, but is no longer eligible ({reason})", node.name))
+}
+
+/// What speaks for or against each node now, for whoever asks why a VM is not elsewhere.
+pub fn judge(state: &State, wish: &Wish<'_>) -> Vec<(NodeId, Result<Free, Reason>)> {
+    let planner = Planner::new(state);
+    let (demand, together) = (planner.demand(wish.vm), planner.together(wish));
+    let verdict = |candidate: &Candidate<'_>| {
+        let judged = planner.rank(candidate, wish, &demand, &together);
+        (candidate.node.id, judged.map(|_| left(candidate.node, candidate.used)))
+    };
+    planner.nodes.iter().map(verdict).collect()
+}
+
+/// One round of planning: each choice reduces the capacity left for the next ones.
+pub struct Planner<'a> {
+    state: &'a State,
+    nodes: Vec<Candidate<'a>>,
+    /// Members of anti-affinity groups that this round has placed.
+    placed: BTreeMap<&'a str, BTreeMap<NodeId, Members>>,
+    /// Nodes that cannot shut a failed runner out of the storage.
+    limited_to_locks: BTreeSet<NodeId>,
+    /// Members of affinity groups whose capacity is reserved on a node, by this round or as followers.
+    going: BTreeMap<VmId, NodeId>,
+    /// Nodes whose loss is being planned for.
+    assumed_lost: BTreeSet<NodeId>,
+    /// True for a prediction, in which no attempt can prove a failed readiness test wrong.
+    are_findings_certain: bool,
+}
+
+#[derive(Clone)]
+struct Candidate<'a> {
+    node: &'a Node,
+    used: NodeLoad,
+    position: Position,
+    /// Why its storage is not the cluster's, if it is not.
+    no_storage: Option<&'a str>,
+    processor: Option<&'a Processor>,
+}
+
+/// The members of a VM's own anti-affinity groups on a node.
+#[derive(Clone, Copy, Default)]
+struct Near<'a> {
+    others: u32,
+    /// A group in which either side insists on being apart.
+    hard: Option<&'a str>,
+}
+
+type Neighbours<'a> = BTreeMap<NodeId, Near<'a>>;
+
+/// What every node is asked for a VM, besides what its specification says.
+struct Demand<'a> {
+    near: Neighbours<'a>,
+    spread: Spread,
+    processor: Need<'a>,
+    dirty_permyriad: u64,
+    needs_networks: bool,
+    avoided: Option<&'a BTreeSet<NodeId>>,
+    /// The node whose load includes the VM already.
+    reserved_on: Option<NodeId>,
+    /// The nodes on which it failed its readiness test.
+    findings: Option<&'a BTreeMap<NodeId, String>>,
+    are_findings_certain: bool,
+}
+
+/// Lower is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Rank {
+    has_finding: bool,
+    waits_for_lease: bool,
+    hard_affinity: u8,
+    neighbours: Crowding,
+    soft_affinity: (Reverse<usize>, bool),
+    preference: usize,
+    load_permyriad: u64,
+    vms: usize,
+    node: NodeId,
+}
+
+/// The best two of the nodes that will do, and why the others will not.
+#[derive(Default)]
+struct Ballot {
+    best: Option<(Rank, usize)>,
+    next: Option<(Rank, usize)>,
+    /// All of them as long as no node will do, then as many as a decision names.
+    refused: Vec<(String, Reason)>,
+    refused_count: usize,
+}
+
+impl Ballot {
+    fn stand(&mut self, rank: Rank, index: usize) {
+        if self.best.is_none_or(|(best, _)| rank < best) {
+            (self.next, self.best) = (self.best, Some((rank, index)));
+        } else if self.next.is_none_or(|(next, _)| rank < next) {
+            self.next = Some((rank, index));
+        }
+    }
+
+    fn refuse(&mut self, node: &str, reason: Reason) {
+        self.refused_count += 1;
+        if self.best.is_none() || self.refused.len() < NAMED_MAX {
+            self.refused.push((node.to_owned(), reason));
+        }
+    }
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(state: &'a State) -> Self {
+        let mut loads = state.index.loads().peekable();
+        let mut positions = state.index.positions.iter().peekable();
+        let nodes = state.nodes.values().map(|node| {
+            while loads.next_if(|(id, _)| *id < node.id).is_some() {}
+            let used = loads.next_if(|(id, _)| *id == node.id).map(|(_, load)| load);
+            let position = positions.next_if(|(id, _)| **id == node.id).map(|(_, it)| *it);
+            Candidate::new(node, used.unwrap_or_default(), position.unwrap_or_default())
+        });
+        Self::of(state, nodes.collect())
+    }
+
+    fn of(state: &'a State, nodes: Vec<Candidate<'a>>) -> Self {
+        let mut planner = Self {
+            state,
+            nodes,
+            placed: BTreeMap::new(),
+            limited_to_locks: BTreeSet::new(),
+            going: BTreeMap::new(),
+            assumed_lost: BTreeSet::new(),
+            are_findings_certain: state.readiness.are_findings_certain,
+        };
+        planner.reserve_for_followers();
+        planner
+    }
+
+    /// Predicts the failover of a node's VMs.
+    pub(crate) fn without(state: &'a State, lost: NodeId) -> Self {
+        let mut planner =
+            Self { assumed_lost: [lost].into(), are_findings_certain: true, ..Self::new(state) };
+        planner.nodes.retain(|candidate| candidate.node.id != lost);
+        planner
+    }
+
+    /// Ranks these nodes last for VMs whose runner is revoked.
+    pub(crate) fn avoiding_for_takeovers(self, limited_to_locks: BTreeSet<NodeId>) -> Self {
+        Self { limited_to_locks, ..self }
+    }
+
+    /// Selects the node for one VM, without reserving capacity there.
+    pub fn choose(&self, wish: &Wish<'_>) -> Result<Choice, NoNode> {
+        let name = &wish.vm.spec.name;
+        let kind = wish.task.and_then(|id| self.state.tasks.get(&id)).map(|task| task.kind);
+        let barred = self.state.barred_in(wish.vm, kind);
+        let waits_for = waits_for(self.state, wish.vm);
+        if barred.is_some() || waits_for.is_some() {
+            return Err(NoNode { vm: name.clone(), barred, waits_for, reasons: Vec::new() });
+        }
+        let (demand, together) = (self.demand(wish.vm), self.together(wish));
+        let mut ballot = Ballot::default();
+        for (index, candidate) in self.nodes.iter().enumerate() {
+            match self.rank(candidate, wish, &demand, &together) {
+                Ok(rank) => ballot.stand(rank, index),
+                Err(reason) => ballot.refuse(&candidate.node.name, reason),
+            }
+        }
+        match ballot.best {
+            Some((rank, index)) => {
+                let affinity =
+                    together.explain(rank.node, rank.hard_affinity == 0, wish.leaving.is_some());
+                Ok(Choice { affinity, ..self.explain(wish.vm, rank, index, ballot) })
+            }
+            None => Err(NoNode {
+                vm: name.clone(),
+                barred: None,
+                waits_for: None,
+                reasons: ballot.refused,
+            }),
+        }
+    }
+
+    /// How good a node would be for a VM and its affinity groups, or why it will not do.
+    fn rank(
+        &self,
+        candidate: &Candidate<'_>,
+        wish: &Wish<'_>,
+        demand: &Demand<'_>,
+        together: &Together<'_>,
+    ) -> Result<Rank, Reason> {
+        let rank = candidate.judge(wish, demand)?;
+        if together.is_empty() {
+            return Ok(rank);
+        }
+        let Fit { hard, soft } = self.fit(candidate, wish, together)?;
+        Ok(Rank { hard_affinity: hard, soft_affinity: soft, ..rank })
+    }
+
+    fn explain(&self, vm: &Vm, rank: Rank, index: usize, mut ballot: Ballot) -> Choice {
+        let Candidate { node, mut used, .. } = self.nodes[index];
+        // What is reserved for the VM itself is free for it.
+        if self.going.get(&vm.id) == Some(&node.id) {
+            used.memory_mib = used.memory_mib.saturating_sub(reserved_mib(&vm.spec));
+            used.vcpus = used.vcpus.saturating_sub(vm.spec.vcpus);
+        }
+        let name = |(_, index): (Rank, usize)| self.nodes[index].node.name.clone();
+        ballot.refused.truncate(NAMED_MAX);
+        let is_spread =
+            !vm.rules.anti_affinity.is_empty() && !self.state.index.positions.is_empty();
+        Choice {
+            node: node.id,
+            name: node.name.clone(),
+            free: left(node, used),
+            total: (node.memory_mib, node.vcpus),
+            preference: vm.rules.preferred_owners.get(rank.preference).map(|_| rank.preference),
+            neighbours: rank.neighbours,
+            affinity: String::new(),
+            spread_to: is_spread.then(|| self.state.topology.of(&node.name).clone()),
+            next_best: ballot.next.map(name),
+            others: self.nodes.len() - ballot.refused_count - 1,
+            refused: ballot.refused,
+            refused_count: ballot.refused_count,
+        }
+    }
+
+    /// The same without words, and without regard to the VMs that have to run before.
+    fn choose_place(&self, wish: &Wish<'_>) -> Option<NodeId> {
+        let (demand, together) = (self.demand(wish.vm), self.together(wish));
+        let ranks = self.nodes.iter().filter_map(|it| self.rank(it, wish, &demand, &together).ok());
+        ranks.min().map(|rank| rank.node)
+    }
+
+    /// Reserves the capacity of a VM and its hard affinity group on a node for the rest of the round.
+    pub fn take(&mut self, node: NodeId, vm: &'a Vm) {
+        if vm.profile.affinity.is_empty() {
+            return self.reserve(node, vm);
+        }
+        self.take_member(node, vm);
+        for other in self.companions(vm, node, self.running_on(vm).is_some()) {
+            self.take_member(node, other);
+        }
+    }
+
+    fn reserve(&mut self, node: NodeId, vm: &'a Vm) {
+        let Ok(index) = self.nodes.binary_search_by_key(&node, |candidate| candidate.node.id)
+        else {
+            return;
+        };
+        self.nodes[index].add(vm);
+        for (group, strength) in &vm.rules.anti_affinity {
+            let members = self.placed.entry(group).or_default().entry(node).or_default();
+            members.all += 1;
+            members.hard += u32::from(*strength == Strength::Hard);
+        }
+    }
+
+    /// How many VMs of a VM's groups are on a node, in its rack and in its site.
+    pub fn neighbours_on(&self, vm: &Vm, node: NodeId) -> Crowding {
+        let near = self.neighbours(vm);
+        let on_node = near.get(&node).map_or(0, |near| near.others);
+        Spread::new(self.state, &near).at(self.state.index.position(node), on_node)
+    }
+
+    fn demand<'v>(&'v self, vm: &'v Vm) -> Demand<'v> {
+        let near = self.neighbours(vm);
+        Demand {
+            spread: Spread::new(self.state, &near),
+            near,
+            processor: vm.processor_need(),
+            dirty_permyriad: vm.dirty_permyriad(),
+            needs_networks: self.state.needs_networks(vm),
+            avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
+            reserved_on: self.going.get(&vm.id).copied(),
+            findings: self.state.readiness.findings.get(&vm.id),
+            are_findings_certain: self.are_findings_certain,
+        }
+    }
+
+    /// Where the other members of a VM's groups are.
+    fn neighbours<'v>(&self, vm: &'v Vm) -> Neighbours<'v> {
+        let mut near = Neighbours::new();
+        if vm.rules.anti_affinity.is_empty() {
+            return near;
+        }
+        let task = vm.task.and_then(|id| self.state.tasks.get(&id));
+        // While a command changes the VM, the index is without it.
+        let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
+        let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
+        let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));
+        for (group, strength) in &vm.rules.anti_affinity {
+            let hard = u32::from(*strength == Strength::Hard);
+            let known = self.state.index.members(group).into_iter().flatten();
+            let without = |is_own: bool, members: &Members| match is_own {
+                true => Members { all: members.all - 1, hard: members.hard - hard },
+                false => *members,
+            };
+            let known = known.map(|(node, members)| (*node, without(own.contains(node), members)));
+            let placed = self.placed.get(group.as_str()).into_iter().flatten();
+            let placed = placed.map(|(node, it)| (*node, without(reserved == Some(node), it)));
+            for (node, members) in known.chain(placed) {
+                let entry = near.entry(node).or_default();
+                entry.others += members.all;
+                if members.all > 0 && (hard > 0 || members.hard > 0) {
+                    entry.hard = Some(group);
+                }
+            }
+        }
+        near
+    }
+}
+
+impl<'a> Candidate<'a> {
+    fn new(node: &'a Node, used: NodeLoad, position: Position) -> Self {
+        let (no_storage, processor) = (node.storage_refusal(), node.processor.as_ref());
+        Self { node, used, position, no_storage, processor }
+    }
+
+    fn add(&mut self, vm: &Vm) {
+        self.used.memory_mib += reserved_mib(&vm.spec);
+        self.used.vcpus += vm.spec.vcpus;
+        self.used.vms += 1;
+        self.used.dirty_permyriad += vm.dirty_permyriad();
+    }
+
+    /// How good this node would be, or why it will not do.
+    fn judge(&self, wish: &Wish<'_>, demand: &Demand<'_>) -> Result<Rank, Reason> {
+        let (node, spec) = (self.node, &wish.vm.spec);
+        refuse_outright(node, wish)?;
+        if let Some(why) = self.no_storage {
+            return Err(Reason::NoStorage { why: why.to_owned() });
+        }
+        if let Some(why) = demand.processor.refusal(self.processor) {
+            return Err(Reason::Processor { why });
+        }
+        if let Some(need) = unmet(spec, !wish.vm.resumes(wish.leaving.is_some()), node) {
+            return Err(Reason::Hardware(need));
+        }
+        if let Some(capability) = wish.vm.lacking_on(node, wish.leaving.is_some()) {
+            return Err(Reason::TooOld { capability: capability.to_owned() });
+        }
+        if demand.needs_networks && !node.capabilities.contains(NETWORKS) {
+            return Err(Reason::NoNetworks);
+        }
+        let finding = demand.findings.and_then(|it| it.get(&node.id));
+        let is_optional = wish.task.is_none() && wish.leaving.is_some();
+        if let Some(why) = finding.filter(|_| is_optional || demand.are_findings_certain) {
+            return Err(Reason::FailedTest { why: why.clone() });
+        }
+        let near = demand.near.get(&node.id).copied().unwrap_or_default();
+        if let Some(group) = near.hard {
+            return Err(Reason::Apart { group: group.to_owned() });
+        }
+        let needed_mib = reserved_mib(spec);
+        let (memory_mib, vcpus) = match demand.reserved_on == Some(node.id) {
+            true => (self.used.memory_mib, self.used.vcpus),
+            false => (self.used.memory_mib + needed_mib, self.used.vcpus + spec.vcpus),
+        };
+        let free = left(node, self.used);
+        if memory_mib > node.memory_mib {
+            return Err(Reason::Memory { free_mib: free.memory_mib, needed_mib });
+        }
+        if vcpus > node.vcpus {
+            return Err(Reason::Vcpus { free: free.vcpus, needed: spec.vcpus });
+        }
+        let memory_share = memory_mib * 10_000 / node.memory_mib.max(1);
+        let vcpu_share = u64::from(vcpus) * 10_000 / u64::from(node.vcpus.max(1));
+        let dirty_share = self.used.dirty_permyriad + demand.dirty_permyriad;
+        Ok(Rank {
+            has_finding: finding.is_some(),
+            waits_for_lease: demand.avoided.is_some_and(|nodes| nodes.contains(&node.id)),
+            hard_affinity: 0,
+            neighbours: demand.spread.at(self.position, near.others),
+            soft_affinity: Default::default(),
+            preference: wish.vm.rules.preference(node.id),
+            load_permyriad: memory_share.max(vcpu_share).max(dirty_share),
+            vms: self.used.vms,
+            node: node.id,
+        })
+    }
+}
+
+/// What needs no numbers.
+fn refuse_outright(node: &Node, wish: &Wish<'_>) -> Result<(), Reason> {
+    if wish.wanted.is_some_and(|wanted| wanted != node.id) {
+        return Err(Reason::NotWanted);
+    }
+    if !node.is_online() {
+        return Err(Reason::NotOnline(node.phase(0).as_str()));
+    }
+    if node.cordoned {
+        return Err(Reason::Cordoned);
+    }
+    if node.quarantined_until.is_some() {
+        return Err(Reason::Quarantined);
+    }
+    if !wish.vm.may_run_on(node.id) {
+        return Err(Reason::NotAnOwner);
+    }
+    if wish.leaving == Some(node.id) {
+        return Err(Reason::Leaving);
+    }
+    match wish.tried.contains(&node.id) {
+        true => Err(Reason::TriedBefore),
+        false => Ok(()),
+    }
+}
+
+/// Who is placed first: the higher priority, then the larger VM, because it fits in fewer places.
+pub fn urgency(vm: &Vm) -> impl Ord + use<> {
+    let size = Reverse((vm.spec.memory_mib, vm.spec.vcpus));
+    (Reverse(vm.spec.priority), size, vm.id)
+}
+
+/// The VM for which another one has to wait, and how that one is.
+fn waits_for(state: &State, vm: &Vm) -> Option<String> {
+    if vm.place.runner().is_some() || vm.rules.start_after.is_empty() {
+        return None;
+    }
+    let missing = state.start_dependencies(vm).find(|other| !state.is_up(*other))?;
+    let name = state.vm_name(missing);
+    Some(match state.vms.get(&missing).map(|other| other.desired) {
+        Some(crate::Desired::Running) => format!("{name}, which is not running yet"),
+        _ => format!("{name}, which is stopped; start it with `bell vm start {name}`"),
+    })
+}

@@ -1,0 +1,195 @@
+//! Admission control: whether the cluster would still have its reserved failover capacity with one more VM running.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bellwether_types::{NodeId, RestartPolicy};
+
+use super::{Planner, Wish, free};
+use crate::placement::topology::DomainKind;
+use crate::state::{Node, State, Vm};
+use crate::vm::hardware::needs::reserved_mib;
+
+/// Rejects a VM that would use the reserved failover capacity; the error gives the numbers. Nothing is rejected
+/// without a reserve, or if the VM is already running. Start dependencies are ignored here.
+pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
+    let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
+    let nodes = (lost > 0).then_some(Reserve::Nodes(lost));
+    let domain = state.topology.reserve.map(Reserve::Domain);
+    let Some(first) = nodes.or(domain).filter(|_| vm.place.runner().is_none()) else {
+        return Ok(());
+    };
+    let tried = BTreeSet::new();
+    let wish = Wish { vm, wanted: None, tried: &tried, leaving: None, task: None };
+    let planner = Planner::new(state);
+    let home = match (planner.choose_place(&wish), planner.choose(&wish)) {
+        (Some(home), _) => home,
+        (None, Err(no)) => return Err(format!("{first}; {no}")),
+        (None, Ok(choice)) => choice.node,
+    };
+    check(&Loss { state, newcomer: vm, home })
+}
+
+/// Whether the reserve would hold with `vm` on `home`. The state must count the VM on no node.
+pub(crate) fn keeps_reserve(state: &State, vm: &Vm, home: NodeId) -> bool {
+    check(&Loss { state, newcomer: vm, home }).is_ok()
+}
+
+fn check(loss: &Loss<'_>) -> Result<(), String> {
+    let state = loss.state;
+    let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
+    if lost > 0 {
+        for set in loss.sets(lost) {
+            loss.survives(&set).map_err(|stuck| {
+                let names: Vec<String> = set.iter().map(|node| state.node_name(*node)).collect();
+                loss.shortage(Reserve::Nodes(set.len()), &names.join(", "), &set, stuck)
+            })?;
+        }
+    }
+    if let Some(kind) = state.topology.reserve {
+        for domain in state.topology.domains(kind) {
+            let set = state.nodes_in(&domain);
+            loss.survives(&set).map_err(|stuck| {
+                loss.shortage(Reserve::Domain(kind), &domain.to_string(), &set, stuck)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// The loss for which capacity is reserved.
+#[derive(Clone, Copy)]
+enum Reserve {
+    Nodes(usize),
+    Domain(DomainKind),
+}
+
+impl fmt::Display for Reserve {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (loss, option) = match self {
+            Self::Nodes(1) => ("1 node".to_owned(), "nodes"),
+            Self::Nodes(lost) => (format!("{lost} nodes"), "nodes"),
+            Self::Domain(kind) => (format!("any one {}", kind.as_str()), "domain"),
+        };
+        write!(
+            f,
+            "the cluster reserves failover capacity for the loss of {loss} (`bell cluster set --reserve-{option}`)"
+        )
+    }
+}
+
+struct Loss<'a> {
+    state: &'a State,
+    newcomer: &'a Vm,
+    /// Where the newcomer would run.
+    home: NodeId,
+}
+
+impl<'a> Loss<'a> {
+    /// The losses to try. One node: each of them. More: those that carry most, and the largest.
+    fn sets(&self, lost: usize) -> Vec<BTreeSet<NodeId>> {
+        let mut usable: Vec<&Node> = self.state.nodes.values().filter(|n| n.is_usable()).collect();
+        if lost == 1 {
+            return usable.iter().map(|node| [node.id].into()).collect();
+        }
+        let mut heaviest = |key: &dyn Fn(&Node) -> u64| {
+            usable.sort_by_key(|node| (std::cmp::Reverse(key(node)), node.id));
+            usable.iter().take(lost).map(|node| node.id).collect()
+        };
+        let used = |node: &Node| node.memory_mib - free(self.state, node).memory_mib;
+        vec![heaviest(&used), heaviest(&|node| node.memory_mib)]
+    }
+
+    /// Finds a new node for each VM of the lost ones. The error is the first VM that fits nowhere.
+    fn survives(&self, lost: &BTreeSet<NodeId>) -> Result<(), &'a Vm> {
+        let displaced = self.displaced(lost);
+        if self.fits_for_certain(lost, &displaced) {
+            return Ok(());
+        }
+        // The reserve is about capacity. One VM that could not fail over must not block the starts of all others.
+        let mut planner = Planner {
+            assumed_lost: lost.clone(),
+            are_findings_certain: false,
+            ..Planner::new(self.state)
+        };
+        if !lost.contains(&self.home) {
+            planner.take(self.home, self.newcomer);
+        }
+        for vm in displaced {
+            // A lost node counts as tried; what it has is of no use.
+            let wish = Wish { vm, wanted: None, tried: lost, leaving: None, task: None };
+            match planner.choose_place(&wish) {
+                Some(node) => planner.take(node, vm),
+                None => return Err(vm),
+            }
+        }
+        Ok(())
+    }
+
+    /// The VMs that have to go elsewhere, those that come first in a failover first.
+    fn displaced(&self, lost: &BTreeSet<NodeId>) -> Vec<&'a Vm> {
+        let mut vms: Vec<&Vm> = lost.iter().flat_map(|node| self.state.vms_of(*node)).collect();
+        if lost.contains(&self.home) {
+            vms.push(self.newcomer);
+        }
+        vms.retain(|vm| vm.spec.restart == RestartPolicy::Restart);
+        vms.sort_by_key(|vm| super::urgency(vm));
+        vms
+    }
+
+    /// Whether even VMs as large as the largest of them would find room: that needs no planning.
+    fn fits_for_certain(&self, lost: &BTreeSet<NodeId>, displaced: &[&Vm]) -> bool {
+        let ruled = |vm: &&Vm| {
+            !(vm.spec.possible_owners.is_empty()
+                && vm.rules.anti_affinity.is_empty()
+                && vm.profile.affinity.is_empty())
+                || vm.spec.options.hardware.is_pc()
+        };
+        if displaced.iter().any(ruled) {
+            return false;
+        }
+        let memory = displaced.iter().map(|vm| vm.spec.memory_mib).max().unwrap_or(1).max(1);
+        let vcpus = displaced.iter().map(|vm| vm.spec.vcpus).max().unwrap_or(1).max(1);
+        let others = self.state.nodes.values().filter(|n| n.is_usable() && !lost.contains(&n.id));
+        let slots = others.map(|node| {
+            let free = free(self.state, node);
+            let taken = if node.id == self.home { reserved_mib(&self.newcomer.spec) } else { 0 };
+            let by_memory = free.memory_mib.saturating_sub(taken) / memory;
+            let taken = if node.id == self.home { self.newcomer.spec.vcpus } else { 0 };
+            by_memory.min(u64::from(free.vcpus.saturating_sub(taken) / vcpus))
+        });
+        slots.sum::<u64>() >= displaced.len() as u64
+    }
+
+    fn shortage(&self, reserve: Reserve, failed: &str, lost: &BTreeSet<NodeId>, vm: &Vm) -> String {
+        let left: Vec<&Node> = self
+            .state
+            .nodes
+            .values()
+            .filter(|node| node.is_usable() && !lost.contains(&node.id))
+            .collect();
+        let (memory, vcpus) = self.wanted();
+        let newcomer = &self.newcomer.spec.name;
+        let also = if vm.id == self.newcomer.id { "" } else { " any more" };
+        format!(
+            "{reserve}: with VM {newcomer} running, if {failed} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
+             node{also}. The VMs would need {memory} MiB and {vcpus} vCPUs in total, and the {} \
+             remaining nodes have {} MiB and {} vCPUs",
+            vm.spec.name,
+            reserved_mib(&vm.spec),
+            vm.spec.vcpus,
+            left.len(),
+            left.iter().map(|node| node.memory_mib).sum::<u64>(),
+            left.iter().map(|node| u64::from(node.vcpus)).sum::<u64>(),
+        )
+    }
+
+    /// What all VMs that run need, the newcomer included.
+    fn wanted(&self) -> (u64, u64) {
+        let loads: BTreeMap<_, _> = self.state.index.loads().collect();
+        let memory = loads.values().map(|load| load.memory_mib).sum::<u64>();
+        let vcpus = loads.values().map(|load| u64::from(load.vcpus)).sum::<u64>();
+        let newcomer = &self.newcomer.spec;
+        (memory + reserved_mib(newcomer), vcpus + u64::from(newcomer.vcpus))
+    }
+}

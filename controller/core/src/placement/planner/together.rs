@@ -1,0 +1,229 @@
+//! Keeps affinity groups together.
+//!
+//! A member that runs on a node, or is on its way there, anchors the others to that node. A member on a node that is
+//! lost or being drained anchors nobody, and needs room wherever the group goes.
+//!
+//! A migration moves a whole hard group, so it needs a node that can take all of it. A start or a failover only
+//! prefers such a node: if there is none, some members run and the others wait, which violates no rule.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use bellwether_types::NodeId;
+
+use super::{Candidate, Demand, Planner, Reason, Wish};
+use crate::placement::affinity::names_of;
+use crate::reconcile::is_lost;
+use crate::state::{Desired, State, Vm, nodes_of};
+use crate::tasks::task::Step;
+
+/// The other members of a VM's affinity groups.
+#[derive(Default)]
+pub(super) struct Together<'a> {
+    hard: Vec<Mate<'a>>,
+    soft: Vec<Mate<'a>>,
+}
+
+struct Mate<'a> {
+    vm: &'a Vm,
+    anchor: Option<NodeId>,
+    /// Whether the VM that is being placed must go to the anchor.
+    pins: bool,
+    demand: Demand<'a>,
+}
+
+/// How well a node suits a VM's affinity groups. Lower is better.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Fit {
+    /// 0 if it can take all of the hard group, 1 if it can take the members that should run, otherwise 2.
+    pub hard: u8,
+    /// The members of soft groups that it has, and whether it lacks room for those that have no node.
+    pub soft: (Reverse<usize>, bool),
+}
+
+/// The node that a VM's task is bringing it to.
+pub(crate) fn destination(state: &State, vm: &Vm) -> Option<NodeId> {
+    match &state.tasks.get(&vm.task?)?.step {
+        Step::Abandon { .. } | Step::Reap { .. } | Step::ClaimBack { .. } => None,
+        step => step.attempt().map(|attempt| attempt.node),
+    }
+}
+
+impl<'a> Planner<'a> {
+    /// Reserves the capacity of the VMs that are to follow their group.
+    pub(super) fn reserve_for_followers(&mut self) {
+        let state = self.state;
+        for (id, follower) in &state.placement.followers {
+            if let Some(vm) = state.vms.get(id) {
+                self.take_member(follower.node, vm);
+            }
+        }
+    }
+
+    /// Reserves capacity for a VM that has affinity groups, unless it has some on that node already.
+    pub(super) fn take_member(&mut self, node: NodeId, vm: &'a Vm) {
+        if !self.has_room_on(vm, node) {
+            self.reserve(node, vm);
+        }
+        self.going.insert(vm.id, node);
+    }
+
+    /// Whether the node's load includes the VM.
+    pub(super) fn has_room_on(&self, vm: &Vm, node: NodeId) -> bool {
+        let task = vm.task.and_then(|id| self.state.tasks.get(&id));
+        self.going.get(&vm.id) == Some(&node) || nodes_of(vm, task).any(|at| at == node)
+    }
+
+    /// The members of a VM's hard group that come along to a node, if it can take them. It has the VM already.
+    pub(crate) fn companions(&self, vm: &Vm, node: NodeId, migrates: bool) -> Vec<&'a Vm> {
+        let Some(candidate) = self.nodes.iter().find(|it| it.node.id == node) else {
+            return Vec::new();
+        };
+        let mut bound = self.state.bound_to(vm);
+        bound.retain(|other| {
+            other.desired == Desired::Running
+                && self.heading(other).is_none()
+                && self.running_on(other).is_none_or(|at| migrates && at != node)
+        });
+        let mates: Vec<Mate<'_>> =
+            bound.iter().map(|other| self.mate(other, None, false)).collect();
+        match self.misfit(candidate.clone(), mates.iter()) {
+            None => bound,
+            Some(_) => Vec::new(),
+        }
+    }
+
+    /// Where a VM is on its way to, by this round or an earlier one.
+    fn heading(&self, vm: &Vm) -> Option<NodeId> {
+        self.going.get(&vm.id).copied().or_else(|| destination(self.state, vm))
+    }
+
+    /// The node of its runner, unless that is lost.
+    pub(super) fn running_on(&self, vm: &Vm) -> Option<NodeId> {
+        let runner = vm.place.runner().filter(|runner| !is_lost(self.state, runner))?;
+        Some(runner.node).filter(|node| !self.assumed_lost.contains(node))
+    }
+
+    pub(super) fn together<'v>(&'v self, wish: &Wish<'_>) -> Together<'v> {
+        if wish.vm.profile.affinity.is_empty() {
+            return Together::default();
+        }
+        // A migration to a named node takes the group with it, wherever that runs.
+        let leads = wish.leaving.is_some() && wish.wanted.is_some();
+        let stays = |node: &NodeId| {
+            wish.leaving != Some(*node) && self.state.nodes.get(node).is_some_and(|it| !it.cordoned)
+        };
+        let mate = |vm: &'v Vm| match self.heading(vm) {
+            Some(node) => self.mate(vm, Some(node), true),
+            None => self.mate(vm, self.running_on(vm).filter(stays), !leads),
+        };
+        let hard = self.state.bound_to(wish.vm);
+        let mut soft = self.state.grouped_with(wish.vm);
+        soft.retain(|vm| hard.iter().all(|other| other.id != vm.id));
+        Together {
+            hard: hard.into_iter().map(mate).collect(),
+            soft: soft.into_iter().map(mate).collect(),
+        }
+    }
+
+    fn mate<'v>(&'v self, vm: &'v Vm, anchor: Option<NodeId>, pins: bool) -> Mate<'v> {
+        Mate { vm, anchor, pins: pins && anchor.is_some(), demand: self.demand(vm) }
+    }
+
+    /// Whether a running VM and its hard group can migrate to a node. Unlike `choose`, it judges no other node.
+    pub(crate) fn accepts(&self, vm: &Vm, node: NodeId) -> bool {
+        let Ok(index) = self.nodes.binary_search_by_key(&node, |it| it.node.id) else {
+            return false;
+        };
+        let (candidate, tried) = (&self.nodes[index], BTreeSet::new());
+        let wish =
+            Wish { vm, wanted: Some(node), tried: &tried, leaving: vm.runs_on(), task: None };
+        self.state.barred_in(vm, None).is_none()
+            && candidate.judge(&wish, &self.demand(vm)).is_ok()
+            && self.fit(candidate, &wish, &self.together(&wish)).is_ok()
+    }
+
+    /// Judges a node that can take the VM itself.
+    pub(super) fn fit(
+        &self,
+        candidate: &Candidate<'_>,
+        wish: &Wish<'_>,
+        Together { hard, soft }: &Together<'_>,
+    ) -> Result<Fit, Reason> {
+        let here = Some(candidate.node.id);
+        let pinned = || hard.iter().filter(|mate| mate.pins);
+        if let Some(Mate { vm, anchor: Some(node), .. }) = pinned().next()
+            && pinned().all(|mate| mate.anchor != here)
+        {
+            let (vm, node) = (vm.spec.name.clone(), self.state.node_name(*node));
+            return Err(Reason::Together { vm, node });
+        }
+        let mut with_vm = candidate.clone();
+        if !self.has_room_on(wish.vm, candidate.node.id) {
+            with_vm.add(wish.vm);
+        }
+        let migrates = wish.leaving.is_some();
+        let comes = |mate: &&Mate<'_>| mate.anchor.is_none() || migrates && mate.anchor != here;
+        let active = hard.iter().filter(comes).filter(|mate| mate.vm.desired == Desired::Running);
+        let has_finding =
+            |mate: &Mate<'_>| self.state.readiness.finding(mate.vm.id, candidate.node.id).is_some();
+        let of_hard = match self.misfit(with_vm.clone(), active.clone()) {
+            Some(reason) if migrates => return Err(reason),
+            Some(_) => 2,
+            None if active.clone().any(has_finding) => 2,
+            None => self.misfit(with_vm.clone(), hard.iter().filter(comes)).is_some().into(),
+        };
+        let near = soft.iter().filter(|mate| mate.anchor == here).count();
+        let all = hard.iter().filter(comes).chain(soft.iter().filter(|it| it.anchor.is_none()));
+        Ok(Fit { hard: of_hard, soft: (Reverse(near), self.misfit(with_vm, all).is_some()) })
+    }
+
+    /// Why a node cannot take all of these VMs.
+    fn misfit<'m, 'v: 'm>(
+        &self,
+        mut candidate: Candidate<'_>,
+        mates: impl Iterator<Item = &'m Mate<'v>>,
+    ) -> Option<Reason> {
+        let (tried, node) = (BTreeSet::new(), candidate.node.id);
+        for Mate { vm, demand, .. } in mates.filter(|mate| !self.has_room_on(mate.vm, node)) {
+            let wish =
+                Wish { vm, wanted: None, tried: &tried, leaving: self.running_on(vm), task: None };
+            if let Err(reason) = candidate.judge(&wish, demand) {
+                return Some(Reason::Member { vm: vm.spec.name.clone(), why: Box::new(reason) });
+            }
+            candidate.add(vm);
+        }
+        None
+    }
+
+    /// How many members of a VM's affinity groups are on a node, or on their way there.
+    pub fn members_on(&self, vm: &Vm, node: NodeId) -> usize {
+        let is_there = |other: &&Vm| self.heading(other).or(self.running_on(other)) == Some(node);
+        self.state.grouped_with(vm).into_iter().filter(is_there).count()
+    }
+}
+
+impl Together<'_> {
+    pub(super) fn is_empty(&self) -> bool {
+        self.hard.is_empty() && self.soft.is_empty()
+    }
+
+    /// What the groups have to do with the choice of a node, as sentences that each begin with a space.
+    pub(super) fn explain(&self, node: NodeId, all_fit: bool, migrates: bool) -> String {
+        let is_there = |mate: &&Mate<'_>| mate.anchor == Some(node);
+        let there = self.hard.iter().chain(&self.soft).filter(is_there);
+        let there: Vec<&Vm> = there.map(|mate| mate.vm).collect();
+        let rest = self.hard.iter().filter(|mate| !is_there(mate)).map(|mate| mate.vm);
+        let rest: Vec<&Vm> = rest.filter(|vm| vm.desired == Desired::Running).collect();
+        let mut text = String::new();
+        if !there.is_empty() {
+            text += &format!(" Of the same affinity groups, it has {}.", names_of(&there));
+        }
+        if migrates && !rest.is_empty() {
+            text += &format!(" Its hard affinity group follows: {}.", names_of(&rest));
+        } else if !all_fit {
+            text += " No eligible node has room for all of its hard affinity group.";
+        }
+        text
+    }
+}

@@ -1,0 +1,110 @@
+//! CPU compatibility: which CPU features a guest gets at boot, and which nodes it can resume on.
+//!
+//! A guest reads its CPU features once. They are recorded in [`Vm::shown`] for as long as its memory exists, in a VMM
+//! or in a state file, and nodes that lack any of them are rejected before the guest is paused ([`crate::placement::planner`]).
+//! An attempt is prepared before it is known whether the guest will boot or resume in it, so the features for a boot
+//! are kept in [`Vm::to_show`] until then.
+
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{BootId, CpuModel, NodeId, Processor, VmId};
+
+use crate::command::{Outcome, Rejection};
+use crate::state::{Place, State, Vm};
+
+/// What a VM asks of a node's processor.
+pub(crate) enum Need<'a> {
+    /// A guest boots: what its model requires.
+    Model(CpuModel),
+    /// A guest resumes: it needs the features that it has seen.
+    Shown(&'a Processor),
+}
+
+impl Need<'_> {
+    /// Why a node will not do. One that has not said what it has is not refused here: its VMM would.
+    pub fn refusal(&self, node: Option<&Processor>) -> Option<String> {
+        match self {
+            Self::Model(CpuModel::Common | CpuModel::Host) => None,
+            Self::Model(model) => node?.lacks(*model),
+            Self::Shown(guest) => node?.refusal(guest),
+        }
+    }
+}
+
+impl Vm {
+    pub(crate) fn processor_need(&self) -> Need<'_> {
+        let lives = matches!(self.place, Place::Runner(_) | Place::Sealed { .. });
+        match self.shown.as_ref().filter(|_| lives) {
+            Some(guest) => Need::Shown(guest),
+            None => Need::Model(self.spec.options.cpu),
+        }
+    }
+
+    /// What the VMM of an attempt is made with, and refuses if its host does not have it. A guest that boots
+    /// takes the pace of the counter as it finds it.
+    pub fn processor_to_prepare(&self) -> Option<Processor> {
+        match self.processor_need() {
+            Need::Shown(guest) => Some(guest.clone()),
+            Need::Model(_) => Some(Processor { tsc_khz: 0, ..self.to_show.clone()? }),
+        }
+    }
+}
+
+impl State {
+    /// What nodes that may own a VM have, as far as they have said.
+    fn owners_processors(&self, spec: &VmSpec) -> impl Iterator<Item = (NodeId, &Processor)> {
+        let owners = &spec.possible_owners;
+        let nodes = self.nodes.values().filter(|it| owners.is_empty() || owners.contains(&it.id));
+        nodes.filter_map(|node| Some((node.id, node.processor.as_ref()?)))
+    }
+
+    /// What a guest would see if it booted on this node.
+    pub(crate) fn plan_processor(&self, spec: &VmSpec, node: NodeId) -> Option<Processor> {
+        let host = self.nodes.get(&node)?.processor.as_ref()?;
+        let others = self.owners_processors(spec).map(|(_, processor)| processor);
+        Some(spec.options.cpu.shown(host, others))
+    }
+
+    /// Forgets what nothing rests on any more.
+    pub(crate) fn forget_processors(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        let task = vm.task.and_then(|task| self.tasks.get(&task));
+        if task.is_none_or(|task| task.step.attempt().is_none()) {
+            vm.to_show = None;
+            if vm.place == Place::Stopped {
+                vm.shown = None;
+            }
+        }
+    }
+
+    pub(crate) fn note_processor(
+        &mut self,
+        node: NodeId,
+        boot_id: BootId,
+        processor: Processor,
+    ) -> Result<Outcome, Rejection> {
+        let known = self.nodes.get_mut(&node).filter(|node| node.boot_id == Some(boot_id));
+        let Some(node) = known.filter(|node| node.processor.as_ref() != Some(&processor)) else {
+            return Ok(Outcome::Unchanged);
+        };
+        node.processor = Some(processor);
+        Ok(Outcome::Done)
+    }
+
+    /// Refuses a specification whose model no node has that may own the VM.
+    pub(crate) fn check_model(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        let need = Need::Model(spec.options.cpu);
+        let judged = self.owners_processors(spec).map(|(id, processor)| {
+            need.refusal(Some(processor)).map(|why| format!("{} {why}", self.node_name(id)))
+        });
+        let refusals: Option<Vec<String>> = judged.collect();
+        match refusals {
+            Some(refusals) if !refusals.is_empty() => Err(Rejection::invalid(format!(
+                "VM {}: none of its possible owners supports the CPU model {}: {}",
+                spec.name,
+                spec.options.cpu,
+                refusals.join("; ")
+            ))),
+            _ => Ok(()),
+        }
+    }
+}

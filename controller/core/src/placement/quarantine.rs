@@ -1,0 +1,72 @@
+//! Quarantine: a node that is lost repeatedly is excluded from placement for a while.
+//!
+//! ```text
+//!   free --- lost N times within the window ---> quarantined --- the period expires ---> free
+//!                                                      \--------- an operator ----------/
+//! ```
+//!
+//! At most a quarter of the nodes are quarantined at a time, so that a network fault that affects all of them cannot
+//! leave the cluster without nodes. VMs that are running on a quarantined node stay there.
+
+use bellwether_types::NodeId;
+
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection};
+use crate::state::{Level, State};
+
+impl State {
+    /// Counts that a node was lost, and puts it into quarantine if that was too often.
+    pub(crate) fn count_loss(&mut self, at: u64, id: NodeId) {
+        let settings = self.settings;
+        let limit = usize::try_from(settings.quarantine_exits).unwrap_or(usize::MAX);
+        let window = settings.quarantine_window_s * 1_000;
+        let quarantined = self.nodes.values().filter(|n| n.quarantined_until.is_some()).count();
+        let room = (quarantined + 1) * 4 <= self.nodes.len();
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.losses.retain(|lost| at.saturating_sub(*lost) < window);
+        node.losses.push(at);
+        if limit == 0 || node.losses.len() < limit || node.quarantined_until.is_some() {
+            // More than the limit are never asked for.
+            let surplus = node.losses.len().saturating_sub(limit.max(1));
+            node.losses.drain(..surplus);
+            return;
+        }
+        let (name, times) = (node.name.clone(), node.losses.len());
+        let lost = format!(
+            "{name} became unreachable {times} times within {} s",
+            settings.quarantine_window_s
+        );
+        let text = match room {
+            true => {
+                node.quarantined_until = Some(at + settings.quarantine_s * 1_000);
+                format!(
+                    "{lost}: it is quarantined and gets no new VMs for {} s; to end the quarantine, run `bell \
+                     node unquarantine {name}`",
+                    settings.quarantine_s
+                )
+            }
+            false => format!(
+                "{lost}; it is not quarantined, because at most a quarter of the nodes may be"
+            ),
+        };
+        self.event(at, Level::Error, About::node(&name), text);
+    }
+
+    pub(crate) fn lift_quarantine(&mut self, at: u64, id: NodeId, by: &str) -> Applied {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Err(Rejection::not_found(format!("there is no node {id}")));
+        };
+        if node.quarantined_until.take().is_none() {
+            return Ok(Outcome::Unchanged);
+        }
+        // What led to this quarantine must not lead to the next one.
+        node.losses.clear();
+        let name = node.name.clone();
+        let text = match by {
+            crate::reconcile::BY_CLUSTER => format!("the quarantine of {name} has expired"),
+            person => format!("{person} ended the quarantine of {name}"),
+        };
+        self.event(at, Level::Info, About::node(&name), text);
+        Ok(Outcome::Done)
+    }
+}

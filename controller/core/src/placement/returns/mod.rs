@@ -1,0 +1,124 @@
+//! The migrations that the cluster still owes: returns after a drain, and members of a hard affinity group that
+//! follow another one.
+//!
+//! ```text
+//!   the cluster moves a VM          the node is resumed            the VM runs there
+//!   off a cordoned node --> origin ---------------------> due ------------------------> forgotten
+//!                             |                            |  \
+//!                             |   an operator moves or     |   \--> given up, with the reason
+//!                             +-> stops the VM: forgotten <+
+//! ```
+//!
+//! A VM that is drained twice has two origins. It returns to the first one that is resumed, and from there to an
+//! earlier one when that is resumed too.
+
+pub(crate) mod apply;
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{NodeId, VmId, VmPatch};
+
+use super::affinity::Groups;
+use super::policy::PolicyPatch;
+use crate::saga::direct::Via;
+use crate::state::State;
+use crate::tasks::task::TaskRequest;
+use crate::vm::hardware::HardwareChange;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Placement {
+    /// The nodes that each VM was drained from, the earliest first.
+    pub origins: BTreeMap<VmId, Vec<Origin>>,
+    /// Kept until the node is drained again or the VM is deleted.
+    pub not_returned: Vec<NotReturned>,
+    /// When a node was last resumed or a VM last returned; 0 if there are no origins.
+    pub progress_at: u64,
+    pub followers: BTreeMap<VmId, Follower>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Origin {
+    pub node: NodeId,
+    /// Failed migrations back to it.
+    pub failures: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NotReturned {
+    pub node: NodeId,
+    pub vm: VmId,
+    pub why: String,
+}
+
+/// A VM that goes where another member of its hard affinity group has gone. Its capacity is reserved there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Follower {
+    pub leader: VmId,
+    pub node: NodeId,
+    /// When the leader or another follower last made progress.
+    pub since: u64,
+    /// Failed migrations to the node.
+    pub failures: u32,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+#[allow(clippy::large_enum_variant, reason = "commands are few and short-lived")]
+pub enum PlacementChange {
+    SetPolicy(PolicyPatch),
+    /// Like uncordoning, but overrides `Policy::return_after_drain`.
+    Resume {
+        node: NodeId,
+        return_vms: bool,
+    },
+    /// The VM no longer returns to the node, or follows its group there.
+    GiveUp {
+        vm: VmId,
+        node: NodeId,
+        why: String,
+    },
+    /// `Change::Reconfigure` with new affinity groups; with `plug`, `Change::ReconfigureNow`.
+    Reconfigure {
+        vm: VmId,
+        affinity: Groups,
+        name: Option<String>,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+        plug: Option<TaskRequest>,
+    },
+    /// `Change::BeginTask` for a migration that overrides `Policy::migrate_via`.
+    Migrate {
+        request: TaskRequest,
+        via: Via,
+    },
+}
+
+impl PlacementChange {
+    pub(crate) fn vm(&self) -> Option<VmId> {
+        match self {
+            Self::Reconfigure { vm, .. } => Some(*vm),
+            Self::Migrate { request, .. } => Some(request.vm),
+            Self::SetPolicy(_) | Self::Resume { .. } | Self::GiveUp { .. } => None,
+        }
+    }
+}
+
+impl State {
+    /// The drained VMs that are still to come back to a node, now or when it is resumed.
+    pub fn returning_to(&self, node: NodeId) -> Vec<VmId> {
+        let origins = self.placement.origins.iter();
+        let from_there = origins.filter(|(_, origins)| origins.iter().any(|it| it.node == node));
+        from_there.map(|(vm, _)| *vm).collect()
+    }
+
+    /// The VMs whose return to a node was given up since its last drain, and why.
+    pub fn not_returned(&self, node: NodeId) -> Vec<(VmId, String)> {
+        let of_node = self.placement.not_returned.iter().filter(|it| it.node == node);
+        of_node.map(|it| (it.vm, it.why.clone())).collect()
+    }
+
+    /// The resumed node that a VM is to return to now.
+    pub fn return_due(&self, vm: VmId) -> Option<NodeId> {
+        let is_resumed = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.cordoned);
+        self.placement.origins.get(&vm)?.iter().map(|origin| origin.node).find(is_resumed)
+    }
+}

@@ -1,0 +1,324 @@
+//! Changes to VM rules and cluster settings, and the checks that enforce them.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{ClusterPatch, NodeId, RestartLimit, TaskId, VmId, VmPatch, VmRules};
+
+use super::planner;
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection};
+use crate::reconcile::BY_CLUSTER;
+use crate::state::{Level, Place, State, Vm};
+use crate::tasks::task::{TaskKind, TaskRequest};
+use crate::version;
+use crate::vm::hardware::{self, HardwareChange, drives, in_words};
+
+impl State {
+    /// Changes a VM. Its rules count at once; what it is made of changes when it is off.
+    pub(crate) fn reconfigure(
+        &mut self,
+        at: u64,
+        id: VmId,
+        name: Option<String>,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+    ) -> Applied {
+        let volumes = self.new_nvram(&hardware);
+        self.with_finished(&volumes, |state| state.change_vm(at, id, name, patch, hardware))
+    }
+
+    fn change_vm(
+        &mut self,
+        at: u64,
+        id: VmId,
+        name: Option<String>,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+    ) -> Applied {
+        let Some(vm) = self.vms.get(&id) else {
+            return Err(Rejection::not_found(format!("there is no VM {id}")));
+        };
+        self.check_replicated_hardware(id, &hardware)?;
+        let (immediate, hardware): (Vec<_>, Vec<_>) =
+            hardware.into_iter().partition(HardwareChange::is_immediate);
+        let mut next = hardware::changed(&ruled(vm, patch), &immediate);
+        self.check_nodes_known(&vm.spec.name, &next.spec.possible_owners)?;
+        self.check_rules(id, &vm.spec.name, &next.rules)?;
+        self.check_affinity(&next)?;
+        if let Some(name) = name.filter(|name| *name != vm.spec.name) {
+            self.check_name_free(&name)?;
+            next.spec.name = name;
+        }
+        if next.spec != vm.spec {
+            next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        }
+        let news = next != *vm;
+        let text = match next.spec.name == vm.spec.name {
+            true => format!("the rules of VM {} were changed", vm.spec.name),
+            false => format!("VM {} was renamed to {}", vm.spec.name, next.spec.name),
+        };
+        let changes = self.checked_hardware(&next, hardware)?;
+        if next.spec.name != vm.spec.name {
+            self.rename_replicated_vm(id, &next.spec.name);
+        }
+        self.vms.insert(id, next);
+        if news {
+            self.event(at, Level::Info, About::vm(id), text);
+        }
+        match changes {
+            Some(changes) => self.change_hardware(at, id, changes),
+            None if news => {}
+            None => return Ok(Outcome::Unchanged),
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// All changes that are to be made of a VM's hardware, if there are new ones. What comes of them is
+    /// checked as a new VM is.
+    fn checked_hardware(
+        &self,
+        vm: &Vm,
+        wanted: Vec<HardwareChange>,
+    ) -> Result<Option<Vec<HardwareChange>>, Rejection> {
+        let waiting = vm.changes.as_slice();
+        let changes = hardware::merged(vm, waiting, wanted)?;
+        if changes == waiting {
+            return Ok(None);
+        }
+        let next = Vm { changes: changes.clone(), ..vm.clone() };
+        self.check_addresses(&next)?;
+        vm.check_not_moving()?;
+        vm.check_not_reverting()?;
+        let spec = hardware::changed(vm, &changes).spec;
+        if vm.profile.restoring.as_ref().is_some_and(|it| !it.fits(&spec.disks)) {
+            vm.check_not_restoring("remove or change a disk of")?;
+        }
+        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        self.check_fits_somewhere(&spec)?;
+        self.check_model(&spec)?;
+        self.check_needs(&spec, Some(&hardware::changed(vm, waiting).spec))?;
+        drives::check_nvram(&spec)?;
+        vm.check_stays_quarantined(&spec)?;
+        self.check_disks_free(&spec)?;
+        self.check_vm_quota(&next)?;
+        Ok(Some(changes))
+    }
+
+    /// Makes changes of a VM that is off, or lets them wait for that.
+    fn change_hardware(&mut self, at: u64, id: VmId, changes: Vec<HardwareChange>) {
+        let Some(vm) = self.vms.get(&id) else { return };
+        let (name, is_off) = (&vm.spec.name, self.is_off(vm));
+        let text = match (changes.is_empty(), is_off) {
+            (true, _) => format!("the pending changes of VM {name} were cancelled"),
+            (false, true) => format!("VM {name} was reconfigured: {}", in_words(&changes)),
+            (false, false) if changes.iter().any(|change| change.is_pluggable(vm)) => {
+                format!(
+                    "VM {name} has changes pending until hotplug or its next stop: {}",
+                    in_words(&changes)
+                )
+            }
+            (false, false) => {
+                format!("VM {name} has changes pending until its next stop: {}", in_words(&changes))
+            }
+        };
+        let mut changed = match is_off {
+            true => Vm { changes: Vec::new(), ..hardware::changed(vm, &changes) },
+            false => Vm { changes, ..vm.clone() },
+        };
+        // Another VM may now write a disk that this one had, so no copy of them that is under way may count.
+        let is_kept = |old: &DiskSpec| changed.spec.disks.iter().any(|new| new.path == old.path);
+        if self.version >= version::CATALOG && !vm.spec.disks.iter().all(is_kept) {
+            changed.next_epoch();
+        }
+        self.vms.insert(id, changed);
+        self.event(at, Level::Info, About::vm(id), text);
+    }
+
+    /// Makes what has waited, if the VM is off now because it was to be.
+    pub(crate) fn make_waiting_changes(&mut self, at: u64, id: VmId) {
+        let Some(changes) = self.make_changes(id) else { return };
+        let text = format!("VM {} was reconfigured: {}", self.vm_name(id), in_words(&changes));
+        self.event(at, Level::Info, About::vm(id), text);
+    }
+
+    pub(crate) fn set_cluster(&mut self, at: u64, patch: ClusterPatch) -> Applied {
+        let mut settings = self.settings;
+        settings.change(patch);
+        settings.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        if settings == self.settings {
+            return Ok(Outcome::Unchanged);
+        }
+        self.settings = settings;
+        let text = "the cluster settings were changed";
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn check_nodes_known(
+        &self,
+        vm: &str,
+        owners: &BTreeSet<NodeId>,
+    ) -> Result<(), Rejection> {
+        match owners.iter().find(|owner| !self.nodes.contains_key(owner)) {
+            None => Ok(()),
+            Some(owner) => Err(Rejection::not_found(format!(
+                "VM {vm}: invalid owner: there is no node {owner}; see `bell node list`"
+            ))),
+        }
+    }
+
+    /// What the rules of a VM name has to exist, and nothing may wait for itself.
+    pub(crate) fn check_rules(
+        &self,
+        id: VmId,
+        name: &str,
+        rules: &VmRules,
+    ) -> Result<(), Rejection> {
+        rules.validate().map_err(|error| Rejection::invalid(format!("VM {name}: {error}")))?;
+        self.check_nodes_known(name, &rules.preferred_owners.iter().copied().collect())?;
+        if let Some(other) =
+            rules.start_after.iter().find(|o| **o != id && !self.vms.contains_key(o))
+        {
+            return Err(Rejection::not_found(format!(
+                "VM {name}: there is no VM {other} to start after; see `bell vm list`"
+            )));
+        }
+        match self.cycle(id, rules) {
+            None => Ok(()),
+            Some(path) => {
+                let names: Vec<String> = path.iter().map(|vm| self.vm_name(*vm)).collect();
+                Err(Rejection::invalid(format!(
+                    "VM {name} would have a circular start dependency: {name} after {}",
+                    names.join(" after ")
+                )))
+            }
+        }
+    }
+
+    /// A way along the start dependencies that comes back to the VM.
+    pub(crate) fn cycle(&self, id: VmId, rules: &VmRules) -> Option<Vec<VmId>> {
+        let mut seen = BTreeSet::new();
+        let mut ways: Vec<Vec<VmId>> = rules.start_after.iter().map(|next| vec![*next]).collect();
+        while let Some(way) = ways.pop() {
+            let last = *way.last()?;
+            if last == id {
+                return Some(way);
+            }
+            if !seen.insert(last) {
+                continue;
+            }
+            for next in self.vms.get(&last).into_iter().flat_map(|vm| &vm.rules.start_after) {
+                ways.push(way.iter().chain([next]).copied().collect());
+            }
+        }
+        None
+    }
+
+    /// What forbids a task that could begin otherwise.
+    pub(crate) fn check_begin(&self, request: &TaskRequest) -> Result<(), Rejection> {
+        let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
+        let by_person = request.by != BY_CLUSTER;
+        let ends_move = [TaskKind::Stop, TaskKind::Settle, TaskKind::Failover, TaskKind::MoveDisk];
+        if !ends_move.contains(&request.kind) {
+            vm.check_not_moving()?;
+        }
+        self.check_not_shut_down(vm, request.kind)?;
+        if matches!(request.kind, TaskKind::Start | TaskKind::Restore) {
+            vm.check_not_reverting()?;
+        }
+        match request.kind {
+            TaskKind::Start | TaskKind::Restore if by_person => {
+                planner::admit(self, vm).map_err(Rejection::conflict)
+            }
+            TaskKind::Discard => self.check_checkpoints(request),
+            TaskKind::Delete => {
+                self.check_checkpoints(request)?;
+                let waiting: Vec<String> =
+                    self.index.dependents(vm.id).map(|id| self.vm_name(id)).collect();
+                match waiting.is_empty() {
+                    true => Ok(()),
+                    false => Err(Rejection::conflict(format!(
+                        "cannot delete VM {}: it is a start dependency of {}; remove the dependency with `bell vm set`",
+                        vm.spec.name,
+                        waiting.join(", ")
+                    ))),
+                }
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A VM that has got where it was to go has the decision that brought it there. One that has not is still
+    /// where an earlier one has put it.
+    pub(crate) fn settle_placement(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
+        let Some(placed) = vm.to_place.take() else { return };
+        // It may run, and only its node has fallen silent.
+        if let Place::Runner(runner) | Place::Revoked(runner) = &vm.place
+            && runner.node == placed.node
+        {
+            vm.placed = Some(placed);
+        }
+    }
+
+    /// Says that the cluster has given a VM up, once.
+    pub(crate) fn report_halt(&mut self, at: u64, vm: VmId, task: TaskId) {
+        if let Some(reason) = self.vms.get(&vm).and_then(|vm| vm.halted.clone()) {
+            self.event(at, Level::Error, About::task(vm, task), reason);
+        }
+    }
+}
+
+/// A VM with other rules; what the patch does not name stays.
+pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
+    let mut next = vm.clone();
+    if let Some(owners) = &patch.possible_owners {
+        next.spec.possible_owners.clone_from(owners);
+    }
+    next.spec.priority = patch.priority.unwrap_or(next.spec.priority);
+    next.spec.restart = patch.restart.unwrap_or(next.spec.restart);
+    next.rules.change(patch);
+    next
+}
+
+/// A person's start is a new beginning for a VM that the cluster has given up.
+pub(crate) fn person_takes_over(vm: &mut Vm, request: &TaskRequest) {
+    let starts = matches!(request.kind, TaskKind::Start | TaskKind::Restore);
+    if starts && request.by != BY_CLUSTER {
+        vm.halted = None;
+        vm.restarts.clear();
+    }
+}
+
+/// Counts that the cluster brings a VM up again. When its limit is reached, the VM is left to a
+/// person instead.
+pub(crate) fn may_restart(at: u64, vm: &mut Vm) -> bool {
+    let Some(limit) = vm.rules.restart_limit else { return true };
+    vm.restarts.retain(|restart| counts(limit, *restart, at));
+    if vm.has_restarts_left(at) {
+        vm.restarts.push(at);
+        return true;
+    }
+    vm.halted = Some(format!(
+        "VM {0} stopped again after it was restarted {1} times within {2} s, which is its restart limit; it \
+         stays stopped until you run `bell vm start {0}`",
+        vm.spec.name, limit.times, limit.period_s
+    ));
+    false
+}
+
+/// Whether a restart is still within the period of the limit.
+fn counts(limit: RestartLimit, restart: u64, now: u64) -> bool {
+    now.saturating_sub(restart) < limit.period_s.saturating_mul(1_000)
+}
+
+impl Vm {
+    /// Whether its restart limit allows one more restart now.
+    pub(crate) fn has_restarts_left(&self, now: u64) -> bool {
+        self.rules.restart_limit.is_none_or(|limit| {
+            let counted = self.restarts.iter().filter(|restart| counts(limit, **restart, now));
+            counted.count() < usize::try_from(limit.times).unwrap_or(usize::MAX)
+        })
+    }
+}

@@ -1,0 +1,94 @@
+//! Commands that record the results of readiness tests, and raise events about them. See [`crate::readiness`].
+
+use std::collections::BTreeMap;
+
+use bellwether_types::VmId;
+
+use super::{FINDINGS_MAX, Finding, Protection, ReadinessChange};
+use crate::apply::About;
+use crate::command::Outcome;
+use crate::state::{Level, State};
+use crate::text::list_some;
+
+/// With more VMs of one pool than this, a change is one event that names only a few.
+const SINGLE_EVENTS_MAX: usize = 10;
+const NAMED_MAX: usize = 3;
+
+impl State {
+    pub(crate) fn change_readiness(&mut self, at: u64, change: ReadinessChange) -> Outcome {
+        match change {
+            ReadinessChange::NoteFindings { findings } => self.note_findings(findings),
+            ReadinessChange::Announce { protection, lost, regained, ended } => {
+                ended
+                    .into_iter()
+                    .for_each(|vm| _ = self.readiness.announced.remove(&(vm, protection)));
+                self.announce_lost(at, protection, lost);
+                self.announce_regained(at, protection, regained);
+                Outcome::Done
+            }
+        }
+    }
+
+    fn announce_lost(&mut self, at: u64, protection: Protection, mut lost: Vec<(VmId, String)>) {
+        lost.retain(|(vm, _)| self.readiness.announced.insert((*vm, protection)));
+        let one = format!("is not ready to {}: ", protection.action());
+        let many = format!("are not ready to {}; `bell protection` says why", protection.action());
+        self.announce_vms(at, Level::Warn, lost, &one, &many);
+    }
+
+    fn announce_regained(&mut self, at: u64, protection: Protection, mut regained: Vec<VmId>) {
+        regained.retain(|vm| self.readiness.announced.remove(&(*vm, protection)));
+        let vms = regained.into_iter().map(|vm| (vm, String::new())).collect();
+        let ready = format!("ready to {} again", protection.action());
+        self.announce_vms(at, Level::Info, vms, &format!("is {ready}"), &format!("are {ready}"));
+    }
+
+    fn note_findings(&mut self, findings: Vec<Finding>) -> Outcome {
+        let all = &mut self.readiness.findings;
+        let mut count: usize = all.values().map(|nodes| nodes.len()).sum();
+        let mut outcome = Outcome::Unchanged;
+        for Finding { vm, node, problem } in findings {
+            let mut nodes = all.remove(&vm).unwrap_or_default();
+            let old = nodes.remove(&node);
+            count -= usize::from(old.is_some());
+            let new = problem.filter(|_| count < FINDINGS_MAX);
+            count += usize::from(new.is_some());
+            if old != new {
+                outcome = Outcome::Done;
+            }
+            nodes.extend(new.map(|problem| (node, problem)));
+            all.extend((!nodes.is_empty()).then_some((vm, nodes)));
+        }
+        outcome
+    }
+
+    /// Raises one event for each VM, or one for all those of a pool if they are many. `one` and `many` follow the
+    /// names, and each VM's own text follows `one`.
+    fn announce_vms(
+        &mut self,
+        at: u64,
+        level: Level,
+        vms: Vec<(VmId, String)>,
+        one: &str,
+        many: &str,
+    ) {
+        let mut pools = BTreeMap::<String, Vec<_>>::new();
+        for (id, text) in vms {
+            let Some(vm) = self.vms.get(&id) else { continue };
+            pools.entry(vm.profile.pool.clone()).or_default().push((id, text));
+        }
+        for (pool, vms) in pools {
+            if vms.len() <= SINGLE_EVENTS_MAX {
+                for (vm, text) in vms {
+                    let text = format!("VM {} {one}{text}", self.vm_name(vm));
+                    self.event(at, level, About::vm(vm), text);
+                }
+                continue;
+            }
+            let names = vms.iter().take(NAMED_MAX).map(|(vm, _)| self.vm_name(*vm));
+            let text = format!("the VMs {} {many}", list_some(names, vms.len(), ", "));
+            self.event(at, level, About::default(), text);
+            self.events.back_mut().into_iter().for_each(|event| event.pool.clone_from(&pool));
+        }
+    }
+}

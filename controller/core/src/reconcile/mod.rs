@@ -1,0 +1,288 @@
+//! The reconciler: compares the desired state with the agents' reports, and returns the commands that the leader
+//! should propose. Pure; the shell calls it on every change and on a timer.
+
+mod moves;
+mod placing;
+
+use std::collections::BTreeSet;
+
+use bellwether_types::{BootId, Epoch, NodeId, VmId};
+
+use crate::command::Change;
+use crate::config::Timing;
+use crate::fencing::storage_access;
+use crate::observe::{Observed, Seen};
+use crate::saga::transition::{is_due, is_from_another_clock};
+use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
+use crate::tasks::task::{Step, TaskKind, TaskRequest};
+
+pub(crate) use moves::why_not_enforced;
+pub(crate) use moves::{too_fast, why_it_stays};
+
+/// The name under which the cluster itself asks for tasks.
+pub const BY_CLUSTER: &str = "cluster";
+
+/// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
+/// if a report that came in this long after its last change does not show it alive.
+const REPORT_LAG_MS: u64 = 2_000;
+
+/// The commands that bring the observed state to the desired one. `leading_since` is when this leader was elected: it
+/// cannot have received any report before.
+pub fn plan(
+    state: &State,
+    observed: &Observed,
+    timing: &Timing,
+    leading_since: u64,
+    now: u64,
+) -> Vec<Change> {
+    if state.is_recovering() {
+        return Vec::new();
+    }
+    let mut changes: Vec<Change> = state
+        .nodes
+        .values()
+        .filter_map(|n| silence(observed, timing, leading_since, now, n))
+        .collect();
+    changes.extend(state.nodes.values().filter_map(|node| served(state, node, now)));
+    changes.extend(crate::fencing::ha::expiries(state, now));
+    changes.extend(storage_access::news(state, observed, leading_since, now));
+    let idle = candidates(state, observed).into_iter().filter_map(|id| state.vms.get(&id));
+    let need = |vm| needed(state, observed, vm, leading_since, now).map(|need| (vm, need));
+    let mut needs: Vec<(&Vm, Need)> =
+        idle.filter(|vm| state.is_free(vm)).filter_map(need).collect();
+    needs.sort_by_key(|(vm, _)| (std::cmp::Reverse(vm.spec.priority), vm.id));
+    changes.extend(needs.into_iter().map(|(vm, need)| begin(vm, need, None)));
+    changes.extend(observed.held().filter_map(|(node, vm, why)| held(state, node, vm, why)));
+    changes.extend(crate::maintenance::shutdown::plan(state, now));
+    changes.extend(moves::moves(state, timing, now));
+    changes.extend(crate::network::gateway_moves(state, now));
+    changes.extend(placing::placements(state, observed, now));
+    changes
+}
+
+/// The VMs that may need a task: all that are not where they are to be, that lost their runner, or
+/// that a report misses. Every other one is left alone, however many there are.
+fn candidates(state: &State, observed: &Observed) -> BTreeSet<VmId> {
+    let lost = state.index.runners().filter(|(node, boot)| is_lost_boot(state, *node, *boot));
+    let lost = lost.flat_map(|(node, _)| state.vms_of(node).map(|vm| vm.id));
+    let without = state.nodes.values().filter(|node| node.has_lost_storage());
+    let without = without.flat_map(|node| state.vms_of(node.id).map(|vm| vm.id));
+    lost.chain(without).chain(state.index.unsettled()).chain(observed.missing()).collect()
+}
+
+/// A task that a VM needs, and what asks for it.
+struct Need {
+    kind: TaskKind,
+    because: String,
+}
+
+impl Need {
+    fn new(kind: TaskKind, because: impl Into<String>) -> Self {
+        Self { kind, because: because.into() }
+    }
+}
+
+fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
+    let request = TaskRequest { vm: vm.id, kind: need.kind, node, by: BY_CLUSTER.into() };
+    Change::Begin { request, because: need.because }
+}
+
+/// Says what keeps a guest, or that nothing does any more, if that was not said. The last word of a dead node is
+/// about a guest that runs elsewhere by now.
+fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Change> {
+    let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
+    let vm = state.vms.get(&id).filter(|vm| vm.task.is_none()).filter(runs_there)?;
+    (vm.held_for() != why).then(|| Change::GuestHeld { vm: id, node, why: why.map(str::to_owned) })
+}
+
+/// The end of a quarantine whose time has passed.
+fn served(state: &State, node: &Node, now: u64) -> Option<Change> {
+    let until = node.quarantined_until?;
+    // Another leader's clock may have written it: longer than the longest is over, too.
+    let over = until <= now || until - now > state.settings.quarantine_s * 1_000;
+    over.then(|| Change::LiftQuarantine { node: node.id, by: BY_CLUSTER.into() })
+}
+
+/// Whether a node is still as silent as when a plan wanted to call it unknown.
+pub fn is_silent(
+    state: &State,
+    observed: &Observed,
+    timing: &Timing,
+    leading_since: u64,
+    now: u64,
+    node: NodeId,
+) -> bool {
+    let node = state.nodes.get(&node);
+    node.is_some_and(|node| silence(observed, timing, leading_since, now, node).is_some())
+}
+
+/// A node that was silent for too long becomes unknown: never dead.
+fn silence(
+    observed: &Observed,
+    timing: &Timing,
+    leading_since: u64,
+    now: u64,
+    node: &Node,
+) -> Option<Change> {
+    let boot_id = node.boot_id.filter(|_| node.liveness == Liveness::Online)?;
+    let reported = observed.nodes.get(&node.id).map_or(0, |report| report.heard_at);
+    let heard = reported.max(leading_since);
+    let silent = now.saturating_sub(heard) > timing.suspect_after_ms;
+    silent.then_some(Change::NodeUnknown { node: node.id, boot_id })
+}
+
+/// The task that a VM needs, if any; nothing is in the way of one.
+fn needed(
+    state: &State,
+    observed: &Observed,
+    vm: &Vm,
+    leading_since: u64,
+    now: u64,
+) -> Option<Need> {
+    match &vm.place {
+        Place::Runner(runner) if state.awaits_runner(vm.id, runner) => None,
+        Place::Runner(runner) => match is_lost(state, runner) {
+            true => Some(Need::new(TaskKind::Failover, loss(state, runner))),
+            // What the guest has not on its disk by now it will not have either.
+            false
+                if has_lost_storage(state, runner)
+                    && vm.desired == Desired::Running
+                    && !state.holds_failover(vm.id, runner) =>
+            {
+                let node = state.node_name(runner.node);
+                Some(Need::new(TaskKind::Failover, format!("{node} cannot reach shared storage")))
+            }
+            // A stop was under way when the node was lost for a while.
+            false if vm.desired == Desired::Stopped => {
+                Some(Need::new(TaskKind::Stop, "it should be stopped, but is running"))
+            }
+            false if crate::storage::disk_move::awaits_decision(state, observed, vm) => {
+                Some(Need::new(TaskKind::MoveDisk, "an interrupted move has to be concluded"))
+            }
+            false => ended(observed, vm, runner, leading_since, now).then(|| {
+                let node = state.node_name(runner.node);
+                Need::new(TaskKind::Settle, format!("{node} reports that its VMM has exited"))
+            }),
+        },
+        Place::Revoked(runner) => Some(Need::new(TaskKind::Failover, loss(state, runner))),
+        Place::Stopped | Place::Sealed { .. } if state.is_shut_down() => None,
+        Place::Stopped if vm.desired == Desired::Running && is_due(vm.retry_at, now) => {
+            Some(Need::new(TaskKind::Start, "it should be running, but is stopped"))
+        }
+        Place::Sealed { .. } if vm.desired == Desired::Running && is_due(vm.retry_at, now) => {
+            Some(Need::new(TaskKind::Restore, "it should be running, but is saved"))
+        }
+        Place::Stopped | Place::Sealed { .. } => None,
+    }
+}
+
+/// How a runner was lost, in words.
+fn loss(state: &State, runner: &Runner) -> String {
+    let name = state.node_name(runner.node);
+    match state.nodes.get(&runner.node).map(|node| &node.liveness) {
+        Some(Liveness::Online) => {
+            let node = state.nodes.get(&runner.node);
+            match node.is_some_and(|node| node.boot_id == Some(runner.boot_id)) {
+                true => format!("it has had no runner since {name} lost it"),
+                false => format!("{name} has rebooted"),
+            }
+        }
+        Some(Liveness::Fenced { proof }) => format!("{name} is fenced ({proof})"),
+        _ => format!("{name} is unreachable"),
+    }
+}
+
+/// The runner's node is not heard from, is fenced, or has rebooted since.
+pub(crate) fn is_lost(state: &State, runner: &Runner) -> bool {
+    is_lost_boot(state, runner.node, runner.boot_id)
+}
+
+pub(crate) fn has_lost_storage(state: &State, runner: &Runner) -> bool {
+    state.nodes.get(&runner.node).is_some_and(Node::has_lost_storage)
+}
+
+fn is_lost_boot(state: &State, node: NodeId, boot_id: BootId) -> bool {
+    let node = state.nodes.get(&node);
+    node.is_none_or(|node| !node.is_online() || node.boot_id != Some(boot_id))
+}
+
+/// The agent is there and says that the runner is not.
+fn ended(observed: &Observed, vm: &Vm, runner: &Runner, leading_since: u64, now: u64) -> bool {
+    // The last change may carry another leader's clock; this leader's own beginning never does.
+    let changed_at = match is_from_another_clock(vm.changed_at, now) {
+        true => leading_since,
+        false => vm.changed_at.max(leading_since),
+    };
+    let settled_at = changed_at + REPORT_LAG_MS;
+    match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
+        Seen::Ended => true,
+        // A report can be older than the commit that made this runner.
+        Seen::Absent | Seen::Waiting => {
+            observed.nodes.get(&runner.node).is_some_and(|report| report.heard_at > settled_at)
+        }
+        Seen::Alive | Seen::Unsure | Seen::NoReport => false,
+    }
+}
+
+/// The VMs that a node may run now, for the answer to its lease request.
+pub fn grants(state: &State, node: NodeId, boot_id: BootId) -> Vec<(VmId, Epoch)> {
+    if state.is_recovering() {
+        return Vec::new();
+    }
+    let runs = state.index.runs(node).filter(|(_, run)| run.boot_id == boot_id);
+    runs.map(|(vm, run)| (vm, run.epoch)).collect()
+}
+
+/// An incarnation that nobody counts on: left over from an abandoned attempt or a lost node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Stray {
+    pub node: NodeId,
+    pub vm: VmId,
+    pub epoch: Epoch,
+}
+
+/// Incarnations that agents report and that the state has no place for. Releasing one is always
+/// safe: nothing allows it to run. The state must be at least as new as the reports: a leader asks
+/// only after it has applied everything that was committed before its term.
+pub fn strays(state: &State, observed: &Observed) -> Vec<Stray> {
+    let surplus = observed.surplus().map(|(node, vm, epoch)| Stray { node, vm, epoch });
+    let still = |stray: &Stray| {
+        observed.report(stray.node, stray.vm, stray.epoch).is_some()
+            && !is_expected(state, stray.node, stray.vm, stray.epoch)
+            && !state.spares(stray.node, stray.vm)
+    };
+    surplus.filter(still).collect()
+}
+
+/// The strays of one VM on one node, by the node's last report and the state as it is now.
+pub fn strays_of(state: &State, observed: &Observed, node: NodeId, vm: VmId) -> Vec<Stray> {
+    let report = observed.nodes.get(&node);
+    let seen = report.into_iter().flat_map(|report| &report.vms).filter(|seen| seen.vm == vm);
+    let stray = seen.map(|seen| Stray { node, vm, epoch: seen.epoch });
+    stray.filter(|stray| !is_expected(state, node, vm, stray.epoch)).collect()
+}
+
+/// Whether the state has a place for an incarnation.
+pub(crate) fn is_expected(state: &State, node: NodeId, vm: VmId, epoch: Epoch) -> bool {
+    let Some(vm) = state.vms.get(&vm) else {
+        return false;
+    };
+    let here = |runner: &Runner| runner.node == node && runner.epoch == epoch;
+    let placed = match &vm.place {
+        Place::Stopped => false,
+        Place::Runner(runner) | Place::Revoked(runner) => here(runner),
+        Place::Sealed { sealer, .. } => vm.task.is_some() && sealer.as_ref().is_some_and(here),
+    };
+    let task = vm.task.and_then(|id| state.tasks.get(&id));
+    let attempted = task
+        .and_then(|task| task.step.attempt())
+        .is_some_and(|attempt| attempt.node == node && attempt.epoch == epoch);
+    // A source that lets go under a running task is that task's business.
+    let letting_go = task.is_some_and(|task| match &task.step {
+        Step::Activate { from: Some(from), .. } | Step::Resume { from, .. } => here(from),
+        Step::Release(runner) => here(runner),
+        Step::ClaimBack { source, sealed, .. } => source.node == node && *sealed == epoch,
+        _ => false,
+    });
+    placed || attempted || letting_go
+}

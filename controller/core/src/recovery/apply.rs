@@ -1,0 +1,321 @@
+//! Begins a recovery, and applies what it has found.
+
+use std::collections::BTreeSet;
+
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
+
+use super::{KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, RecoveryChange, TASK_MARGIN, Verdict};
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Registration, Rejection};
+use crate::dr::Role;
+use crate::maintenance::shutdown::ShutdownPhase;
+use crate::placement::topology::positions;
+use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
+use crate::storage::catalog::VolumeState;
+use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
+
+const INTERRUPTED: &str = "ended by the recovery of the cluster";
+/// What fits into a VM's name beside a suffix.
+const NAME_STEM_MAX: usize = 54;
+
+impl State {
+    /// The number for a controller that takes the place of all: one that the lost part of the log cannot have used.
+    pub fn restored_member_id(&self) -> u64 {
+        self.next_member + MEMBER_MARGIN
+    }
+
+    /// Makes this the first state of a cluster whose only controller is `sole`. It is no command: the result is
+    /// written as a snapshot while no controller runs.
+    pub fn begin_recovery(&mut self, at: u64, sole: Member, term: u64) {
+        self.version = self.version.max(crate::version::MAINTENANCE);
+        self.next_member = self.restored_member_id() + 1;
+        self.next_task += TASK_MARGIN;
+        self.catalog.last_network += NETWORK_MARGIN;
+        // Any of these numbers may belong to a controller that joined in the lost part of the log.
+        let lost = (1..self.next_member).filter(|id| *id != sole.id);
+        self.removed.extend(lost.map(|id| (MemberRole::Controller, id)));
+        self.removed.remove(&(MemberRole::Controller, sole.id));
+        self.notifications.lost_controllers.clear();
+        self.auth.web_urls.retain(|id, _| *id == sole.id);
+        let text = format!(
+            "the cluster is recovering, with {} as its only controller. Recent changes may be lost: users, tokens \
+             and certificates that were revoked may be valid again",
+            sole.name
+        );
+        let raft_of = |it: &Member| {
+            let address = core::net::SocketAddr::new(it.address.parse().ok()?, it.ports.raft);
+            Some((it.id, address.to_string()))
+        };
+        let others = self.controllers.values().filter(|it| it.id != sole.id);
+        self.recovery.lost.extend(others.filter_map(raft_of));
+        self.controllers = [(sole.id, sole)].into();
+        // They may have been used.
+        self.tokens.clear();
+        self.dr.invitations.clear();
+        // Such a file may have been completed since, or its path used again.
+        self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
+        self.nodes.values_mut().for_each(|node| doubt(node, at));
+        for it in self.dr.replications.values_mut() {
+            it.is_unconfirmed |= it.owns() || matches!(it.role, Role::Surrendered { .. });
+        }
+        self.end_cluster_work(at);
+        let recovery = &mut self.recovery;
+        (recovery.term, recovery.began_at, recovery.is_under_way) = (term, at, true);
+        recovery.members_below = self.next_member;
+        recovery.unsurveyed = self.nodes.keys().copied().collect();
+        recovery.summary.clear();
+        self.index = Index::of(self);
+        self.event(at, Level::Warn, About::default(), text);
+    }
+
+    /// Cluster tasks may have got further than the state says, so none continues by itself.
+    fn end_cluster_work(&mut self, at: u64) {
+        // Except a rotation of the CA: members may depend on the new one already.
+        let ends = |task: &&ClusterTask| task.kind != ClusterTaskKind::RotateCa;
+        let active: Vec<_> = self.active_cluster_tasks().filter(ends).map(|task| task.id).collect();
+        (self.maintenance, self.placement) = Default::default();
+        self.shutdown.leaving.clear();
+        if self.shutdown.cluster.as_ref().is_none_or(|it| it.phase != ShutdownPhase::Down) {
+            self.shutdown = Default::default();
+        }
+        for id in active {
+            self.end_cluster_task(at, id, Err(INTERRUPTED.into()));
+        }
+    }
+
+    pub(crate) fn change_recovery(&mut self, at: u64, change: RecoveryChange) -> Applied {
+        match change {
+            RecoveryChange::SetKey { key, by } => {
+                if key.0.len() != KEY_BYTES {
+                    return Err(Rejection::invalid(format!(
+                        "a recovery key has {KEY_BYTES} bytes"
+                    )));
+                }
+                let verb = if self.recovery.key.is_some() { "replaced" } else { "created" };
+                (self.recovery.key, self.recovery.backup_at) = (Some(key), 0);
+                let text = format!("{by} {verb} the recovery key");
+                self.event(at, Level::Info, About::default(), text);
+            }
+            RecoveryChange::NoteBackup { error } => self.note_configuration_backup(at, error),
+            RecoveryChange::Settle(verdict) => return Ok(self.settle_recovered(at, *verdict)),
+            RecoveryChange::Surveyed { nodes, spared, arrived, next_task, summary } => {
+                arrived.into_iter().for_each(|vm| self.end_outdated_replication(at, vm));
+                self.next_task = self.next_task.max(next_task);
+                self.spare(at, spared);
+                self.surveyed(at, &nodes, summary);
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn note_configuration_backup(&mut self, at: u64, error: Option<String>) {
+        match (&error, &self.recovery.backup_error) {
+            (None, _) => self.recovery.backup_at = at,
+            (Some(error), None) => {
+                let text = format!("cannot back up the cluster's configuration: {error}");
+                self.event(at, Level::Warn, About::default(), text);
+            }
+            (Some(_), Some(_)) => {}
+        }
+        self.recovery.backup_error = error;
+    }
+
+    fn spare(&mut self, at: u64, vms: BTreeSet<VmId>) {
+        for vm in vms {
+            if self.recovery.spared.insert(vm) {
+                let text = format!(
+                    "VM {vm} is running but cannot be adopted, because its agent has no record of its hardware; \
+                     shut its guest down, and create the VM again"
+                );
+                self.event(at, Level::Error, About::default(), text);
+            }
+        }
+    }
+
+    fn surveyed(&mut self, at: u64, nodes: &BTreeSet<NodeId>, summary: String) {
+        self.recovery.unsurveyed.retain(|node| !nodes.contains(node));
+        let text = if std::mem::take(&mut self.recovery.is_under_way) {
+            self.recovery.summary = summary;
+            format!("the cluster has recovered. {}", self.recovery.summary)
+        } else {
+            let names: Vec<_> = nodes.iter().map(|node| self.node_name(*node)).collect();
+            format!("the VMs on {} were compared with the recovered state", names.join(", "))
+        };
+        self.event(at, Level::Warn, About::default(), text);
+    }
+
+    fn settle_recovered(&mut self, at: u64, verdict: Verdict) -> Outcome {
+        let mut vm = match (self.vms.get(&verdict.vm), &verdict.spec) {
+            // After the recovery a failover may have overtaken the survey.
+            (Some(vm), _) if self.is_recovering() || vm.place == verdict.place => vm.clone(),
+            (None, Some(spec)) => {
+                Vm::new(verdict.vm, self.adoptable(verdict.vm, spec), VmRules::default(), at)
+            }
+            _ => return Outcome::Unchanged,
+        };
+        if let Some(task) = vm.task.take().and_then(|id| self.tasks.get_mut(&id)) {
+            task.say(at, INTERRUPTED);
+            (task.outcome, task.ended_at) = (Some(Err(INTERRUPTED.into())), at);
+            task.step_no += 1;
+        }
+        if let Some(spec) = &verdict.spec {
+            vm.spec = vm.spec_of(spec);
+            vm.changes.clear();
+        }
+        if verdict.has_run || !matches!(verdict.place, Place::Sealed { .. }) {
+            vm.untouched = None;
+            vm.end_return();
+        }
+        vm.profile.disk_move.clone_from(&verdict.disk_move);
+        self.settle_checkpoints(&mut vm, &verdict);
+        if let Place::Runner(runner) | Place::Revoked(runner) = &verdict.place {
+            self.expect_runner(at, runner);
+            if verdict.has_run {
+                vm.shown = vm.shown.take().or_else(|| self.plan_processor(&vm.spec, runner.node));
+                vm.needs = self.needs_after_running_on(runner.node);
+                vm.placed = vm.placed.take().filter(|placed| placed.node == runner.node);
+                vm.profile.reverting = None;
+            }
+        }
+        let Verdict { epoch, place, desired, paused, arbiter, note, .. } = verdict;
+        (vm.place, vm.desired, vm.paused, vm.arbiter) = (place, desired, paused, arbiter);
+        if verdict.halts {
+            halt(&mut vm);
+        } else if desired == Desired::Running {
+            vm.halted = None;
+        }
+        (vm.epoch, vm.changed_at) = (vm.epoch.max(epoch), at);
+        (vm.pending, vm.to_place, vm.retry_at) = (None, None, 0);
+        let (id, name) = (vm.id, vm.spec.name.clone());
+        self.vms.insert(id, vm);
+        if !note.is_empty() {
+            self.event(at, Level::Warn, About::vm(id), format!("recovery: VM {name} {note}"));
+        }
+        if verdict.has_run {
+            self.end_outdated_replication(at, id);
+        }
+        Outcome::Done
+    }
+
+    /// A specification that fits into this state. A VM of that name may have been deleted in the lost part of the log.
+    fn adoptable(&self, id: VmId, spec: &VmSpec) -> VmSpec {
+        let mut spec = spec.clone();
+        spec.possible_owners.retain(|node| self.nodes.contains_key(node));
+        if self.check_name_free(&spec.name).is_err() {
+            let stem: String = spec.name.chars().take(NAME_STEM_MAX).collect();
+            spec.name = format!("{stem}-{:08x}", id.uuid().as_u128() & u128::from(u32::MAX));
+        }
+        spec
+    }
+
+    /// Forgets the checkpoints whose files are gone, and protects the files of those that are not recorded.
+    fn settle_checkpoints(&mut self, vm: &mut Vm, verdict: &Verdict) {
+        let found = &verdict.checkpoints;
+        vm.checkpoints
+            .retain(|it| it.is_coming_back || it.taken.is_some() && found.contains(&it.task));
+        let unknown = found.iter().filter(|task| vm.checkpoints.iter().all(|it| it.task != **task));
+        self.recovery.kept_checkpoints.extend(unknown.map(|task| (vm.id, *task)));
+    }
+
+    /// Makes sure that only an ordinary proof fences a runner whose node has not answered.
+    fn expect_runner(&mut self, at: u64, runner: &Runner) {
+        if !self.nodes.contains_key(&runner.node) {
+            self.readmit(at, runner.node, placeholder_name(runner.node));
+        }
+        let Some(node) = self.nodes.get_mut(&runner.node).filter(|it| !it.is_online()) else {
+            return;
+        };
+        // The recorded boot may be the earlier of the two, and would pass for the proof of a reboot.
+        if node.boot_id != Some(runner.boot_id) && !node.past_boots.contains(&runner.boot_id) {
+            node.boot_id = None;
+        }
+    }
+
+    /// For a VM that has run here in the lost part of the log. A replication that takes it for the other site's would
+    /// stop it, and revert, overwrite or delete its disks.
+    fn end_outdated_replication(&mut self, at: u64, id: VmId) {
+        let Some(it) = self.replication_of(id).filter(|it| !it.may_run(id)).cloned() else {
+            return;
+        };
+        let place = self.vms.get(&id).map(|vm| &vm.place);
+        if matches!(place, Some(Place::Revoked(_))) {
+            // It may have left again since.
+            self.vms.entry(id).and_modify(|vm| vm.desired = Desired::Stopped);
+        }
+        self.dr.replications.remove(&it.id);
+        self.index.remove_replication(&it);
+        let text = format!(
+            "recovery: {} has run at this site since the recorded state, and is no longer replicated; check that it \
+             does not run at site {}, then enable its replication again",
+            it.name,
+            self.site_name(it.peer)
+        );
+        self.event(at, Level::Error, About::vm(id), text);
+        for (id, vm) in &it.vms {
+            if !self.vms.contains_key(id) {
+                let paths = Vec::from_iter(vm.files.values().map(|file| file.path.as_str()));
+                let text = format!(
+                    "recovery: the files of VM {0} are no replica any more: {1}; unless `bell vm list` shows {0}, \
+                     create it again from them",
+                    vm.name,
+                    paths.join(", ")
+                );
+                self.event(at, Level::Error, About::default(), text);
+            }
+        }
+    }
+
+    /// Takes in a node that joined in the lost part of the log. Its certificate shows that it did.
+    pub(crate) fn readmit_registering(&mut self, at: u64, new: &Registration) {
+        let is_placeholder = |node: &Node| node.name == placeholder_name(node.id);
+        if new.node.0 >= self.recovery.members_below
+            || !self.nodes.get(&new.node).is_none_or(is_placeholder)
+        {
+            return;
+        }
+        let is_taken = self.nodes.values().any(|node| node.name == new.name);
+        let name = if is_taken { format!("{}-{}", new.name, new.node) } else { new.name.clone() };
+        self.readmit(at, new.node, name);
+    }
+
+    fn readmit(&mut self, at: u64, id: NodeId, name: String) {
+        if self.removed.contains(&(MemberRole::Agent, id.0)) {
+            return;
+        }
+        let text = format!("recovery: node {name} was not recorded, and is a member again");
+        self.event(at, Level::Warn, About::node(&name), text);
+        let node = self.nodes.entry(id).or_insert_with(|| Node {
+            liveness: Liveness::Unknown { since: at },
+            ..Node::joining(id, String::new(), String::new(), 0)
+        });
+        node.name = name;
+        self.recovery.unsurveyed.insert(id);
+        self.index.positions = positions(self);
+    }
+}
+
+/// A revoked runner stays wanted, so that it is reinstated if its node returns.
+fn halt(vm: &mut Vm) {
+    vm.halted = Some(format!(
+        "VM {0} may have been stopped or given other disks before the cluster was recovered; check `bell vm show \
+         {0}`, then run `bell vm start {0}` or `bell vm stop {0}`",
+        vm.spec.name
+    ));
+    if vm.place == Place::Stopped {
+        vm.desired = Desired::Stopped;
+    }
+}
+
+/// Drops what a fence proof could rest on: the node may have come back, or disarmed its watchdog.
+fn doubt(node: &mut Node, at: u64) {
+    if node.liveness != Liveness::Joining {
+        node.liveness = Liveness::Unknown { since: at };
+    }
+    (node.watchdog, node.access) = (None, None);
+}
+
+/// For a node that only a claim names.
+fn placeholder_name(id: NodeId) -> String {
+    format!("unknown-{id}")
+}

@@ -1,0 +1,126 @@
+//! Transitions of a task that is waiting for a node, or first for a fence proof for the old runner.
+
+use bellwether_types::FenceProof;
+
+use super::steps::is_by_guest;
+use super::transition::{Next, Transition};
+use crate::placement::planner;
+use crate::reconcile::BY_CLUSTER;
+use crate::state::{Desired, Place, Placed};
+use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind};
+
+impl Transition<'_> {
+    pub(crate) fn choose(&mut self, event: StepEvent) -> Next {
+        if matches!(event, StepEvent::Placed { .. } | StepEvent::NoNode { .. })
+            && let Some(next) = self.taken_back()
+        {
+            return next;
+        }
+        match event {
+            // It was planned just before failover was suspended.
+            StepEvent::Chosen { .. } if matches!(&self.vm.place, Place::Revoked(old) if self.state.holds_failover(self.vm.id, old)) => {
+                Next::Ignore
+            }
+            StepEvent::Chosen { node } if self.task.kind.only_removes() => {
+                Next::Step(Step::Purge(node))
+            }
+            StepEvent::Chosen { node } => {
+                let attempt = Attempt { node, epoch: self.vm.next_epoch() };
+                if matches!(self.vm.place, Place::Stopped | Place::Revoked(_)) {
+                    self.vm.to_show = self.state.plan_processor(&self.vm.spec, node);
+                }
+                self.task.destination = Some(node);
+                self.say(format!(
+                    "{} is chosen, epoch {}",
+                    self.state.node_name(node),
+                    attempt.epoch
+                ));
+                Next::Step(Step::Prepare(attempt))
+            }
+            StepEvent::Placed { node, why } => {
+                if let Some(taken) = planner::taken(self.state, &self.task, &self.vm, node) {
+                    self.say(taken);
+                    return Next::Step(Step::Choose);
+                }
+                self.say(&why);
+                let (task, kind, by) = (self.task.id, self.task.kind, self.task.by.clone());
+                self.vm.to_place = Some(Placed { node, at: self.at, task, kind, by, why });
+                self.choose(StepEvent::Chosen { node })
+            }
+            StepEvent::NoNode { reason } => self.no_node(reason),
+            StepEvent::Proven(proof) => self.proven(proof),
+            StepEvent::Released { proof, reason } => {
+                if is_by_guest(&reason) {
+                    self.vm.desired = Desired::Stopped;
+                }
+                self.proven(proof)
+            }
+            StepEvent::Reinstated => self.reinstated(),
+            StepEvent::Sealed { file, measures } => self.recovered(file, measures),
+            StepEvent::Failed { error, .. } => {
+                // The old runner's node has refused to tell its sealed state: it is not asked again.
+                if let Place::Revoked(old) = &self.vm.place {
+                    self.task.tried.insert(old.node);
+                }
+                Next::Later(error)
+            }
+            _ => Next::Ignore,
+        }
+    }
+
+    fn no_node(&mut self, reason: String) -> Next {
+        if self.task.kind.only_removes() {
+            return Next::Later(reason);
+        }
+        // After every node has been tried, all of them are tried again.
+        self.task.tried.clear();
+        let named = self.task.wanted.is_some();
+        if self.task.kind == TaskKind::Migrate {
+            return match self.vm.place {
+                Place::Runner(_) => Next::Failed(reason),
+                // It was running: it comes back wherever it can, whatever node was asked for.
+                _ => {
+                    self.task.wanted = None;
+                    Next::Later(reason)
+                }
+            };
+        }
+        match self.task.by == BY_CLUSTER {
+            true => Next::Later(reason),
+            // A person whom no node served gets the reason of the last one.
+            false if self.task.failures > 0 => {
+                let last = self.vm.pending.take().unwrap_or(reason);
+                Next::Failed(self.fail(last))
+            }
+            false if named => Next::Failed(self.fail(reason)),
+            false => Next::Later(reason),
+        }
+    }
+
+    fn proven(&mut self, proof: FenceProof) -> Next {
+        if !matches!(self.vm.place, Place::Revoked(_)) {
+            return Next::Ignore;
+        }
+        self.say(format!("proof: {proof}"));
+        self.vm.last_proof = Some(proof.clone());
+        self.task.proof = Some(proof);
+        // Gone for certain: whatever follows is an ordinary start.
+        self.vm.place = Place::Stopped;
+        if self.comes_back() {
+            return Next::Step(Step::Choose);
+        }
+        self.vm.desired = Desired::Stopped;
+        Next::Done(format!("VM {} is stopped", self.vm.spec.name))
+    }
+
+    fn reinstated(&mut self) -> Next {
+        let (Place::Revoked(runner), true) = (&self.vm.place, self.state.is_owned(self.vm.id))
+        else {
+            return Next::Ignore;
+        };
+        self.vm.place = Place::Runner(runner.clone());
+        self.vm.pending = None;
+        self.task.destination = None;
+        Next::Done(format!("false alarm: VM {} never stopped running", self.vm.spec.name))
+    }
+}

@@ -1,0 +1,84 @@
+//! The two paths of a live migration (ADR 0052).
+//!
+//! Through storage, the sealed state is a file that any node can load. Over the network it is in no file
+//! ([`StateFileRef::is_direct`]): only the source and the destination of that attempt hold it. Such state is never
+//! committed as [`Place::Sealed`](crate::Place::Sealed):
+//!
+//! ```text
+//!   sealed --+--> Runner(destination) --> the guest runs
+//!            |      |         \-- destination lost --> Revoked(destination): fence, boot
+//!            |      | it never ran
+//!            +------+--> the source is online and holds the VM --> ClaimBack
+//!                   \--> otherwise, or ClaimBack fails ----------> Revoked(source)
+//! ```
+//!
+//! The failover of a revoked source is an ordinary one. It resumes the guest if the source turns out to be sealed or
+//! has handed the VM over. Otherwise it needs a fence proof, and boots the VM as its restart policy says.
+
+pub(crate) mod apply;
+
+use bellwether_types::{PreCopy, StateFileRef};
+
+use crate::command::Rejection;
+use crate::config::Timing;
+use crate::state::{State, Vm};
+
+/// A destination that gives up waiting for the source's locks drops the memory that it has received, while the
+/// source may be about to exit. So it waits at least this long.
+const LOCK_WAIT_MS_MIN: u64 = 10_000;
+
+/// How long a VMM waits for the VM's locks before it resumes from `file`, or boots.
+pub fn lock_wait_ms(timing: &Timing, file: Option<&StateFileRef>) -> u64 {
+    match file.is_some_and(StateFileRef::is_direct) {
+        true => timing.lock_wait_ms.max(LOCK_WAIT_MS_MIN),
+        false => timing.lock_wait_ms,
+    }
+}
+
+/// The path of a migration's memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Via {
+    #[default]
+    Storage,
+    Network,
+}
+
+impl Via {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Storage => "storage",
+            Self::Network => "network",
+        }
+    }
+
+    pub fn from_word(word: &str) -> Option<Self> {
+        [Self::Storage, Self::Network].into_iter().find(|via| via.as_str() == word)
+    }
+
+    /// The path that sealed state has taken.
+    pub fn of(file: &StateFileRef) -> Self {
+        if file.is_direct() { Self::Network } else { Self::Storage }
+    }
+
+    /// Refuses a path that the VM cannot take.
+    pub fn check(self, vm: &Vm) -> Result<(), Rejection> {
+        if self == Self::Storage || vm.rules.pre_copy != PreCopy::Never {
+            return Ok(());
+        }
+        Err(Rejection::conflict(format!(
+            "VM {0} cannot migrate over the network, because its pre-copy policy is `never`; use --via storage, \
+             or run `bell vm set {0} --pre-copy finish`",
+            vm.spec.name
+        )))
+    }
+}
+
+impl State {
+    /// The path of a migration whose request names none.
+    pub fn default_via(&self, vm: &Vm) -> Via {
+        match vm.rules.pre_copy {
+            PreCopy::Never => Via::Storage,
+            _ => self.policy.migrate_via,
+        }
+    }
+}

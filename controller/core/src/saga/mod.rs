@@ -1,0 +1,663 @@
+//! The sagas: which step follows which, what each step does on the nodes, and how faults are handled.
+//!
+//! One state machine serves every kind of task. The VM's [`Place`](crate::state::Place) selects the path:
+//!
+//! ```text
+//!            +------------------ retry ------------------------------+
+//!            v                                                       |
+//!   Choose --> Prepare --+-- place Stopped, or a proof exists --> Activate --> done
+//!                        |                                          ^  |never ran: Abandon
+//!                        +-- place Revoked --> TakeOver -- Held ----+  |may have run: Reap
+//!                        |                        \-- Busy --> Abandon, then Choose
+//!                        +-- place Sealed ---> Load ----------------+
+//!                        |                         \-- fails, source alive --> ClaimBack --> failed
+//!                        |                                         ^  (the VM resumes on the source)
+//!                        +-- place Runner --> PreCopy --> Seal --> Resume --> done
+//!                                             |           |          \-- another leader: Activate
+//!                                             \-- fails --+--> Abandon --> failed (it never stopped)
+//!
+//!   save:      PreCopy --> Seal --> Release(source) --> done      stop:   Release --> done
+//!   shutdown:  AskGuest --> AwaitGuest --> Release --> done              delete: Purge --> gone
+//!   discard:   place Stopped at once; Purge --> done                plug:   Plug --> done
+//!   checkpoint: PreCopy --> Checkpoint --> done (VM keeps running)  its deletion: Purge --> done
+//!   disk move: CopyDisk --> SettleDisk --> next disk, or done (see `crate::storage::disk_move`)
+//!   revert to a checkpoint: place Sealed at once; Prepare --> BringBack --> Load --> Activate --> done
+//! ```
+//!
+//! A failover begins in Choose with the place Revoked, and the state of the old runner's node decides what follows
+//! ([`prove`]). The first matching line applies:
+//!
+//! ```text
+//!   node rebooted, or operator confirms ----> Proven: place Stopped -----------> Choose
+//!   node back, guest runs ------------------> Reinstated: place Runner --------> done
+//!   node back, it seals, or cannot tell ----> wait for its next report
+//!   node back, sealed ----------------------> Seal again: its answer is the file
+//!        answered: place Sealed(file) --> ClaimBack --> done, with its memory
+//!                                            \-- fails --> Choose: Prepare, Load elsewhere
+//!        refused: as the next line
+//!   node back, a file is loaded, not resumed > Prepare, TakeOver elsewhere, once
+//!   node back, VMM ended or absent ---------> Release: place Stopped ----------> Choose
+//!   node unreachable, lease arbiter ---------> wait for `watchdog` or `power`, or for an operator
+//!   node unreachable -----------------------> Prepare, TakeOver elsewhere
+//!   any of these commands unanswered for 30 s -> Prepare, TakeOver elsewhere
+//! ```
+//!
+//! A sealed runner stays sealed: only a claim back resumes it, and none is sent under its epoch before `Sealed` is
+//! committed. So the reply to a second Seal is as valid as the first, however late it comes, as long as the place is
+//! `Revoked` with that same epoch. Any runner since then has changed the place first (`Held`, `Proven`), which
+//! invalidates the file. A crash at any point leaves the place Revoked (the Seal is sent again) or Sealed (the claim
+//! back, or another node's Load, is sent again).
+//!
+//! `SealedFor` commits a seal and the claim on it together, while the destination loads the file
+//! ([ADR 0032](../../../docs/dev/adr/0032-the-claim-is-committed-with-the-seal.md)). The step is then `Resume`, in which
+//! only the leader that committed it sends commands. Until it has sent one, the guest has not run since the seal.
+//!
+//! A takeover whose claim names a sealed file sets the place to `Sealed`, if the lost runner sealed that file
+//! (`HeldWithState`) or was about to resume from it (`HeldUnresumed`). The name is erased before any guest runs.
+//!
+//! A takeover that finds a pause promise in the claim is committed only when the old guest has stopped
+//! ([`crate::fencing::shut_out`]).
+//!
+//! State that was sent over the network is in no file, so the place never stays `Sealed` with it ([`crate::saga::direct`]).
+//!
+//! A sealed VM that is waiting for a node is claimed back as soon as its sealer is reachable again.
+//!
+//! PreCopy does not change who may run the VM. A seal after a broken pre-copy fails, and the guest keeps running.
+//! A VM's rules can skip PreCopy; the seal then writes all memory.
+//!
+//! A task can be cancelled until its seal is ordered ([`crate::tasks::cancel`]). A migration then goes to Abandon, and a save
+//! or a checkpoint to Cancel.
+//!
+//! Only these transitions commit a change of who may run the VM:
+//! `Sealed` (Runner or Revoked to Sealed), `SealedFor`, `Loaded`, `Held`, and `Prepared` with a proof (to
+//! Runner of the attempt), `ClaimedBack`'s step (to Runner of the source), `Released` and `Proven` (to
+//! Stopped), `RunnerLost` (Runner to Revoked), and `Reinstated` (Revoked to Runner). Three tasks change it
+//! when they begin: a failover (Runner to Revoked), a discard (Sealed to Stopped) and the restore of a
+//! checkpoint (Stopped to Sealed, and back if it ends before a disk was written).
+//!
+//! No transition leads to a runner while another site may run the VM ([`State::barred`]). The task waits in Choose.
+//!
+//! A leader crash between two steps is harmless: each step's command is idempotent, and the next leader sends it
+//! again. A late result carries an outdated `step_no` and is ignored.
+
+pub mod answer;
+pub mod choose;
+pub mod direct;
+mod proof_only;
+pub mod seal;
+pub mod steps;
+mod suspended;
+pub(crate) mod transition;
+mod unresumed;
+
+use std::cmp::Ordering;
+
+use bellwether_types::{
+    Arbiter, Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmState,
+};
+
+use self::transition::is_due;
+use self::unresumed::asks_claim_first;
+use crate::fencing::power;
+use crate::fencing::watchdog::{self, ProofEstimate};
+use crate::observe::{Observed, Seen};
+use crate::placement::planner;
+use crate::reconcile::BY_CLUSTER;
+use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
+use crate::storage::disk_move::{self, MoveVerb, Relocation};
+use crate::tasks::task::{Attempt, Retry, Step, StepEvent, Task, TaskKind, Then};
+
+pub use self::proof_only::proof_only_spec;
+pub(crate) use self::proof_only::without_placement;
+pub(crate) use self::suspended::is_stranded;
+pub use self::unresumed::held_with;
+
+/// What the leader's executor does for a task now.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Action {
+    /// The result is known without going outside.
+    Advance(StepEvent),
+    /// Nothing to do before this time, or before something is reported.
+    Wait {
+        until: u64,
+    },
+    Prepare(Attempt),
+    TakeOver(Attempt),
+    /// Write memory on the runner while the guest runs, and load it at the attempt.
+    PreCopy {
+        source: Runner,
+        load_at: Option<Attempt>,
+    },
+    /// Seal on the runner; then load at the attempt while the seal is being committed.
+    Seal {
+        source: Runner,
+        load_at: Option<Attempt>,
+    },
+    Load {
+        attempt: Attempt,
+        file: StateFileRef,
+    },
+    /// Release the source and start the attempt concurrently; the locks serialise them.
+    Activate {
+        attempt: Attempt,
+        release: Option<Runner>,
+        /// The file that the guest resumes from; without one it boots.
+        file: Option<StateFileRef>,
+    },
+    ClaimBack {
+        source: Attempt,
+        sealed: Epoch,
+        file: StateFileRef,
+    },
+    /// Release an attempt; what it says does not matter.
+    Abandon(Attempt),
+    /// Release a runner; its answer is the proof.
+    Release(Attempt),
+    AskGuest(Runner),
+    Purge(NodeId),
+    /// Take a checkpoint of the runner's VM while it keeps running.
+    Checkpoint(Runner),
+    /// End the runner's pre-copy or checkpoint, and remove its files.
+    Cancel(Runner),
+    /// Have the attempt take the locks, and make the disks as they were at the checkpoint of this task.
+    BringBack {
+        attempt: Attempt,
+        checkpoint: TaskId,
+        file: StateFileRef,
+    },
+    /// Have the runner copy a disk, or tell it the decision on that copy.
+    MoveDisk {
+        runner: Runner,
+        disk: Relocation,
+        verb: MoveVerb,
+    },
+    /// Have the runner's machine changed, or only ask what it has.
+    Plug {
+        runner: Runner,
+        ask: bool,
+    },
+}
+
+/// Decides what a task does next. Pure: the same state, reports and time give the same answer.
+pub fn next_action(state: &State, observed: &Observed, task: &Task, now: u64) -> Action {
+    let Some(vm) = state.vms.get(&task.vm) else {
+        return Action::Wait { until: u64::MAX };
+    };
+    if let Some(lost) = lost_runner(state, vm) {
+        return match state.awaits_runner(vm.id, lost) {
+            true => suspended::await_runner(state, task, vm, lost),
+            false => Action::Advance(StepEvent::RunnerLost { node: lost.node }),
+        };
+    }
+    if !is_due(task.retry_at, now) {
+        return Action::Wait { until: task.retry_at };
+    }
+    match &task.step {
+        Step::Choose => choose(state, observed, task, vm, now),
+        Step::Prepare(attempt) => on_living(state, *attempt, Action::Prepare(*attempt)),
+        Step::TakeOver(attempt) => on_living(state, *attempt, Action::TakeOver(*attempt)),
+        Step::PreCopy(load_at) => pre_copy(state, vm, *load_at),
+        Step::Seal(load_at) => seal(vm, *load_at),
+        Step::Load(attempt) => load(state, vm, *attempt),
+        Step::Activate { attempt, from, file } => {
+            Action::Activate { attempt: *attempt, release: from.clone(), file: file.clone() }
+        }
+        // Whoever knows more than that carries it on without asking here.
+        Step::Resume { .. } => Action::Advance(StepEvent::Adopted),
+        Step::Reap { attempt, .. } => Action::Release(*attempt),
+        Step::ClaimBack { source, sealed, file, .. } => {
+            Action::ClaimBack { source: *source, sealed: *sealed, file: file.clone() }
+        }
+        Step::Abandon { attempt, .. } => abandon(state, vm, *attempt),
+        Step::AskGuest => ask_guest(observed, vm),
+        Step::AwaitGuest { .. } => await_guest(observed, vm),
+        Step::Release(runner) => release(state, observed, task, vm, runner),
+        Step::Purge(node) => Action::Purge(*node),
+        Step::CopyDisk | Step::SettleDisk { .. } => disk_move::next_action(state, observed, vm),
+        Step::Plug { ask } => plug(vm, *ask),
+        Step::Checkpoint => on_runner(vm, Action::Checkpoint),
+        Step::Cancel(_) => on_runner(vm, Action::Cancel),
+        Step::BringBack(attempt) => bring_back(state, vm, *attempt),
+    }
+}
+
+/// The VM's runner, if its node is not heard from or has rebooted: no step can count on it.
+fn lost_runner<'a>(state: &State, vm: &'a Vm) -> Option<&'a Runner> {
+    let runner = vm.place.runner()?;
+    match state.nodes.get(&runner.node) {
+        Some(node) if node.is_online() && node.boot_id == Some(runner.boot_id) => None,
+        _ => Some(runner),
+    }
+}
+
+/// Whether the state already determines what follows a step whose command is in flight: its node is lost, or the step
+/// has passed. Waiting for the connection to break would only cost time; the command's effect is established as after
+/// any lost reply.
+pub fn is_overtaken(state: &State, observed: &Observed, task: &Task, now: u64) -> bool {
+    let Some(current) = state.tasks.get(&task.id) else { return true };
+    match current.step_no.cmp(&task.step_no) {
+        // It was proposed behind a step whose commit is under way.
+        Ordering::Less => false,
+        Ordering::Greater => true,
+        Ordering::Equal if is_stranded(state, current) => true,
+        Ordering::Equal => matches!(
+            next_action(state, observed, current, now),
+            Action::Advance(StepEvent::RunnerLost { .. } | StepEvent::Failed { .. })
+        ),
+    }
+}
+
+/// An order to a node that is not online would only run into a timeout.
+fn on_living(state: &State, attempt: Attempt, action: Action) -> Action {
+    match state.nodes.get(&attempt.node).is_some_and(Node::is_online) {
+        true => action,
+        false => Action::Advance(StepEvent::Failed {
+            error: format!("{} is no longer online", state.node_name(attempt.node)),
+            retry: Retry::OtherNode,
+        }),
+    }
+}
+
+fn choose(state: &State, observed: &Observed, task: &Task, vm: &Vm, now: u64) -> Action {
+    if task.kind.only_removes() {
+        return Action::Advance(match remover(state, task) {
+            Some(node) => StepEvent::Chosen { node },
+            None => StepEvent::NoNode { reason: "no node is online".into() },
+        });
+    }
+    if let (Place::Revoked(old), None) = (&vm.place, &task.proof)
+        && let Some(action) = prove(state, observed, task, vm, old, now)
+    {
+        return action;
+    }
+    match place(state, &planner::Wish::of(task, vm)) {
+        StepEvent::NoNode { reason } if is_known(state, task, vm, &reason) => {
+            Action::Wait { until: u64::MAX }
+        }
+        event => Action::Advance(event),
+    }
+}
+
+/// The node that removes a VM's files: one that reaches the storage, and after a failure another one.
+fn remover(state: &State, task: &Task) -> Option<NodeId> {
+    let online = state.nodes.values().filter(|node| node.is_online());
+    let doubts = |node: &&Node| (node.storage_refusal().is_some(), task.tried.contains(&node.id));
+    online.min_by_key(doubts).map(|node| node.id)
+}
+
+/// Whether a task waits for a node and nothing else, so that the leader's next round of planning
+/// can find one for it.
+pub(crate) fn needs_node(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
+    task.is_waiting()
+        && lost_runner(state, vm).is_none()
+        && !is_about_proof(state, observed, task, vm)
+}
+
+/// Whether the old runner has to be dealt with before a node is of any use.
+fn is_about_proof(state: &State, observed: &Observed, task: &Task, vm: &Vm) -> bool {
+    match (&vm.place, &task.proof) {
+        // What time it is does not matter: whether a proof is waited for, or is there.
+        (Place::Revoked(old), None) => prove(state, observed, task, vm, old, 0).is_some(),
+        _ => false,
+    }
+}
+
+/// What the executor of a task does next: [`next_action`], but for the choice of a node. That is left
+/// to the leader's rounds, which choose for all tasks that wait: each for itself would choose the same.
+/// The planner is not even asked, for thousands may wait, and each looks at every change.
+pub fn own_action(state: &State, observed: &Observed, task: &Task, now: u64) -> Action {
+    match state.vms.get(&task.vm) {
+        Some(vm) if needs_node(state, observed, task, vm) => Action::Wait { until: u64::MAX },
+        _ => next_action(state, observed, task, now),
+    }
+}
+
+/// Whether a reason has been noted already: saying it again would only make the log grow. Unless the VM's
+/// sealer is back, which follows from any word.
+pub(crate) fn is_known(state: &State, task: &Task, vm: &Vm, reason: &str) -> bool {
+    task.tried.is_empty()
+        && vm.pending.as_deref() == Some(reason)
+        && can_claim_back(state, task, vm).is_none()
+}
+
+fn place(state: &State, wish: &planner::Wish<'_>) -> StepEvent {
+    match planner::choose(state, wish) {
+        Ok(choice) => StepEvent::Placed { node: choice.node, why: choice.to_string() },
+        Err(none) => without_placement(state, wish, &none),
+    }
+}
+
+/// Proofs that need no lock, the cheapest first; before them, what saves the guest's memory.
+fn prove(
+    state: &State,
+    observed: &Observed,
+    task: &Task,
+    vm: &Vm,
+    old: &Runner,
+    now: u64,
+) -> Option<Action> {
+    if let Some(action) = suspended::hold(state, observed, task, vm, old) {
+        return Some(action);
+    }
+    let leased = vm.arbiter() == Arbiter::Lease;
+    let by_time = || leased.then(|| await_proof(state, observed, task, vm, old, now));
+    let Some(node) = state.nodes.get(&old.node) else { return by_time() };
+    if let Some(new) = node.boot_id.filter(|boot| *boot != old.boot_id) {
+        let proof = FenceProof::Rebooted { node: node.id, old: old.boot_id, new };
+        return Some(Action::Advance(StepEvent::Proven(proof)));
+    }
+    match &node.liveness {
+        Liveness::Fenced { proof } => Some(Action::Advance(StepEvent::Proven(proof.clone()))),
+        // Its VMs may differ from what a recovered state says.
+        Liveness::Online if state.recovery.unsurveyed.contains(&node.id) => {
+            Some(Action::Wait { until: u64::MAX })
+        }
+        // Its guest waits for a storage that others have: it ends here, and goes on elsewhere.
+        Liveness::Online if node.has_lost_storage() => {
+            Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
+        }
+        Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
+        Liveness::Online => Some(ask_living(state, observed, task, vm, old)),
+        Liveness::Unknown { .. } | Liveness::Joining => by_time(),
+    }
+}
+
+/// No lock says anything of a VM under the lease arbiter: time has to, or a switch, or a person.
+fn await_proof(
+    state: &State,
+    observed: &Observed,
+    task: &Task,
+    vm: &Vm,
+    old: &Runner,
+    now: u64,
+) -> Action {
+    let name = state.node_name(old.node);
+    let switch = observed.switches.get(&old.node);
+    let failure = power::failure(state, observed, old.node);
+    let none = match (watchdog::watchdog(state, observed, old, now), switch) {
+        (ProofEstimate::Proven(proof), _) => return Action::Advance(StepEvent::Proven(proof)),
+        (_, Some(switch)) if failure.is_none() => {
+            return soon(vm, u64::MAX, || {
+                format!(
+                    "fence device {} will power off {name} if it stays unreachable",
+                    switch.device
+                )
+            });
+        }
+        (ProofEstimate::At(until), _) => {
+            return soon(vm, until, || {
+                format!("waiting until the watchdog of {name} has reset it")
+            });
+        }
+        (ProofEstimate::Never(none), _) => none,
+    };
+    let by_power = switch
+        .zip(failure)
+        .map_or_else(String::new, |(switch, why)| format!("; {}: {why}", switch.device));
+    let reason = format!(
+        "{name} may still be running the VM, and no fence proof is available: {none}{by_power}. Once the host \
+         is off, confirm that with `bell node confirm-down {name}`"
+    );
+    match is_known(state, task, vm, &reason) {
+        true => Action::Wait { until: u64::MAX },
+        false => Action::Advance(StepEvent::NoNode { reason }),
+    }
+}
+
+/// A proof that is on its way; said once, unless a reason stands there already.
+fn soon(vm: &Vm, until: u64, reason: impl FnOnce() -> String) -> Action {
+    match vm.pending.is_some() {
+        true => Action::Wait { until },
+        false => Action::Advance(StepEvent::NoNode { reason: reason() }),
+    }
+}
+
+/// What to ask of a node that is back in the same boot.
+fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Runner) -> Action {
+    // A refusal has been noted as a try of this node: then there is nothing left to save.
+    let may_be_sealed = vm.desired == Desired::Running && !task.tried.contains(&old.node);
+    match reported(observed, vm, old) {
+        // It becomes sealed, or goes on: its next reports will tell.
+        Some(VmState::Saving) => return Action::Wait { until: u64::MAX },
+        Some(VmState::Saved) if may_be_sealed => {
+            return Action::Seal { source: old.clone(), load_at: None };
+        }
+        _ => {}
+    }
+    match observed.vm(vm.id, old.node, old.boot_id, old.epoch) {
+        Seen::Alive if state.is_owned(vm.id) => Action::Advance(StepEvent::Reinstated),
+        Seen::Alive | Seen::Waiting | Seen::Ended | Seen::Absent => {
+            Action::Release(Attempt { node: old.node, epoch: old.epoch })
+        }
+        // It has registered and has not reported this VM yet: its next report will tell.
+        Seen::Unsure | Seen::NoReport => Action::Wait { until: u64::MAX },
+    }
+}
+
+/// The state of a runner's incarnation, if its node has reported it in that boot.
+pub(crate) fn reported(observed: &Observed, vm: &Vm, runner: &Runner) -> Option<VmState> {
+    let report = observed.nodes.get(&runner.node)?;
+    let seen = observed.report(runner.node, vm.id, runner.epoch)?;
+    (report.boot_id == runner.boot_id).then_some(seen.state)
+}
+
+fn pre_copy(state: &State, vm: &Vm, load_at: Option<Attempt>) -> Action {
+    match (seal(vm, load_at), load_at) {
+        (Action::Seal { source, load_at: Some(attempt) }, Some(_)) => {
+            on_living(state, attempt, Action::PreCopy { source, load_at })
+        }
+        (Action::Seal { source, load_at }, _) => Action::PreCopy { source, load_at },
+        (no_runner, _) => no_runner,
+    }
+}
+
+fn seal(vm: &Vm, load_at: Option<Attempt>) -> Action {
+    match vm.place.runner() {
+        Some(source) => Action::Seal { source: source.clone(), load_at },
+        None => no_runner(),
+    }
+}
+
+fn plug(vm: &Vm, ask: bool) -> Action {
+    on_runner(vm, |runner| Action::Plug { runner, ask })
+}
+
+fn on_runner(vm: &Vm, action: impl FnOnce(Runner) -> Action) -> Action {
+    vm.place.runner().map_or_else(no_runner, |runner| action(runner.clone()))
+}
+
+fn bring_back(state: &State, vm: &Vm, attempt: Attempt) -> Action {
+    match (&vm.place, vm.coming_back()) {
+        (Place::Sealed { file, .. }, Some(checkpoint)) => {
+            let (checkpoint, file) = (checkpoint.task, file.clone());
+            on_living(state, attempt, Action::BringBack { attempt, checkpoint, file })
+        }
+        _ => Action::Advance(StepEvent::BroughtBack),
+    }
+}
+
+fn no_runner() -> Action {
+    Action::Advance(StepEvent::Failed {
+        error: "the VM no longer has a runner".into(),
+        retry: Retry::Never,
+    })
+}
+
+fn load(state: &State, vm: &Vm, attempt: Attempt) -> Action {
+    match &vm.place {
+        Place::Sealed { file, .. } => {
+            on_living(state, attempt, Action::Load { attempt, file: file.clone() })
+        }
+        _ => Action::Advance(StepEvent::Failed {
+            error: "the VM no longer has a sealed state file".into(),
+            retry: Retry::Never,
+        }),
+    }
+}
+
+/// A guest that runs at the source is told that its move is off, and outlasts any silence. Where
+/// nothing runs, a node that is lost is not waited for: what is left there goes when it is back.
+fn abandon(state: &State, vm: &Vm, attempt: Attempt) -> Action {
+    match vm.place {
+        Place::Runner(_) => Action::Abandon(attempt),
+        _ => on_living(state, attempt, Action::Abandon(attempt)),
+    }
+}
+
+fn ask_guest(observed: &Observed, vm: &Vm) -> Action {
+    match vm.place.runner() {
+        // Its node was cut off and has sealed it: it hears nothing before it goes on.
+        Some(runner) if reported(observed, vm, runner) == Some(VmState::Saved) => {
+            Action::Advance(StepEvent::RunnerLost { node: runner.node })
+        }
+        Some(runner) => Action::AskGuest(runner.clone()),
+        None => Action::Advance(StepEvent::GuestEnded),
+    }
+}
+
+pub(crate) fn await_guest(observed: &Observed, vm: &Vm) -> Action {
+    let Some(runner) = vm.place.runner() else {
+        return Action::Advance(StepEvent::GuestEnded);
+    };
+    let heard_at = observed.nodes.get(&runner.node).map_or(0, |report| report.heard_at);
+    match observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) {
+        Seen::Ended => Action::Advance(StepEvent::GuestEnded),
+        // Gone without a trace; a report of before the guest was asked may not have known it yet.
+        Seen::Absent if heard_at > vm.changed_at => Action::Advance(StepEvent::GuestEnded),
+        _ => Action::Wait { until: u64::MAX },
+    }
+}
+
+/// The event for a task that has waited at its step for `waited_ms` by this leader's clock; none to keep waiting. A
+/// guest's timeout is the difference of two timestamps of one leader, so a new leader, whose clock may differ, grants
+/// the full timeout again.
+pub fn timed_out(state: &State, task: &Task, waited_ms: u64) -> Option<StepEvent> {
+    let vm = state.vms.get(&task.vm)?;
+    match task.step {
+        Step::AwaitGuest { until } if waited_ms >= until.saturating_sub(vm.changed_at) => {
+            Some(StepEvent::TimedOut)
+        }
+        _ => None,
+    }
+}
+
+/// Letting go of a node that is lost cannot wait for an answer: where the VM is sealed none is
+/// needed, because the next runner takes the locks.
+fn release(state: &State, observed: &Observed, task: &Task, vm: &Vm, runner: &Runner) -> Action {
+    let lost = state.nodes.get(&runner.node).is_none_or(|node| !node.is_online());
+    // A seal whose task had ended before it: nobody stopped the VM, so its memory is worth saving.
+    let unwanted_seal = task.kind == TaskKind::Settle
+        && vm.desired == Desired::Running
+        && vm.place.runner() == Some(runner)
+        && reported(observed, vm, runner) == Some(VmState::Saved);
+    match &vm.place {
+        Place::Sealed { .. } if lost => {
+            Action::Advance(StepEvent::RunnerLost { node: runner.node })
+        }
+        _ if unwanted_seal => Action::Advance(StepEvent::RunnerLost { node: runner.node }),
+        _ => Action::Release(Attempt { node: runner.node, epoch: runner.epoch }),
+    }
+}
+
+/// The event for a step whose command has had no reply for too long; none to keep retrying.
+pub fn given_up(state: &State, task: &Task, error: String) -> Option<StepEvent> {
+    let vm = state.vms.get(&task.vm)?;
+    match (&task.step, &vm.place) {
+        // The leader that asks has not told the destination to run, so the source can resume without fencing.
+        (Step::Resume { .. }, _) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
+        (_, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => None,
+        (Step::Choose, Place::Revoked(old)) if state.holds_failover(vm.id, old) => None,
+        // No answer proves nothing, so the locks have to: they are busy for as long as it lives.
+        (Step::Choose, Place::Revoked(old))
+            if task.proof.is_none() && vm.arbiter() == Arbiter::Storage =>
+        {
+            let wish = planner::Wish { leaving: Some(old.node), ..planner::Wish::of(task, vm) };
+            Some(place(state, &wish))
+        }
+        (
+            Step::Prepare(_)
+            | Step::TakeOver(_)
+            | Step::Load(_)
+            | Step::Purge(_)
+            | Step::PreCopy(_)
+            | Step::CopyDisk
+            | Step::Cancel(_)
+            | Step::BringBack(_),
+            _,
+        ) => Some(StepEvent::Failed { error, retry: Retry::OtherNode }),
+        (Step::Activate { attempt, .. } | Step::Reap { attempt, .. }, _) => {
+            Some(StepEvent::RunnerLost { node: attempt.node })
+        }
+        (Step::ClaimBack { source, .. }, _) => Some(StepEvent::RunnerLost { node: source.node }),
+        (Step::Release(runner), _) => Some(StepEvent::RunnerLost { node: runner.node }),
+        // A guest that went on is reinstated then; one that stands sealed is found again.
+        (Step::Seal(_), Place::Runner(runner)) => Some(StepEvent::RunnerLost { node: runner.node }),
+        (Step::AskGuest, _) => Some(StepEvent::TimedOut),
+        // A machine that has got a disk which the state does not know would not fit its next one.
+        (
+            Step::Choose
+            | Step::Seal(_)
+            | Step::Abandon { .. }
+            | Step::AwaitGuest { .. }
+            | Step::Checkpoint
+            | Step::SettleDisk { .. }
+            | Step::Plug { .. },
+            _,
+        ) => None,
+    }
+}
+
+/// Whether the sealer of a VM that was running still holds it, and can be asked to go on.
+pub(crate) fn can_claim_back(
+    state: &State,
+    task: &Task,
+    vm: &Vm,
+) -> Option<(Runner, StateFileRef)> {
+    let (sealer, file) = live_sealer(state, vm)?;
+    let was_running = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
+    let may_run = state.barred_in(vm, Some(task.kind)).is_none();
+    (was_running && may_run).then(|| (sealer.clone(), file.clone()))
+}
+
+/// The sealer of a VM and its file, if the sealer's node is online in the same boot.
+pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, &'a StateFileRef)> {
+    let Place::Sealed { file, sealer: Some(sealer) } = &vm.place else {
+        return None;
+    };
+    let node = state.nodes.get(&sealer.node)?;
+    let alive = node.is_online() && node.boot_id == Some(sealer.boot_id);
+    alive.then_some((sealer, file))
+}
+
+/// What an abandoned attempt means for the task. What the cluster began by itself it tries for
+/// ever; a person gets an answer.
+pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
+    let patient = task.by == BY_CLUSTER;
+    let named = task.wanted.is_some();
+    match vm.place {
+        Place::Runner(_) => Then::Fail,
+        Place::Revoked(_) => Then::Retry,
+        Place::Sealed { .. } if task.kind == TaskKind::Migrate && retry != Retry::Never => {
+            Then::Retry
+        }
+        _ if patient => Then::Retry,
+        _ if named || retry == Retry::Never => Then::Fail,
+        _ => Then::Retry,
+    }
+}
+
+/// The step in which a running VM is brought into a file, as its rule says.
+pub(crate) fn stop_for(vm: &Vm, kind: TaskKind, load_at: Option<Attempt>) -> Step {
+    match vm.rules.pre_copy {
+        PreCopy::Never => stopped_for(kind, load_at),
+        PreCopy::Finish | PreCopy::GiveUp | PreCopy::SlowDown => Step::PreCopy(load_at),
+    }
+}
+
+/// The step for which the guest is stopped.
+pub(crate) fn stopped_for(kind: TaskKind, load_at: Option<Attempt>) -> Step {
+    match kind {
+        TaskKind::Checkpoint => Step::Checkpoint,
+        _ => Step::Seal(load_at),
+    }
+}

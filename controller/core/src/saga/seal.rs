@@ -1,0 +1,297 @@
+//! Transitions that involve sealed state: seal, load and claim back.
+
+use bellwether_types::{FenceProof, StateFileRef, VmId};
+
+use super::direct::Via;
+use super::transition::{Next, Transition};
+use crate::apply::Applied;
+use crate::command::Outcome;
+use crate::saga;
+use crate::state::{Desired, Dirtying, Node, Place, Runner, State};
+use crate::tasks::task::{Attempt, Measures, Step, StepEvent, TaskKind, Then};
+
+impl State {
+    pub(crate) fn note_dirtying(&mut self, id: VmId, dirtying: Dirtying) -> Applied {
+        let Some(vm) = self.vms.get_mut(&id) else { return Ok(Outcome::Unchanged) };
+        vm.dirtying = Some(dirtying);
+        Ok(Outcome::Done)
+    }
+}
+
+impl Transition<'_> {
+    /// A lost runner turns out to be sealed: its memory is the VM, wherever it goes on.
+    pub(crate) fn recovered(&mut self, file: StateFileRef, measures: Measures) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
+        if file.epoch != old.epoch {
+            return Next::Ignore;
+        }
+        // A stop came first: its node lets go of it next, and nobody needs the memory.
+        if self.vm.desired != Desired::Running {
+            return Next::Step(Step::Choose);
+        }
+        let (path, node) = (file.path.display(), self.state.node_name(old.node));
+        self.say(match Via::of(&file) {
+            Via::Network => format!("{node} had paused the VM for a migration, and still holds it"),
+            Via::Storage => {
+                format!("{node} had sealed the VM's state in {path} ({} bytes)", file.bytes)
+            }
+        });
+        self.task.measures.extend(measures);
+        self.vm.place = Place::Sealed { sealer: Some(old), file };
+        match saga::can_claim_back(self.state, &self.task, &self.vm) {
+            Some((sealer, file)) => self.claim_back(&sealer, file, "the VM was sealed".into()),
+            None => Next::Step(Step::Choose),
+        }
+    }
+
+    /// Whoever sealed the VM and still holds it is back before any node has loaded its memory: it has that at hand.
+    pub(crate) fn taken_back(&mut self) -> Option<Next> {
+        let (sealer, file) = saga::can_claim_back(self.state, &self.task, &self.vm)?;
+        self.say(format!(
+            "{} is reachable again and resumes the VM",
+            self.state.node_name(sealer.node)
+        ));
+        let error =
+            self.vm.pending.clone().unwrap_or_else(|| "no other node has loaded the VM".into());
+        Some(self.claim_back(&sealer, file, error))
+    }
+
+    /// The attempt holds the locks, and with the claim came the old runner's memory. From here on it
+    /// is a restore, by this attempt or by any other.
+    pub(crate) fn handed_over(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
+        // Of another runner it says nothing, and a VM that is not to run needs no memory.
+        if file.epoch != old.epoch || self.vm.desired != Desired::Running {
+            return self.held(attempt);
+        }
+        let proof = FenceProof::HandedOver { node: old.node };
+        self.say(format!("proof: {proof}; the VM's memory is in {}", file.path.display()));
+        self.task.proof = Some(proof);
+        self.vm.place = Place::Sealed { file, sealer: None };
+        if self.state.is_halted_by_recovery(&self.vm) {
+            let name = &self.vm.spec.name;
+            let error = format!(
+                "VM {name} may have been given other disks before the cluster was recovered, so check them first"
+            );
+            return Next::Step(Step::Abandon { attempt, error, then: Then::Fail });
+        }
+        Next::Step(Step::Load(attempt))
+    }
+
+    /// The attempt holds the locks, and the old runner was lost before its guest went on: the file is the VM still.
+    pub(crate) fn unresumed(&mut self, attempt: Attempt, file: StateFileRef) -> Next {
+        let Place::Revoked(old) = self.vm.place.clone() else { return Next::Ignore };
+        if self.vm.desired != Desired::Running {
+            return self.held(attempt);
+        }
+        let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
+        let (node, path) = (self.state.node_name(old.node), file.path.display());
+        self.say(format!(
+            "proof: {proof}; the guest has not run on {node}, and resumes from {path}"
+        ));
+        self.task.proof = Some(proof);
+        self.vm.place = Place::Sealed { file, sealer: None };
+        Next::Step(Step::Load(attempt))
+    }
+
+    /// The guest may be stopped. What was measured on the way stays with the VM.
+    pub(crate) fn pre_copied(&mut self, to: Option<Attempt>, measures: Measures) -> Next {
+        if let Some(summary) = pre_copy_summary(&measures) {
+            self.say(summary);
+        }
+        if let Some(dirtying) = Dirtying::measured(&measures, self.at) {
+            self.vm.dirtying = Some(dirtying);
+        }
+        self.task.measures.extend(measures);
+        Next::Step(saga::stopped_for(self.task.kind, to))
+    }
+
+    pub(crate) fn loaded(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Loaded { measures } => {
+                self.task.measures.extend(measures);
+                self.assign(attempt)
+            }
+            // No other way leads to a sealed VM with this proof than that of `unresumed`.
+            StepEvent::Failed { error, .. }
+                if matches!(self.task.proof, Some(FenceProof::Storage { .. })) =>
+            {
+                self.boot_instead(attempt, error)
+            }
+            event => self.not_loaded(attempt, event),
+        }
+    }
+
+    /// The seal, and with it the claim of the attempt, which reads the file meanwhile. One whose node is lost would
+    /// not go on from it.
+    pub(crate) fn sealed_for(&mut self, (attempt, term): (Attempt, u64), seal: StepEvent) -> Next {
+        let lives = self.state.nodes.get(&attempt.node).is_some_and(Node::is_online);
+        let next = self.sealed(Some(attempt), seal);
+        if !matches!(next, Next::Step(Step::Load(_))) || !lives {
+            return next;
+        }
+        match self.assign(attempt) {
+            Next::Step(Step::Activate { attempt, from: Some(from), file: Some(file) }) => {
+                Next::Step(Step::Resume { attempt, from, file, term })
+            }
+            next => next,
+        }
+    }
+
+    /// What comes of a claim that was committed with the seal.
+    pub(crate) fn resumed(
+        &mut self,
+        (attempt, from, file): (Attempt, Runner, StateFileRef),
+        event: StepEvent,
+    ) -> Next {
+        match event {
+            StepEvent::Adopted => {
+                Next::Step(Step::Activate { attempt, from: Some(from), file: Some(file) })
+            }
+            // It was not told to run, and its source was not told to let go.
+            StepEvent::Failed { .. } => {
+                self.vm.place = Place::Sealed { file, sealer: Some(from) };
+                self.not_loaded(attempt, event)
+            }
+            event => self.activated(attempt, event),
+        }
+    }
+
+    /// The attempt cannot go on from the sealed file: the source does, if it still can.
+    fn not_loaded(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match (event, saga::can_claim_back(self.state, &self.task, &self.vm)) {
+            (StepEvent::Failed { error, .. }, Some((sealer, file))) => {
+                self.say(format!("{error}; resuming the VM on the source node"));
+                self.claim_back(&sealer, file, error)
+            }
+            (event, _) => self.attempt_failed(attempt, event),
+        }
+    }
+
+    /// A failover has one try at a file that nobody resumed. Perhaps no node that is left can load it, and the VM must
+    /// not wait for that: its old runner is proven gone, so it boots as after any other loss.
+    fn boot_instead(&mut self, attempt: Attempt, error: String) -> Next {
+        self.say(format!("{error}; the saved memory is discarded"));
+        self.vm.place = Place::Stopped;
+        let then = if self.comes_back() { Then::Retry } else { Then::Done };
+        if then == Then::Done {
+            self.vm.desired = Desired::Stopped;
+        }
+        Next::Step(Step::Abandon { attempt, error, then })
+    }
+
+    pub(crate) fn sealed(&mut self, to: Option<Attempt>, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Sealed { file, measures } => {
+                let Place::Runner(source) = self.vm.place.clone() else {
+                    return Next::Ignore;
+                };
+                self.task.measures.extend(measures);
+                self.note_seal(&file);
+                self.vm.place = Place::Sealed { file, sealer: Some(source.clone()) };
+                match to {
+                    Some(attempt) => Next::Step(Step::Load(attempt)),
+                    None => Next::Step(Step::Release(source)),
+                }
+            }
+            StepEvent::Failed { error, .. } => match to {
+                Some(attempt) => Next::Step(Step::Abandon { attempt, error, then: Then::Fail }),
+                None => Next::Failed(error),
+            },
+            _ => Next::Ignore,
+        }
+    }
+
+    /// Records the path that the memory has really taken.
+    fn note_seal(&mut self, file: &StateFileRef) {
+        let (asked, used) = (self.task.via, Via::of(file));
+        if (asked, used) == (Via::Network, Via::Storage) {
+            self.say(
+                "the agent or VMM of a node is too old for the network path, so storage was used",
+            );
+        }
+        self.task.via = used;
+        self.say(match used {
+            Via::Network => format!("sealed after {} bytes were sent over the network", file.bytes),
+            Via::Storage => format!("sealed in {} ({} bytes)", file.path.display(), file.bytes),
+        });
+    }
+
+    /// Commits that the source may run its sealed VM again, under a higher epoch.
+    pub(crate) fn claim_back(
+        &mut self,
+        sealer: &Runner,
+        file: StateFileRef,
+        error: String,
+    ) -> Next {
+        let source = Attempt { node: sealer.node, epoch: self.vm.next_epoch() };
+        self.vm.place = Place::Runner(Runner { epoch: source.epoch, ..sealer.clone() });
+        Next::Step(Step::ClaimBack { source, sealed: sealer.epoch, file, error })
+    }
+
+    pub(crate) fn claimed_back(
+        &mut self,
+        source: Attempt,
+        file: StateFileRef,
+        error: String,
+        event: StepEvent,
+    ) -> Next {
+        match event {
+            StepEvent::ClaimedBack { measures } => {
+                self.task.measures.extend(measures);
+                self.vm.desired = Desired::Running;
+                self.vm.pending = None;
+                let name = &self.vm.spec.name;
+                match self.task.kind {
+                    TaskKind::Failover => Next::Done(format!(
+                        "VM {name} resumed on the node that sealed it, with its memory intact"
+                    )),
+                    _ => Next::Failed(format!("{}; VM {name} resumed on the source node", error)),
+                }
+            }
+            StepEvent::Failed { error, .. } if file.is_direct() => {
+                let Some(runner) = self.vm.place.runner().cloned() else { return Next::Ignore };
+                self.revoke_sealer(
+                    runner,
+                    &format!("the source could not take the VM back: {error}"),
+                )
+            }
+            // It did not run again, so the sealed file still is the VM.
+            StepEvent::Failed { error, .. } => {
+                self.vm.place = Place::Sealed { file, sealer: None };
+                self.vm.desired = Desired::Running;
+                self.task.step = Step::Choose;
+                Next::Later(format!("the source could not take the VM back: {error}"))
+            }
+            StepEvent::TimedOut => {
+                let error = "it is not known whether the source took the VM back".to_string();
+                Next::Step(Step::Reap { attempt: source, error })
+            }
+            _ => Next::Ignore,
+        }
+    }
+
+    pub(crate) fn saved(&mut self) -> Next {
+        self.vm.place.forget_sealer();
+        self.vm.desired = Desired::Saved;
+        self.vm.pending = None;
+        Next::Done(format!("VM {} is saved", self.vm.spec.name))
+    }
+}
+
+/// What a pre-copy has measured, in a sentence; none if there was none.
+fn pre_copy_summary(measures: &Measures) -> Option<String> {
+    let part = |name: &str| measures.get(name).copied();
+    let (rounds, bytes) = (part("precopy_rounds")?, part("precopy_bytes")?);
+    let plural = if rounds == 1 { "" } else { "s" };
+    let (dirty, outage) = (part("dirty_bytes_per_s")?, part("predicted_outage_us")?);
+    let slowed = part("slowed_percent")
+        .map_or_else(String::new, |percent| format!(", vCPUs throttled by {percent} %"));
+    Some(format!(
+        "pre-copy wrote {} MiB in {rounds} round{plural}; dirty rate {} MiB/s{slowed}, predicted downtime {}.{} ms",
+        bytes >> 20,
+        dirty >> 20,
+        outage / 1_000,
+        outage % 1_000 / 100
+    ))
+}

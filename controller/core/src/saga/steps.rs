@@ -1,0 +1,384 @@
+//! The transitions of the sagas, as drawn in [`crate::saga`].
+
+use bellwether_types::{FenceProof, NodeId, RestartPolicy, StateFileRef};
+
+use super::transition::{Next, Transition, backoff_ms};
+use crate::fencing::ha::STRANDED;
+use crate::placement::rules::may_restart;
+use crate::saga;
+use crate::state::{Desired, Place, Runner};
+use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
+
+/// A VM that ran this long before it ended is not one that keeps failing.
+const RAN_WELL_MS: u64 = 300_000;
+
+impl Transition<'_> {
+    pub(crate) fn take(&mut self, event: StepEvent) -> Next {
+        // Any event that counts ends that wait.
+        self.vm.pending.take_if(|reason| reason.starts_with(STRANDED));
+        if let StepEvent::RunnerLost { node } = event {
+            return self.runner_lost(node);
+        }
+        match (self.task.step.clone(), event) {
+            (Step::Choose, event) => self.choose(event),
+            (_, StepEvent::NoNode { reason }) if saga::is_stranded(self.state, &self.task) => {
+                Next::Later(reason)
+            }
+            (Step::Prepare(attempt), event) => self.prepared(attempt, event),
+            (Step::TakeOver(attempt), event) => self.taken_over(attempt, event),
+            (Step::PreCopy(attempt), StepEvent::PreCopied { measures }) => {
+                self.pre_copied(attempt, measures)
+            }
+            (Step::Seal(Some(attempt)), StepEvent::SealedFor { file, term, measures }) => {
+                let seal = StepEvent::Sealed { file, measures };
+                self.sealed_for((attempt, term), seal)
+            }
+            // A log of before this step goes from Prepared to what came of the seal.
+            (Step::Seal(attempt) | Step::PreCopy(attempt), event) => self.sealed(attempt, event),
+            (Step::Checkpoint, event) => self.kept(event),
+            (Step::Cancel(error), _) => Next::Failed(error),
+            (Step::BringBack(attempt), event) => self.brought_back(attempt, event),
+            (Step::Load(attempt), event) => self.loaded(attempt, event),
+            (Step::Resume { attempt, from, file, .. }, event) => {
+                self.resumed((attempt, from, file), event)
+            }
+            // The source was told to release the VM, so only a failover can find out whether it has.
+            (
+                Step::Activate { attempt, from: Some(from), file: Some(file) },
+                StepEvent::Failed { error, .. },
+            ) if file.is_direct() => self
+                .revoke_sealer(from, &format!("{}: {error}", self.state.node_name(attempt.node))),
+            (Step::Activate { attempt, file, .. }, event) => {
+                if matches!(event, StepEvent::Failed { .. }) {
+                    self.never_ran(file);
+                }
+                self.activated(attempt, event)
+            }
+            (Step::Reap { attempt, error }, event) => self.reaped(attempt, error, event),
+            (Step::ClaimBack { source, file, error, .. }, event) => {
+                self.claimed_back(source, file, error, event)
+            }
+            (Step::Abandon { error, then, .. }, _) => self.abandoned(error, then),
+            (Step::AskGuest, StepEvent::Asked { until }) => {
+                self.say("the guest was asked to shut down");
+                Next::Step(Step::AwaitGuest { until })
+            }
+            (Step::AskGuest | Step::AwaitGuest { .. }, event) => self.guest_ended(event),
+            (Step::Release(runner), event) => self.released(runner, event),
+            (Step::Purge(_), StepEvent::Purged) if self.task.kind == TaskKind::Discard => {
+                let name = &self.vm.spec.name;
+                Next::Done(format!(
+                    "the saved state of VM {name} was discarded; the VM boots at its next start"
+                ))
+            }
+            (Step::Purge(_), StepEvent::Purged) if self.task.kind == TaskKind::DeleteCheckpoint => {
+                self.vm.pending = None;
+                Next::Done(format!("the checkpoint of VM {} was deleted", self.vm.spec.name))
+            }
+            (Step::Purge(_), StepEvent::Purged) => Next::Deleted,
+            (Step::Purge(node), StepEvent::Failed { error, .. }) => self.not_removed(node, error),
+            (Step::Purge(_), _) => Next::Ignore,
+            // `advance_disk_move` has these, because they also change volumes.
+            (Step::CopyDisk | Step::SettleDisk { .. }, _) => Next::Ignore,
+            (Step::Plug { .. }, event) => self.plugged(event),
+        }
+    }
+
+    fn prepared(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Prepared => match &self.vm.place {
+                Place::Runner(_) => {
+                    Next::Step(saga::stop_for(&self.vm, self.task.kind, Some(attempt)))
+                }
+                Place::Sealed { .. } if self.vm.coming_back().is_some() => {
+                    Next::Step(Step::BringBack(attempt))
+                }
+                Place::Sealed { .. } => Next::Step(Step::Load(attempt)),
+                Place::Revoked(_) if self.task.proof.is_none() => {
+                    Next::Step(Step::TakeOver(attempt))
+                }
+                Place::Revoked(_) | Place::Stopped => self.assign(attempt),
+            },
+            StepEvent::ShutOut => {
+                let by = self.state.node_name(attempt.node);
+                self.say(format!(
+                    "the old runner was shut out by ownership: {by} changed the owner of the VM's files"
+                ));
+                self.prepared(attempt, StepEvent::Prepared)
+            }
+            event => self.attempt_failed(attempt, event),
+        }
+    }
+
+    /// Commits that the attempt, and nobody else, may run the VM.
+    pub(crate) fn assign(&mut self, attempt: Attempt) -> Next {
+        if let Some(why) = self.state.barred_in(&self.vm, Some(self.task.kind)) {
+            return self.await_ownership(attempt, &why);
+        }
+        let Some(boot_id) = self.state.nodes.get(&attempt.node).and_then(|node| node.boot_id)
+        else {
+            let error = format!("{} is not registered", self.state.node_name(attempt.node));
+            return Next::Step(Step::Abandon { attempt, error, then: Then::Retry });
+        };
+        let runner = Runner { node: attempt.node, epoch: attempt.epoch, boot_id };
+        let (from, file) = match std::mem::replace(&mut self.vm.place, Place::Runner(runner)) {
+            Place::Sealed { file, sealer } => (sealer, Some(file)),
+            _ => {
+                self.vm.shown = self.vm.to_show.take();
+                (None, None)
+            }
+        };
+        self.vm.last_proof = self.task.proof.clone().or(self.vm.last_proof.take());
+        Next::Step(Step::Activate { attempt, from, file })
+    }
+
+    /// This site has lost its right to run the VM since the attempt began. The task waits for a node again.
+    fn await_ownership(&mut self, attempt: Attempt, why: &str) -> Next {
+        if let (Place::Revoked(_), Some(proof)) = (&self.vm.place, &self.task.proof) {
+            self.vm.last_proof = Some(proof.clone());
+            self.vm.place = Place::Stopped;
+        }
+        let error = crate::dr::cannot_run(&self.vm.spec.name, why);
+        Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
+    }
+
+    fn taken_over(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Held => self.held(attempt),
+            StepEvent::HeldWithState { file } => self.handed_over(attempt, file),
+            StepEvent::HeldUnresumed { file } => self.unresumed(attempt, file),
+            StepEvent::Busy { holder } => {
+                // All else went well: what is left to wait for may be over at any moment.
+                self.task.failures = 0;
+                let error = format!("the old runner still holds the VM's locks ({holder})");
+                Next::Step(Step::Abandon { attempt, error, then: Then::Retry })
+            }
+            event => self.attempt_failed(attempt, event),
+        }
+    }
+
+    /// The attempt holds the locks, and the old runner left nothing but its disks.
+    pub(crate) fn held(&mut self, attempt: Attempt) -> Next {
+        let proof = FenceProof::Storage { holder: attempt.node, epoch: attempt.epoch };
+        self.say(format!("proof: {proof}"));
+        self.task.proof = Some(proof);
+        if self.comes_back() {
+            return self.assign(attempt);
+        }
+        self.vm.place = Place::Stopped;
+        self.vm.desired = Desired::Stopped;
+        let error = "the VM is not to be restarted".into();
+        Next::Step(Step::Abandon { attempt, error, then: Then::Done })
+    }
+
+    pub(crate) fn activated(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Activated { measures } => {
+                self.task.measures.extend(measures);
+                self.vm.desired = Desired::Running;
+                let resumes = !matches!(self.task.step, Step::Activate { file: None, .. });
+                self.vm.paused = resumes && self.vm.stays_paused();
+                self.vm.pending = None;
+                self.vm.needs = self.state.needs_after_running_on(attempt.node);
+                let node = self.state.node_name(attempt.node);
+                let verb = if self.vm.paused { "is paused" } else { "runs" };
+                Next::Done(format!(
+                    "VM {} {verb} on {node}, epoch {}",
+                    self.vm.spec.name, attempt.epoch
+                ))
+            }
+            StepEvent::TimedOut => {
+                let error = "it is not known whether the VM came up".to_string();
+                self.say(&error);
+                Next::Step(Step::Reap { attempt, error })
+            }
+            event => self.attempt_failed(attempt, event),
+        }
+    }
+
+    /// An attempt that never ran is undone; then another node is tried, or the task fails.
+    pub(crate) fn attempt_failed(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        let StepEvent::Failed { error, retry } = event else {
+            return Next::Ignore;
+        };
+        let error = format!("{}: {error}", self.state.node_name(attempt.node));
+        self.say(&error);
+        self.task.tried.insert(attempt.node);
+        if !may_meet_locks(self.task.proof.as_ref()) {
+            self.task.failures += 1;
+        }
+        let then = saga::after_failure(&self.task, &self.vm, retry);
+        Next::Step(Step::Abandon { attempt, error, then })
+    }
+
+    fn abandoned(&mut self, error: String, then: Then) -> Next {
+        match then {
+            Then::Retry => {
+                self.task.step = Step::Choose;
+                Next::Later(error)
+            }
+            Then::Fail => Next::Failed(self.fail(error)),
+            Then::Done => Next::Done(format!("VM {} is stopped", self.vm.spec.name)),
+        }
+    }
+
+    /// What a task that gives up leaves behind, so that the reconciler does not start it over at once.
+    pub(crate) fn fail(&mut self, error: String) -> String {
+        match &self.vm.place {
+            Place::Stopped => {
+                self.vm.desired = Desired::Stopped;
+                error
+            }
+            Place::Sealed { .. } => {
+                self.vm.desired = Desired::Saved;
+                format!("{error}; {}", self.vm.left_after_failure())
+            }
+            _ => error,
+        }
+    }
+
+    /// Revocation in the middle of a task: the node of the runner is lost, the task ends, and the
+    /// reconciler starts a failover.
+    fn runner_lost(&mut self, node: NodeId) -> Next {
+        let name = self.state.node_name(node);
+        match &self.vm.place {
+            Place::Runner(runner) if self.state.awaits_runner(self.vm.id, runner) => Next::Ignore,
+            Place::Runner(runner) if runner.node == node => {
+                self.vm.place = Place::Revoked(runner.clone());
+                self.task.is_cancelled = false;
+                let step = self.task.step.name();
+                let cost = match &self.task.step {
+                    Step::Activate { file: Some(file), .. } | Step::Resume { file, .. }
+                        if file.is_direct() =>
+                    {
+                        ". The VM was sent over the network, so its memory is lost unless the guest runs there"
+                    }
+                    _ => "",
+                };
+                Next::Failed(format!("{name} was lost during `{step}`; a failover follows{cost}"))
+            }
+            Place::Sealed { .. } if matches!(self.task.step, Step::Release(_)) => self.saved(),
+            _ => Next::Ignore,
+        }
+    }
+
+    /// What the VM was made of is as good as before. But its source was told to let go at the same time, and one that
+    /// has done so cannot take its VM back.
+    fn never_ran(&mut self, file: Option<StateFileRef>) {
+        self.vm.place = match file {
+            Some(file) => Place::Sealed { file, sealer: None },
+            None => Place::Stopped,
+        };
+        self.task.proof = self.task.proof.take().filter(|_| self.vm.place == Place::Stopped);
+    }
+
+    /// The storage may be away, for this node or for all: another one is asked next, and when all have
+    /// failed they are asked again.
+    fn not_removed(&mut self, node: NodeId, error: String) -> Next {
+        if !self.task.tried.insert(node) {
+            self.task.tried = [node].into();
+        }
+        self.task.failures += 1;
+        self.task.step = Step::Choose;
+        Next::Later(error)
+    }
+
+    /// The attempt is proven gone, and it may have run: its memory is lost, as after a crash.
+    fn reaped(&mut self, attempt: Attempt, error: String, event: StepEvent) -> Next {
+        match event {
+            StepEvent::Released { proof, .. } => {
+                self.say(format!("proof: {proof}"));
+                self.vm.last_proof = Some(proof);
+                self.vm.place = Place::Stopped;
+                self.task.tried.insert(attempt.node);
+                self.task.step = Step::Choose;
+                Next::Later(error)
+            }
+            StepEvent::Failed { error: why, .. } => Next::Later(why),
+            _ => Next::Ignore,
+        }
+    }
+
+    fn guest_ended(&mut self, event: StepEvent) -> Next {
+        match (event, self.vm.place.runner()) {
+            (StepEvent::GuestEnded, Some(runner)) => Next::Step(Step::Release(runner.clone())),
+            (StepEvent::GuestEnded, None) => {
+                Next::Done(format!("VM {} is stopped", self.vm.spec.name))
+            }
+            // A host that shuts down cannot wait any longer.
+            (StepEvent::TimedOut | StepEvent::Failed { .. }, Some(runner))
+                if self.state.guest_timeout_ms(self.vm.id).is_some() =>
+            {
+                let release = Step::Release(runner.clone());
+                self.say("the guest did not shut down in time, and is powered off");
+                Next::Step(release)
+            }
+            (StepEvent::TimedOut, _) => Next::Failed(format!(
+                "the guest of VM {0} did not shut down in time; power it off with `bell vm stop {0}`",
+                self.vm.spec.name
+            )),
+            (StepEvent::Failed { error, .. }, _) => Next::Later(error),
+            _ => Next::Ignore,
+        }
+    }
+
+    fn released(&mut self, runner: Runner, event: StepEvent) -> Next {
+        let StepEvent::Released { proof, reason } = event else {
+            return match event {
+                StepEvent::Failed { error, .. } => Next::Later(error),
+                _ => Next::Ignore,
+            };
+        };
+        self.say(format!("proof: {proof} ({reason})"));
+        if matches!(self.vm.place, Place::Sealed { .. }) {
+            return self.saved();
+        }
+        if self.vm.place.runner() != Some(&runner) {
+            return Next::Ignore;
+        }
+        self.vm.place = Place::Stopped;
+        self.vm.paused = false;
+        self.vm.last_proof = Some(proof);
+        match self.task.kind {
+            TaskKind::Settle => self.after_its_end(&reason),
+            _ => self.vm.desired = Desired::Stopped,
+        }
+        Next::Done(format!("VM {} is stopped ({reason})", self.vm.spec.name))
+    }
+
+    /// A guest that shut itself down stays down; one that crashed is restarted as its policy says.
+    fn after_its_end(&mut self, reason: &str) {
+        if self.at.saturating_sub(self.task.since) > RAN_WELL_MS {
+            self.vm.failures = 0;
+        }
+        if is_by_guest(reason)
+            || self.vm.spec.restart == RestartPolicy::Never
+            || !may_restart(self.at, &mut self.vm)
+        {
+            self.vm.desired = Desired::Stopped;
+        } else {
+            self.vm.retry_at = self.at + backoff_ms(self.vm.failures);
+            self.vm.failures += 1;
+        }
+    }
+
+    /// Whether a VM whose runner is gone is to run again.
+    pub(crate) fn comes_back(&mut self) -> bool {
+        self.vm.desired == Desired::Running
+            && self.vm.spec.restart == RestartPolicy::Restart
+            && !self.state.is_halted_by_recovery(&self.vm)
+            && may_restart(self.at, &mut self.vm)
+    }
+}
+
+/// Whether a proof says nothing of the storage: a host that is off may have left locks there, and
+/// nobody knows when an NFS server gives them up. Until then the pauses stay short.
+fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
+    use FenceProof::{Operator, Power, Watchdog};
+    matches!(proof, Some(Operator { .. } | Power { .. } | Watchdog { .. }))
+}
+
+/// Whether a VMM has ended because its guest shut itself down: nobody wants that VM back.
+pub(crate) fn is_by_guest(reason: &str) -> bool {
+    reason.starts_with("guest-shutdown")
+}

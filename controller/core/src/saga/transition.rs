@@ -1,0 +1,188 @@
+//! Applies one event to a task: a [`Transition`] decides on copies of the task and its VM, which are then written
+//! back.
+
+use bellwether_types::{TaskId, VmId};
+
+use crate::apply::{About, Applied};
+use crate::command::Outcome;
+use crate::state::{Desired, Level, Place, State, Vm};
+use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
+
+// These times are constants and not configuration: every controller must come to the same state.
+
+/// The first pause before something that could not be done is tried again, milliseconds.
+const RETRY_MS: u64 = 1_000;
+/// The longest such pause.
+pub(crate) const BACKOFF_MS_MAX: u64 = 60_000;
+/// The first pause before a VM that could not be moved is tried again, milliseconds.
+const DRAIN_PAUSE_MS: u64 = 5_000;
+
+/// Where a transition leads.
+pub(crate) enum Next {
+    Step(Step),
+    /// Retry after a delay, for this reason; the delay grows with every failed attempt.
+    ///
+    /// An event is emitted only if the reason differs from the stored `Vm::pending`. So rewording a reason that
+    /// `apply` itself builds needs a new cluster version: replicas of two releases would emit different events.
+    Later(String),
+    Done(String),
+    Failed(String),
+    /// The VM is gone from the state, and the task with it.
+    Deleted,
+    /// The event does not fit the step: it came late.
+    Ignore,
+}
+
+/// The context of all transitions.
+pub(crate) struct Transition<'a> {
+    /// As it was before the event.
+    pub state: &'a State,
+    /// The command's time.
+    pub at: u64,
+    pub task: Task,
+    pub vm: Vm,
+}
+
+impl Transition<'_> {
+    /// Adds a line to the task's log.
+    pub fn say(&mut self, text: impl Into<String>) {
+        self.task.say(self.at, text);
+    }
+}
+
+impl State {
+    pub(crate) fn advance(&mut self, at: u64, id: TaskId, no: u32, event: StepEvent) -> Applied {
+        let current =
+            self.tasks.get(&id).filter(|task| task.outcome.is_none() && task.step_no == no);
+        let Some(task) = current.cloned() else {
+            return Ok(Outcome::Unchanged);
+        };
+        let Some(vm) = self.vms.get(&task.vm).cloned() else {
+            return Ok(Outcome::Unchanged);
+        };
+        if task.kind == TaskKind::MoveDisk && !matches!(event, StepEvent::RunnerLost { .. }) {
+            return self.advance_disk_move(at, task, vm, event);
+        }
+        let reverted = vm.coming_back().filter(|_| event == StepEvent::BroughtBack);
+        let sizes = reverted.and_then(|it| Some(it.taken.as_ref()?.reverted_sizes()));
+        let mut transition = Transition { state: self, at, task, vm };
+        let is_to_stop = transition.is_to_stop();
+        let next = transition.take(event);
+        let next = transition.return_direct_state(next);
+        let next = if is_to_stop { transition.stop_afterwards(next) } else { next };
+        let next = transition.look_at_devices(next);
+        let Transition { task, mut vm, .. } = transition;
+        if matches!(next, Next::Ignore) {
+            // Even an event that does not fit can mean that a checkpoint restore has written a disk.
+            self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
+            return Ok(Outcome::Unchanged);
+        }
+        if let Some(sizes) = sizes.filter(|_| vm.coming_back().is_none()) {
+            self.finish_volumes(&sizes);
+        }
+        vm.changed_at = at;
+        if vm.place.runner().is_some() && self.is_halted_by_recovery(&vm) {
+            vm.halted = None;
+        }
+        let gives_up = |old: &Vm| old.halted.is_none() && vm.halted.is_some();
+        let halted = self.vms.get(&vm.id).is_some_and(gives_up).then_some(vm.id);
+        self.settle(at, task, vm, next);
+        if let Some(vm) = halted {
+            self.report_halt(at, vm, id);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Writes back what a transition decided.
+    pub(crate) fn settle(&mut self, at: u64, mut task: Task, mut vm: Vm, next: Next) {
+        let (id, vm_id) = (task.id, vm.id);
+        task.step_no += 1;
+        task.retry_at = 0;
+        let mut news = None;
+        match next {
+            Next::Ignore => return,
+            Next::Step(step) => task.step = step,
+            Next::Later(reason) => {
+                task.retry_at = at + backoff_ms(task.failures.max(1));
+                news =
+                    (vm.pending.as_ref() != Some(&reason)).then(|| (Level::Warn, reason.clone()));
+                task.say(at, &reason);
+                vm.pending = Some(reason);
+            }
+            Next::Done(text) => {
+                news = Some((Level::Info, text.clone()));
+                end(at, &mut task, &mut vm, Ok(()), text);
+            }
+            Next::Failed(text) if task.is_cancelled => {
+                let what = format!("{} of VM {} was {text}", task.kind.noun(), vm.spec.name);
+                news = Some((Level::Info, what.clone()));
+                end(at, &mut task, &mut vm, Err(text), what);
+            }
+            Next::Failed(text) => {
+                news = Some((Level::Error, text.clone()));
+                end(at, &mut task, &mut vm, Err(text.clone()), text);
+                if task.kind == TaskKind::Migrate {
+                    // A drain or a failback asks again, but not at once.
+                    vm.retry_at = at + self.move_pause_ms(vm_id);
+                }
+            }
+            Next::Deleted => {
+                let text = format!("VM {} was deleted", vm.spec.name);
+                end(at, &mut task, &mut vm, Ok(()), text.clone());
+                self.event(at, Level::Info, About::task(vm_id, id), text);
+                self.remember_deleted(&vm);
+                self.vms.remove(&vm_id);
+                self.tasks.insert(id, task);
+                return self.trim_tasks();
+            }
+        }
+        let ended = task.outcome.is_some();
+        self.tasks.insert(id, task);
+        self.vms.insert(vm_id, vm);
+        if let Some((level, text)) = news {
+            self.event(at, level, About::task(vm_id, id), text);
+        }
+        if ended {
+            self.trim_tasks();
+        }
+    }
+
+    /// The pause after a failed move. One that fails again and again is tried less and less often: each
+    /// try may write all of the VM's memory.
+    fn move_pause_ms(&self, vm: VmId) -> u64 {
+        let ended = self.tasks.values().rev().filter(|task| task.vm == vm);
+        let ended = ended.filter_map(|task| Some((task.kind, task.outcome.as_ref()?)));
+        let failed =
+            ended.take_while(|(kind, outcome)| *kind == TaskKind::Migrate && outcome.is_err());
+        (DRAIN_PAUSE_MS << failed.take(4).count()).min(BACKOFF_MS_MAX)
+    }
+}
+
+fn end(at: u64, task: &mut Task, vm: &mut Vm, outcome: Result<(), String>, text: String) {
+    task.say(at, text);
+    if vm.place == Place::Stopped && vm.desired != Desired::Running {
+        vm.pending = None;
+    }
+    task.outcome = Some(outcome);
+    task.ended_at = at;
+    vm.task = None;
+}
+
+/// Whether a time to try again has come. The next leader's clock may differ from the one that
+/// wrote it, so a pause that looks longer than any that is given out is over.
+pub(crate) fn is_due(retry_at: u64, now: u64) -> bool {
+    retry_at <= now || is_from_another_clock(retry_at, now)
+}
+
+/// Whether a stored time lies further in the future than any that this leader could have written.
+pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
+    at.saturating_sub(now) > BACKOFF_MS_MAX
+}
+
+/// 0, 1, 2, 4 … seconds, to a minute: the first crash is mended at once.
+pub(crate) fn backoff_ms(failures: u32) -> u64 {
+    match failures {
+        0 => 0,
+        n => RETRY_MS.saturating_mul(1 << (n - 1).min(16)).min(BACKOFF_MS_MAX),
+    }
+}

@@ -1,0 +1,587 @@
+//! The replicated state. It holds only the cluster's intent and decisions. The agents' observations are in
+//! [`crate::observe`], in the leader's memory only.
+
+mod dirtying;
+mod index;
+mod rule_index;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{
+    Arbiter, BootId, ClusterId, ClusterSettings, Epoch, Failback, FenceProof, MemberRole, NodeId,
+    NodePhase, Ports, Processor, StateFileRef, TaskId, VmId, VmRules,
+};
+
+use crate::access::audit::Audit;
+use crate::access::auth::Auth;
+use crate::access::directories::Directories;
+use crate::access::pools::Pools;
+use crate::backup::Backups;
+use crate::dr::Dr;
+use crate::fencing::eviction::CephClient;
+use crate::fencing::ha::Ha;
+use crate::fencing::storage_access::StorageAccess;
+use crate::fencing::watchdog::NodeWatchdog;
+use crate::maintenance::rolling::Maintenance;
+use crate::maintenance::shutdown::Shutdown;
+use crate::members::rotation::Authorities;
+use crate::notifications::Notifications;
+use crate::placement::policy::Policy;
+use crate::placement::returns::Placement;
+use crate::placement::topology::Topology;
+use crate::readiness::Readiness;
+use crate::recovery::Recovery;
+use crate::storage::catalog::Catalog;
+use crate::tasks::cluster_task::ClusterTask;
+use crate::tasks::task::{Task, TaskKind};
+use crate::vm::checkpoint::Checkpoint;
+use crate::vm::hardware::HardwareChange;
+use crate::vm::profile::Profile;
+
+pub use dirtying::{ALL, Dirtying};
+pub use index::{Index, NodeLoad};
+pub(crate) use index::{Members, Run, nodes_of};
+
+/// How many events are kept.
+pub const EVENTS_MAX: usize = 2_000;
+/// How many ended tasks are kept.
+pub const ENDED_TASKS_MAX: usize = 500;
+
+/// Everything that the controllers agree upon.
+#[derive(Clone, PartialEq, Debug)]
+pub struct State {
+    /// The cluster version; see [`crate::version`].
+    pub version: u32,
+    pub cluster: Option<Cluster>,
+    pub controllers: BTreeMap<u64, Member>,
+    pub nodes: BTreeMap<NodeId, Node>,
+    /// By the hash of the token's secret.
+    pub tokens: BTreeMap<[u8; 32], Token>,
+    pub vms: BTreeMap<VmId, Vm>,
+    pub tasks: BTreeMap<TaskId, Task>,
+    pub cluster_tasks: BTreeMap<TaskId, ClusterTask>,
+    pub events: VecDeque<Event>,
+    pub next_event: u64,
+    pub next_member: u64,
+    pub next_task: u64,
+    pub settings: ClusterSettings,
+    pub policy: Policy,
+    pub placement: Placement,
+    /// Members that were removed. Their certificates are still good, so their numbers are never given out again.
+    pub removed: BTreeSet<(MemberRole, u64)>,
+    pub topology: Topology,
+    pub catalog: Catalog,
+    pub backups: Backups,
+    pub dr: Dr,
+    pub auth: Auth,
+    pub directories: Directories,
+    pub pools: Pools,
+    pub audit: Audit,
+    pub notifications: Notifications,
+    pub shutdown: Shutdown,
+    /// The nodes' mounts of CephFS that may still have a session.
+    pub ceph_clients: BTreeSet<CephClient>,
+    /// The rotation of the cluster's CA.
+    pub authorities: Authorities,
+    /// The rolling maintenance that is under way, or has failed and can be resumed.
+    pub maintenance: Option<Maintenance>,
+    /// Suspensions of failover and fencing.
+    pub ha: Ha,
+    pub recovery: Recovery,
+    pub readiness: Readiness,
+    /// Found from the rest when it is loaded, and kept right by every command.
+    pub index: Index,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            version: crate::version::FIRST,
+            cluster: None,
+            controllers: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            vms: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            cluster_tasks: BTreeMap::new(),
+            events: VecDeque::new(),
+            next_event: 1,
+            next_member: 1,
+            next_task: 1,
+            settings: ClusterSettings::default(),
+            policy: Policy::default(),
+            placement: Placement::default(),
+            removed: BTreeSet::new(),
+            topology: Topology::default(),
+            catalog: Catalog::default(),
+            backups: Backups::default(),
+            dr: Dr::default(),
+            auth: Auth::default(),
+            directories: Directories::default(),
+            pools: Pools::default(),
+            audit: Audit::default(),
+            notifications: Notifications::default(),
+            shutdown: Shutdown::default(),
+            ceph_clients: BTreeSet::new(),
+            authorities: Authorities::default(),
+            maintenance: None,
+            ha: Ha::default(),
+            recovery: Recovery::default(),
+            readiness: Readiness::default(),
+            index: Index::default(),
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Cluster {
+    pub id: ClusterId,
+    pub name: String,
+    /// The shared storage: the same absolute path on every node.
+    pub storage: PathBuf,
+}
+
+/// A controller of the cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Member {
+    pub id: u64,
+    pub name: String,
+    pub address: String,
+    pub ports: Ports,
+}
+
+/// A single-use leave to join.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Token {
+    pub role: MemberRole,
+    pub expires_at: u64,
+    pub used_by: Option<String>,
+    /// It admits its host in either role, whatever `role` is.
+    pub for_host: bool,
+    /// The node that has used it, and whose host may still join as a controller.
+    pub kept_for: Option<NodeId>,
+    /// The hash of the secret with which that controller proves that it is on the node's host.
+    pub host_secret_hash: Option<[u8; 32]>,
+}
+
+/// What the cluster holds of a node's life. Time-bounded leases are in the leader's memory.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Liveness {
+    /// It has a certificate and has not registered yet.
+    Joining,
+    Online,
+    /// Unreachable. It may still be running its VMs.
+    Unknown {
+        since: u64,
+    },
+    /// A proof says that nothing runs there any more.
+    Fenced {
+        proof: FenceProof,
+    },
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct Node {
+    pub id: NodeId,
+    pub name: String,
+    pub address: String,
+    pub agent_port: u16,
+    pub liveness: Liveness,
+    /// An administrator wants it empty.
+    pub cordoned: bool,
+    pub boot_id: Option<BootId>,
+    /// Boots that a later one has ended, the newest last: a late message of one proves nothing.
+    pub past_boots: Vec<BootId>,
+    pub memory_mib: u64,
+    pub vcpus: u32,
+    pub version: String,
+    /// When it was lost, within the window that counts; the newest last.
+    pub losses: Vec<u64>,
+    /// It was lost too often: until then no VM is placed on it.
+    pub quarantined_until: Option<u64>,
+    /// What its fencer promises of its watchdog.
+    pub watchdog: Option<NodeWatchdog>,
+    /// What is known of its access to the storage in its present boot.
+    pub access: Option<StorageAccess>,
+    /// The CPU features that it can offer to guests.
+    pub processor: Option<Processor>,
+    /// What its agent and its installed VMM can do; see [`crate::members::capabilities`].
+    pub capabilities: BTreeSet<String>,
+}
+
+impl Node {
+    /// A node that has joined and not registered yet.
+    pub fn joining(id: NodeId, name: String, address: String, agent_port: u16) -> Self {
+        Self {
+            id,
+            name,
+            address,
+            agent_port,
+            liveness: Liveness::Joining,
+            cordoned: false,
+            boot_id: None,
+            past_boots: Vec::new(),
+            memory_mib: 0,
+            vcpus: 0,
+            version: String::new(),
+            losses: Vec::new(),
+            quarantined_until: None,
+            watchdog: None,
+            access: None,
+            processor: None,
+            capabilities: BTreeSet::new(),
+        }
+    }
+
+    /// The word for this node's state; `vms` is [`State::load_of`] it.
+    pub fn phase(&self, vms: usize) -> NodePhase {
+        match (&self.liveness, self.cordoned) {
+            (Liveness::Joining, _) => NodePhase::Joining,
+            (Liveness::Unknown { .. }, _) => NodePhase::Unknown,
+            (Liveness::Fenced { .. }, _) => NodePhase::Fenced,
+            (Liveness::Online, true) if vms > 0 => NodePhase::Draining,
+            (Liveness::Online, true) => NodePhase::Maintenance,
+            (Liveness::Online, false) => NodePhase::Online,
+        }
+    }
+
+    pub fn is_online(&self) -> bool {
+        self.liveness == Liveness::Online
+    }
+
+    /// Whether VMs may be placed on it.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.is_online() && !self.cordoned && self.quarantined_until.is_none()
+    }
+}
+
+/// What the administrator wants of a VM.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Desired {
+    Running,
+    Stopped,
+    Saved,
+}
+
+impl Desired {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Saved => "saved",
+        }
+    }
+}
+
+/// The one node that may run a VM, in one boot, under one epoch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Runner {
+    pub node: NodeId,
+    pub epoch: Epoch,
+    pub boot_id: BootId,
+}
+
+/// Who may run a VM now. This is the record on which invariant 1 rests.
+///
+/// ```text
+///              Start                      Seal committed
+///   Stopped ----------> Runner(n, e) ------------------> Sealed(file)
+///      ^                 |    ^  ^                          |
+///      |  released       |    |  \--- Claim committed ------/   (epoch e' > e)
+///      |<----------------/    |
+///      |      node lost: revocation committed
+///      |                      |
+///      \----- Revoked(n, e) --/   only with a FenceProof, under a higher epoch
+/// ```
+///
+/// A person can give the memory in the file up: that leads from Sealed to Stopped.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Place {
+    /// Nobody may run it, and no memory is kept.
+    Stopped,
+    Runner(Runner),
+    /// Nobody may run it; its memory is in the file. `sealer` may still hold the locks.
+    Sealed {
+        file: StateFileRef,
+        sealer: Option<Runner>,
+    },
+    /// The runner gets no grant any more, and no proof exists yet that it is gone.
+    Revoked(Runner),
+}
+
+impl Place {
+    pub fn runner(&self) -> Option<&Runner> {
+        match self {
+            Self::Runner(runner) => Some(runner),
+            _ => None,
+        }
+    }
+
+    /// Nobody needs whoever sealed the VM any more: it is released, wherever it still holds the locks.
+    pub(crate) fn forget_sealer(&mut self) {
+        if let Self::Sealed { sealer, .. } = self {
+            *sealer = None;
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct Vm {
+    pub id: VmId,
+    /// What it is made of now; see [`crate::vm::hardware`].
+    pub spec: VmSpec,
+    pub desired: Desired,
+    /// The administrator paused it.
+    pub paused: bool,
+    /// The highest epoch ever given out for this VM.
+    pub epoch: Epoch,
+    pub place: Place,
+    /// The task that owns this VM; no other may touch it.
+    pub task: Option<TaskId>,
+    pub last_proof: Option<FenceProof>,
+    /// Why it is not running although it should.
+    pub pending: Option<String>,
+    /// Failed starts and crashes since it last ran well.
+    pub failures: u32,
+    /// No automatic start before this time.
+    pub retry_at: u64,
+    pub changed_at: u64,
+    pub rules: VmRules,
+    /// When the cluster brought it up again, within the period of its limit; the newest last.
+    pub restarts: Vec<u64>,
+    /// Why the cluster has stopped restarting it. A start by an operator clears this.
+    pub halted: Option<String>,
+    /// Why it is where it is.
+    pub placed: Option<Placed>,
+    /// What decides whether it keeps running when its node has lost its lease.
+    pub arbiter: Arbiter,
+    /// The dirty page rate that its last pre-copy measured.
+    pub dirtying: Option<Dirtying>,
+    /// Changes that wait until it is off.
+    pub changes: Vec<HardwareChange>,
+    /// The CPU that its guest has seen, while the guest runs or its memory is kept.
+    pub shown: Option<Processor>,
+    /// The CPU that a guest would see if it booted in the attempt under way.
+    pub to_show: Option<Processor>,
+    /// The oldest first, with one that is being taken.
+    pub checkpoints: Vec<Checkpoint>,
+    /// Its specification from before a checkpoint restore, while that restore has written no disk and so can
+    /// still be undone.
+    pub untouched: Option<VmSpec>,
+    /// The placement under way. It becomes `placed` if the VM arrives.
+    pub to_place: Option<Placed>,
+    /// The capabilities that a node needs to resume its memory.
+    pub needs: BTreeSet<String>,
+    pub profile: Profile,
+}
+
+/// The decision that put a VM onto its node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Placed {
+    pub node: NodeId,
+    pub at: u64,
+    pub task: TaskId,
+    pub kind: TaskKind,
+    /// Who requested the task: an operator, or the cluster itself.
+    pub by: String,
+    /// What spoke for this node, and against the others.
+    pub why: String,
+}
+
+impl Placed {
+    /// Whether an operator decided where the VM runs: by naming the node, or by migrating the VM off another one.
+    /// A start or restore without a node leaves the choice to the planner.
+    ///
+    /// The task records the named node too, but old tasks are dropped from the state, whereas `why` stays.
+    pub(crate) fn is_operators_choice(&self) -> bool {
+        let named_node = || self.why.contains(crate::placement::planner::NOT_WANTED);
+        self.by != crate::reconcile::BY_CLUSTER && (self.kind == TaskKind::Migrate || named_node())
+    }
+}
+
+/// How `Vm::pending` begins while the VMM holds a guest that is to run.
+pub(crate) const HELD: &str = "paused: ";
+
+impl Vm {
+    /// Why its VMM holds the guest, as far as that was said.
+    pub(crate) fn held_for(&self) -> Option<&str> {
+        self.pending.as_deref()?.strip_prefix(HELD)
+    }
+
+    /// A VM that has never run.
+    pub fn new(id: VmId, spec: VmSpec, rules: VmRules, at: u64) -> Self {
+        Self {
+            id,
+            desired: Desired::Stopped,
+            paused: false,
+            epoch: Epoch(0),
+            place: Place::Stopped,
+            task: None,
+            last_proof: None,
+            pending: None,
+            failures: 0,
+            retry_at: 0,
+            changed_at: at,
+            spec,
+            rules,
+            restarts: Vec::new(),
+            halted: None,
+            placed: None,
+            arbiter: Arbiter::Storage,
+            dirtying: None,
+            changes: Vec::new(),
+            shown: None,
+            to_show: None,
+            checkpoints: Vec::new(),
+            untouched: None,
+            to_place: None,
+            needs: BTreeSet::new(),
+            profile: Profile::default(),
+        }
+    }
+
+    /// Its dirty page rate as a part of the storage's bandwidth, in ten-thousandths.
+    pub fn dirty_permyriad(&self) -> u64 {
+        self.dirtying.as_ref().map_or(0, Dirtying::permyriad)
+    }
+
+    /// Shared storage, unless an operator has chosen otherwise: disks on shared storage carry exact locks, and for a
+    /// VM without a writable disk the claim file does.
+    pub fn arbiter(&self) -> Arbiter {
+        self.arbiter
+    }
+
+    /// Whether it needs no report to see that something is to be done for it, perhaps after a pause.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        match &self.place {
+            Place::Revoked(_) => true,
+            Place::Runner(_) => {
+                self.desired == Desired::Stopped || self.profile.disk_move.is_some()
+            }
+            Place::Stopped | Place::Sealed { .. } => self.desired == Desired::Running,
+        }
+    }
+
+    /// Whether the planner placed it on a node other than its most preferred one, and its rules ask for failback.
+    /// A VM whose node an operator chose stays.
+    pub(crate) fn is_away(&self) -> bool {
+        let by_planner = || self.placed.as_ref().is_some_and(|it| !it.is_operators_choice());
+        let Some(runner) = self.place.runner() else { return false };
+        let returns = self.rules.failback != Failback::Never;
+        returns && self.rules.preference(runner.node) > 0 && by_planner()
+    }
+
+    /// Gives out the next epoch.
+    pub(crate) fn next_epoch(&mut self) -> Epoch {
+        self.epoch = self.epoch.next();
+        self.epoch
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Level {
+    Info,
+    Warn,
+    Error,
+}
+
+impl Level {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warn => "warn",
+            Self::Error => "error",
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Event {
+    pub seq: u64,
+    pub at: u64,
+    pub level: Level,
+    /// The name that its VM had then.
+    pub vm: Option<String>,
+    /// Set from cluster version 3 on.
+    pub vm_id: Option<VmId>,
+    pub node: Option<String>,
+    pub task: Option<TaskId>,
+    pub text: String,
+    /// The pool that its VM or disk was in; empty for none.
+    pub pool: String,
+}
+
+impl State {
+    /// A VM by its name or id.
+    pub fn find_vm(&self, name_or_id: &str) -> Option<&Vm> {
+        let id = name_or_id.parse().ok().or_else(|| self.index.named(name_or_id));
+        self.vms.get(&id?)
+    }
+
+    /// The VMs whose names sort after this one, in that order.
+    pub fn vms_after(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
+        self.index.named_after(name).filter_map(|id| self.vms.get(&id))
+    }
+
+    /// A node by its name or number.
+    pub fn find_node(&self, name_or_id: &str) -> Option<&Node> {
+        let by_name = self.nodes.values().find(|node| node.name == name_or_id);
+        by_name.or_else(|| self.nodes.get(&NodeId(name_or_id.parse().ok()?)))
+    }
+
+    /// The node's name for messages, or its number if it was removed.
+    pub fn node_name(&self, id: NodeId) -> String {
+        self.nodes.get(&id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+    }
+
+    /// The VM's name for messages, or its id if it was deleted.
+    pub fn vm_name(&self, id: VmId) -> String {
+        self.vms.get(&id).map_or_else(|| id.to_string(), |vm| vm.spec.name.clone())
+    }
+
+    /// VMs that this node alone may run.
+    pub fn vms_of(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
+        self.index.runs(node).filter_map(|(id, _)| self.vms.get(&id))
+    }
+
+    /// VMs whose memory is in a state file.
+    pub fn sealed_vms(&self) -> impl Iterator<Item = &Vm> {
+        self.index.sealed().filter_map(|id| self.vms.get(&id))
+    }
+
+    /// Whether what a VM needs can begin: no task works on it, or one that gives way to all.
+    pub(crate) fn is_free(&self, vm: &Vm) -> bool {
+        vm.task.and_then(|id| self.tasks.get(&id)).is_none_or(Task::gives_way)
+    }
+
+    /// Whether a VM runs, and is not just being started.
+    pub fn is_up(&self, id: VmId) -> bool {
+        let Some(vm) = self.vms.get(&id).filter(|vm| vm.place.runner().is_some()) else {
+            return false;
+        };
+        let kind = vm.task.and_then(|id| self.tasks.get(&id)).map(|task| task.kind);
+        !matches!(kind, Some(TaskKind::Start | TaskKind::Restore | TaskKind::Failover))
+    }
+
+    /// How many VMs keep a node from being empty: those that it may run, those that it has
+    /// sealed and still holds, and those that are migrating away.
+    pub fn load_of(&self, node: NodeId) -> usize {
+        self.index.load(node).map_or(0, |load| load.keep_it_busy)
+    }
+
+    /// What the VMs of a node use, those included that are under way to it or may still be there.
+    pub fn used_on(&self, node: NodeId) -> NodeLoad {
+        self.index.load(node).copied().unwrap_or_default()
+    }
+
+    pub fn active_task_count(&self) -> usize {
+        self.index.active_tasks().len()
+    }
+
+    /// Tasks that have not ended.
+    pub fn active_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.index.active_tasks().filter_map(|id| self.tasks.get(&id))
+    }
+}

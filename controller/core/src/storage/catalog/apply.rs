@@ -1,0 +1,332 @@
+//! Commands that change storages and volumes. See [`crate::storage::catalog`].
+
+use std::path::{Path, PathBuf};
+
+use bellwether_types::VmId;
+use bellwether_types::size::describe;
+use bellwether_types::vm::{DiskBus, VmSpec};
+
+use super::{
+    CatalogChange, DEFAULT_STORAGE, Finished, Storage, VOLUME_BYTES_MAX, Volume, VolumeKind,
+    VolumeState, boot_files, check_name, is_low,
+};
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::state::{Index, Level, Place, State};
+
+impl State {
+    pub(crate) fn change_catalog(&mut self, at: u64, change: CatalogChange) -> Applied {
+        use CatalogChange as To;
+        match change {
+            To::AddStorage { name, storage } => self.add_storage(at, name, storage),
+            To::RemoveStorage { name } => self.remove_storage(at, &name),
+            To::NoteSpace { name, free_bytes, total_bytes } => {
+                self.note_space(at, name, free_bytes, total_bytes)
+            }
+            To::MoveDefaultStorage { to, since_event } => self.move_default(at, to, since_event),
+            To::AddVolume { path, volume } => self.add_volume(at, path, volume),
+            To::FinishVolume { path, bytes } => self.finish_volume(at, path, bytes),
+            To::DeleteVolume { path } => self.delete_volume(at, &path),
+            To::ForgetVolume { path } => {
+                let is_deleting = |it: &Volume| it.state == VolumeState::Deleting;
+                if !self.catalog.volumes.get(&path).is_some_and(is_deleting) {
+                    return Ok(Outcome::Unchanged);
+                }
+                self.catalog.volumes.remove(&path);
+                self.catalog.quarantined.remove(&path);
+                Ok(Outcome::Done)
+            }
+            To::RenameDisk { path, name } => self.rename_disk(at, &path, name),
+            To::CreateNetwork { name, network } => self.create_network(at, name, network),
+            To::DeleteNetwork { name } => self.delete_network(at, &name),
+            To::SetGateway { name, node } => self.set_gateway(at, &name, node),
+            To::AddForward { name, forward } => self.add_forward(at, &name, forward),
+            To::RemoveForward { name, is_udp, port } => {
+                self.remove_forward(at, &name, is_udp, port)
+            }
+            To::SetFirewall { name, rules } => self.set_network_firewall(at, &name, rules),
+        }
+    }
+
+    /// Logs an event that is about no VM or node.
+    pub(crate) fn done(&mut self, at: u64, text: String) -> Applied {
+        self.event(at, Level::Info, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that a storage of this name can be added at this path.
+    pub fn check_new_storage(&self, name: &str, path: &Path) -> Result<(), Rejection> {
+        check_name("storage", name)?;
+        if self.storage(name).is_ok() {
+            let text = format!("a storage named {name} already exists");
+            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        }
+        self.check_storage_path(path)
+    }
+
+    fn check_storage_path(&self, path: &Path) -> Result<(), Rejection> {
+        if !path.is_absolute() || path.iter().any(|part| part == "..") {
+            let text = format!("`{}` is not an absolute path without `..`", path.display());
+            return Err(Rejection::invalid(text));
+        }
+        let nests = |other: &Storage| other.path.starts_with(path) || path.starts_with(&other.path);
+        match self.storages().into_iter().find(|(_, other)| nests(other)) {
+            None => Ok(()),
+            Some((name, other)) => Err(Rejection::conflict(format!(
+                "{} overlaps storage {name} at {}; give a separate directory",
+                path.display(),
+                other.path.display()
+            ))),
+        }
+    }
+
+    fn add_storage(&mut self, at: u64, name: String, storage: Storage) -> Applied {
+        self.check_new_storage(&name, &storage.path)?;
+        let text = format!("storage {name} was added at {}", storage.path.display());
+        self.catalog.storages.insert(name, storage);
+        self.done(at, text)
+    }
+
+    fn remove_storage(&mut self, at: u64, name: &str) -> Applied {
+        self.storage(name)?;
+        if name == DEFAULT_STORAGE {
+            return Err(Rejection::invalid(
+                "the default storage holds the cluster's locks and cannot be removed",
+            ));
+        }
+        let mut volumes = self.catalog.volumes.values();
+        if let Some(volume) = volumes.find(|volume| volume.storage == name) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove storage {name}: it holds the {} {}; delete its disks and images first",
+                volume.kind.as_str(),
+                volume.name
+            )));
+        }
+        if let Some(replication) = self.replica_with(|file| file.storage == name) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove storage {name}: it holds the replica of {}; disable that replication first",
+                replication.name
+            )));
+        }
+        self.catalog.storages.remove(name);
+        self.catalog.low_on_space.remove(name);
+        self.done(at, format!("storage {name} was removed"))
+    }
+
+    fn note_space(&mut self, at: u64, name: String, free_bytes: u64, total_bytes: u64) -> Applied {
+        let was_low = self.catalog.low_on_space.contains(&name);
+        if self.storage(&name).is_err() || is_low(was_low, free_bytes, total_bytes) == was_low {
+            return Ok(Outcome::Unchanged);
+        }
+        let space = format!("{} of {} free", describe(free_bytes), describe(total_bytes));
+        if self.catalog.low_on_space.remove(&name) {
+            return self.done(at, format!("storage {name} has enough space again: {space}"));
+        }
+        let text = format!(
+            "storage {name} is nearly full: {space}; VMs pause when it fills, so free some space or grow it"
+        );
+        self.catalog.low_on_space.insert(name);
+        self.event(at, Level::Warn, About::default(), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that the default storage can move. State files name their disks, so no VM may have one.
+    pub fn check_default_movable(&self, to: &Path) -> Result<(), Rejection> {
+        self.check_storage_path(to)?;
+        let refuse = |why: String| {
+            Err(Rejection::conflict(format!("cannot move the default storage: {why}")))
+        };
+        if self.nodes.len() > 1 {
+            return refuse("the cluster has more than one node".into());
+        }
+        if let Some(name) = self.dr.replications.values().next().map(|it| &it.name) {
+            return refuse(format!("{name} is replicated; run `bell replication disable {name}`"));
+        }
+        if self.catalog.volumes.values().any(|volume| volume.state == VolumeState::Creating) {
+            return refuse("a disk or image is being created; wait for that".into());
+        }
+        for vm in self.vms.values() {
+            let name = &vm.spec.name;
+            if vm.place != Place::Stopped || vm.task.is_some() || !vm.changes.is_empty() {
+                return refuse(format!("VM {name} is not stopped; run `bell vm shutdown {name}`"));
+            }
+            vm.check_not_restoring("move the storage of")?;
+            if let Some(checkpoint) = vm.checkpoints.first() {
+                return refuse(format!(
+                    "VM {name} has a checkpoint with memory; run `bell vm checkpoint delete {name} {}`",
+                    checkpoint.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn move_default(&mut self, at: u64, to: PathBuf, since_event: u64) -> Applied {
+        self.check_default_movable(&to)?;
+        if self.next_event != since_event {
+            return Err(Rejection::conflict(format!(
+                "the cluster changed while its storage was copied; empty {} and try again",
+                to.display()
+            )));
+        }
+        let from = self.storage(DEFAULT_STORAGE)?.path;
+        let moved =
+            |path: &Path| path.strip_prefix(&from).map_or(path.into(), |rest| to.join(rest));
+        let text = |path: String| moved(Path::new(&path)).display().to_string();
+        let volumes = std::mem::take(&mut self.catalog.volumes).into_iter();
+        self.catalog.volumes = volumes.map(|(path, volume)| (text(path), volume)).collect();
+        let marks = std::mem::take(&mut self.catalog.quarantined).into_iter();
+        self.catalog.quarantined = marks.map(|(path, mark)| (text(path), mark)).collect();
+        for vm in self.vms.values_mut() {
+            let VmSpec { kernel, initrd, disks, .. } = &mut vm.spec;
+            let disks = disks.iter_mut().map(|disk| &mut disk.path);
+            disks.chain(kernel).chain(initrd).for_each(|path| *path = moved(path));
+            for checkpoint in &mut vm.profile.checkpoints {
+                let copies = std::mem::take(&mut checkpoint.copies).into_iter();
+                checkpoint.copies = copies.map(|(disk, copy)| (text(disk), text(copy))).collect();
+            }
+        }
+        self.cluster.iter_mut().for_each(|cluster| cluster.storage.clone_from(&to));
+        self.index = Index::of(self);
+        let (from, to) = (from.display(), to.display());
+        self.done(at, format!("the default storage was moved from {from} to {to}"))
+    }
+
+    fn add_volume(&mut self, at: u64, path: String, volume: Volume) -> Applied {
+        let (kind, name) = (volume.kind.as_str(), &volume.name);
+        check_name(kind, name)?;
+        check_size(volume.bytes)?;
+        let is_taken = volume.kind.is_named() && self.find_volume(volume.kind, name).is_some();
+        if is_taken || self.catalog.volumes.contains_key(&path) {
+            let text = format!("the {kind} {name} already exists; choose another name");
+            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        }
+        if !Path::new(&path).starts_with(self.storage(&volume.storage)?.path) {
+            return Err(Rejection::conflict(format!("storage {} has moved", volume.storage)));
+        }
+        self.check_quota(&volume.pool, volume.share())?;
+        self.put_volume(path, Volume { state: VolumeState::Creating, created_at: at, ..volume });
+        Ok(Outcome::Done)
+    }
+
+    fn finish_volume(&mut self, at: u64, path: String, bytes: u64) -> Applied {
+        let is_new =
+            self.catalog.volumes.get(&path).is_some_and(|it| it.state != VolumeState::Ready);
+        let finished = Finished::from([(path.clone(), bytes)]);
+        self.check_unfinished(&finished)?;
+        self.finish_volumes(&finished);
+        let Some(volume) = self.catalog.volumes.get(&path) else { return Ok(Outcome::Unchanged) };
+        let done = if is_new { "created" } else { "resized" };
+        let (kind, name, pool) = (volume.kind.as_str(), &volume.name, volume.pool.clone());
+        self.done_in(at, &pool, format!("{kind} {name} was {done}: {}", describe(bytes)))
+    }
+
+    /// Refuses volumes that were deleted while their files were being written, as after a change of leader,
+    /// and sizes that exceed a quota.
+    pub(crate) fn check_unfinished(&self, volumes: &Finished) -> Result<(), Rejection> {
+        let is_live = |it: &Volume| it.state != VolumeState::Deleting;
+        match volumes.keys().find(|path| !self.catalog.volumes.get(*path).is_some_and(is_live)) {
+            None => self.check_sizes_quota(volumes),
+            Some(path) => Err(Rejection::conflict(format!(
+                "{path} was deleted before it was complete; try again"
+            ))),
+        }
+    }
+
+    pub(crate) fn finish_volumes(&mut self, volumes: &Finished) {
+        for (path, bytes) in volumes {
+            self.edit_volume(path, |volume| {
+                if volume.state == VolumeState::Ready && *bytes < volume.bytes {
+                    volume.peak_bytes = volume.peak_bytes.max(volume.bytes);
+                }
+                (volume.state, volume.bytes) = (VolumeState::Ready, *bytes);
+            });
+        }
+    }
+
+    fn delete_volume(&mut self, at: u64, path: &str) -> Applied {
+        let is_live = |it: &&Volume| it.state != VolumeState::Deleting;
+        let Some(volume) = self.catalog.volumes.get(path).filter(is_live).cloned() else {
+            return Ok(Outcome::Unchanged);
+        };
+        let (kind, name) = (volume.kind.as_str(), &volume.name);
+        if let Some(vm) = self.users_of(path).next() {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: VM {0} or one of its checkpoints uses it; see `bell vm show {0}`",
+                vm.spec.name
+            )));
+        }
+        if self.is_being_moved(path) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: a disk move uses it; wait for that, or cancel it (see `bell task list`)"
+            )));
+        }
+        if let Some(replication) = self.replica_with(|file| file.path == path) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete {kind} {name}: it is part of the replica of {}; disable that replication first",
+                replication.name
+            )));
+        }
+        self.edit_volume(path, |it| it.state = VolumeState::Deleting);
+        match volume.kind.is_named() && volume.state == VolumeState::Ready {
+            true => self.done_in(at, &volume.pool, format!("{kind} {name} was deleted")),
+            false => Ok(Outcome::Done),
+        }
+    }
+
+    /// Deletes those of these dependent volumes that no VM refers to any more.
+    pub(crate) fn delete_unused(&mut self, paths: Vec<String>) {
+        for path in paths {
+            if self.users_of(&path).next().is_none() {
+                self.edit_volume(&path, |it| it.state = VolumeState::Deleting);
+            }
+        }
+    }
+
+    /// The volumes that are useless without a VM: its seeds, snapshots, kernels and NVRAM, and disks that still lack
+    /// blocks.
+    pub(crate) fn dependent_volumes(&self, id: VmId) -> Vec<String> {
+        let Some(vm) = self.vms.get(&id).filter(|_| !self.catalog.volumes.is_empty()) else {
+            return Vec::new();
+        };
+        let is_dependent =
+            |path: &&Path| self.volume_at(path).is_some_and(|it| !it.kind.is_named());
+        vm.referenced_files()
+            .into_iter()
+            .filter(is_dependent)
+            .map(|it| it.display().to_string())
+            .chain(vm.profile.restoring.iter().flat_map(|it| it.files.keys().cloned()))
+            .collect()
+    }
+
+    /// A VM can use only complete volumes, and must not write to images or snapshots.
+    pub(crate) fn check_volumes_usable(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        let nvram = spec.disk_on(DiskBus::Nvram).map(|disk| disk.path.as_path());
+        let disks = spec.disks.iter().map(|disk| (disk.path.as_path(), disk.read_only));
+        for (path, read_only) in disks.chain(boot_files(spec).map(|path| (path, true))) {
+            let Some(volume) = self.volume_at(path) else { continue };
+            let why = match (volume.state, volume.kind) {
+                (VolumeState::Creating, _) => "is still being created",
+                (VolumeState::Deleting, _) => "was deleted",
+                (_, VolumeKind::Disk) => continue,
+                (_, VolumeKind::Nvram) if nvram == Some(path) => continue,
+                (_, VolumeKind::Nvram) => "can be attached only with bus=nvram",
+                _ if read_only => continue,
+                _ => "cannot be written; add the option readonly, or copy it with image=NAME",
+            };
+            let (vm, kind, name) = (&spec.name, volume.kind.as_str(), &volume.name);
+            return Err(Rejection::conflict(format!("VM {vm}: the {kind} {name} {why}")));
+        }
+        Ok(())
+    }
+}
+
+/// Checks the size of a volume; 0 stands for one that is not known yet.
+pub fn check_size(bytes: u64) -> Result<(), Rejection> {
+    match bytes <= VOLUME_BYTES_MAX && bytes.is_multiple_of(512) {
+        true => Ok(()),
+        false => Err(Rejection::invalid(format!(
+            "a size of {bytes} bytes is invalid; give a multiple of 512 bytes, at most 64 TiB"
+        ))),
+    }
+}

@@ -1,0 +1,252 @@
+//! The commands and transitions of disk moves. See [`crate::storage::disk_move`].
+
+use std::path::Path;
+
+use bellwether_types::size::describe;
+use bellwether_types::{TaskId, VmId};
+
+use super::{DiskMove, DiskMoveChange, Relocation};
+use crate::access::pools::Amounts;
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection};
+use crate::reconcile::BY_CLUSTER;
+use crate::saga::transition::Next;
+use crate::state::{Level, Place, State, Vm};
+use crate::storage::catalog::apply::check_size;
+use crate::storage::catalog::{CopiedAt, VolumeKind, VolumeState};
+use crate::tasks::cancel::apply::{FAILING, already, refused};
+use crate::tasks::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::vm::profile::apply::no_vm;
+
+impl State {
+    pub(crate) fn change_disk_move(&mut self, at: u64, change: DiskMoveChange) -> Applied {
+        let id = change.vm();
+        let mut vm = self.vms.get(&id).cloned().ok_or_else(|| no_vm(id))?;
+        match change {
+            DiskMoveChange::Begin { disks, keep_source, bytes_per_s, by, .. } => {
+                let sources = Vec::from_iter(disks.iter().map(|disk| disk.from.as_str()));
+                self.check_disk_move(&vm, &sources, keep_source)?;
+                disks.iter().try_for_each(|disk| self.check_move_target(disk))?;
+                let stopped = || format!("VM {} has stopped; repeat the command", vm.spec.name);
+                let runner = vm.place.runner().ok_or_else(|| Rejection::conflict(stopped()))?;
+                if disks.is_empty() {
+                    return Ok(Outcome::Unchanged);
+                }
+                let (epoch, is_switched, failure) = (runner.epoch, false, None);
+                let moving =
+                    DiskMove { epoch, disks, keep_source, bytes_per_s, is_switched, failure };
+                self.set_disk_move(id, Some(moving));
+                let request = TaskRequest { vm: id, kind: TaskKind::MoveDisk, node: None, by };
+                self.begin_task(at, request, None).inspect_err(|_| self.set_disk_move(id, None))
+            }
+            DiskMoveChange::Copied { epoch, disk, bytes, keep_source, .. } => {
+                self.check_unchanged(CopiedAt { vm: id, epoch })?;
+                self.check_stopped(&vm)?;
+                self.check_disk_move(&vm, &[disk.from.as_str()], keep_source)?;
+                self.switch_disk(&mut vm, &disk, bytes, keep_source)?;
+                // No other copy of the source that is under way may count.
+                vm.next_epoch();
+                let text = self.release_source(&vm.spec.name, &disk, keep_source);
+                self.vms.insert(id, vm);
+                self.event(at, Level::Info, About::vm(id), text);
+                Ok(Outcome::Done)
+            }
+        }
+    }
+
+    fn set_disk_move(&mut self, id: VmId, moving: Option<DiskMove>) {
+        self.vms.entry(id).and_modify(|vm| vm.profile.disk_move = moving);
+    }
+
+    fn check_move_target(&self, disk: &Relocation) -> Result<(), Rejection> {
+        let target = self.catalog.volumes.get(&disk.to);
+        let kinds = [VolumeKind::Disk, VolumeKind::Nvram];
+        match target.is_some_and(|it| kinds.contains(&it.kind) && it.state == VolumeState::Creating)
+        {
+            true => Ok(()),
+            false => Err(Rejection::conflict(format!(
+                "{} was deleted before it was complete; try again",
+                disk.to
+            ))),
+        }
+    }
+
+    /// Completes the target and puts it into the specification, or does neither. The target takes the source's name.
+    fn switch_disk(
+        &mut self,
+        vm: &mut Vm,
+        disk: &Relocation,
+        bytes: u64,
+        keep_source: bool,
+    ) -> Result<(), Rejection> {
+        self.check_move_target(disk)?;
+        self.check_disks_can_change(vm)?;
+        check_size(bytes)?;
+        let source = self.catalog.volumes.get(&disk.from).cloned();
+        if source.as_ref().is_some_and(|it| it.bytes > bytes) {
+            let text = format!("disk {} was resized while it was copied; try again", disk.from);
+            return Err(Rejection::conflict(text));
+        }
+        if keep_source || source.is_none() {
+            self.check_quota(&vm.profile.pool, Amounts::disk(bytes))?;
+        }
+        self.relocate_disk(vm, disk);
+        let mut spare_name = String::new();
+        self.edit_volume(&disk.to, |target| {
+            (target.state, target.bytes) = (VolumeState::Ready, bytes);
+            if let Some(source) = source {
+                spare_name = std::mem::replace(&mut target.name, source.name);
+                target.source = source.source;
+            }
+        });
+        self.edit_volume(&disk.from, |source| source.name = spare_name);
+        Ok(())
+    }
+
+    /// Deletes the source of a disk that nobody can write any more, if that is allowed. Returns what was done.
+    fn release_source(&mut self, vm: &str, disk: &Relocation, keep_source: bool) -> String {
+        let is_used = self.users_of(&disk.from).next().is_some();
+        let fate = match self.catalog.volumes.get(&disk.from) {
+            None => "the source is not a managed disk, and was left in place".to_owned(),
+            Some(source) if (keep_source && source.kind.is_named()) || is_used => {
+                format!("the source was kept as disk {}", source.name)
+            }
+            Some(_) => {
+                self.edit_volume(&disk.from, |it| it.state = VolumeState::Deleting);
+                "the source was deleted".to_owned()
+            }
+        };
+        let storage = self.storage_of(Path::new(&disk.to));
+        format!("disk {} of VM {vm} was moved to storage {storage}; {fate}", disk.from)
+    }
+
+    fn discard_targets(&mut self, disks: &[Relocation]) {
+        for disk in disks {
+            if self.check_move_target(disk).is_ok() {
+                self.edit_volume(&disk.to, |it| it.state = VolumeState::Deleting);
+            }
+        }
+    }
+
+    pub(crate) fn advance_disk_move(
+        &mut self,
+        at: u64,
+        mut task: Task,
+        mut vm: Vm,
+        event: StepEvent,
+    ) -> Applied {
+        let moving = vm.profile.disk_move.take();
+        let disk = moving.as_ref().and_then(|it| it.disks.first().cloned());
+        let Some((mut moving, disk)) = moving.zip(disk) else {
+            self.settle(at, task, vm, Next::Done("no disk is left to move".into()));
+            return Ok(Outcome::Done);
+        };
+        // These end the task with an error of their own.
+        task.is_cancelled &= !matches!(event, StepEvent::GuestEnded | StepEvent::TimedOut);
+        let next = match (task.step.clone(), event) {
+            (_, StepEvent::GuestEnded) => {
+                Next::Failed(format!("VM {} has stopped during its disk move", vm.spec.name))
+            }
+            (_, StepEvent::TimedOut) => Next::Failed(format!(
+                "the node of VM {} has lost the shared storage during its disk move",
+                vm.spec.name
+            )),
+            (Step::CopyDisk, StepEvent::DiskCopied { bytes }) => {
+                match self.switch_disk(&mut vm, &disk, bytes, moving.keep_source) {
+                    Ok(()) => {
+                        moving.is_switched = true;
+                        task.say(at, format!("the disk is now {} ({})", disk.to, describe(bytes)));
+                    }
+                    Err(refusal) => moving.failure = Some(refusal.text),
+                }
+                Next::Step(moving.step())
+            }
+            (Step::CopyDisk, StepEvent::Failed { error, .. }) => {
+                moving.failure = Some(error);
+                Next::Step(moving.step())
+            }
+            (Step::SettleDisk { .. }, StepEvent::DiskSettled) => {
+                vm.pending = None;
+                self.disk_settled(at, &mut task, &mut moving, &disk)
+            }
+            (Step::SettleDisk { .. }, StepEvent::Failed { error, .. }) => {
+                Next::Later(format!("the disk move cannot end yet: {error}"))
+            }
+            _ => return Ok(Outcome::Unchanged),
+        };
+        vm.profile.disk_move = Some(moving).filter(|it| !it.disks.is_empty());
+        vm.changed_at = at;
+        self.settle(at, task, vm, next);
+        Ok(Outcome::Done)
+    }
+
+    /// The runner has closed the file that it no longer uses.
+    fn disk_settled(
+        &mut self,
+        at: u64,
+        task: &mut Task,
+        moving: &mut DiskMove,
+        disk: &Relocation,
+    ) -> Next {
+        let mut text = format!("the move of disk {} was aborted", disk.from);
+        if std::mem::take(&mut moving.is_switched) {
+            text = self.release_source(&task.vm_name, disk, moving.keep_source);
+            moving.disks.remove(0);
+            if moving.disks.is_empty() {
+                return Next::Done(text);
+            }
+            task.say(at, &text);
+            self.event(at, Level::Info, About::task(task.vm, task.id), &text);
+        }
+        let Some(failure) = &moving.failure else { return Next::Step(Step::CopyDisk) };
+        let left = std::mem::take(&mut moving.disks);
+        self.discard_targets(&left);
+        if task.by == BY_CLUSTER {
+            return Next::Done(text);
+        }
+        let left = Vec::from_iter(left.into_iter().map(|disk| disk.from)).join(", ");
+        Next::Failed(format!("{failure}; VM {} keeps using {left}", task.vm_name))
+    }
+
+    /// Cancels the copy under way and those that wait. A disk that was switched stays on its target.
+    pub(crate) fn cancel_disk_move(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+        let Some(task) = self.tasks.get_mut(&id) else { return Ok(Outcome::Unchanged) };
+        let error = crate::tasks::cancel::cancelled_by(by);
+        if task.step == Step::CopyDisk {
+            task.is_cancelled = true;
+            let step_no = task.step_no;
+            return self.advance(at, id, step_no, StepEvent::Failed { error, retry: Retry::Never });
+        }
+        match self.vms.get_mut(&task.vm).and_then(|vm| vm.profile.disk_move.as_mut()) {
+            Some(moving) if moving.is_switched && moving.disks.len() == 1 => Err(refused(
+                id,
+                "the disk has already been switched to its target; to move it back, run `bell vm disk move` again",
+            )),
+            Some(moving) if moving.failure.is_none() => {
+                (moving.failure, task.is_cancelled) = (Some(error), true);
+                Ok(Outcome::Done)
+            }
+            _ => already(task, FAILING),
+        }
+    }
+
+    /// Aborts a move that has lost its task, and cleans up after one whose runner can no longer write.
+    pub(crate) fn settle_disk_move(&mut self, at: u64, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        let Some(mut moving) = vm.profile.disk_move.take() else { return };
+        if matches!(&vm.place, Place::Runner(it) | Place::Revoked(it) if it.epoch == moving.epoch) {
+            let task = vm.task.and_then(|id| self.tasks.get(&id));
+            if task.is_none_or(|task| task.kind != TaskKind::MoveDisk) {
+                moving.failure.get_or_insert_with(|| "the move was interrupted".into());
+            }
+            vm.profile.disk_move = Some(moving).filter(|it| !it.disks.is_empty());
+            return;
+        }
+        let name = vm.spec.name.clone();
+        if let Some(disk) = moving.disks.first().filter(|_| moving.is_switched) {
+            let text = self.release_source(&name, disk, moving.keep_source);
+            self.event(at, Level::Info, About::vm(id), text);
+        }
+        self.discard_targets(&moving.disks);
+    }
+}

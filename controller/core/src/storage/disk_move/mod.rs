@@ -1,0 +1,250 @@
+//! Moves disks to another storage (ADR 0048).
+//!
+//! A task moves the disks of a running VM one after the other. Each target is an incomplete volume with an empty file.
+//!
+//! ```text
+//!   CopyDisk -- DiskCopied: the specification names the target --> SettleDisk(switch) --> next disk, or done
+//!       \------ failed or cancelled -----------------------------> SettleDisk(abort) ---> failed
+//! ```
+//!
+//! A VMM that has reported a complete copy writes neither file until it is told the decision. So every acknowledged
+//! write is in the file that the specification names, and a failover needs no knowledge of the move.
+//!
+//! The [`DiskMove`] outlives a task that is interrupted. If its runner survives, the reconciler begins another task,
+//! which only delivers the decision. No file is deleted until the runner has confirmed that, or is gone.
+//!
+//! A stopped VM needs no task: a node copies the disk, and [`DiskMoveChange::Copied`] commits the copy.
+
+pub(crate) mod apply;
+
+use std::path::Path;
+
+use bellwether_types::capability::MOVED_CHECKPOINT;
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{Epoch, VmId, VmState};
+
+use crate::access::pools::Amounts;
+use crate::command::Rejection;
+use crate::dr::Role;
+use crate::observe::{Observed, Seen};
+use crate::reconcile::has_lost_storage;
+use crate::saga::{self, Action};
+use crate::state::{Place, State, Vm};
+use crate::tasks::task::{Step, StepEvent};
+use crate::version;
+use crate::vm::hardware::HardwareChange;
+
+/// The move of a running VM's disks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskMove {
+    /// The epoch of the runner that copies.
+    pub epoch: Epoch,
+    /// The first is being moved, and the others wait.
+    pub disks: Vec<Relocation>,
+    pub keep_source: bool,
+    /// 0 for no limit.
+    pub bytes_per_s: u64,
+    /// Whether the specification names the target of the first disk.
+    pub is_switched: bool,
+    /// Why no further disk is switched.
+    pub failure: Option<String>,
+}
+
+/// The path of a disk, and that of the volume which is to replace it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Relocation {
+    pub from: String,
+    pub to: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DiskMoveChange {
+    /// Begins the task for a running VM.
+    Begin { vm: VmId, disks: Vec<Relocation>, keep_source: bool, bytes_per_s: u64, by: String },
+    /// A disk of a stopped VM has been copied. The VM had `epoch` when the copy began.
+    Copied { vm: VmId, epoch: Epoch, disk: Relocation, bytes: u64, keep_source: bool },
+}
+
+/// What a runner is told about a disk. Each of them can be repeated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MoveVerb {
+    Copy { bytes_per_s: u64 },
+    Switch,
+    Abort,
+}
+
+impl DiskMoveChange {
+    pub(crate) fn vm(&self) -> VmId {
+        match self {
+            Self::Begin { vm, .. } | Self::Copied { vm, .. } => *vm,
+        }
+    }
+}
+
+impl DiskMove {
+    pub fn verb(&self) -> MoveVerb {
+        match (self.is_switched, &self.failure) {
+            (true, _) => MoveVerb::Switch,
+            (false, Some(_)) => MoveVerb::Abort,
+            (false, None) => MoveVerb::Copy { bytes_per_s: self.bytes_per_s },
+        }
+    }
+
+    pub(crate) fn step(&self) -> Step {
+        match self.verb() {
+            MoveVerb::Copy { .. } => Step::CopyDisk,
+            verb => Step::SettleDisk { switch: verb == MoveVerb::Switch },
+        }
+    }
+}
+
+/// What a task does in one of the steps of a move.
+pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action {
+    let ended = Action::Advance(StepEvent::GuestEnded);
+    let Some(moving) = &vm.profile.disk_move else { return ended };
+    let Some((runner, disk)) = vm.place.runner().zip(moving.disks.first()) else { return ended };
+    // Its node was cut off and has sealed it. A failover resumes it.
+    if saga::reported(observed, vm, runner) == Some(VmState::Saved) {
+        return Action::Advance(StepEvent::RunnerLost { node: runner.node });
+    }
+    // Such a runner refuses to switch, and its VM gets no failover while it has a task.
+    if has_lost_storage(state, runner) {
+        return Action::Advance(StepEvent::TimedOut);
+    }
+    match saga::await_guest(observed, vm) {
+        Action::Wait { .. } => {
+            Action::MoveDisk { runner: runner.clone(), disk: disk.clone(), verb: moving.verb() }
+        }
+        _ => ended,
+    }
+}
+
+/// Whether the runner of a VM without a task is alive, and has yet to learn how a move has ended.
+pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
+    vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
+        observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive
+            && !has_lost_storage(state, runner)
+    })
+}
+
+/// Why a disk stays where it is whatever the state of its VM, with the remedy.
+pub fn why_immovable(disk: &DiskSpec) -> Option<&'static str> {
+    if disk.read_only {
+        Some(
+            "it is read-only, and other VMs may share it; copy it, and exchange it with `bell vm disk add` and \
+             `bell vm disk remove`",
+        )
+    } else if disk.path.starts_with("/dev") && !disk.path.starts_with("/dev/shm") {
+        Some("it is a block device; migrate it on the SAN, or copy it with `bell disk import`")
+    } else {
+        None
+    }
+}
+
+impl Vm {
+    pub(crate) fn check_not_moving(&self) -> Result<(), Rejection> {
+        match self.profile.disk_move {
+            None => Ok(()),
+            Some(_) => Err(Rejection::conflict(format!(
+                "a disk of VM {} is being moved; wait for that, or cancel it (see `bell task list`)",
+                self.spec.name
+            ))),
+        }
+    }
+}
+
+impl State {
+    /// Puts the new path of a disk into the VM, its checkpoints and its replication.
+    pub(crate) fn relocate_disk(&mut self, vm: &mut Vm, Relocation { from, to }: &Relocation) {
+        let mut specs = vec![&mut vm.spec];
+        for taken in vm.checkpoints.iter_mut().filter_map(|it| it.taken.as_mut()) {
+            if taken.spec.disks.iter().any(|it| it.path == Path::new(from)) {
+                taken.needs.insert(MOVED_CHECKPOINT.into());
+                specs.push(&mut taken.spec);
+            }
+        }
+        let replication = self.index.replication_of(vm.id);
+        let replication = replication.and_then(|id| self.dr.replications.get_mut(id));
+        let member = replication.and_then(|it| it.vms.get_mut(&vm.id));
+        let first_disks = member.into_iter().flat_map(|it| &mut it.first_disks);
+        let disks = specs.into_iter().flat_map(|spec| &mut spec.disks).chain(first_disks);
+        disks.filter(|it| it.path == Path::new(from)).for_each(|it| it.path = to.into());
+        for checkpoint in &mut vm.profile.checkpoints {
+            let copy = checkpoint.copies.remove(from);
+            checkpoint.copies.extend(copy.map(|copy| (to.clone(), copy)));
+        }
+    }
+
+    /// Whether a move needs this file, as its source or its target.
+    pub fn is_being_moved(&self, path: &str) -> bool {
+        let vms = self.index.moving_disks().filter_map(|id| self.vms.get(&id));
+        let mut disks = vms.filter_map(|vm| vm.profile.disk_move.as_ref()).flat_map(|it| &it.disks);
+        disks.any(|disk| disk.from == path || disk.to == path)
+    }
+
+    /// Checks that a move of these disks of a VM can begin.
+    pub fn check_disk_move(
+        &self,
+        vm: &Vm,
+        paths: &[&str],
+        keep_source: bool,
+    ) -> Result<(), Rejection> {
+        if let Some(task) = vm.task {
+            return Err(crate::vm::apply::busy(&vm.spec.name, task, self.tasks.get(&task)));
+        }
+        vm.check_not_moving()?;
+        self.check_disks_can_change(vm)?;
+        let name = &vm.spec.name;
+        for path in paths {
+            let Some(disk) = vm.spec.disks.iter().find(|it| it.path == Path::new(path)) else {
+                return Err(Rejection::not_found(format!(
+                    "VM {name} has no disk {path}; `bell vm show {name}` shows its disks"
+                )));
+            };
+            if let Some(why) = why_immovable(disk) {
+                return Err(Rejection::conflict(format!("cannot move disk {path}: {why}")));
+            }
+        }
+        let kept = paths.iter().filter(|_| keep_source);
+        let kept = kept.filter_map(|path| self.volume_at(Path::new(path))).map(|it| it.bytes);
+        self.check_quota(&vm.profile.pool, Amounts::disk(kept.fold(0, u64::saturating_add)))
+    }
+
+    /// Refuses if something that cannot follow a move records the paths of a VM's disks.
+    pub(crate) fn check_disks_can_change(&self, vm: &Vm) -> Result<(), Rejection> {
+        vm.check_not_restoring("move a disk of")?;
+        let records_follow = self.version >= version::BY_ID;
+        if records_follow {
+            self.check_owned(vm.id, "move a disk of")?;
+            vm.check_not_reverting()?;
+        }
+        let (name, replication) = (&vm.spec.name, self.replication_of(vm.id));
+        let is_of_disk = |it: &HardwareChange| {
+            matches!(it, HardwareChange::SetDisk(_) | HardwareChange::RemoveDisk(_))
+        };
+        let why = if let Some(replication) = replication.filter(|_| !records_follow) {
+            format!("it is replicated; first run `bell replication disable {}`", replication.name)
+        } else if replication.is_some_and(|it| matches!(it.role, Role::Switching { .. })) {
+            "its switchover is under way; wait for that".to_owned()
+        } else if let Some(checkpoint) = vm.checkpoint_names().find(|_| !records_follow) {
+            format!(
+                "its checkpoints refer to the present files; first run `bell vm checkpoint delete {name} \
+                 {checkpoint}`"
+            )
+        } else if matches!(vm.place, Place::Sealed { .. }) {
+            format!(
+                "its saved memory refers to the present files; first run `bell vm restore {name}` or \
+                 `bell vm discard {name}`"
+            )
+        } else if matches!(vm.place, Place::Revoked(_)) {
+            "its node was lost; wait for its failover".to_owned()
+        } else if vm.has_to_plug() || vm.changes.iter().any(is_of_disk) {
+            format!(
+                "it has pending changes of its devices; cancel them, or apply them with `bell vm shutdown {name}`"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::conflict(format!("cannot move a disk of VM {name}: {why}")))
+    }
+}

@@ -1,0 +1,5 @@
+//! Storages, their managed files, and moves of disks between them.
+
+pub mod catalog;
+pub mod disk_move;
+pub mod disk_names;

@@ -1,0 +1,138 @@
+//! Cancels tasks. [`crate::tasks::cancel`] has the rules for those of VMs.
+
+use bellwether_types::{TaskId, VmId};
+
+use super::{MIGRATION_PAUSE_MS, Undo, cancelled_by, undo};
+use crate::apply::Applied;
+use crate::command::{Outcome, Rejection};
+use crate::saga::transition::{Next, Transition};
+use crate::state::{Desired, Place, State};
+use crate::tasks::cluster_task::ClusterTaskKind;
+use crate::tasks::task::{Step, Task, TaskKind, TaskRequest};
+use crate::version::MAINTENANCE;
+
+pub(crate) const ENDED: &str = "it has already ended";
+pub(crate) const FAILING: &str =
+    "it has already failed, and is cleaning up; `bell task show` has the reason when it has ended";
+
+impl State {
+    pub(crate) fn cancel_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+        let Some(task) = self.cluster_tasks.get(&id) else {
+            return self.cancel_vm_task(at, id, by).inspect(|outcome| {
+                if *outcome == Outcome::Done {
+                    self.postpone_migration(at, id);
+                }
+            });
+        };
+        match task.kind {
+            ClusterTaskKind::Copy => self.cancel_copy(at, id, by),
+            ClusterTaskKind::Maintain => self.cancel_maintain(at, id, by),
+            ClusterTaskKind::ClusterShutdown | ClusterTaskKind::ClusterStart => {
+                self.cancel_cluster_shutdown(at, id, by)
+            }
+            ClusterTaskKind::RotateCa => self.cancel_rotation(at, id, by),
+        }
+    }
+
+    /// Cancels a VM's migration if that is still safe. Only for commands that name no VM in `Change::vm`.
+    pub(crate) fn cancel_migration(&mut self, at: u64, id: TaskId, vm: VmId, by: &str) {
+        let _too_late = self.change_and_settle(at, Some(vm), |it| it.cancel_vm_task(at, id, by));
+    }
+
+    fn cancel_vm_task(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+        let Some(task) = self.tasks.get(&id) else {
+            return Err(Rejection::not_found(format!("there is no task {id}")));
+        };
+        let Some(vm) = self.vms.get(&task.vm).filter(|_| task.outcome.is_none()) else {
+            return already(task, ENDED);
+        };
+        if task.kind == TaskKind::MoveDisk {
+            return self.cancel_disk_move(at, id, by);
+        }
+        let next = match undo(task, vm, cancelled_by(by)).map_err(|why| refused(id, &why))? {
+            Undo::End => Next::Failed(cancelled_by(by)),
+            Undo::Nothing => return already(task, FAILING),
+            Undo::Through(step) => Next::Step(step),
+        };
+        let (mut task, vm) = (task.clone(), vm.clone());
+        task.say(at, format!("{by} asked to cancel the task"));
+        task.is_cancelled = true;
+        self.settle(at, task, vm, next);
+        Ok(Outcome::Done)
+    }
+
+    /// Otherwise a drain or the balancer would begin the cancelled migration again at once.
+    fn postpone_migration(&mut self, at: u64, id: TaskId) {
+        let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
+        if let Some(vm) = migration.and_then(|task| self.vms.get_mut(&task.vm)) {
+            vm.retry_at = at + MIGRATION_PAUSE_MS;
+        }
+    }
+
+    /// Handles a stop of a VM that is migrating. Before the seal the migration ends, and the stop may begin: it
+    /// ends the pre-copy with the VMM, and the destination's VMM is released as a stray. After that the migration
+    /// stops the VM as its last step, and is returned as the task to wait for.
+    pub(crate) fn stop_migrating(
+        &mut self,
+        at: u64,
+        request: &TaskRequest,
+    ) -> Result<Option<TaskId>, Rejection> {
+        let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
+        let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
+        let task = vm.task.and_then(|id| self.tasks.get(&id));
+        // Any stop cancels a task that waits for a node while its VM runs nowhere.
+        let is_in_the_way = |task: &&Task| {
+            task.kind == TaskKind::Migrate && (vm.place.runner().is_some() || !task.is_waiting())
+        };
+        let Some(task) = task.filter(is_in_the_way) else { return Ok(None) };
+        self.check_begin(request)?;
+        let (id, error) = (task.id, cancelled_by(&request.by));
+        let (mut task, mut vm) = (task.clone(), vm.clone());
+        task.say(at, format!("{} asked to stop the VM", request.by));
+        if undo(&task, &vm, error.clone()).is_ok() {
+            task.is_cancelled = true;
+            self.settle(at, task, vm, Next::Failed(error));
+            return Ok(None);
+        }
+        vm.desired = Desired::Stopped;
+        self.vms.insert(vm.id, vm);
+        self.tasks.insert(id, task);
+        Ok(Some(id))
+    }
+}
+
+impl Transition<'_> {
+    /// Whether this is a migration that a stop waits for.
+    pub(crate) fn is_to_stop(&self) -> bool {
+        self.task.kind == TaskKind::Migrate
+            && self.vm.desired == Desired::Stopped
+            && self.state.version >= MAINTENANCE
+    }
+
+    /// Leads such a migration on to the stop, wherever it has left the VM.
+    pub(crate) fn stop_afterwards(&mut self, next: Next) -> Next {
+        if self.vm.desired == Desired::Running {
+            self.vm.desired = Desired::Stopped;
+        }
+        match (next, self.vm.place.clone()) {
+            (Next::Done(text) | Next::Failed(text), Place::Runner(runner)) => {
+                self.say(text);
+                Next::Step(Step::Release(runner))
+            }
+            (Next::Later(text), Place::Stopped) => {
+                self.say(text);
+                Next::Done(format!("VM {} is stopped", self.vm.spec.name))
+            }
+            (next, _) => next,
+        }
+    }
+}
+
+/// The reply for a task that has nothing left to cancel. Only a repeated cancellation succeeds.
+pub(crate) fn already(task: &Task, why: &str) -> Applied {
+    if task.is_cancelled { Ok(Outcome::Unchanged) } else { Err(refused(task.id, why)) }
+}
+
+pub(crate) fn refused(id: TaskId, why: &str) -> Rejection {
+    Rejection::conflict(format!("cannot cancel task {id}: {why}"))
+}

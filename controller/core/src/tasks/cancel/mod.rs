@@ -1,0 +1,127 @@
+//! Decides from a task's step whether it can be cancelled.
+//!
+//! ```text
+//!   migration:   Choose --> failed      Prepare, PreCopy --> Abandon --> failed      from Seal on: refused
+//!   save:        PreCopy --> Cancel --> failed                                       from Seal on: refused
+//!   checkpoint:  PreCopy, Checkpoint --> Cancel --> failed
+//! ```
+//!
+//! No leader sends a seal before the step `Seal` is committed, so in an earlier step the guest is certain to run. In
+//! `Seal` the command may be in flight, even while the source still copies its last rounds. A cancellation raises
+//! `step_no`, so the result of the interrupted step is ignored. The clean-up is a step, which a new leader repeats.
+
+pub(crate) mod apply;
+
+use bellwether_types::TaskId;
+
+use super::task::{Step, Task, TaskKind, Then};
+use crate::reconcile::BY_CLUSTER;
+use crate::state::{Desired, Place, State, Vm};
+
+/// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
+/// pause would be taken for a time from another leader's clock.
+pub(crate) const MIGRATION_PAUSE_MS: u64 = crate::saga::transition::BACKOFF_MS_MAX;
+
+/// The error with which a cancelled task ends. Clients recognise it by its first two words.
+pub fn cancelled_by(who: &str) -> String {
+    format!("cancelled by {who}")
+}
+
+/// How a task is cancelled.
+pub(crate) enum Undo {
+    /// Nothing is under way on any node, so it ends at once.
+    End,
+    /// It is already cleaning up.
+    Nothing,
+    /// It cleans up in this step, and then fails with the step's error.
+    Through(Step),
+}
+
+/// How to cancel a task that is under way, or why that is refused and what to do instead. `error` is what it is to end
+/// with. Each kind of task has its rule here.
+pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> {
+    match (task.kind, &task.step, &vm.place) {
+        (TaskKind::Migrate, Step::Choose, Place::Runner(_)) => Ok(Undo::End),
+        (TaskKind::Migrate, Step::Prepare(to) | Step::PreCopy(Some(to)), Place::Runner(_)) => {
+            Ok(Undo::Through(Step::Abandon { attempt: *to, error, then: Then::Fail }))
+        }
+        (TaskKind::Migrate, Step::Abandon { .. }, Place::Runner(_)) | (_, Step::Cancel(_), _) => {
+            Ok(Undo::Nothing)
+        }
+        (_, Step::PreCopy(None) | Step::Checkpoint, _) => Ok(Undo::Through(Step::Cancel(error))),
+        _ => Err(why_not(task, vm)),
+    }
+}
+
+/// Whether a task only delays a shutdown, and can be cancelled.
+pub(crate) fn yields_to_shutdown(task: &Task, vm: &Vm) -> bool {
+    match task.kind {
+        TaskKind::Migrate | TaskKind::Checkpoint => can_interrupt(task, vm),
+        TaskKind::MoveDisk => task.step == Step::CopyDisk,
+        _ => false,
+    }
+}
+
+/// Whether a task can be cancelled, and is not cleaning up already.
+pub(crate) fn can_interrupt(task: &Task, vm: &Vm) -> bool {
+    undo(task, vm, String::new()).is_ok_and(|it| !matches!(it, Undo::Nothing))
+}
+
+/// Why a task is not cancelled, and what to do instead.
+fn why_not(task: &Task, vm: &Vm) -> String {
+    let name = &vm.spec.name;
+    let stop = format!("`bell vm stop {name}`");
+    let ends_with_stop = task.kind == TaskKind::Migrate && vm.desired == Desired::Stopped;
+    let kind = if ends_with_stop { TaskKind::Stop } else { task.kind };
+    match kind {
+        TaskKind::Migrate => format!(
+            "VM {name} may already be paused for its switch to another node; let the migration finish, and then \
+             migrate the VM back"
+        ),
+        kind if kind.is_save() => format!(
+            "the guest of VM {name} may already be stopped; let the save finish, and then run `bell vm restore {name}`"
+        ),
+        TaskKind::Failover => format!(
+            "the old runner of VM {name} must be proven gone; to keep the VM from being restarted, run {stop}"
+        ),
+        TaskKind::Start | TaskKind::Restore if task.is_waiting() => {
+            format!("VM {name} is waiting for a node; to withdraw the request, run {stop}")
+        }
+        TaskKind::Start | TaskKind::Restore => {
+            format!("VM {name} may already be running; let the task finish, and then run {stop}")
+        }
+        TaskKind::Stop | TaskKind::Settle => format!(
+            "VM {name} may already be off; let the task finish, and then run `bell vm start {name}`"
+        ),
+        TaskKind::Shutdown => format!(
+            "the guest of VM {name} may already be shutting down; once it is off, run `bell vm start {name}`"
+        ),
+        TaskKind::Plug => format!(
+            "the guest of VM {name} may already see the change; let the task finish, and then undo it with `bell vm \
+             set {name}`"
+        ),
+        kind if kind.only_removes() => format!(
+            "the {} may already have removed files, and cannot be undone; to get the data back, restore a backup",
+            kind.noun()
+        ),
+        _ => format!("that is not safe in the step `{}`; let the task finish", task.step.name()),
+    }
+}
+
+impl State {
+    /// What an operator should know after cancelling this task; empty if there is nothing.
+    pub fn cancel_note(&self, id: TaskId) -> String {
+        let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
+        let Some(task) = migration.filter(|task| task.by == BY_CLUSTER) else {
+            return String::new();
+        };
+        let (vm, seconds) = (&task.vm_name, MIGRATION_PAUSE_MS / 1_000);
+        let pause = format!("the cluster does not migrate VM {vm} again for {seconds} s");
+        match task.source.and_then(|id| self.nodes.get(&id)).filter(|node| node.cordoned) {
+            Some(node) => {
+                format!("{pause}; to end the drain, run `bell node resume {}`", node.name)
+            }
+            None => pause,
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Tasks that are not about one VM. They share their numbers with the VMs' tasks, and are listed with them.
+//!
+//! A [`ClusterTask`] holds only what is shown. What it has to do next is in the state of the feature that runs it,
+//! which calls `begin_cluster_task`, `note_cluster_task`, `end_cluster_task` and `reopen_cluster_task` in `apply`.
+
+pub(crate) mod apply;
+
+use bellwether_types::TaskId;
+
+use super::task::Task;
+use crate::state::State;
+
+/// How many ended cluster tasks are kept. Copies are counted apart, so that they do not displace the rest.
+pub const ENDED_MAX: usize = 100;
+/// How many copies can be under way.
+pub const COPIES_MAX: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ClusterTaskKind {
+    Maintain,
+    ClusterShutdown,
+    ClusterStart,
+    /// A request that copies disks. It lasts only as long as the leader that serves it.
+    Copy,
+    RotateCa,
+}
+
+impl ClusterTaskKind {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Maintain => "maintain",
+            Self::ClusterShutdown => "cluster-shutdown",
+            Self::ClusterStart => "cluster-start",
+            Self::Copy => "copy",
+            Self::RotateCa => "rotate-ca",
+        }
+    }
+
+    /// The name of the operation as a noun, for messages.
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Maintain => "maintenance",
+            Self::ClusterShutdown => "cluster shutdown",
+            Self::ClusterStart => "cluster start",
+            Self::Copy => "copy",
+            Self::RotateCa => "CA rotation",
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClusterTask {
+    pub id: TaskId,
+    pub kind: ClusterTaskKind,
+    /// What it works on, in a few words. Lists show it in place of a VM's name.
+    pub subject: String,
+    pub by: String,
+    pub step: String,
+    pub log: Vec<(u64, String)>,
+    pub outcome: Option<Result<(), String>>,
+    pub created_at: u64,
+    pub ended_at: u64,
+    /// The pool whose users may see it; empty for none.
+    pub pool: String,
+    /// Only for a task of the kind `Copy`.
+    pub copy: Option<Copying>,
+}
+
+/// What the state knows about a request that copies disks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Copying {
+    /// What the request holds in its controller's memory. The leader fails a copy whose key it does not hold.
+    pub key: String,
+    /// The permission that the request needed. Cancelling it needs the same.
+    pub permission: String,
+    /// Who has asked to cancel it. The task ends when the request has cleaned up.
+    pub cancelled_by: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CopyChange {
+    Begin { subject: String, by: String, pool: String, copy: Copying },
+    End { task: TaskId, outcome: Result<(), String> },
+}
+
+/// A task of either sort.
+#[derive(Clone, Copy, Debug)]
+pub enum AnyTask<'a> {
+    Vm(&'a Task),
+    Cluster(&'a ClusterTask),
+}
+
+impl<'a> AnyTask<'a> {
+    pub fn id(self) -> TaskId {
+        match self {
+            Self::Vm(task) => task.id,
+            Self::Cluster(task) => task.id,
+        }
+    }
+
+    pub fn pool(self) -> &'a str {
+        match self {
+            Self::Vm(task) => &task.pool,
+            Self::Cluster(task) => &task.pool,
+        }
+    }
+
+    pub fn has_ended(self) -> bool {
+        match self {
+            Self::Vm(task) => task.outcome.is_some(),
+            Self::Cluster(task) => task.outcome.is_some(),
+        }
+    }
+}
+
+impl State {
+    pub fn any_task(&self, id: TaskId) -> Option<AnyTask<'_>> {
+        let of_vm = self.tasks.get(&id).map(AnyTask::Vm);
+        of_vm.or_else(|| self.cluster_tasks.get(&id).map(AnyTask::Cluster))
+    }
+
+    /// The tasks of VMs, and then those of the cluster.
+    pub fn all_tasks(&self) -> impl Iterator<Item = AnyTask<'_>> {
+        let of_cluster = self.cluster_tasks.values().map(AnyTask::Cluster);
+        self.tasks.values().map(AnyTask::Vm).chain(of_cluster)
+    }
+
+    /// Cluster tasks that have not ended.
+    pub fn active_cluster_tasks(&self) -> impl Iterator<Item = &ClusterTask> {
+        self.cluster_tasks.values().filter(|task| task.outcome.is_none())
+    }
+}

@@ -1,0 +1,5 @@
+//! The records of long work, and their cancellation.
+
+pub mod cancel;
+pub mod cluster_task;
+pub mod task;

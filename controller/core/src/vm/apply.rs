@@ -1,0 +1,501 @@
+//! Commands that change VMs or begin tasks.
+
+use bellwether_types::capability::PAUSED_START;
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId};
+
+use super::hardware::{self, drives, needs};
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::state::{Desired, HELD, Level, Place, Runner, State, Vm};
+use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
+
+/// Why a task cannot begin, or that nothing is to be done.
+enum Refusal {
+    Nothing,
+    Because(String),
+}
+
+fn id_taken(vm: &Vm) -> Rejection {
+    let text = format!("a VM with the id {} already exists", vm.id);
+    Rejection::new(RejectionKind::AlreadyExists, text)
+}
+
+impl State {
+    /// Checks everything about a new VM that needs no node.
+    pub fn check_new_vm(&self, vm: &Vm) -> Result<(), Rejection> {
+        match self.replication_of(vm.id) {
+            Some(_) => Err(id_taken(vm)),
+            None => self.check_replica_vm(vm).and_then(|()| self.check_vm_quota(vm)),
+        }
+    }
+
+    /// The same for a VM that this site has a replica of.
+    pub fn check_replica_vm(&self, vm: &Vm) -> Result<(), Rejection> {
+        let Vm { id, spec, rules, .. } = vm;
+        let id = *id;
+        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        self.check_name_free(&spec.name)?;
+        if self.vms.contains_key(&id) {
+            return Err(id_taken(vm));
+        }
+        self.check_fits_somewhere(spec)?;
+        self.check_model(spec)?;
+        self.check_needs(spec, None)?;
+        drives::check_nvram(spec)?;
+        self.check_disks_free(spec)?;
+        self.check_restoring(vm)?;
+        self.check_addresses(vm)?;
+        self.check_affinity(vm)?;
+        self.check_rules(id, &spec.name, rules)
+    }
+
+    pub(crate) fn create_vm(&mut self, at: u64, vm: Vm) -> Applied {
+        self.check_new_vm(&vm)?;
+        let (id, spec) = (vm.id, &vm.spec);
+        let text = match vm.arbiter {
+            Arbiter::Storage => format!("VM {} was created", spec.name),
+            Arbiter::Lease => format!("VM {} was created, under the lease arbiter", spec.name),
+        };
+        self.vms.insert(id, vm);
+        self.event(at, Level::Info, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn check_name_free(&self, name: &str) -> Result<(), Rejection> {
+        match self.index.named(name) {
+            None => Ok(()),
+            Some(_) => {
+                let text = format!("a VM named {name} already exists");
+                Err(Rejection::new(RejectionKind::AlreadyExists, text))
+            }
+        }
+    }
+
+    pub(crate) fn check_fits_somewhere(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        self.check_nodes_known(&spec.name, &spec.possible_owners)?;
+        let owner = |id| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
+        let known = self.nodes.iter().filter(|(id, node)| owner(id) && node.boot_id.is_some());
+        let largest = known.clone().map(|(_, node)| node.memory_mib).max();
+        let needed_mib = needs::reserved_mib(spec);
+        if let Some(largest) = largest.filter(|largest| *largest < needed_mib) {
+            return Err(Rejection::invalid(format!(
+                "VM {} needs {needed_mib} MiB of memory, but the largest node among its possible owners has {largest} MiB",
+                spec.name
+            )));
+        }
+        let most = known.map(|(_, node)| node.vcpus).max();
+        match most.filter(|most| *most < spec.vcpus) {
+            Some(most) => Err(Rejection::invalid(format!(
+                "VM {} needs {} vCPUs, but the largest node among its possible owners has {most}",
+                spec.name, spec.vcpus
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses incomplete volumes, and disks that another VM has unless both only read them.
+    pub fn check_disks_free(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        self.check_volumes_usable(spec)?;
+        self.check_containable(spec)?;
+        for disk in &spec.disks {
+            let clashes = |theirs: &DiskSpec| {
+                theirs.path == disk.path && !(theirs.read_only && disk.read_only)
+            };
+            let shared = |other: &&Vm| other.all_disks().any(clashes);
+            let users = self.index.users_of(&disk.path).filter_map(|id| self.vms.get(&id));
+            if let Some(other) = users.into_iter().find(shared) {
+                return Err(Rejection::conflict(format!(
+                    "VM {}: the disk {} belongs to VM {}; two VMs may share a disk only if both \
+                     have it read-only",
+                    spec.name,
+                    disk.path.display(),
+                    other.spec.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_paused(&mut self, at: u64, id: VmId, paused: bool) -> Applied {
+        let Some(vm) = self.vms.get_mut(&id) else {
+            return Err(Rejection::not_found(format!("there is no VM {id}")));
+        };
+        let name = vm.spec.name.clone();
+        if vm.place.runner().is_none() {
+            return Err(Rejection::conflict(format!("VM {name} is not running")));
+        }
+        if let Some(task) = vm.task {
+            return Err(busy(&name, task, self.tasks.get(&task)));
+        }
+        if vm.paused == paused {
+            return Ok(Outcome::Unchanged);
+        }
+        vm.paused = paused;
+        if !paused {
+            vm.needs.remove(PAUSED_START);
+        }
+        let word = if paused { "paused" } else { "resumed" };
+        self.event(at, Level::Info, About::vm(id), format!("VM {name} is {word}"));
+        Ok(Outcome::Done)
+    }
+
+    /// It counts at once, also for a card whose other options wait for the VM's stop.
+    pub(crate) fn set_link(&mut self, at: u64, id: VmId, mac: Mac, link: LinkState) -> Applied {
+        self.check_owned(id, "change")?;
+        let Some(vm) = self.vms.get_mut(&id) else {
+            return Err(Rejection::not_found(format!("there is no VM {id}")));
+        };
+        let name = vm.spec.name.clone();
+        // Who prepares it elsewhere meanwhile has read the old state.
+        if let Some(task) = vm.task {
+            return Err(busy(&name, task, self.tasks.get(&task)));
+        }
+        let place = hardware::addresses(vm).iter().position(|it| *it == mac);
+        let Some(nic) = place.and_then(|place| vm.spec.nics.get_mut(place)) else {
+            return Err(hardware::no_card(&name, mac));
+        };
+        if nic.options.link == link {
+            return Ok(Outcome::Unchanged);
+        }
+        nic.options.link = link;
+        let text = format!("the link of NIC {mac} of VM {name} is {link}");
+        self.event(at, Level::Info, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    /// What keeps a guest that is to run stands with its VM until it runs again.
+    pub(crate) fn guest_held(
+        &mut self,
+        at: u64,
+        id: VmId,
+        node: NodeId,
+        why: Option<String>,
+    ) -> Applied {
+        let runs_there = |vm: &&mut Vm| vm.place.runner().is_some_and(|it| it.node == node);
+        let Some(vm) = self.vms.get_mut(&id).filter(runs_there) else {
+            return Ok(Outcome::Unchanged);
+        };
+        if vm.task.is_some() || vm.held_for() == why.as_deref() {
+            return Ok(Outcome::Unchanged);
+        }
+        let name = &vm.spec.name;
+        let (level, text) = match &why {
+            // Whatever else holds a guest lets go of it by itself.
+            Some(why) if why.contains("-error: ") => {
+                let remedy = format!("fix the cause, then run `bell vm resume {name}`");
+                (Level::Warn, format!("VM {name} is {HELD}{why}; {remedy}"))
+            }
+            Some(why) => (Level::Warn, format!("VM {name} is {HELD}{why}")),
+            None => (Level::Info, format!("VM {name} is running again")),
+        };
+        vm.pending = why.map(|why| format!("{HELD}{why}"));
+        self.event(at, level, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn begin_task(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        because: Option<String>,
+    ) -> Applied {
+        if !self.vms.contains_key(&request.vm) {
+            return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
+        }
+        // What is refused calls nothing off.
+        self.check_replicated_task(&request)?;
+        if matches!(request.kind, TaskKind::Delete | TaskKind::Discard) {
+            self.check_begin(&request)?;
+        }
+        if let Some(migration) = self.stop_migrating(at, &request)? {
+            return Ok(Outcome::Task(migration));
+        }
+        if let Some(outcome) = self.call_off(at, &request)? {
+            return Ok(outcome);
+        }
+        let Some(vm) = self.vms.get(&request.vm) else {
+            return Ok(Outcome::Unchanged);
+        };
+        if let Some(node) = request.node.filter(|node| !self.nodes.contains_key(node)) {
+            return Err(Rejection::not_found(format!("there is no node {node}")));
+        }
+        let step = match first_step(self, vm, &request) {
+            Ok(step) => step,
+            Err(Refusal::Nothing) => return Ok(self.stay_off(at, &request)),
+            Err(Refusal::Because(text)) => return Err(Rejection::conflict(text)),
+        };
+        self.check_begin(&request)?;
+        self.leave_removal(at, &request);
+        Ok(Outcome::Task(self.insert_task(at, request, step, because)))
+    }
+
+    /// A VM that is off may only wait for its next restart after a crash: a stop calls that off.
+    fn stay_off(&mut self, at: u64, request: &TaskRequest) -> Outcome {
+        let is_halted = self.vms.get(&request.vm).is_some_and(|vm| self.is_halted_by_recovery(vm));
+        let waits = |vm: &&mut Vm| {
+            request.kind == TaskKind::Stop
+                && vm.place == Place::Stopped
+                && (vm.desired == Desired::Running || is_halted)
+        };
+        let Some(vm) = self.vms.get_mut(&request.vm).filter(waits) else {
+            return Outcome::Unchanged;
+        };
+        if is_halted {
+            vm.halted = None;
+        }
+        (vm.desired, vm.pending) = (Desired::Stopped, None);
+        let text = format!("the restart of VM {} was cancelled by {}", vm.spec.name, request.by);
+        self.event(at, Level::Info, About::vm(request.vm), text);
+        Outcome::Done
+    }
+
+    /// A discard that still removes files gives way: the next start of its VM removes them, as does its
+    /// deletion. So does a change of devices, which a stop makes, and a checkpoint, which a stop ends.
+    fn leave_removal(&mut self, at: u64, request: &TaskRequest) {
+        let Some(vm) = self.vms.get_mut(&request.vm) else { return };
+        let Some(task) = vm.task.take().and_then(|id| self.tasks.get_mut(&id)) else { return };
+        vm.pending = None;
+        let next = request.kind.noun();
+        let (text, is_done) = match task.kind {
+            _ if matches!(task.step, Step::Plug { .. }) => {
+                (format!("the {next} applies the remaining changes"), true)
+            }
+            TaskKind::Checkpoint | TaskKind::MoveDisk => {
+                (format!("cancelled by the {next}"), false)
+            }
+            TaskKind::DeleteCheckpoint => {
+                ("the checkpoint's remaining files are removed later".into(), true)
+            }
+            _ => (format!("the {next} removes the remaining state files"), true),
+        };
+        task.say(at, &text);
+        task.outcome = Some(if is_done { Ok(()) } else { Err(text) });
+        task.is_cancelled = !is_done && self.version >= crate::version::MAINTENANCE;
+        task.ended_at = at;
+    }
+
+    /// A task that only waits for a node or a proof gives way to a stop or a delete; any other one
+    /// is waited for. Returns what is left to say, or that the new task may begin.
+    fn call_off(&mut self, at: u64, request: &TaskRequest) -> Result<Option<Outcome>, Rejection> {
+        let Some(vm) = self.vms.get_mut(&request.vm) else {
+            return Ok(None);
+        };
+        let Some(id) = vm.task else {
+            return Ok(None);
+        };
+        // Whatever can begin then takes its place.
+        if self.tasks.get(&id).is_some_and(|task| task.gives_way_to(request.kind)) {
+            return Ok(None);
+        }
+        let name = vm.spec.name.clone();
+        let ends_it = match request.kind {
+            TaskKind::Stop | TaskKind::Delete => true,
+            TaskKind::Discard => matches!(vm.place, Place::Sealed { .. }),
+            _ => false,
+        };
+        // A stop of a VM whose runner is lost needs no pause of the failover: whatever that has under
+        // way only leads to the proof.
+        let lost = matches!(vm.place, Place::Revoked(_)) && request.kind == TaskKind::Stop;
+        let gives_way = |task: &&mut Task| ends_it && (task.is_waiting() || lost);
+        let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
+            return Err(busy(&name, id, self.tasks.get(&id)));
+        };
+        // A delete of a VM that runs would be refused afterwards, so it calls nothing off.
+        if request.kind == TaskKind::Delete && vm.place.runner().is_some() {
+            return Err(busy(&name, id, self.tasks.get(&id)));
+        }
+        if let (Place::Revoked(old), TaskKind::Delete) = (&vm.place, request.kind) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete VM {name}: it may still be running on node {}, for which there is no fence proof \
+                 yet. Run `bell vm stop {name}`, and delete the VM once it is stopped",
+                old.node
+            )));
+        }
+        vm.desired = Desired::Stopped;
+        if matches!(vm.place, Place::Revoked(_)) {
+            // The old runner still has to be proven gone: that goes on, and nothing starts after it.
+            return Ok(Some(Outcome::Task(id)));
+        }
+        if matches!(vm.place, Place::Sealed { .. }) {
+            vm.desired = Desired::Saved;
+        }
+        let text = format!("cancelled by {}", request.by);
+        task.say(at, &text);
+        task.outcome = Some(Err(text));
+        task.is_cancelled = self.version >= crate::version::MAINTENANCE;
+        task.ended_at = at;
+        (vm.task, vm.pending) = (None, None);
+        Ok((request.kind == TaskKind::Stop).then_some(Outcome::Unchanged))
+    }
+
+    fn insert_task(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        step: Step,
+        because: Option<String>,
+    ) -> TaskId {
+        let id = TaskId(self.next_task);
+        self.next_task += 1;
+        let migrating = self.vms.get(&request.vm).filter(|_| request.kind == TaskKind::Migrate);
+        let via = migrating.map(|vm| self.default_via(vm)).unwrap_or_default();
+        let Some(vm) = self.vms.get_mut(&request.vm) else {
+            return id;
+        };
+        vm.task = Some(id);
+        let since = std::mem::replace(&mut vm.changed_at, at);
+        crate::placement::rules::person_takes_over(vm, &request);
+        match request.kind {
+            TaskKind::Start | TaskKind::Restore => vm.desired = Desired::Running,
+            TaskKind::Stop => vm.desired = Desired::Stopped,
+            // From this commit on nobody may load its file; what is left to do is to remove that.
+            TaskKind::Discard => {
+                (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
+                vm.end_return();
+            }
+            TaskKind::Migrate | TaskKind::Save if vm.paused => {
+                _ = vm.needs.insert(PAUSED_START.into())
+            }
+            // The claim cannot be removed while somebody holds it.
+            TaskKind::Delete => vm.place.forget_sealer(),
+            _ => {}
+        }
+        // Revocation: from this commit on the lost runner is granted nothing.
+        if let (TaskKind::Failover, Place::Runner(runner)) = (request.kind, &vm.place) {
+            vm.place = Place::Revoked(runner.clone());
+        }
+        let source = match &vm.place {
+            Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
+            _ => None,
+        };
+        let (vm_name, pool) = (vm.spec.name.clone(), vm.profile.pool.clone());
+        let kind = request.kind.noun();
+        let text = match because {
+            None => format!("{kind} of VM {vm_name} begins, requested by {}", request.by),
+            Some(because) => format!("{kind} of VM {vm_name} begins: {because}"),
+        };
+        let mut task = Task {
+            id,
+            kind: request.kind,
+            vm: request.vm,
+            vm_name,
+            by: request.by,
+            step,
+            step_no: 1,
+            retry_at: 0,
+            wanted: request.node,
+            tried: Default::default(),
+            failures: 0,
+            source,
+            destination: None,
+            proof: None,
+            outcome: None,
+            since,
+            created_at: at,
+            ended_at: 0,
+            measures: Measures::new(),
+            log: Vec::new(),
+            pool,
+            is_cancelled: false,
+            via,
+        };
+        task.say(at, &text);
+        self.tasks.insert(id, task);
+        let is_failover =
+            request.kind == TaskKind::Failover && self.version >= crate::version::ACCESS;
+        let level = if is_failover { Level::Warn } else { Level::Info };
+        self.event(at, level, About::task(request.vm, id), text);
+        id
+    }
+}
+
+pub(crate) fn busy(vm: &str, id: TaskId, task: Option<&Task>) -> Rejection {
+    let kind = task.map_or("a task", |task| task.kind.as_str());
+    Rejection::conflict(format!(
+        "VM {vm} is busy with task {id} ({kind}); wait for it with `bell task show {id}`"
+    ))
+}
+
+/// Where a task of this kind begins, given where the VM is.
+fn first_step(state: &State, vm: &Vm, request: &TaskRequest) -> Result<Step, Refusal> {
+    let name = &vm.spec.name;
+    let because = |text: String| Err(Refusal::Because(text));
+    match (request.kind, &vm.place) {
+        (TaskKind::Start, Place::Stopped) => Ok(Step::Choose),
+        (TaskKind::Start, Place::Runner(_)) => Err(Refusal::Nothing),
+        (TaskKind::Start, Place::Sealed { .. }) => because(format!(
+            "VM {name} is saved; resume it with `bell vm restore {name}`, or discard its saved memory with \
+             `bell vm discard {name}`"
+        )),
+        (TaskKind::Restore, Place::Sealed { .. }) => Ok(Step::Choose),
+        (TaskKind::Restore, Place::Runner(_)) => Err(Refusal::Nothing),
+        (TaskKind::Discard, Place::Sealed { .. }) => Ok(Step::Choose),
+        (TaskKind::Discard, Place::Stopped) => Err(Refusal::Nothing),
+        (TaskKind::Restore | TaskKind::Discard, _) => because(format!("VM {name} is not saved")),
+        (TaskKind::Stop, Place::Stopped) => Err(Refusal::Nothing),
+        (TaskKind::Stop, Place::Sealed { .. }) => because(format!(
+            "VM {name} is saved, not running; to discard its saved memory, run `bell vm discard {name}`"
+        )),
+        (TaskKind::Plug, Place::Runner(_)) => match vm.has_to_plug() {
+            true => Ok(Step::Plug { ask: true }),
+            false => Err(Refusal::Nothing),
+        },
+        (TaskKind::Checkpoint, Place::Runner(_)) => match vm.paused {
+            true => because(paused(name, "checkpointed")),
+            false => Ok(crate::saga::stop_for(vm, request.kind, None)),
+        },
+        (TaskKind::MoveDisk, Place::Runner(_)) => {
+            vm.profile.disk_move.as_ref().map(|it| it.step()).ok_or(Refusal::Nothing)
+        }
+        (TaskKind::DeleteCheckpoint, _) => Ok(Step::Choose),
+        (TaskKind::Stop | TaskKind::Settle, Place::Runner(runner)) => {
+            Ok(Step::Release(runner.clone()))
+        }
+        (TaskKind::Shutdown, Place::Runner(_)) if vm.paused => because(paused(name, "shut down")),
+        (TaskKind::Shutdown, Place::Runner(_)) => Ok(Step::AskGuest),
+        (TaskKind::Migrate, Place::Runner(runner)) => migration(state, vm, runner, request),
+        (kind, Place::Runner(_)) if kind.is_save() => match vm.paused && !state.saves_paused(vm) {
+            true => because(paused(name, "saved")),
+            false => Ok(crate::saga::stop_for(vm, request.kind, None)),
+        },
+        (kind, Place::Sealed { .. }) if kind.is_save() => Err(Refusal::Nothing),
+        // It was planned just before failover was suspended.
+        (TaskKind::Failover, Place::Runner(runner)) if state.awaits_runner(vm.id, runner) => {
+            Err(Refusal::Nothing)
+        }
+        (TaskKind::Failover, Place::Runner(_) | Place::Revoked(_)) => Ok(Step::Choose),
+        (TaskKind::Delete, Place::Stopped | Place::Sealed { .. }) => Ok(Step::Choose),
+        (TaskKind::Delete, _) => {
+            because(format!("VM {name} is running; stop it first with `bell vm stop {name}`"))
+        }
+        (kind, _) => {
+            because(format!("VM {name} is not running; {} requires a running VM", kind.noun()))
+        }
+    }
+}
+
+fn paused(name: &str, done: &str) -> String {
+    format!(
+        "VM {name} is paused and cannot be {done}; resume it first with `bell vm resume {name}`"
+    )
+}
+
+fn migration(
+    state: &State,
+    vm: &Vm,
+    runner: &Runner,
+    request: &TaskRequest,
+) -> Result<Step, Refusal> {
+    let name = &vm.spec.name;
+    if state.is_pinned_by_pause(vm) {
+        return Err(Refusal::Because(paused(name, "migrated")));
+    }
+    match request.node {
+        Some(node) if node == runner.node => Err(Refusal::Because(format!(
+            "VM {name} is already running on {}",
+            state.node_name(node)
+        ))),
+        _ => Ok(Step::Choose),
+    }
+}

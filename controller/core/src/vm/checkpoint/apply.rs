@@ -1,0 +1,288 @@
+//! Checkpoints: taken while the VM runs, restored, and deleted (ADR 0023). See [`crate::vm::checkpoint`].
+
+use bellwether_types::VmId;
+
+use super::{CHECKPOINTS_MAX, Checkpoint, Taken, refuse_name};
+use crate::access::pools::Amounts;
+use crate::apply::Applied;
+use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::saga::transition::{Next, Transition};
+use crate::state::{Desired, Place, State, Vm};
+use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, TaskRequest};
+use crate::version;
+use crate::vm::state_file;
+
+impl State {
+    /// Begins what the kind of the request says about the checkpoint of this name.
+    pub(crate) fn begin_checkpoint(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        name: String,
+    ) -> Applied {
+        match (request.kind, self.vms.get(&request.vm)) {
+            (TaskKind::Checkpoint, Some(vm)) => vm.check_not_restoring("take a checkpoint of")?,
+            (TaskKind::Restore, Some(vm)) => vm.check_not_restoring("revert")?,
+            _ => {}
+        }
+        match request.kind {
+            TaskKind::Checkpoint => self.take_checkpoint(at, request, name),
+            TaskKind::Restore => self.restore_checkpoint(at, request, &name),
+            TaskKind::DeleteCheckpoint => self.delete_checkpoint(at, request, &name),
+            kind => Err(Rejection::invalid(format!(
+                "a {} task does not apply to a checkpoint",
+                kind.as_str()
+            ))),
+        }
+    }
+
+    fn take_checkpoint(&mut self, at: u64, request: TaskRequest, name: String) -> Applied {
+        let (vm, by) = (request.vm, request.by.clone());
+        let name = if name.is_empty() { format!("checkpoint-{}", self.next_task) } else { name };
+        if let Some(refusal) = refuse_name(&name) {
+            return Err(Rejection::invalid(refusal));
+        }
+        let (known, vm_name) = (self.checkpoints_of(vm), self.vm_name(vm));
+        let of_disks = self.vms.get(&vm).and_then(|vm| vm.profile.checkpoint(&name));
+        if of_disks.is_some() || known.iter().any(|checkpoint| checkpoint.name == name) {
+            let text =
+                format!("VM {vm_name} already has a checkpoint named {name}; choose another name");
+            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        }
+        if known.len() >= CHECKPOINTS_MAX {
+            return Err(Rejection::conflict(format!(
+                "VM {vm_name} has {CHECKPOINTS_MAX} checkpoints, which is the limit; delete one first with \
+                 `bell vm checkpoint delete {vm_name} {}`",
+                known[0].name
+            )));
+        }
+        let reserve_bytes = self.vms.get(&vm).map_or(Ok(0), |vm| self.checkpoint_reserve(vm))?;
+        let begun = self.begin_task(at, request, Some(format!("{name}, requested by {by}")))?;
+        if let (&Outcome::Task(task), Some(vm)) = (&begun, self.vms.get_mut(&vm)) {
+            vm.checkpoints.push(Checkpoint { name, task, by, taken: None, is_coming_back: false });
+            vm.profile.checkpoint_reserve_bytes = reserve_bytes;
+        }
+        Ok(begun)
+    }
+
+    /// The most that a new checkpoint takes from the quota of the VM's pool, if the quota has room for it.
+    fn checkpoint_reserve(&self, vm: &Vm) -> Result<u64, Rejection> {
+        if vm.profile.pool.is_empty() {
+            return Ok(0);
+        }
+        let memory_bytes = vm.spec.memory_mib.saturating_mul(1 << 20);
+        let bytes = self.writable_bytes(vm).saturating_add(memory_bytes);
+        self.check_quota(&vm.profile.pool, Amounts::disk(bytes)).map(|()| bytes)
+    }
+
+    /// From this commit on the VM is a saved one, whose disks have to be brought back first.
+    fn restore_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
+        self.check_owned(request.vm, "revert")?;
+        let taken = self.taken(request.vm, name)?.clone();
+        let Some(before) = self.vms.get(&request.vm).cloned() else {
+            return Ok(Outcome::Unchanged);
+        };
+        self.check_restorable(&before, name)?;
+        let spec = before.spec_of(&taken.spec);
+        self.check_fits_somewhere(&spec)?;
+        self.check_disks_in_pool(&before, &spec)?;
+        self.check_disks_free(&spec)?;
+        before.check_stays_quarantined(&spec)?;
+        let (id, because) = (before.id, format!("checkpoint {name}, requested by {}", request.by));
+        let shown = taken.shown.or(before.shown.clone());
+        let mut vm = Vm { spec, shown, needs: taken.needs, ..before.clone() };
+        self.check_vm_quota(&vm)?;
+        let file = state_file::renamed(taken.file, id, vm.next_epoch(), self.next_task);
+        vm.place = Place::Sealed { file, sealer: None };
+        self.vms.insert(id, vm);
+        let begun = self.begin_task(at, request, Some(because));
+        match (&begun, self.vms.get_mut(&id)) {
+            (Ok(Outcome::Task(_)), Some(vm)) => {
+                for checkpoint in &mut vm.checkpoints {
+                    checkpoint.is_coming_back = checkpoint.name == name;
+                }
+                // Otherwise its disks may be half of another checkpoint.
+                if before.place == Place::Stopped {
+                    vm.untouched = Some(before.spec);
+                }
+            }
+            _ => drop(self.vms.insert(id, before)),
+        }
+        begun
+    }
+
+    /// The restore of a checkpoint has ended before any disk was written.
+    pub(crate) fn undo_restore(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id).filter(|vm| vm.task.is_none()) else { return };
+        let Some(before) = vm.untouched.take() else { return };
+        vm.spec = vm.spec_of(&before);
+        (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
+        vm.end_return();
+    }
+
+    fn checkpoints_of(&self, id: VmId) -> &[Checkpoint] {
+        self.vms.get(&id).map_or(&[], |vm| &vm.checkpoints)
+    }
+
+    /// A checkpoint that counts.
+    fn taken(&self, vm: VmId, name: &str) -> Result<&Taken, Rejection> {
+        let vm_name = self.vm_name(vm);
+        let found = self.checkpoints_of(vm).iter().find(|checkpoint| checkpoint.name == name);
+        let found = found.ok_or_else(|| {
+            Rejection::not_found(format!(
+                "VM {vm_name} has no checkpoint {name}; see `bell vm checkpoint list {vm_name}`"
+            ))
+        })?;
+        found.taken.as_ref().ok_or_else(|| {
+            let (name, task) = (&found.name, found.task);
+            Rejection::conflict(format!(
+                "checkpoint {name} of VM {vm_name} is still being taken, by task {task}"
+            ))
+        })
+    }
+
+    /// What would be lost is given up by a person, with a command of its own.
+    fn check_restorable(&self, vm: &Vm, checkpoint: &str) -> Result<(), Rejection> {
+        let name = &vm.spec.name;
+        match &vm.place {
+            Place::Stopped => Ok(()),
+            Place::Sealed { .. } if vm.coming_back().is_some() => Ok(()),
+            Place::Sealed { .. } => Err(Rejection::conflict(format!(
+                "VM {name} is saved, and its saved memory would be lost; discard it first with `bell vm discard {name}`"
+            ))),
+            Place::Runner(_) | Place::Revoked(_) => Err(Rejection::conflict(format!(
+                "VM {name} is running, and everything it has written since checkpoint {checkpoint} would be \
+                 lost; to stop it and revert, run `bell vm checkpoint restore {name} {checkpoint} --stop`"
+            ))),
+        }
+    }
+
+    /// It is gone with the commit; what is left to do is to remove its files.
+    fn delete_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
+        self.taken(request.vm, name)?;
+        let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
+        let restores_it = |vm: &&Vm| vm.coming_back().is_some_and(|it| it.name == name);
+        if let Some(vm) = self.vms.get(&vm).filter(restores_it) {
+            return Err(Rejection::conflict(match vm.untouched.is_some() {
+                true => format!(
+                    "VM {vm_name} is being reverted to checkpoint {name}; while it waits for a node, you can \
+                     cancel the revert with `bell vm stop {vm_name}`"
+                ),
+                false => format!(
+                    "the disks of VM {vm_name} are not fully reverted to checkpoint {name}; finish the revert \
+                     with `bell vm restore {vm_name}`"
+                ),
+            }));
+        }
+        let because = format!("{name}, requested by {}", request.by);
+        let begun = self.begin_task(at, request, Some(because))?;
+        if let Some(vm) = self.vms.get_mut(&vm) {
+            vm.checkpoints.retain(|checkpoint| checkpoint.name != name);
+        }
+        Ok(begun)
+    }
+
+    /// Forgets a checkpoint whose task has ended before it was complete.
+    pub(crate) fn forget_incomplete(&mut self, id: VmId) {
+        let Some(vm) = self.vms.get_mut(&id) else { return };
+        vm.checkpoints.retain(|it| it.taken.is_some() || vm.task == Some(it.task));
+        if vm.checkpoints.iter().all(|it| it.taken.is_some()) {
+            vm.profile.checkpoint_reserve_bytes = 0;
+        }
+    }
+
+    /// What would leave a VM without anything to boot from, or checkpoints without a VM.
+    pub(crate) fn check_checkpoints(&self, request: &TaskRequest) -> Result<(), Rejection> {
+        let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
+        let (name, all) = (&vm.spec.name, &vm.checkpoints);
+        // One whose VM can neither be restored nor be deleted would be a trap.
+        let is_untouched = vm.untouched.is_some();
+        let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
+        // The same holds for a VM whose revert to a checkpoint of its disks cannot be finished.
+        let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
+        let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
+        let kept: Vec<_> = kept.collect();
+        // The other site overwrites the disks of a VM that it has taken over, so their revert need not finish.
+        let reverting = vm.coming_back().filter(|_| is_untouched || self.is_owned(vm.id));
+        match (request.kind, reverting) {
+            (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(
+                "cannot delete VM {name}: it has checkpoints ({}); delete them first with `bell vm checkpoint \
+                 delete {name} {}`",
+                kept.join(", "),
+                kept[0]
+            ))),
+            (TaskKind::Discard, Some(checkpoint)) => Err(Rejection::conflict(format!(
+                "cannot discard the saved state of VM {name}: its disks are not fully reverted to checkpoint \
+                 {}, so it could not boot; finish the revert with `bell vm restore {name}`",
+                checkpoint.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Transition<'_> {
+    /// All files are complete: from this commit on the VM can be brought back to it.
+    pub(crate) fn kept(&mut self, event: StepEvent) -> Next {
+        let (file, bytes, measures) = match event {
+            StepEvent::Kept { file, bytes, measures } => (file, bytes, measures),
+            StepEvent::Failed { error, .. } => return Next::Failed(error),
+            _ => return Next::Ignore,
+        };
+        let Self { state, at, task, vm } = self;
+        let is_runners = vm.place.runner().is_some_and(|runner| runner.epoch == file.epoch);
+        let asked = vm.checkpoints.iter_mut().find(|it| it.task == task.id && is_runners);
+        let Some(checkpoint) = asked else {
+            return Next::Failed("the reported checkpoint does not match any requested one".into());
+        };
+        task.measures.extend(measures);
+        let (spec, shown, needs) = (vm.spec.clone(), vm.shown.clone(), vm.needs.clone());
+        let disks = spec.disks.iter().filter(|_| state.version >= version::BY_ID);
+        let disk_bytes =
+            disks.map(|it| state.volume_at(&it.path).map_or(0, |it| it.bytes)).collect();
+        checkpoint.taken = Some(Taken { at: *at, file, bytes, spec, shown, needs, disk_bytes });
+        Next::Done(format!("checkpoint {} of VM {} was created", checkpoint.name, vm.spec.name))
+    }
+
+    /// The disks are as they were: what is left is an ordinary saved VM.
+    pub(crate) fn brought_back(&mut self, attempt: Attempt, event: StepEvent) -> Next {
+        if let StepEvent::NotBroughtBack { error, retry } = event {
+            return self.attempt_failed(attempt, StepEvent::Failed { error, retry });
+        }
+        // However else it has ended, they may be half of then.
+        self.vm.untouched = None;
+        match event {
+            StepEvent::BroughtBack => {
+                self.vm.end_return();
+                self.say("the disks were reverted to the checkpoint");
+                Next::Step(Step::Load(attempt))
+            }
+            event => self.attempt_failed(attempt, event),
+        }
+    }
+}
+
+impl Vm {
+    pub(crate) fn end_return(&mut self) {
+        self.checkpoints.iter_mut().for_each(|checkpoint| checkpoint.is_coming_back = false);
+    }
+
+    /// What is left of a saved VM that no node could continue, and what to do with it.
+    pub(crate) fn left_after_failure(&self) -> String {
+        let name = &self.spec.name;
+        match self.coming_back() {
+            Some(_) if self.untouched.is_some() => {
+                format!("VM {name} remains stopped, and its disks are unchanged")
+            }
+            Some(checkpoint) => format!(
+                "the disks of VM {name} are not fully reverted to checkpoint {}; finish the revert with `bell \
+                 vm restore {name}`",
+                checkpoint.name
+            ),
+            None => format!(
+                "VM {name} remains saved: retry with `bell vm restore {name}`, or discard its saved memory and \
+                 keep its disks with `bell vm discard {name}`"
+            ),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! VM checkpoints: their records in the replicated state, and when one is complete.
+//!
+//! ```text
+//!   take: being taken --- all files are complete ---> taken <-----------------------------+
+//!              \-- any failure: removed                 |                                 |
+//!                                                       | restore: the VM is saved        | the disks are
+//!                                                       v                                 | reverted
+//!                                                   reverting ----------------------------+
+//! ```
+//!
+//! A restore turns the checkpoint into a saved VM: from the commit on, its place is
+//! [`Place::Sealed`](crate::Place::Sealed). It resumes like any saved VM, with one extra step: the node that loads
+//! its memory first reverts its disks. The file that it loads, and consumes, is a second name for the checkpoint's
+//! state file. The memory cannot be discarded until the disks are reverted, because the VM could not boot from them.
+//!
+//! A restore that ends before any disk was written is undone: the VM is stopped and gets its previous
+//! specification back ([`Vm::untouched`]).
+
+pub(crate) mod apply;
+
+use std::collections::BTreeSet;
+
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Processor, StateFileRef, TaskId};
+
+use crate::state::Vm;
+use crate::storage::catalog::Finished;
+
+/// The most checkpoints per VM. Each needs as much space as the VM's disks.
+pub const CHECKPOINTS_MAX: usize = 16;
+const NAME_CHARS_MAX: usize = 64;
+
+/// A checkpoint, or one that is being taken.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Checkpoint {
+    pub name: String,
+    /// The task that takes it. Its files have this number.
+    pub task: TaskId,
+    pub by: String,
+    /// None until all its files are complete.
+    pub taken: Option<Taken>,
+    /// The VM's disks are to become what they were then, and may be half of it.
+    pub is_coming_back: bool,
+}
+
+/// What there is of a VM at one instant.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Taken {
+    pub at: u64,
+    /// Memory and devices, under the name by which a restore knows them.
+    pub file: StateFileRef,
+    /// What all files take.
+    pub bytes: u64,
+    /// What the VM was made of.
+    pub spec: VmSpec,
+    /// The CPU features that its guest has seen.
+    pub shown: Option<Processor>,
+    /// The capabilities that a node needs to resume it.
+    pub needs: BTreeSet<String>,
+    /// The size of each of `spec.disks`, or 0 for one that is no volume. Empty before cluster version 3.
+    pub disk_bytes: Vec<u64>,
+}
+
+impl Taken {
+    /// The sizes that a revert gives the managed disks.
+    pub(crate) fn reverted_sizes(&self) -> Finished {
+        let sizes = self.spec.disks.iter().zip(&self.disk_bytes);
+        let reverted = sizes.filter(|(disk, bytes)| !disk.read_only && **bytes > 0);
+        reverted.map(|(disk, bytes)| (disk.path.display().to_string(), *bytes)).collect()
+    }
+}
+
+/// Why this is no name for a checkpoint.
+pub(crate) fn refuse_name(name: &str) -> Option<String> {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
+    let is_good = !name.is_empty() && name.len() <= NAME_CHARS_MAX && name.chars().all(is_plain);
+    (!is_good).then(|| {
+        format!(
+            "`{name}` is not a valid checkpoint name: use up to {NAME_CHARS_MAX} letters, digits, hyphens, \
+             underscores and dots"
+        )
+    })
+}
+
+impl Vm {
+    /// The names of its checkpoints, with and without memory.
+    pub fn checkpoint_names(&self) -> impl Iterator<Item = &str> {
+        let with_memory = self.checkpoints.iter().map(|it| it.name.as_str());
+        with_memory.chain(self.profile.checkpoints.iter().map(|it| it.name.as_str()))
+    }
+
+    /// The checkpoint to which its disks must be reverted before it can run.
+    pub fn coming_back(&self) -> Option<&Checkpoint> {
+        self.checkpoints.iter().find(|checkpoint| checkpoint.is_coming_back)
+    }
+}

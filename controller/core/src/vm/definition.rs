@@ -1,0 +1,261 @@
+//! The portable definition of a VM: what its operator has set, without what the cluster does with it (ADR 0053).
+//!
+//! ```text
+//!   Vm --of--> Definition --for_purpose--> Definition --into_vm--> Vm
+//!                 |    ^
+//!                 v    |
+//!       the record in a backup or a replica
+//! ```
+//!
+//! Every pattern here names all fields, so that a new one does not compile until it has been decided on. The table
+//! "What copies keep" in `docs/reference/vm-specification.md` shows the decisions.
+
+use core::net::Ipv4Addr;
+use std::collections::BTreeMap;
+
+use bellwether_types::network::FirewallRule;
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Arbiter, Mac, VmId, VmRules};
+
+use super::hardware::{self, HardwareChange};
+use super::profile::{Attachment, Profile, Quarantine};
+use crate::network::PortForward;
+use crate::placement::affinity::Groups;
+use crate::state::{State, Vm};
+
+/// Why a VM is made from a definition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Purpose {
+    /// Another VM beside its source.
+    Clone,
+    /// The same guest again, from a backup.
+    Restore,
+    /// Another VM, from a backup.
+    RestoreAs,
+    /// The same VM at the other site.
+    Replica,
+    /// The copy of a test failover, which backup policies and the placement of other VMs must ignore.
+    Test,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+pub struct Definition {
+    pub spec: VmSpec,
+    /// Changes that wait for the VM's next stop.
+    pub changes: Vec<HardwareChange>,
+    pub rules: VmRules,
+    pub affinity: Groups,
+    pub arbiter: Arbiter,
+    pub tags: BTreeMap<String, String>,
+    pub description: String,
+    pub values: BTreeMap<String, String>,
+    pub heartbeat_restart_s: u32,
+    pub cpu_weight: u32,
+    pub cpu_limit_percent: u32,
+    /// One for each of `spec.nics`.
+    pub nics: Vec<NicSettings>,
+    pub forwards: Vec<Forward>,
+    pub quarantine: Option<Quarantine>,
+    pub pool: String,
+}
+
+/// What the cluster knows of a NIC besides its specification.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NicSettings {
+    /// The address that the guest knows, even if the specification leaves it to the VM's ID.
+    pub mac: Mac,
+    /// Empty if it is on no named network.
+    pub network: String,
+    pub address: Option<Ipv4Addr>,
+    pub firewall: Vec<FirewallRule>,
+}
+
+/// A port that is forwarded to the VM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Forward {
+    pub network: String,
+    pub is_udp: bool,
+    pub port: u16,
+    pub to_port: u16,
+}
+
+impl Definition {
+    pub fn of(state: &State, vm: &Vm) -> Self {
+        #[rustfmt::skip]
+        let Vm {
+            id, spec, rules, arbiter, changes, profile,
+            // Where and how it runs.
+            desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
+            changed_at: _, restarts: _, halted: _, placed: _, to_place: _, dirtying: _,
+            // These belong to its memory and its checkpoints.
+            shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
+        } = vm;
+        #[rustfmt::skip]
+        let Profile {
+            tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
+            // Read for each NIC.
+            attachments: _, firewalls: _,
+            // These belong to its files in this cluster.
+            checkpoints: _, reverting: _, checkpoint_reserve_bytes: _, last_backups: _, backup_error: _, restoring: _,
+            disk_move: _,
+            // What events have said.
+            heartbeat_lost: _, thaw_overdue: _,
+        } = profile;
+        let nic = |mac: Mac| NicSettings {
+            mac,
+            network: profile.attachment(mac).map(|it| it.network.clone()).unwrap_or_default(),
+            address: profile.attachment(mac).and_then(|it| it.address),
+            firewall: profile.firewall(mac).to_vec(),
+        };
+        Self {
+            spec: spec.clone(),
+            changes: changes.clone(),
+            rules: rules.clone(),
+            affinity: affinity.clone(),
+            arbiter: *arbiter,
+            tags: tags.clone(),
+            description: description.clone(),
+            values: values.clone(),
+            heartbeat_restart_s: *heartbeat_restart_s,
+            cpu_weight: *cpu_weight,
+            cpu_limit_percent: *cpu_limit_percent,
+            nics: hardware::addresses(vm).into_iter().map(nic).collect(),
+            forwards: state.forwards_to(*id),
+            quarantine: quarantine.clone(),
+            pool: pool.clone(),
+        }
+    }
+
+    /// Leaves out what a VM with this purpose does not get.
+    pub fn for_purpose(self, purpose: Purpose) -> Self {
+        fn only_if<T: Default>(is_kept: bool, value: T) -> T {
+            if is_kept { value } else { T::default() }
+        }
+        #[rustfmt::skip]
+        let Self {
+            mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
+            cpu_limit_percent, mut nics, forwards, quarantine, pool,
+        } = self;
+        let is_new_guest = matches!(purpose, Purpose::Clone | Purpose::RestoreAs);
+        let is_production = purpose != Purpose::Test;
+        for (nic, settings) in spec.nics.iter_mut().zip(&mut nics) {
+            nic.mac = only_if(!is_new_guest, Some(settings.mac));
+            settings.address = only_if(!is_new_guest, settings.address);
+        }
+        spec.priority = only_if(is_production, spec.priority);
+        Self {
+            spec,
+            changes: only_if(purpose == Purpose::Replica, changes),
+            rules: VmRules { restart_limit: rules.restart_limit, ..only_if(is_production, rules) },
+            affinity: only_if(is_production, affinity),
+            arbiter: if is_production { arbiter } else { Arbiter::Storage },
+            tags: only_if(is_production, tags),
+            description,
+            values,
+            heartbeat_restart_s,
+            cpu_weight,
+            cpu_limit_percent,
+            nics,
+            // Only one VM can have a port, and no site opens ports at another.
+            forwards: only_if(purpose == Purpose::Restore, forwards),
+            quarantine,
+            // In another cluster, or at another time, the name may be that of someone else's pool.
+            pool: only_if(purpose == Purpose::Clone, pool),
+        }
+    }
+
+    /// A VM that has never run, and the ports to forward once it exists.
+    pub fn into_vm(self, id: VmId) -> (Vm, Vec<Forward>) {
+        #[rustfmt::skip]
+        let Self {
+            spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
+            cpu_limit_percent, nics, forwards, quarantine, pool,
+        } = self;
+        #[rustfmt::skip]
+        let profile = Profile {
+            tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
+            ..Profile::default()
+        };
+        let mut vm = Vm { arbiter, changes, profile, ..Vm::new(id, spec, rules, 0) };
+        for (mac, nic) in hardware::addresses(&vm).into_iter().zip(nics) {
+            let NicSettings { mac: _, network, address, firewall } = nic;
+            if !network.is_empty() {
+                vm.profile.attachments.push(Attachment { mac, network, address });
+            }
+            if !firewall.is_empty() {
+                vm.profile.firewalls.push((mac, firewall));
+            }
+        }
+        vm.profile.firewalls.sort_by_key(|(mac, _)| *mac);
+        (vm, forwards)
+    }
+}
+
+impl Vm {
+    /// The hardware that it had at another time, such as that of a checkpoint, with its name and rules of today.
+    /// Everything outside the specification stays as it is today, too.
+    pub fn spec_of(&self, then: &VmSpec) -> VmSpec {
+        #[rustfmt::skip]
+        let VmSpec {
+            name, possible_owners, priority, restart,
+            // The guest's memory depends on these.
+            vcpus: _, memory_mib: _, kernel: _, initrd: _, cmdline: _, disks: _, nics: _, options: _,
+        } = self.spec.clone();
+        VmSpec { name, possible_owners, priority, restart, ..then.clone() }
+    }
+}
+
+impl HardwareChange {
+    /// Whether it can wait at another site too. One that names a file or a bridge of this site cannot, nor can one
+    /// that may need an NVRAM disk.
+    pub fn is_portable(&self) -> bool {
+        match self {
+            Self::MemoryMib(_) | Self::Vcpus(_) | Self::Cmdline(_) | Self::Cpu(_) => true,
+            Self::Arbiter(_) | Self::OemStrings(_) | Self::RemoveNic(_) => true,
+            Self::Display(_) | Self::Hyperv(_) | Self::BootOrder(_) => true,
+            Self::Kernel(_) | Self::Initrd(_) | Self::AddNic(_) | Self::SetNic(_) => false,
+            Self::AddDisk(_) | Self::SetDisk(_) | Self::RemoveDisk(_) => false,
+            Self::Firmware(_) | Self::Tpm(_) => false,
+            // It never waits.
+            Self::MemoryTarget(_) => false,
+        }
+    }
+}
+
+impl State {
+    fn forwards_to(&self, vm: VmId) -> Vec<Forward> {
+        let mut forwards = Vec::new();
+        for (name, network) in &self.catalog.networks {
+            let all = network.overlay.iter().flat_map(|overlay| &overlay.forwards);
+            for &PortForward { is_udp, port, to_port, vm: _ } in all.filter(|it| it.vm == vm) {
+                forwards.push(Forward { network: name.clone(), is_udp, port, to_port });
+            }
+        }
+        forwards
+    }
+
+    /// Drops the rules of a copy that contradict those of this cluster's VMs, with a note for each. An anti-affinity
+    /// group wins over an affinity group, because it is there for availability.
+    pub fn drop_conflicting_rules(&self, vm: &mut Vm) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (group, strength) in std::mem::take(&mut vm.profile.affinity) {
+            vm.profile.affinity.insert(group.clone(), strength);
+            if self.check_affinity(vm).is_err() {
+                vm.profile.affinity.remove(&group);
+                notes.push(format!(
+                    "it is not in affinity group {group}, which is full or would contradict anti-affinity or \
+                     possible owners"
+                ));
+            }
+        }
+        for other in std::mem::take(&mut vm.rules.start_after) {
+            vm.rules.start_after.insert(other);
+            if self.cycle(vm.id, &vm.rules).is_some() {
+                vm.rules.start_after.remove(&other);
+                let other = self.vm_name(other);
+                notes.push(format!("it does not start after VM {other}, which starts after it"));
+            }
+        }
+        notes
+    }
+}

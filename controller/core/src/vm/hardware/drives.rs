@@ -1,0 +1,117 @@
+//! The two disks of a `pc-1` machine that hold none of the guest's file systems: the CD and the NVRAM disk.
+//!
+//! A CD is a read-only file that many VMs may share, so a copy of a VM only refers to it. The NVRAM disk is a volume
+//! that belongs to one VM. It is copied like any writable disk, and deleted when no VM or checkpoint has it.
+
+use std::path::{Path, PathBuf};
+
+use bellwether_types::DISKS_MAX;
+use bellwether_types::vm::{DiskBus, DiskSpec, NVRAM_BYTES, VmSpec};
+
+use super::{HardwareChange, changed, free_slot, named_disks, put_disk, remove_disk, slots_of};
+use crate::command::Rejection;
+use crate::state::{State, Vm};
+use crate::storage::catalog::{Finished, VolumeKind, VolumeState};
+
+/// A raw disk on this bus.
+pub fn disk_on(bus: DiskBus, path: impl Into<PathBuf>) -> DiskSpec {
+    let mut disk = DiskSpec { read_only: bus == DiskBus::Cdrom, ..DiskSpec::raw(path) };
+    disk.options.bus = bus;
+    disk
+}
+
+pub fn is_cd(disk: &DiskSpec) -> bool {
+    disk.options.bus == DiskBus::Cdrom
+}
+
+/// Whether the guest sees it as a hard disk.
+pub fn is_hard_disk(disk: &DiskSpec) -> bool {
+    matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Sata)
+}
+
+/// Appends a disk, in a free slot unless it names one.
+pub fn append(spec: &mut VmSpec, disk: DiskSpec) {
+    let mut disk = super::with_serial(disk, &spec.disks);
+    let free = free_slot(disk.path.as_path(), [slots_of(&spec.disks), Vec::new()], DISKS_MAX);
+    disk.options.slot = disk.options.slot.or(free);
+    put_disk(&mut spec.disks, disk);
+}
+
+/// Takes the CD out. It and the other disks keep their slots and serial numbers.
+pub fn take_cd(spec: &mut VmSpec) -> Option<DiskSpec> {
+    let cd = named_disks(&spec.disks).into_iter().find(is_cd)?;
+    remove_disk(&mut spec.disks, &cd.path);
+    Some(cd)
+}
+
+/// Whether the VM needs an NVRAM disk and has none.
+pub fn lacks_nvram(spec: &VmSpec) -> bool {
+    spec.options.hardware.needs_nvram() && spec.disk_on(DiskBus::Nvram).is_none()
+}
+
+pub(crate) fn check_nvram(spec: &VmSpec) -> Result<(), Rejection> {
+    match lacks_nvram(spec) {
+        false => Ok(()),
+        true => Err(Rejection::conflict(format!(
+            "VM {0} needs its NVRAM disk, which holds its UEFI variables and TPM state; to do without both, run \
+             `bell vm set {0} --firmware bios --tpm off`",
+            spec.name
+        ))),
+    }
+}
+
+/// Refuses to turn a CD or an NVRAM disk into another kind of disk, or the reverse.
+pub(super) fn check_same_kind(spec: &VmSpec, new: &DiskSpec) -> Result<(), Rejection> {
+    let differs = |old: &&DiskSpec| {
+        old.options.bus != new.options.bus && !(is_hard_disk(old) && is_hard_disk(new))
+    };
+    match spec.disks.iter().filter(|old| old.path == new.path).find(differs) {
+        None => Ok(()),
+        Some(old) => Err(Rejection::invalid(format!(
+            "VM {}: the disk {} has bus={}; only the buses virtio and sata can be exchanged",
+            spec.name,
+            old.path.display(),
+            old.options.bus
+        ))),
+    }
+}
+
+impl Vm {
+    /// The changes that put this file into the CD drive, or empty it.
+    pub fn cd_changes(&self, wanted: Option<&Path>) -> Vec<HardwareChange> {
+        let next = changed(self, &self.changes).spec;
+        let inserted = next.disk_on(DiskBus::Cdrom).map(|cd| cd.path.as_path());
+        if inserted == wanted {
+            // A hotplug that has failed is tried again.
+            let is_about_cd = |change: &&HardwareChange| match change {
+                HardwareChange::RemoveDisk(path) => {
+                    self.spec.disk_on(DiskBus::Cdrom).is_some_and(|cd| cd.path == *path)
+                }
+                other => other.disk().is_some_and(is_cd),
+            };
+            let pending = self.changes.iter().filter(|_| self.place.runner().is_some());
+            return pending.filter(is_about_cd).cloned().collect();
+        }
+        // The CD that the guest still has is named as before, so that this only cancels its pending removal.
+        let insert = |path: &Path| {
+            let known = named_disks(&self.spec.disks).into_iter().find(is_cd);
+            known.filter(|cd| cd.path == path).unwrap_or_else(|| disk_on(DiskBus::Cdrom, path))
+        };
+        let eject = inserted.map(|path| HardwareChange::RemoveDisk(path.into()));
+        eject.into_iter().chain(wanted.map(insert).map(HardwareChange::AddDisk)).collect()
+    }
+}
+
+impl State {
+    /// The NVRAM volumes that were created for these changes. The commit that attaches one also completes it, so that
+    /// a refusal or a crash leaves none behind.
+    pub(crate) fn new_nvram(&self, changes: &[HardwareChange]) -> Finished {
+        let is_new = |disk: &&DiskSpec| {
+            let volume = self.volume_at(&disk.path);
+            volume
+                .is_some_and(|it| (it.kind, it.state) == (VolumeKind::Nvram, VolumeState::Creating))
+        };
+        let disks = changes.iter().filter_map(HardwareChange::disk).filter(is_new);
+        disks.map(|disk| (disk.path.display().to_string(), NVRAM_BYTES)).collect()
+    }
+}

@@ -1,0 +1,566 @@
+//! Changes to a VM's hardware: memory, vCPUs, disks and NICs.
+//!
+//! A VMM is built once, and so is the guest's view of it. `Vm::spec` therefore stays what the VM was built with for
+//! as long as anything depends on it: a guest that is or may still be running, memory in a state file, or an attempt
+//! that is being prepared. Migration, restore and failover all recreate the hardware that the guest knows. Changes
+//! made in the meantime are pending in [`Vm::changes`]:
+//!
+//! ```text
+//!   change --> is the VM off? -- yes ------------------------------------> Vm::spec
+//!                      \-- no --> pending -- stopped, and desired so ------^
+//!                                    \-- a disk or NIC was hotplugged -----^
+//! ```
+//!
+//! A separate task hotplugs disks and NICs into and out of a running VM (`apply/plug.rs`). `Vm::spec` is then updated
+//! from the devices that the VMM reports. Inserting or ejecting a CD is hotplug too; SATA and NVRAM disks wait.
+//!
+//! An automatic restart applies no pending change: a VM that crashed or lost its node restarts with the same
+//! hardware, and so fits the capacity that was reserved for it.
+
+pub mod drives;
+pub mod needs;
+pub mod plug;
+mod revert;
+pub mod sharing;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use bellwether_types::vm::{BootDevice, DiskBus, DiskSpec, Display, Firmware, NicSpec, VmSpec};
+use bellwether_types::{Arbiter, CpuModel, DISKS_MAX, Mac, NICS_MAX, VmId};
+
+use crate::command::{Rejection, RejectionKind};
+use crate::state::{Desired, Place, State, Vm};
+
+/// One change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HardwareChange {
+    MemoryMib(u64),
+    Vcpus(u32),
+    Kernel(Option<PathBuf>),
+    Initrd(Option<PathBuf>),
+    Cmdline(String),
+    AddDisk(DiskSpec),
+    /// Other options for a disk, found by its path.
+    SetDisk(DiskSpec),
+    RemoveDisk(PathBuf),
+    AddNic(NicSpec),
+    /// New options for a NIC, identified by its MAC address.
+    SetNic(NicSpec),
+    RemoveNic(Mac),
+    /// No hardware, but as fixed as that while the VM is up.
+    Arbiter(Arbiter),
+    Cpu(CpuModel),
+    /// Takes the place of all OEM strings.
+    OemStrings(Vec<String>),
+    /// The balloon target. It applies immediately. None: the guest may use all its memory.
+    MemoryTarget(Option<u64>),
+    Firmware(Firmware),
+    Display(Display),
+    Tpm(bool),
+    Hyperv(bool),
+    BootOrder(Vec<BootDevice>),
+}
+
+/// The disks and NICs that a VMM has, by path and MAC address.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Plugged {
+    pub disks: Vec<PathBuf>,
+    pub nics: Vec<Mac>,
+}
+
+impl Plugged {
+    /// What a machine has that was built for this VM.
+    pub fn of(vm: &Vm) -> Self {
+        let disks = vm.spec.disks.iter().map(|disk| disk.path.clone()).collect();
+        Self { disks, nics: addresses(vm) }
+    }
+}
+
+/// What a change is about: a later one about the same takes its place.
+#[derive(PartialEq, Eq)]
+enum Subject<'a> {
+    Memory,
+    Vcpus,
+    Kernel,
+    Initrd,
+    Cmdline,
+    Disk(&'a Path),
+    Nic(Option<Mac>),
+    Arbiter,
+    Cpu,
+    OemStrings,
+    MemoryTarget,
+    Firmware,
+    Display,
+    Tpm,
+    Hyperv,
+    BootOrder,
+}
+
+impl HardwareChange {
+    fn subject(&self) -> Subject<'_> {
+        match self {
+            Self::MemoryMib(_) => Subject::Memory,
+            Self::Vcpus(_) => Subject::Vcpus,
+            Self::Kernel(_) => Subject::Kernel,
+            Self::Initrd(_) => Subject::Initrd,
+            Self::Cmdline(_) => Subject::Cmdline,
+            Self::AddDisk(disk) | Self::SetDisk(disk) => Subject::Disk(&disk.path),
+            Self::RemoveDisk(path) => Subject::Disk(path),
+            Self::AddNic(nic) | Self::SetNic(nic) => Subject::Nic(nic.mac),
+            Self::RemoveNic(mac) => Subject::Nic(Some(*mac)),
+            Self::Arbiter(_) => Subject::Arbiter,
+            Self::Cpu(_) => Subject::Cpu,
+            Self::OemStrings(_) => Subject::OemStrings,
+            Self::MemoryTarget(_) => Subject::MemoryTarget,
+            Self::Firmware(_) => Subject::Firmware,
+            Self::Display(_) => Subject::Display,
+            Self::Tpm(_) => Subject::Tpm,
+            Self::Hyperv(_) => Subject::Hyperv,
+            Self::BootOrder(_) => Subject::BootOrder,
+        }
+    }
+
+    /// Whether it is about hardware that only the machine type `pc-1` has.
+    pub(crate) fn is_about_pc(&self) -> bool {
+        match self {
+            Self::Firmware(_) | Self::Display(_) | Self::BootOrder(_) => true,
+            Self::Tpm(_) | Self::Hyperv(_) => true,
+            Self::AddNic(nic) | Self::SetNic(nic) => nic.options.model != Default::default(),
+            other => other.disk().is_some_and(|disk| disk.options.bus != DiskBus::Virtio),
+        }
+    }
+
+    /// Whether it is made at once, whatever the VM does.
+    pub(crate) fn is_immediate(&self) -> bool {
+        matches!(self, Self::MemoryTarget(_))
+    }
+
+    /// Whether it is about a device that comes or goes, which a machine that runs can get at once.
+    pub fn is_pluggable(&self, vm: &Vm) -> bool {
+        let allows_it =
+            |disk: &DiskSpec| matches!(disk.options.bus, DiskBus::Virtio | DiskBus::Cdrom);
+        match self {
+            Self::AddDisk(disk) | Self::SetDisk(disk) => {
+                allows_it(disk) && !has_disk(vm, &disk.path)
+            }
+            Self::AddNic(nic) | Self::SetNic(nic) => {
+                nic.mac.is_none_or(|mac| !addresses(vm).contains(&mac))
+            }
+            Self::RemoveDisk(path) => {
+                vm.spec.disks.iter().all(|it| it.path != *path || allows_it(it))
+            }
+            Self::RemoveNic(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether a running machine of this VM that has these devices has got it.
+    pub(crate) fn is_made(&self, vm: &Vm, has: &Plugged) -> bool {
+        let is_there = match self {
+            Self::AddDisk(disk) | Self::SetDisk(disk) => has.disks.contains(&disk.path),
+            Self::AddNic(nic) | Self::SetNic(nic) => {
+                nic.mac.is_some_and(|mac| has.nics.contains(&mac))
+            }
+            Self::RemoveDisk(path) => !has.disks.contains(path),
+            Self::RemoveNic(mac) => !has.nics.contains(mac),
+            _ => false,
+        };
+        is_there && self.is_pluggable(vm)
+    }
+
+    /// Whether it was asked for before, and waits: a new device has got names since.
+    fn is_waiting(&self, waiting: &Self) -> bool {
+        match (self, waiting) {
+            (Self::AddDisk(disk), Self::AddDisk(known)) => {
+                let mut known = known.clone();
+                known.options.serial.clone_from(&disk.options.serial);
+                known.options.slot = disk.options.slot;
+                known == *disk
+            }
+            (Self::AddNic(nic), Self::AddNic(known)) => {
+                let mut known = known.clone();
+                known.options.slot = nic.options.slot;
+                known == *nic
+            }
+            _ => self == waiting,
+        }
+    }
+
+    /// Refuses what does not fit the VM with what was asked for before, and gives a new device the names
+    /// that it is known by. `now` is the VM as it is.
+    fn fitted(self, vm: &Vm, now: &Vm) -> Result<Self, Rejection> {
+        let name = &vm.spec.name;
+        match self {
+            Self::AddDisk(disk) if has_disk(vm, &disk.path) => Err(Rejection::new(
+                RejectionKind::AlreadyExists,
+                format!(
+                    "VM {name} already has the disk {}; change its options with `bell vm disk set`",
+                    disk.path.display()
+                ),
+            )),
+            Self::AddDisk(disk) => {
+                let mut disk = with_serial(disk, &vm.spec.disks);
+                let free = free_slot(disk.path.as_path(), [vm, now].map(disk_slots), DISKS_MAX);
+                disk.options.slot = disk.options.slot.or(free);
+                Ok(Self::AddDisk(disk))
+            }
+            Self::SetDisk(DiskSpec { path, .. }) | Self::RemoveDisk(path)
+                if !has_disk(vm, &path) =>
+            {
+                Err(Rejection::not_found(format!(
+                    "VM {name} has no disk {}; `bell vm show {name}` shows its disks",
+                    path.display()
+                )))
+            }
+            Self::SetDisk(disk) => {
+                drives::check_same_kind(&vm.spec, &disk).map(|()| Self::SetDisk(disk))
+            }
+            Self::AddNic(nic) => {
+                let mut nic = with_address(nic, vm)?;
+                let free = free_slot(nic.mac, [vm, now].map(nic_slots), NICS_MAX);
+                nic.options.slot = nic.options.slot.or(free);
+                Ok(Self::AddNic(nic))
+            }
+            Self::SetNic(NicSpec { mac: None, .. }) => Err(Rejection::invalid(format!(
+                "VM {name}: to change a NIC, identify it by its MAC address with mac=ADDRESS"
+            ))),
+            Self::SetNic(NicSpec { mac: Some(mac), .. }) | Self::RemoveNic(mac)
+                if !addresses(vm).contains(&mac) =>
+            {
+                Err(no_card(name, mac))
+            }
+            fits => Ok(fits),
+        }
+    }
+
+    /// Changes a VM. It cannot fail: what it is about may have come or gone since it was asked for.
+    fn make(&self, vm: &mut Vm) {
+        let spec = &mut vm.spec;
+        match self {
+            Self::MemoryMib(memory_mib) => {
+                let target = &mut spec.options.memory_target_mib;
+                *target = target.filter(|mib| mib < memory_mib);
+                spec.memory_mib = *memory_mib;
+            }
+            Self::Vcpus(vcpus) => spec.vcpus = *vcpus,
+            Self::Kernel(kernel) => spec.kernel.clone_from(kernel),
+            Self::Initrd(initrd) => spec.initrd.clone_from(initrd),
+            Self::Cmdline(cmdline) => spec.cmdline.clone_from(cmdline),
+            Self::AddDisk(disk) | Self::SetDisk(disk) => put_disk(&mut spec.disks, disk.clone()),
+            Self::RemoveDisk(path) => remove_disk(&mut spec.disks, path),
+            Self::AddNic(nic) | Self::SetNic(nic) => put_nic(vm, nic.clone()),
+            Self::RemoveNic(mac) => remove_nic(vm, *mac),
+            Self::Arbiter(arbiter) => vm.arbiter = *arbiter,
+            Self::Cpu(model) => spec.options.cpu = *model,
+            Self::OemStrings(strings) => spec.options.oem_strings.clone_from(strings),
+            Self::MemoryTarget(target) => {
+                spec.options.memory_target_mib = target.filter(|mib| *mib != spec.memory_mib);
+            }
+            Self::Firmware(firmware) => spec.options.hardware.firmware = *firmware,
+            Self::Display(display) => spec.options.hardware.display = *display,
+            Self::Tpm(has) => spec.options.hardware.tpm = *has,
+            Self::Hyperv(has) => spec.options.hardware.hyperv = *has,
+            Self::BootOrder(order) => spec.options.hardware.boot_order.clone_from(order),
+        }
+    }
+
+    /// The disk that a VM gets by this.
+    fn disk(&self) -> Option<&DiskSpec> {
+        match self {
+            Self::AddDisk(disk) | Self::SetDisk(disk) => Some(disk),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for HardwareChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let file = |f: &mut fmt::Formatter<'_>, what, path: &Option<PathBuf>| match path {
+            Some(path) => write!(f, "{what} {}", path.display()),
+            None => write!(f, "no {what}"),
+        };
+        let card = |nic: &NicSpec| nic.mac.map(|mac| mac.to_string()).unwrap_or_default();
+        match self {
+            Self::MemoryMib(mib) => write!(f, "{mib} MiB of memory"),
+            Self::Vcpus(1) => write!(f, "1 vCPU"),
+            Self::Vcpus(vcpus) => write!(f, "{vcpus} vCPUs"),
+            Self::Kernel(kernel) => file(f, "kernel", kernel),
+            Self::Initrd(initrd) => file(f, "initrd", initrd),
+            Self::Cmdline(cmdline) => write!(f, "command line `{cmdline}`"),
+            Self::AddDisk(disk) => match disk.options.bus {
+                DiskBus::Cdrom => write!(f, "insert CD {}", disk.path.display()),
+                DiskBus::Nvram => write!(f, "add NVRAM disk {}", disk.path.display()),
+                DiskBus::Virtio | DiskBus::Sata => write!(f, "add disk {}", disk.path.display()),
+            },
+            Self::SetDisk(disk) => write!(f, "change the options of disk {}", disk.path.display()),
+            Self::RemoveDisk(path) => write!(f, "remove disk {}", path.display()),
+            Self::AddNic(nic) => write!(f, "add NIC {}", card(nic)),
+            Self::SetNic(nic) => write!(f, "change the options of NIC {}", card(nic)),
+            Self::RemoveNic(mac) => write!(f, "remove NIC {mac}"),
+            Self::Arbiter(arbiter) => write!(f, "arbiter {arbiter}"),
+            Self::Cpu(model) => write!(f, "CPU model {model}"),
+            Self::OemStrings(strings) => write!(f, "{} OEM strings", strings.len()),
+            Self::MemoryTarget(Some(mib)) => write!(f, "balloon target {mib} MiB"),
+            Self::MemoryTarget(None) => write!(f, "no balloon target"),
+            Self::Firmware(firmware) => write!(f, "firmware {firmware}"),
+            Self::Display(display) => write!(f, "display {display}"),
+            Self::Tpm(has) => write!(f, "TPM {}", on_off(*has)),
+            Self::Hyperv(has) => write!(f, "Hyper-V enlightenments {}", on_off(*has)),
+            Self::BootOrder(order) => write!(f, "boot order {}", order_in_words(order)),
+        }
+    }
+}
+
+fn on_off(is_on: bool) -> &'static str {
+    if is_on { "on" } else { "off" }
+}
+
+fn order_in_words(order: &[BootDevice]) -> String {
+    match order {
+        [] => "default".to_owned(),
+        _ => Vec::from_iter(order.iter().map(|device| device.as_str())).join(","),
+    }
+}
+
+/// Changes in a sentence.
+pub fn in_words(changes: &[HardwareChange]) -> String {
+    changes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn has_disk(vm: &Vm, path: &Path) -> bool {
+    vm.spec.disks.iter().any(|disk| disk.path == path)
+}
+
+/// What the guest reads as the serial number of each disk.
+fn serials(disks: &[DiskSpec]) -> Vec<String> {
+    disks.iter().enumerate().map(|(index, disk)| disk.serial_at(index)).collect()
+}
+
+/// A new disk keeps off the serial numbers that others have.
+fn with_serial(mut disk: DiskSpec, others: &[DiskSpec]) -> DiskSpec {
+    let taken = serials(others);
+    if disk.options.serial.is_empty() {
+        let mut free = std::iter::once(others.len()).chain(0..others.len());
+        let free = free.find(|index| !taken.contains(&disk.serial_at(*index)));
+        disk.options.serial = disk.serial_at(free.unwrap_or(others.len()));
+    }
+    disk
+}
+
+/// The slot of each disk, by its path.
+fn disk_slots(vm: &Vm) -> Vec<(&Path, usize)> {
+    slots_of(&vm.spec.disks)
+}
+
+fn slots_of(disks: &[DiskSpec]) -> Vec<(&Path, usize)> {
+    let disks = disks.iter().enumerate();
+    disks.map(|(index, disk)| (disk.path.as_path(), disk.slot_at(index))).collect()
+}
+
+/// The slot of each network card, by its address.
+fn nic_slots(vm: &Vm) -> Vec<(Option<Mac>, usize)> {
+    let slots = vm.spec.nics.iter().enumerate().map(|(index, nic)| nic.slot_at(index));
+    addresses(vm).into_iter().map(Some).zip(slots).collect()
+}
+
+/// A slot for a device that is to come: its own if it is there now and was to go, else one behind the
+/// others, which a guest counts in that order, as long as there is one. It keeps off what is there now and
+/// is to go, because the guest may take its time for that.
+fn free_slot<K: PartialEq>(
+    device: K,
+    [next, now]: [Vec<(K, usize)>; 2],
+    slots: usize,
+) -> Option<u8> {
+    let is_free = |slot: &usize| next.iter().all(|(_, taken)| taken != slot);
+    let own = now.iter().find(|(known, _)| *known == device).map(|(_, slot)| *slot);
+    let behind = next.iter().map(|(_, last)| last + 1).max().unwrap_or(0);
+    let mut free = (behind..slots).chain(0..behind).filter(is_free);
+    let unused = free.clone().find(|slot| now.iter().all(|(_, taken)| taken != slot));
+    let slot = own.filter(is_free).or(unused).or_else(|| free.next());
+    slot.and_then(|slot| u8::try_from(slot).ok())
+}
+
+/// The disks, each with its serial number and its slot written down.
+fn named_disks(disks: &[DiskSpec]) -> Vec<DiskSpec> {
+    disks.iter().cloned().enumerate().map(|(index, disk)| disk.named_at(index)).collect()
+}
+
+/// What follows from a disk's place is not written down.
+fn set_disks(disks: &mut Vec<DiskSpec>, named: Vec<DiskSpec>) {
+    *disks = named;
+    for (index, disk) in disks.iter_mut().enumerate() {
+        let serial = std::mem::take(&mut disk.options.serial);
+        if disk.serial_at(index) != serial {
+            disk.options.serial = serial;
+        }
+        disk.options.slot = disk.options.slot.filter(|slot| usize::from(*slot) != index);
+    }
+}
+
+/// A disk that was there stays in its slot.
+fn put_disk(disks: &mut Vec<DiskSpec>, mut disk: DiskSpec) {
+    let mut all = named_disks(disks);
+    let index = all.iter().position(|known| known.path == disk.path).unwrap_or(all.len());
+    disk.options.serial = disk.serial_at(index);
+    let slot = all.get(index).map_or_else(|| u8::try_from(index).ok(), |known| known.options.slot);
+    disk.options.slot = disk.options.slot.or(slot);
+    all.splice(index..all.len().min(index + 1), [disk]);
+    set_disks(disks, all);
+}
+
+/// The guest goes on to find the others where they were, by the serial numbers that they had.
+fn remove_disk(disks: &mut Vec<DiskSpec>, path: &Path) {
+    let mut all = named_disks(disks);
+    all.retain(|disk| disk.path != path);
+    set_disks(disks, all);
+}
+
+pub(crate) fn no_card(vm: &str, mac: Mac) -> Rejection {
+    Rejection::not_found(format!(
+        "VM {vm} has no NIC {mac}; `bell vm show {vm}` shows its MAC addresses"
+    ))
+}
+
+/// The address of each network card.
+pub(crate) fn addresses(vm: &Vm) -> Vec<Mac> {
+    let address = |(index, nic): (u8, &NicSpec)| nic.mac.unwrap_or_else(|| Mac::of(vm.id, index));
+    (0..).zip(&vm.spec.nics).map(address).collect()
+}
+
+/// A new card gets an address that no other card of the VM has.
+fn with_address(nic: NicSpec, vm: &Vm) -> Result<NicSpec, Rejection> {
+    let taken = addresses(vm);
+    match nic.mac {
+        Some(mac) if taken.contains(&mac) => Err(Rejection::new(
+            RejectionKind::AlreadyExists,
+            format!(
+                "VM {} already has a NIC {mac}; change its options with `bell vm nic set`",
+                vm.spec.name
+            ),
+        )),
+        Some(_) => Ok(nic),
+        None => {
+            let mut all = (0..=u8::MAX).map(|index| Mac::of(vm.id, index));
+            Ok(NicSpec { mac: all.find(|mac| !taken.contains(mac)), ..nic })
+        }
+    }
+}
+
+/// The cards, each with its address and its slot written down.
+fn named_nics(vm: &Vm) -> Vec<NicSpec> {
+    (0..).zip(vm.spec.nics.clone()).map(|(index, nic)| nic.named_at(vm.id, index)).collect()
+}
+
+/// What follows from a card's place is not written down.
+fn set_nics(vm: &mut Vm, named: Vec<NicSpec>) {
+    vm.spec.nics = named;
+    for (index, nic) in (0..).zip(&mut vm.spec.nics) {
+        nic.mac = nic.mac.filter(|mac| *mac != Mac::of(vm.id, index));
+        nic.options.slot = nic.options.slot.filter(|slot| *slot != index);
+    }
+}
+
+/// A card that was there stays in its slot.
+fn put_nic(vm: &mut Vm, mut nic: NicSpec) {
+    let mut all = named_nics(vm);
+    match all.iter_mut().find(|known| known.mac == nic.mac) {
+        // Its link is switched by a command of its own, at any time.
+        Some(known) => {
+            nic.options.link = known.options.link;
+            nic.options.slot = nic.options.slot.or(known.options.slot);
+            *known = nic;
+        }
+        None => {
+            nic.options.slot = nic.options.slot.or(u8::try_from(all.len()).ok());
+            all.push(nic);
+        }
+    }
+    set_nics(vm, all);
+}
+
+/// The others keep their addresses and their slots.
+fn remove_nic(vm: &mut Vm, mac: Mac) {
+    let mut all = named_nics(vm);
+    all.retain(|nic| nic.mac != Some(mac));
+    set_nics(vm, all);
+}
+
+/// A VM as it is with these changes.
+pub fn changed(vm: &Vm, changes: &[HardwareChange]) -> Vm {
+    let mut next = vm.clone();
+    changes.iter().for_each(|change| change.make(&mut next));
+    next
+}
+
+/// The changes that make of a VM what was wanted before and what is wanted now; those that would change
+/// nothing are left out, so that a change is taken back by giving the old value again.
+pub(crate) fn merged(
+    vm: &Vm,
+    waiting: &[HardwareChange],
+    wanted: Vec<HardwareChange>,
+) -> Result<Vec<HardwareChange>, Rejection> {
+    let mut all = waiting.to_vec();
+    for change in wanted {
+        let change = change.fitted(&changed(vm, &all), vm)?;
+        all.retain(|old| old.subject() != change.subject());
+        all.push(change);
+    }
+    all.retain(|change| changed(vm, std::slice::from_ref(change)) != *vm);
+    Ok(all)
+}
+
+impl Vm {
+    /// The specification that it would have with more changes, after those that wait; or why not.
+    pub fn spec_with(&self, wanted: &[HardwareChange]) -> Result<VmSpec, Rejection> {
+        let all = merged(self, &self.changes, self.news(wanted))?;
+        Ok(changed(self, &all).spec)
+    }
+
+    /// Those of the changes that are not pending already.
+    pub(crate) fn news(&self, wanted: &[HardwareChange]) -> Vec<HardwareChange> {
+        let is_new =
+            |change: &&HardwareChange| !self.changes.iter().any(|it| change.is_waiting(it));
+        wanted.iter().filter(is_new).cloned().collect()
+    }
+
+    /// The VM with those pending changes that it can get while it runs.
+    pub fn to_plug(&self) -> Self {
+        let changes = self.changes.iter().filter(|change| change.is_pluggable(self));
+        changed(self, &changes.cloned().collect::<Vec<_>>())
+    }
+
+    /// Whether there is such a change.
+    pub fn has_to_plug(&self) -> bool {
+        self.changes.iter().any(|change| change.is_pluggable(self))
+    }
+
+    /// All disks that it has or will have, and those that it keeps if a checkpoint restore is undone.
+    pub(crate) fn all_disks(&self) -> impl Iterator<Item = &DiskSpec> {
+        let coming = self.changes.iter().filter_map(HardwareChange::disk);
+        let before = self.untouched.iter().flat_map(|spec| &spec.disks);
+        self.spec.disks.iter().chain(coming).chain(before)
+    }
+}
+
+impl State {
+    /// Whether nothing is made of a VM's specification: no guest, no saved memory, no attempt.
+    pub(crate) fn is_off(&self, vm: &Vm) -> bool {
+        let task = vm.task.and_then(|id| self.tasks.get(&id));
+        vm.place == Place::Stopped && task.is_none_or(|task| task.step.attempt().is_none())
+    }
+
+    /// Makes the changes that have waited for a VM's stop. Returns them.
+    pub(crate) fn make_changes(&mut self, id: VmId) -> Option<Vec<HardwareChange>> {
+        let vm = self.vms.get(&id).filter(|vm| !vm.changes.is_empty())?;
+        // The disks of a VM that the other site owns are a replica, and must stay as they are.
+        if vm.desired != Desired::Stopped || !self.is_off(vm) || !self.is_owned(id) {
+            return None;
+        }
+        let mut changed = changed(vm, &vm.changes);
+        let changes = std::mem::take(&mut changed.changes);
+        self.vms.insert(id, changed);
+        Some(changes)
+    }
+}

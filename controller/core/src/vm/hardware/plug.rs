@@ -1,0 +1,109 @@
+//! Hotplug of disks and NICs (ADR 0020).
+//!
+//! ```text
+//!    Vm::changes: disk requested --plug--> the VMM reports its devices --> present: Vm::spec
+//!                       ^                                              \-> absent:  pending until the VM stops
+//!                       \-- the runner is lost midway: if the guest resumes, it keeps the devices that it
+//!                           knows, and the VMM is then asked which those are
+//! ```
+
+use bellwether_types::VmPatch;
+
+use super::{HardwareChange, Plugged, in_words};
+use crate::apply::Applied;
+use crate::command::{Outcome, Rejection};
+use crate::saga::transition::{Next, Transition};
+use crate::state::{State, Vm};
+use crate::tasks::task::{Step, StepEvent, Task, TaskKind, TaskRequest};
+use crate::vm::apply::busy;
+use crate::vm::hardware;
+
+impl State {
+    /// Changes a VM that runs, and begins the task that gives it at once what it can get. Asked again for
+    /// what waits, the task begins again.
+    pub(crate) fn reconfigure_now(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        name: Option<String>,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+    ) -> Applied {
+        let Some(vm) = self.vms.get(&request.vm) else {
+            return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
+        };
+        if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
+            return Err(busy(&vm.spec.name, task, self.tasks.get(&task)));
+        }
+        let news = vm.news(&hardware);
+        let changed = self.reconfigure(at, request.vm, name, patch, news)?;
+        match self.begin_task(at, request, None) {
+            Ok(task @ Outcome::Task(_)) => Ok(task),
+            // It has ended meanwhile, and has all of it.
+            _ => Ok(changed),
+        }
+    }
+}
+
+impl Transition<'_> {
+    /// A guest whose memory has outlived its runner may know devices that were on their way then: only its
+    /// machine can tell.
+    pub(crate) fn look_at_devices(&mut self, next: Next) -> Next {
+        let text = match next {
+            Next::Done(text) => text,
+            other => return other,
+        };
+        let has_outlived = matches!(self.task.kind, TaskKind::Failover | TaskKind::Restore)
+            && !matches!(self.task.step, Step::Plug { .. })
+            && self.vm.place.runner().is_some();
+        if !has_outlived || !self.vm.has_to_plug() {
+            return Next::Done(text);
+        }
+        self.say(text);
+        Next::Step(Step::Plug { ask: false })
+    }
+
+    /// Takes over what the machine has; the rest waits for its stop.
+    pub(crate) fn plugged(&mut self, event: StepEvent) -> Next {
+        let (has, problems) = match event {
+            StepEvent::Plugged { has, problems } => (Some(has), problems),
+            // The order was not carried out: the machine is as it was.
+            StepEvent::Failed { error, .. } => (None, vec![error]),
+            _ => return Next::Ignore,
+        };
+        let waiting = std::mem::take(&mut self.vm.changes);
+        let is_made = |change: &HardwareChange| {
+            has.as_ref().is_some_and(|has: &Plugged| change.is_made(&self.vm, has))
+        };
+        let (made, left): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_made);
+        self.vm = hardware::changed(&self.vm, &made);
+        let late: Vec<_> = left.iter().filter(|it| it.is_pluggable(&self.vm)).cloned().collect();
+        self.vm.changes = left;
+        Next::Done(said(&self.task, &self.vm, &made, &late, &problems))
+    }
+}
+
+fn said(
+    task: &Task,
+    vm: &Vm,
+    made: &[HardwareChange],
+    late: &[HardwareChange],
+    problems: &[String],
+) -> String {
+    let name = &vm.spec.name;
+    let made =
+        (!made.is_empty()).then(|| format!("VM {name} was reconfigured: {}", in_words(made)));
+    let late = (!late.is_empty() && task.kind == TaskKind::Plug).then(|| {
+        let why = problems.join("; ");
+        format!(
+            "VM {name} has changes pending until its next stop: {} (hotplug failed: {why})",
+            in_words(late)
+        )
+    });
+    let parts: Vec<_> = made.into_iter().chain(late).collect();
+    match (parts.is_empty(), task.log.last()) {
+        // What the task had come to before it looked.
+        (true, Some((_, before))) => before.clone(),
+        _ => parts.join("; "),
+    }
+}

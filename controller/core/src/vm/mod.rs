@@ -1,0 +1,8 @@
+//! What a VM is: its hardware, profile, checkpoints and portable definition.
+
+pub(crate) mod apply;
+pub mod checkpoint;
+pub mod definition;
+pub mod hardware;
+pub mod profile;
+pub mod state_file;

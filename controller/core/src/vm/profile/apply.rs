@@ -1,0 +1,321 @@
+//! Commands that change a VM's profile, or create a VM together with its volumes. See [`crate::vm::profile`].
+
+use std::path::Path;
+
+use bellwether_types::network::FirewallRule;
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use bellwether_types::{Epoch, Mac, VmId};
+
+use super::{DiskCheckpoint, Profile, ProfileChange};
+use crate::apply::{About, Applied};
+use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::network::apply::{all_nics, check_rule_count};
+use crate::state::{Desired, Level, State, Vm};
+use crate::storage::catalog::{CopiedAt, Finished, VolumeKind};
+use crate::version;
+use crate::vm::checkpoint::{CHECKPOINTS_MAX, refuse_name};
+use crate::vm::hardware::drives::is_hard_disk;
+use crate::vm::hardware::no_card;
+
+impl State {
+    /// Creates the VM and completes its volumes, or does neither.
+    pub(crate) fn provision(
+        &mut self,
+        at: u64,
+        mut vm: Vm,
+        volumes: &Finished,
+        copied: Option<CopiedAt>,
+    ) -> Applied {
+        copied.map_or(Ok(()), |copied| self.check_unchanged(copied))?;
+        if self.version >= version::BY_ID {
+            // An address that the VM asks for may have been given out while its disks were copied.
+            vm.profile.attachments = self.available_attachments(vm.id, vm.profile.attachments);
+        }
+        self.with_finished(volumes, |state| state.create_vm(at, vm))
+    }
+
+    /// Completes the volumes and makes a change that uses them, or does neither.
+    pub(crate) fn with_finished(
+        &mut self,
+        volumes: &Finished,
+        change: impl FnOnce(&mut Self) -> Applied,
+    ) -> Applied {
+        self.check_unfinished(volumes)?;
+        let entry = |path: &String| Some((path.clone(), self.catalog.volumes.get(path)?.clone()));
+        let before: Vec<_> = volumes.keys().filter_map(entry).collect();
+        self.finish_volumes(volumes);
+        let outcome = change(self);
+        if outcome.is_err() {
+            before.into_iter().for_each(|(path, volume)| self.put_volume(path, volume));
+        }
+        outcome
+    }
+
+    /// Checks that a copy of a stopped VM's disks is consistent: the VM has had no chance to write since.
+    pub fn check_unchanged(&self, CopiedAt { vm, epoch }: CopiedAt) -> Result<(), Rejection> {
+        self.check_owned(vm, "copy the disks of")?;
+        match self.vms.get(&vm).is_some_and(|vm| vm.epoch == epoch) {
+            true => Ok(()),
+            false => Err(Rejection::conflict(format!(
+                "VM {} was started or changed while its disks were being copied; try again",
+                self.vm_name(vm)
+            ))),
+        }
+    }
+
+    /// Checks that a VM is stopped, that the cluster is not about to start it, and that its disks are no replica.
+    pub fn check_stopped(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.check_owned(vm.id, "change or copy the disks of")?;
+        let name = &vm.spec.name;
+        match self.is_off(vm) && vm.task.is_none() && vm.desired == Desired::Stopped {
+            true => Ok(()),
+            false => Err(Rejection::conflict(format!(
+                "VM {name} is not stopped; stop it first with `bell vm shutdown {name}`"
+            ))),
+        }
+    }
+
+    pub(crate) fn change_profile(&mut self, at: u64, id: VmId, change: ProfileChange) -> Applied {
+        let vm = self.vms.get(&id).ok_or_else(|| no_vm(id))?;
+        let (mut profile, mut epoch, name) = (vm.profile.clone(), vm.epoch, vm.spec.name.clone());
+        let mut finished = Finished::new();
+        let mut level = Level::Info;
+        let text = match change {
+            ProfileChange::Edit(edit) => {
+                profile = profile.edited(edit)?;
+                format!("the settings of VM {name} were changed")
+            }
+            ProfileChange::NoteHeartbeat { lost } => {
+                profile.heartbeat_lost = lost;
+                level = if lost { Level::Warn } else { Level::Info };
+                let news = if lost { "has stopped answering" } else { "answers again" };
+                format!("the guest agent of VM {name} {news}")
+            }
+            ProfileChange::NoteThaw { overdue } => {
+                profile.thaw_overdue = overdue;
+                level = if overdue { Level::Warn } else { Level::Info };
+                thaw_news(&name, overdue)
+            }
+            ProfileChange::SetFirewall { mac, rules } => {
+                set_firewall(vm, &mut profile, mac, &rules)?;
+                format!("the firewall rules of VM {name} were changed")
+            }
+            ProfileChange::SetQuarantine { quarantine, by } => {
+                quarantine.iter().try_for_each(|it| check_quarantine(vm, it.allow.len()))?;
+                let done =
+                    if quarantine.is_some() { "quarantined" } else { "released from quarantine" };
+                profile.quarantine = quarantine;
+                format!("VM {name} was {done} by {by}")
+            }
+            ProfileChange::AddCheckpoint { checkpoint, epoch, volumes } => {
+                self.check_disk_checkpoint(vm, &checkpoint.name, epoch)?;
+                self.check_unfinished(&volumes)?;
+                self.check_joining_quota(&vm.profile.pool, &volumes)?;
+                let text = format!("checkpoint {} of VM {name} was created", checkpoint.name);
+                profile.checkpoints.push(DiskCheckpoint { at, ..checkpoint });
+                finished = volumes;
+                text
+            }
+            ProfileChange::BeginRevert { name: checkpoint } => {
+                self.check_revertible(vm, &checkpoint)?;
+                let text = format!("VM {name} is being reverted to checkpoint {checkpoint}");
+                // Its disks change, so no copy of them that is under way may count.
+                (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
+                text
+            }
+            ProfileChange::EndRevert { name: checkpoint } => {
+                finished = self.reverted_sizes(vm, &checkpoint)?;
+                profile.reverting = None;
+                format!("VM {name} was reverted to checkpoint {checkpoint}")
+            }
+            ProfileChange::DeleteCheckpoint { name: checkpoint } => {
+                disk_checkpoint(vm, &checkpoint)?;
+                vm.check_not_reverting()?;
+                profile.checkpoints.retain(|it| it.name != checkpoint);
+                format!("checkpoint {checkpoint} of VM {name} was deleted")
+            }
+        };
+        if profile == vm.profile {
+            return Ok(Outcome::Unchanged);
+        }
+        self.finish_volumes(&finished);
+        self.vms.entry(id).and_modify(|vm| (vm.profile, vm.epoch) = (profile, epoch));
+        self.event(at, level, About::vm(id), text);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks that a stopped VM, which had `epoch` before its disks were copied, can get this checkpoint.
+    pub fn check_disk_checkpoint(
+        &self,
+        vm: &Vm,
+        name: &str,
+        epoch: Epoch,
+    ) -> Result<(), Rejection> {
+        self.check_unchanged(CopiedAt { vm: vm.id, epoch })?;
+        self.check_stopped(vm)?;
+        vm.check_not_reverting()?;
+        vm.check_not_restoring("take a checkpoint of")?;
+        refuse_name(name).map_or(Ok(()), |why| Err(Rejection::invalid(why)))?;
+        let vm_name = &vm.spec.name;
+        if vm.profile.checkpoint(name).is_some() || vm.checkpoints.iter().any(|it| it.name == name)
+        {
+            let text =
+                format!("VM {vm_name} already has a checkpoint named {name}; choose another name");
+            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        }
+        match vm.profile.checkpoints.len() < CHECKPOINTS_MAX {
+            true => Ok(()),
+            false => Err(Rejection::conflict(format!(
+                "VM {vm_name} has {CHECKPOINTS_MAX} checkpoints, which is the limit; delete one first"
+            ))),
+        }
+    }
+
+    /// Checks that a VM is stopped, and still has the disks of this checkpoint.
+    pub fn check_revertible(&self, vm: &Vm, name: &str) -> Result<(), Rejection> {
+        let checkpoint = disk_checkpoint(vm, name)?;
+        self.check_stopped(vm)?;
+        vm.check_not_restoring("revert")?;
+        if vm.profile.reverting.as_deref() != Some(name) {
+            vm.check_not_reverting()?;
+        }
+        let has =
+            |path: &str| vm.spec.disks.iter().any(|it| it.path == Path::new(path) && !it.read_only);
+        let Some((path, _)) = self.revert_copies(vm, name).into_iter().find(|(it, _)| !has(it))
+        else {
+            return Ok(());
+        };
+        let (vm_name, volume) = (&vm.spec.name, self.volume_at(Path::new(&path)));
+        let disk =
+            volume.map_or(format!("path={path},format=raw"), |it| format!("name={}", it.name));
+        let is_new = |disk: &&DiskSpec| {
+            let is_copied = checkpoint.copies.keys().any(|it| disk.path == Path::new(it));
+            is_hard_disk(disk) && !disk.read_only && !is_copied
+        };
+        let removal = vm.spec.disks.iter().find(is_new).map(|new| {
+            let path = new.path.display();
+            format!(", and if {path} has replaced it, remove that with `bell vm disk remove {vm_name} {path}`")
+        });
+        Err(Rejection::conflict(format!(
+            "checkpoint {name} has the disk {path}, which VM {vm_name} no longer has; add it again with `bell vm \
+             disk add {vm_name} {disk}`{}",
+            removal.unwrap_or_default()
+        )))
+    }
+
+    /// Each file that a revert to a checkpoint of the disks overwrites, with its copy.
+    ///
+    /// An operator cannot attach an NVRAM disk again, so its copy goes to the one that the VM has now, if any.
+    pub fn revert_copies(&self, vm: &Vm, name: &str) -> Vec<(String, String)> {
+        let copies = vm.profile.checkpoint(name).into_iter().flat_map(|it| it.copies.clone());
+        let target = |(disk, copy): (String, String)| {
+            let kind = self.volume_at(Path::new(&disk)).map(|volume| volume.kind);
+            if kind == Some(VolumeKind::Nvram) && self.version >= version::BY_ID {
+                Some((vm.spec.disk_on(DiskBus::Nvram)?.path.display().to_string(), copy))
+            } else {
+                Some((disk, copy))
+            }
+        };
+        copies.filter_map(target).collect()
+    }
+
+    /// A reverted disk has the size of its copy.
+    fn reverted_sizes(&self, vm: &Vm, name: &str) -> Result<Finished, Rejection> {
+        if vm.profile.reverting.as_deref() != Some(name) {
+            return Err(Rejection::conflict(format!(
+                "no revert to checkpoint {name} is under way"
+            )));
+        }
+        let size = |(disk, copy): (&String, &String)| {
+            Some((disk.clone(), self.catalog.volumes.get(copy)?.bytes))
+        };
+        Ok(disk_checkpoint(vm, name)?.copies.iter().filter_map(size).collect())
+    }
+}
+
+impl Vm {
+    /// Refuses a specification with a NIC that would escape the VM's quarantine.
+    pub(crate) fn check_stays_quarantined(&self, spec: &VmSpec) -> Result<(), Rejection> {
+        match self.profile.quarantine.is_some()
+            && spec.nics.iter().any(|nic| !nic.options.tap.is_empty())
+        {
+            false => Ok(()),
+            true => Err(Rejection::conflict(format!(
+                "VM {} is quarantined, and cannot get a NIC on an existing tap device; release it first",
+                spec.name
+            ))),
+        }
+    }
+
+    /// Refuses to use disks that may be only partly reverted.
+    pub fn check_not_reverting(&self) -> Result<(), Rejection> {
+        let name = &self.spec.name;
+        self.profile.reverting.as_ref().map_or(Ok(()), |checkpoint| {
+            Err(Rejection::conflict(format!(
+                "the disks of VM {name} are not fully reverted to checkpoint {checkpoint}; finish the revert \
+                 with `bell vm checkpoint restore {name} {checkpoint}`"
+            )))
+        })
+    }
+}
+
+pub(crate) fn no_vm(id: VmId) -> Rejection {
+    Rejection::not_found(format!("there is no VM {id}"))
+}
+
+fn thaw_news(vm: &str, overdue: bool) -> String {
+    match overdue {
+        true => format!(
+            "the file systems of VM {vm} may still be frozen after a backup, because its guest agent does not \
+             answer; the thaw is retried until it does"
+        ),
+        false => format!("the file systems of VM {vm} are thawed again"),
+    }
+}
+
+fn disk_checkpoint<'a>(vm: &'a Vm, name: &str) -> Result<&'a DiskCheckpoint, Rejection> {
+    vm.profile.checkpoint(name).ok_or_else(|| {
+        Rejection::not_found(format!(
+            "VM {0} has no checkpoint {name}; see `bell vm checkpoint list {0}`",
+            vm.spec.name
+        ))
+    })
+}
+
+fn set_firewall(
+    vm: &Vm,
+    profile: &mut Profile,
+    mac: Option<Mac>,
+    rules: &[FirewallRule],
+) -> Result<(), Rejection> {
+    check_rule_count(rules.len())?;
+    let name = &vm.spec.name;
+    let mut nics = all_nics(vm);
+    nics.retain(|(known, _)| mac.is_none_or(|mac| mac == *known));
+    if nics.is_empty() {
+        let none = || Rejection::conflict(format!("VM {name} has no NIC"));
+        return Err(mac.map_or_else(none, |mac| no_card(name, mac)));
+    }
+    for (mac, nic) in nics {
+        if !rules.is_empty() && !nic.options.tap.is_empty() {
+            return Err(own_tap(name, mac));
+        }
+        profile.firewalls.retain(|(known, _)| *known != mac);
+        profile.firewalls.extend((!rules.is_empty()).then(|| (mac, rules.to_vec())));
+    }
+    profile.firewalls.sort_by_key(|(mac, _)| *mac);
+    Ok(())
+}
+
+fn check_quarantine(vm: &Vm, allowed: usize) -> Result<(), Rejection> {
+    check_rule_count(allowed)?;
+    let unfiltered = all_nics(vm).into_iter().find(|(_, nic)| !nic.options.tap.is_empty());
+    unfiltered.map_or(Ok(()), |(mac, _)| Err(own_tap(&vm.spec.name, mac)))
+}
+
+fn own_tap(vm: &str, mac: Mac) -> Rejection {
+    Rejection::conflict(format!(
+        "NIC {mac} of VM {vm} uses an existing tap device, which the cluster does not filter; remove the NIC, or \
+         filter it on the host"
+    ))
+}

@@ -1,0 +1,232 @@
+//! What the cluster knows of a VM besides its hardware and placement rules: tags, guest services, CPU weight and
+//! limit, network addresses, firewall rules, backups, and checkpoints that were taken while it was stopped.
+
+pub(crate) mod apply;
+
+use core::net::Ipv4Addr;
+use std::collections::BTreeMap;
+
+use bellwether_types::network::{Cidr, FirewallRule};
+use bellwether_types::text::excerpt;
+use bellwether_types::{Epoch, Mac};
+
+use crate::backup::{LastBackup, Restoring};
+use crate::command::Rejection;
+use crate::storage::catalog::Finished;
+use crate::storage::disk_move::DiskMove;
+
+/// The most tags, and the most values for the guest, of one VM.
+pub const PAIRS_MAX: usize = 64;
+const KEY_LEN_MAX: usize = 63;
+const TEXT_LEN_MAX: usize = 1_024;
+/// Shorter than this, a busy guest would be restarted.
+const HEARTBEAT_RESTART_S_MIN: u32 = 15;
+/// The kernel's limit.
+const CPU_WEIGHT_MAX: u32 = 10_000;
+/// The limit also applies to the VMM's own threads, which must keep answering the agent.
+const CPU_LIMIT_PERCENT_MIN: u32 = 10;
+const CPU_LIMIT_PERCENT_MAX: u32 = 100_000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Profile {
+    pub tags: BTreeMap<String, String>,
+    pub description: String,
+    /// Key-value pairs for the guest.
+    pub values: BTreeMap<String, String>,
+    /// Restart the VM when its guest agent has been silent for this long; 0 for never.
+    pub heartbeat_restart_s: u32,
+    /// Whether the last event about its heartbeat said that it was lost.
+    pub heartbeat_lost: bool,
+    /// Its NICs that are on named networks, including those that are about to be added or are in a checkpoint.
+    pub attachments: Vec<Attachment>,
+    pub firewalls: Vec<(Mac, Vec<FirewallRule>)>,
+    pub quarantine: Option<Quarantine>,
+    /// The oldest first.
+    pub checkpoints: Vec<DiskCheckpoint>,
+    /// The checkpoint that its disks are being reverted to. The VM cannot start meanwhile.
+    pub reverting: Option<String>,
+    /// By the name of the repository.
+    pub last_backups: BTreeMap<String, LastBackup>,
+    /// Why its last backup failed, if it did.
+    pub backup_error: Option<String>,
+    pub restoring: Option<Restoring>,
+    pub disk_move: Option<DiskMove>,
+    /// Whether the last event about a thaw said that it was overdue.
+    pub thaw_overdue: bool,
+    /// The name of its pool; empty for none.
+    pub pool: String,
+    /// What the checkpoint that is being taken counts against the pool's quota, until its size is known.
+    pub checkpoint_reserve_bytes: u64,
+    /// Its share of a busy node's CPU time, relative to other VMs; 0 for the default, which is 100.
+    pub cpu_weight: u32,
+    /// The most CPU time that it gets, in percent of one host CPU; 0 for no limit.
+    pub cpu_limit_percent: u32,
+    /// Groups whose members are kept on one node.
+    pub affinity: crate::placement::affinity::Groups,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Attachment {
+    pub mac: Mac,
+    pub network: String,
+    /// `None` on a `bridge` network.
+    pub address: Option<Ipv4Addr>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Quarantine {
+    pub allow: Vec<Cidr>,
+}
+
+/// A checkpoint of a stopped VM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DiskCheckpoint {
+    pub name: String,
+    pub at: u64,
+    pub by: String,
+    /// The path of each writable disk's copy, by the path of the disk.
+    pub copies: BTreeMap<String, String>,
+}
+
+/// Changes to the parts of a profile that depend on nothing else in the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Edit {
+    pub set_tags: BTreeMap<String, String>,
+    pub remove_tags: Vec<String>,
+    pub description: Option<String>,
+    pub set_values: BTreeMap<String, String>,
+    pub remove_values: Vec<String>,
+    pub heartbeat_restart_s: Option<u32>,
+    pub cpu_weight: Option<u32>,
+    pub cpu_limit_percent: Option<u32>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ProfileChange {
+    Edit(Edit),
+    NoteHeartbeat {
+        lost: bool,
+    },
+    /// Sets the rules of one NIC, or of all.
+    SetFirewall {
+        mac: Option<Mac>,
+        rules: Vec<FirewallRule>,
+    },
+    SetQuarantine {
+        quarantine: Option<Quarantine>,
+        by: String,
+    },
+    /// Refused if the VM has run since it had this epoch.
+    AddCheckpoint {
+        checkpoint: DiskCheckpoint,
+        epoch: Epoch,
+        volumes: Finished,
+    },
+    BeginRevert {
+        name: String,
+    },
+    EndRevert {
+        name: String,
+    },
+    DeleteCheckpoint {
+        name: String,
+    },
+    /// The guest's file systems may still be frozen after a backup, or no longer are.
+    NoteThaw {
+        overdue: bool,
+    },
+}
+
+impl Profile {
+    pub fn edited(&self, edit: Edit) -> Result<Self, Rejection> {
+        let mut next = self.clone();
+        change_pairs("tag", &mut next.tags, edit.set_tags, &edit.remove_tags)?;
+        change_pairs("value", &mut next.values, edit.set_values, &edit.remove_values)?;
+        next.description = edit.description.unwrap_or(next.description);
+        check_text("description", &next.description)?;
+        next.heartbeat_restart_s = edit.heartbeat_restart_s.unwrap_or(next.heartbeat_restart_s);
+        if (1..HEARTBEAT_RESTART_S_MIN).contains(&next.heartbeat_restart_s) {
+            return Err(Rejection::invalid(format!(
+                "the heartbeat timeout must be at least {HEARTBEAT_RESTART_S_MIN} s, or a busy guest would be restarted"
+            )));
+        }
+        next.cpu_weight = edit.cpu_weight.unwrap_or(next.cpu_weight);
+        next.cpu_limit_percent = edit.cpu_limit_percent.unwrap_or(next.cpu_limit_percent);
+        next.check_cpu()?;
+        Ok(next)
+    }
+
+    fn check_cpu(&self) -> Result<(), Rejection> {
+        let Self { cpu_weight: weight, cpu_limit_percent: limit, .. } = *self;
+        if weight > CPU_WEIGHT_MAX {
+            return Err(Rejection::invalid(format!(
+                "the CPU weight {weight} is out of range; use 1 to {CPU_WEIGHT_MAX}"
+            )));
+        }
+        if limit != 0 && !(CPU_LIMIT_PERCENT_MIN..=CPU_LIMIT_PERCENT_MAX).contains(&limit) {
+            return Err(Rejection::invalid(format!(
+                "the CPU limit {limit}% is out of range; use {CPU_LIMIT_PERCENT_MIN}% to \
+                 {CPU_LIMIT_PERCENT_MAX}% of one host CPU"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether it has the tag `KEY` or `KEY=VALUE`.
+    pub fn has_tag(&self, tag: &str) -> bool {
+        match tag.split_once('=') {
+            Some((key, value)) => self.tags.get(key).is_some_and(|it| it == value),
+            None => self.tags.contains_key(tag),
+        }
+    }
+
+    /// Whether the VM is on a named network, or has rules of its own.
+    pub fn uses_networks(&self) -> bool {
+        !self.attachments.is_empty() || !self.firewalls.is_empty() || self.quarantine.is_some()
+    }
+
+    pub fn firewall(&self, mac: Mac) -> &[FirewallRule] {
+        self.firewalls.iter().find(|(known, _)| *known == mac).map_or(&[], |(_, rules)| rules)
+    }
+
+    pub fn attachment(&self, mac: Mac) -> Option<&Attachment> {
+        self.attachments.iter().find(|attachment| attachment.mac == mac)
+    }
+
+    pub fn checkpoint(&self, name: &str) -> Option<&DiskCheckpoint> {
+        self.checkpoints.iter().find(|checkpoint| checkpoint.name == name)
+    }
+}
+
+fn change_pairs(
+    what: &str,
+    pairs: &mut BTreeMap<String, String>,
+    set: BTreeMap<String, String>,
+    remove: &[String],
+) -> Result<(), Rejection> {
+    pairs.retain(|key, _| !remove.contains(key));
+    for (key, value) in set {
+        let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./".contains(it);
+        if key.is_empty() || key.len() > KEY_LEN_MAX || !key.chars().all(is_plain) {
+            return Err(Rejection::invalid(format!(
+                "`{}` is not a valid {what} key: use 1 to {KEY_LEN_MAX} letters, digits and -_./",
+                excerpt(&key)
+            )));
+        }
+        check_text(&format!("{what} `{key}`"), &value)?;
+        pairs.insert(key, value);
+    }
+    match pairs.len() <= PAIRS_MAX {
+        true => Ok(()),
+        false => Err(Rejection::invalid(format!("a VM can have at most {PAIRS_MAX} {what}s"))),
+    }
+}
+
+pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
+    match text.len() <= TEXT_LEN_MAX && !text.contains(char::is_control) {
+        true => Ok(()),
+        false => Err(Rejection::invalid(format!(
+            "the {what} must be one line of at most {TEXT_LEN_MAX} bytes, without control characters"
+        ))),
+    }
+}

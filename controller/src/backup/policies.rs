@@ -1,0 +1,236 @@
+//! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::backup::{
+    BackupChange, GROUP_MAX, PolicyJob, PolicySettings, Retention, RunStep,
+};
+use bellwether_core::{Outcome, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::create::{self, Plan};
+use super::mover::Access;
+use super::{Activity, Progress, repository, schedule};
+use crate::backup;
+use crate::base::clock::wall_ms;
+use crate::base::controller::Controller;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How many backups and verifications of all policies run at once. A group counts as one.
+const JOBS_MAX: usize = 4;
+/// How long a policy waits for another backup of the same VM.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
+/// After a failure, such as a repository that is unreachable.
+const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+type Key = (String, PolicyJob);
+
+pub async fn keep(controller: Arc<Controller>) {
+    let (mut runs, slots) = (JoinSet::new(), Arc::new(Semaphore::new(JOBS_MAX)));
+    let mut under_way = BTreeMap::<Key, AbortHandle>::new();
+    loop {
+        while runs.try_join_next().is_some() {}
+        under_way.retain(|_, run| !run.is_finished());
+        for ((policy, job), step) in next_steps(&controller, &under_way) {
+            let begins = step == RunStep::Begin;
+            if advance(&controller, &policy, job, step).await && begins {
+                let (controller, slots) = (Arc::clone(&controller), Arc::clone(&slots));
+                let run = Run { controller, policy: policy.clone(), slots };
+                under_way.insert((policy, job), runs.spawn(run.execute(job)));
+            }
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+fn next_steps(
+    controller: &Controller,
+    under_way: &BTreeMap<Key, AbortHandle>,
+) -> Vec<(Key, RunStep)> {
+    // What falls due meanwhile is made up for after the start, as after any outage.
+    if controller.state().shutdown.cluster.is_some() {
+        return Vec::new();
+    }
+    let (policies, now) = (controller.state().backups.policies.clone(), wall_ms());
+    let mut steps = Vec::new();
+    for (name, policy) in &policies {
+        for job in PolicyJob::ALL {
+            let (key, due_at) = ((name.clone(), job), schedule::due_at(policy, job));
+            let step = policy.runs(job).next_step(due_at, now, under_way.contains_key(&key));
+            steps.extend(step.map(|step| (key, step)));
+        }
+    }
+    steps
+}
+
+/// Whether the step was taken.
+async fn advance(controller: &Controller, policy: &str, job: PolicyJob, step: RunStep) -> bool {
+    let change = BackupChange::AdvanceRun { policy: policy.into(), job, step, now: wall_ms() };
+    let warn = |it: &Status| tracing::warn!(policy, error = it.message(), "cannot record a run");
+    matches!(backup::change(controller, change).await.inspect_err(warn), Ok(Outcome::Done))
+}
+
+/// One run of a policy's job.
+struct Run {
+    controller: Arc<Controller>,
+    policy: String,
+    slots: Arc<Semaphore>,
+}
+
+impl Run {
+    async fn execute(self, job: PolicyJob) {
+        let Some(settings) = self.settings() else { return };
+        let problems = match (Access::to(&self.controller, &settings.repository), job) {
+            (Err(status), _) => vec![status.message().to_owned()],
+            (Ok(access), PolicyJob::Backup) => self.back_up(&access, &settings).await,
+            (Ok(access), PolicyJob::Verify) => Vec::from_iter(self.verify(&access).await),
+        };
+        let error = (!problems.is_empty()).then(|| problems.join("; "));
+        advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
+    }
+
+    /// The settings as they are now; `None` if the policy was deleted.
+    fn settings(&self) -> Option<PolicySettings> {
+        self.controller.state().backups.policies.get(&self.policy).map(|it| it.settings.clone())
+    }
+
+    /// Returns what has gone wrong.
+    async fn back_up(&self, access: &Access, settings: &PolicySettings) -> Vec<String> {
+        let (groups, mut problems) = groups(&self.controller.state(), settings);
+        if let Some(count) = groups.iter().map(Vec::len).find(|count| *count > GROUP_MAX) {
+            return vec![format!("it covers {count} VMs, but at most {GROUP_MAX} can be together")];
+        }
+        let job = v1::BackupJob {
+            policy: self.policy.clone(),
+            no_freeze: settings.no_freeze,
+            bytes_per_s: settings.bytes_per_s,
+            ..Default::default()
+        };
+        for group in groups {
+            let plan = Plan { access: access.clone(), vms: group.clone(), settings: job.clone() };
+            if let Err(status) = self.back_up_group(plan).await {
+                let state = self.controller.state();
+                let names = Vec::from_iter(group.iter().map(|vm| state.vm_name(*vm))).join(", ");
+                problems.push(format!("{names}: {}", status.message()));
+            }
+        }
+        if let Err(status) = self.apply_retention(access).await {
+            problems.push(format!("cannot apply the retention: {}", status.message()));
+        }
+        problems
+    }
+
+    async fn back_up_group(&self, mut plan: Plan) -> Result<(), Status> {
+        let since = Instant::now();
+        loop {
+            let slot = self.slots.acquire().await;
+            // While the run was waiting, the policy or a VM may have been deleted, or a VM switched over.
+            plan.vms.retain(|vm| {
+                let state = self.controller.state();
+                state.vms.contains_key(vm) && state.is_owned(*vm)
+            });
+            if plan.vms.is_empty() || self.settings().is_none() {
+                return Ok(());
+            }
+            if let Ok(running) = self.controller.part::<Activity>().reserve(&plan.vms) {
+                return create::run(&self.controller, &plan, &running).await.map(drop);
+            }
+            if since.elapsed() > BUSY_WAIT_MAX {
+                return Err(Status::aborted("another backup was still running after an hour"));
+            }
+            drop(slot);
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Uses the present settings, because the operator may have chosen to keep more since the run began.
+    async fn apply_retention(&self, access: &Access) -> Result<(), Status> {
+        let applies =
+            |it: &PolicySettings| it.repository == access.name && it.keep != Retention::default();
+        let Some(settings) = self.settings().filter(applies) else { return Ok(()) };
+        let job = v1::PruneJob {
+            policy: self.policy.clone(),
+            keep: Some(repository::retention_to_wire(settings.keep)),
+            time_zone: settings.time_zone,
+            ..Default::default()
+        };
+        repository::prune(&self.controller, access, job, &Progress::default()).await.map(drop)
+    }
+
+    async fn verify(&self, access: &Access) -> Option<String> {
+        let (_slot, progress) = (self.slots.acquire().await, Progress::default());
+        match repository::verify(&self.controller, access, String::new(), &progress).await {
+            Ok(result) if result.damaged.is_empty() => None,
+            Ok(result) => Some(format!("damaged backups: {}", result.damaged.len())),
+            Err(status) => Some(status.message().to_owned()),
+        }
+    }
+}
+
+/// The VMs to back up, grouped by those that share an instant, and what is wrong with the policy on this controller now.
+fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
+    let covered = Vec::from_iter(state.vms_after("").filter(|vm| settings.covers(vm)));
+    let deleted = settings.vm_ids.iter().filter(|id| !state.vms.contains_key(id));
+    let unknown = settings.vms.iter().filter(|name| state.find_vm(name).is_none());
+    let missing = deleted.map(|id| state.vm_label(*id)).chain(unknown.cloned());
+    let mut problems = Vec::from_iter(missing.map(|name| format!("there is no VM {name}")));
+    if covered.is_empty() && problems.is_empty() {
+        problems.push("no VM has any of its tags".into());
+    }
+    let zone = schedule::time_zone(&settings.time_zone);
+    problems.extend(zone.err().map(|it| format!("it ran in UTC: {}", it.message())));
+    // The disks of a VM that the other site owns are a replica. A VM whose disks are incomplete fails alone.
+    let here = covered.into_iter().filter(|vm| state.is_owned(vm.id));
+    let (together, alone): (Vec<&Vm>, Vec<&Vm>) =
+        here.partition(|vm| settings.together && create::check_whole(vm).is_ok());
+    let together =
+        Some(Vec::from_iter(together.iter().map(|vm| vm.id))).filter(|it| !it.is_empty());
+    (together.into_iter().chain(alone.iter().map(|vm| vec![vm.id])).collect(), problems)
+}
+
+pub async fn correct_last_backups(controller: Arc<Controller>) {
+    loop {
+        let mut delay = INTERVAL;
+        let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
+        for name in names {
+            if let Err(status) = repository::correct_last(&controller, &name).await {
+                tracing::warn!(repository = name, error = status.message(), "cannot list backups");
+                delay = CORRECTION_RETRY_DELAY;
+            }
+        }
+        sleep(delay).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::dr::Replication;
+    use bellwether_core::state::Index;
+    use bellwether_types::ClusterId;
+
+    use super::*;
+    use crate::backup::choice::tests::{cluster, id};
+
+    #[test]
+    fn a_vm_that_cannot_be_backed_up_here_does_not_hold_up_its_group() {
+        let mut state = cluster(&[(1, "app"), (2, "away"), (3, "db"), (4, "reverting")]);
+        let peer = ClusterId::from_uuid(uuid::Uuid::nil());
+        let mut replica = Replication::new("r".into(), peer, false);
+        replica.vms.insert(id(2), Default::default());
+        state.dr.replications.insert("r".into(), replica);
+        state.vms.get_mut(&id(4)).unwrap().profile.reverting = Some("before".into());
+        state.index = Index::of(&state);
+        let vm_ids = [1, 2, 3, 4, 9].map(id).into();
+        let (groups, problems) =
+            groups(&state, &PolicySettings { vm_ids, together: true, ..Default::default() });
+        assert_eq!(groups, [vec![id(1), id(3)], vec![id(4)]]);
+        assert_eq!(problems, ["there is no VM last"]);
+    }
+}

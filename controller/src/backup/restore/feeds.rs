@@ -1,0 +1,132 @@
+//! Keeps one feed running for each VM whose disks still lack blocks, on the node that runs the VM.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::backup::{BackupChange, Restoring};
+use bellwether_core::{Node, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{Epoch, VmId};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use crate::backup::mover::{Access, Job, Mover, Output};
+use crate::backup::{self, Activity, Progress};
+use crate::base::controller::Controller;
+
+/// Keeps a burst of commits from causing as many rounds.
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// Short, because the first attempt may come before the VMM has started, and the guest waits.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// A feed that has failed for this long is an event.
+const STALL_MIN: Duration = Duration::from_secs(5);
+
+pub async fn keep(controller: Arc<Controller>) {
+    let mut states = controller.raft.watch_state();
+    let mut feeds = JoinSet::new();
+    let mut running = BTreeMap::<(VmId, Epoch), AbortHandle>::new();
+    loop {
+        states.mark_unchanged();
+        let wanted = wanted(&controller);
+        for (_, ended) in
+            running.extract_if(.., |key, it| it.is_finished() || !wanted.contains(key))
+        {
+            ended.abort();
+        }
+        for key @ (vm, _) in wanted {
+            running.entry(key).or_insert_with(|| feeds.spawn(feed(Arc::clone(&controller), vm)));
+        }
+        sleep(ROUND_INTERVAL_MIN).await;
+        tokio::select! {
+            _ = states.changed() => {}
+            Some(_) = feeds.join_next() => {}
+        }
+    }
+}
+
+/// Each new runner has another epoch, and gets a new feed.
+fn wanted(controller: &Controller) -> Vec<(VmId, Epoch)> {
+    let state = controller.state();
+    state.restoring().filter_map(|(vm, _)| Some((vm.id, vm.place.runner()?.epoch))).collect()
+}
+
+/// Where the feed of a VM runs now, and what it supplies.
+struct Target {
+    node: Node,
+    name: String,
+    mark: Restoring,
+    has_task: bool,
+}
+
+fn target(controller: &Controller, id: VmId) -> Option<Target> {
+    let state = controller.state();
+    let vm = state.vms.get(&id)?;
+    Some(Target {
+        node: state.nodes.get(&vm.place.runner()?.node)?.clone(),
+        name: vm.spec.name.clone(),
+        mark: vm.profile.restoring.clone()?,
+        has_task: vm.task.is_some(),
+    })
+}
+
+async fn feed(controller: Arc<Controller>, vm: VmId) {
+    let progress = controller.part::<Activity>().begin_feed(vm);
+    let (mut delay, mut good_at) = (RETRY_DELAY_MIN, Instant::now());
+    while let Some(target) = target(&controller, vm) {
+        let before = progress.latest().bytes;
+        let Err(status) = attempt(&controller, vm, &target, &progress).await else { return };
+        let error = status.message();
+        tracing::debug!(vm_id = %vm, error, "the feed of a restore has failed");
+        if progress.latest().bytes > before {
+            (delay, good_at) = (RETRY_DELAY_MIN, Instant::now());
+        }
+        if target.has_task {
+            // A start or a migration explains the failure, and reports its own.
+            good_at = Instant::now();
+        } else if target.mark.error.is_none() && good_at.elapsed() >= STALL_MIN {
+            let stalled = BackupChange::NoteFeed { vm, error: Some(error.into()) };
+            let _repeated_after_the_next_failure = backup::change(&controller, stalled).await;
+        }
+        // The end of that task is the moment to try again.
+        let mut states = controller.raft.watch_state();
+        let is_free = |vm: &Vm| target.has_task && vm.task.is_none();
+        let freed = states.wait_for(|view| view.state.vms.get(&vm).is_none_or(is_free));
+        drop(timeout(delay, freed).await);
+        delay = (delay * 2).min(RETRY_DELAY_MAX);
+    }
+}
+
+async fn attempt(
+    controller: &Controller,
+    vm: VmId,
+    Target { node, name, mark, .. }: &Target,
+    progress: &Progress,
+) -> Result<(), Status> {
+    let job = Job::Feed(v1::FeedJob {
+        backup_id: mark.backup.clone(),
+        runner: Some(v1::RunnerRef { vm_id: vm.to_string() }),
+        files: mark.files.clone(),
+    });
+    let access = Access::to(controller, &mark.repository)?;
+    let mut mover = Mover::on(controller, node, &access, job).await?;
+    let (mut is_stalled, mut first_bytes) = (mark.error.is_some(), None);
+    loop {
+        let Output::Progress(report) = mover.next().await? else { continue };
+        if report.done {
+            let ended = BackupChange::EndRestore { vm, backup: mark.backup.clone() };
+            return backup::change(controller, ended).await.map(drop);
+        }
+        // Until the mover has reached the VMM, it knows no numbers.
+        if report.total_bytes == 0 {
+            continue;
+        }
+        if report.bytes > *first_bytes.get_or_insert(report.bytes) && is_stalled {
+            let continues = BackupChange::NoteFeed { vm, error: None };
+            is_stalled = backup::change(controller, continues).await.is_err();
+        }
+        progress.report(v1::BackupProgress { step: format!("restoring {name}"), ..report });
+    }
+}

@@ -1,0 +1,242 @@
+//! The disks, kernel, initrd and CD of a restored VM: which are used again, and writing the others.
+
+use std::path::Path;
+
+use bellwether_core::backup::Restoring;
+use bellwether_core::storage::catalog::{VolumeKind, check_name};
+use bellwether_core::vm::hardware::drives::take_cd;
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use tonic::Status;
+
+use super::{Restore, is_instant};
+use crate::backup::Progress;
+use crate::backup::mover::{self, Job, Mover, Output};
+use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
+use crate::base::agents;
+use crate::base::files::no_worker;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes};
+use crate::vms::lifecycle::possible_node;
+use crate::vms::provision::placeholder;
+
+/// A disk, kernel or initrd of the backup.
+pub(super) struct File {
+    name: String,
+    kind: VolumeKind,
+    /// Where it was; empty if it was given by its path.
+    storage: String,
+    /// The name that it had as a volume; empty if that is not known.
+    volume: String,
+    is_writable: bool,
+    /// The original is still there and unchanged, and nothing writes it.
+    is_reused: bool,
+}
+
+pub(super) fn files(record: &v1::BackedUpVm, spec: &VmSpec) -> Vec<File> {
+    let disks = spec.disks.iter().zip(&record.disks).map(|(disk, was)| {
+        let kind = record::volume_kind(disk, was);
+        File {
+            name: was.file.clone(),
+            kind,
+            storage: was.storage.clone(),
+            volume: was.name.clone(),
+            is_writable: !disk.read_only,
+            is_reused: disk.read_only && kind != VolumeKind::Seed,
+        }
+    });
+    let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
+    let boot = boot.filter(|(_, path)| path.is_some()).map(|(name, _)| File {
+        name: name.into(),
+        kind: VolumeKind::Kernel,
+        storage: String::new(),
+        volume: String::new(),
+        is_writable: false,
+        is_reused: true,
+    });
+    disks.chain(boot).collect()
+}
+
+impl AdminApi {
+    /// Decides which files are restored, and which originals are used again. Only `unchanged` ones can be.
+    pub(super) async fn plan_files(
+        &self,
+        restore: &mut Restore,
+        record: &v1::BackedUpVm,
+        unchanged: &[String],
+    ) -> Result<(), Status> {
+        for file in &mut restore.files {
+            file.is_reused &= unchanged.contains(&file.name);
+        }
+        self.confine_restore(restore)?;
+        self.find_originals(restore).await?;
+        self.restore_cd(restore, record).await;
+        Ok(())
+    }
+
+    /// A backup can name any file, bridge or tap of a host. Such files are restored as copies, unless the caller may
+    /// use them and VMs read them already.
+    fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
+        let (state, scope) = (self.controller.state(), &self.scope);
+        let Restore { request, vm, files, is_replacing, .. } = restore;
+        scope.check_restore(request, &vm.profile.pool)?;
+        vm.spec.disks.iter().try_for_each(|disk| scope.check_format(disk))?;
+        if !*is_replacing {
+            scope.check_nics(&state, None, vm).map_err(|refused| {
+                Status::permission_denied(format!("{}; or {WITHOUT_NICS}", refused.message()))
+            })?;
+        }
+        for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
+            let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
+            file.is_reused &=
+                is_image || (scope.may_use_host_paths() && is_read_by_vms(&state, path));
+        }
+        Ok(())
+    }
+
+    /// Decides which read-only files need not be restored, and finds other problems before anything is copied.
+    async fn find_originals(&self, restore: &mut Restore) -> Result<(), Status> {
+        let node = possible_node(&self.controller, &restore.vm.spec).ok_or_else(no_worker)?;
+        let spec = restore.vm.spec.clone();
+        restore.forget_paths();
+        let problems = agents::inspect(&self.controller, &node, &restore.vm.spec).await;
+        let mut problems = problems.map_err(|status| {
+            Status::failed_precondition(format!("{}: {}", node.name, status.message()))
+        })?;
+        let (state, asked) = (self.controller.state(), paths(&mut restore.vm.spec));
+        for (file, path) in restore.files.iter_mut().zip(asked) {
+            let (quoted, before) = (format!("`{}`", path.display()), problems.len());
+            problems.retain(|problem| !problem.contains(&quoted));
+            file.is_reused &= problems.len() == before && is_shareable(&state, &spec, path);
+        }
+        restore.forget_paths();
+        if problems.is_empty() {
+            return Ok(());
+        }
+        let is_about_a_nic = |it: &String| it.contains("bridge") || it.contains("tap device");
+        if !restore.is_replacing && problems.iter().any(is_about_a_nic) {
+            problems.push(format!("or {WITHOUT_NICS}"));
+        }
+        Err(Status::failed_precondition(problems.join("; ")))
+    }
+
+    /// Inserts the CD if it is still there. A missing one must not keep the VM from starting.
+    async fn restore_cd(&self, restore: &mut Restore, record: &v1::BackedUpVm) {
+        let spec = &mut restore.vm.spec;
+        let missing = {
+            let state = self.controller.state();
+            let may_use =
+                |path: &Path| self.scope.may_use_host_paths() && is_read_by_vms(&state, path);
+            record::insert_cd(&state, spec, record, may_use)
+        };
+        restore.notes.extend(missing);
+        let (Some(cd), Some(recorded)) = (spec.disk_on(DiskBus::Cdrom), &record.cdrom) else {
+            return;
+        };
+        let quoted = format!("`{}`", cd.path.display());
+        if self.problems_of(spec).await.iter().any(|problem| problem.contains(&quoted)) {
+            take_cd(spec);
+            restore.notes.push(record::missing_cd(&spec.name, recorded));
+        }
+    }
+
+    /// Records a volume for each file that is not reused, and has one mover write them all.
+    pub(super) async fn write_files(
+        &self,
+        Restore { access, request, backup, vm, files, .. }: &mut Restore,
+        new: &mut NewVolumes,
+        progress: &Progress,
+    ) -> Result<(), Status> {
+        let step = format!("restoring {}", vm.spec.name);
+        progress.step(&step);
+        let mut targets = Vec::new();
+        for (index, file) in files.iter().enumerate() {
+            if file.is_reused {
+                continue;
+            }
+            let stored = backup.files.iter().find(|stored| stored.name == file.name);
+            let bytes = stored.ok_or_else(|| record::unreadable("a file is missing"))?.bytes;
+            let is_free = self.controller.state().find_volume(file.kind, &file.volume).is_none();
+            let is_own = request.name.is_empty() && file.kind == VolumeKind::Disk;
+            let name = if is_own && is_free && check_name("disk", &file.volume).is_ok() {
+                file.volume.clone()
+            } else {
+                self.volume_name(file.kind, &vm.spec.name)
+            };
+            let is_there = self.controller.state().storage(&file.storage).is_ok();
+            let storage = match request.storage.as_str() {
+                "" if is_there => file.storage.as_str(),
+                wanted => wanted,
+            };
+            let volume =
+                new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
+            let target =
+                new.add(new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?.file;
+            *paths(&mut vm.spec)[index] = target.path.clone().into();
+            new.finished.insert(target.path.clone(), bytes);
+            let on_demand =
+                file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
+            if on_demand {
+                let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
+                    repository: access.name.clone(),
+                    backup: backup.id.clone(),
+                    files: Default::default(),
+                    error: None,
+                });
+                mark.files.insert(target.path.clone(), file.name.clone());
+            }
+            targets.push(v1::RestoreTarget {
+                name: file.name.clone(),
+                file: Some(target),
+                on_demand,
+            });
+        }
+        let node = mover::node_for(&self.controller, &vm.spec).await?;
+        let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
+        let mut mover = Mover::on(&self.controller, &node, access, job).await?;
+        // The mover knows only the name that the VM had in the backup.
+        let written = mover.drain(|output| {
+            if let Output::Progress(report) = output {
+                progress.report(v1::BackupProgress { step: step.clone(), ..report });
+            }
+        });
+        written.await.map(drop)
+    }
+}
+
+impl Restore {
+    /// Gives each file that is to be written a placeholder for its path.
+    fn forget_paths(&mut self) {
+        for (index, (path, file)) in
+            paths(&mut self.vm.spec).into_iter().zip(&self.files).enumerate()
+        {
+            if !file.is_reused {
+                *path = placeholder(index);
+            }
+        }
+    }
+}
+
+/// Whether the cluster knows the file as a kernel, an initrd or a read-only disk. A backup's word is not enough,
+/// because a data mover writes and reads it.
+fn is_read_by_vms(state: &State, path: &Path) -> bool {
+    let Some(text) = path.to_str() else { return false };
+    let is_it = |source: &v1::BackupSource| {
+        source.slot.is_none() && source.file.as_ref().is_some_and(|file| file.path == text)
+    };
+    match state.volume_at(path).map(|volume| volume.kind) {
+        Some(VolumeKind::Image | VolumeKind::Kernel) => true,
+        Some(VolumeKind::Seed | VolumeKind::Snapshot | VolumeKind::Nvram) => false,
+        Some(VolumeKind::Disk) | None => {
+            let is_cd = |vm: &Vm| vm.spec.disk_on(DiskBus::Cdrom).is_some_and(|cd| cd.path == path);
+            state.users_of(text).any(|vm| is_cd(vm) || record::sources(state, vm).iter().any(is_it))
+        }
+    }
+}
+
+/// Whether the cluster lets a VM like this one read the file.
+fn is_shareable(state: &State, like: &VmSpec, path: &Path) -> bool {
+    let disks = vec![DiskSpec { read_only: true, ..DiskSpec::raw(path) }];
+    state.check_disks_free(&VmSpec { disks, kernel: None, initrd: None, ..like.clone() }).is_ok()
+}

@@ -1,0 +1,141 @@
+//! The settings of a restored VM that are decided after its files are written: its cloud-init identity, its quarantine,
+//! its addresses and its port forwards.
+
+use std::path::Path;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::network::PortForward;
+use bellwether_core::storage::catalog::{CatalogChange, VolumeKind};
+use bellwether_core::vm::definition::Forward;
+use bellwether_core::vm::profile::{Attachment, ProfileChange, Quarantine};
+use bellwether_core::{State, Vm, all_nics};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use tonic::Status;
+
+use crate::backup::record::WITHOUT_NICS;
+use crate::base::files;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{NewVolumes, Target};
+use crate::vms::cloud_init;
+use crate::vms::provision::fill_seed;
+
+/// What a backup says about these settings.
+pub(super) struct Settings {
+    /// The VM that was backed up: its ID, and the MAC address of its first NIC.
+    original: Option<VmId>,
+    first_mac: Option<String>,
+    quarantine: Option<Quarantine>,
+    forwards: Vec<Forward>,
+}
+
+impl Settings {
+    pub fn new(
+        backup: &v1::Backup,
+        record: &v1::BackedUpVm,
+        quarantine: Option<Quarantine>,
+        forwards: Vec<Forward>,
+    ) -> Self {
+        Self {
+            original: backup.vm_id.parse().ok(),
+            first_mac: record.networks.first().map(|nic| nic.mac.clone()),
+            quarantine,
+            forwards,
+        }
+    }
+
+    /// Gives the restored seed a new identity, as for a clone, unless the guest is the one that it was written for.
+    /// `is_copy` says that the VM is a new one under another name.
+    pub async fn renew_seed(
+        &self,
+        api: &AdminApi,
+        (vm, is_copy): (&Vm, bool),
+        new: &mut NewVolumes,
+    ) -> Result<Option<String>, Status> {
+        let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());
+        // The original itself would get the instance ID that its guest knows, and cloud-init would change nothing.
+        let has_other_nic =
+            self.original != Some(vm.id) && first_mac.is_some() && first_mac != self.first_mac;
+        let is_seed = |path: &&String| {
+            let state = api.controller.state();
+            state.volume_at(Path::new(path)).is_some_and(|it| it.kind == VolumeKind::Seed)
+        };
+        let seed = new.finished.keys().find(is_seed).cloned();
+        let Some(path) = seed.filter(|_| is_copy || has_other_nic) else { return Ok(None) };
+        let files = cloud_init::identity(&api.controller.state(), vm, &v1::CloudInit::default())?;
+        let (worker, file) = api.worker_for(&path, Some(&vm.spec)).await?;
+        fill_seed(new, Target { file, worker }, files, &path).await?;
+        Ok(Some(format!(
+            "the guest gets a new cloud-init identity: the host name {}, new SSH host keys, and DHCP",
+            vm.spec.name
+        )))
+    }
+
+    /// A backup from before a quarantine may hold its cause, so the original's last quarantine counts too.
+    fn inherited_quarantine(&self, state: &State) -> Option<Quarantine> {
+        let last = self.original.and_then(|id| state.last_quarantine(id));
+        last.or(self.quarantine.as_ref()).cloned()
+    }
+
+    /// Quarantines the VM if it has to be. One that exists already is quarantined before it gets the disks.
+    pub async fn quarantine(
+        &self,
+        api: &AdminApi,
+        vm: &mut Vm,
+        by: &str,
+    ) -> Result<Option<String>, Status> {
+        let quarantine = self.inherited_quarantine(&api.controller.state());
+        if quarantine.is_none() || vm.profile.quarantine.is_some() {
+            return Ok(None);
+        }
+        let exists = api.controller.state().vms.contains_key(&vm.id);
+        if exists {
+            api.change_profile(vm, ProfileChange::SetQuarantine { quarantine, by: by.into() })
+                .await?;
+        } else if vm.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
+            return Err(Status::failed_precondition(format!(
+                "the backup is of a quarantined VM, and its NIC on a tap device cannot be quarantined; {WITHOUT_NICS}"
+            )));
+        } else {
+            vm.profile.quarantine = quarantine;
+        }
+        Ok(Some(format!(
+            "VM {0} is quarantined, like the VM that was backed up; release it with `bell vm quarantine {0} --release`",
+            vm.spec.name
+        )))
+    }
+
+    /// Forwards the recorded ports to the VM, and returns a note for each that is not.
+    pub async fn forward_ports(&self, api: &AdminApi, vm: VmId) -> Vec<String> {
+        let mut notes = Vec::new();
+        for Forward { network, is_udp, port, to_port } in self.forwards.clone() {
+            let forward = PortForward { is_udp, port, vm, to_port };
+            let added = async {
+                api.scope.require(Permission::NetworkManage, "", "forwarding a port")?;
+                let change = CatalogChange::AddForward { name: network, forward };
+                files::change(&api.controller, change).await
+            };
+            if let Err(status) = added.await {
+                let (protocol, why) = (forward.protocol(), status.message());
+                notes
+                    .push(format!("the forward of {protocol} port {port} was not restored: {why}"));
+            }
+        }
+        notes
+    }
+}
+
+impl AdminApi {
+    /// A note for each address that a VM has asked for and not got.
+    pub(super) fn changed_addresses(&self, asked: &Vm) -> Vec<String> {
+        let state = self.controller.state();
+        let note = |Attachment { mac, network, address }: &Attachment| {
+            let (old, new) =
+                ((*address)?, state.vms.get(&asked.id)?.profile.attachment(*mac)?.address?);
+            (old != new).then(|| {
+                format!("its address on network {network} is {new}, because {old} is taken")
+            })
+        };
+        asked.profile.attachments.iter().filter_map(note).collect()
+    }
+}

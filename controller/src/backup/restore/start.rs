@@ -1,0 +1,84 @@
+//! Starts a restored VM, and watches it until its disks are complete.
+
+use std::time::Duration;
+
+use bellwether_core::{Desired, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{TaskId, VmId};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::about;
+use crate::backup::Progress;
+use crate::scope::handler::AdminApi;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a request watches a restore that is stalled, or a VM that cannot start.
+const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
+
+impl AdminApi {
+    /// Starts the VM, and waits until it runs and its disks are complete.
+    pub(super) async fn start_restored(
+        &self,
+        vm: &Vm,
+        by: String,
+        progress: &Progress,
+    ) -> Result<(), Status> {
+        let name = &vm.spec.name;
+        let unfinished = |why: &str| {
+            Status::failed_precondition(format!(
+                "VM {name} was created from the backup, but {why}; see `bell vm show {name}`"
+            ))
+        };
+        let request = v1::StartVmRequest { vm: vm.id.to_string(), ..Default::default() };
+        let started = self.start_vm(request, by).await;
+        let task =
+            started.map_err(|it| unfinished(&format!("not started: {}", it.message())))?.task;
+        let mut good_at = Instant::now();
+        loop {
+            match self.watch_restore(vm.id, TaskId(task)).map_err(|why| unfinished(&why))? {
+                None => return Ok(()),
+                Some((_, Some(why))) if good_at.elapsed() > STALL_WAIT_MAX => {
+                    return Err(unfinished(&format!("{why}; the cluster keeps trying")));
+                }
+                Some((report, obstacle)) => {
+                    good_at = if obstacle.is_none() { Instant::now() } else { good_at };
+                    if report != progress.latest() {
+                        progress.report(report);
+                    }
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The progress and what holds it up; `None` when all is done; or why it will not go on.
+    fn watch_restore(
+        &self,
+        id: VmId,
+        start: TaskId,
+    ) -> Result<Option<(v1::BackupProgress, Option<String>)>, String> {
+        let state = self.controller.state();
+        let vm = state.vms.get(&id).ok_or("it was deleted since")?;
+        let pending = vm.pending.as_ref().map(|why| format!("it is not running: {why}"));
+        if let Some(Err(error)) = state.tasks.get(&start).and_then(|task| task.outcome.as_ref()) {
+            return Err(format!("its start failed: {error}"));
+        }
+        let is_off = vm.place.runner().is_none() && vm.task.is_none();
+        match &vm.profile.restoring {
+            Some(_) if is_off && (vm.desired != Desired::Running || vm.halted.is_some()) => {
+                Err("it has stopped before its disks were complete; start it to continue".into())
+            }
+            Some(mark) => {
+                let stalled = mark.error.as_ref().map(|why| format!("blocks are missing: {why}"));
+                Ok(Some((self.restore_progress(vm, mark), stalled.or(pending))))
+            }
+            None if vm.task == Some(start) => {
+                let why = vm.pending.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+                let step = format!("starting {}{why}", vm.spec.name);
+                Ok(Some((about(id, v1::BackupProgress { step, ..Default::default() }), pending)))
+            }
+            None => Ok(None),
+        }
+    }
+}

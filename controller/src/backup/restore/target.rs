@@ -1,0 +1,161 @@
+//! Which VM a restore creates or changes, and whose names its disks take.
+
+use std::path::Path;
+
+use bellwether_core::backup::Predecessors;
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::{State, Vm, version};
+use bellwether_proto::v1;
+use bellwether_types::vm::DiskSpec;
+use tonic::Status;
+
+/// The name of the VM that gets the backup, and that VM if it exists.
+///
+/// An existing VM gets another VM's backup only if the request names it in `name`. A name alone never decides that,
+/// because it may have passed to a VM of another owner.
+pub(super) fn target<'a>(
+    state: &'a State,
+    request: &v1::RestoreBackupRequest,
+    backup: &v1::Backup,
+) -> Result<(String, Option<&'a Vm>), Status> {
+    let typed = request.choice.as_ref().map_or("", |choice| &choice.vm);
+    let name = if !request.name.is_empty() {
+        &request.name
+    } else if typed == backup.vm {
+        &backup.vm
+    } else {
+        &backup.vm_name
+    };
+    let Some(vm) = state.find_vm(name) else { return Ok((name.clone(), None)) };
+    let name = &vm.spec.name;
+    if request.name.is_empty() && vm.id.to_string() != backup.vm_id {
+        let owner = if backup.vm_exists { &backup.vm_name } else { &backup.vm_id };
+        return Err(Status::already_exists(format!(
+            "a VM named {name} already exists, and backup {} is of another VM ({owner}); restore it under another \
+             name with --as NEW, or give its disks to VM {name} with --as {name} --replace",
+            backup.id
+        )));
+    }
+    if !request.replace {
+        return Err(Status::already_exists(format!(
+            "a VM named {name} already exists; restore under another name with --as NEW, or stop the VM \
+             and give it the restored disks with --replace"
+        )));
+    }
+    Ok((name.clone(), Some(vm)))
+}
+
+/// For each restored disk, the disk whose name it takes: among those that `old` loses, the one that was backed up, else
+/// the one with its recorded name, else the one in its slot. Without `old` it is the disk that was backed up, if no VM
+/// has that.
+pub(super) fn predecessors(
+    state: &State,
+    record: &v1::BackedUpVm,
+    old: Option<&Vm>,
+    new: &[DiskSpec],
+) -> Predecessors {
+    let recorded = record.spec.iter().flat_map(|spec| &spec.disks).map(|it| Path::new(&it.path));
+    let recorded = Vec::from_iter(recorded);
+    let mut free: Vec<(&Path, Option<usize>)> = match old {
+        Some(vm) => {
+            let disks = vm.spec.disks.iter().enumerate();
+            disks.map(|(index, disk)| (disk.path.as_path(), Some(disk.slot_at(index)))).collect()
+        }
+        None => recorded.iter().map(|path| (*path, None)).collect(),
+    };
+    let is_disk = |path: &Path| state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Disk);
+    free.retain(|(path, _)| {
+        let is_shared = state.users_of(&text(path)).any(|vm| old.is_none_or(|old| old.id != vm.id));
+        let is_kept = new.iter().any(|disk| disk.path == *path);
+        state.version >= version::BY_ID && is_disk(path) && !is_shared && !is_kept
+    });
+    let has_name = |path: &Path, index: usize| {
+        state.volume_at(path).is_some_and(|it| it.name == record.disks[index].name)
+    };
+    type Rule<'a> = &'a dyn Fn(usize, &Path, Option<usize>) -> bool;
+    let rules: [Rule<'_>; 3] = [
+        &|index, path, _| recorded[index] == path,
+        &|index, path, _| has_name(path, index),
+        &|index, _, slot| slot == Some(new[index].slot_at(index)),
+    ];
+    let mut found = Predecessors::new();
+    for rule in rules {
+        for (index, disk) in new.iter().enumerate().take(recorded.len().min(record.disks.len())) {
+            let is_new = is_disk(&disk.path) && recorded[index] != disk.path;
+            if is_new && !found.contains_key(&text(&disk.path)) {
+                let position = free.iter().position(|(path, slot)| rule(index, path, *slot));
+                found.extend(position.map(|it| (text(&disk.path), text(free.remove(it).0))));
+            }
+        }
+    }
+    found
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::state::Index;
+    use bellwether_core::storage::catalog::{Volume, VolumeState};
+
+    use super::*;
+    use crate::backup::choice::tests::{backup_of, cluster, id};
+    use crate::backup::record;
+    use crate::storage::new_volumes;
+
+    #[test]
+    fn another_vms_backup_goes_into_a_vm_only_if_the_request_names_both() {
+        let state = cluster(&[(1, "db-old"), (2, "db")]);
+        let replace = |of, vm: &str, name: &str| {
+            let choice = Some(v1::BackupChoice { vm: vm.into(), ..Default::default() });
+            let request = v1::RestoreBackupRequest {
+                choice,
+                name: name.into(),
+                replace: true,
+                ..Default::default()
+            };
+            let found = target(&state, &request, &backup_of(&state, of));
+            found.ok().map(|(name, vm)| (name, vm.map(|vm| vm.id)))
+        };
+        for typed in ["", "db-old", &id(1).to_string()] {
+            assert_eq!(replace(1, typed, ""), Some(("db-old".into(), Some(id(1)))));
+        }
+        assert_eq!(
+            [replace(1, "db", ""), replace(8, "", ""), replace(9, "db", "")],
+            [None, None, None]
+        );
+        assert_eq!(replace(1, "db-old", "db"), Some(("db".into(), Some(id(2)))));
+        assert_eq!(replace(9, "", ""), Some(("last".into(), None)));
+    }
+
+    #[test]
+    fn a_restored_disk_follows_its_original_before_its_slot() {
+        let mut state = State { version: version::BY_ID, ..cluster(&[(1, "db")]) };
+        for name in ["root", "data", "other", "new-0", "new-1"] {
+            let volume = new_volumes::volume(VolumeKind::Disk, name, "", "");
+            state
+                .catalog
+                .volumes
+                .insert(format!("/{name}"), Volume { state: VolumeState::Ready, ..volume });
+        }
+        let attach = |state: &mut State, paths: [&str; 2]| {
+            state.vms.get_mut(&id(1)).unwrap().spec.disks = paths.map(DiskSpec::raw).into();
+            state.index = Index::of(state);
+        };
+        attach(&mut state, ["/root", "/data"]);
+        let record = record::of(&state, &state.vms[&id(1)]);
+        let new = ["/new-0", "/new-1"].map(DiskSpec::raw);
+        let found = |state: &State, old| {
+            Vec::from_iter(
+                predecessors(state, &record, state.vms.get(&id(old)), &new).into_values(),
+            )
+        };
+        attach(&mut state, ["/data", "/root"]);
+        assert_eq!(found(&state, 1), ["/root", "/data"]);
+        attach(&mut state, ["/root", "/other"]);
+        assert_eq!(found(&state, 1), ["/root", "/other"]);
+        assert_eq!(found(&state, 9), ["/data"], "a disk that a VM has keeps its name");
+    }
+}

@@ -1,0 +1,81 @@
+//! The `Backups` service. [`crate::backup`] does the work.
+
+pub mod create;
+mod policies;
+mod repositories;
+
+use std::sync::Arc;
+
+use bellwether_proto::v1;
+use bellwether_proto::v1::backups_server::Backups;
+use tokio::sync::watch;
+use tonic::{Status, Streaming};
+
+use super::{Progress, choice};
+use crate::base::controller::Controller;
+use crate::base::leadership::while_leading;
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::{AdminApi, serve_scoped};
+
+pub type Reports = BoxStream<v1::BackupProgress>;
+
+serve_scoped! {
+    impl Backups for AdminApi {
+        type CreateBackupStream = Reports;
+        type ListBackupsStream = BoxStream<v1::Backup>;
+        type VerifyBackupsStream = Reports;
+        type PruneBackupsStream = Reports;
+        type DeleteBackupStream = Reports;
+        type RestoreBackupStream = Reports;
+        type ReadBackupStream = BoxStream<v1::BackupData>;
+
+        fn add_repository(v1::AddRepositoryRequest) -> v1::Repository;
+        fn list_repositories(v1::ListRepositoriesRequest) -> v1::ListRepositoriesReply;
+        fn remove_repository(v1::RepositoryRequest) -> v1::Done;
+        fn create_backup(v1::CreateBackupRequest) -> Reports;
+        fn cancel_backup(v1::CancelBackupRequest) -> v1::Done;
+        fn list_backups(v1::ListBackupsRequest) -> BoxStream<v1::Backup>;
+        fn verify_backups(v1::VerifyBackupsRequest) -> Reports;
+        fn prune_backups(v1::PruneBackupsRequest) -> Reports;
+        fn delete_backup(v1::BackupChoice) -> Reports;
+        fn restore_backup(v1::RestoreBackupRequest, by) -> Reports;
+        fn read_backup(Streaming<v1::BackupRead>) -> BoxStream<v1::BackupData>;
+        fn set_backup_policy(v1::BackupPolicy) -> v1::BackupPolicy;
+        fn list_backup_policies(v1::ListBackupPoliciesRequest) -> v1::ListBackupPoliciesReply;
+        fn delete_backup_policy(v1::BackupPolicyRequest) -> v1::Done;
+        fn get_backup_status(v1::BackupStatusRequest) -> v1::BackupStatus;
+    }
+}
+
+impl AdminApi {
+    /// Runs `work` while the stream is read and this controller leads.
+    pub fn reporting<F>(&self, work: impl FnOnce(Self, Progress) -> F) -> Reports
+    where
+        F: Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
+    {
+        let (controller, progress) = (Arc::clone(&self.controller), Progress::default());
+        let reports = progress.watch();
+        let work = Box::pin(work(self.clone(), progress));
+        relay(reports, async move { finish(&controller, work).await })
+    }
+}
+
+/// Waits for work while this controller leads, and adds the present names of the VMs to its result.
+async fn finish(
+    controller: &Controller,
+    work: impl Future<Output = Result<v1::BackupProgress, Status>>,
+) -> Result<v1::BackupProgress, Status> {
+    let mut result = while_leading(controller, work).await?;
+    let state = controller.state();
+    result.backups.iter_mut().for_each(|backup| choice::describe(&state, backup));
+    Ok(result)
+}
+
+fn relay(
+    reports: watch::Receiver<v1::BackupProgress>,
+    result: impl Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
+) -> Reports {
+    crate::base::rpc::relay(reports, async {
+        Ok(v1::BackupProgress { done: true, ..result.await? })
+    })
+}

@@ -1,0 +1,136 @@
+//! RPCs that set, list and delete backup policies. The leader runs them in `lead/policies.rs`.
+
+use std::collections::BTreeSet;
+
+use bellwether_core::State;
+use bellwether_core::backup::{BackupChange, Policy, PolicyJob, PolicySettings};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use tonic::Status;
+
+use crate::backup::mover::Access;
+use crate::backup::{self, repository, schedule};
+use crate::base::clock::wall_ms;
+use crate::scope::handler::AdminApi;
+use crate::scope::listing::COMPLETE_LISTS;
+
+impl AdminApi {
+    pub(super) async fn set_backup_policy(
+        &self,
+        wanted: v1::BackupPolicy,
+    ) -> Result<v1::BackupPolicy, Status> {
+        self.require_catalog()?;
+        let (zone, now) = (schedule::time_zone(&wanted.time_zone)?, wall_ms());
+        schedule::check(&wanted.schedule, &zone, now)?;
+        if !wanted.verify_schedule.is_empty() {
+            schedule::check(&wanted.verify_schedule, &zone, now)?;
+        }
+        let (vm_ids, vms) = self.policy_vms(&wanted.name, wanted.vms)?;
+        let settings = PolicySettings {
+            vm_ids,
+            vms,
+            repository: Access::to(&self.controller, &wanted.repository)?.name,
+            tags: wanted.tags.into_iter().collect(),
+            schedule: wanted.schedule,
+            time_zone: wanted.time_zone,
+            keep: repository::retention(wanted.keep),
+            bytes_per_s: wanted.bytes_per_s,
+            verify_schedule: wanted.verify_schedule,
+            together: wanted.together,
+            no_freeze: wanted.no_freeze,
+        };
+        let name = wanted.name;
+        backup::change(
+            &self.controller,
+            BackupChange::SetPolicy { name: name.clone(), settings, now },
+        )
+        .await?;
+        let state = self.controller.state();
+        let deleted = || Status::aborted(format!("backup policy {name} was deleted meanwhile"));
+        let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
+        let covered = state.vms_after("").filter(|vm| policy.settings.covers(vm));
+        Ok(view(&state, &name, policy, covered.map(|vm| vm.spec.name.clone()).collect()))
+    }
+
+    /// The IDs of the VMs, and the names that stay names. A VM that is new to the policy must exist, so that a
+    /// misspelling does not leave a VM unprotected.
+    fn policy_vms(
+        &self,
+        policy: &str,
+        typed: Vec<String>,
+    ) -> Result<(BTreeSet<VmId>, BTreeSet<String>), Status> {
+        let state = self.controller.state();
+        let old =
+            state.backups.policies.get(policy).map(|it| it.settings.clone()).unwrap_or_default();
+        let (ids, rest) = state.resolve_vms(typed, &old.vm_ids);
+        let name = |word: String| {
+            if old.vms.contains(&word) {
+                Ok(word)
+            } else {
+                self.find_vm(&word).map(|vm| vm.spec.name)
+            }
+        };
+        Ok((ids, rest.into_iter().map(name).collect::<Result<_, _>>()?))
+    }
+
+    pub(super) async fn list_backup_policies(
+        &self,
+        _: v1::ListBackupPoliciesRequest,
+    ) -> Result<v1::ListBackupPoliciesReply, Status> {
+        self.listing(&COMPLETE_LISTS, |api| {
+            let all = api.controller.state().backups.policies.clone();
+            let policies = all.iter().map(|(name, policy)| {
+                let covered = api.covered_by(policy);
+                view(&api.controller.state(), name, policy, covered)
+            });
+            v1::ListBackupPoliciesReply { policies: policies.collect() }
+        })
+        .await
+    }
+
+    /// The names of the VMs that a policy covers, in order.
+    fn covered_by(&self, policy: &Policy) -> Vec<String> {
+        let mut names = Vec::<String>::new();
+        self.scan(|_, chunk| {
+            let covered = chunk.iter().filter(|vm| policy.settings.covers(vm));
+            names.extend(covered.map(|vm| vm.spec.name.clone()));
+        });
+        names.sort_unstable();
+        names
+    }
+
+    pub(super) async fn delete_backup_policy(
+        &self,
+        v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
+    ) -> Result<v1::Done, Status> {
+        backup::change(&self.controller, BackupChange::DeletePolicy { name }).await?;
+        Ok(v1::Done {})
+    }
+}
+
+fn view(state: &State, name: &str, policy: &Policy, covered: Vec<String>) -> v1::BackupPolicy {
+    let Policy { settings, backups, verifications } = policy.clone();
+    let labels = settings.vm_ids.iter().map(|id| state.vm_label(*id));
+    let vms = BTreeSet::from_iter(labels.chain(settings.vms));
+    v1::BackupPolicy {
+        name: name.into(),
+        repository: settings.repository,
+        vms: vms.into_iter().collect(),
+        tags: settings.tags.into_iter().collect(),
+        schedule: settings.schedule,
+        time_zone: settings.time_zone,
+        keep: Some(repository::retention_to_wire(settings.keep)),
+        bytes_per_s: settings.bytes_per_s,
+        verify_schedule: settings.verify_schedule,
+        together: settings.together,
+        no_freeze: settings.no_freeze,
+        next_run_ms: schedule::due_at(policy, PolicyJob::Backup).unwrap_or(0),
+        last_run_ms: backups.last_at,
+        last_error: backups.last_error.unwrap_or_default(),
+        last_verify_ms: verifications.last_at,
+        last_verify_error: verifications.last_error.unwrap_or_default(),
+        running: backups.is_running,
+        verifying: verifications.is_running,
+        covered,
+    }
+}

@@ -1,0 +1,235 @@
+//! RPCs that add and remove repositories, and list, verify, delete and read the backups in them.
+
+use std::sync::Arc;
+
+use bellwether_core::Node;
+use bellwether_core::backup::{BackupChange, Location, Repository, Secrets};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::{Code, Status, Streaming};
+use uuid::Uuid;
+
+use super::{BoxStream, Reports};
+use crate::backup::mover::{self, Access, INPUTS_MAX, Input, Job, Mover, Output};
+use crate::backup::{self, Activity, choice, health, repository, schedule};
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::files::no_worker;
+use crate::scope::handler::AdminApi;
+
+const READ_BYTES_MAX: u32 = 2 << 20;
+
+fn view(controller: &Controller, name: &str, repository: &Repository) -> v1::Repository {
+    let health = health::of_repository(controller, repository);
+    v1::Repository {
+        name: name.into(),
+        location: Some(mover::location(&repository.location)),
+        id: repository.id.clone(),
+        created: false,
+        health: health.as_str().into(),
+        problem: health.problem(),
+    }
+}
+
+impl AdminApi {
+    pub(super) async fn add_repository(
+        &self,
+        v1::AddRepositoryRequest { name, location, secrets }: v1::AddRepositoryRequest,
+    ) -> Result<v1::Repository, Status> {
+        self.require_catalog()?;
+        let v1::RepositoryLocation { path, s3_url, s3_region, s3_ca_pem } =
+            location.unwrap_or_default();
+        let v1::RepositorySecrets { key, s3_access_key_id, s3_secret_access_key } =
+            secrets.unwrap_or_default();
+        let repository = Repository {
+            location: Location { path, s3_url, s3_region, s3_ca_pem },
+            secrets: Secrets { key, s3_access_key_id, s3_secret_access_key },
+            ..Repository::default()
+        };
+        self.controller.state().check_new_repository(&name, &repository).map_err(refusal)?;
+        let (mut access, nodes) =
+            (Access { name, repository }, mover::nodes(&self.controller.state()));
+        let (first, others) = nodes.split_first().ok_or_else(no_worker)?;
+        let opened = self.open_repository(first, &access).await?;
+        access.repository.id = opened.id;
+        let checks = join_all(others.iter().map(|node| self.open_repository(node, &access)));
+        if let Some(status) = checks.await.into_iter().find_map(Result::err) {
+            return Err(Status::failed_precondition(format!(
+                "{} opened the repository, but another node cannot: {}; every node must reach it, and a \
+                 directory must be on shared storage, at the same path",
+                first.name,
+                status.message()
+            )));
+        }
+        let Access { name, repository } = access;
+        let add =
+            BackupChange::AddRepository { name: name.clone(), repository: repository.clone() };
+        backup::change(&self.controller, add).await?;
+        self.controller.part::<Activity>().probes.note_reachable(&repository);
+        Ok(v1::Repository { created: opened.created, ..view(&self.controller, &name, &repository) })
+    }
+
+    async fn open_repository(
+        &self,
+        node: &Node,
+        access: &Access,
+    ) -> Result<v1::Repository, Status> {
+        let mut mover =
+            Mover::on(&self.controller, node, access, Job::Open(v1::OpenJob::default())).await?;
+        loop {
+            if let Output::Opened(opened) = mover.next().await? {
+                return Ok(opened);
+            }
+        }
+    }
+
+    pub(super) async fn list_repositories(
+        &self,
+        _: v1::ListRepositoriesRequest,
+    ) -> Result<v1::ListRepositoriesReply, Status> {
+        let state = self.controller.state();
+        let all =
+            state.backups.repositories.iter().map(|(name, it)| view(&self.controller, name, it));
+        Ok(v1::ListRepositoriesReply { repositories: all.collect() })
+    }
+
+    pub(super) async fn remove_repository(
+        &self,
+        v1::RepositoryRequest { name }: v1::RepositoryRequest,
+    ) -> Result<v1::Done, Status> {
+        if let Some(backup) = self.controller.part::<Activity>().pinned(&name).first() {
+            return Err(Status::failed_precondition(format!(
+                "cannot remove repository {name}: its backup {backup} is being restored or read; wait for that"
+            )));
+        }
+        backup::change(&self.controller, BackupChange::RemoveRepository { name }).await?;
+        Ok(v1::Done {})
+    }
+
+    pub(super) async fn list_backups(
+        &self,
+        v1::ListBackupsRequest { repository, vm }: v1::ListBackupsRequest,
+    ) -> Result<BoxStream<v1::Backup>, Status> {
+        let access = Access::to(&self.controller, &repository)?;
+        let (controller, all) = (Arc::clone(&self.controller), Job::List(v1::ListJob::default()));
+        let mover = Mover::anywhere(&controller, &access, all).await?;
+        let all = stream::try_unfold(mover, |mut mover| async move {
+            loop {
+                match mover.next().await? {
+                    Output::Listed(backup) => return Ok(Some((backup, mover))),
+                    Output::Progress(last) if last.done => return Ok::<_, Status>(None),
+                    _ => {}
+                }
+            }
+        });
+        Ok(Box::pin(all.try_filter_map(move |mut backup| {
+            let state = controller.state();
+            choice::describe(&state, &mut backup);
+            // One that cannot be read may be of any VM.
+            let is_any = vm.is_empty() || !backup.problem.is_empty();
+            let is_listed = is_any || choice::matches(&state, &vm, &backup).is_some();
+            std::future::ready(Ok(is_listed.then_some(backup)))
+        })))
+    }
+
+    pub(super) async fn verify_backups(
+        &self,
+        request: v1::VerifyBackupsRequest,
+    ) -> Result<Reports, Status> {
+        let access = Access::to(&self.controller, &request.repository)?;
+        Ok(self.reporting(|api, progress| async move {
+            repository::verify(&api.controller, &access, request.vm, &progress).await
+        }))
+    }
+
+    pub(super) async fn prune_backups(
+        &self,
+        request: v1::PruneBackupsRequest,
+    ) -> Result<Reports, Status> {
+        let access = Access::to(&self.controller, &request.repository)?;
+        let v1::PruneBackupsRequest { vm, keep, time_zone, dry_run, .. } = request;
+        repository::retention(keep).check().map_err(refusal)?;
+        schedule::time_zone(&time_zone)?;
+        Ok(self.reporting(|api, progress| async move {
+            let (vm, note) = match choice::resolve(&api.controller, &access, &vm, 0).await {
+                // It is no error that there is nothing to delete, and unused space is still freed.
+                Err(status) if status.code() == Code::NotFound => {
+                    (VmId::from_uuid(Uuid::nil()).to_string(), None)
+                }
+                resolved => resolved?,
+            };
+            let job = v1::PruneJob { vm, keep, time_zone, dry_run, ..Default::default() };
+            let mut result = repository::prune(&api.controller, &access, job, &progress).await?;
+            result.notes.extend(note);
+            Ok(result)
+        }))
+    }
+
+    pub(super) async fn delete_backup(&self, choice: v1::BackupChoice) -> Result<Reports, Status> {
+        let access = Access::to(&self.controller, &choice.repository)?;
+        Ok(self.reporting(|api, progress| async move {
+            // A backup that is named only by its ID is not opened, so that a damaged one can be deleted.
+            let delete_id = if choice.vm.is_empty() && !choice.id.is_empty() {
+                choice.id
+            } else {
+                let opened = repository::open(&api.controller, &access, choice, false);
+                opened.await?.1.backup.unwrap_or_default().id
+            };
+            let job = v1::PruneJob { delete_id, ..Default::default() };
+            repository::prune(&api.controller, &access, job, &progress).await
+        }))
+    }
+
+    pub(super) async fn read_backup(
+        &self,
+        mut requests: Streaming<v1::BackupRead>,
+    ) -> Result<BoxStream<v1::BackupData>, Status> {
+        let choice = requests.message().await?.and_then(|first| first.choice);
+        let choice = choice
+            .ok_or_else(|| Status::invalid_argument("the first request chooses no backup"))?;
+        let access = Access::to(&self.controller, &choice.repository)?;
+        let (mover, first) = repository::open(&self.controller, &access, choice, false).await?;
+        let id = first.backup.as_ref().map_or("", |backup| &backup.id);
+        let pin = self.controller.part::<Activity>().pin(&access.name, id);
+        let reader = Reader { mover, requests, is_open: true, unanswered: 0 };
+        let rest = stream::try_unfold((reader, pin), |(mut reader, pin)| async move {
+            Ok::<_, Status>(reader.next().await?.map(|data| (data, (reader, pin))))
+        });
+        Ok(Box::pin(stream::iter([Ok(first)]).chain(rest)))
+    }
+}
+
+/// Relays reads to a mover, several at a time, and their answers back.
+struct Reader {
+    mover: Mover,
+    requests: Streaming<v1::BackupRead>,
+    is_open: bool,
+    unanswered: usize,
+}
+
+impl Reader {
+    async fn next(&mut self) -> Result<Option<v1::BackupData>, Status> {
+        while self.is_open || self.unanswered > 0 {
+            let may_ask = self.is_open && self.unanswered < INPUTS_MAX;
+            tokio::select! {
+                request = self.requests.message(), if may_ask => match request? {
+                    Some(read) if read.length > READ_BYTES_MAX => {
+                        return Err(Status::invalid_argument("a read can have at most 2 MiB"));
+                    }
+                    Some(read) => {
+                        self.unanswered += 1;
+                        self.mover.send(Input::Read(read)).await;
+                    }
+                    None => self.is_open = false,
+                },
+                output = self.mover.next() => if let Output::Data(data) = output? {
+                    self.unanswered = self.unanswered.saturating_sub(1);
+                    return Ok(Some(data));
+                },
+            }
+        }
+        Ok(None)
+    }
+}

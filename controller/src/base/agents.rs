@@ -1,0 +1,251 @@
+//! Calls to agents that are not a step of a VM's task.
+
+use std::time::Duration;
+
+use bellwether_controller_steps::Result;
+use bellwether_core::State;
+use bellwether_core::placement::forecast::DirtyRate;
+use bellwether_core::saga::answer::Kind;
+use bellwether_core::state::Node;
+use bellwether_core::{Place, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::agent_client::AgentClient;
+use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
+use bellwether_types::vm::VmSpec;
+use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use super::controller::Controller;
+use super::links::Use;
+
+/// A survey names every VM of the cluster.
+const REPLY_BYTES_MAX: usize = 256 << 20;
+/// How long an order may take before its outcome counts as unknown.
+pub const SHORT: Duration = Duration::from_secs(15);
+/// Longer than the agent's own limit, whose message says more.
+const SELFTEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Asks a node whether a VM's files are there and good.
+pub async fn inspect(
+    controller: &Controller,
+    node: &Node,
+    spec: &VmSpec,
+) -> Result<Vec<String>, Status> {
+    ask_inspect(controller, node, spec, false).await
+}
+
+/// Asks a node what would keep it from starting a VM in a failover.
+pub async fn test_start(
+    controller: &Controller,
+    node: &Node,
+    spec: &VmSpec,
+) -> Result<Vec<String>, Status> {
+    ask_inspect(controller, node, spec, true).await
+}
+
+async fn ask_inspect(
+    controller: &Controller,
+    node: &Node,
+    spec: &VmSpec,
+    is_readiness_test: bool,
+) -> Result<Vec<String>, Status> {
+    let storage = storage(&controller.state());
+    let request = v1::InspectRequest { spec: Some(spec.into()), storage, is_readiness_test };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.inspect(within(SHORT, request)).await?.into_inner().problems)
+}
+
+/// Asks a node which of the paths name the same file.
+pub async fn identify_disks(
+    controller: &Controller,
+    node: &Node,
+    request: v1::IdentifyDisksRequest,
+) -> Result<Vec<String>, Status> {
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.identify_disks(within(SHORT, request)).await?.into_inner().identities)
+}
+
+/// Has a node record that saved memory may resume on the file at `path`.
+pub async fn accept_saved_disk(
+    controller: &Controller,
+    node: &Node,
+    file: &StateFileRef,
+    path: String,
+) -> Result<(), Status> {
+    let storage = storage(&controller.state());
+    let request = v1::AcceptSavedDiskRequest { storage, file: Some(file.into()), path };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    agent.accept_saved_disk(within(SHORT, request)).await.map(drop)
+}
+
+/// Switches a running guest to the file that a disk's path names now.
+pub async fn reopen_disk(controller: &Controller, vm: &Vm, path: String) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    agent.reopen_vm_disk(within(SHORT, v1::ReopenVmDiskRequest { order, path })).await.map(drop)
+}
+
+/// Has a node read a VM's console log from the storage.
+pub async fn console_log(
+    controller: &Controller,
+    node: &Node,
+    vm: VmId,
+    hvc0: bool,
+) -> Result<v1::ConsoleLog, Status> {
+    let storage = storage(&controller.state());
+    let request = v1::ReadConsoleLogRequest { storage, vm_id: vm.to_string(), hvc0 };
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.read_console_log(within(SHORT, request)).await?.into_inner())
+}
+
+/// Has a node run the VMM's self-test.
+pub async fn selftest(
+    controller: &Controller,
+    node: &Node,
+    request: v1::SelftestRequest,
+) -> Result<Vec<v1::SelftestCheck>, Status> {
+    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    Ok(agent.selftest(within(SELFTEST_TIMEOUT, request)).await?.into_inner().checks)
+}
+
+/// Pauses or resumes the guest of a running VM.
+pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    match paused {
+        true => agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop),
+        false => agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop),
+    }
+}
+
+/// Changes the machine of a VM that runs: its links as they are in the specification, and the size of a
+/// disk.
+pub async fn adjust(
+    controller: &Controller,
+    vm: &Vm,
+    disk: Option<v1::DiskSize>,
+) -> Result<(), Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    let request = v1::AdjustVmRequest { order, spec: Some((&vm.spec).into()), disk };
+    agent.adjust_vm(within(SHORT, request)).await.map(drop)
+}
+
+/// Has a VM's runner measure how many bytes of its memory the guest changes a second.
+pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Status> {
+    let (mut agent, order) = runner_of(controller, vm).await?;
+    let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
+    let v1::DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes } = rate.into_inner();
+    Ok(DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes })
+}
+
+/// The agent of a VM's runner, and an order to it on behalf of no task.
+async fn runner_of(
+    controller: &Controller,
+    vm: &Vm,
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+    let Place::Runner(runner) = &vm.place else {
+        return Err(Status::failed_precondition(format!("VM {} is not running", vm.spec.name)));
+    };
+    let confirmed = controller.raft.confirm_leadership().await;
+    let term = confirmed.map_err(|error| Status::unavailable(error.to_string()))?.term;
+    address(controller, term, runner.node, vm.id, runner.epoch)
+}
+
+pub fn address(
+    controller: &Controller,
+    term: u64,
+    node: NodeId,
+    vm: VmId,
+    epoch: Epoch,
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+    let node = controller.state().nodes.get(&node).cloned();
+    let node = node.ok_or_else(|| Status::unavailable("the VM's node is not in the cluster"))?;
+    let agent = controller.links.agent(&node).map_err(Status::unavailable)?;
+    let order = order(term, TaskId(0), vm, epoch, &node).map_err(Status::unavailable)?;
+    Ok((agent, Some(order)))
+}
+
+pub fn within<T>(timeout: Duration, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// Whether a status says nothing about what happened on the other side.
+pub fn is_unknown(code: Code) -> bool {
+    kind(code) == Kind::Silent
+}
+
+/// Of an order that may have been carried out all the same.
+pub fn outcome_unknown(order: &str, status: &Status) -> Status {
+    let why = status.message();
+    Status::deadline_exceeded(format!("{order}: the outcome is unknown, retry the command: {why}"))
+}
+
+/// Why an agent did not carry out a request.
+pub fn why(status: &Status) -> &str {
+    match status.code() {
+        tonic::Code::Unimplemented => {
+            "the node's agent or VMM is too old for this request; upgrade the node"
+        }
+        _ => status.message(),
+    }
+}
+
+/// An order to a node in the boot that is known of it, given by whoever leads now.
+pub fn order(
+    term: u64,
+    task: TaskId,
+    vm: VmId,
+    epoch: Epoch,
+    node: &Node,
+) -> std::result::Result<v1::Order, String> {
+    let unknown = || format!("node {} has never registered; start its agent", node.name);
+    let boot_id = node.boot_id.ok_or_else(unknown)?.to_string();
+    Ok(v1::Order { term, task: task.0, vm_id: vm.to_string(), epoch: epoch.0, boot_id })
+}
+
+pub fn storage(state: &State) -> String {
+    let cluster = state.cluster.as_ref();
+    cluster.map(|cluster| cluster.storage.display().to_string()).unwrap_or_default()
+}
+
+/// What the code of a status says (`agent.proto`).
+pub fn kind(code: Code) -> Kind {
+    match code {
+        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
+            Kind::Silent
+        }
+        Code::Aborted => Kind::NeverRan,
+        Code::DataLoss | Code::InvalidArgument => Kind::Unfit,
+        _ => Kind::Refused,
+    }
+}
+
+/// The answer of the first online node that gives one. `work` must be safe to repeat.
+pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+    controller: &Controller,
+    work: impl Fn(HostRecoveryClient<Channel>) -> F,
+) -> Result<T, Status> {
+    let mut nodes: Vec<Node> =
+        controller.state().nodes.values().filter(|node| node.is_online()).cloned().collect();
+    nodes.sort_by_key(|node| node.storage_refusal().is_some());
+    let mut reason = "no node is online".to_owned();
+    for node in nodes {
+        match work(recovery_client(controller, &node)?).await {
+            Ok(reply) => return Ok(reply.into_inner()),
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                reason = format!("the agent of {} is too old; upgrade it", node.name);
+            }
+            Err(status) => reason = format!("{}: {}", node.name, status.message()),
+        }
+    }
+    Err(Status::failed_precondition(reason))
+}
+
+pub fn recovery_client(
+    controller: &Controller,
+    node: &Node,
+) -> Result<HostRecoveryClient<Channel>, Status> {
+    let channel = controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
+    Ok(HostRecoveryClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
+}

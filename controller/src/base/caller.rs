@@ -1,0 +1,111 @@
+//! Who makes a request: the credential that came with it, and what the leader knows about its holder.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bellwether_core::access::auth::Rights;
+use bellwether_core::reconcile::BY_CLUSTER;
+use tonic::Status;
+
+/// The proof of identity that came with a request.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Credential {
+    Anonymous,
+    Certificate(Certificate),
+    /// The secret of a session or an API token.
+    Bearer(String),
+}
+
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Anonymous => f.write_str("Anonymous"),
+            Self::Certificate(certificate) => certificate.fmt(f),
+            Self::Bearer(_) => f.write_str("Bearer(..)"),
+        }
+    }
+}
+
+/// An administrator certificate that the cluster's CA has issued.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Certificate {
+    pub name: String,
+    /// In lower-case hexadecimal. This and the times are empty if a controller of the first release forwarded it.
+    pub serial: String,
+    /// The start and the end of its validity, in Unix milliseconds.
+    pub not_before_ms: u64,
+    pub not_after_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CallerKind {
+    Anonymous,
+    Certificate,
+    Token,
+    Local,
+    Ldap,
+    Oidc,
+}
+
+impl CallerKind {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Anonymous => "anonymous",
+            Self::Certificate => "certificate",
+            Self::Token => "token",
+            Self::Local => "local",
+            Self::Ldap => "ldap",
+            Self::Oidc => "oidc",
+        }
+    }
+}
+
+/// An authenticated caller. The guard puts one into the extensions of each request that it lets pass.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The name in tasks, events and the audit log: a certificate's or a user's name, or `token:NAME`.
+    pub name: String,
+    pub kind: CallerKind,
+    pub rights: Arc<Rights>,
+    pub credential: Credential,
+    /// The client's address, not that of a forwarding controller.
+    pub address: IpAddr,
+}
+
+impl Caller {
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<&Self, Status> {
+        let caller = request.extensions().get();
+        caller.ok_or_else(|| Status::internal("the request has not been authorised"))
+    }
+
+    /// The argument `by` of a handler; see `serve!`. It is never [`BY_CLUSTER`], whose tasks are exempt from checks.
+    pub fn by(&self) -> String {
+        if self.name == BY_CLUSTER {
+            format!("{}:{}", self.kind.as_str(), self.name)
+        } else {
+            self.name.clone()
+        }
+    }
+
+    /// The argument `caller` of a handler.
+    pub fn caller(&self) -> Self {
+        self.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_called_cluster_is_not_taken_for_the_cluster() {
+        let by = |name: &str, kind| {
+            let (credential, address) = (Credential::Anonymous, [127, 0, 0, 1].into());
+            Caller { name: name.into(), kind, rights: Arc::default(), credential, address }.by()
+        };
+        assert_eq!(by("ann", CallerKind::Local), "ann");
+        assert_eq!(by(BY_CLUSTER, CallerKind::Local), "local:cluster");
+        assert_eq!(by(BY_CLUSTER, CallerKind::Certificate), "certificate:cluster");
+    }
+}

@@ -1,0 +1,223 @@
+//! The state and handles that all parts of the controller share.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::marker::PhantomData;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bellwether_core::command::Change;
+use bellwether_core::observe::NodeReport;
+use bellwether_core::tasks::task::Measures;
+use bellwether_core::version::Support;
+use bellwether_core::{Command, Observed, Outcome, State, Timing};
+use bellwether_member::{LiveIdentity, MemberConfig};
+use bellwether_pki::{CaPin, IdentityFiles};
+use bellwether_proxy::ProxySettings;
+use bellwether_raft::{ProposeError, RaftHandle};
+use bellwether_types::{MemberRole, NodeId, TaskId, WatchdogTiming};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::clock::Clock;
+use super::inventory::Inventory;
+use super::links::Links;
+use super::parts::Parts;
+
+/// What an administrator sets for one controller.
+pub struct Settings {
+    pub timing: Timing,
+    pub watchdog: Option<WatchdogTiming>,
+    pub data_dir: PathBuf,
+    pub proxy: ProxySettings,
+}
+
+/// One controller of the cluster.
+pub struct Controller {
+    pub member: MemberConfig,
+    pub identity: Arc<LiveIdentity>,
+    pub timing: Timing,
+    /// The times of the fence proof `watchdog`, if there is one.
+    pub watchdog: Option<WatchdogTiming>,
+    /// Where the settings of the nodes' fence agents are.
+    pub data_dir: PathBuf,
+    /// For webhooks and OpenID Connect.
+    pub proxy: ProxySettings,
+    pub raft: RaftHandle,
+    pub links: Links,
+    pub clock: Clock,
+    pub inventory: Inventory,
+    /// Held from the check to the commit, by a join and by a raise of the cluster version.
+    pub version_turn: tokio::sync::Mutex<()>,
+    parts: Parts,
+    /// Counts changes that are in neither the state nor the agents' reports.
+    volatile_changes: watch::Sender<u64>,
+    observed: Mutex<Observed>,
+    /// Commands that wait for the leader, so that no renewal waits for their commit.
+    capability_news: Mutex<BTreeMap<NodeId, Change>>,
+    /// How far the pre-copies are that this leader follows.
+    progress: watch::Sender<BTreeMap<TaskId, Measures>>,
+    /// Counts reports, so that whoever waits for one wakes up.
+    reports: watch::Sender<u64>,
+}
+
+/// A short-lived view of the cluster state. A task that holds one across an await does not compile. While an older
+/// state is held, every commit has to copy the whole state before changing it, and a large cluster has many
+/// commands in flight at any time.
+pub struct StateGuard {
+    state: Arc<State>,
+    /// Makes the guard `!Send`, so that it cannot be held across an await.
+    _not_send: PhantomData<*const ()>,
+}
+
+impl Deref for StateGuard {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
+}
+
+impl Controller {
+    pub fn new(
+        member: MemberConfig,
+        identity: Arc<LiveIdentity>,
+        settings: Settings,
+        raft: RaftHandle,
+        links: Links,
+    ) -> Self {
+        let Settings { timing, watchdog, data_dir, proxy } = settings;
+        Self {
+            member,
+            identity,
+            timing,
+            watchdog,
+            data_dir,
+            proxy,
+            raft,
+            links,
+            clock: Clock::start(),
+            inventory: Inventory::default(),
+            parts: Parts::default(),
+            volatile_changes: watch::Sender::new(0),
+            version_turn: tokio::sync::Mutex::default(),
+            observed: Mutex::default(),
+            capability_news: Mutex::default(),
+            progress: watch::Sender::default(),
+            reports: watch::Sender::new(0),
+        }
+    }
+
+    /// What a feature keeps in this controller's memory. It is created on first use.
+    pub fn part<T: Default + Send + Sync + 'static>(&self) -> &T {
+        self.parts.get()
+    }
+
+    /// Tells the clients of `WatchCluster` that something in the leader's memory has changed.
+    pub fn note_volatile_change(&self) {
+        self.volatile_changes.send_modify(|count| *count += 1);
+    }
+
+    /// Changes whenever something that the API shows may have. Audit entries and lease renewals leave it alone, because
+    /// a client that fetches again could cause the next change itself.
+    pub fn revision(&self) -> u64 {
+        let view = self.raft.view();
+        let term = view.last_applied.map(|at| at.term);
+        let (reports, volatile) = (*self.reports.borrow(), *self.volatile_changes.borrow());
+        let mut hasher = DefaultHasher::new();
+        (term, view.changes, reports, volatile).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// The state as of the last entry applied here.
+    pub fn state(&self) -> StateGuard {
+        StateGuard { state: self.raft.view().state, _not_send: PhantomData }
+    }
+
+    /// The same for long work in a thread of its own; see [`StateGuard`] for what keeping it costs.
+    pub fn state_to_keep(&self) -> Arc<State> {
+        self.raft.view().state
+    }
+
+    /// The certificate and the CAs in use.
+    pub fn files(&self) -> Arc<IdentityFiles> {
+        self.identity.files()
+    }
+
+    /// The pin for tokens and paired sites: that of the newest CA through which every controller can be verified.
+    pub fn ca_pin(&self) -> CaPin {
+        let files = self.files();
+        let (pins, rotated) = (files.trusted().pins(), self.state().authorities.pin.parse().ok());
+        rotated.filter(|pin| pins.contains(pin)).or(pins.first().copied()).unwrap_or(files.ca_pin())
+    }
+
+    /// The cluster's key for state files, or why this controller does not have it.
+    pub fn state_key(&self) -> Result<Vec<u8>, &'static str> {
+        let missing = "the leader lacks the CA key, from which the state file key is derived; \
+            copy `ca-key.pem` from another controller's data directory";
+        Ok(self.files().ca().ok_or(missing)?.state_key().to_vec())
+    }
+
+    /// Whether a member does not belong to the cluster any more, although its certificate is good.
+    pub fn was_removed(&self, role: MemberRole, id: u64) -> bool {
+        self.state().removed.contains(&(role, id))
+    }
+
+    /// What agents last reported to this controller. The lock is never held across an await.
+    pub fn observed(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes note of a report and wakes those who wait for one.
+    pub fn note(&self, change: impl FnOnce(&mut Observed)) {
+        change(&mut self.observed());
+        self.reports.send_modify(|count| *count += 1);
+    }
+
+    /// How far a task is within its step; volatile, as it is old in a moment.
+    pub fn note_progress(&self, task: TaskId, measures: Measures) {
+        self.progress.send_modify(|all| drop(all.insert(task, measures)));
+    }
+
+    pub fn forget_progress(&self, task: TaskId) {
+        self.progress.send_if_modified(|all| all.remove(&task).is_some());
+    }
+
+    pub fn watch_progress(&self) -> watch::Receiver<BTreeMap<TaskId, Measures>> {
+        self.progress.subscribe()
+    }
+
+    /// Takes note of what an agent reports; those who wait are woken when it says something new, and
+    /// not by every sign of life.
+    pub fn take_report(&self, node: NodeId, report: NodeReport) {
+        let state = self.state();
+        if self.observed().take(node, report, &state) {
+            self.reports.send_modify(|count| *count += 1);
+        }
+    }
+
+    pub fn watch_reports(&self) -> watch::Receiver<u64> {
+        self.reports.subscribe()
+    }
+
+    pub fn note_capability_news(&self, node: NodeId, change: Change) {
+        self.capability_news.lock().unwrap_or_else(PoisonError::into_inner).insert(node, change);
+    }
+
+    pub fn take_capability_news(&self) -> Vec<Change> {
+        let mut news = self.capability_news.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *news).into_values().collect()
+    }
+
+    /// The cluster versions that the controllers support, by their answers: the last ones, or those `since` then.
+    pub fn support(&self, since: Option<Instant>) -> Support {
+        let releases = self.raft.releases(since).into_iter();
+        releases.map(|(id, release)| (id, release.max_cluster_version)).collect()
+    }
+
+    /// Commits a change, stamped with this leader's clock.
+    pub async fn propose(&self, change: Change) -> Result<Outcome, ProposeError> {
+        self.raft.propose(Command { at: self.clock.now_ms(), change }).await
+    }
+}

@@ -1,0 +1,133 @@
+//! Work on the storages. A controller has no access to them, so it asks a node.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{CatalogChange, Storage};
+use bellwether_core::{Node, Outcome, State};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_files_client::HostFilesClient;
+use bellwether_types::capability::VOLUMES;
+use bellwether_types::vm::VmSpec;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::agents::within;
+use super::commit::commit;
+use super::controller::Controller;
+use super::links::Use;
+
+/// Longer than the agent's own limit, whose message says more.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(7);
+/// For calls that copy nothing.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
+/// How many nodes are tried before a request fails.
+pub const NODES_TRIED_MAX: usize = 3;
+
+/// A node that works on files.
+#[derive(Clone)]
+pub struct Worker {
+    pub node: String,
+    pub client: HostFilesClient<Channel>,
+}
+
+impl Worker {
+    pub fn on(controller: &Controller, node: &Node) -> Result<Self, Status> {
+        let channel =
+            controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
+        Ok(Self { node: node.name.clone(), client: HostFilesClient::new(channel) })
+    }
+
+    /// A node that sees the storage now, and that may run the VM if one is given.
+    pub async fn find(
+        controller: &Controller,
+        storage: &Storage,
+        vm: Option<&VmSpec>,
+    ) -> Result<Self, Status> {
+        let mut nodes = workers(&controller.state());
+        let owners = vm.map(|spec| &spec.possible_owners).filter(|owners| !owners.is_empty());
+        nodes.retain(|node| owners.is_none_or(|owners| owners.contains(&node.id)));
+        let mut failure = no_worker();
+        for node in nodes.iter().take(NODES_TRIED_MAX) {
+            let worker = Self::on(controller, node)?;
+            match worker.check(storage).await {
+                Ok(_) => return Ok(worker),
+                Err(status) => failure = worker.failed(&status),
+            }
+        }
+        Err(failure)
+    }
+
+    pub async fn check(&self, storage: &Storage) -> Result<v1::StorageSpace, Status> {
+        let request = within(CHECK_TIMEOUT, storage_ref(storage));
+        Ok(self.client.clone().check_storage(request).await?.into_inner())
+    }
+
+    /// A node's failure as the answer to an operator. It must not look like a failure of this controller, which
+    /// would make the client try another one.
+    pub fn failed(&self, status: &Status) -> Status {
+        let code = match status.code() {
+            code @ (Code::ResourceExhausted | Code::InvalidArgument) => code,
+            _ => Code::FailedPrecondition,
+        };
+        Status::new(code, format!("{}: {}", self.node, status.message()))
+    }
+}
+
+/// The online nodes that can work on files.
+pub fn workers(state: &State) -> Vec<Node> {
+    let can = |node: &&Node| node.is_online() && node.capabilities.contains(VOLUMES);
+    state.nodes.values().filter(can).cloned().collect()
+}
+
+pub fn no_worker() -> Status {
+    Status::failed_precondition(
+        "this needs an online node of the current release; see `bell node list` and `bell cluster status`",
+    )
+}
+
+pub fn storage_ref(storage: &Storage) -> v1::StorageRef {
+    v1::StorageRef { path: storage.path.display().to_string(), marker: storage.marker.clone() }
+}
+
+/// A file, with its storage if it is a volume.
+pub fn file_ref(state: &State, path: &str) -> v1::FileRef {
+    let storage = state.volume_at(Path::new(path)).and_then(|it| state.storage(&it.storage).ok());
+    v1::FileRef { storage: storage.as_ref().map(storage_ref), path: path.to_owned() }
+}
+
+/// Where a revert prepares the new contents of a disk.
+pub fn staged_path(disk: &str) -> String {
+    format!("{disk}.revert")
+}
+
+/// Commits a change of the catalog.
+pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Outcome, Status> {
+    commit(controller, Change::Catalog(change)).await
+}
+
+/// Deletes a volume, removes its file, and forgets it. What fails after the first commit, the leader repeats later.
+pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Status> {
+    change(controller, CatalogChange::DeleteVolume { path: path.into() }).await?;
+    if let Err(status) = remove_file(controller, path).await {
+        tracing::warn!(path, error = status.message(), "cannot remove a deleted volume's file yet");
+    }
+    Ok(())
+}
+
+/// Removes the file of a deleted volume, and forgets the volume.
+pub async fn remove_file(controller: &Controller, path: &str) -> Result<(), Status> {
+    let (file, storage) = {
+        let state = controller.state();
+        let Some(volume) = state.volume_at(Path::new(path)) else { return Ok(()) };
+        (file_ref(&state, path), state.storage(&volume.storage))
+    };
+    let storage = storage.map_err(crate::base::commit::refusal)?;
+    let mut worker = Worker::find(controller, &storage, None).await?;
+    let staged = v1::FileRef { path: staged_path(path), ..file.clone() };
+    for file in [staged, file] {
+        worker.client.remove_file(within(CALL_TIMEOUT, file)).await?;
+    }
+    change(controller, CatalogChange::ForgetVolume { path: path.into() }).await.map(drop)
+}

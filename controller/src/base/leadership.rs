@@ -1,0 +1,55 @@
+//! Hands the leadership over, and ends work with it.
+
+use bellwether_core::Member;
+use bellwether_raft::{ControllerNode, RaftHandle};
+use tonic::Status;
+
+use super::controller::Controller;
+
+/// A leader that stops or leaves lets the one lead that has the most of the log, so that nobody has
+/// to wait for an election. Whether it works or not, the leader goes.
+pub async fn hand_over(raft: &RaftHandle) {
+    hand_over_to(raft, |_| true).await;
+}
+
+/// The same, to one of the controllers whose ID is eligible.
+pub async fn hand_over_to(raft: &RaftHandle, is_eligible: impl Fn(u64) -> bool) {
+    let status = raft.status();
+    if !status.is_leader() {
+        return;
+    }
+    let others = status.replicated.iter().filter(|(id, _)| status.voters.contains_key(id));
+    let others = others.filter(|(id, _)| is_eligible(**id));
+    let next = others.filter(|(id, _)| **id != status.node_id).max_by_key(|(id, at)| (**at, **id));
+    let Some((to, _)) = next else { return };
+    match raft.transfer_leadership(*to).await {
+        Ok(()) => tracing::info!(to, "leadership transferred"),
+        Err(error) => tracing::warn!(%error, "cannot transfer the leadership"),
+    }
+}
+
+/// A controller as Raft's membership names it.
+pub fn controller_node(member: &Member) -> ControllerNode {
+    ControllerNode {
+        name: member.name.clone(),
+        address: member.address.clone(),
+        api_port: member.ports.api,
+        raft_port: member.ports.raft,
+        join_port: member.ports.join,
+    }
+}
+
+/// Ends `work` with the leadership, because the next leader does not know of it and may begin the same.
+pub async fn while_leading<T>(
+    controller: &Controller,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let mut status = controller.raft.watch_status();
+    let term = status.current().term;
+    tokio::select! {
+        result = work => result,
+        _ = status.wait_for(|now| !now.is_leader() || now.term != term) => Err(Status::aborted(
+            "the work was interrupted by a change of leader; check what it has done, and repeat the command",
+        )),
+    }
+}

@@ -1,0 +1,134 @@
+//! Connections to agents and to other controllers: made once per address, kept, shared.
+//!
+//! Consoles share them with commands. [`bellwether_pki::CONNECTION_WINDOW_BYTES`] keeps a stalled console from
+//! delaying a command.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use bellwether_core::Node;
+use bellwether_member::LiveIdentity;
+use bellwether_pki::{
+    ChannelTimes, ServerIdentity, TlsError, connect_channel, connect_channel_with,
+};
+use bellwether_proto::v1::agent_client::AgentClient;
+use bellwether_raft::{ConnectError, ControllerNode};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+
+type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
+
+/// An announced address counts for this long. A controller repeats it until the cluster has recorded it.
+const ANNOUNCED_FOR: Duration = Duration::from_secs(5);
+
+/// What a connection carries. Bulk data has its own, because a TCP connection delivers in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Use {
+    Commands,
+    /// The calls of agents that a follower forwards, so that no long reply delays a lease renewal.
+    Leases,
+    Bulk,
+}
+
+/// The channels of one controller. Clones share them.
+#[derive(Clone)]
+pub struct Links {
+    tls: Tls,
+    open: Arc<Mutex<Open>>,
+    /// Where other controllers have last been found; see [`crate::members::addresses`].
+    announced: Arc<Mutex<BTreeMap<u64, (IpAddr, Instant)>>>,
+}
+
+struct Open {
+    /// The configuration when `channels` was last emptied.
+    tls: Arc<rustls::ClientConfig>,
+    channels: BTreeMap<(String, SocketAddr, Use), Channel>,
+}
+
+impl Links {
+    pub fn new(identity: &LiveIdentity) -> Result<Self, TlsError> {
+        let tls = identity.tls(bellwether_pki::client_config)?;
+        let open = Open { tls: tls.current(), channels: BTreeMap::new() };
+        Ok(Self { tls, open: Arc::new(Mutex::new(open)), announced: Arc::default() })
+    }
+
+    pub fn note_announced(&self, controller: u64, address: IpAddr) {
+        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        announced.insert(controller, (address, Instant::now()));
+    }
+
+    pub fn announced(&self, controller: u64) -> Option<IpAddr> {
+        let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCED_FOR).map(|it| it.0)
+    }
+
+    fn locate(&self, id: u64, node: &ControllerNode, port: u16) -> Result<SocketAddr, String> {
+        self.announced(id).map_or_else(|| resolve(&node.address, port), |ip| Ok((ip, port).into()))
+    }
+
+    fn channel(&self, server: ServerIdentity, addr: SocketAddr, usage: Use) -> Channel {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        // New calls use the new certificate, so that retiring the old CA does not interrupt them.
+        let tls = self.tls.current();
+        if !Arc::ptr_eq(&tls, &open.tls) {
+            *open = Open { tls, channels: BTreeMap::new() };
+        }
+        let times = if usage == Use::Bulk { ChannelTimes::bulk() } else { ChannelTimes::default() };
+        let made = || connect_channel_with(addr, self.tls.clone(), server, times);
+        open.channels.entry((server.dns_name(), addr, usage)).or_insert_with(made).clone()
+    }
+
+    /// The agent of a node, wherever it registered from.
+    pub fn agent(&self, node: &Node) -> Result<AgentClient<Channel>, String> {
+        self.host(node, Use::Commands).map(AgentClient::new)
+    }
+
+    /// A connection to an agent, for its other services.
+    pub fn host(&self, node: &Node, usage: Use) -> Result<Channel, String> {
+        Ok(self.channel(
+            ServerIdentity::Agent(node.id.0),
+            resolve(&node.address, node.agent_port)?,
+            usage,
+        ))
+    }
+
+    /// The API of another controller.
+    pub fn api(&self, id: u64, node: &ControllerNode, usage: Use) -> Result<Channel, String> {
+        let addr = self.locate(id, node, node.api_port)?;
+        Ok(self.channel(ServerIdentity::Controller(id), addr, usage))
+    }
+
+    /// The Raft port of another controller, for its other services.
+    pub fn peer(&self, id: u64, node: &ControllerNode) -> Result<Channel, String> {
+        Ok(self.peer_at(id, self.locate(id, node, node.raft_port)?))
+    }
+
+    pub fn peer_at(&self, id: u64, addr: SocketAddr) -> Channel {
+        self.channel(ServerIdentity::Controller(id), addr, Use::Commands)
+    }
+
+    /// When the certificate ends that a member serves with.
+    pub async fn certificate_end(
+        &self,
+        server: ServerIdentity,
+        address: &str,
+        port: u16,
+    ) -> Result<SystemTime, String> {
+        let addr = resolve(address, port)?;
+        let end = bellwether_pki::certificate_end(addr, self.tls.current(), server).await;
+        end.map_err(|error| error.to_string())
+    }
+
+    /// A new connection to the Raft port of another controller.
+    pub fn raft(&self, id: u64, node: &ControllerNode) -> Result<Channel, ConnectError> {
+        let addr = self.locate(id, node, node.raft_port)?;
+        Ok(connect_channel(addr, self.tls.clone(), ServerIdentity::Controller(id)))
+    }
+}
+
+fn resolve(address: &str, port: u16) -> Result<SocketAddr, String> {
+    let ip = address.parse().map_err(|_| format!("`{address}` is not an IP address"))?;
+    Ok(SocketAddr::new(ip, port))
+}

@@ -1,0 +1,64 @@
+//! Implements a gRPC service from a table of its RPCs, so that each needs one line and one handler.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use bellwether_schema::CODE_HEADER;
+use futures::Stream;
+use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
+
+/// The reply of a streaming RPC.
+pub type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send + 'static>>;
+
+/// Each RPC is served by the inherent `async fn` of the same name, which takes the request message and returns
+/// the reply or a status. With `by` after the request type, it also gets the caller's name, and with `caller` the
+/// [`Caller`](crate::base::caller::Caller).
+macro_rules! serve {
+    (
+        impl $service:ident for $api:ident {
+            $(type $stream:ident = $item:ty;)*
+            $(fn $rpc:ident($request:ty $(, $by:ident)?) -> $reply:ty;)*
+        }
+    ) => {
+        #[tonic::async_trait]
+        impl $service for $api {
+            $(type $stream = $item;)*
+
+            $(async fn $rpc(
+                &self,
+                request: tonic::Request<$request>,
+            ) -> Result<tonic::Response<$reply>, tonic::Status> {
+                $(let $by = $crate::base::caller::Caller::of(&request)?.$by();)?
+                $api::$rpc(self, request.into_inner() $(, $by)?).await.map(tonic::Response::new)
+            })*
+        }
+    };
+}
+
+pub(crate) use serve;
+
+/// Streams the reports, and then the result.
+pub fn relay<T: Clone + Send + Sync + 'static>(
+    reports: tokio::sync::watch::Receiver<T>,
+    result: impl Future<Output = Result<T, tonic::Status>> + Send + 'static,
+) -> BoxStream<T> {
+    Box::pin(futures::stream::unfold(Some((reports, Box::pin(result))), |running| async move {
+        let (mut reports, mut result) = running?;
+        tokio::select! {
+            Ok(()) = reports.changed() => {
+                let report = reports.borrow_and_update().clone();
+                Some((Ok(report), Some((reports, result))))
+            }
+            last = &mut result => Some((last, None)),
+        }
+    }))
+}
+
+pub fn rate_limited(cause: &str, wait: Duration) -> Status {
+    let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
+    let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));
+    status.metadata_mut().insert(CODE_HEADER, AsciiMetadataValue::from_static("rate_limited"));
+    status.metadata_mut().insert("retry-after", AsciiMetadataValue::from(seconds));
+    status
+}

@@ -1,0 +1,148 @@
+//! Certificate maintenance: issues administrator certificates, renews certificates, and warns before they expire.
+//!
+//! Expiry dates are read in a TLS handshake with each member, so they are those of the certificates in use.
+
+pub mod renewal;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Context;
+use bellwether_core::State;
+use bellwether_member::CERTIFICATE_DAYS;
+use bellwether_pki::{Ca, IdentityFiles, ServerIdentity, TrustedCas, Validity, days_to_renewal};
+use futures::{StreamExt, future, stream};
+
+use crate::base::controller::Controller;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const NO_CA_KEY: &str = "the leader lacks the CA's key; copy `ca-key.pem` from another controller's data \
+    directory, and restart it";
+
+/// The CA of the cluster, which every controller has.
+pub fn cluster_ca(data_dir: &Path) -> anyhow::Result<Ca> {
+    Ca::load(data_dir).with_context(|| {
+        format!("load the CA from the controller data directory {}", data_dir.display())
+    })
+}
+
+/// Renews the certificate of the controller itself. It may have expired.
+pub fn renew_own(data_dir: &Path) -> anyhow::Result<IdentityFiles> {
+    let ca = cluster_ca(data_dir)?;
+    IdentityFiles::renew_with(&ca, data_dir, five_years()).context("renew the certificate")
+}
+
+/// A new certificate, in PEM, in place of one that the cluster's CA has issued to anybody.
+pub fn renewed(data_dir: &Path, certificate: &Path) -> anyhow::Result<String> {
+    let old = bellwether_input::read_text(certificate)
+        .with_context(|| format!("read {}", certificate.display()))?;
+    let own = cluster_ca(data_dir)?;
+    // During a rotation the holder may trust only the CA that issued it.
+    let issuer = TrustedCas::load(data_dir)?.signer_of(&old);
+    let new = issuer.unwrap_or(own).renew(&old, five_years());
+    Ok(new.with_context(|| format!("renew {}", certificate.display()))?.pem().to_owned())
+}
+
+pub(crate) fn five_years() -> Validity {
+    Validity::days(SystemTime::now(), CERTIFICATE_DAYS)
+}
+
+/// So many members are asked at a time: one that is down takes a while.
+const ASKED_MAX: usize = 64;
+
+/// A member whose certificate expires soon or has expired.
+pub struct Expiring {
+    pub name: String,
+    pub text: String,
+}
+
+/// The reachable members whose certificates expire soon or have expired.
+pub async fn expiring(controller: &Controller) -> Vec<Expiring> {
+    let now = UNIX_EPOCH + Duration::from_millis(controller.clock.now_ms());
+    let members = members(&controller.state());
+    let asked = members.into_iter().map(|member| ask(controller, member, now));
+    stream::iter(asked).buffered(ASKED_MAX).filter_map(future::ready).collect().await
+}
+
+async fn ask(controller: &Controller, member: Member, now: SystemTime) -> Option<Expiring> {
+    let Member { name, server, address, port } = member;
+    match controller.links.certificate_end(server, &address, port).await {
+        Ok(end) => judge(name, server, end, now),
+        Err(error) => {
+            tracing::debug!(name, error, "cannot read the member's certificate");
+            None
+        }
+    }
+}
+
+struct Member {
+    name: String,
+    server: ServerIdentity,
+    address: String,
+    port: u16,
+}
+
+/// Also nodes that are not online: an agent whose certificate has ended is shut out, and so falls silent.
+fn members(state: &State) -> Vec<Member> {
+    let controllers = state.controllers.values().map(|member| Member {
+        name: member.name.clone(),
+        server: ServerIdentity::Controller(member.id),
+        address: member.address.clone(),
+        port: member.ports.api,
+    });
+    let agents = state.nodes.values().map(|node| Member {
+        name: node.name.clone(),
+        server: ServerIdentity::Agent(node.id.0),
+        address: node.address.clone(),
+        port: node.agent_port,
+    });
+    controllers.chain(agents).collect()
+}
+
+fn judge(
+    name: String,
+    server: ServerIdentity,
+    end: SystemTime,
+    now: SystemTime,
+) -> Option<Expiring> {
+    let days = days_to_renewal(end, now)?;
+    let whose = match server {
+        ServerIdentity::Agent(_) => "agent",
+        ServerIdentity::Controller(_) | ServerIdentity::AnyController => "controller",
+    };
+    let what = match end < now {
+        true => format!("has expired, so the {whose} cannot connect to the cluster"),
+        false => {
+            format!("expires in {days} days, after which the {whose} cannot connect to the cluster")
+        }
+    };
+    let remedy = "see `bellwether-controller renew --help`, or `bell cluster rotate-ca --help` if the CA expires too";
+    Some(Expiring { name, text: format!("the {whose}'s certificate {what}: {remedy}") })
+}
+
+/// Puts them into the leader's log, once a day.
+pub async fn watch(controller: Arc<Controller>) {
+    let mut days = tokio::time::interval(DAY);
+    loop {
+        days.tick().await;
+        for Expiring { name, text } in expiring(&controller).await {
+            tracing::warn!(name, "{text}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_named_90_days_before_its_end() {
+        let now = UNIX_EPOCH + 20_000 * DAY;
+        let text = |end| judge("n1".into(), ServerIdentity::Agent(1), end, now).map(|it| it.text);
+        assert!(text(now + 89 * DAY).unwrap().contains("agent's certificate expires in 89 days"));
+        assert!(text(now).unwrap().contains("in 0 days"));
+        assert!(text(now - DAY).unwrap().contains("agent's certificate has expired"));
+        assert_eq!(text(now + 91 * DAY), None);
+    }
+}

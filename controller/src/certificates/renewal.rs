@@ -1,0 +1,243 @@
+//! Renews the members' certificates, and brings their files to the target of a CA rotation.
+//!
+//! A member keeps its key: the leader reads its certificate, and sends one for the same key. Only members of the
+//! state are asked, so a removed one is never renewed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use bellwether_core::State;
+use bellwether_core::command::Change;
+use bellwether_core::members::rotation::{
+    MemberId, Rotation, RotationPhase, Stage, confirmation, stage,
+};
+use bellwether_pki::{CaPin, Role, TrustedCas, identity_of, is_renewal_due};
+use bellwether_proto::v1;
+use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
+use bellwether_types::{ClusterId, MemberRole, NodeId};
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::{NO_CA_KEY, five_years};
+use crate::base::commit::confirm;
+use crate::base::controller::Controller;
+use crate::base::leadership::controller_node;
+use crate::base::links::Use;
+use crate::base::view;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const ROTATION_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
+/// So many members are asked at a time.
+const ASKED_MAX: usize = 32;
+
+pub async fn keep(controller: Arc<Controller>) {
+    let mut schedule = Schedule::default();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if controller.state().is_recovering() {
+            continue;
+        }
+        let due = schedule.due(&controller.state());
+        let (stage, controllers) = (schedule.stage, schedule.controllers.clone());
+        let checks = due.into_iter().map(|member| {
+            let (controller, controllers) = (Arc::clone(&controller), controllers.clone());
+            async move {
+                let checked =
+                    timeout(MEMBER_TIMEOUT, check(&controller, member, stage, controllers));
+                (member, checked.await.unwrap_or_else(|late| Err(late.into())))
+            }
+        });
+        let results: Vec<_> = stream::iter(checks).buffer_unordered(ASKED_MAX).collect().await;
+        let was_asked = !results.is_empty();
+        let done = schedule.record(results);
+        let change = confirmation(&controller.state(), stage, &done, was_asked);
+        if let Some(change) = change
+            && let Err(error) = controller.propose(Change::Identity(change)).await
+        {
+            tracing::debug!(%error, "cannot record the progress of the CA rotation");
+        }
+    }
+}
+
+/// When each member is checked next.
+#[derive(Default)]
+struct Schedule {
+    /// A change of these two makes all members due.
+    stage: Stage,
+    controllers: Vec<v1::Member>,
+    next: BTreeMap<MemberId, Instant>,
+    /// The last error of each member, so that it is logged once.
+    problems: BTreeMap<MemberId, String>,
+}
+
+impl Schedule {
+    fn due(&mut self, state: &State) -> Vec<MemberId> {
+        let controllers: Vec<_> = state.controllers.values().map(view::member).collect();
+        if (stage(state), &controllers) != (self.stage, &self.controllers) {
+            *self = Self { stage: stage(state), controllers, ..Self::default() };
+        }
+        let (rotation, now) = (state.authorities.rotation.as_ref(), Instant::now());
+        let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
+        let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
+        let is_due = |member: &MemberId| {
+            // The commit of its confirmation may have failed.
+            let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
+            let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
+            self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
+        };
+        // Any phase can last for long, so members that have confirmed it are still checked.
+        members.filter(is_due).collect()
+    }
+
+    /// Returns the members that have what they should.
+    fn record(&mut self, results: Vec<(MemberId, anyhow::Result<()>)>) -> Vec<MemberId> {
+        let is_rotating = self.stage.is_some_and(|(_, phase)| phase != RotationPhase::Ready);
+        let mut done = Vec::new();
+        for (member, result) in results {
+            let code = result.as_ref().err().and_then(|it| it.downcast_ref()).map(Status::code);
+            let pause = match &result {
+                Err(_) if is_rotating => ROTATION_RETRY_INTERVAL,
+                // A member of the first release is renewed by hand.
+                Err(_) if code != Some(Code::Unimplemented) => RETRY_INTERVAL,
+                _ => CHECK_INTERVAL,
+            };
+            self.next.insert(member, Instant::now() + pause);
+            match result {
+                Ok(()) => done.push(member),
+                Err(error) if code == Some(Code::FailedPrecondition) => {
+                    let error = format!("{error:#}");
+                    if self.problems.insert(member, error.clone()).as_ref() != Some(&error) {
+                        tracing::warn!(role = %member.0, node_id = member.1, error, "cannot replace a certificate");
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(role = %member.0, node_id = member.1, %error, "cannot check a certificate");
+                }
+            }
+        }
+        done
+    }
+}
+
+/// Reads a member's identity, and replaces it if it is not what `asked_in` calls for.
+async fn check(
+    controller: &Controller,
+    member: MemberId,
+    asked_in: Stage,
+    controllers: Vec<v1::Member>,
+) -> anyhow::Result<()> {
+    let mut client = client(controller, member)?;
+    let in_use = match &mut client {
+        Some(client) => client
+            .describe_identity(v1::DescribeIdentityRequest { controllers })
+            .await?
+            .into_inner(),
+        None => controller.identity.in_use(),
+    };
+    require_own(member, controller.member.cluster_id, &in_use.certificate)?;
+    let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
+    // A deposed leader would undo a later phase. After this, only a member that has not changed takes the request.
+    confirm(controller).await?;
+    anyhow::ensure!(stage(&controller.state()) == asked_in, "the rotation has moved on");
+    let is_new = request.replaces.as_ref().is_some_and(|it| it.certificate != request.certificate);
+    match &mut client {
+        Some(client) => drop(client.install_identity(request).await?),
+        None => controller.identity.install(request).await?,
+    }
+    if is_new {
+        tracing::info!(role = %member.0, node_id = member.1, "renewed a certificate");
+    }
+    Ok(())
+}
+
+/// Otherwise an agent could have any certificate of the old CA carried over to the new one.
+fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Status> {
+    match identity_of(certificate, cluster) {
+        Ok(named) if named.role == Role::from(role) && named.id == id => Ok(()),
+        _ => Err(Status::failed_precondition("it has shown a certificate that is not its own")),
+    }
+}
+
+/// `None` for this controller itself.
+fn client(
+    controller: &Controller,
+    (role, id): MemberId,
+) -> anyhow::Result<Option<MemberIdentityClient<Channel>>> {
+    let (state, links) = (controller.state(), &controller.links);
+    let channel = match role {
+        MemberRole::Controller if id == controller.member.id.0 => return Ok(None),
+        MemberRole::Controller => {
+            links.peer(id, &controller_node(state.controllers.get(&id).context("it was removed")?))
+        }
+        MemberRole::Agent => {
+            links.host(state.nodes.get(&NodeId(id)).context("it was removed")?, Use::Commands)
+        }
+    };
+    Ok(Some(MemberIdentityClient::new(channel.map_err(anyhow::Error::msg)?)))
+}
+
+fn replacement(
+    controller: &Controller,
+    role: MemberRole,
+    in_use: v1::IdentityInUse,
+) -> anyhow::Result<Option<v1::InstallIdentityRequest>> {
+    let (state, files) = (controller.state(), controller.files());
+    let rotation = state.authorities.rotation.as_ref();
+    let (trusted, issuer) = match rotation.map(Rotation::target) {
+        Some(target) => {
+            let pem: String = target.trusted.iter().map(|it| it.pem.value.as_str()).collect();
+            let issuer = target.issuer.map(|it| it.pin.parse::<CaPin>()).transpose()?;
+            (TrustedCas::from_pem(&pem)?, issuer)
+        }
+        None => (files.trusted().clone(), None),
+    };
+    let old = &in_use.certificate;
+    let present = trusted.signer_of(old).or_else(|| files.trusted().signer_of(old));
+    let present = present.ok_or_else(|| Status::failed_precondition(NO_CA_KEY))?;
+    let wanted = issuer.and_then(|pin| trusted.signer(pin));
+    let signer = wanted.as_ref().unwrap_or(&present);
+    let is_due = signer.pin() != present.pin()
+        || is_renewal_due(old, signer.certificate_pem(), SystemTime::now());
+    let has_trust =
+        trusted.pins().iter().map(ToString::to_string).eq(in_use.ca_pins.iter().cloned());
+    // Within a phase it is always sent, which completes the writes that a crash has interrupted.
+    if !is_due && has_trust && rotation.is_none_or(|it| it.phase == RotationPhase::Ready) {
+        return Ok(None);
+    }
+    let certificate = match is_due {
+        true => signer.renew_from(&present, old, five_years())?.pem().to_owned(),
+        false => old.clone(),
+    };
+    let trusted_cas = trusted.to_pem(role.into()).to_string();
+    Ok(Some(v1::InstallIdentityRequest { replaces: Some(in_use), certificate, trusted_cas }))
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_pki::{Ca, Identity, KeyAndCsr, VerifiedCsr};
+
+    use super::*;
+
+    #[test]
+    fn a_member_gets_only_its_own_certificate_renewed() {
+        let cluster = ClusterId::from_uuid(uuid::Uuid::from_u128(1));
+        let ca = Ca::create(cluster, "lab").unwrap();
+        let request = VerifiedCsr::parse(KeyAndCsr::generate("n2").unwrap().csr_pem()).unwrap();
+        let is_accepted = |role, id| {
+            let identity = Identity { cluster, role, id, name: "n2".into() };
+            let shown = ca.issue(&identity, &request, five_years()).unwrap();
+            require_own((MemberRole::Agent, 2), cluster, shown.pem()).is_ok()
+        };
+        assert!(is_accepted(Role::Agent, 2));
+        assert!(!is_accepted(Role::Agent, 3));
+        assert!(!is_accepted(Role::Controller, 2));
+        assert!(!is_accepted(Role::Admin, 0));
+    }
+}

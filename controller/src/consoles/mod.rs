@@ -1,0 +1,5 @@
+//! A VM's serial console and screen.
+
+pub mod screen;
+pub mod serial;
+pub mod service;

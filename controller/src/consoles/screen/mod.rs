@@ -1,0 +1,165 @@
+//! The screen and keyboard of a VM, reached through the agent that runs it: VNC sessions, screenshots and keystrokes.
+
+mod keystrokes;
+mod link;
+pub mod service;
+mod slots;
+mod vnc;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::{Desired, Place, Runner, Vm};
+use bellwether_proto::v1;
+use bellwether_screen::Framebuffer;
+use bellwether_types::VmId;
+use bellwether_types::capability::PC_HARDWARE;
+use bellwether_types::vm::Display;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use self::link::Link;
+use self::slots::Slot;
+use super::serial::follow::{self, Next};
+use crate::base::controller::Controller;
+use crate::scope::Scope;
+
+pub use self::keystrokes::send_keys;
+pub use self::slots::Slots;
+pub use self::vnc::attach;
+
+/// The longest request of the `Screens` service. It bounds the input that waits for a guest.
+pub const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// The pause between two attempts to connect.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a request waits for a VM that is starting or migrating.
+const OPEN_PATIENCE: Duration = Duration::from_secs(4);
+
+/// What a request needs of the VM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    Display,
+    Keyboard,
+}
+
+/// One caller's access to one VM, wherever that runs.
+pub struct Screen {
+    controller: Arc<Controller>,
+    scope: Scope,
+    id: VmId,
+    name: String,
+    needs: Needs,
+    _slot: Slot,
+}
+
+impl Screen {
+    pub fn find(
+        controller: &Arc<Controller>,
+        scope: &Scope,
+        caller: &str,
+        vm: &str,
+        needs: Needs,
+    ) -> Result<Self, Status> {
+        let (id, name) =
+            scope.find_vm(&controller.state(), vm).map(|vm| (vm.id, vm.spec.name.clone()))?;
+        let slot = controller.part::<Slots>().take(caller)?;
+        let (controller, scope) = (Arc::clone(controller), scope.clone());
+        Ok(Self { controller, scope, id, name, needs, _slot: slot })
+    }
+
+    /// Where to connect. With `last`, only the same guest will do, and not one that has booted since. Without it,
+    /// a VM that the cluster is going to start is waited for.
+    fn next(&self, last: Option<&Runner>) -> Next {
+        let (state, name) = (self.controller.state(), &self.name);
+        let Some(vm) = state.vms.get(&self.id) else {
+            return Next::End(format!("VM {name} was deleted"));
+        };
+        if !self.scope.allows(&vm.profile.pool) {
+            return Next::End(format!("VM {name} has left your pool"));
+        }
+        if let Some(reason) = lack_of(vm, self.needs) {
+            return Next::End(reason);
+        }
+        let will_run = vm.desired == Desired::Running && vm.halted.is_none();
+        match follow::next(&state, self.id, name, last) {
+            Next::End(_) if will_run && last.is_none() => Next::Wait,
+            Next::End(reason) if last.is_none() => {
+                let verb =
+                    if matches!(vm.place, Place::Sealed { .. }) { "restore" } else { "start" };
+                Next::End(format!("{reason}; `bell vm {verb} {name}` runs it"))
+            }
+            Next::Connect(_, node) if !node.capabilities.contains(PC_HARDWARE) => {
+                Next::End(format!(
+                    "the agent on {} is too old to relay screens; upgrade it, or migrate VM {name}",
+                    node.name
+                ))
+            }
+            other => other,
+        }
+    }
+
+    /// `None` if the VM has left this runner, and otherwise whether input reaches the guest. Input that came to the
+    /// source of a migration after its seal would be lost, so it has to wait for the destination.
+    fn takes_input(&self, runner: &Runner) -> Option<bool> {
+        let state = self.controller.state();
+        let vm = state.vms.get(&self.id).filter(|vm| self.scope.allows(&vm.profile.pool))?;
+        matches!(&vm.place, Place::Runner(it) if it == runner)
+            .then(|| !follow::is_switching(&state, vm))
+    }
+
+    /// Connects as [`Self::next`] says, and fetches the picture unless only the keyboard is needed.
+    async fn open(&self, last: Option<&Runner>) -> Result<(Link, Framebuffer), Status> {
+        let (deadline, name) = (Instant::now() + OPEN_PATIENCE, &self.name);
+        loop {
+            let problem = match self.next(last) {
+                Next::End(reason) => return Err(Status::failed_precondition(reason)),
+                Next::Wait => format!("VM {name} is waiting to start or is changing nodes"),
+                Next::Connect(runner, node) => match Link::open(self, runner, &node).await {
+                    Ok(opened) => return Ok(opened),
+                    Err(status) => {
+                        format!("cannot reach VM {name} on {}: {}", node.name, status.message())
+                    }
+                },
+            };
+            if Instant::now() >= deadline {
+                return Err(Status::failed_precondition(format!("{problem}; try again later")));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    pub async fn screenshot(self) -> Result<v1::ScreenshotReply, Status> {
+        let (_, picture) = self.open(None).await?;
+        let (width, height) = (picture.width(), picture.height());
+        let encode = move || {
+            // The slot stays taken while the picture is in memory, even if the caller has gone.
+            let _screen = self;
+            picture.to_png()
+        };
+        let png = tokio::task::spawn_blocking(encode).await.map_err(internal)?;
+        Ok(v1::ScreenshotReply { png: png.map_err(internal)?, width, height })
+    }
+}
+
+/// Why a VM cannot serve a request, in whatever state it is, and the remedy.
+fn lack_of(vm: &Vm, needs: Needs) -> Option<String> {
+    let (name, hardware) = (&vm.spec.name, &vm.spec.options.hardware);
+    match needs {
+        _ if !hardware.is_pc() => Some(format!(
+            "VM {name} has the machine type {}, which has no display or keyboard; use `bell vm console {name}`, \
+             or create a VM with --display vga",
+            hardware.machine
+        )),
+        Needs::Display if hardware.display == Display::None => Some(format!(
+            "VM {name} has no display; `bell vm set {name} --display vga` adds one at its next stop"
+        )),
+        Needs::Keyboard if vm.paused => {
+            Some(format!("VM {name} is paused and takes no keys; run `bell vm resume {name}`"))
+        }
+        _ => None,
+    }
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
+}

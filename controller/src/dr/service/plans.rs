@@ -1,0 +1,150 @@
+//! The `RecoveryPlans` service.
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Plan, Test};
+use bellwether_proto::v1;
+use bellwether_proto::v1::recovery_plans_server::RecoveryPlans;
+use prost::Message;
+use tonic::Status;
+
+use super::recovering;
+use crate::base::leadership::while_leading;
+use crate::base::rpc::{BoxStream, serve};
+use crate::dr;
+use crate::dr::plans::{self, Mode, definition};
+use crate::scope::handler::AdminApi;
+
+type Steps = BoxStream<v1::RecoveryProgress>;
+
+serve! {
+    impl RecoveryPlans for AdminApi {
+        type StartRecoveryTestStream = Steps;
+        type RunRecoveryPlanStream = Steps;
+
+        fn start_recovery_test(v1::RecoveryTestRequest, by) -> Steps;
+        fn end_recovery_test(v1::EndRecoveryTestRequest, by) -> v1::Done;
+        fn list_recovery_tests(v1::ListRecoveryTestsRequest) -> v1::ListRecoveryTestsReply;
+        fn set_recovery_plan(v1::RecoveryPlan) -> v1::RecoveryPlan;
+        fn list_recovery_plans(v1::RecoveryPlanRequest) -> v1::ListRecoveryPlansReply;
+        fn delete_recovery_plan(v1::RecoveryPlanRequest) -> v1::Done;
+        fn run_recovery_plan(v1::RunRecoveryPlanRequest, by) -> Steps;
+        fn list_recovery_reports(v1::RecoveryPlanRequest) -> v1::ListRecoveryReportsReply;
+    }
+}
+
+impl AdminApi {
+    async fn start_recovery_test(
+        &self,
+        request: v1::RecoveryTestRequest,
+        by: String,
+    ) -> Result<Steps, Status> {
+        self.require_catalog()?;
+        Ok(recovering(&self.controller, |controller, progress| async move {
+            plans::test_one(&controller, request, &by, &progress).await
+        }))
+    }
+
+    async fn end_recovery_test(
+        &self,
+        v1::EndRecoveryTestRequest { test }: v1::EndRecoveryTestRequest,
+        by: String,
+    ) -> Result<v1::Done, Status> {
+        if !self.controller.state().dr.tests.contains_key(&test) {
+            return Err(Status::not_found(format!(
+                "there is no recovery test `{}`; it may have expired",
+                bellwether_types::text::excerpt(&test)
+            )));
+        }
+        let why = format!("the test was ended by {by}");
+        while_leading(&self.controller, plans::end_test(&self.controller, &test, &why)).await?;
+        Ok(v1::Done {})
+    }
+
+    async fn list_recovery_tests(
+        &self,
+        _: v1::ListRecoveryTestsRequest,
+    ) -> Result<v1::ListRecoveryTestsReply, Status> {
+        let state = self.controller.state();
+        let tests = state.dr.tests.iter().map(|(name, test)| test_view(&state, name, test));
+        Ok(v1::ListRecoveryTestsReply { tests: tests.collect() })
+    }
+
+    async fn set_recovery_plan(&self, plan: v1::RecoveryPlan) -> Result<v1::RecoveryPlan, Status> {
+        self.require_catalog()?;
+        let plan = definition::normalized(plan);
+        definition::check_schedule(&plan, self.controller.clock.now_ms())?;
+        definition::check(&self.controller.state(), &plan)?;
+        let change =
+            DrChange::SetPlan { name: plan.name.clone(), definition: plan.encode_to_vec() };
+        dr::change(&self.controller, change).await?;
+        let state = self.controller.state();
+        plan_view(&state, definition::find(&state, &plan.name)?)
+    }
+
+    async fn list_recovery_plans(
+        &self,
+        v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
+    ) -> Result<v1::ListRecoveryPlansReply, Status> {
+        let state = self.controller.state();
+        let plans = match name.is_empty() {
+            true => {
+                state.dr.plans.values().map(|it| plan_view(&state, it)).collect::<Result<_, _>>()?
+            }
+            false => vec![plan_view(&state, definition::find(&state, &name)?)?],
+        };
+        Ok(v1::ListRecoveryPlansReply { plans })
+    }
+
+    async fn delete_recovery_plan(
+        &self,
+        v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
+    ) -> Result<v1::Done, Status> {
+        definition::find(&self.controller.state(), &name)?;
+        dr::change(&self.controller, DrChange::DeletePlan { name }).await?;
+        Ok(v1::Done {})
+    }
+
+    async fn run_recovery_plan(
+        &self,
+        request: v1::RunRecoveryPlanRequest,
+        by: String,
+    ) -> Result<Steps, Status> {
+        self.require_catalog()?;
+        let mode = Mode::of(&request)?;
+        Ok(recovering(&self.controller, move |controller, progress| async move {
+            plans::run(&controller, mode, &request, &by, &progress).await
+        }))
+    }
+
+    async fn list_recovery_reports(
+        &self,
+        v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
+    ) -> Result<v1::ListRecoveryReportsReply, Status> {
+        let state = self.controller.state();
+        let stored = state.dr.reports.iter().filter(|it| name.is_empty() || it.plan == name);
+        let mut reports = Vec::from_iter(stored.map(plans::report_view));
+        if reports.is_empty() && !name.is_empty() {
+            definition::find(&state, &name)?;
+        }
+        for report in reports.iter_mut().filter(|it| !state.dr.tests.contains_key(&it.test)) {
+            report.test.clear();
+        }
+        Ok(v1::ListRecoveryReportsReply { reports })
+    }
+}
+
+fn plan_view(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
+    let next_drill_ms = definition::next_drill_ms(stored).unwrap_or(0);
+    Ok(v1::RecoveryPlan { next_drill_ms, ..definition::current(state, stored)? })
+}
+
+fn test_view(state: &State, name: &str, test: &Test) -> v1::RecoveryTest {
+    let vms = test.vms.iter().filter_map(|id| state.vms.get(id));
+    let networks = test.networks.iter().filter(|name| state.network(name).is_ok());
+    v1::RecoveryTest {
+        name: name.into(),
+        vms: vms.map(|vm| vm.spec.name.clone()).collect(),
+        networks: networks.cloned().collect(),
+        expires_ms: test.expires_at,
+    }
+}

@@ -1,0 +1,237 @@
+//! The `SiteLink` service, which the leaders of paired sites call on the join port. It authenticates the caller and
+//! finds its replication; [`crate::dr`] does the work.
+
+use std::sync::Arc;
+
+use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_member::not_started;
+use bellwether_pki::ConnectInfo;
+use bellwether_proto::v1;
+use bellwether_proto::v1::site_link_server::SiteLink;
+use bellwether_types::ClusterId;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::recovering;
+use crate::base::commit::confirm;
+use crate::base::controller::Controller;
+use crate::base::leadership::while_leading;
+use crate::base::rpc::BoxStream;
+use crate::dr::{change, incoming, link, outgoing};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+pub struct SiteLinkApi {
+    controller: Arc<Controller>,
+    /// False for connections under the limits for strangers, which may only pair.
+    is_paired: bool,
+}
+
+/// A call from a paired site, to a leader that a quorum has confirmed since.
+struct Call<T> {
+    site: ClusterId,
+    term: u64,
+    message: T,
+}
+
+impl SiteLinkApi {
+    pub fn new(controller: Arc<Controller>, is_paired: bool) -> Self {
+        Self { controller, is_paired }
+    }
+
+    /// Requests are not forwarded: the caller tries all addresses.
+    async fn leading_term(&self) -> Result<u64, Status> {
+        if !self.controller.raft.status().is_leader() {
+            return Err(not_started("this controller is not the leader"));
+        }
+        Ok(confirm(&self.controller).await?.term)
+    }
+
+    async fn accept<T>(&self, request: Request<T>) -> Result<Call<T>, Status> {
+        let key = public_key(&request)?;
+        let term = self.leading_term().await?;
+        let site = link::site_with_key(&self.controller.state(), &key).map(|site| site.id);
+        let site = site.ok_or_else(|| {
+            Status::unauthenticated("it is not paired with this cluster; pair the sites again")
+        })?;
+        if !self.is_paired {
+            return Err(not_started("this connection is older than the pairing"));
+        }
+        link::note_call(&self.controller, site);
+        Ok(Call { site, term, message: request.into_inner() })
+    }
+
+    /// A replication that is shared with the caller, and the generation that the caller names.
+    fn shared(
+        &self,
+        site: ClusterId,
+        of: Option<&v1::Generation>,
+    ) -> Result<(Replication, u64), Status> {
+        let of = of.ok_or_else(|| Status::invalid_argument("the field `of` is missing"))?;
+        let state = self.controller.state();
+        let found = state.dr.replications.get(&of.id).filter(|found| found.peer == site);
+        let found = found.ok_or_else(|| Status::not_found("it has no such replication"))?;
+        Ok((found.clone(), of.generation))
+    }
+
+    /// Like [`Self::shared`], for a call that is about the current generation.
+    fn current(&self, site: ClusterId, of: Option<&v1::Generation>) -> Result<Replication, Status> {
+        match self.shared(site, of)? {
+            (found, generation) if found.generation == generation => Ok(found),
+            (found, generation) => Err(Status::failed_precondition(format!(
+                "it has generation {} of {}, not {generation}; see `bell replication status` at both sites",
+                found.generation, found.name
+            ))),
+        }
+    }
+}
+
+fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Status> {
+    let key = request.extensions().get::<ConnectInfo>().and_then(|info| info.peer_spki().ok());
+    key.ok_or_else(|| Status::unauthenticated("the connection has no client key"))
+}
+
+/// The other site may drop only a replica that holds no writes of this site's own.
+fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Status> {
+    let name = &replication.name;
+    let has_own_writes = match replication.role {
+        Role::Leaving { unreplicated, .. } => unreplicated,
+        Role::Replica => points.iter().any(incoming::is_unreplicated),
+        _ => return Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
+    };
+    match has_own_writes {
+        false => Ok(()),
+        true => Err(Status::failed_precondition(format!(
+            "it has writes that were never replicated; there, delete their point with `bell replication points \
+             {name} --delete NUMBER`"
+        ))),
+    }
+}
+
+fn done<T>(_: T) -> Response<v1::Done> {
+    Response::new(v1::Done::default())
+}
+
+#[tonic::async_trait]
+impl SiteLink for SiteLinkApi {
+    type ReplicateStream = BoxStream<v1::ReplicaFrame>;
+    type RequestSwitchoverStream = BoxStream<v1::RecoveryProgress>;
+
+    async fn pair(&self, request: Request<v1::PairRequest>) -> Reply<v1::PairReply> {
+        let key = public_key(&request)?;
+        self.leading_term().await?;
+        link::pairing::redeem(&self.controller, &key, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn sync(&self, request: Request<v1::SiteView>) -> Reply<v1::SiteView> {
+        let Call { site, term, message } = self.accept(request).await?;
+        link::answer_sync(&self.controller, term, site, &message).await.map(Response::new)
+    }
+
+    async fn create_replica(&self, request: Request<v1::CreateReplicaRequest>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        incoming::create(&self.controller, site, message).await.map(done)
+    }
+
+    async fn extend_replica(&self, request: Request<v1::ExtendReplicaRequest>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let (replication, generation) = self.shared(site, message.of.as_ref())?;
+        incoming::extend(&self.controller, &replication, generation, message.vms).await.map(done)
+    }
+
+    async fn drop_replica(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        if self.shared(site, Some(&message)).is_err() {
+            return Ok(done(()));
+        }
+        let replication = self.current(site, Some(&message))?;
+        let points = match replication.role {
+            Role::Removing { .. } => return Ok(done(())),
+            Role::Replica => incoming::points(&self.controller, &replication).await?,
+            _ => Vec::new(),
+        };
+        check_drop(&replication, &points)?;
+        let Replication { id, generation, .. } = replication;
+        change(&self.controller, DrChange::Remove { id, generation }).await.map(done)
+    }
+
+    async fn replicate(
+        &self,
+        request: Request<Streaming<v1::ReplicaFrame>>,
+    ) -> Reply<Self::ReplicateStream> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        incoming::replicate(&self.controller, site, message).await.map(Response::new)
+    }
+
+    async fn check_arrival(&self, request: Request<v1::CheckArrivalRequest>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let replication = self.current(site, message.of.as_ref())?;
+        incoming::check_arrival(&self.controller, &replication, &message).await.map(done)
+    }
+
+    async fn take_ownership(
+        &self,
+        request: Request<v1::TakeOwnershipRequest>,
+    ) -> Reply<v1::ReplicationView> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        // A repetition names a generation that has passed.
+        let (replication, generation) = self.shared(site, message.of.as_ref())?;
+        incoming::take_ownership(&self.controller, &replication, generation, message.attempt)
+            .await
+            .map(Response::new)
+    }
+
+    async fn await_arrival(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let (replication, generation) = self.shared(site, Some(&message))?;
+        let arrival = incoming::await_arrival(&self.controller, &replication.id, generation);
+        while_leading(&self.controller, arrival).await.map(done)
+    }
+
+    async fn request_switchover(
+        &self,
+        request: Request<v1::RequestSwitchoverRequest>,
+    ) -> Reply<Self::RequestSwitchoverStream> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let (replication, cold) = (self.current(site, message.of.as_ref())?, message.cold);
+        let by = format!("site {}", self.controller.state().site_name(site));
+        Ok(Response::new(recovering(&self.controller, move |controller, progress| async move {
+            outgoing::switchover(&controller, &replication, cold, &by, &progress).await
+        })))
+    }
+
+    async fn set_automatic(&self, request: Request<v1::SetAutomaticRequest>) -> Reply<v1::Done> {
+        let Call { site, message, .. } = self.accept(request).await?;
+        let replication = self.current(site, message.of.as_ref())?;
+        link::accept_witness(&self.controller, &replication, &message).await.map(done)
+    }
+
+    async fn witness(&self, request: Request<v1::WitnessRequest>) -> Reply<v1::WitnessReply> {
+        let Call { site, term, message } = self.accept(request).await?;
+        link::answer_claims(&self.controller, term, site, message).await.map(Response::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_with_unreplicated_writes_is_not_dropped() {
+        let check = |role, kind: &str| {
+            let first =
+                Replication::new("id".into(), ClusterId::from_uuid(Uuid::from_u128(1)), true);
+            let point = v1::RecoveryPoint { kind: kind.into(), ..Default::default() };
+            check_drop(&Replication { role, ..first }, &[point])
+                .map_err(|it| it.message().to_owned())
+        };
+        let leaving =
+            |unreplicated| Role::Leaving { unreplicated, base_tokens: Default::default() };
+        check(Role::Replica, "journal").unwrap();
+        check(leaving(false), "journal").unwrap();
+        assert!(check(Role::Replica, "unreplicated").unwrap_err().contains("--delete"));
+        assert!(check(leaving(true), "journal").unwrap_err().contains("--delete"));
+        assert!(check(Role::Owner, "journal").unwrap_err().contains("it owns"));
+    }
+}

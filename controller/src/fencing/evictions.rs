@@ -1,0 +1,84 @@
+//! Records the nodes' Ceph clients, and has those of lost nodes evicted, as `bellwether_core::fencing::eviction` decides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::fencing::eviction::{Eviction, Watch};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_ceph_client::HostCephClient;
+use tokio::task::JoinSet;
+use tonic::Status;
+
+use crate::base::agents::within;
+use crate::base::controller::Controller;
+use crate::base::jobs::BackgroundJobs;
+use crate::base::links::Use;
+
+/// What an eviction may take besides its watch. The agent's own timeouts end it sooner.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Dropping it cancels the evictions that are still being watched.
+#[derive(Default)]
+pub struct Evictor {
+    recording: BackgroundJobs<()>,
+    running: JoinSet<()>,
+}
+
+impl Evictor {
+    /// Begins what is due, and waits for nothing.
+    pub fn poll(&mut self, controller: &Arc<Controller>) {
+        while self.running.try_join_next().is_some() {}
+        let (state, now) = (controller.state(), controller.clock.now_ms());
+        let news = controller.observed().evictions.news(&state);
+        self.recording.run((!news.is_empty()).then_some(()), |()| {
+            let (controller, news) = (Arc::clone(controller), news.clone());
+            async move { commit(&controller, news).await }
+        });
+        let due = controller.observed().evictions.begin(&state, &controller.timing, now);
+        for eviction in due {
+            self.running.spawn(attempt(Arc::clone(controller), eviction));
+        }
+    }
+}
+
+async fn attempt(controller: Arc<Controller>, eviction: Eviction) {
+    let (node_id, by) = (eviction.node.0, eviction.by.0);
+    match order(&controller, &eviction).await {
+        Ok(reply) if reply.alive => {
+            tracing::debug!(node_id, by, "not evicted from Ceph: the node writes to the storage");
+        }
+        Ok(reply) => commit(&controller, eviction.changes(&reply.evicted)).await,
+        Err(status) => {
+            tracing::warn!(node_id, by, reason = status.message(), "cannot evict from Ceph yet");
+        }
+    }
+    controller.observed().evictions.end(&eviction, controller.clock.now_ms());
+}
+
+async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::EvictReply, Status> {
+    // A leader that was cut off takes nodes for lost that the next one hears.
+    let confirmed = controller.raft.confirm_leadership().await;
+    confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
+    let by = controller.state().nodes.get(&eviction.by).cloned();
+    let by = by.ok_or_else(|| Status::not_found("the evicting node was removed"))?;
+    let channel = controller.links.host(&by, Use::Commands).map_err(Status::unavailable)?;
+    let watch = eviction.watch.as_ref().map(|Watch { quiet_ms, vms }| v1::EvictionWatch {
+        node: eviction.node.0,
+        vm_ids: vms.iter().map(ToString::to_string).collect(),
+        quiet_ms: *quiet_ms,
+    });
+    let timeout = TIMEOUT + Duration::from_millis(watch.as_ref().map_or(0, |it| it.quiet_ms));
+    let (fsid, clients) = (eviction.fsid.clone(), eviction.clients.clone());
+    let request = within(timeout, v1::EvictRequest { fsid, clients, watch });
+    Ok(HostCephClient::new(channel).evict(request).await?.into_inner())
+}
+
+/// What is not committed is found again.
+async fn commit(controller: &Controller, changes: Vec<Change>) {
+    for change in changes {
+        if let Err(error) = controller.propose(change).await {
+            tracing::debug!(%error, "cannot record a Ceph client");
+        }
+    }
+}

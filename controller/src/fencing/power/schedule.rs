@@ -1,0 +1,121 @@
+//! Schedules the leader's tests of fence devices.
+//!
+//! Many nodes often share one endpoint: a PDU, a blade chassis, or the NFS server's sshd, which by default starts to
+//! drop connections when ten are waiting to authenticate (`MaxStartups`). So tests start one by one, only a few run
+//! at a time, and none starts while a device of its kind is fencing.
+
+use bellwether_core::Observed;
+use bellwether_core::fencing::power::{PowerSwitch, is_of_another_host};
+use bellwether_types::NodeId;
+
+use super::Device;
+
+/// The most tests that run at once. The rest of sshd's ten connections is left for fencing.
+const RUNNING_MAX: usize = 4;
+/// The least time between the starts of two tests.
+const STAGGER_MS: u64 = 100;
+/// The time between two tests of one device.
+const INTERVAL_MS: u64 = 3_600_000;
+/// The same when the last result is expected to change soon.
+const RETRY_MS: u64 = 10_000;
+
+#[derive(Default)]
+pub struct TestSchedule {
+    last_start: Option<u64>,
+}
+
+impl TestSchedule {
+    /// The device whose test starts now, if any; `running` are those under test. The device with the oldest result
+    /// goes first. Among untested ones storage devices do, because a node may be waiting to get its access back.
+    pub fn start_next(
+        &mut self,
+        observed: &Observed,
+        running: &[(Device, NodeId)],
+        now: u64,
+    ) -> Option<(Device, NodeId)> {
+        let is_too_soon = self.last_start.is_some_and(|at| now.abs_diff(at) < STAGGER_MS);
+        if is_too_soon || running.len() >= RUNNING_MAX {
+            return None;
+        }
+        let kinds = [(Device::Storage, &observed.gates), (Device::Power, &observed.switches)];
+        let (device, node, _) = kinds
+            .into_iter()
+            .filter(|(_, known)| !known.values().any(|switch| switch.is_switching))
+            .flat_map(|(device, known)| known.iter().map(move |(node, it)| (device, *node, it)))
+            .filter(|(device, node, _)| !running.contains(&(*device, *node)))
+            .filter(|(device, node, switch)| now >= due_at(observed, *device, *node, switch))
+            .min_by_key(|(.., switch)| switch.said.as_ref().map(|(at, _)| *at))?;
+        self.last_start = Some(now);
+        Some((device, node))
+    }
+}
+
+fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &PowerSwitch) -> u64 {
+    let Some((at, result)) = &switch.said else { return 0 };
+    let is_retried = match device {
+        // The node may be shut out, and its access is restored only once that is known.
+        Device::Storage => result.is_err(),
+        // An operator may have corrected the settings.
+        Device::Power => is_of_another_host(observed, node),
+    };
+    at.saturating_add(if is_retried { RETRY_MS } else { INTERVAL_MS })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn untested(nodes: u64) -> Observed {
+        let devices = || (1..=nodes).map(|n| (NodeId(n), PowerSwitch::new("fence_it".into())));
+        let mut observed = Observed::default();
+        observed.switches.extend(devices());
+        observed.gates.extend(devices());
+        observed
+    }
+
+    fn answer(observed: &mut Observed, of: (Device, NodeId), now: u64, word: Result<bool, String>) {
+        of.0.known(observed).get_mut(&of.1).unwrap().hear_test(now, word, true);
+    }
+
+    #[test]
+    fn tests_start_one_by_one_up_to_the_limit() {
+        let (observed, mut schedule) = (untested(20), TestSchedule::default());
+        let (mut running, mut starts) = (Vec::new(), Vec::new());
+        for now in (0..2_000).step_by(10) {
+            if let Some(next) = schedule.start_next(&observed, &running, now) {
+                running.push(next);
+                starts.push((now, next.1.0));
+            }
+        }
+        assert_eq!(starts, [(0, 1), (100, 2), (200, 3), (300, 4)]);
+    }
+
+    #[test]
+    fn devices_that_keep_failing_do_not_starve_the_others() {
+        let (mut observed, mut schedule) = (untested(3), TestSchedule::default());
+        let mut tested = Vec::new();
+        for now in (0..9).map(|round| round * RETRY_MS) {
+            let next = schedule.start_next(&observed, &[], now).unwrap();
+            answer(&mut observed, next, now, Err("timed out".into()));
+            tested.push(next);
+        }
+        let all = |device| (1..=3).map(move |n| (device, NodeId(n)));
+        let expected = [Device::Storage, Device::Power, Device::Storage].into_iter().flat_map(all);
+        assert_eq!(tested, expected.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_working_device_is_tested_hourly_and_not_while_its_kind_is_fencing() {
+        let (mut observed, mut schedule) = (untested(2), TestSchedule::default());
+        observed.gates.clear();
+        for node in [1, 2] {
+            answer(&mut observed, (Device::Power, NodeId(node)), 0, Ok(true));
+        }
+        assert_eq!(schedule.start_next(&observed, &[], INTERVAL_MS - 1), None);
+        observed.switches.get_mut(&NodeId(2)).unwrap().is_switching = true;
+        assert_eq!(schedule.start_next(&observed, &[], INTERVAL_MS), None);
+        observed.switches.get_mut(&NodeId(2)).unwrap().is_switching = false;
+        let next = schedule.start_next(&observed, &[], INTERVAL_MS);
+        assert_eq!(next, Some((Device::Power, NodeId(1))));
+    }
+}

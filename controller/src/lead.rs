@@ -1,0 +1,205 @@
+//! The leader's main loop: it plans, executes tasks, cleans up strays and adds new controllers as voters. All of
+//! this stops when the leadership ends. The next leader finds everything it needs in the replicated state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_controller_steps::{Executor, Leader as _, Rounds, TICK, release_stray};
+use bellwether_core::fencing::watchdog::LeaderTiming;
+use bellwether_core::reconcile::{Stray, strays};
+use bellwether_raft::Stopped;
+use bellwether_types::TaskId;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::backup::policies;
+use crate::backup::restore::feeds;
+use crate::base::controller::Controller;
+use crate::base::jobs::BackgroundJobs;
+use crate::base::pace;
+use crate::certificates::renewal;
+use crate::fencing::{evictions, owner_probe, power};
+use crate::members::{reachability, upgrade, voters};
+use crate::monitor::space;
+use crate::network::nodes;
+use crate::sagas::leadership::Leadership;
+use crate::storage::{checks, clean_up};
+use crate::tasks::supervisor;
+use crate::vms::{balloons, guests};
+use crate::{certificates, recovery};
+
+/// Leads whenever this controller is the leader.
+pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
+    let mut status = controller.raft.watch_status();
+    loop {
+        match status.wait_for(|status| status.is_leader()).await {
+            Ok(_) => {}
+            Err(Stopped) => return Ok(()),
+        }
+        // After this the state here is as new as whatever was acknowledged before this term.
+        match controller.raft.confirm_leadership().await {
+            Ok(confirmed) => {
+                let (term, since) = (confirmed.term, controller.clock.now_ms());
+                // What was heard in an earlier leadership is old news.
+                let leader_timing = LeaderTiming {
+                    timing: controller.watchdog,
+                    lease_ms: controller.timing.lease_ms,
+                    leading_since: since,
+                };
+                controller.note(|observed| {
+                    observed.forget();
+                    observed.leader_timing = Some(leader_timing);
+                });
+                let leadership = Leadership { controller: Arc::clone(&controller), term };
+                tracing::info!(term, "became the leader");
+                Leader::new(&controller, leadership).lead().await;
+                tracing::info!(term, "lost the leadership");
+            }
+            Err(error) => {
+                tracing::debug!(%error, "leadership not confirmed yet");
+                tokio::time::sleep(TICK).await;
+            }
+        }
+    }
+}
+
+struct Leader {
+    controller: Arc<Controller>,
+    leadership: Leadership,
+    executors: JoinSet<TaskId>,
+    /// Tasks that have an executor, and which.
+    carried: BTreeMap<TaskId, tokio::task::Id>,
+    rounds: Rounds<Leadership>,
+    /// Releases that are under way.
+    strays: BackgroundJobs<Stray>,
+    maintenance: BackgroundJobs<()>,
+    balloons: balloons::Balloons,
+    fence_devices: power::FenceDevices,
+    evictor: evictions::Evictor,
+    storage_checks: checks::StorageChecks,
+}
+
+impl Leader {
+    fn new(controller: &Arc<Controller>, leadership: Leadership) -> Self {
+        Self {
+            controller: Arc::clone(controller),
+            rounds: Rounds::new(leadership.clone()),
+            leadership,
+            executors: JoinSet::new(),
+            carried: BTreeMap::new(),
+            strays: BackgroundJobs::default(),
+            maintenance: BackgroundJobs::default(),
+            balloons: balloons::Balloons::default(),
+            fence_devices: power::FenceDevices::new(controller),
+            evictor: evictions::Evictor::default(),
+            storage_checks: checks::StorageChecks::new(controller),
+        }
+    }
+
+    /// Dropping this ends every executor: what they were doing is done again by the next leader.
+    async fn lead(mut self) {
+        let mut states = self.controller.raft.watch_state();
+        let mut reports = self.controller.watch_reports();
+        let mut status = self.controller.raft.watch_status();
+        let mut tick = tokio::time::interval(TICK);
+        let members = voters::keep(Arc::clone(&self.controller));
+        let mut background = JoinSet::new();
+        background.spawn(members);
+        background.spawn(recovery::shut_out::tell_lost(Arc::clone(&self.controller)));
+        tokio::select! {
+            () = recovery::finish(&self.controller) => {}
+            _ = status.wait_for(|it| !it.is_leader() || it.term != self.leadership.term) => return,
+        }
+        background.spawn(recovery::survey_late_nodes(Arc::clone(&self.controller)));
+        background.spawn(recovery::keep_backups(Arc::clone(&self.controller)));
+        background.spawn(upgrade::keep(Arc::clone(&self.controller)));
+        background.spawn(reachability::watch(Arc::clone(&self.controller)));
+        background.spawn(guests::keep(Arc::clone(&self.controller)));
+        background.spawn(nodes::keep(Arc::clone(&self.controller)));
+        background.spawn(owner_probe::keep(Arc::clone(&self.controller)));
+        background.spawn(clean_up::clean_up(Arc::clone(&self.controller)));
+        background.spawn(crate::vms::clone::clean_up(Arc::clone(&self.controller)));
+        background.spawn(supervisor::fail_abandoned(Arc::clone(&self.controller)));
+        background.spawn(space::watch_space(Arc::clone(&self.controller)));
+        background.spawn(policies::keep(Arc::clone(&self.controller)));
+        background.spawn(policies::correct_last_backups(Arc::clone(&self.controller)));
+        background.spawn(crate::backup::health::probe_regularly(Arc::clone(&self.controller)));
+        background.spawn(feeds::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::dr::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::identity::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::monitor::keep(Arc::clone(&self.controller)));
+        background.spawn(crate::notify::keep(Arc::clone(&self.controller)));
+        background.spawn(renewal::keep(Arc::clone(&self.controller)));
+        background.spawn(certificates::watch(Arc::clone(&self.controller)));
+        let term = self.leadership.term;
+        while self.leadership.still_leads() {
+            let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
+            states.mark_unchanged();
+            reports.mark_unchanged();
+            // A site that was down may have been replaced, so it must not plan before it has recorded that.
+            if crate::dr::link::doubt_if_down(&self.controller).await && self.rounds.run().await {
+                self.carry_on();
+                self.clear_strays();
+                self.balloons.adjust(&self.controller);
+                self.fence_devices.poll();
+                self.evictor.poll(&self.controller);
+                self.storage_checks.poll();
+                self.maintain();
+            }
+            tokio::select! {
+                _ = states.changed() => {}
+                _ = reports.changed() => {}
+                _ = status.wait_for(|it| !it.is_leader() || it.term != term) => return,
+                _ = tick.tick() => {}
+                Some(done) = self.executors.join_next() => self.ended(done),
+            }
+            pace::wait_until(next_round).await;
+            while let Some(done) = self.executors.try_join_next() {
+                self.ended(done);
+            }
+        }
+    }
+
+    fn maintain(&mut self) {
+        let is_running = self.controller.state().running_maintenance().is_some();
+        self.maintenance.run(is_running.then_some(()), |()| {
+            let leadership = self.leadership.clone();
+            async move { bellwether_controller_steps::maintain(&leadership).await }
+        });
+    }
+
+    fn clear_strays(&mut self) {
+        let found = strays(&self.controller.state(), &self.controller.observed());
+        self.strays.run(found, |stray| {
+            let leadership = self.leadership.clone();
+            async move { release_stray(&leadership, stray).await }
+        });
+    }
+
+    /// Gives every task an executor.
+    fn carry_on(&mut self) {
+        let state = self.controller.state();
+        for task in state.active_tasks() {
+            if !self.carried.contains_key(&task.id) {
+                let (leadership, id) = (self.leadership.clone(), task.id);
+                let handle = self.executors.spawn(async move {
+                    Executor::new(&leadership, id).run().await;
+                    id
+                });
+                self.carried.insert(task.id, handle.id());
+            }
+        }
+    }
+
+    fn ended(&mut self, done: Result<TaskId, tokio::task::JoinError>) {
+        match done {
+            Ok(id) => {
+                self.carried.remove(&id);
+            }
+            Err(error) => {
+                tracing::error!(%error, "a task executor panicked; restarting it");
+                self.carried.retain(|_, executor| *executor != error.id());
+            }
+        }
+    }
+}

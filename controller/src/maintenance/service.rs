@@ -1,0 +1,251 @@
+//! The `Maintenance` service: plans a rolling maintenance, and begins or resumes its task.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use bellwether_core::command::Change;
+use bellwether_core::maintenance::rolling::{
+    self, Controllers, HostPlan, HostStep, HostWork, MaintainChange, Maintenance,
+};
+use bellwether_core::members::voters::controller_on;
+use bellwether_core::{Node, Outcome, State, version};
+use bellwether_proto::v1;
+use bellwether_proto::v1::maintenance_server::Maintenance as Service;
+use bellwether_types::NodeId;
+use bellwether_types::capability::HOST_COMMANDS;
+use futures::{StreamExt, stream};
+use tonic::Status;
+
+use super::hosts::{controllers, list_commands};
+use crate::base::commit::{commit, refusal};
+use crate::base::rpc::serve;
+use crate::scope::handler::AdminApi;
+
+const AGENTS_AT_ONCE: usize = 64;
+/// No further host's drain is forecast after this time, so that the plan of a large cluster arrives in time.
+const FORECASTS_TIME: Duration = Duration::from_secs(2);
+
+serve! {
+    impl Service for AdminApi {
+        fn plan_maintenance(v1::MaintenanceRequest) -> v1::MaintenancePlan;
+        fn start_maintenance(v1::MaintenanceRequest, by) -> v1::MaintenancePlan;
+    }
+}
+
+/// A request that was checked against the state.
+struct Wanted {
+    work: HostWork,
+    hosts: Vec<NodeId>,
+    controllers: Controllers,
+    /// The maintenance that has failed, whether it is resumed or replaced.
+    failed: Option<Maintenance>,
+    is_resumed: bool,
+}
+
+impl AdminApi {
+    async fn plan_maintenance(
+        &self,
+        request: v1::MaintenanceRequest,
+    ) -> Result<v1::MaintenancePlan, Status> {
+        let wanted = self.wanted_maintenance(request)?;
+        self.maintenance_plan(&wanted, FORECASTS_TIME).await
+    }
+
+    async fn start_maintenance(
+        &self,
+        request: v1::MaintenanceRequest,
+        by: String,
+    ) -> Result<v1::MaintenancePlan, Status> {
+        let wanted = self.wanted_maintenance(request)?;
+        let plan = self.maintenance_plan(&wanted, Duration::ZERO).await?;
+        if let Some(host) = plan.hosts.iter().find(|host| !host.obstacles.is_empty()) {
+            let text = format!("{}: {}", host.node, host.obstacles.join("; "));
+            return Err(Status::failed_precondition(text));
+        }
+        let Wanted { work, hosts, is_resumed, .. } = wanted;
+        let change = match is_resumed {
+            true => MaintainChange::Resume { step_timeout_ms: Some(work.step_timeout_ms), by },
+            false => MaintainChange::Begin { work, hosts, by },
+        };
+        match commit(&self.controller, Change::Maintain(change)).await? {
+            Outcome::Task(task) => Ok(v1::MaintenancePlan { task: task.0, ..plan }),
+            other => Err(Status::internal(format!("the maintenance began no task: {other}"))),
+        }
+    }
+
+    fn wanted_maintenance(&self, request: v1::MaintenanceRequest) -> Result<Wanted, Status> {
+        let v1::MaintenanceRequest { command, reboot, nodes, step_timeout_s, resume } = request;
+        let (controllers, state) = (controllers(&self.controller), self.controller.state());
+        version::require(&state, &self.controller.support(None), version::MAINTENANCE)
+            .map_err(refusal)?;
+        state.check_may_maintain().map_err(refusal)?;
+        let (mut work, hosts) = if resume {
+            if !command.is_empty() || reboot || !nodes.is_empty() {
+                return Err(Status::invalid_argument(
+                    "a maintenance is resumed with its own command, reboot and nodes; give none",
+                ));
+            }
+            let failed = state.resumable_maintenance().map_err(refusal)?;
+            (failed.work.clone(), failed.hosts.clone())
+        } else {
+            let command = Some(command).filter(|name| !name.is_empty());
+            let work = HostWork { command, reboot, step_timeout_ms: rolling::STEP_TIMEOUT_MS };
+            (work, rolling::order(&state, &self.maintained(&state, &nodes)?, &controllers))
+        };
+        if step_timeout_s != 0 {
+            work.step_timeout_ms = step_timeout_s.saturating_mul(1_000);
+        }
+        work.check().map_err(refusal)?;
+        Ok(Wanted {
+            work,
+            hosts,
+            controllers,
+            failed: state.maintenance.clone(),
+            is_resumed: resume,
+        })
+    }
+
+    fn maintained(&self, state: &State, names: &[String]) -> Result<BTreeSet<NodeId>, Status> {
+        let find = |name: &String| {
+            let is_controller = state.controllers.values().any(|it| it.name == *name);
+            match state.find_node(name) {
+                None if is_controller => Err(Status::failed_precondition(only_controller(name))),
+                _ => self.find_node(name).map(|node| node.id),
+            }
+        };
+        match names {
+            [] if state.nodes.is_empty() => Err(Status::failed_precondition(
+                "the cluster has no nodes; add one with `bell join`",
+            )),
+            [] => Ok(state.nodes.keys().copied().collect()),
+            _ => names.iter().map(find).collect(),
+        }
+    }
+
+    /// Forecasts the first host's drain, and as many others as `time` allows. The task checks each in its turn.
+    async fn maintenance_plan(
+        &self,
+        wanted: &Wanted,
+        time: Duration,
+    ) -> Result<v1::MaintenancePlan, Status> {
+        let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
+        let nodes: Vec<Node> =
+            wanted.hosts.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
+        let mut warnings = self.maintenance_warnings(&state, wanted);
+        let (ids, now): (Vec<_>, _) =
+            (nodes.iter().map(|it| it.id).collect(), self.controller.clock.now_ms());
+        let drains = tokio::task::spawn_blocking(move || {
+            let (begun, mut drains) = (Instant::now(), Vec::new());
+            for drain in rolling::plan_hosts(&state, &timing, &ids, now) {
+                drains.push(drain);
+                if begun.elapsed() >= time {
+                    break;
+                }
+            }
+            drains
+        });
+        let mut drains = drains
+            .await
+            .map_err(|error| Status::internal(format!("compute the forecast: {error}")))?;
+        if drains.len() < nodes.len() {
+            warnings.push(format!(
+                "the forecast covers only {} of {} hosts; the capacity for each of the others is checked in \
+                 its turn",
+                drains.len(),
+                nodes.len()
+            ));
+        }
+        for node in nodes.iter().skip(drains.len()) {
+            let vms = self.controller.state().load_of(node.id);
+            drains.push(HostPlan { vms, ..HostPlan::default() });
+        }
+        let mut asked = Vec::new();
+        for (node, drain) in nodes.iter().zip(drains) {
+            asked.push(self.maintenance_host(wanted, node, drain));
+        }
+        let resumed = wanted.failed.as_ref().filter(|_| wanted.is_resumed);
+        Ok(v1::MaintenancePlan {
+            task: resumed.map_or(0, |it| it.task.0),
+            command: wanted.work.command.clone().unwrap_or_default(),
+            reboot: wanted.work.reboot,
+            step_timeout_s: wanted.work.step_timeout_ms / 1_000,
+            hosts: stream::iter(asked).buffered(AGENTS_AT_ONCE).collect().await,
+            warnings,
+        })
+    }
+
+    async fn maintenance_host(
+        &self,
+        wanted: &Wanted,
+        node: &Node,
+        drain: HostPlan,
+    ) -> v1::MaintenanceHost {
+        let offered = self.offered_commands(node, &wanted.work).await;
+        let quorum = rolling::check_quorum(&self.controller.state(), &wanted.controllers, node.id);
+        let failed = wanted.failed.as_ref();
+        let is_done = |it: &Maintenance| it.host() == Some(node.id) && it.step == HostStep::Return;
+        let only_returns = wanted.is_resumed && failed.is_some_and(is_done);
+        let obstacles = [offered.clone().err(), quorum.err(), drain.obstacle];
+        v1::MaintenanceHost {
+            node: node.name.clone(),
+            leader: wanted.controllers.leads(node.id),
+            stays_drained: node.cordoned && failed.is_none_or(|it| it.drained != Some(node.id)),
+            vms: drain.vms as u64,
+            migration_ms: drain.migration_ms,
+            downtime_ms: drain.downtime_ms,
+            command_ms: offered.ok().flatten(),
+            obstacles: obstacles.into_iter().flatten().filter(|_| !only_returns).collect(),
+        }
+    }
+
+    /// Checks that a host can do the work. Returns how long its command took last time.
+    async fn offered_commands(&self, node: &Node, work: &HostWork) -> Result<Option<u64>, String> {
+        if !node.is_online() {
+            return Err("it is not online; start it, or leave it out with --nodes".into());
+        }
+        if !node.capabilities.contains(HOST_COMMANDS) {
+            return Err("its agent is too old to run commands; upgrade it by hand".into());
+        }
+        let offered = list_commands(&self.controller, node).await?;
+        if work.reboot && !offered.can_reboot {
+            return Err(
+                "its agent does not run as bellwether-agent.service, so it has no default reboot \
+                        command; set reboot_command in its agent.toml, and restart the agent"
+                    .into(),
+            );
+        }
+        let Some(name) = &work.command else { return Ok(None) };
+        if offered.names.contains(name) {
+            return Ok(offered.took_ms.get(name).copied());
+        }
+        let known = if offered.names.is_empty() { "none".into() } else { offered.names.join(", ") };
+        Err(format!(
+            "it has no command {name} (it has: {known}); add [commands.{name}] to its agent.toml, and restart \
+             the agent"
+        ))
+    }
+
+    fn maintenance_warnings(&self, state: &State, wanted: &Wanted) -> Vec<String> {
+        let on_nodes: BTreeSet<u64> =
+            state.nodes.keys().filter_map(|id| Some(controller_on(state, *id)?.id)).collect();
+        let alone = state.controllers.values().filter(|it| !on_nodes.contains(&it.id));
+        let mut warnings: Vec<String> = alone.map(|it| only_controller(&it.name)).collect();
+        let has_controller = wanted.hosts.iter().any(|id| controller_on(state, *id).is_some());
+        if has_controller && self.controller.raft.status().voters.len() < 3 {
+            warnings.push(
+                "with fewer than three controllers, there is no quorum while one is down: VMs keep running, \
+                 but nothing fails over, and the API does not answer"
+                    .into(),
+            );
+        }
+        if let Some(failed) = wanted.failed.as_ref().filter(|_| !wanted.is_resumed) {
+            warnings
+                .push(format!("this replaces task {}, which can then not be resumed", failed.task));
+        }
+        warnings
+    }
+}
+
+fn only_controller(name: &str) -> String {
+    format!("{name} is only a controller, with no agent to run commands; maintain it by hand")
+}

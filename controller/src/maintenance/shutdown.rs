@@ -1,0 +1,77 @@
+//! The `Shutdowns` service: shutdown and start of the whole cluster.
+
+use bellwether_core::command::Change;
+use bellwether_core::maintenance::shutdown::{
+    GUEST_TIMEOUT_MS, NODE_TIMEOUT_MS, ShutdownChange, ShutdownMode,
+};
+use bellwether_core::{Outcome, State};
+use bellwether_proto::v1;
+use bellwether_proto::v1::shutdowns_server::Shutdowns;
+use bellwether_types::text::excerpt;
+use tonic::Status;
+
+use crate::base::commit::commit;
+use crate::base::rpc::serve;
+use crate::scope::handler::AdminApi;
+
+serve! {
+    impl Shutdowns for AdminApi {
+        fn shut_down_cluster(v1::ShutDownClusterRequest, by) -> v1::ShutdownReply;
+        fn start_cluster(v1::StartClusterRequest, by) -> v1::ShutdownReply;
+    }
+}
+
+impl AdminApi {
+    async fn shut_down_cluster(
+        &self,
+        request: v1::ShutDownClusterRequest,
+        by: String,
+    ) -> Result<v1::ShutdownReply, Status> {
+        let mode = match request.mode.as_str() {
+            "" | "save" => ShutdownMode::Save,
+            "shutdown" => ShutdownMode::ShutDown,
+            other => {
+                let text = format!("`{}` is not a mode; give save or shutdown", excerpt(other));
+                return Err(Status::invalid_argument(text));
+            }
+        };
+        let guest_timeout_ms = or_default(request.guest_timeout_ms, GUEST_TIMEOUT_MS);
+        self.begin_shutdown_task(ShutdownChange::Stop { mode, guest_timeout_ms, by }).await
+    }
+
+    async fn start_cluster(
+        &self,
+        request: v1::StartClusterRequest,
+        by: String,
+    ) -> Result<v1::ShutdownReply, Status> {
+        let node_timeout_ms = or_default(request.node_timeout_ms, NODE_TIMEOUT_MS);
+        self.begin_shutdown_task(ShutdownChange::Start { node_timeout_ms, by }).await
+    }
+
+    async fn begin_shutdown_task(
+        &self,
+        change: ShutdownChange,
+    ) -> Result<v1::ShutdownReply, Status> {
+        let task = match commit(&self.controller, Change::Shutdown(change)).await? {
+            Outcome::Task(task) => task.0,
+            _ => 0,
+        };
+        Ok(v1::ShutdownReply { task })
+    }
+}
+
+const fn or_default(value: u64, default: u64) -> u64 {
+    if value == 0 { default } else { value }
+}
+
+pub fn status(state: &State) -> Option<v1::ShutdownStatus> {
+    let (shutdown, parked) = (state.shutdown.cluster.as_ref()?, &state.shutdown.parked);
+    Some(v1::ShutdownStatus {
+        phase: shutdown.phase.as_str().into(),
+        task: shutdown.task.0,
+        by: shutdown.by.clone(),
+        since_ms: shutdown.since,
+        vms: parked.len() as u64,
+        vms_left: parked.values().filter(|it| !it.stage.is_final()).count() as u64,
+    })
+}

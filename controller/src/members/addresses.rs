@@ -1,0 +1,122 @@
+//! Lets the cluster follow a controller whose address has changed.
+//!
+//! Raft's membership cannot be changed without a quorum, and there is no quorum while it has the wrong addresses. So
+//! a controller announces its address to the others, at their recorded addresses and at those in its `member.toml`.
+//! They use it at once, which restores the quorum, and the leader then records it.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::members::rotation::IdentityChange;
+use bellwether_core::version;
+use bellwether_proto::v1;
+use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
+use bellwether_raft::{ControllerNode, RaftStatus};
+use futures::future::join_all;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use crate::base::controller::Controller;
+use crate::dr::link;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
+    let mut tick = interval(INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let announcing = async {
+        loop {
+            tick.tick().await;
+            announce(&controller).await;
+        }
+    };
+    let recording = async {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if let Err(error) = record(&controller).await {
+                tracing::debug!(%error, "cannot record a controller's address");
+            }
+        }
+    };
+    tokio::select! {
+        () = announcing => Ok(()),
+        () = recording => Ok(()),
+    }
+}
+
+fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
+    status.voters.into_iter().chain(status.learners).collect()
+}
+
+/// Where the other controllers may be, if they may not know where this one is.
+fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
+    let (status, own) = (controller.raft.status(), &controller.member);
+    // A controller that hears no leader may have missed a change of its own entry. Raft names the leader of its
+    // last vote, also if that has not called since.
+    let has_leader = status.leader.is_some() && link::has_working_leader(controller);
+    let members = members(status);
+    let address = own.address.to_string();
+    let state = controller.state();
+    let is_recorded = members.get(&own.id.0).is_some_and(|it| it.address == address)
+        && state.controllers.get(&own.id.0).is_none_or(|it| it.address == address);
+    if is_recorded && has_leader {
+        return Vec::new();
+    }
+    let mut all = Vec::new();
+    for (id, node) in &members {
+        let hints = own.controllers.iter().filter(|it| it.name == node.name).map(|it| it.address);
+        let known =
+            hints.chain(node.address.parse::<IpAddr>().ok()).chain(controller.links.announced(*id));
+        all.extend(known.map(|ip| (*id, SocketAddr::new(ip, node.raft_port))));
+    }
+    // A newcomer has no membership yet.
+    let unknown = own.controllers.iter().filter(|it| it.id.0 != 0 && members.is_empty());
+    all.extend(unknown.map(|it| (it.id.0, it.raft_addr())));
+    all.retain(|(id, _)| *id != own.id.0);
+    all.sort_unstable();
+    all.dedup();
+    all
+}
+
+async fn announce(controller: &Controller) {
+    let calls = audience(controller).into_iter().map(|(id, addr)| async move {
+        let request = v1::AnnounceAddressRequest { address: controller.member.address.to_string() };
+        let mut client = MemberIdentityClient::new(controller.links.peer_at(id, addr));
+        // The handshake has proven who answers there.
+        if let Ok(Ok(_)) = timeout(ANNOUNCE_TIMEOUT, client.announce_address(request)).await {
+            controller.links.note_announced(id, addr.ip());
+        }
+    });
+    join_all(calls).await;
+}
+
+/// On the leader, writes the announced addresses into the state and into Raft's membership.
+async fn record(controller: &Controller) -> anyhow::Result<()> {
+    let status = controller.raft.status();
+    if !status.is_leader() {
+        return Ok(());
+    }
+    let (own, mut members) = (&controller.member, members(status));
+    let ids: Vec<u64> = controller.state().controllers.keys().copied().collect();
+    for id in ids {
+        let announced =
+            if id == own.id.0 { Some(own.address) } else { controller.links.announced(id) };
+        let Some(address) = announced.map(|ip| ip.to_string()) else { continue };
+        let is_news = {
+            let state = controller.state();
+            let differs = state.controllers.get(&id).is_some_and(|it| it.address != address);
+            differs && state.version >= version::MAINTENANCE
+        };
+        if is_news {
+            let change = IdentityChange::SetAddress { controller: id, address: address.clone() };
+            controller.propose(Change::Identity(change)).await?;
+        }
+        if let Some(node) = members.remove(&id).filter(|node| node.address != address) {
+            controller.raft.update_member(id, ControllerNode { address, ..node }).await?;
+        }
+    }
+    Ok(())
+}

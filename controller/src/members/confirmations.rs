@@ -1,0 +1,73 @@
+//! Lets lease renewals share one confirmation of the leadership, which costs a call to every other controller.
+//!
+//! A renewal shares only a confirmation that has not begun yet, so the quorum is still asked after it arrived
+//! (protocol 1).
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use tokio::time::Instant;
+
+use crate::base::pace;
+
+/// The term that a quorum has confirmed, or why none has.
+type Confirmed = Result<u64, String>;
+type Confirmation = Shared<BoxFuture<'static, Confirmed>>;
+
+#[derive(Default)]
+pub struct Confirmations {
+    /// The newest, and the time before which it does not begin.
+    newest: Mutex<Option<(Instant, Confirmation)>>,
+}
+
+impl Confirmations {
+    /// Joins the confirmation that waits to begin. If none does, `confirm` runs, at least `gap` after the last one.
+    pub fn join(
+        &self,
+        gap: Duration,
+        confirm: impl Future<Output = Confirmed> + Send + 'static,
+    ) -> Confirmation {
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        let begins_at = match &*newest {
+            Some((at, waiting)) if *at > now => return waiting.clone(),
+            Some((at, _)) => now.max(*at + gap),
+            None => now,
+        };
+        let delayed = async move {
+            pace::wait_until(begins_at).await;
+            confirm.await
+        };
+        let confirmation = delayed.boxed().shared();
+        *newest = Some((begins_at, confirmation.clone()));
+        confirmation
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_confirmation_that_has_begun_is_not_shared() {
+        let confirmations = Confirmations::default();
+        let mut begun = confirmations.join(Duration::ZERO, pending());
+        assert_eq!((&mut begun).now_or_never(), None);
+        let next = confirmations.join(Duration::from_millis(1), ready(Ok(2)));
+        assert!(!next.ptr_eq(&begun));
+        assert_eq!(next.await, Ok(2));
+    }
+
+    #[tokio::test]
+    async fn renewals_within_the_gap_share_the_next_confirmation() {
+        let (confirmations, gap) = (Confirmations::default(), Duration::from_secs(3_600));
+        assert_eq!(confirmations.join(gap, ready(Ok(1))).await, Ok(1));
+        let second = confirmations.join(gap, ready(Ok(2)));
+        assert!(confirmations.join(gap, ready(Ok(3))).ptr_eq(&second));
+        assert_eq!(second.now_or_never(), None);
+    }
+}

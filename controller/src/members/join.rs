@@ -1,0 +1,185 @@
+//! The `Join` service, which admits a host to the cluster. The token is redeemed in the replicated log before a
+//! certificate is signed, so one token can never admit two hosts.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bellwether_core::command::Change;
+use bellwether_core::{Outcome, version};
+use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
+use bellwether_pki::{ConnectInfo, Identity, IdentityFiles, JoinSecret, Validity, VerifiedCsr};
+use bellwether_proto::v1;
+use bellwether_proto::v1::join_server::Join;
+use bellwether_types::{MemberRole, Ports};
+use tonic::{Request, Response, Status};
+
+use crate::base::commit::{commit, confirm, rejected};
+use crate::base::controller::Controller;
+use crate::base::view;
+
+/// How long a newcomer's request waits for this controller to lead, if an election is on.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
+
+pub struct JoinApi {
+    controller: Arc<Controller>,
+}
+
+impl JoinApi {
+    pub fn new(controller: Arc<Controller>) -> Self {
+        Self { controller }
+    }
+
+    /// The newcomer's certificate pins no controller, so its request is not passed on: it is told
+    /// to ask the next endpoint of its token.
+    async fn require_leader(&self) -> Result<(), Status> {
+        let mut watch = self.controller.raft.watch_status();
+        let known = watch.wait_for(|status| status.leader.is_some());
+        match tokio::time::timeout(ELECTION_WAIT_MAX, known).await {
+            // It must know the newest tokens.
+            Ok(Ok(status)) if status.is_leader() => confirm(&self.controller).await.map(drop),
+            _ => Err(not_started("this controller is not the leader")),
+        }
+    }
+
+    fn check_version(&self, request: &v1::JoinRequest) -> Result<(), Status> {
+        let supported = request.max_cluster_version.max(version::FIRST);
+        match self.controller.state().version {
+            needed if needed > supported => Err(Status::failed_precondition(format!(
+                "controller {} is too old: it supports cluster version {supported}, and the cluster has {needed}; \
+                 upgrade it, and join with the same token",
+                request.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn sign(
+        files: &IdentityFiles,
+        identity: &Identity,
+        csr: &VerifiedCsr,
+    ) -> Result<String, Status> {
+        let ca = files.ca().ok_or_else(|| {
+            Status::internal("this controller does not hold the CA's key; restore ca-key.pem")
+        })?;
+        let validity = Validity::days(SystemTime::now(), CERTIFICATE_DAYS);
+        let issued = ca.issue(identity, csr, validity);
+        let issued =
+            issued.map_err(|error| Status::internal(format!("sign the certificate: {error}")))?;
+        Ok(issued.pem().to_owned())
+    }
+}
+
+#[tonic::async_trait]
+impl Join for JoinApi {
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinReply>, Status> {
+        let peer = request.extensions().get::<ConnectInfo>().cloned();
+        let message = request.into_inner();
+        let csr = VerifiedCsr::parse(&message.certificate_request)
+            .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))?;
+        let peer =
+            peer.ok_or_else(|| Status::unauthenticated("the connection has no client key"))?;
+        csr.check_peer(&peer).map_err(|error| Status::unauthenticated(error.to_string()))?;
+        let secret = JoinSecret::from_wire(&message.secret).map_err(|_| {
+            Status::permission_denied("the join token does not belong to this cluster")
+        })?;
+        let role = member_role(&message.role)?;
+        self.require_leader().await?;
+        check_name(&message.name).map_err(Status::invalid_argument)?;
+        // Until the commit, neither the cluster version nor the token may change.
+        let _turn = self.controller.version_turn.lock().await;
+        // Looked at before anything is written: nobody whom the cluster refuses may fill the log.
+        let (hash, now) = (*secret.hash().as_bytes(), self.controller.clock.now_ms());
+        let (name, address) = (message.name.clone(), address(&message.address)?);
+        let host = JoinSecret::from_wire(&message.host_secret).ok().map(|it| *it.hash().as_bytes());
+        let (checked, is_for_host) = {
+            let state = self.controller.state();
+            let checked = state.check_newcomer(now, &hash, role, &name, &address);
+            let is_for_host = state.tokens.get(&hash).is_some_and(|token| token.for_host);
+            (checked.and_then(|()| state.check_same_host(&hash, host)), is_for_host)
+        };
+        checked.map_err(|refused| rejected(&refused))?;
+        if message.max_cluster_version < version::MAINTENANCE
+            && self.controller.state().authorities.rotation.is_some()
+        {
+            return Err(Status::failed_precondition(format!(
+                "{} is too old to join while the CA is being rotated; upgrade it, and join with the same token",
+                message.name
+            )));
+        }
+        if role == MemberRole::Controller {
+            self.check_version(&message)?;
+        }
+        let ports = ports(message.ports)?;
+        // An earlier release sends no host secret, and is too old to be a controller where host tokens exist.
+        let change = match host.filter(|_| role == MemberRole::Agent && is_for_host) {
+            Some(host_secret_hash) => {
+                Change::RedeemTokenForBoth { hash, name, address, ports, host_secret_hash }
+            }
+            None => Change::RedeemToken { hash, role, name, address, ports },
+        };
+        let Outcome::Member(id) = commit(&self.controller, change).await? else {
+            return Err(Status::internal("the token was redeemed, but no member was created"));
+        };
+        self.welcome(role, id, message.name, &csr).map(Response::new)
+    }
+}
+
+impl JoinApi {
+    fn welcome(
+        &self,
+        role: MemberRole,
+        id: u64,
+        name: String,
+        csr: &VerifiedCsr,
+    ) -> Result<v1::JoinReply, Status> {
+        let member = &self.controller.member;
+        let identity = Identity { cluster: member.cluster_id, role: role.into(), id, name };
+        let files = self.controller.files();
+        let certificate = Self::sign(&files, &identity, csr)?;
+        let state = self.controller.state();
+        // Every controller signs for later newcomers, so each of them holds the CA's key.
+        let ca_key = match (role, files.ca()) {
+            (MemberRole::Controller, Some(ca)) => ca.key_pem().to_string(),
+            _ => String::new(),
+        };
+        Ok(v1::JoinReply {
+            cluster_id: member.cluster_id.to_string(),
+            cluster_name: member.cluster_name.clone(),
+            id,
+            certificate,
+            ca_certificate: files.ca_pem(),
+            trusted_cas: match files.trusted().pins().len() {
+                1 => String::new(),
+                _ => files.trusted().to_pem(role.into()).to_string(),
+            },
+            ca_key,
+            controllers: state.controllers.values().map(view::member).collect(),
+            storage: state
+                .cluster
+                .as_ref()
+                .map_or(&member.storage, |cluster| &cluster.storage)
+                .display()
+                .to_string(),
+        })
+    }
+}
+
+fn member_role(word: &str) -> Result<MemberRole, Status> {
+    MemberRole::from_word(word)
+        .ok_or_else(|| Status::invalid_argument(format!("`{word}` is not controller or agent")))
+}
+
+fn address(text: &str) -> Result<String, Status> {
+    match text.parse::<std::net::IpAddr>() {
+        Ok(ip) => Ok(ip.to_string()),
+        Err(_) => Err(Status::invalid_argument(format!("`{text}` is not an IP address"))),
+    }
+}
+
+fn ports(ports: Option<v1::Ports>) -> Result<Ports, Status> {
+    let ports = ports.ok_or_else(|| Status::invalid_argument("the field `ports` is missing"))?;
+    Ok(Ports::try_from(ports)?)
+}

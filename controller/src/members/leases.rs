@@ -1,0 +1,347 @@
+//! The `Nodes` service, which agents call to register, report status and renew their leases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::{Change, Registration};
+use bellwether_core::fencing::eviction::CephReport;
+use bellwether_core::fencing::shut_out::StorageMethod;
+use bellwether_core::fencing::storage_access::{AccessReport, Beat, to_watch};
+use bellwether_core::fencing::watchdog::Promise;
+use bellwether_core::members::contact::{Contact, Next};
+use bellwether_core::observe::VmReport;
+use bellwether_member::not_started;
+use bellwether_pki::caller;
+use bellwether_proto::v1;
+use bellwether_proto::v1::nodes_server::Nodes;
+use bellwether_types::{
+    Balloon, BootId, Epoch, FencingMethod, NodeId, Processor, VmId, VmState, WatchdogBound,
+};
+use tonic::{Request, Response, Status};
+
+use super::confirmations::Confirmations;
+use crate::base::commit::{commit, confirm};
+use crate::base::controller::Controller;
+use crate::base::{pace, view};
+
+/// The most incarnations that one report may name.
+const REPORT_VMS_MAX: usize = 4_096;
+/// The most heartbeats of others that one renewal may tell of.
+const BEATS_MAX: usize = 64;
+/// The most storages whose fencing method one renewal may report.
+const STORAGES_MAX: usize = 256;
+/// The longest reason why a node yields no proof.
+const PROBLEM_LEN_MAX: usize = 512;
+/// Of what a node reports about its jail.
+const JAIL_CHARS_MAX: usize = 1_024;
+/// The most capabilities of a node, and the longest name of one.
+const CAPABILITIES_MAX: usize = 64;
+const CAPABILITY_LEN_MAX: usize = 64;
+
+pub struct NodesApi {
+    controller: Arc<Controller>,
+    confirmations: Confirmations,
+}
+
+impl NodesApi {
+    pub fn new(controller: Arc<Controller>) -> Self {
+        Self { controller, confirmations: Confirmations::default() }
+    }
+
+    /// The term in which a quorum follows this leader. The question may wait for up to `gap`, to be shared.
+    async fn confirmed_term(&self, gap: Duration) -> Result<u64, Status> {
+        if gap.is_zero() {
+            return Ok(confirm(&self.controller).await?.term);
+        }
+        let raft = self.controller.raft.clone();
+        let asking = async move {
+            let confirmed = raft.confirm_leadership().await;
+            confirmed.map(|it| it.term).map_err(|error| error.to_string())
+        };
+        self.confirmations.join(gap, asking).await.map_err(not_started)
+    }
+
+    /// How long a renewal may wait for others. A guest that is being migrated may be paused until its grant arrives.
+    fn confirmation_gap(&self, vms: &[VmReport]) -> Duration {
+        let can_wait = |vm: &VmReport| matches!(vm.state, VmState::Running | VmState::Starting);
+        if !vms.iter().all(can_wait) {
+            return Duration::ZERO;
+        }
+        pace::between_confirmations(&self.controller.state(), self.controller.timing.lease_ms)
+    }
+
+    /// Takes a message in, as the core says, until there is an answer.
+    async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Status> {
+        loop {
+            let now = self.controller.clock.now_ms();
+            let next = contact.next(&self.controller.state(), &mut self.controller.observed(), now);
+            match next {
+                // After the request came in: only then is a grant worth anything (protocol 1), and only then
+                // does a report count.
+                Next::Confirm => contact.confirmed(self.confirmed_term(gap).await?),
+                Next::Note { node, report } => self.controller.take_report(node, report),
+                Next::Commit(change) => drop(commit(&self.controller, change).await?),
+                Next::Unregistered { term } => {
+                    return Ok(Answer { term, register: true, ..Answer::default() });
+                }
+                Next::Known { boot_id } => {
+                    return Ok(Answer { known: Some(boot_id), ..Answer::default() });
+                }
+                Next::Done { term, mut grants } => {
+                    crate::dr::link::withhold_grants(&self.controller, term, &mut grants);
+                    return Ok(Answer { term, grants, ..Answer::default() });
+                }
+            }
+        }
+    }
+
+    /// Every leader has to know what a node can show to guests. It seldom changes.
+    async fn note_processor(
+        &self,
+        node: NodeId,
+        boot_id: BootId,
+        processor: Processor,
+    ) -> Result<(), Status> {
+        let is_known = self
+            .controller
+            .state()
+            .nodes
+            .get(&node)
+            .is_some_and(|node| node.processor.as_ref() == Some(&processor));
+        if !is_known {
+            let change = Change::NoteProcessor { node, boot_id, processor };
+            commit(&self.controller, change).await?;
+        }
+        Ok(())
+    }
+}
+
+/// What is answered to an agent.
+#[derive(Default)]
+struct Answer {
+    term: u64,
+    grants: Vec<(VmId, Epoch)>,
+    /// It has to register first.
+    register: bool,
+    /// The boot that its registration has to name.
+    known: Option<BootId>,
+}
+
+#[tonic::async_trait]
+impl Nodes for NodesApi {
+    async fn leave(
+        &self,
+        request: Request<v1::LeaveRequest>,
+    ) -> Result<Response<v1::LeaveReply>, Status> {
+        let node = NodeId(caller(&request)?.id);
+        let message = request.into_inner();
+        let boot_id = boot_id(&message.boot_id)?;
+        let reply = super::leave::leave(&self.controller, node, boot_id, message.timeout_ms);
+        reply.await.map(Response::new)
+    }
+
+    async fn register(
+        &self,
+        request: Request<v1::RegisterRequest>,
+    ) -> Result<Response<v1::RegisterReply>, Status> {
+        let identity = caller(&request)?.clone();
+        let message = request.into_inner();
+        let node = NodeId(identity.id);
+        let boot_id = boot_id(&message.boot_id)?;
+        let replaces = match message.replaces.is_empty() {
+            true => None,
+            false => Some(self::boot_id(&message.replaces)?),
+        };
+        let vms = reports(message.vms)?;
+        if message.address.parse::<std::net::IpAddr>().is_err() {
+            return Err(Status::invalid_argument(format!(
+                "the address `{}` of the node is not an IP address",
+                message.address
+            )));
+        }
+        let agent_port = u16::try_from(message.agent_port)
+            .map_err(|_| Status::invalid_argument("agent_port is not a valid port number"))?;
+        let registration = Registration {
+            node,
+            name: identity.name,
+            boot_id,
+            address: message.address,
+            agent_port,
+            memory_mib: message.memory_mib,
+            vcpus: message.vcpus,
+            version: message.version,
+            replaces,
+        };
+        let processor = message.processor.map(Processor::try_from).transpose()?;
+        // First, or the planner would refuse migrations to a new node until its first renewal.
+        let capabilities = capabilities(message.capabilities);
+        let news = self.controller.state().capability_news(node, boot_id, capabilities);
+        if let Some(change) = news {
+            commit(&self.controller, change).await?;
+        }
+        let contact = Contact::registration(registration, message.nonce, vms);
+        let answer = self.take(contact, Duration::ZERO).await?;
+        if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
+            self.note_processor(node, boot_id, processor).await?;
+        }
+        let state = self.controller.state();
+        let storage = state.cluster.as_ref().map(|cluster| cluster.storage.display().to_string());
+        Ok(Response::new(v1::RegisterReply {
+            storage: storage.unwrap_or_default(),
+            lease_ms: self.controller.timing.lease_ms,
+            known_boot_id: answer.known.map(|boot| boot.to_string()).unwrap_or_default(),
+        }))
+    }
+
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewReply>, Status> {
+        let node = NodeId(caller(&request)?.id);
+        let message = request.into_inner();
+        let boot_id = boot_id(&message.boot_id)?;
+        let vm_methods = vm_methods(&message.vms);
+        let vms = reports(message.vms)?;
+        let gap = self.confirmation_gap(&vms);
+        let mut contact = Contact::renewal(node, boot_id, message.nonce, vms);
+        if let Some(watchdog) = message.watchdog {
+            contact = contact.with_promise(promise(watchdog));
+        }
+        let answer = self.take(contact, gap).await?;
+        // After a quorum has confirmed: until then nothing that was said counts.
+        if let Some(storage) = message.storage.filter(|_| !answer.register) {
+            let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
+            self.controller.observed().fencing.hear(node, methods, vm_methods);
+            let (own, beats) = access(storage)?;
+            let now = self.controller.clock.now_ms();
+            self.controller.observed().witness.hear(node, own, beats, now);
+        }
+        if !answer.register {
+            let report = message.ceph.and_then(|said| ceph_report(boot_id, said));
+            self.controller.observed().evictions.hear(node, report);
+        }
+        let capabilities = capabilities(message.capabilities);
+        let news = self.controller.state().capability_news(node, boot_id, capabilities);
+        if let Some(change) = news.filter(|_| !answer.register) {
+            self.controller.note_capability_news(node, change);
+        }
+        let jail = message.jail.chars().take(JAIL_CHARS_MAX).collect();
+        self.controller.inventory.lock().jails.insert(node, jail);
+        let grant =
+            |(vm, epoch): (VmId, Epoch)| v1::Grant { vm_id: vm.to_string(), epoch: epoch.0 };
+        let state = self.controller.state();
+        let named = state.catalog.storages.values();
+        let hold = state.handover_hold(node, self.controller.clock.now_ms());
+        Ok(Response::new(v1::RenewReply {
+            nonce: message.nonce,
+            lease_ms: self.controller.timing.lease_ms,
+            term: answer.term,
+            grants: answer.grants.into_iter().map(grant).collect(),
+            controllers: state.controllers.values().map(view::member).collect(),
+            register: answer.register,
+            storage: crate::base::agents::storage(&state),
+            named_storages: named.map(|it| it.path.display().to_string()).collect(),
+            pulse_ms: self.controller.clock.now_ms(),
+            handover_hold_ms: hold.all_ms,
+            vm_handover_holds_ms: hold.vms.iter().map(|(vm, ms)| (vm.to_string(), *ms)).collect(),
+            watch: to_watch(&state, node).into_iter().map(|node| node.0).collect(),
+        }))
+    }
+}
+
+fn promise(said: v1::Watchdog) -> Promise {
+    let v1::Watchdog { problem, watchdog_ms, pet_ms, stop_ms } = said;
+    match problem.is_empty() {
+        true => Ok(WatchdogBound { watchdog_ms, pet_ms, stop_ms }),
+        // It is kept in replicated state.
+        false => Err(problem.chars().take(PROBLEM_LEN_MAX).collect()),
+    }
+}
+
+fn access(said: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> {
+    let beat = |beat: v1::Beat| {
+        let v1::Beat { node, boot_id, count, leased_running } = beat;
+        let (node, boot_id) = (NodeId(node), self::boot_id(&boot_id)?);
+        Ok(Beat { node, boot_id, count, leased_running })
+    };
+    let beats = said.beats.into_iter().take(BEATS_MAX).map(beat);
+    let beats = beats.collect::<Result<_, Status>>()?;
+    let problem = said.problem.chars().take(PROBLEM_LEN_MAX).collect();
+    Ok((AccessReport { silent_ms: said.silent_ms, problem }, beats))
+}
+
+fn storage_method(said: &v1::StorageFencing) -> StorageMethod {
+    let reason = said.reason.chars().take(PROBLEM_LEN_MAX).collect();
+    StorageMethod {
+        path: said.path.clone(),
+        method: FencingMethod::from_word(&said.method),
+        reason,
+    }
+}
+
+fn vm_methods(vms: &[v1::VmObservation]) -> BTreeMap<VmId, FencingMethod> {
+    let method = |seen: &v1::VmObservation| {
+        let method = FencingMethod::from_word(&seen.fencing)?;
+        Some((seen.vm_id.parse().ok()?, method))
+    };
+    vms.iter().take(REPORT_VMS_MAX).filter_map(method).collect()
+}
+
+fn ceph_report(boot_id: BootId, said: v1::CephStatus) -> Option<CephReport> {
+    let v1::CephStatus { fsid, clients, can_evict } = said;
+    uuid::Uuid::try_parse(&fsid).is_ok().then_some(CephReport { boot_id, fsid, clients, can_evict })
+}
+
+fn capabilities(names: Vec<String>) -> BTreeSet<String> {
+    names
+        .into_iter()
+        .filter(|name| name.len() <= CAPABILITY_LEN_MAX)
+        .take(CAPABILITIES_MAX)
+        .collect()
+}
+
+fn boot_id(text: &str) -> Result<BootId, Status> {
+    text.parse().map_err(|_| Status::invalid_argument(format!("boot_id `{text}` is not a UUID")))
+}
+
+fn reports(vms: Vec<v1::VmObservation>) -> Result<Vec<VmReport>, Status> {
+    if vms.len() > REPORT_VMS_MAX {
+        return Err(Status::invalid_argument(format!("a report of {} VMs is too long", vms.len())));
+    }
+    vms.into_iter().map(report).collect()
+}
+
+fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
+    let vm = seen.vm_id.parse().map_err(|_| {
+        Status::invalid_argument(format!("vm_id `{}` of a report is not a UUID", seen.vm_id))
+    })?;
+    // A newer agent may know more states. Refusing its renewal would fail all its VMs over.
+    let state = VmState::from_word(&seen.state).unwrap_or(VmState::Unknown);
+    Ok(VmReport {
+        vm,
+        epoch: Epoch(seen.epoch),
+        state,
+        reason: seen.reason,
+        memory_loaded_bytes: seen.memory_loaded_bytes,
+        memory_total_bytes: seen.memory_total_bytes,
+        guest_agent: seen.guest_agent,
+        balloon: seen.balloon.map(Balloon::from),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_of_a_later_release_counts_as_unknown_and_spoils_no_report() {
+        let seen = |state: &str| v1::VmObservation {
+            vm_id: VmId::MIN.to_string(),
+            state: state.into(),
+            ..Default::default()
+        };
+        let read = reports(vec![seen("replicating"), seen("running")]).unwrap();
+        assert_eq!([read[0].state, read[1].state], [VmState::Unknown, VmState::Running]);
+    }
+}

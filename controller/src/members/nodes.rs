@@ -1,0 +1,125 @@
+//! RPCs for nodes: list, label, drain, resume, and an operator's confirmation that a node is down.
+
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::placement::returns::PlacementChange;
+use bellwether_core::placement::topology::{Labels, TopologyChange};
+use bellwether_core::{Task, Timing, version};
+use bellwether_proto::v1;
+use bellwether_types::{NodeId, TaskId};
+use tonic::Status;
+
+use crate::base::commit::commit;
+use crate::base::view;
+use crate::scope::handler::AdminApi;
+
+/// How long a resume waits for the migrations that it has cancelled.
+const CLEAN_UP_MAX: Duration = Duration::from_secs(3);
+
+impl AdminApi {
+    pub async fn list_nodes(&self, _: v1::ListNodesRequest) -> Result<v1::ListNodesReply, Status> {
+        let state = self.controller.state();
+        let times = self.times();
+        let observed = self.controller.observed();
+        let nodes = state.nodes.values().map(|node| view::node(&state, &observed, times, node));
+        let nodes: Vec<_> = nodes.collect();
+        drop(observed);
+        let nodes = nodes.into_iter().map(|node| self.with_jail(node));
+        Ok(v1::ListNodesReply { nodes: nodes.collect() })
+    }
+
+    pub async fn get_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
+        self.node(&request.node)
+    }
+
+    pub async fn set_node(&self, request: v1::SetNodeRequest) -> Result<v1::HostLabels, Status> {
+        let v1::SetNodeRequest { node, site, rack } = request;
+        let name = self.host_with_id(&node).unwrap_or(node);
+        let change = TopologyChange::Label { host: name.clone(), site, rack };
+        commit(&self.controller, Change::Topology(change)).await?;
+        let Labels { site, rack } = self.controller.state().topology.of(&name).clone();
+        Ok(v1::HostLabels { name, site, rack })
+    }
+
+    fn host_with_id(&self, id: &str) -> Option<String> {
+        let state = self.controller.state();
+        match state.find_node(id) {
+            Some(node) => Some(node.name.clone()),
+            None => Some(state.controllers.get(&id.parse::<u64>().ok()?)?.name.clone()),
+        }
+    }
+
+    pub async fn drain_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
+        let node = self.find_node(&request.node)?.id;
+        commit(&self.controller, Change::Cordon { node, cordoned: true }).await?;
+        self.node(&request.node)
+    }
+
+    pub async fn resume_node(&self, request: v1::NodeRequest) -> Result<v1::NodeReply, Status> {
+        let node = self.find_node(&request.node)?.id;
+        // Before its version has returns, a cluster resumes without them.
+        let has_returns = self.controller.state().version >= version::MAINTENANCE;
+        let change = match request.return_vms.filter(|wanted| *wanted || has_returns) {
+            Some(return_vms) => Change::Placement(PlacementChange::Resume { node, return_vms }),
+            None => Change::Cordon { node, cordoned: false },
+        };
+        commit(&self.controller, change).await?;
+        // A client waits for the tasks in the reply, and would take a cancelled migration for a failure of the resume.
+        // So those are awaited here, and their VMs are not busy at the client's next request.
+        let is_cancelled = |task: &Task| task.source == Some(node) && task.is_cancelled;
+        let mut states = self.controller.raft.watch_state();
+        let cleaned_up = states.wait_for(|view| !view.state.active_tasks().any(is_cancelled));
+        let _in_time = tokio::time::timeout(CLEAN_UP_MAX, cleaned_up).await.is_ok();
+        let mut reply = self.node(&request.node)?;
+        let state = self.controller.state();
+        reply.tasks.retain(|id| !state.tasks.get(&TaskId(*id)).is_some_and(is_cancelled));
+        Ok(reply)
+    }
+
+    pub fn node(&self, name: &str) -> Result<v1::NodeReply, Status> {
+        let node = self.find_node(name)?;
+        let state = self.controller.state();
+        let tasks = state.active_tasks().filter(|task| task.source == Some(node.id));
+        let tasks = tasks.map(|task| task.id.0).collect();
+        let node = view::node(&state, &self.controller.observed(), self.times(), &node);
+        Ok(v1::NodeReply { node: Some(self.with_jail(node)), tasks })
+    }
+
+    fn with_jail(&self, node: v1::Node) -> v1::Node {
+        let jail = self.controller.inventory.lock().jails.get(&NodeId(node.id)).cloned();
+        v1::Node { jail: jail.unwrap_or_default(), ..node }
+    }
+
+    fn times(&self) -> (u64, &Timing) {
+        (self.controller.clock.now_ms(), &self.controller.timing)
+    }
+
+    pub async fn confirm_node_down(
+        &self,
+        request: v1::NodeRequest,
+        who: String,
+    ) -> Result<v1::NodeReply, Status> {
+        let node = self.find_node(&request.node)?;
+        if request.confirm != node.name {
+            return Err(Status::invalid_argument(format!(
+                "type the node's name, {}, to confirm that it is down; you typed `{}`",
+                node.name, request.confirm
+            )));
+        }
+        commit(&self.controller, Change::ConfirmDown { node: node.id, who }).await?;
+        self.node(&node.name)
+    }
+}
+
+impl AdminApi {
+    pub async fn unquarantine_node(
+        &self,
+        request: v1::NodeRequest,
+        by: String,
+    ) -> Result<v1::NodeReply, Status> {
+        let node = self.find_node(&request.node)?.id;
+        commit(&self.controller, Change::LiftQuarantine { node, by }).await?;
+        self.node(&request.node)
+    }
+}

@@ -1,0 +1,45 @@
+//! Raises an event when a controller becomes unreachable, and when it is back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::notifications::NotificationChange;
+use bellwether_core::version;
+use tokio::time::{Instant, sleep};
+
+use crate::base::controller::Controller;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Longer than a restart takes.
+const LOST_AFTER: Duration = Duration::from_secs(10);
+
+pub async fn watch(controller: Arc<Controller>) {
+    let leading_since = Instant::now();
+    loop {
+        sleep(INTERVAL).await;
+        for change in news(&controller, leading_since) {
+            if let Err(error) = controller.propose(Change::Notification(change)).await {
+                tracing::debug!(%error, "cannot record whether a controller is reachable");
+            }
+        }
+    }
+}
+
+fn news(controller: &Controller, leading_since: Instant) -> Vec<NotificationChange> {
+    let (status, state) = (controller.raft.status(), controller.state());
+    if state.version < version::ACCESS {
+        return Vec::new();
+    }
+    let changed = |id: &u64| {
+        let is_reachable = match status.heard_ago.get(id) {
+            _ if *id == status.node_id => true,
+            Some(ago) => *ago < LOST_AFTER,
+            None if leading_since.elapsed() < LOST_AFTER => return None,
+            None => false,
+        };
+        (is_reachable == state.notifications.lost_controllers.contains(id))
+            .then_some(NotificationChange::NoteController { id: *id, is_reachable })
+    };
+    state.controllers.keys().filter_map(changed).collect()
+}

@@ -1,0 +1,118 @@
+//! Removes nodes and controllers from the cluster permanently.
+
+use bellwether_core::Member;
+use bellwether_core::command::Change;
+use bellwether_member::not_started;
+use bellwether_proto::v1;
+use bellwether_types::MemberRole;
+use tonic::Status;
+
+use super::cluster;
+use crate::base::commit::commit;
+use crate::base::leadership::hand_over;
+use crate::scope::handler::AdminApi;
+
+impl AdminApi {
+    /// Takes a host out of the state. The leader then takes a controller's vote away (`lead/membership.rs`).
+    pub async fn remove_member(
+        &self,
+        request: v1::RemoveMemberRequest,
+        by: String,
+    ) -> Result<v1::ClusterStatus, Status> {
+        let (role, id) = match MemberRole::from_word(&request.role) {
+            Some(role @ MemberRole::Agent) => (role, self.find_node(&request.member)?.id.0),
+            Some(role @ MemberRole::Controller) => {
+                (role, self.dispensable_controller(&request.member).await?)
+            }
+            None => {
+                let text = format!("`{}` is not controller or agent", request.role);
+                return Err(Status::invalid_argument(text));
+            }
+        };
+        commit(&self.controller, Change::RemoveMember { role, id, by }).await?;
+        Ok(self.cluster_status())
+    }
+
+    /// A controller without which the others can decide. If it leads, another one has to before.
+    async fn dispensable_controller(&self, name: &str) -> Result<u64, Status> {
+        let (leaver, others) = self.without(name)?;
+        check_quorum(&leaver.name, &others)?;
+        if leaver.id == self.controller.member.id.0 {
+            hand_over(&self.controller.raft).await;
+            return Err(not_started(format!(
+                "{} was the leader and has to hand over first",
+                leaver.name
+            )));
+        }
+        Ok(leaver.id)
+    }
+
+    /// A controller by its name or number, and how the leader sees the others that vote.
+    fn without(&self, name: &str) -> Result<(Member, Vec<v1::ControllerStatus>), Status> {
+        let state = self.controller.state();
+        let is_meant = |member: &&Member| member.name == name || name.parse() == Ok(member.id);
+        let leaver = state.controllers.values().find(is_meant).cloned().ok_or_else(|| {
+            Status::not_found(format!("there is no controller `{name}`; see `bell cluster status`"))
+        })?;
+        let all = cluster::controllers(&self.controller, &state, &self.controller.raft.status());
+        let leaver_id = leaver.id;
+        let is_other = move |other: &v1::ControllerStatus| {
+            other.voter && other.member.as_ref().is_some_and(|member| member.id != leaver_id)
+        };
+        Ok((leaver, all.into_iter().filter(is_other).collect()))
+    }
+}
+
+/// Those that stay have to be able to decide anything, or nobody could mend it afterwards.
+fn check_quorum(leaver: &str, others: &[v1::ControllerStatus]) -> Result<(), Status> {
+    if others.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "cannot remove {leaver}: it is the only voting controller. Join another controller, \
+             and wait until `bell cluster status` shows it as follower"
+        )));
+    }
+    let silent: Vec<&str> = others
+        .iter()
+        .filter(|other| other.silent)
+        .filter_map(|other| other.member.as_ref().map(|member| member.name.as_str()))
+        .collect();
+    if silent.len() * 2 < others.len() {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "removing {leaver} would leave the controllers without a quorum: {} unreachable. Remove \
+         unreachable controllers first, or join another controller",
+        match silent.as_slice() {
+            [one] => format!("{one} is"),
+            many => format!("{} are", many.join(", ")),
+        }
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seen(name: &str, silent: bool) -> v1::ControllerStatus {
+        let member = v1::Member { name: name.into(), ..Default::default() };
+        v1::ControllerStatus { member: Some(member), voter: true, silent, ..Default::default() }
+    }
+
+    #[test]
+    fn a_majority_of_those_that_stay_must_be_heard_from() {
+        let (up, down) = (|name| seen(name, false), |name| seen(name, true));
+        assert!(check_quorum("n3", &[up("n1"), up("n2")]).is_ok());
+        assert!(check_quorum("n3", &[up("n1")]).is_ok());
+        assert!(check_quorum("n5", &[up("n1"), up("n2"), up("n3"), down("n4")]).is_ok());
+        let refused = check_quorum("n3", &[up("n1"), down("n2")]).unwrap_err();
+        assert!(refused.message().contains("n2 is unreachable"), "{refused}");
+        assert!(check_quorum("n5", &[up("n1"), up("n2"), down("n3"), down("n4")]).is_err());
+    }
+
+    /// One that has joined and does not vote yet cannot decide in its place.
+    #[test]
+    fn the_only_controller_that_votes_stays() {
+        let refused = check_quorum("n1", &[]).unwrap_err();
+        assert!(refused.message().contains("n1: it is the only voting controller"), "{refused}");
+    }
+}

@@ -1,0 +1,57 @@
+//! The leader's part in a rolling upgrade: it raises the cluster version once all controllers support a higher one,
+//! and records the capabilities that nodes report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::version;
+use tokio::time::Instant;
+
+use crate::base::controller::Controller;
+
+const PERIOD: Duration = Duration::from_millis(250);
+/// Answers that lie further apart than this do not count together.
+const ANSWERS_MAX: Duration = Duration::from_secs(5);
+
+/// Runs for as long as the leadership.
+pub async fn keep(controller: Arc<Controller>) {
+    let mut tick = tokio::time::interval(PERIOD);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ready_since: Option<Instant> = None;
+    loop {
+        tick.tick().await;
+        for change in controller.take_capability_news() {
+            commit(&controller, change).await;
+        }
+        let _no_join_meanwhile = controller.version_turn.lock().await;
+        if raise(&controller, None).is_none() {
+            ready_since = None;
+            continue;
+        }
+        // A controller may have been rolled back since its last answer. So when all seem ready, all must answer again.
+        let since =
+            ready_since.filter(|at| at.elapsed() < ANSWERS_MAX).unwrap_or_else(Instant::now);
+        ready_since = Some(since);
+        if let Some(change) = raise(&controller, ready_since) {
+            commit(&controller, change).await;
+        }
+    }
+}
+
+fn raise(controller: &Controller, since: Option<Instant>) -> Option<Change> {
+    let state = controller.state();
+    let change = version::raise(&state, &controller.support(since))?;
+    // A removed controller votes until Raft has dismissed it, and may be too old to read this command.
+    let status = controller.raft.status();
+    let mut members = status.voters.keys().chain(status.learners.keys());
+    members.all(|id| state.controllers.contains_key(id)).then_some(change)
+}
+
+/// What is not committed is asked for again.
+async fn commit(controller: &Controller, change: Change) {
+    tracing::info!(?change, "committing an upgrade change");
+    if let Err(error) = controller.propose(change).await {
+        tracing::warn!(%error, "cannot commit the upgrade change");
+    }
+}

@@ -1,0 +1,155 @@
+//! The `Availability` service: suspension of failover, and load balancing.
+
+use bellwether_controller_steps::TICK;
+use bellwether_core::command::Change;
+use bellwether_core::fencing::ha::HaChange;
+use bellwether_core::placement::balance::{Mode, Move, NodeBalance, Plan};
+use bellwether_core::{Node, Outcome, State, version};
+use bellwether_proto::v1;
+use bellwether_proto::v1::availability_server::Availability;
+use bellwether_types::VmId;
+use bellwether_types::capability::HANDOVER_HOLD;
+use tonic::Status;
+
+use super::balancer;
+use crate::base::commit::commit;
+use crate::base::view;
+use crate::scope::handler::{AdminApi, serve_scoped};
+
+serve_scoped! {
+    impl Availability for AdminApi {
+        fn suspend_failover(v1::SuspendFailoverRequest, by) -> v1::FailoverSuspensions;
+        fn resume_failover(v1::ResumeFailoverRequest, by) -> v1::FailoverSuspensions;
+        fn plan_balance(v1::PlanBalanceRequest) -> v1::BalancePlan;
+        fn balance(v1::BalanceRequest, by) -> v1::BalancePlan;
+    }
+}
+
+impl AdminApi {
+    async fn suspend_failover(
+        &self,
+        request: v1::SuspendFailoverRequest,
+        by: String,
+    ) -> Result<v1::FailoverSuspensions, Status> {
+        let vm = self.vm_or_cluster(&request.vm)?;
+        check_agents(&self.controller.state(), vm)?;
+        let duration_ms = request.duration_s.saturating_mul(1_000);
+        self.change_ha(HaChange::Suspend { vm, duration_ms, by }).await
+    }
+
+    async fn resume_failover(
+        &self,
+        request: v1::ResumeFailoverRequest,
+        by: String,
+    ) -> Result<v1::FailoverSuspensions, Status> {
+        let vm = self.vm_or_cluster(&request.vm)?;
+        self.change_ha(HaChange::Resume { vm, by }).await
+    }
+
+    fn vm_or_cluster(&self, name: &str) -> Result<Option<VmId>, Status> {
+        match name {
+            "" => Ok(None),
+            name => Ok(Some(self.scope.find_vm(&self.controller.state(), name)?.id)),
+        }
+    }
+
+    async fn change_ha(&self, change: HaChange) -> Result<v1::FailoverSuspensions, Status> {
+        let outcome = commit(&self.controller, Change::Ha(change)).await?;
+        let unreachable_nodes = self.await_renewals().await;
+        let state = self.controller.state();
+        Ok(v1::FailoverSuspensions {
+            suspensions: view::suspensions(&state),
+            changed: outcome != Outcome::Unchanged,
+            unreachable_nodes,
+        })
+    }
+
+    /// Agents learn of a suspension with their next renewal, and the operator may cut the network right after the
+    /// reply. Returns the nodes that have not renewed within a lease.
+    async fn await_renewals(&self) -> Vec<String> {
+        let (controller, since) = (&self.controller, self.controller.clock.now_ms());
+        loop {
+            let missing: Vec<(String, bool)> = {
+                let (state, observed) = (controller.state(), controller.observed());
+                let heard_at = |node: &Node| observed.nodes.get(&node.id).map(|it| it.heard_at);
+                let missing = state.nodes.values().filter(|node| heard_at(node) <= Some(since));
+                missing.map(|node| (node.name.clone(), node.is_online())).collect()
+            };
+            let is_over = controller.clock.now_ms().abs_diff(since) > controller.timing.lease_ms;
+            if is_over || missing.iter().all(|(_, is_online)| !is_online) {
+                return missing.into_iter().map(|(name, _)| name).collect();
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    async fn plan_balance(&self, _: v1::PlanBalanceRequest) -> Result<v1::BalancePlan, Status> {
+        let plan = balancer::plan(&self.controller, Mode::Requested).await?;
+        Ok(shown(&self.controller.state(), &plan))
+    }
+
+    async fn balance(&self, _: v1::BalanceRequest, by: String) -> Result<v1::BalancePlan, Status> {
+        let _turn = balancer::turn(&self.controller).await;
+        let plan = balancer::plan(&self.controller, Mode::Requested).await?;
+        if let Some(why) = &plan.obstacle {
+            return Err(Status::failed_precondition(why.clone()));
+        }
+        let mut reply = shown(&self.controller.state(), &plan);
+        for (step, shown) in plan.first_batch(&self.controller.timing).iter().zip(&mut reply.moves)
+        {
+            if let Outcome::Task(id) = commit(&self.controller, step.begin(Some(&by))).await? {
+                shown.task = id.0;
+            }
+        }
+        Ok(reply)
+    }
+}
+
+/// An older agent would hand its VMs over when it is isolated, and nobody would resume them.
+fn check_agents(state: &State, vm: Option<VmId>) -> Result<(), Status> {
+    let is_too_old = |node: &&Node| {
+        // Below this version no capabilities are recorded, and the command is refused anyway.
+        state.version >= version::MAINTENANCE
+            && node.is_online()
+            && !node.capabilities.contains(HANDOVER_HOLD)
+            && state.vms_of(node.id).any(|it| vm.is_none_or(|vm| vm == it.id))
+    };
+    match state.nodes.values().find(is_too_old) {
+        Some(node) => Err(Status::failed_precondition(format!(
+            "the agent of {} is too old to suspend failover; upgrade or drain that node",
+            node.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn shown(state: &State, plan: &Plan) -> v1::BalancePlan {
+    let node = |it: &NodeBalance| {
+        let node = state.node_name(it.node);
+        match it.load {
+            Ok((before, after)) => v1::NodeBalance {
+                node,
+                excluded: String::new(),
+                cpu_percent: before.cpu.round() as u32,
+                cpu_percent_after: after.cpu.round() as u32,
+                memory_percent: before.memory.round() as u32,
+                memory_percent_after: after.memory.round() as u32,
+            },
+            Err(why) => v1::NodeBalance { node, excluded: why.into(), ..Default::default() },
+        }
+    };
+    let step = |it: &Move| v1::BalanceMove {
+        vm: state.vm_name(it.vm),
+        source: state.node_name(it.from),
+        destination: state.node_name(it.to),
+        reason: it.why.clone(),
+        task: 0,
+    };
+    v1::BalancePlan {
+        nodes: plan.nodes.iter().map(node).collect(),
+        moves: plan.moves.iter().map(step).collect(),
+        threshold_percent: state.policy.balance_threshold(),
+        balanced: plan.is_balanced,
+        obstacle: plan.obstacle.clone().unwrap_or_default(),
+    }
+}

@@ -1,0 +1,147 @@
+//! Keeps the networks' configuration, because computing it examines every VM.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::network::Network;
+use bellwether_core::vm::profile::Attachment;
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{NodeId, VmId};
+
+use super::nodes::{Desired, filters};
+
+/// How new a configuration must be.
+#[derive(Clone, Copy)]
+pub enum Freshness {
+    Current,
+    /// Any of this leadership.
+    Cached,
+    /// Current in all that concerns this VM on this node. The next periodic round sends the rest.
+    For(VmId, NodeId),
+}
+
+/// A configuration, and what it was computed from.
+#[derive(Default)]
+pub struct Computed {
+    /// The term and the index of the log entry.
+    pub at: (u64, u64),
+    /// It stays the same `Arc` for as long as nothing in it changes.
+    pub desired: Arc<Desired>,
+    networks: BTreeMap<String, Network>,
+    nodes: BTreeMap<NodeId, String>,
+    vms: BTreeMap<VmId, VmPart>,
+}
+
+/// What one VM adds to the configuration.
+#[derive(PartialEq)]
+struct VmPart {
+    name: String,
+    attachments: Vec<Attachment>,
+    filters: Vec<v1::NicFilter>,
+}
+
+impl VmPart {
+    fn of(state: &State, vm: &Vm) -> Option<Self> {
+        vm.profile.uses_networks().then(|| Self {
+            name: vm.spec.name.clone(),
+            attachments: vm.profile.attachments.clone(),
+            filters: filters(state, vm),
+        })
+    }
+}
+
+impl Computed {
+    /// Computes it again from the state `at` that term and index, unless it is fresh enough.
+    pub fn refresh(&mut self, state: &State, at: (u64, u64), freshness: Freshness) {
+        let will_do = match freshness {
+            Freshness::Current => false,
+            Freshness::Cached => true,
+            Freshness::For(vm, node) => self.covers(state, vm, node),
+        };
+        if at <= self.at || (will_do && at.0 == self.at.0) {
+            return;
+        }
+        let part = |vm: &Vm| Some((vm.id, VmPart::of(state, vm)?));
+        self.vms = state.vms.values().filter_map(part).collect();
+        self.nodes = state.nodes.values().map(|node| (node.id, node.address.clone())).collect();
+        self.networks.clone_from(&state.catalog.networks);
+        self.at = at;
+        let filters = self.vms.values().flat_map(|part| part.filters.iter().cloned()).collect();
+        let desired = Desired::of(state, filters);
+        if desired != *self.desired {
+            self.desired = Arc::new(desired);
+        }
+    }
+
+    fn covers(&self, state: &State, vm: VmId, node: NodeId) -> bool {
+        let part = state.vms.get(&vm).and_then(|vm| VmPart::of(state, vm));
+        self.vms.get(&vm) == part.as_ref()
+            && self.nodes.get(&node) == state.nodes.get(&node).map(|node| &node.address)
+            && self.networks == state.catalog.networks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::Node;
+    use bellwether_core::network::Overlay;
+    use bellwether_core::vm::profile::Quarantine;
+    use bellwether_types::VmRules;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+    const START: Freshness = Freshness::For(VmId::MIN, NODE);
+
+    fn computed() -> (State, Computed) {
+        let nics = vec![v1::Nic { bridge: "br0".into(), ..Default::default() }];
+        let (name, kernel) = ("web".into(), "/k".into());
+        let spec =
+            v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, nics, ..Default::default() };
+        let mut state = State::default();
+        let vm = Vm::new(VmId::MIN, spec.try_into().unwrap(), VmRules::default(), 0);
+        state.vms.insert(vm.id, vm);
+        state.nodes.insert(NODE, Node::joining(NODE, "n1".into(), "10.0.0.1".into(), 7410));
+        quarantine(&mut state, &[]);
+        let mut computed = Computed::default();
+        computed.refresh(&state, (1, 1), Freshness::Cached);
+        assert_eq!(computed.desired.filters.len(), 1);
+        (state, computed)
+    }
+
+    fn quarantine(state: &mut State, allow: &[&str]) {
+        let allow = allow.iter().map(|subnet| subnet.parse().unwrap()).collect();
+        state.vms.get_mut(&VmId::MIN).unwrap().profile.quarantine = Some(Quarantine { allow });
+    }
+
+    #[test]
+    fn a_start_after_unrelated_commits_examines_no_other_vm() {
+        let (state, mut computed) = computed();
+        computed.refresh(&state, (1, 2), START);
+        computed.refresh(&state, (1, 3), Freshness::Cached);
+        assert_eq!(computed.at, (1, 1));
+        computed.refresh(&state, (1, 3), Freshness::Current);
+        assert_eq!(computed.at, (1, 3));
+        computed.refresh(&state, (2, 4), START);
+        assert_eq!(computed.at, (2, 4));
+    }
+
+    #[test]
+    fn a_start_gets_the_current_rules_networks_and_node_address() {
+        let (mut state, mut computed) = computed();
+        quarantine(&mut state, &["10.1.0.0/16"]);
+        computed.refresh(&state, (1, 2), START);
+        assert_eq!(computed.desired.filters[0].allow, ["10.1.0.0/16"]);
+
+        let overlay = Overlay::new(false, "10.2.0.0/24".parse().unwrap(), None, 1_450).ok();
+        let network = Network { bridge: "lan".into(), vlan: 0, overlay, firewall: Vec::new() };
+        state.catalog.networks.insert("lan".into(), network);
+        computed.refresh(&state, (1, 3), START);
+        assert_eq!(computed.desired.overlays.len(), 1);
+
+        state.nodes.get_mut(&NODE).unwrap().address = "10.0.0.2".into();
+        computed.refresh(&state, (1, 4), START);
+        assert_eq!(computed.desired.nodes[&NODE], "10.0.0.2");
+    }
+}

@@ -1,0 +1,5 @@
+//! Named networks, firewalls and quarantine.
+
+pub mod cache;
+pub mod nodes;
+pub mod service;

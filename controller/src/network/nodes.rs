@@ -1,0 +1,299 @@
+//! Sends each node the networks and firewall rules that it should have: when they change, and periodically, which
+//! repairs whatever a node has lost.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::network::Overlay;
+use bellwether_core::vm::profile::Attachment;
+use bellwether_core::{Node, State, Vm, all_nics};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_networks_client::HostNetworksClient;
+use bellwether_raft::StateView;
+use bellwether_types::capability::NETWORKS;
+use bellwether_types::{BootId, NodeId};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::cache::{Computed, Freshness};
+use crate::base::agents::within;
+use crate::base::controller::Controller;
+use crate::base::jobs::BackgroundJobs;
+use crate::base::links::Use;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A node checks its networks once in this many leases, 30 s by default. A check runs about ten programs.
+const REPAIR_LEASES: u32 = 10;
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// A VXLAN network identifier has 24 bits, and 0 is avoided.
+const VNI_COUNT: u32 = (1 << 24) - 1;
+
+/// What all nodes should have. It is empty if the cluster manages no network and filters no NIC.
+#[derive(PartialEq, Default)]
+pub struct Desired {
+    overlays: Vec<(v1::Overlay, Overlay)>,
+    filters: Vec<v1::NicFilter>,
+    nodes: BTreeMap<NodeId, String>,
+    controllers: Vec<String>,
+}
+
+/// What a node has accepted.
+struct Sent {
+    desired: Arc<Desired>,
+    boot: Option<BootId>,
+    at: Instant,
+    status: v1::NetworkStatus,
+}
+
+/// Saves computing and sending the same configuration twice, as in a failover of many VMs.
+#[derive(Default)]
+pub struct NetworkCache {
+    computed: Mutex<Computed>,
+    /// Each is locked during a call to its node.
+    sent: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Sent>>>>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl NetworkCache {
+    /// The configuration, with the term and the index of the log entry that it is based on.
+    fn desired(&self, view: &StateView, freshness: Freshness) -> (Arc<Desired>, (u64, u64)) {
+        let at = view.last_applied.map_or((0, 0), |at| (at.term, at.index));
+        let mut computed = lock(&self.computed);
+        computed.refresh(&view.state, at, freshness);
+        (Arc::clone(&computed.desired), computed.at)
+    }
+
+    fn refresh(&self, view: &StateView) {
+        self.desired(view, Freshness::Current);
+    }
+
+    /// Makes the next [`configure`] of each node ask it.
+    pub fn forget_sent(&self) {
+        lock(&self.sent).clear();
+    }
+}
+
+pub async fn keep(controller: Arc<Controller>) {
+    controller.part::<NetworkCache>().forget_sent();
+    let mut jobs = BackgroundJobs::default();
+    loop {
+        let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
+        if !nodes.is_empty() {
+            controller.part::<NetworkCache>().refresh(&controller.raft.view());
+        }
+        jobs.run(nodes, |node| {
+            let controller = Arc::clone(&controller);
+            async move {
+                if !configure(&controller, node, Freshness::Cached).await.problem.is_empty() {
+                    // Asking a busy node again at once would keep it busy.
+                    tokio::time::sleep(lease(&controller)).await;
+                }
+            }
+        });
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn lease(controller: &Controller) -> Duration {
+    Duration::from_millis(controller.timing.lease_ms)
+}
+
+impl Sent {
+    fn is_current(&self, node: &Node, desired: &Arc<Desired>, lease: Duration) -> bool {
+        let leases = if self.status.problem.is_empty() { REPAIR_LEASES } else { 1 };
+        let is_fresh = desired.nodes.is_empty() || self.at.elapsed() < lease * leases;
+        is_fresh && self.boot == node.boot_id && Arc::ptr_eq(&self.desired, desired)
+    }
+}
+
+/// The online nodes that manage networks.
+pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
+    state.nodes.values().filter(|node| node.is_online() && node.capabilities.contains(NETWORKS))
+}
+
+/// Sends a node its configuration unless it has it, and returns the node's status.
+async fn configure(controller: &Controller, id: NodeId, freshness: Freshness) -> v1::NetworkStatus {
+    let status = send(controller, id, freshness).await.unwrap_or_else(|status| v1::NetworkStatus {
+        problem: format!("cannot configure its networks: {}", status.message()),
+        unfiltered: true,
+        ..Default::default()
+    });
+    let before = controller.inventory.lock().networks.insert(id, status.clone());
+    if !status.problem.is_empty() && before.is_none_or(|it| it.problem != status.problem) {
+        tracing::warn!(
+            node_id = id.0,
+            problem = status.problem,
+            "a node's networks are incomplete"
+        );
+    }
+    status
+}
+
+async fn send(
+    controller: &Controller,
+    id: NodeId,
+    freshness: Freshness,
+) -> Result<v1::NetworkStatus, Status> {
+    let turn = Arc::clone(lock(&controller.part::<NetworkCache>().sent).entry(id).or_default());
+    let mut sent = turn.lock().await;
+    let (channel, config, desired, boot) = {
+        let view = controller.raft.view();
+        let node =
+            view.state.nodes.get(&id).ok_or_else(|| Status::not_found("the node was removed"))?;
+        let (desired, (term, index)) = controller.part::<NetworkCache>().desired(&view, freshness);
+        if let Some(sent) =
+            sent.as_ref().filter(|sent| sent.is_current(node, &desired, lease(controller)))
+        {
+            return Ok(sent.status.clone());
+        }
+        let channel = controller.links.host(node, Use::Commands).map_err(Status::unavailable)?;
+        (
+            channel,
+            v1::NetworkConfig { term, index, ..desired.for_node(node) },
+            desired,
+            node.boot_id,
+        )
+    };
+    *sent = None;
+    let status = HostNetworksClient::new(channel)
+        .configure_networks(within(TIMEOUT, config))
+        .await?
+        .into_inner();
+    *sent = Some(Sent { desired, boot, at: Instant::now(), status: status.clone() });
+    Ok(status)
+}
+
+/// Configures all nodes now. What fails is in the inventory, and is repeated later.
+pub async fn configure_all(controller: &Controller) {
+    let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
+    controller.part::<NetworkCache>().refresh(&controller.raft.view());
+    let all = nodes.into_iter().map(|node| configure(controller, node, Freshness::Cached));
+    futures::future::join_all(all).await;
+}
+
+/// Sets a node up for a VM that is about to get NICs there. Fails if the VM would run without its firewall.
+pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Result<(), String> {
+    if !controller.state().needs_networks(vm) {
+        return Ok(());
+    }
+    let status = configure(controller, node, Freshness::For(vm.id, node)).await;
+    check_filtered(&controller.state(), vm, &status)
+}
+
+/// Whether [`prepare_for`] would succeed, by the node's last answer.
+pub fn check_last_status(
+    controller: &Controller,
+    state: &State,
+    node: NodeId,
+    vm: &Vm,
+) -> Result<(), String> {
+    let known = controller.inventory.lock();
+    known.networks.get(&node).map_or(Ok(()), |status| check_filtered(state, vm, status))
+}
+
+fn check_filtered(state: &State, vm: &Vm, status: &v1::NetworkStatus) -> Result<(), String> {
+    if status.unfiltered && !filters(state, vm).is_empty() {
+        return Err(format!("cannot apply the VM's firewall rules: {}", status.problem));
+    }
+    Ok(())
+}
+
+impl Desired {
+    pub fn of(state: &State, filters: Vec<v1::NicFilter>) -> Self {
+        let networks = state.catalog.networks.iter();
+        let overlays = networks.filter_map(|(name, it)| Some((name, it.overlay.as_ref()?)));
+        let overlays: Vec<_> =
+            overlays.map(|(name, it)| (overlay(state, name, it), it.clone())).collect();
+        if overlays.is_empty() && filters.is_empty() {
+            return Self::default();
+        }
+        let nodes = state.nodes.values().map(|node| (node.id, node.address.clone())).collect();
+        let controllers = state.controllers.values().map(|it| it.address.clone()).collect();
+        Self { overlays, filters, nodes, controllers }
+    }
+
+    fn for_node(&self, node: &Node) -> v1::NetworkConfig {
+        let own = |(shared, overlay): &(v1::Overlay, Overlay)| {
+            let is_gateway = overlay.gateway == Some(node.id);
+            let node_address =
+                overlay.node_address(node.id).map(|it| it.to_string()).unwrap_or_default();
+            let hosts = if is_gateway { shared.hosts.clone() } else { Vec::new() };
+            v1::Overlay { is_gateway, node_address, hosts, ..shared.clone() }
+        };
+        let others = self.nodes.iter().filter(|(id, _)| **id != node.id);
+        v1::NetworkConfig {
+            address: node.address.clone(),
+            peers: others.map(|(_, address)| address.clone()).collect(),
+            overlays: self.overlays.iter().map(own).collect(),
+            filters: self.filters.clone(),
+            protected: self.nodes.values().chain(&self.controllers).cloned().collect(),
+            ..Default::default()
+        }
+    }
+}
+
+/// A VM's NICs on one network.
+pub fn attachments<'a>(vm: &'a Vm, network: &'a str) -> impl Iterator<Item = &'a Attachment> {
+    vm.profile.attachments.iter().filter(move |attachment| attachment.network == network)
+}
+
+/// The part of an overlay's configuration that is the same on every node.
+fn overlay(state: &State, name: &str, overlay: &Overlay) -> v1::Overlay {
+    let mut hosts = Vec::new();
+    for vm in state.vms.values() {
+        let leases = attachments(vm, name).filter_map(|it| Some((it.mac, it.address?)));
+        hosts.extend(leases.enumerate().map(|(index, (mac, address))| v1::DhcpHost {
+            mac: mac.to_string(),
+            address: address.to_string(),
+            name: if index == 0 { vm.spec.name.clone() } else { String::new() },
+        }));
+    }
+    let forwards = overlay.forwards.iter().filter_map(|forward| {
+        let address = attachments(state.vms.get(&forward.vm)?, name).find_map(|it| it.address)?;
+        Some(v1::Forward {
+            protocol: forward.protocol().into(),
+            port: forward.port.into(),
+            address: address.to_string(),
+            to_port: forward.to_port.into(),
+        })
+    });
+    // Two clusters on one LAN are unlikely to share an identifier.
+    let offset = state.cluster.as_ref().map_or(0, |it| it.id.uuid().as_u128() as u32 % VNI_COUNT);
+    v1::Overlay {
+        name: name.to_owned(),
+        id: overlay.id,
+        vni: (offset + overlay.id % VNI_COUNT) % VNI_COUNT + 1,
+        nat: overlay.nat,
+        subnet: overlay.subnet.to_string(),
+        gateway_address: overlay.gateway_address().to_string(),
+        mtu: overlay.mtu,
+        hosts,
+        forwards: forwards.collect(),
+        ..Default::default()
+    }
+}
+
+/// The filters of a VM's NICs that have any.
+pub fn filters(state: &State, vm: &Vm) -> Vec<v1::NicFilter> {
+    if !vm.profile.uses_networks() {
+        return Vec::new();
+    }
+    let quarantine = vm.profile.quarantine.as_ref();
+    let filter = |mac| {
+        let network = vm.profile.attachment(mac).and_then(|it| state.network(&it.network).ok());
+        let rules =
+            vm.profile.firewall(mac).iter().chain(network.into_iter().flat_map(|it| &it.firewall));
+        v1::NicFilter {
+            mac: mac.to_string(),
+            rules: rules.map(ToString::to_string).collect(),
+            quarantined: quarantine.is_some(),
+            allow: quarantine.iter().flat_map(|it| &it.allow).map(ToString::to_string).collect(),
+        }
+    };
+    let macs = BTreeMap::from_iter(all_nics(vm)).into_keys();
+    macs.map(filter).filter(|filter| filter.quarantined || !filter.rules.is_empty()).collect()
+}

@@ -1,0 +1,401 @@
+//! Named networks, port forwards, firewall rules and quarantine. Each change is on the nodes before it is answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::str::FromStr;
+
+use bellwether_core::dr::Role;
+use bellwether_core::network::{Network, Overlay, PortForward, gateway_moves, no_network};
+use bellwether_core::storage::catalog::CatalogChange;
+use bellwether_core::vm::profile::{ProfileChange, Quarantine};
+use bellwether_core::{Node, Place, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::capability::NETWORKS;
+use bellwether_types::network::Cidr;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::{NicOptions, NicSpec};
+use bellwether_types::{Mac, NodeId, VmId};
+use tonic::Status;
+
+use super::nodes::{NetworkCache, attachments, configure_all, managers};
+use crate::base::commit::{commit, refusal};
+use crate::base::files;
+use crate::scope::Scope;
+use crate::scope::handler::AdminApi;
+use crate::scope::listing::PAGES;
+
+/// VXLAN adds 50 bytes over IPv4, and 70 over IPv6.
+const VXLAN_BYTES: [u32; 2] = [50, 70];
+const ETHERNET_MTU: u32 = 1_500;
+const JUMBO_MTU: u32 = 9_000;
+
+/// The NICs of the VMs that the caller sees, by network.
+type Members = BTreeMap<String, Vec<v1::NetworkMember>>;
+
+impl AdminApi {
+    pub async fn list_networks(
+        &self,
+        v1::ListNetworksRequest { name }: v1::ListNetworksRequest,
+    ) -> Result<v1::ListNetworksReply, Status> {
+        let members = self.members().await?;
+        let state = self.controller.state();
+        let all = state.catalog.networks.keys().filter(|it| self.scope.sees_network(&state, it));
+        let names = if name.is_empty() { all.collect() } else { vec![&name] };
+        let networks = names.into_iter().map(|name| self.describe_network(&state, name, &members));
+        Ok(v1::ListNetworksReply { networks: networks.collect::<Result<_, _>>()? })
+    }
+
+    async fn network(&self, name: &str) -> Result<v1::Network, Status> {
+        let members = self.members().await?;
+        self.describe_network(&self.controller.state(), name, &members)
+    }
+
+    async fn members(&self) -> Result<Members, Status> {
+        self.listing(&PAGES, |api| {
+            let mut members = Members::new();
+            api.scan(|_, chunk| chunk.iter().for_each(|vm| add_member(&mut members, vm)));
+            members.values_mut().for_each(|all| all.sort_by(|a, b| a.vm.cmp(&b.vm)));
+            members
+        })
+        .await
+    }
+
+    /// A network as the caller sees it.
+    fn describe_network(
+        &self,
+        state: &State,
+        name: &str,
+        members: &Members,
+    ) -> Result<v1::Network, Status> {
+        let network = state.catalog.networks.get(name);
+        let network = network.filter(|_| self.scope.sees_network(state, name));
+        let network = network.ok_or_else(|| refusal(no_network(name)))?;
+        let nodes = state.nodes.values().filter(|node| node.is_online() && self.scope.sees_nodes());
+        let overlay = network.overlay.as_ref().map(|overlay| view(&self.scope, state, overlay));
+        Ok(v1::Network {
+            name: name.into(),
+            kind: network.kind().into(),
+            bridge: network.bridge.clone(),
+            vlan: network.vlan.into(),
+            firewall: network.firewall.iter().map(ToString::to_string).collect(),
+            members: members.get(name).cloned().unwrap_or_default(),
+            problems: self.problems(nodes),
+            ..overlay.unwrap_or_default()
+        })
+    }
+
+    /// What keeps these nodes from applying networks and rules.
+    fn problems<'a>(&self, nodes: impl Iterator<Item = &'a Node>) -> Vec<String> {
+        let known = self.controller.inventory.lock();
+        let problem = |node: &Node| {
+            let problem = match (node.is_online(), node.capabilities.contains(NETWORKS)) {
+                (false, _) => "it is unreachable",
+                (true, false) => {
+                    "it cannot manage networks; upgrade it, install nftables and dnsmasq-base, and restart its agent"
+                }
+                (true, true) => known.networks.get(&node.id).map_or("", |status| &status.problem),
+            };
+            (!problem.is_empty()).then(|| format!("{}: {problem}", node.name))
+        };
+        nodes.filter_map(problem).collect()
+    }
+
+    async fn change_network(&self, change: CatalogChange) -> Result<(), Status> {
+        files::change(&self.controller, change).await?;
+        let moves = gateway_moves(&self.controller.state(), self.controller.clock.now_ms());
+        for change in moves {
+            commit(&self.controller, change).await?;
+        }
+        configure_all(&self.controller).await;
+        Ok(())
+    }
+
+    pub async fn create_network(
+        &self,
+        request: v1::CreateNetworkRequest,
+    ) -> Result<v1::Network, Status> {
+        self.require_catalog()?;
+        let for_bridge = !request.bridge.is_empty() || request.vlan != 0;
+        let for_overlay =
+            !request.subnet.is_empty() || !request.range.is_empty() || request.mtu != 0;
+        let network = match request.kind.as_str() {
+            "bridge" if !for_overlay => bridged(&request)?,
+            "nat" | "isolated" if !for_bridge => {
+                let overlay = Some(self.new_overlay(&request).await?);
+                Network { bridge: String::new(), vlan: 0, overlay, firewall: Vec::new() }
+            }
+            _ => {
+                return Err(Status::invalid_argument(
+                    "give the kind bridge with a bridge and a VLAN, or nat or isolated with a subnet, range and MTU",
+                ));
+            }
+        };
+        self.change_network(CatalogChange::CreateNetwork { name: request.name.clone(), network })
+            .await?;
+        self.network(&request.name).await
+    }
+
+    /// Asks the nodes for their routes and MTUs, and fits the overlay to them.
+    async fn new_overlay(&self, request: &v1::CreateNetworkRequest) -> Result<Overlay, Status> {
+        self.controller.part::<NetworkCache>().forget_sent();
+        configure_all(&self.controller).await;
+        let state = self.controller.state();
+        if managers(&state).next().is_none() {
+            let why = self
+                .problems(state.nodes.values().filter(|node| node.is_online()))
+                .pop()
+                .unwrap_or_else(|| "no node is online".into());
+            return Err(Status::failed_precondition(format!("no node can run the network: {why}")));
+        }
+        let known = self.controller.inventory.lock();
+        let hosts = || managers(&state).filter_map(|node| known.networks.get(&node.id));
+        let routes: Vec<Cidr> =
+            hosts().flat_map(|host| &host.routes).filter_map(|it| it.parse().ok()).collect();
+        let subnet = choose_subnet(&state, &request.subnet, &routes)?;
+        let link =
+            hosts().map(|host| if host.link_mtu == 0 { ETHERNET_MTU } else { host.link_mtu }).min();
+        let is_ipv6 = state.nodes.values().any(|node| node.address.contains(':'));
+        let largest = link
+            .unwrap_or(ETHERNET_MTU)
+            .min(JUMBO_MTU)
+            .saturating_sub(VXLAN_BYTES[usize::from(is_ipv6)]);
+        if request.mtu > largest {
+            let text =
+                format!("the links between the nodes carry an MTU of at most {largest} with VXLAN");
+            return Err(Status::invalid_argument(text));
+        }
+        let mtu = if request.mtu == 0 { largest } else { request.mtu };
+        Overlay::new(request.kind == "nat", subnet, range(&request.range)?, mtu).map_err(refusal)
+    }
+
+    pub async fn delete_network(&self, request: v1::NetworkRequest) -> Result<v1::Done, Status> {
+        self.change_network(CatalogChange::DeleteNetwork { name: request.name }).await?;
+        Ok(v1::Done {})
+    }
+
+    pub async fn add_port_forward(
+        &self,
+        request: v1::PortForwardRequest,
+    ) -> Result<v1::Network, Status> {
+        let (name, wanted) = (request.network, request.forward.unwrap_or_default());
+        let (is_udp, port) = listening(&wanted)?;
+        let forward = PortForward {
+            is_udp,
+            port,
+            vm: self.find_vm(&wanted.vm)?.id,
+            to_port: to_port(wanted.to_port)?,
+        };
+        self.change_network(CatalogChange::AddForward { name: name.clone(), forward }).await?;
+        self.network(&name).await
+    }
+
+    pub async fn remove_port_forward(
+        &self,
+        request: v1::PortForwardRequest,
+    ) -> Result<v1::Network, Status> {
+        let (name, (is_udp, port)) =
+            (request.network, listening(&request.forward.unwrap_or_default())?);
+        self.change_network(CatalogChange::RemoveForward { name: name.clone(), is_udp, port })
+            .await?;
+        self.network(&name).await
+    }
+
+    pub async fn set_firewall(&self, request: v1::SetFirewallRequest) -> Result<v1::Done, Status> {
+        let rules = parse_all(&request.rules)?;
+        if request.vm.is_empty() {
+            let name = request.network;
+            self.change_network(CatalogChange::SetFirewall { name: name.clone(), rules }).await?;
+            return self.enforced(|vm| {
+                !request.rules.is_empty() && attachments(vm, &name).next().is_some()
+            });
+        }
+        let mac =
+            Some(&request.mac).filter(|mac| !mac.is_empty()).map(|mac| address(mac)).transpose()?;
+        self.filter_vm(
+            &request.vm,
+            ProfileChange::SetFirewall { mac, rules },
+            !request.rules.is_empty(),
+        )
+        .await
+    }
+
+    pub async fn quarantine_vm(
+        &self,
+        request: v1::QuarantineRequest,
+        by: String,
+    ) -> Result<v1::Done, Status> {
+        let quarantine =
+            Some(Quarantine { allow: parse_all(&request.allow)? }).filter(|_| !request.release);
+        self.filter_vm(
+            &request.vm,
+            ProfileChange::SetQuarantine { quarantine, by },
+            !request.release,
+        )
+        .await
+    }
+
+    async fn filter_vm(
+        &self,
+        name: &str,
+        change: ProfileChange,
+        restricts: bool,
+    ) -> Result<v1::Done, Status> {
+        let vm = self.find_vm(name)?;
+        let name = &vm.spec.name;
+        if let Some(why) = self.why_away(vm.id) {
+            let text = format!("cannot filter the traffic of VM {name}: {why}");
+            return Err(Status::failed_precondition(text));
+        }
+        self.change_profile(&vm, change).await?;
+        // A switchover may have begun before the commit.
+        let left = self.why_away(vm.id);
+        configure_all(&self.controller).await;
+        if let Some(why) = left {
+            let text = format!("the change was recorded here, but may not follow VM {name}: {why}");
+            return Err(Status::unknown(text));
+        }
+        self.enforced(|it| restricts && it.id == vm.id)
+    }
+
+    /// Rules for a VM that runs at another site, or is on its way there, would have no effect.
+    fn why_away(&self, vm: VmId) -> Option<String> {
+        let state = self.controller.state();
+        let replication = state.replication_of(vm)?;
+        match (&replication.role, state.is_owned(vm)) {
+            (Role::Switching { .. } | Role::Surrendered { .. }, _)
+            | (Role::Arriving { .. }, false) => Some(
+                "it is moving between sites; repeat this at the site that has it afterwards".into(),
+            ),
+            (_, true) => None,
+            (_, false) => Some(format!(
+                "site {} owns it; run this command there",
+                state.site_name(replication.peer)
+            )),
+        }
+    }
+
+    /// Fails if the recorded rules may not be in force on a node that runs one of these VMs, or is about to.
+    fn enforced(&self, is_affected: impl Fn(&Vm) -> bool) -> Result<v1::Done, Status> {
+        let state = self.controller.state();
+        let nodes_of = |vm: &Vm| {
+            let attempt = vm.task.and_then(|task| state.tasks.get(&task)?.step.attempt());
+            let runner = match &vm.place {
+                Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
+                Place::Stopped | Place::Sealed { .. } => None,
+            };
+            runner.into_iter().chain(attempt.map(|attempt| attempt.node))
+        };
+        let nodes: BTreeSet<NodeId> =
+            state.vms.values().filter(|vm| is_affected(vm)).flat_map(nodes_of).collect();
+        let problems = self.problems(nodes.iter().filter_map(|id| state.nodes.get(id)));
+        match problems.is_empty() {
+            true => Ok(v1::Done {}),
+            false => Err(Status::failed_precondition(format!(
+                "the rules are saved, but may not be in force yet: {}",
+                problems.join("; ")
+            ))),
+        }
+    }
+}
+
+fn add_member(members: &mut Members, vm: &Vm) {
+    for it in &vm.profile.attachments {
+        members.entry(it.network.clone()).or_default().push(v1::NetworkMember {
+            vm: vm.spec.name.clone(),
+            mac: it.mac.to_string(),
+            address: it.address.map(|address| address.to_string()).unwrap_or_default(),
+        });
+    }
+}
+
+fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
+    let gateway = overlay.gateway.filter(|_| scope.sees_nodes());
+    let is_seen = |forward: &&PortForward| {
+        state.vms.get(&forward.vm).is_some_and(|vm| scope.sees(&vm.profile.pool))
+    };
+    let forward = |forward: &PortForward| v1::PortForward {
+        protocol: forward.protocol().into(),
+        port: forward.port.into(),
+        vm: state.vm_name(forward.vm),
+        to_port: forward.to_port.into(),
+    };
+    v1::Network {
+        subnet: overlay.subnet.to_string(),
+        gateway_address: overlay.gateway_address().to_string(),
+        gateway_node: gateway.map(|node| state.node_name(node)).unwrap_or_default(),
+        range: format!("{}-{}", overlay.first, overlay.last),
+        mtu: overlay.mtu,
+        forwards: overlay.forwards.iter().filter(is_seen).map(forward).collect(),
+        ..Default::default()
+    }
+}
+
+fn bridged(request: &v1::CreateNetworkRequest) -> Result<Network, Status> {
+    let vlan = u16::try_from(request.vlan).unwrap_or(u16::MAX);
+    let nic = NicSpec {
+        options: NicOptions { vlan, ..NicOptions::default() },
+        ..NicSpec::on(&request.bridge)
+    };
+    nic.check().map_err(Status::invalid_argument)?;
+    Ok(Network { bridge: nic.bridge, vlan, overlay: None, firewall: Vec::new() })
+}
+
+/// The given subnet if the hosts do not use it, or the first free /24 of 10.88.0.0/16, 172.28.0.0/16 and
+/// 192.168.0.0/16.
+fn choose_subnet(state: &State, given: &str, routes: &[Cidr]) -> Result<Cidr, Status> {
+    let route_into =
+        |subnet: Cidr| routes.iter().find(|route| route.prefix() >= 8 && route.overlaps(subnet));
+    if !given.is_empty() {
+        let subnet = given.parse().map_err(Status::invalid_argument)?;
+        return route_into(subnet).map_or(Ok(subnet), |route| {
+            Err(Status::failed_precondition(format!(
+                "a host has a route to {route}, which {subnet} would hide; choose another subnet"
+            )))
+        });
+    }
+    let overlays = || state.catalog.networks.values().filter_map(|it| it.overlay.as_ref());
+    let is_free = |subnet: &Cidr| {
+        route_into(*subnet).is_none() && !overlays().any(|it| it.subnet.overlaps(*subnet))
+    };
+    let blocks = ["10.88", "172.28", "192.168"].into_iter();
+    let candidates =
+        blocks.flat_map(|block| (0..=u8::MAX).map(move |third| format!("{block}.{third}.0/24")));
+    let free = candidates.filter_map(|text| text.parse().ok()).find(is_free);
+    free.ok_or_else(|| {
+        Status::failed_precondition("no free subnet was found; give one with --subnet")
+    })
+}
+
+fn range(text: &str) -> Result<Option<(Ipv4Addr, Ipv4Addr)>, Status> {
+    let parsed =
+        text.split_once('-').and_then(|(first, last)| first.parse().ok().zip(last.parse().ok()));
+    match parsed.is_some() || text.is_empty() {
+        true => Ok(parsed),
+        false => Err(Status::invalid_argument(format!(
+            "`{}` is not a range of addresses, such as 10.88.0.10-10.88.0.99",
+            excerpt(text)
+        ))),
+    }
+}
+
+/// Whether a forward is for UDP, and its port on the nodes.
+fn listening(forward: &v1::PortForward) -> Result<(bool, u16), Status> {
+    match forward.protocol.as_str() {
+        word @ ("tcp" | "udp") => Ok((word == "udp", to_port(forward.port)?)),
+        _ => Err(Status::invalid_argument("the protocol of a port forward is tcp or udp")),
+    }
+}
+
+fn to_port(number: u32) -> Result<u16, Status> {
+    u16::try_from(number)
+        .map_err(|_| Status::invalid_argument(format!("{number} is not a port number")))
+}
+
+fn parse_all<T: FromStr<Err = String>>(texts: &[String]) -> Result<Vec<T>, Status> {
+    texts.iter().map(|text| text.parse().map_err(Status::invalid_argument)).collect()
+}
+
+pub fn address(text: &str) -> Result<Mac, Status> {
+    text.parse()
+        .map_err(|error: bellwether_types::MacError| Status::invalid_argument(error.to_string()))
+}

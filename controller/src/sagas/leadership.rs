@@ -1,0 +1,135 @@
+//! The I/O of `bellwether-controller-steps` in a real controller: Raft, tokio's timers and gRPC.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_controller_steps::Leader;
+use bellwether_core::command::Change;
+use bellwether_core::reconcile::Stray;
+use bellwether_core::{Observed, State, Task, Timing};
+use bellwether_failpoint as failpoint;
+use bellwether_proto::v1;
+use bellwether_types::TaskId;
+use futures::{StreamExt, TryStreamExt, stream};
+use tonic::Status;
+
+use super::orders::Orders;
+use crate::base::agents::address;
+use crate::base::agents::{SHORT, storage, within};
+use crate::base::controller::Controller;
+use crate::base::pace;
+
+/// So many commands of a round are proposed at the same time.
+const PROPOSALS_MAX: usize = 64;
+
+/// One leadership. There is no other leader in its term.
+#[derive(Clone)]
+pub struct Leadership {
+    pub controller: Arc<Controller>,
+    pub term: u64,
+}
+
+impl Leader for Leadership {
+    type Agents = Orders;
+
+    fn term(&self) -> u64 {
+        self.term
+    }
+
+    fn timing(&self) -> &Timing {
+        &self.controller.timing
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.controller.clock.now_ms()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        self.controller.state()
+    }
+
+    fn observed(&self) -> impl Deref<Target = Observed> {
+        self.controller.observed()
+    }
+
+    fn note(&self, change: impl FnOnce(&mut Observed)) {
+        self.controller.note(change);
+    }
+
+    fn news(&self) -> impl Future<Output = ()> + use<> {
+        let mut states = self.controller.raft.watch_state();
+        let mut reports = self.controller.watch_reports();
+        states.mark_unchanged();
+        let next_look = tokio::time::Instant::now() + pace::between_looks(&self.controller.state());
+        async move {
+            pace::wait_until(next_look).await;
+            tokio::select! {
+                _ = states.changed() => {}
+                _ = reports.changed() => {}
+            }
+        }
+    }
+
+    fn still_leads(&self) -> bool {
+        let status = self.controller.raft.status();
+        status.is_leader() && status.term == self.term
+    }
+
+    async fn confirm(&self) -> bool {
+        let confirmed = self.controller.raft.confirm_leadership().await;
+        confirmed.inspect_err(|error| tracing::debug!(%error, "no quorum")).is_ok()
+    }
+
+    async fn propose(&self, change: Change) -> Result<(), String> {
+        self.controller.propose(change).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    async fn all(
+        &self,
+        proposals: Vec<impl Future<Output = Result<(), String>>>,
+    ) -> Result<(), String> {
+        stream::iter(proposals).buffered(PROPOSALS_MAX).try_collect().await
+    }
+
+    fn agents(&self, task: &Task) -> Orders {
+        Orders::new(self, task)
+    }
+
+    async fn release_stray(&self, stray: Stray) -> Result<(), String> {
+        release_stray(self, stray).await.map_err(|status| status.to_string())
+    }
+
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String> {
+        remove_stray_state(self, stray).await.map_err(|status| status.to_string())
+    }
+
+    fn forget_progress(&self, task: TaskId) {
+        self.controller.forget_progress(task);
+    }
+
+    /// For example `task.migrate.seal.before`.
+    async fn failpoint(&self, task: &Task, order: &str, when: &str) {
+        if failpoint::active() {
+            failpoint::hold(&format!("task.{}.{order}.{when}", task.kind.as_str())).await;
+        }
+    }
+}
+
+pub async fn release_stray(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+    let Leadership { controller, term } = leadership;
+    let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
+    agent.release(within(SHORT, v1::ReleaseRequest { order })).await.map(drop)
+}
+
+pub async fn remove_stray_state(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+    let Leadership { controller, term } = leadership;
+    let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
+    let storage = storage(&controller.state());
+    let request = v1::RemoveStateRequest { order, storage, purge: false, checkpoints: None };
+    agent.remove_state(within(SHORT, request)).await.map(drop)
+}

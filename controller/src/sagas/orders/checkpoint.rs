@@ -1,0 +1,114 @@
+//! The checkpoint and revert (`bring-back`) steps: polls an agent until its VMM has copied the disks (ADR 0023).
+
+use std::path::Path;
+use std::time::Duration;
+
+use bellwether_controller_steps::Progress;
+use bellwether_core::saga::answer::Failure;
+use bellwether_core::state::Runner;
+use bellwether_core::tasks::task::{Measures, Retry};
+use bellwether_core::vm::state_file;
+use bellwether_core::{Attempt, StepEvent};
+use bellwether_proto::v1;
+use bellwether_types::{Handover, StateFileRef, TaskId};
+use tokio::time::sleep;
+
+use super::{Orders, Result, SEAL};
+use crate::base::agents::{SHORT, within};
+use crate::sagas::answers::{refused, unless_unknown_rpc};
+
+/// How soon it is asked again.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Follows a checkpoint until all its files are complete.
+pub async fn take(orders: &Orders, runner: &Runner, progress: &Progress) -> Result<StepEvent> {
+    loop {
+        let reply = orders.order_checkpoint(runner).await?;
+        let disks = reply.disks.unwrap_or_default();
+        orders.report(progress, copied(disks));
+        if disks.done {
+            let (file, bytes) = (orders.kept_file(runner, reply.file)?, reply.bytes);
+            let timings = reply.timings.unwrap_or_default();
+            let outage = timings.stop_us + timings.save_us + timings.seal_us + reply.keep_us;
+            let mut measures = copied(disks);
+            measures.extend([
+                ("stop_us".into(), timings.stop_us),
+                ("save_us".into(), timings.save_us),
+                ("seal_us".into(), timings.seal_us),
+                ("keep_us".into(), reply.keep_us),
+                ("outage_us".into(), outage),
+            ]);
+            return Ok(StepEvent::Kept { file, bytes, measures });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Follows the disks of an attempt that holds the locks until they are as they were.
+pub async fn bring_back(
+    orders: &Orders,
+    attempt: Attempt,
+    (checkpoint, file): (TaskId, &StateFileRef),
+    progress: &Progress,
+) -> Result<StepEvent> {
+    loop {
+        let disks = match orders.order_bring_back(attempt, checkpoint, file).await {
+            Err(Failure::Refused { error, retry: retry @ Retry::Never }) => {
+                return Ok(StepEvent::NotBroughtBack { error, retry });
+            }
+            answer => answer?,
+        };
+        orders.report(progress, copied(disks));
+        if disks.done {
+            return Ok(StepEvent::BroughtBack);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn copied(disks: v1::CopyProgress) -> Measures {
+    let v1::CopyProgress { copied_bytes, total_bytes, .. } = disks;
+    Measures::from([("disk_bytes".into(), copied_bytes), ("disk_total_bytes".into(), total_bytes)])
+}
+
+impl Orders {
+    /// Starts the checkpoint of this task, or asks how far it is.
+    async fn order_checkpoint(&self, runner: &Runner) -> Result<v1::CheckpointReply> {
+        let request = v1::CheckpointVmRequest {
+            order: self.order(runner.node, runner.epoch)?,
+            storage: self.storage(),
+            rate_bytes_per_s: self.rate(),
+        };
+        let mut agent = self.agent(runner.node)?;
+        let reply = agent.checkpoint_vm(within(SEAL, request)).await;
+        Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
+    }
+
+    /// The state file of this task's checkpoint, under the name that it has when its VM is brought back.
+    fn kept_file(&self, runner: &Runner, told: Option<v1::StateFile>) -> Result<StateFileRef> {
+        let told =
+            told.ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
+        let told = StateFileRef::try_from(told).map_err(|error| refused(error.to_string()))?;
+        let StateFileRef { hash, bytes, .. } = told;
+        let kept = Handover { epoch: runner.epoch, generation: self.task.id.0, bytes, hash };
+        Ok(state_file::handed_over(Path::new(&self.storage), self.task.vm, &kept))
+    }
+
+    /// Has the disks brought back to the checkpoint of a task, or asks how far they are.
+    async fn order_bring_back(
+        &self,
+        attempt: Attempt,
+        checkpoint: TaskId,
+        file: &StateFileRef,
+    ) -> Result<v1::CopyProgress> {
+        let request = v1::BringBackVmRequest {
+            order: self.order(attempt.node, attempt.epoch)?,
+            storage: self.storage(),
+            checkpoint: checkpoint.0,
+            file: Some(file.into()),
+        };
+        let mut agent = self.agent(attempt.node)?;
+        let reply = agent.bring_back_vm(within(SHORT, request)).await;
+        Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
+    }
+}

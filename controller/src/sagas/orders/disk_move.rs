@@ -1,0 +1,63 @@
+//! The steps of a disk move: polls the runner until its copy is ready, and delivers the decision (ADR 0048).
+
+use std::time::Duration;
+
+use bellwether_controller_steps::Progress;
+use bellwether_core::StepEvent;
+use bellwether_core::state::Runner;
+use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
+use bellwether_core::tasks::task::Measures;
+use bellwether_proto::v1;
+use bellwether_proto::v1::mirror_disk_request::Verb;
+use tokio::time::sleep;
+
+use super::{Orders, Result};
+use crate::base::agents::{SHORT, within};
+use crate::sagas::answers::{if_implemented, unless_unknown_rpc};
+
+/// Short, because the VMM holds the disk's requests from the end of its copy until it is asked.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub async fn give(
+    orders: &Orders,
+    runner: &Runner,
+    (disk, verb): (&Relocation, MoveVerb),
+    progress: &Progress,
+) -> Result<StepEvent> {
+    let ask = |verb, bytes_per_s| order(orders, runner, disk, verb, bytes_per_s);
+    match verb {
+        MoveVerb::Copy { bytes_per_s } => loop {
+            let reply = ask(Verb::Copy, bytes_per_s).await?;
+            if reply.ready {
+                return Ok(StepEvent::DiskCopied { bytes: reply.total_bytes });
+            }
+            let measures = Measures::from([
+                ("disk_bytes".into(), reply.copied_bytes),
+                ("disk_total_bytes".into(), reply.total_bytes),
+            ]);
+            orders.report(progress, measures);
+            sleep(POLL_INTERVAL).await;
+        },
+        MoveVerb::Switch => ask(Verb::Switch, 0).await.map(|_| StepEvent::DiskSettled),
+        // A VMM that does not know the call has nothing to abort.
+        MoveVerb::Abort => {
+            if_implemented(ask(Verb::Abort, 0).await).map(|_| StepEvent::DiskSettled)
+        }
+    }
+}
+
+async fn order(
+    orders: &Orders,
+    runner: &Runner,
+    disk: &Relocation,
+    verb: Verb,
+    bytes_per_s: u64,
+) -> Result<v1::MirrorDiskReply> {
+    let Relocation { from, to } = disk.clone();
+    let request = v1::MirrorVmDiskRequest {
+        order: orders.order(runner.node, runner.epoch)?,
+        mirror: Some(v1::MirrorDiskRequest { verb: verb.into(), from, to, bytes_per_s }),
+    };
+    let reply = orders.agent(runner.node)?.mirror_vm_disk(within(SHORT, request)).await;
+    Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
+}

@@ -1,0 +1,72 @@
+//! The `plug` step: hotplugs disks and NICs while the guest runs (ADR 0020).
+
+use std::time::Duration;
+
+use bellwether_controller_steps::Agents;
+use bellwether_core::StepEvent;
+use bellwether_core::saga::answer::Failure;
+use bellwether_core::state::Runner;
+use bellwether_core::vm::hardware::Plugged;
+use bellwether_proto::v1;
+use bellwether_types::{Mac, MacError};
+use tokio::time::{Instant, sleep};
+
+use super::{Orders, Result};
+use crate::base::agents::{SHORT, within};
+use crate::network::nodes;
+use crate::sagas::answers::unless_unknown_rpc;
+
+/// How long a guest may take to let go of a device.
+const EJECT_MAX: Duration = Duration::from_secs(10);
+/// How soon it is looked at again.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Has the machine changed, unless it is only to be looked at. What it says at the end counts, whoever has
+/// asked it before; that also takes back what the guest has not done.
+pub async fn plug(orders: &Orders, runner: &Runner, ask: bool) -> Result<StepEvent> {
+    let problems = if ask { change(orders, runner).await? } else { Vec::new() };
+    let told = order(orders, runner, false).await?;
+    let has = read(told).map_err(|error| Failure::Unknown(error.to_string()))?;
+    Ok(StepEvent::Plugged { has, problems })
+}
+
+/// Asks until the guest has let go, or has had its time. Answers what went wrong.
+async fn change(orders: &Orders, runner: &Runner) -> Result<Vec<String>> {
+    if let Err(problem) = nodes::prepare_for(&orders.controller, runner.node, orders.vm()?).await {
+        return Ok(vec![problem]);
+    }
+    let until = Instant::now() + EJECT_MAX;
+    loop {
+        let v1::PlugReply { waits, mut problems, .. } = match order(orders, runner, true).await {
+            Err(Failure::Refused { error, .. }) => return Ok(vec![error]),
+            reply => reply?,
+        };
+        if !waits {
+            return Ok(problems);
+        }
+        if Instant::now() > until {
+            let seconds = EJECT_MAX.as_secs();
+            problems.push(format!("the guest did not release the device within {seconds} s"));
+            return Ok(problems);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Has the runner's machine changed to what waits for it, or only asks what it has.
+async fn order(orders: &Orders, runner: &Runner, ask: bool) -> Result<v1::PlugReply> {
+    let order = orders.order(runner.node, runner.epoch)?;
+    let wanted = match ask {
+        true => Some((&orders.vm()?.to_plug().spec).into()),
+        false => None,
+    };
+    let request = within(SHORT, v1::PlugVmRequest { order, wanted });
+    let reply = orders.agent(runner.node)?.plug_vm(request).await.map_err(unless_unknown_rpc)?;
+    Ok(reply.into_inner())
+}
+
+fn read(told: v1::PlugReply) -> std::result::Result<Plugged, MacError> {
+    let nics =
+        told.nics.iter().map(|nic| nic.parse::<Mac>()).collect::<std::result::Result<_, _>>()?;
+    Ok(Plugged { disks: told.disks.into_iter().map(Into::into).collect(), nics })
+}

@@ -1,0 +1,91 @@
+//! The pre-copy of a switchover. Its pieces go to the other site, which takes the place of a destination node, and the
+//! switchover decides when the guest may be paused.
+
+use std::time::Duration;
+
+use bellwether_controller_steps::Agents;
+use bellwether_core::saga::answer::Failure;
+use bellwether_core::state::Runner;
+use bellwether_core::tasks::task::Measures;
+use bellwether_proto::v1;
+use bellwether_types::PreCopy as Policy;
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use super::{Orders, PreCopy, Reader, Result, Tail};
+use crate::dr::outgoing::Mirror;
+use crate::sagas::answers::refused;
+
+/// What the rule `give-up` accepts at least, because the targets of migrations do not allow for a distant site.
+const DOWNTIME_MS_ACCEPTED: u32 = 500;
+/// The VMM hears from the leader at least this often while it waits for the others of its group.
+const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(5);
+
+impl PreCopy<'_> {
+    /// Follows until the switchover stops its VMs. Every failure ends the task, and the guest keeps running.
+    pub async fn follow_mirrored(self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
+        let mirror = Mirror::join(&self.orders.controller, self.orders.task.vm);
+        let mirror = mirror.ok_or_else(|| refused("the switchover was interrupted".into()))?;
+        self.mirror(source, mirror).await.map_err(|failure| match failure {
+            Failure::Unknown(error) => refused(error),
+            known => known,
+        })
+    }
+
+    async fn mirror(mut self, source: &Runner, mirror: Mirror) -> Result<(Measures, Option<Tail>)> {
+        let orders = self.orders;
+        let request = v1::StartPreCopyRequest {
+            distant: true,
+            finish_anyway: true,
+            ..orders.pre_copy_request(source, true)?
+        };
+        let too_old = || refused("the VMM is too old for a warm switchover; use --cold".into());
+        let mut stream = orders.start_pre_copy(source, request).await?.ok_or_else(too_old)?;
+        tokio::select! {
+            released = mirror.released() => released.map_err(refused)?,
+            Err(failure) = self.pass_on(&mut stream, &mirror) => return Err(failure),
+            Err(failure) = acknowledge(orders, source, &mirror) => return Err(failure),
+        }
+        Ok((self.measures(), Some(Tail { reader: Reader::Site(mirror), stream })))
+    }
+
+    /// Passes on the pieces, until the pre-copy fails.
+    async fn pass_on(
+        &mut self,
+        stream: &mut Streaming<v1::PreCopyProgress>,
+        mirror: &Mirror,
+    ) -> Result<()> {
+        loop {
+            let message = stream.message().await;
+            self.take(message)?;
+            if self.ready_at.is_some() {
+                self.check_downtime(mirror.bytes_per_s)?;
+            }
+            mirror.tell(&self.last, std::mem::take(&mut self.waiting).into());
+        }
+    }
+
+    /// Applies the rule `give-up` at the speed of the link, if that is known.
+    fn check_downtime(&self, bytes_per_s: u64) -> Result<()> {
+        let rules = &self.orders.vm()?.rules;
+        let downtime_ms = (self.last.residue_bytes * 1_000).checked_div(bytes_per_s).unwrap_or(0);
+        if rules.pre_copy != Policy::GiveUp
+            || downtime_ms <= u64::from(rules.downtime_ms.max(DOWNTIME_MS_ACCEPTED))
+        {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "the guest dirties its memory too fast for the link, and the downtime would be about {downtime_ms} ms; \
+             allow more downtime, reduce its load, or use --cold"
+        )))
+    }
+}
+
+/// Tells the source how many pieces the other site has, until that fails.
+async fn acknowledge(orders: &Orders, source: &Runner, mirror: &Mirror) -> Result<()> {
+    let mut count = 0;
+    loop {
+        orders.acknowledge(source, count).await?;
+        count = timeout(ACKNOWLEDGE_INTERVAL, mirror.marked_beyond(count)).await.unwrap_or(count);
+    }
+}

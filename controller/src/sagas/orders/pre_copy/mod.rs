@@ -1,0 +1,356 @@
+//! The pre-copy step: follows the source as it writes the memory of the running guest, tells the destination which
+//! pieces are complete and the source which have been read, and decides when the guest may be paused (ADR 0013).
+
+mod mirrored;
+mod network;
+
+use std::collections::VecDeque;
+use std::future::{Future, pending};
+use std::pin::Pin;
+use std::time::Duration;
+
+use bellwether_controller_steps::{Agents, Progress};
+use bellwether_core::saga::answer::Failure;
+use bellwether_core::state::Runner;
+use bellwether_core::tasks::task::Measures;
+use bellwether_core::{Attempt, TaskKind};
+use bellwether_proto::v1;
+use bellwether_proto::v1::MemoryPiece;
+use bellwether_types::PreCopy as Policy;
+use futures::FutureExt;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Request, Streaming};
+
+use super::{Orders, Result};
+use crate::base::agents::{SHORT, within};
+use crate::dr::outgoing::Mirror;
+use crate::sagas::answers::{if_implemented, refused, unless_unknown_rpc};
+
+/// Pieces of one order: at most 128 MiB of memory, so that the destination answers again and again.
+const PIECES_MAX: usize = 32;
+/// So many pieces a destination may fail to read, or one in a hundred.
+const LEFT_OUT_MAX: u64 = 16;
+/// So long a source that is ready waits for the destination, which is close behind; what it has not read by
+/// then comes on demand. One that has not answered for so long is not worth stopping the guest for.
+const LAG_MAX: Duration = Duration::from_secs(5);
+/// So long one order to the destination may take while the source waits for it.
+const HOLD_MAX: Duration = Duration::from_secs(15);
+/// A source that has nothing to tell for so long is asked again: its agent may be gone.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// How long the destination may take to prefetch the pieces of one command.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A pre-copy that the leader follows.
+pub struct PreCopy<'a> {
+    orders: &'a Orders,
+    load_at: Option<Attempt>,
+    /// Whether the memory goes over the network, where no pieces are read.
+    is_direct: bool,
+    progress: &'a Progress,
+    /// The last message, without its pieces.
+    last: v1::PreCopyProgress,
+    /// Told by the source, and not asked of the destination yet.
+    waiting: VecDeque<MemoryPiece>,
+    /// How many pieces the destination was asked for, and how many of them it has read.
+    asked: u64,
+    read: watch::Sender<u64>,
+    ready_at: Option<Instant>,
+    /// When the destination was asked for what it has not answered yet.
+    asked_at: Option<Instant>,
+    left_out: u64,
+}
+
+type Load<'a> = Pin<Box<dyn Future<Output = Result<v1::LoadAheadReply>> + Send + 'a>>;
+
+impl<'a> PreCopy<'a> {
+    pub fn new(orders: &'a Orders, load_at: Option<Attempt>, progress: &'a Progress) -> Self {
+        Self {
+            orders,
+            load_at,
+            is_direct: false,
+            progress,
+            last: v1::PreCopyProgress::default(),
+            waiting: VecDeque::new(),
+            asked: 0,
+            read: watch::Sender::new(0),
+            ready_at: None,
+            asked_at: None,
+            left_out: 0,
+        }
+    }
+
+    /// Follows until the guest may be stopped; the source tells more until it is sealed. A side that does
+    /// not know how leaves all to the seal.
+    pub async fn follow(mut self, source: &Runner) -> Result<(Measures, Option<Tail>)> {
+        let plain = (Measures::new(), None);
+        if let Some(attempt) = self.load_at
+            && !self.orders.can_load_ahead(attempt).await?
+        {
+            return Ok(plain);
+        }
+        let request = self.orders.pre_copy_request(source, self.load_at.is_some())?;
+        let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
+            return Ok(plain);
+        };
+        let acknowledging = acknowledge(self.orders, source, self.read.subscribe());
+        let load_at = self.load_at;
+        tokio::select! {
+            ready = self.until_ready(&mut stream) => ready?,
+            failure = acknowledging, if load_at.is_some() => return Err(failure),
+        }
+        let tail = load_at.map(|attempt| Tail { reader: Reader::Node(attempt), stream });
+        Ok((self.measures(), tail))
+    }
+
+    async fn until_ready(&mut self, stream: &mut Streaming<v1::PreCopyProgress>) -> Result<()> {
+        let mut load: Option<Load<'a>> = None;
+        while !self.is_done(load.is_some()) {
+            if load.is_none() {
+                load = self.next_load();
+            }
+            let in_time = timeout_at(self.until(), self.hear(stream, &mut load));
+            match in_time.await {
+                Ok(heard) => heard?,
+                Err(_) if self.ready_at.is_some() => return Err(no_answer(LAG_MAX)),
+                Err(_) => {
+                    return Err(Failure::Unknown(
+                        "the source node stopped reporting pre-copy progress".into(),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The source is ready, and the destination has just answered: it has all that it was told, or had its time.
+    fn is_done(&self, is_loading: bool) -> bool {
+        let has_caught_up = |ready: Instant| self.waiting.is_empty() || ready.elapsed() >= LAG_MAX;
+        !is_loading && self.ready_at.is_some_and(has_caught_up)
+    }
+
+    /// How long the next word may take.
+    fn until(&self) -> Instant {
+        match self.ready_at.zip(self.asked_at) {
+            Some((ready, asked)) => ready.max(asked) + LAG_MAX,
+            None => Instant::now() + SILENCE_MAX,
+        }
+    }
+
+    /// Waits for the source or the destination, whichever speaks first.
+    async fn hear(
+        &mut self,
+        stream: &mut Streaming<v1::PreCopyProgress>,
+        load: &mut Option<Load<'a>>,
+    ) -> Result<()> {
+        let loaded = async {
+            match load {
+                Some(load) => load.await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            message = stream.message() => self.take(message),
+            loaded = loaded => {
+                (*load, self.asked_at) = (None, None);
+                self.note_read(loaded?.left_out)
+            }
+        }
+    }
+
+    /// A few pieces that were left out are read from the sealed file. A destination that misses many would have
+    /// a guest whose memory it cannot read.
+    fn note_read(&mut self, left_out: u64) -> Result<()> {
+        self.left_out += left_out;
+        if self.left_out > LEFT_OUT_MAX.max(self.asked / 100) {
+            return Err(refused(format!(
+                "the destination could not read {} of {} pieces of {}; check the shared storage on that node",
+                self.left_out, self.asked, self.last.path
+            )));
+        }
+        self.read.send_replace(self.asked);
+        Ok(())
+    }
+
+    fn take(
+        &mut self,
+        message: std::result::Result<Option<v1::PreCopyProgress>, tonic::Status>,
+    ) -> Result<()> {
+        let message = message.map_err(|status| Failure::Unknown(status.message().into()))?;
+        let broken =
+            || Failure::Unknown("the source node closed its pre-copy progress stream".into());
+        let mut message = message.ok_or_else(broken)?;
+        self.waiting.extend(std::mem::take(&mut message.pieces));
+        let is_held_back = message.held_back_us > self.last.held_back_us;
+        if is_held_back && self.asked_at.is_some_and(|asked| asked.elapsed() >= HOLD_MAX) {
+            return Err(no_answer(HOLD_MAX));
+        }
+        self.last = message;
+        self.orders.report(self.progress, self.measures());
+        match self.last.phase.as_str() {
+            "copying" => {}
+            "ready" => self.ready_at = self.ready_at.or(Some(Instant::now())),
+            // It was sealed for this very task, on the word of an earlier leader.
+            "saving" => {
+                self.waiting.clear();
+                self.ready_at = Some(Instant::now());
+            }
+            _ => return Err(refused(self.last.reason.clone())),
+        }
+        Ok(())
+    }
+
+    /// The next order to the destination, with all that waits for it.
+    fn next_load(&mut self) -> Option<Load<'a>> {
+        let attempt = self.load_at.filter(|_| !self.waiting.is_empty())?;
+        let count = self.waiting.len().min(PIECES_MAX);
+        self.asked += count as u64;
+        self.asked_at = Some(Instant::now());
+        let pieces = self.waiting.drain(..count).collect();
+        let request = request(self.last.clone(), pieces);
+        let orders = self.orders;
+        Some(Box::pin(async move { orders.load_ahead(attempt, request).await }))
+    }
+
+    fn measures(&self) -> Measures {
+        let last = &self.last;
+        let parts = [
+            ("precopy_rounds", u64::from(last.round) + 1),
+            ("precopy_bytes", last.bytes_written),
+            ("precopy_us", last.elapsed_us),
+            ("residue_bytes", last.residue_bytes),
+            ("dirty_bytes_per_s", last.dirty_bytes_per_s),
+            ("bandwidth_bytes_per_s", last.bandwidth_bytes_per_s),
+            ("predicted_outage_us", last.outage_us),
+        ];
+        let reading = [("held_back_us", last.held_back_us), ("pieces_left_out", self.left_out)];
+        let parts = parts.into_iter().chain(reading.into_iter().filter(|_| !self.is_direct));
+        let slowed = Some(("slowed_percent", u64::from(last.slowed_percent)));
+        let parts = parts.chain(slowed.filter(|(_, percent)| *percent > 0));
+        parts.map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+}
+
+fn no_answer(waited: Duration) -> Failure {
+    refused(format!("the destination has not responded for {} s", waited.as_secs()))
+}
+
+/// Passes on how many pieces the destination has read, beside its reading, until that fails.
+async fn acknowledge(orders: &Orders, source: &Runner, mut read: watch::Receiver<u64>) -> Failure {
+    read.mark_changed();
+    while read.changed().await.is_ok() {
+        let pieces = *read.borrow_and_update();
+        if let Err(failure) = orders.acknowledge(source, pieces).await {
+            return failure;
+        }
+    }
+    pending().await
+}
+
+/// What a source tells after it was ready: the rounds that it makes when the seal is ordered, too. Read
+/// while it stops its guest and seals, they need not be read while the guest stands still for them.
+pub struct Tail {
+    reader: Reader,
+    stream: Streaming<v1::PreCopyProgress>,
+}
+
+/// Who gets the pieces: the destination of a migration, or the other site in a switchover.
+enum Reader {
+    Node(Attempt),
+    Site(Mirror),
+}
+
+impl Tail {
+    /// Has them loaded until there are no more. Nothing depends on it: what fails is read from the sealed file.
+    pub async fn follow(mut self, orders: &Orders) {
+        while let Ok(Some(mut message)) = self.stream.message().await {
+            let mut pieces = std::mem::take(&mut message.pieces);
+            // The pieces of one order are read side by side, so all that have come go into it.
+            while let Some(Ok(Some(more))) = self.stream.message().now_or_never() {
+                pieces.extend(more.pieces);
+            }
+            if pieces.is_empty() {
+                continue;
+            }
+            match &self.reader {
+                Reader::Site(mirror) => mirror.tell(&message, pieces),
+                Reader::Node(attempt) => {
+                    if orders.load_ahead(*attempt, request(message, pieces)).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiecesRequest {
+    let v1::PreCopyProgress { path, epoch, generation, .. } = about;
+    v1::LoadPiecesRequest { order: None, path, epoch, generation, pieces }
+}
+
+impl Orders {
+    /// Whether the attempt can load ahead; an older agent cannot.
+    async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
+        let reply = self.load_ahead(attempt, v1::LoadPiecesRequest::default()).await;
+        Ok(if_implemented(reply)?.is_some())
+    }
+
+    /// Loads pieces of the file that the source writes.
+    async fn load_ahead(
+        &self,
+        attempt: Attempt,
+        request: v1::LoadPiecesRequest,
+    ) -> Result<v1::LoadAheadReply> {
+        let order = self.order(attempt.node, attempt.epoch)?;
+        let request = v1::LoadPiecesRequest { order, ..request };
+        let mut agent = self.agent(attempt.node)?;
+        let reply = agent
+            .load_ahead(within(PREFETCH_TIMEOUT, request))
+            .await
+            .map_err(unless_unknown_rpc)?;
+        Ok(reply.into_inner())
+    }
+
+    /// The pre-copy that the VM's rules ask for.
+    fn pre_copy_request(
+        &self,
+        source: &Runner,
+        tell_pieces: bool,
+    ) -> Result<v1::StartPreCopyRequest> {
+        let rules = &self.vm()?.rules;
+        Ok(v1::StartPreCopyRequest {
+            order: self.order(source.node, source.epoch)?,
+            storage: self.storage(),
+            downtime_ms: rules.downtime_ms,
+            finish_anyway: rules.pre_copy != Policy::GiveUp,
+            slow_down: rules.pre_copy == Policy::SlowDown,
+            rate_bytes_per_s: self.rate(),
+            tell_pieces,
+            compress: self.task.kind == TaskKind::SavePacked,
+            checkpoint: self.task.kind == TaskKind::Checkpoint,
+            distant: false,
+            destination: None,
+        })
+    }
+
+    /// Starts or joins the pre-copy of this task; none if the runner's VMM does not know how.
+    async fn start_pre_copy(
+        &self,
+        source: &Runner,
+        request: v1::StartPreCopyRequest,
+    ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
+        // Without a deadline: it would be one of the whole stream.
+        let mut agent = self.agent(source.node)?;
+        let reply = agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc);
+        if_implemented(reply.map(tonic::Response::into_inner))
+    }
+
+    /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
+    async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
+        let order = self.order(source.node, source.epoch)?;
+        let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });
+        let reply = self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc);
+        if_implemented(reply).map(drop)
+    }
+}

@@ -1,0 +1,45 @@
+//! The pre-copy of a migration over the network: the destination listens, and the source connects to it (ADR 0052).
+
+use bellwether_core::Attempt;
+use bellwether_core::state::Runner;
+use bellwether_core::tasks::task::Measures;
+use bellwether_proto::v1;
+
+use super::{Orders, PreCopy, Result, SHORT, Tail, within};
+use crate::sagas::answers::{if_implemented, unless_unknown_rpc};
+
+impl PreCopy<'_> {
+    /// Follows until the guest may be paused. If either side is too old, the memory goes through storage.
+    pub async fn follow_network(
+        mut self,
+        source: &Runner,
+        attempt: Attempt,
+    ) -> Result<(Measures, Option<Tail>)> {
+        let destination = self.orders.receive(attempt).await?;
+        if destination.is_none() {
+            return self.follow(source).await;
+        }
+        // The destination acknowledges to the source itself.
+        (self.load_at, self.is_direct) = (None, true);
+        let request =
+            v1::StartPreCopyRequest { destination, ..self.orders.pre_copy_request(source, false)? };
+        let Some(mut stream) = self.orders.start_pre_copy(source, request).await? else {
+            return Ok((Measures::new(), None));
+        };
+        self.until_ready(&mut stream).await?;
+        Ok((self.measures(), None))
+    }
+}
+
+impl Orders {
+    /// Has the attempt listen; none if it does not know how. The reply holds a secret, and is only passed on.
+    async fn receive(&self, attempt: Attempt) -> Result<Option<v1::MigrationTarget>> {
+        let network = self.controller.state().policy.migration_network;
+        let request = v1::ReceiveVmRequest {
+            order: self.order(attempt.node, attempt.epoch)?,
+            network: network.map(|it| it.to_string()).unwrap_or_default(),
+        };
+        let reply = self.agent(attempt.node)?.receive(within(SHORT, request)).await;
+        if_implemented(reply.map(tonic::Response::into_inner).map_err(unless_unknown_rpc))
+    }
+}

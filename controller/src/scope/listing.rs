@@ -1,0 +1,52 @@
+//! Walks through all VMs without holding up commits or lease renewals.
+//!
+//! A listing runs off the async workers. It takes the state again for each chunk of VMs, because a commit has to copy
+//! a state that a reader still holds.
+
+use std::ops::Bound;
+
+use bellwether_core::{State, Vm};
+use bellwether_types::VmId;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::handler::AdminApi;
+
+/// About a tenth of a millisecond of work.
+pub const CHUNK_VMS: usize = 512;
+
+/// Limit the CPUs that listings take. Complete lists wait apart, so that no page waits for one.
+pub static PAGES: Semaphore = Semaphore::const_new(2);
+
+pub static COMPLETE_LISTS: Semaphore = Semaphore::const_new(1);
+
+impl AdminApi {
+    /// Runs `list` in a thread of its own, when it has its turn.
+    pub async fn listing<T: Send + 'static>(
+        &self,
+        turns: &'static Semaphore,
+        list: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let (api, turn) = (self.clone(), turns.acquire().await);
+        let listed = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            list(&api)
+        });
+        listed.await.map_err(|error| Status::internal(format!("list the VMs: {error}")))
+    }
+
+    /// Visits the VMs that the caller sees, by ID, which is the order in which they are in memory.
+    pub fn scan(&self, mut visit: impl FnMut(&State, &[&Vm])) {
+        let mut after = Bound::<VmId>::Unbounded;
+        let sees_all = self.scope.sees("");
+        loop {
+            let state = self.controller.state();
+            let next = state.vms.range((after, Bound::Unbounded)).take(CHUNK_VMS);
+            let mut chunk: Vec<&Vm> = next.map(|(_, vm)| vm).collect();
+            let Some(last) = chunk.last() else { return };
+            after = Bound::Excluded(last.id);
+            chunk.retain(|vm| sees_all || self.scope.sees(&vm.profile.pool));
+            visit(&state, &chunk);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Probes the shared storage of each node that registers, from another node, as `bell cluster validate` does on
+//! request.
+//!
+//! ```text
+//! a boot registers --> probed from each online node in turn, first from those that have passed
+//!                        same storage as any of them: an event; done for this boot
+//!                        different storage, or locks not enforced across hosts, for every node that
+//!                        answered: an event, and the node is excluded from placement; retried after a delay
+//!                        no node answered: no event; retried after a delay, and after the other nodes
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_core::command::Change;
+use bellwether_core::fencing::storage_access::AccessNews;
+use bellwether_core::state::{Node, State};
+use bellwether_types::{BootId, NodeId};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::probe::{self, Fault};
+use crate::base::agents::storage;
+use crate::base::controller::Controller;
+
+/// Between two probes of one node, milliseconds.
+const RETRY_INTERVAL_MS: u64 = 30_000;
+/// The most nodes from which one node is probed.
+const READERS_MAX: usize = 16;
+
+pub struct StorageChecks {
+    controller: Arc<Controller>,
+    /// When each boot was last probed.
+    tried: BTreeMap<(NodeId, BootId), u64>,
+    running: Option<AbortHandle>,
+    /// Ends with the leadership.
+    probes: JoinSet<()>,
+}
+
+impl StorageChecks {
+    pub fn new(controller: &Arc<Controller>) -> Self {
+        let (controller, tried) = (Arc::clone(controller), BTreeMap::new());
+        Self { controller, tried, running: None, probes: JoinSet::new() }
+    }
+
+    /// Begins a probe if one is due and none runs; waits for nothing.
+    pub fn poll(&mut self) {
+        while self.probes.try_join_next().is_some() {}
+        if self.running.as_ref().is_some_and(|probe| !probe.is_finished()) {
+            return;
+        }
+        let now = self.controller.clock.now_ms();
+        let state = self.controller.state();
+        let Some((boot_id, holder, readers)) = due(&state, &self.tried, now) else { return };
+        self.tried.retain(|(node, _), _| *node != holder.id);
+        self.tried.insert((holder.id, boot_id), now);
+        let (holder, storage) = (holder.clone(), storage(&state));
+        let readers: Vec<Node> = readers.into_iter().cloned().collect();
+        let controller = Arc::clone(&self.controller);
+        let probe =
+            async move { check_node(&controller, &storage, boot_id, &holder, &readers).await };
+        self.running = Some(self.probes.spawn(probe));
+    }
+}
+
+/// A node whose current boot has not passed yet, and the nodes to probe it from.
+fn due<'a>(
+    state: &'a State,
+    tried: &BTreeMap<(NodeId, BootId), u64>,
+    now: u64,
+) -> Option<(BootId, &'a Node, Vec<&'a Node>)> {
+    let has_passed = |node: &Node| {
+        let access = node.access.as_ref();
+        access.and_then(|access| access.trial.as_ref()).is_some_and(Result::is_ok)
+    };
+    let online = || state.nodes.values().filter(|node| node.is_online());
+    let last = |node: &Node| tried.get(&(node.id, node.boot_id?)).copied();
+    let is_due = |node: &Node| {
+        !has_passed(node) && last(node).is_none_or(|at| now >= at.saturating_add(RETRY_INTERVAL_MS))
+    };
+    // Whoever has waited longest: one that does not answer is soon due again.
+    let holder = online().filter(|node| is_due(node)).min_by_key(|node| last(node))?;
+    let mut readers: Vec<&Node> = online().filter(|node| node.id != holder.id).collect();
+    readers.sort_by_key(|node| !has_passed(node));
+    readers.truncate(READERS_MAX);
+    (!readers.is_empty()).then_some((holder.boot_id?, holder, readers))
+}
+
+async fn check_node(
+    controller: &Controller,
+    storage: &str,
+    boot_id: BootId,
+    holder: &Node,
+    readers: &[Node],
+) {
+    let mut found = None;
+    for reader in readers {
+        match probe::run(controller, storage, holder, reader).await {
+            Ok(tried) => {
+                found = Some(Ok(tried.text));
+                break;
+            }
+            Err(Fault::Apart(text)) => found = found.or(Some(Err(text))),
+            Err(Fault::Unfinished(reason)) => {
+                tracing::info!(node = holder.name, reason, "shared-storage probe did not complete");
+            }
+        }
+    }
+    let Some(found) = found else { return };
+    let news = AccessNews::Tried(found);
+    if let Err(error) =
+        controller.propose(Change::NoteAccess { node: holder.id, boot_id, news }).await
+    {
+        tracing::debug!(node = holder.name, %error, "cannot commit the result of the shared-storage probe");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::Liveness;
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn online(id: u64) -> Node {
+        let joining = Node::joining(NodeId(id), format!("n{id}"), "127.0.0.1".into(), 7410);
+        Node { liveness: Liveness::Online, boot_id: Some(boot(id)), ..joining }
+    }
+
+    fn boot(id: u64) -> BootId {
+        BootId::from_uuid(Uuid::from_u128(id.into()))
+    }
+
+    /// As one whose port a firewall closes: its probe takes longer than the pause until the next one.
+    #[test]
+    fn a_node_that_cannot_be_tried_keeps_no_other_waiting() {
+        let mut state = State::default();
+        state.nodes.extend((1..=3).map(|id| (NodeId(id), online(id))));
+        let mut tried = BTreeMap::new();
+        let mut now = 1_000_000;
+        let mut next = || {
+            now += RETRY_INTERVAL_MS + 1_000;
+            let (boot_id, node, _) = due(&state, &tried, now).unwrap();
+            tried.insert((node.id, boot_id), now);
+            node.id.0
+        };
+        assert_eq!([next(), next(), next(), next()], [1, 2, 3, 1]);
+    }
+}

@@ -1,0 +1,10 @@
+//! Storages, and the managed files on them.
+
+pub mod checks;
+pub mod clean_up;
+pub mod move_records;
+pub mod new_volumes;
+pub mod probe;
+pub mod storages;
+pub mod transfer;
+pub mod volumes;

@@ -1,0 +1,55 @@
+//! Has a node record disk moves on the storage, for a recovery from a state that does not know them.
+
+use bellwether_core::storage::disk_move::Relocation;
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use tonic::Status;
+
+use crate::base::agents::{storage, within};
+use crate::base::controller::Controller;
+use crate::base::files::CALL_TIMEOUT;
+
+/// Before a disk move is committed. Returns a warning if the default storage is full: the disk may be moved to free it.
+pub async fn begin(
+    controller: &Controller,
+    vm: VmId,
+    disk: &Relocation,
+) -> Result<Option<String>, Status> {
+    let Err(status) = record(controller, vm, disk, false).await else { return Ok(None) };
+    let (from, why) = (&disk.from, status.message());
+    if why.contains("No space left") || why.contains("quota exceeded") {
+        return Ok(Some(format!(
+            "the default storage is too full to record the move of disk {from}, so a recovery from an older \
+             configuration would use that file; run `bell cluster backup` afterwards"
+        )));
+    }
+    Err(Status::failed_precondition(format!(
+        "cannot record the move of disk {from} on the default storage: {why}"
+    )))
+}
+
+/// After a stopped VM's disk was moved. If this fails, the VM's next start does it; until then both files are equal.
+pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
+    if let Err(status) = record(controller, vm, disk, true).await {
+        tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");
+    }
+}
+
+async fn record(
+    controller: &Controller,
+    vm: VmId,
+    disk: &Relocation,
+    is_committed: bool,
+) -> Result<(), Status> {
+    let request = {
+        let (state, Relocation { from, to }) = (controller.state(), disk.clone());
+        let epoch = state.vms.get(&vm).map_or(0, |vm| vm.epoch.0);
+        let disk = Some(v1::RecordedDiskMove { vm_id: vm.to_string(), epoch, from, to });
+        v1::RecordDiskMoveRequest { storage: storage(&state), disk, is_committed }
+    };
+    let recorded = crate::base::agents::on_any_node(controller, |mut agent| {
+        let request = within(CALL_TIMEOUT, request.clone());
+        async move { agent.record_disk_move(request).await }
+    });
+    recorded.await.map(drop)
+}

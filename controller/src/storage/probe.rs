@@ -1,0 +1,186 @@
+//! Probes the shared storage between two nodes: the holder writes and locks a file, and the reader checks it. This
+//! shows that the holder's writes and locks are visible to another node, and that both mount the same storage, not
+//! copies of it.
+
+use std::time::{Duration, Instant};
+
+use bellwether_core::state::Node;
+use bellwether_proto::v1;
+use tonic::{Code, Request, Status};
+use uuid::Uuid;
+
+use crate::base::controller::Controller;
+
+/// The timeout of one call to an agent.
+const RPC_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a released lock may still appear to be held.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Why a probe did not succeed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Fault {
+    /// The nodes mount different storage, or locks are not enforced between them.
+    #[error("{0}")]
+    Apart(String),
+    /// The probe did not complete, which says nothing about the storage.
+    #[error("{0}")]
+    Unfinished(String),
+}
+
+/// A probe that succeeded.
+pub struct ProbeReport {
+    pub text: String,
+    /// The reader's wall clock against this controller's.
+    pub wall_offset_ms: i128,
+}
+
+/// What the reader saw, and when by this controller's clock.
+struct Seen {
+    sight: v1::TrialSight,
+    wall_offset_ms: i128,
+}
+
+struct Probe<'a> {
+    controller: &'a Controller,
+    holder: &'a Node,
+    reader: &'a Node,
+}
+
+/// One node writes and locks a file. The other checks it while it is locked, and again after the release.
+pub async fn run(
+    controller: &Controller,
+    storage: &str,
+    holder: &Node,
+    reader: &Node,
+) -> Result<ProbeReport, Fault> {
+    let (storage, id) = (storage.to_owned(), Uuid::new_v4().to_string());
+    let request = v1::TrialRequest { storage, trial: id, remove: false };
+    let probe = Probe { controller, holder, reader };
+    let result = probe.hold_and_look(&request).await;
+    // Whatever came of it. Where this fails, too, a later probe sweeps the file.
+    let _swept_later = probe.look(holder, v1::TrialRequest { remove: true, ..request }).await;
+    result
+}
+
+impl Probe<'_> {
+    async fn hold_and_look(&self, request: &v1::TrialRequest) -> Result<ProbeReport, Fault> {
+        let Self { holder, reader, .. } = self;
+        let mut agent = self.controller.links.agent(holder).map_err(Fault::Unfinished)?;
+        let by = |node: &Node| {
+            let name = node.name.clone();
+            move |status: Status| Fault::Unfinished(format!("{name}: {}", said(&status)))
+        };
+        let asked = agent.hold_trial(request.clone());
+        let mut held = within(asked).await.map_err(by(holder))?.into_inner();
+        let first = within(held.message()).await.map_err(by(holder))?;
+        let first =
+            first.ok_or_else(|| Fault::Unfinished(format!("{}: no response", holder.name)))?;
+        let seen = self.look(reader, request.clone()).await;
+        judge_held(&holder.name, &reader.name, &first.word, seen.as_ref().map(|it| &it.sight))?;
+        let wall_offset_ms = seen.map_err(by(reader))?.wall_offset_ms;
+        drop(held);
+        let begun = Instant::now();
+        while self.look(reader, request.clone()).await.map_err(by(reader))?.sight.locked {
+            if begun.elapsed() > LOCK_RELEASE_TIMEOUT {
+                let (holder, reader) = (&holder.name, &reader.name);
+                let text = format!(
+                    "{holder} released its lock, but {reader} still sees the file as locked"
+                );
+                return Err(Fault::Unfinished(text));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let freed_ms = begun.elapsed().as_millis();
+        let text = format!(
+            "{} wrote, flushed and locked a test file in {:.1} ms; {} read it, saw the lock, and \
+             saw its release after {freed_ms} ms",
+            holder.name,
+            first.took_us as f64 / 1000.0,
+            reader.name
+        );
+        Ok(ProbeReport { text, wall_offset_ms })
+    }
+
+    async fn look(&self, node: &Node, request: v1::TrialRequest) -> Result<Seen, Status> {
+        let mut agent = self.controller.links.agent(node).map_err(Status::unavailable)?;
+        let mut request = Request::new(request);
+        request.set_timeout(RPC_TIMEOUT);
+        let asked_us = self.controller.clock.now_us();
+        let sight = agent.look_at_trial(request).await?.into_inner();
+        let middle_us = asked_us.midpoint(self.controller.clock.now_us());
+        let wall_offset_ms = i128::from(sight.wall_ms) - i128::from(middle_us / 1000);
+        Ok(Seen { sight, wall_offset_ms })
+    }
+}
+
+pub async fn within<T>(asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late =
+        |_| Status::deadline_exceeded(format!("no response within {} s", RPC_TIMEOUT.as_secs()));
+    tokio::time::timeout(RPC_TIMEOUT, asked).await.map_err(late)?
+}
+
+fn said(status: &Status) -> String {
+    match status.code() {
+        Code::Unimplemented => {
+            "the agent is too old to run the storage probe; upgrade the node".to_owned()
+        }
+        _ => status.message().to_owned(),
+    }
+}
+
+/// What it means that `reader` saw this while `holder` held a file with `word` in it.
+fn judge_held(
+    holder: &str,
+    reader: &str,
+    word: &str,
+    seen: Result<&v1::TrialSight, &Status>,
+) -> Result<(), Fault> {
+    let text = match seen {
+        Err(status) if status.code() == Code::NotFound => format!(
+            "{reader} cannot see the file that {holder} wrote ({reader}: {}): the nodes use \
+             different storage; mount the same shared storage on both",
+            said(status)
+        ),
+        Err(status) => return Err(Fault::Unfinished(format!("{reader}: {}", said(status)))),
+        Ok(sight) if sight.word != word => {
+            format!("{reader} read different data from what {holder} wrote and flushed")
+        }
+        Ok(sight) if !sight.locked => format!(
+            "{reader} acquired a lock that {holder} holds: this storage does not enforce locks \
+             across hosts, so a VM could run twice (split brain)"
+        ),
+        Ok(_) => return Ok(()),
+    };
+    Err(Fault::Apart(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sight(word: &str, locked: bool) -> v1::TrialSight {
+        v1::TrialSight { word: word.into(), locked, wall_ms: 0 }
+    }
+
+    #[test]
+    fn only_the_word_under_a_lock_is_one_storage() {
+        fn judge(seen: Result<&v1::TrialSight, &Status>) -> Result<(), Fault> {
+            judge_held("a", "b", "w", seen)
+        }
+        fn apart(seen: Result<&v1::TrialSight, &Status>) -> String {
+            match judge(seen) {
+                Err(Fault::Apart(text)) => text,
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(judge(Ok(&sight("w", true))), Ok(()));
+        assert!(apart(Ok(&sight("w", false))).contains("a VM could run twice"));
+        assert!(apart(Ok(&sight("v", true))).contains("different data"));
+        let missing = Status::not_found("/s/claims/trial-x: No such file or directory");
+        assert!(apart(Err(&missing)).contains("different storage"));
+        let other = Status::failed_precondition("it is mounted with \"nolock\"");
+        let unfinished = Err(Fault::Unfinished("b: it is mounted with \"nolock\"".into()));
+        assert_eq!(judge(Err(&other)), unfinished, "that is no word on what they have");
+    }
+}

@@ -1,0 +1,117 @@
+//! Named storages: adding, checking, removing, and moving the default one.
+
+use std::path::PathBuf;
+
+use bellwether_core::Node;
+use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE, Storage, is_low};
+use bellwether_proto::v1;
+use futures::future::join_all;
+use tonic::Status;
+
+use crate::base::agents::within;
+use crate::base::commit::refusal;
+use crate::base::files::{self, CALL_TIMEOUT, Worker};
+use crate::scope::handler::AdminApi;
+use crate::tasks::progress::Work;
+
+impl AdminApi {
+    pub async fn list_storages(
+        &self,
+        v1::ListStoragesRequest { name }: v1::ListStoragesRequest,
+    ) -> Result<v1::ListStoragesReply, Status> {
+        let mut storages = self.controller.state().storages();
+        if !name.is_empty() {
+            storages =
+                [(name.clone(), self.controller.state().storage(&name).map_err(refusal)?)].into();
+        }
+        let checked = storages.iter().map(|(name, storage)| self.checked(name, storage));
+        Ok(v1::ListStoragesReply { storages: join_all(checked).await })
+    }
+
+    /// A storage as every online node sees it.
+    pub async fn checked(&self, name: &str, storage: &Storage) -> v1::Storage {
+        let nodes = files::workers(&self.controller.state());
+        let check = async |node: &Node| Worker::on(&self.controller, node)?.check(storage).await;
+        let answers = join_all(nodes.iter().map(check)).await;
+        let space = answers.iter().flatten().next().copied().unwrap_or_default();
+        let checks = nodes.iter().zip(answers).map(|(node, answer)| v1::StorageCheck {
+            node: node.name.clone(),
+            problem: answer.err().map(|status| status.message().into()).unwrap_or_default(),
+        });
+        let state = self.controller.state();
+        let volumes = state.catalog.volumes.values().filter(|volume| volume.storage == name);
+        v1::Storage {
+            name: name.into(),
+            path: storage.path.display().to_string(),
+            total_bytes: space.total_bytes,
+            free_bytes: space.free_bytes,
+            provisioned_bytes: volumes.map(|volume| volume.bytes).sum(),
+            low_on_space: is_low(false, space.free_bytes, space.total_bytes),
+            checks: checks.collect(),
+        }
+    }
+
+    fn first_worker(&self) -> Result<Worker, Status> {
+        let nodes = files::workers(&self.controller.state());
+        Worker::on(&self.controller, nodes.first().ok_or_else(files::no_worker)?)
+    }
+
+    pub async fn add_storage(
+        &self,
+        v1::AddStorageRequest { name, path }: v1::AddStorageRequest,
+    ) -> Result<v1::Storage, Status> {
+        self.require_catalog()?;
+        let mut storage = Storage { path: normalised(&path), marker: String::new() };
+        self.controller.state().check_new_storage(&name, &storage.path).map_err(refusal)?;
+        let worker = self.first_worker()?;
+        let request = within(CALL_TIMEOUT, files::storage_ref(&storage));
+        let marked = worker.client.clone().mark_storage(request).await;
+        storage.marker = marked.map_err(|status| worker.failed(&status))?.into_inner().marker;
+        let checked = self.checked(&name, &storage).await;
+        if let Some(check) = checked.checks.iter().find(|check| !check.problem.is_empty()) {
+            return Err(Status::failed_precondition(format!(
+                "{} does not see the same directory as {}: {}",
+                check.node, worker.node, check.problem
+            )));
+        }
+        files::change(&self.controller, CatalogChange::AddStorage { name, storage }).await?;
+        Ok(checked)
+    }
+
+    pub async fn remove_storage(
+        &self,
+        v1::StorageRequest { name }: v1::StorageRequest,
+    ) -> Result<v1::Done, Status> {
+        files::change(&self.controller, CatalogChange::RemoveStorage { name }).await?;
+        Ok(v1::Done {})
+    }
+
+    pub async fn move_default_storage(
+        &self,
+        request: v1::MoveStorageRequest,
+    ) -> Result<Work, Status> {
+        self.require_catalog()?;
+        let to = normalised(&request.path);
+        let (from, since_event) = {
+            let state = self.controller.state();
+            state.check_default_movable(&to).map_err(refusal)?;
+            (state.storage(DEFAULT_STORAGE).map_err(refusal)?.path, state.next_event)
+        };
+        let worker = self.first_worker()?;
+        let subject = format!("move of the default storage to {}", to.display());
+        Ok(self.copying(Some(subject), String::new(), move |api, progress| async move {
+            let (from, target) = (from.display().to_string(), to.display().to_string());
+            let request = v1::CopyStorageRequest { from, to: target };
+            let started = worker.client.clone().copy_storage(request).await;
+            progress.follow("copying the storage", &worker, started).await?;
+            files::change(&api.controller, CatalogChange::MoveDefaultStorage { to, since_event })
+                .await?;
+            Ok(v1::WorkProgress::default())
+        }))
+    }
+}
+
+/// Without doubled and trailing slashes.
+fn normalised(path: &str) -> PathBuf {
+    PathBuf::from(path).components().collect()
+}

@@ -1,0 +1,293 @@
+//! Managed disks and images: listing, creating, growing, renaming and deleting them.
+
+use std::path::Path;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::access::pools::PoolChange;
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{CatalogChange, CopiedAt, Volume, VolumeKind, VolumeState};
+use bellwether_core::{Place, State, Vm, check_size};
+use bellwether_proto::v1;
+use bellwether_types::size::describe;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::VmSpec;
+use tonic::Status;
+
+use super::new_volumes::{self, NewVolumes};
+use crate::base::agents;
+use crate::base::agents::{outcome_unknown, within};
+use crate::base::commit::{commit, refusal};
+use crate::base::files::{self, CALL_TIMEOUT, Worker};
+use crate::scope::Scope;
+use crate::scope::handler::AdminApi;
+use crate::scope::listing::COMPLETE_LISTS;
+use crate::tasks::progress::{Progress, Work};
+
+pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
+    let kind = [VolumeKind::Disk, VolumeKind::Image].into_iter().find(|it| it.as_str() == word);
+    kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk or image"))
+}
+
+fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
+    let users = state.users_of(path).filter(|vm| scope.sees(&vm.profile.pool));
+    v1::Volume {
+        name: volume.name.clone(),
+        kind: volume.kind.as_str().into(),
+        storage: volume.storage.clone(),
+        path: path.into(),
+        bytes: volume.bytes,
+        state: volume.state.as_str().into(),
+        used_by: users.map(|vm| vm.spec.name.clone()).collect(),
+        created_at_ms: volume.created_at,
+        // It can name a VM of another pool, or a URL with credentials.
+        source: if scope.sees("") { volume.source.clone() } else { String::new() },
+        pool: volume.pool.clone(),
+    }
+}
+
+impl AdminApi {
+    /// A volume that is complete, and that the caller sees.
+    pub fn find_volume(&self, kind: VolumeKind, name: &str) -> Result<v1::Volume, Status> {
+        let (state, word) = (self.controller.state(), kind.as_str());
+        match state.find_volume(kind, name).filter(|(_, it)| self.scope.sees_volume(&state, it)) {
+            Some((path, it)) if it.state == VolumeState::Ready => {
+                Ok(view(&self.scope, &state, path, it))
+            }
+            Some(_) => Err(Status::failed_precondition(format!(
+                "the {word} {name} is still being created"
+            ))),
+            None => Err(Status::not_found(format!(
+                "there is no {word} `{name}`; see `bell {word} list`"
+            ))),
+        }
+    }
+
+    pub async fn list_volumes(
+        &self,
+        request: v1::ListVolumesRequest,
+    ) -> Result<v1::ListVolumesReply, Status> {
+        let kind = kind_of(&request.kind)?;
+        self.listing(&COMPLETE_LISTS, move |api| {
+            let paths = Vec::from_iter(api.controller.state().catalog.volumes.keys().cloned());
+            let describe = |path: String| {
+                let state = api.controller.state();
+                let volume = state.catalog.volumes.get(&path)?;
+                let is_listed = volume.kind == kind && api.scope.sees_volume(&state, volume);
+                is_listed.then(|| view(&api.scope, &state, &path, volume))
+            };
+            let mut volumes: Vec<_> = paths.into_iter().filter_map(describe).collect();
+            volumes.sort_by(|a, b| a.name.cmp(&b.name));
+            v1::ListVolumesReply { volumes }
+        })
+        .await
+    }
+
+    pub async fn create_disk(&self, mut disk: v1::NewDisk) -> Result<Work, Status> {
+        self.require_catalog()?;
+        disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
+        self.scope.place_disk(&self.controller.state(), &mut disk)?;
+        let subject = (!disk.image.is_empty()).then(|| {
+            format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name))
+        });
+        Ok(self.copying(subject, disk.pool.clone(), |api, progress| async move {
+            let mut new = NewVolumes::new(&api.controller);
+            let created = async {
+                api.write_disk(&mut new, &disk, None, &progress).await?;
+                api.finish(&new).await
+            };
+            let created = created.await;
+            new.settle(created).await?;
+            let volume = Some(api.find_volume(VolumeKind::Disk, &disk.name)?);
+            Ok(v1::WorkProgress { volume, ..Default::default() })
+        }))
+    }
+
+    pub async fn finish(&self, new: &NewVolumes) -> Result<(), Status> {
+        for (path, bytes) in new.finished.clone() {
+            files::change(&self.controller, CatalogChange::FinishVolume { path, bytes }).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks a disk that is to be created, and returns its image.
+    pub fn check_new_disk(&self, disk: &v1::NewDisk) -> Result<Option<v1::Volume>, Status> {
+        check_size(disk.bytes).map_err(refusal)?;
+        if disk.image.is_empty() {
+            let no_size = || Status::invalid_argument("an empty disk needs a size, such as 20G");
+            return if disk.bytes == 0 { Err(no_size()) } else { Ok(None) };
+        }
+        let image = self.find_volume(VolumeKind::Image, &disk.image)?;
+        match disk.bytes != 0 && disk.bytes < image.bytes {
+            true => Err(Status::invalid_argument(format!(
+                "a disk of {} is smaller than the image {}, which has {}; give a larger size, or none",
+                describe(disk.bytes),
+                image.name,
+                describe(image.bytes)
+            ))),
+            false => Ok(Some(image)),
+        }
+    }
+
+    /// Records a disk and writes its file. Returns the path.
+    pub async fn write_disk(
+        &self,
+        new: &mut NewVolumes,
+        disk: &v1::NewDisk,
+        vm: Option<&VmSpec>,
+        progress: &Progress,
+    ) -> Result<String, Status> {
+        let image = self.check_new_disk(disk)?;
+        let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
+        let (step, origin, source) = match image {
+            Some(image) => (
+                format!("copying image {}", image.name),
+                format!("image {}", image.name),
+                image.path,
+            ),
+            None => (format!("creating disk {}", disk.name), String::new(), String::new()),
+        };
+        let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
+        let target = new.add(Volume { bytes, pool: disk.pool.clone(), ..volume }, vm).await?;
+        new.fill(target, (&source, disk.bytes), &step, progress).await
+    }
+
+    pub async fn rename_disk(
+        &self,
+        v1::RenameDiskRequest { name, new_name }: v1::RenameDiskRequest,
+    ) -> Result<v1::Volume, Status> {
+        let path = self.volume_to_change(VolumeKind::Disk, &name)?;
+        let change = CatalogChange::RenameDisk { path, name: new_name.clone() };
+        files::change(&self.controller, change).await?;
+        self.find_volume(VolumeKind::Disk, &new_name)
+    }
+
+    /// The path of a volume that the caller may grow, rename or delete.
+    pub fn volume_to_change(&self, kind: VolumeKind, name: &str) -> Result<String, Status> {
+        let v1::Volume { path, pool, .. } = self.find_volume(kind, name)?;
+        self.scope.require(Permission::VolumeManage, &pool, "this request")?;
+        let state = self.controller.state();
+        let is_shared = state.users_of(&path).any(|vm| !self.scope.allows(&vm.profile.pool));
+        match is_shared {
+            false => Ok(path),
+            true => Err(Status::failed_precondition(format!(
+                "the disk {name} is also used outside pool {pool}; ask an administrator"
+            ))),
+        }
+    }
+
+    /// Runs `growing`, which makes a disk's file larger, within the quota of the disk's pool.
+    ///
+    /// The size is reserved first. It stays reserved unless the file has certainly not grown.
+    pub async fn grow(
+        &self,
+        disk: &v1::DiskSize,
+        growing: impl Future<Output = Result<(), Status>>,
+    ) -> Result<(), Status> {
+        let recorded = || self.controller.state().volume_at(Path::new(&disk.path)).cloned();
+        if recorded().is_none_or(|volume| volume.pool.is_empty()) {
+            growing.await?;
+            return self.note_size(disk).await;
+        }
+        // A resize that fails must not take back what another one has reserved.
+        let _hold = self.controller.inventory.hold(&disk.path).ok_or_else(|| {
+            Status::failed_precondition("another request is working on the disk; wait for that")
+        })?;
+        let reserve = |bytes| {
+            let change = PoolChange::Reserve { path: disk.path.clone(), bytes };
+            commit(&self.controller, Change::Pool(change))
+        };
+        let before = recorded().map_or(0, |volume| volume.peak_bytes);
+        reserve(disk.bytes.max(before)).await?;
+        if let Err(status) = growing.await {
+            if !agents::is_unknown(status.code()) {
+                reserve(before).await?;
+            }
+            return Err(status);
+        }
+        self.note_size(disk).await
+    }
+
+    /// Grows a disk of a VM that has no VMM.
+    pub async fn grow_stopped(&self, vm: &Vm, disk: &v1::DiskSize) -> Result<(), Status> {
+        let name = &vm.spec.name;
+        self.controller.state().check_stopped(vm).map_err(refusal)?;
+        vm.check_not_reverting().map_err(refusal)?;
+        match vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path)) {
+            Some(known) if !known.read_only => self.grow_file(disk, Some(&vm.spec)).await,
+            Some(_) => {
+                Err(Status::failed_precondition(format!("the disk {} is read-only", disk.path)))
+            }
+            None => Err(Status::not_found(format!(
+                "VM {name} has no disk {}; `bell vm show {name}` shows its disks",
+                disk.path
+            ))),
+        }
+    }
+
+    pub async fn grow_file(&self, disk: &v1::DiskSize, vm: Option<&VmSpec>) -> Result<(), Status> {
+        check_size(disk.bytes).map_err(refusal)?;
+        let (worker, file) = self.worker_for(&disk.path, vm).await?;
+        let request =
+            within(CALL_TIMEOUT, v1::GrowFileRequest { file: Some(file), bytes: disk.bytes });
+        let grown = worker.client.clone().grow_file(request).await;
+        grown.map(drop).map_err(|status| match agents::is_unknown(status.code()) {
+            true => outcome_unknown(&format!("grow {}", disk.path), &status),
+            false => worker.failed(&status),
+        })
+    }
+
+    /// Records the new size of a disk, if it is a managed one.
+    async fn note_size(&self, disk: &v1::DiskSize) -> Result<(), Status> {
+        let known = self.controller.state().volume_at(Path::new(&disk.path)).map(|it| it.bytes);
+        if known.is_some_and(|bytes| bytes != disk.bytes) {
+            let grown = CatalogChange::FinishVolume { path: disk.path.clone(), bytes: disk.bytes };
+            files::change(&self.controller, grown).await?;
+        }
+        Ok(())
+    }
+
+    /// A node that can work on a disk, whether it is managed or not.
+    pub async fn worker_for(
+        &self,
+        path: &str,
+        vm: Option<&VmSpec>,
+    ) -> Result<(Worker, v1::FileRef), Status> {
+        let (storage, file) = {
+            let state = self.controller.state();
+            (state.storage(state.storage_of(Path::new(path))), files::file_ref(&state, path))
+        };
+        Ok((Worker::find(&self.controller, &storage.map_err(refusal)?, vm).await?, file))
+    }
+
+    pub async fn delete_volume(&self, request: v1::VolumeRequest) -> Result<v1::Done, Status> {
+        let v1::VolumeRequest { kind, name, path: wanted } = request;
+        let present = {
+            let state = self.controller.state();
+            let volume = state.catalog.volumes.get(&wanted);
+            volume.filter(|it| self.scope.sees_volume(&state, it)).map(|it| it.name.clone())
+        };
+        let path = self.volume_to_change(kind_of(&kind)?, present.as_ref().unwrap_or(&name))?;
+        if !wanted.is_empty() && wanted != path {
+            return Err(Status::not_found(format!(
+                "the {kind} {} is gone, and another one has its name now",
+                excerpt(&name)
+            )));
+        }
+        files::delete_volume(&self.controller, &path).await?;
+        Ok(v1::Done {})
+    }
+}
+
+/// Checks that nothing writes a VM's disks now. A later check of the result tells whether that has lasted.
+pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
+    let name = &vm.spec.name;
+    vm.check_not_reverting().map_err(refusal)?;
+    vm.check_not_restoring("copy the disks of").map_err(refusal)?;
+    let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
+    match is_off && vm.task.is_none() && vm.coming_back().is_none() {
+        true => Ok(CopiedAt { vm: vm.id, epoch: vm.epoch }),
+        false => Err(Status::failed_precondition(format!(
+            "VM {name} is running, or a task is working on it; wait for that, or stop it with `bell vm shutdown {name}`"
+        ))),
+    }
+}

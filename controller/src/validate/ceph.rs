@@ -1,0 +1,34 @@
+//! Has each node on CephFS check its mounts, its permission to evict, and Ceph's settings.
+
+use std::time::Duration;
+
+use bellwether_core::state::Node;
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_ceph_client::HostCephClient;
+use tonic::{Code, Status};
+
+use super::{Validation, failed};
+use crate::base::agents::{why, within};
+use crate::base::links::Use;
+
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+impl Validation {
+    pub(super) async fn check_ceph(&self, node: &Node) {
+        match self.ask_about_ceph(node).await {
+            Ok(checks) => self.report_checks(&node.name, checks).await,
+            // An agent that old refuses CephFS.
+            Err(status) if status.code() == Code::Unimplemented => {}
+            Err(status) => {
+                let text = format!("the checks of Ceph did not run: {}", why(&status));
+                self.report(&node.name, "eviction", failed(&text)).await;
+            }
+        }
+    }
+
+    async fn ask_about_ceph(&self, node: &Node) -> Result<Vec<v1::SelftestCheck>, Status> {
+        let channel = self.controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
+        let request = within(TIMEOUT, v1::CheckCephRequest {});
+        Ok(HostCephClient::new(channel).check_ceph(request).await?.into_inner().checks)
+    }
+}

@@ -1,0 +1,59 @@
+//! Runs the VMM's self-test on every node, and has each check its bridges.
+
+use bellwether_core::state::{Node, State};
+use bellwether_proto::v1;
+use futures::{StreamExt, stream};
+use tonic::Code;
+
+use super::{Fault, Validation};
+use crate::base::agents;
+use crate::base::agents::why;
+
+/// Each self-test writes a small state file to the shared storage.
+const NODES_AT_ONCE: usize = 8;
+
+impl Validation {
+    pub(super) async fn report_checks(&self, node: &str, checks: Vec<v1::SelftestCheck>) {
+        for v1::SelftestCheck { check, verdict, text } in checks {
+            let verdict = match verdict.as_str() {
+                "ok" => Ok(text),
+                "warning" => Err(Fault::Warning(text)),
+                _ => Err(Fault::Failed(text)),
+            };
+            self.report(node, &check, verdict).await;
+        }
+    }
+
+    pub(super) async fn run_selftests(&self, nodes: Vec<Node>) {
+        let request = selftest_request(&self.controller.state());
+        let test = async |node: Node| {
+            (agents::selftest(&self.controller, &node, request.clone()).await, node.name)
+        };
+        let tests: Vec<_> = nodes.into_iter().map(test).collect();
+        let mut results = stream::iter(tests).buffered(NODES_AT_ONCE);
+        while let Some((result, node)) = results.next().await {
+            match result {
+                Ok(checks) => self.report_checks(&node, checks).await,
+                Err(status) => {
+                    let text = format!("the self-test did not run: {}", why(&status));
+                    let is_too_old = status.code() == Code::Unimplemented;
+                    let fault = if is_too_old { Fault::Warning(text) } else { Fault::Failed(text) };
+                    self.report(&node, "selftest", Err(fault)).await;
+                }
+            }
+        }
+    }
+}
+
+fn selftest_request(state: &State) -> v1::SelftestRequest {
+    let mut request = v1::SelftestRequest { storage: agents::storage(state), ..<_>::default() };
+    let nics = state.vms.values().flat_map(|vm| &vm.spec.nics);
+    for nic in nics.filter(|nic| !nic.bridge.is_empty()) {
+        let vlans = &mut request.bridges.entry(nic.bridge.clone()).or_default().vlans;
+        let vlan = nic.options.vlan.into();
+        if vlan != 0 && !vlans.contains(&vlan) {
+            vlans.push(vlan);
+        }
+    }
+    request
+}

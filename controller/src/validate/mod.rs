@@ -1,0 +1,301 @@
+//! `bell cluster validate`: tests everything that a failover depends on, before anything fails.
+//!
+//! Shared storage is probed in a ring: each node writes and locks a file, and the next node checks it. This shows
+//! that every node's writes and locks are visible to another node, and that all nodes mount the same storage, not
+//! copies of it.
+
+mod ceph;
+mod hosts;
+mod ownership;
+mod sites;
+mod vms;
+
+use std::sync::Arc;
+
+use bellwether_core::fencing::watchdog;
+use bellwether_core::state::Node;
+use bellwether_proto::v1;
+use bellwether_types::Arbiter;
+use futures::stream;
+use tokio::sync::mpsc;
+
+use crate::base::agents::storage;
+use crate::base::controller::Controller;
+use crate::base::rpc::BoxStream;
+use crate::certificates::{self, Expiring};
+use crate::fencing::power::{self, Device};
+use crate::members::cluster::controllers;
+use crate::recovery::check_backups;
+use crate::scope::handler::AdminApi;
+use crate::storage::probe;
+
+/// The largest tolerated clock offset between hosts. A migration adjusts the guest's clock by the hosts' clocks.
+const CLOCK_OFFSET_MS_MAX: u64 = 1000;
+
+impl AdminApi {
+    /// One finding after the other, as they come.
+    pub async fn validate_cluster(
+        &self,
+        _: v1::ValidateClusterRequest,
+    ) -> Result<BoxStream<v1::Finding>, tonic::Status> {
+        let (report, findings) = mpsc::channel(16);
+        tokio::spawn(Validation { controller: Arc::clone(&self.controller), report }.run());
+        Ok(Box::pin(stream::unfold(findings, |mut findings| async move {
+            findings.recv().await.map(|finding| (Ok(finding), findings))
+        })))
+    }
+}
+
+struct Validation {
+    controller: Arc<Controller>,
+    report: mpsc::Sender<v1::Finding>,
+}
+
+/// Copied from the state at the start, because the checks wait for hosts and the state must not be held that long.
+struct Subject {
+    controllers: Vec<v1::ControllerStatus>,
+    nodes: Vec<Node>,
+    storage: String,
+    /// A VM under the lease arbiter, if there is one.
+    leased: Option<String>,
+}
+
+impl Subject {
+    fn of(controller: &Controller) -> Self {
+        let state = controller.state();
+        let leased = state.vms.values().find(|vm| vm.arbiter == Arbiter::Lease);
+        Self {
+            controllers: controllers(controller, &state, &controller.raft.status()),
+            nodes: state.nodes.values().cloned().collect(),
+            storage: storage(&state),
+            leased: leased.map(|vm| vm.spec.name.clone()),
+        }
+    }
+}
+
+impl Validation {
+    async fn run(self) {
+        let subject = Subject::of(&self.controller);
+        for controller in &subject.controllers {
+            let name = controller.member.as_ref().map_or("", |member| &member.name);
+            self.report(name, "controller", heard(controller)).await;
+        }
+        self.check_sites().await;
+        let backups = check_backups(&self.controller.state(), self.controller.clock.now_ms());
+        self.report("", "backup", backups.map_err(Fault::Warning)).await;
+        self.check_suspensions().await;
+        let unstable = crate::directory::unstable_names(&self.controller.state().directories);
+        for text in unstable {
+            self.report("", "directory", Err(Fault::Warning(text))).await;
+        }
+        let (online, silent): (Vec<&Node>, Vec<&Node>) =
+            subject.nodes.iter().partition(|node| node.is_online());
+        if subject.nodes.is_empty() {
+            self.report("", "agent", failed("the cluster has no nodes")).await;
+        }
+        for node in silent {
+            self.report(
+                &node.name,
+                "agent",
+                failed(
+                    "the node is not online; all checks except the certificate check were skipped",
+                ),
+            )
+            .await;
+        }
+        let mut offsets = Vec::new();
+        for (index, holder) in online.iter().enumerate() {
+            let reader = online[(index + 1) % online.len()];
+            let probed = probe::run(&self.controller, &subject.storage, holder, reader).await;
+            let verdict = probed.map_err(|fault| Fault::Failed(fault.to_string())).map(|probed| {
+                offsets.push((reader.name.clone(), probed.wall_offset_ms));
+                probed.text
+            });
+            self.report(&holder.name, "storage", verdict).await;
+        }
+        self.check_ownership().await;
+        for (name, verdict) in clocks(&offsets) {
+            self.report(&name, "clock", verdict).await;
+        }
+        self.check_certificates().await;
+        self.run_selftests(online.iter().copied().cloned().collect()).await;
+        self.check_vms(online.first().copied()).await;
+        self.check_protection().await;
+        for node in online {
+            self.check_ceph(node).await;
+            self.check_fence_proofs(subject.leased.as_deref(), node).await;
+        }
+    }
+
+    async fn check_suspensions(&self) {
+        let texts: Vec<_> = {
+            let (state, now) = (self.controller.state(), self.controller.clock.now_ms());
+            state.ha.all().map(|(vm, it)| state.describe_suspension(vm, it, now)).collect()
+        };
+        for (text, command) in texts {
+            let text = format!("failover {text}; end that with `{command}`");
+            self.report("", "failover", Err(Fault::Warning(text))).await;
+        }
+    }
+
+    async fn check_certificates(&self) {
+        let expiring = certificates::expiring(&self.controller).await;
+        if expiring.is_empty() {
+            let text = "no certificate of a reachable controller or agent expires soon".to_owned();
+            self.report("", "certificate", Ok(text)).await;
+        }
+        for Expiring { name, text } in expiring {
+            self.report(&name, "certificate", failed(&text)).await;
+        }
+    }
+
+    async fn report(&self, node: &str, check: &str, verdict: Verdict) {
+        let (verdict, text) = match verdict {
+            Ok(text) => ("ok", text),
+            Err(Fault::Failed(text)) => ("failed", text),
+            Err(Fault::Warning(text)) => ("warning", text),
+            Err(Fault::Off(text)) => ("off", text),
+        };
+        let finding = v1::Finding {
+            node: node.to_owned(),
+            check: check.to_owned(),
+            verdict: verdict.to_owned(),
+            text,
+        };
+        // Whoever asked may have gone; what is left to try does no harm.
+        let _gone = self.report.send(finding).await;
+    }
+
+    /// What a fence agent of a node says, if it says anything.
+    async fn ask(&self, device: Device, node: &Node) -> Result<bool, Fault> {
+        match power::ask(&self.controller, device, node.id, &node.name).await {
+            None => Err(Fault::Off(format!(
+                "no fence device is configured ({}/{}.toml does not exist)",
+                device.directory(),
+                node.name
+            ))),
+            Some(word) => word.map_err(Fault::Failed),
+        }
+    }
+
+    async fn check_fence_proofs(&self, leased: Option<&str>, node: &Node) {
+        let yields = watchdog::yields(&self.controller.observed(), node, &self.controller.timing);
+        let watchdog = yields.into_iter().find(|it| it.proof == "watchdog");
+        let watchdog = match watchdog {
+            Some(it) if it.after_ms.is_some() => Ok(it.text),
+            Some(it) => Err(Fault::Off(it.text)),
+            None => off("the watchdog's status is unknown"),
+        };
+        let power = self.ask(Device::Power, node).await.and_then(|is_on| match is_on {
+            true => Ok("the fence device reports that the host is powered on".to_owned()),
+            false => failed(
+                "the fence device reports that the host is powered off, but its agent \
+                is online; check that the device settings refer to this host",
+            ),
+        });
+        let is_proven = watchdog.is_ok() || power.is_ok();
+        self.report(&node.name, "watchdog", watchdog).await;
+        self.report(&node.name, "power", power).await;
+        let gate = self.ask(Device::Storage, node).await.and_then(|is_on| match is_on {
+            true => Ok("storage fencing is available, and the node has write access".to_owned()),
+            false => failed("the node is fenced from the shared storage, but its agent is online"),
+        });
+        self.report(&node.name, "revocation", gate).await;
+        if let Some(vm) = leased.filter(|_| !is_proven) {
+            let text = format!(
+                "VM {vm} uses the lease arbiter, but this node has no working watchdog or fence \
+                 device: if it becomes unreachable while running the VM, failover waits until an \
+                 operator confirms that it is down"
+            );
+            self.report(&node.name, "proof", failed(&text)).await;
+        }
+    }
+}
+
+type Verdict = Result<String, Fault>;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Fault {
+    Failed(String),
+    /// The cluster works, but worse than it could.
+    Warning(String),
+    /// Not set up, and nothing needs it.
+    Off(String),
+}
+
+fn failed(text: &str) -> Verdict {
+    Err(Fault::Failed(text.to_owned()))
+}
+
+fn off(text: &str) -> Verdict {
+    Err(Fault::Off(text.to_owned()))
+}
+
+/// Whether the leader hears a controller: one that is down is not missed before the next one fails.
+fn heard(controller: &v1::ControllerStatus) -> Verdict {
+    match (controller.silent, controller.heard_ms_ago) {
+        (false, _) if controller.leader => Ok("leader".to_owned()),
+        (false, _) => Ok("reachable from the leader".to_owned()),
+        (true, heard_ms_ago) => {
+            let since = heard_ms_ago
+                .map_or("since the last election".to_owned(), |ms| format!("for {} s", ms / 1000));
+            failed(&format!(
+                "unreachable from the leader {since}: start bellwether-controller on that host, \
+                 or fix its network"
+            ))
+        }
+    }
+}
+
+/// Each node's wall clock against the median of all.
+fn clocks(offsets: &[(String, i128)]) -> Vec<(String, Verdict)> {
+    let mut sorted: Vec<i128> = offsets.iter().map(|(_, offset)| *offset).collect();
+    sorted.sort_unstable();
+    let Some(median) = sorted.get((sorted.len().saturating_sub(1)) / 2) else { return Vec::new() };
+    let judge = |(name, offset): &(String, i128)| {
+        let off_ms = offset - median;
+        let verdict = match off_ms.unsigned_abs() <= u128::from(CLOCK_OFFSET_MS_MAX) {
+            true => Ok(format!(
+                "the system clock is within {} ms of the other nodes",
+                off_ms.abs().max(1)
+            )),
+            false => failed(&format!(
+                "the system clock differs from the other nodes by {off_ms} ms: synchronise it \
+                 (NTP), or a guest's clock jumps by that much when it migrates"
+            )),
+        };
+        (name.clone(), verdict)
+    };
+    offsets.iter().map(judge).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_controller_that_the_leader_misses_is_a_fault() {
+        let silent = |heard_ms_ago| v1::ControllerStatus {
+            silent: true,
+            heard_ms_ago,
+            ..Default::default()
+        };
+        let text = |verdict| match verdict {
+            Err(Fault::Failed(text)) => text,
+            other => panic!("{other:?}"),
+        };
+        assert!(
+            text(heard(&silent(Some(12_345)))).contains("unreachable from the leader for 12 s")
+        );
+        assert!(text(heard(&silent(None))).contains("since the last election"));
+        assert!(heard(&v1::ControllerStatus::default()).is_ok());
+    }
+
+    #[test]
+    fn a_clock_that_is_off_is_named_and_the_others_are_not() {
+        let offsets = [("a".to_owned(), 5), ("b".to_owned(), -3_600_000), ("c".to_owned(), 9)];
+        let verdicts: Vec<bool> = clocks(&offsets).iter().map(|(_, it)| it.is_ok()).collect();
+        assert_eq!(verdicts, [true, false, true]);
+        assert!(clocks(&[]).is_empty());
+    }
+}

@@ -1,0 +1,118 @@
+//! Validates a stretched cluster: whether the controllers survive the loss of each site, and missing labels.
+
+use std::collections::BTreeSet;
+
+use bellwether_core::State;
+use bellwether_core::members::voters::{Quorum, Voters};
+use bellwether_core::placement::topology::{DomainKind, Labels};
+
+use super::{Fault, Validation, Verdict};
+
+impl Validation {
+    pub(super) async fn check_sites(&self) {
+        // A controller that is down now has a finding of its own.
+        let status = self.controller.raft.status();
+        let voters = Voters(status.voters.keys().map(|id| (*id, true)).collect());
+        let verdicts = verdicts(&self.controller.state(), &voters);
+        for verdict in verdicts {
+            self.report("", "site", verdict).await;
+        }
+    }
+}
+
+fn verdicts(state: &State, voters: &Voters) -> Vec<Verdict> {
+    let sites = state.topology.domains(DomainKind::Site);
+    let nodes = state.nodes.values().map(|node| node.name.as_str()).collect();
+    let missing = [
+        unlabelled(state, DomainKind::Site, state.host_names()),
+        unlabelled(state, DomainKind::Rack, nodes),
+    ];
+    let losses = sites.iter().map(|site| loss(state, voters, site));
+    losses.chain(missing.into_iter().flatten().map(|text| Err(Fault::Warning(text)))).collect()
+}
+
+fn loss(state: &State, voters: &Voters, site: &Labels) -> Verdict {
+    let mut lost = state.controllers_in(site);
+    let quorum = voters.without(&lost);
+    let Quorum { left, voters: all } = quorum;
+    let count = format!("without {site}, {left} of {all} controllers remain");
+    if !quorum.is_kept() {
+        let text = format!(
+            "{count}: quorum is lost, and no VM fails over. Run a controller at a third site, and \
+             keep fewer than half of the controllers at each site"
+        );
+        let site_of = |name: &str| state.topology.of(name).domain(DomainKind::Site);
+        let mut sites = state.nodes.values().filter_map(|node| site_of(&node.name));
+        // With all nodes at one site, the VMs would have nowhere to go anyway.
+        let is_stretched = sites.any(|other| other != *site);
+        return Err(if is_stretched { Fault::Failed(text) } else { Fault::Warning(text) });
+    }
+    let members = state.controllers.values();
+    lost.extend(members.filter(|it| state.topology.of(&it.name).site.is_empty()).map(|it| it.id));
+    match voters.without(&lost).is_kept() {
+        true => Ok(format!("{count}: quorum is kept")),
+        false => Err(Fault::Warning(format!(
+            "{count}, but quorum depends on controllers without a site label, which may be there too"
+        ))),
+    }
+}
+
+/// Names the hosts that lack a label which others have.
+fn unlabelled(state: &State, kind: DomainKind, hosts: BTreeSet<&str>) -> Option<String> {
+    let lacks = |host: &&str| state.topology.of(host).domain(kind).is_none();
+    let (missing, labelled): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(lacks);
+    (!missing.is_empty() && !labelled.is_empty()).then(|| {
+        format!(
+            "other hosts have a {0} label, but these have none: {1}. Set it with `bell node set NAME \
+             --{0} LABEL`",
+            kind.as_str(),
+            missing.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::{Member, Node};
+    use bellwether_types::{NodeId, Ports};
+
+    use super::*;
+
+    /// Three hosts at these sites, each a controller and a node.
+    fn check(sites: [&str; 3]) -> Vec<Verdict> {
+        let mut state = State::default();
+        for (id, site) in (1..).zip(sites) {
+            let name = format!("n{id}");
+            if !site.is_empty() {
+                let labels = Labels { site: site.to_owned(), rack: String::new() };
+                state.topology.hosts.insert(name.clone(), labels);
+            }
+            let node = Node::joining(NodeId(id), name.clone(), String::new(), 0);
+            state.nodes.insert(node.id, node);
+            let member = Member { id, name, address: String::new(), ports: Ports::default() };
+            state.controllers.insert(id, member);
+        }
+        verdicts(&state, &Voters((1..=3).map(|id| (id, true)).collect()))
+    }
+
+    #[test]
+    fn the_controllers_need_a_third_site() {
+        assert!(check(["", "", ""]).is_empty());
+        assert!(matches!(check(["a", "b", "c"])[..], [Ok(_), Ok(_), Ok(_)]));
+        assert!(matches!(check(["a", "a", "a"])[..], [Err(Fault::Warning(_))]));
+        let two = check(["a", "a", "b"]);
+        let [Err(Fault::Failed(text)), Ok(_)] = &two[..] else { panic!("{two:?}") };
+        assert!(text.contains("without site a, 1 of 3") && text.contains("third site"), "{text}");
+    }
+
+    #[test]
+    fn an_unlabelled_controller_is_named_and_not_relied_on() {
+        let found = check(["a", "b", ""]);
+        let [Err(Fault::Warning(_)), Err(Fault::Warning(_)), Err(Fault::Warning(text))] =
+            &found[..]
+        else {
+            panic!("{found:?}")
+        };
+        assert!(text.contains("these have none: n3"), "{text}");
+    }
+}

@@ -1,0 +1,134 @@
+//! Validates the VMs: duplicate MAC addresses, hardware that a node lacks, shared disks, and disk files that were
+//! deleted or replaced.
+
+use bellwether_core::state::Node;
+use bellwether_core::vm::hardware::sharing::{DiskUse, conflicts};
+use bellwether_types::vm::VmSpec;
+
+use super::{Fault, Validation};
+use crate::base::agents;
+use crate::base::agents::why;
+use crate::monitor::protection;
+use crate::vms::lifecycle::{DISK_FILE_WARNING, possible_node};
+use crate::vms::sharing::{describe, identify};
+
+/// How many violations of placement rules, or failing protections, get a finding of their own.
+const VIOLATIONS_MAX: usize = 100;
+
+impl Validation {
+    /// `node` compares the disk files.
+    pub(super) async fn check_vms(&self, node: Option<&Node>) {
+        let (shared, uses) = {
+            let state = self.controller.state();
+            let uses: Vec<DiskUse> =
+                state.vms.values().flat_map(|vm| state.disk_uses(vm)).collect();
+            (state.shared_macs(), uses)
+        };
+        let shared = shared.into_iter().map(|(mac, vms)| {
+            format!(
+                "the VMs {} have the same MAC address {mac}, so each can receive the other's \
+                 traffic; replace the NIC of one with `bell vm nic remove` and `bell vm nic add`",
+                vms.join(", ")
+            )
+        });
+        self.warn_of("mac", shared.collect(), "no two VMs have the same MAC address").await;
+        self.warn_of("placement", self.violations(), "no VM violates a placement rule").await;
+        let unmet = self.controller.state().unmet_needs();
+        for (node, text) in unmet {
+            self.report(&node, "vm-hardware", Err(Fault::Warning(text))).await;
+        }
+        if let Some(node) = node {
+            self.check_disks(node, &uses).await;
+        }
+        self.check_block_devices().await;
+        for (node, text) in self.vanished_disks() {
+            self.report(&node, "disk-file", Err(Fault::Failed(text))).await;
+        }
+    }
+
+    /// The cluster works without these protections, so a failing one is a warning.
+    pub(super) async fn check_protection(&self) {
+        let problems = protection::problems(&self.controller).await;
+        let mut warnings = problems.unwrap_or_else(|status| vec![why(&status).to_owned()]);
+        let more = warnings.len().saturating_sub(VIOLATIONS_MAX);
+        warnings.truncate(VIOLATIONS_MAX);
+        warnings.extend((more > 0).then(|| format!("{more} more problems; see `bell protection`")));
+        self.warn_of("protection", warnings, "every configured protection of a VM would work")
+            .await;
+    }
+
+    async fn check_disks(&self, node: &Node, uses: &[DiskUse]) {
+        let warnings = match identify(&self.controller, node, uses).await {
+            Ok(identities) => conflicts(uses, &identities).into_iter().map(shared_disk).collect(),
+            Err(status) => {
+                vec![format!("{} could not compare the disks: {}", node.name, why(&status))]
+            }
+        };
+        self.warn_of("disk", warnings, "no two VMs write to the same disk").await;
+    }
+
+    /// A partition or logical volume reserves its whole LUN. Such a disk is refused only if a node could be asked
+    /// when it was added.
+    async fn check_block_devices(&self) {
+        let has_device = |spec: &&VmSpec| spec.disks.iter().any(|it| it.path.starts_with("/dev"));
+        let specs: Vec<VmSpec> = {
+            let state = self.controller.state();
+            state.vms.values().map(|vm| &vm.spec).filter(has_device).cloned().collect()
+        };
+        for spec in specs {
+            let Some(owner) = possible_node(&self.controller, &spec) else { continue };
+            for problem in
+                agents::inspect(&self.controller, &owner, &spec).await.unwrap_or_default()
+            {
+                self.report(&owner.name, "lun", Err(Fault::Warning(problem))).await;
+            }
+        }
+    }
+
+    async fn warn_of(&self, check: &str, warnings: Vec<String>, all_well: &str) {
+        if warnings.is_empty() {
+            self.report("", check, Ok(all_well.to_owned())).await;
+        }
+        for warning in warnings {
+            self.report("", check, Err(Fault::Warning(warning))).await;
+        }
+    }
+
+    fn violations(&self) -> Vec<String> {
+        let (state, now) = (self.controller.state(), self.controller.clock.now_ms());
+        let mut all = state
+            .vms
+            .values()
+            .flat_map(|vm| state.violations(vm).into_iter().map(move |violation| (vm, violation)));
+        let named = all.by_ref().take(VIOLATIONS_MAX).map(|(vm, violation)| {
+            let cause = state.cause_of(vm, &violation);
+            let remedy = state.remedy_for(vm, &violation, true, now);
+            format!("VM {} violates {violation}: {cause}; {remedy}", vm.spec.name)
+        });
+        let mut warnings: Vec<String> = named.collect();
+        let more = all.count();
+        warnings.extend((more > 0).then(|| format!("{more} more violations; see `bell vm list`")));
+        warnings
+    }
+
+    /// The node and the warning of each running VM whose disk file was deleted or replaced.
+    fn vanished_disks(&self) -> Vec<(String, String)> {
+        let (state, observed) = (self.controller.state(), self.controller.observed());
+        let vanished = state.vms.values().filter_map(|vm| {
+            let runner = vm.place.runner()?;
+            let report = observed.report(runner.node, vm.id, runner.epoch)?;
+            let warning = report.reason.strip_prefix(DISK_FILE_WARNING)?;
+            Some((state.node_name(runner.node), format!("VM {}: {warning}", vm.spec.name)))
+        });
+        vanished.collect()
+    }
+}
+
+fn shared_disk((first, second): (&DiskUse, &DiskUse)) -> String {
+    format!(
+        "VM {}: {}. Only one of them can run at a time, and a saved one cannot resume after the other has \
+         run; remove the disk from one with `bell vm disk remove`",
+        first.vm_name,
+        describe(first, second)
+    )
+}

@@ -1,0 +1,132 @@
+//! RPCs that change a VM's devices at run time: NIC link state, disk size and replaced disk files.
+
+use std::path::Path;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::{Outcome, Place, Vm};
+use bellwether_proto::v1;
+use bellwether_types::vm::DiskBus;
+use bellwether_types::{LinkState, TaskId};
+use tonic::Status;
+
+use super::lifecycle::possible_node;
+use crate::base::agents;
+use crate::base::agents::{outcome_unknown, why};
+use crate::base::commit::{commit, refusal};
+use crate::scope::handler::AdminApi;
+
+impl AdminApi {
+    /// Intent first: should this leader die now, asking again does the rest.
+    pub async fn set_link(&self, request: v1::SetLinkRequest) -> Result<v1::VmReply, Status> {
+        let v1::SetLinkRequest { vm, mac, up } = request;
+        let mac = crate::network::service::address(&mac)?;
+        let id = self.find_vm(&vm)?.id;
+        let link = |up| if up { LinkState::Up } else { LinkState::Down };
+        let change = |up| Change::SetLink { vm: id, mac, link: link(up) };
+        let committed = commit(&self.controller, change(up)).await?;
+        let now = self.find_vm(&id.to_string())?;
+        if let Err(status) = self.adjust(&now, None).await {
+            // What may have been done stays wanted.
+            if committed == Outcome::Done && !agents::is_unknown(status.code()) {
+                commit(&self.controller, change(!up)).await?;
+            }
+            return Err(status);
+        }
+        self.vm(&id.to_string())
+    }
+
+    pub async fn resize_disk(&self, request: v1::ResizeDiskRequest) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let mut disk = request.disk.ok_or_else(|| Status::invalid_argument("`disk` is missing"))?;
+        // A volume, and so its quota, is found by the exact text of its path, which `Path` does not compare.
+        if self.controller.state().volume_at(Path::new(&disk.path)).is_none() {
+            let known = vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path));
+            disk.path = known.map_or(disk.path, |known| known.path.display().to_string());
+        }
+        self.scope.check_resize(&self.controller.state(), &vm, Path::new(&disk.path))?;
+        if vm.spec.disk_on(DiskBus::Nvram).is_some_and(|it| it.path == Path::new(&disk.path)) {
+            return Err(Status::failed_precondition(format!(
+                "{} is the NVRAM disk of VM {}, which has a fixed size",
+                disk.path, vm.spec.name
+            )));
+        }
+        vm.check_not_restoring("resize a disk of").map_err(refusal)?;
+        match (&vm.place, vm.task) {
+            // A destination that has opened the disk already would not fit the guest.
+            (Place::Runner(_), Some(task)) => return Err(busy(&vm.spec.name, task)),
+            (Place::Runner(_), None) => {
+                self.grow(&disk, self.adjust(&vm, Some(disk.clone()))).await?
+            }
+            _ => self.grow(&disk, self.grow_stopped(&vm, &disk)).await?,
+        }
+        self.vm(&vm.id.to_string())
+    }
+
+    /// Accepts the file that is now at a disk's path.
+    pub async fn accept_disk(&self, request: v1::AcceptDiskRequest) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let (name, path) = (&vm.spec.name, request.path);
+        if !vm.spec.disks.iter().any(|disk| disk.path == Path::new(&path)) {
+            return Err(Status::not_found(format!(
+                "VM {name} has no disk {path}; `bell vm show {name}` shows its disks"
+            )));
+        }
+        self.check_disk_unshared(&vm, Path::new(&path)).await?;
+        let accepted = match (&vm.place, vm.task) {
+            // Also while a restore waits: the next attempt finds the acceptance.
+            (Place::Sealed { file, .. }, _) => {
+                let no_node =
+                    || Status::failed_precondition("no node that may run the VM is online");
+                let node = possible_node(&self.controller, &vm.spec).ok_or_else(no_node)?;
+                agents::accept_saved_disk(&self.controller, &node, file, path).await
+            }
+            (_, Some(task)) => return Err(busy(name, task)),
+            (Place::Runner(_), None) => agents::reopen_disk(&self.controller, &vm, path).await,
+            // A guest that boots takes whatever file is there.
+            (Place::Stopped | Place::Revoked(_), None) => Ok(()),
+        };
+        accepted.map_err(|status| match agents::is_unknown(status.code()) {
+            true => outcome_unknown(&format!("accept a disk of VM {name}"), &status),
+            false => Status::failed_precondition(why(&status)),
+        })?;
+        self.vm(&vm.id.to_string())
+    }
+
+    /// A VM that does not run has nothing to adjust.
+    async fn adjust(&self, vm: &Vm, disk: Option<v1::DiskSize>) -> Result<(), Status> {
+        if !matches!(vm.place, Place::Runner(_)) {
+            return Ok(());
+        }
+        let adjusted = agents::adjust(&self.controller, vm, disk).await;
+        adjusted.map_err(|status| match agents::is_unknown(status.code()) {
+            true => outcome_unknown(&format!("change VM {}", vm.spec.name), &status),
+            false => status,
+        })
+    }
+}
+
+fn busy(vm: &str, task: TaskId) -> Status {
+    Status::failed_precondition(format!(
+        "VM {vm} is busy with task {task}; wait for it with `bell task show {task}`"
+    ))
+}
+
+impl AdminApi {
+    pub async fn resize_volume(
+        &self,
+        v1::ResizeVolumeRequest { name, bytes }: v1::ResizeVolumeRequest,
+    ) -> Result<v1::Volume, Status> {
+        let path = self.volume_to_change(VolumeKind::Disk, &name)?;
+        let has_it = |vm: &&Vm| vm.spec.disks.iter().any(|disk| disk.path == Path::new(&path));
+        let user = self.controller.state().users_of(&path).find(has_it).map(|vm| vm.id.to_string());
+        let disk = v1::DiskSize { path, bytes };
+        match user {
+            Some(vm) => {
+                drop(self.resize_disk(v1::ResizeDiskRequest { vm, disk: Some(disk) }).await?)
+            }
+            None => self.grow(&disk, self.grow_file(&disk, None)).await?,
+        }
+        self.find_volume(VolumeKind::Disk, &name)
+    }
+}

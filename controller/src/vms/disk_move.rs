@@ -1,0 +1,213 @@
+//! `MoveDisk`: copies the disks of a stopped VM, or creates the targets for a running one and begins its task.
+//!
+//! No task creates a target. A repeated `CreateFile` replaces the file, which may be the disk by then.
+
+use std::path::Path;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::storage::disk_move::{DiskMoveChange, Relocation, why_immovable};
+use bellwether_core::vm::hardware::drives::is_cd;
+use bellwether_core::{Outcome, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::capability::DISK_MOVE;
+use bellwether_types::text::excerpt;
+use tonic::Status;
+
+use crate::base::commit::{commit, refusal};
+use crate::scope::handler::AdminApi;
+use crate::storage::move_records;
+use crate::storage::new_volumes::{self, NewVolumes, Target};
+use crate::tasks::progress::{Progress, Work};
+
+const BYTES_PER_S_MIN: u64 = 1 << 20;
+/// The size of a new target: a VMM opens no empty file, and sets the length itself.
+const PLACEHOLDER_BYTES: u64 = 512;
+/// Leaves room for a suffix in the name of a volume.
+const STEM_LEN_MAX: usize = 64;
+
+/// A checked request.
+struct Plan {
+    vm: Vm,
+    sources: Vec<String>,
+    request: v1::MoveDiskRequest,
+}
+
+impl AdminApi {
+    pub async fn move_disk(
+        &self,
+        request: v1::MoveDiskRequest,
+        by: String,
+    ) -> Result<Work, Status> {
+        self.require_catalog()?;
+        let vm = self.find_vm(&request.vm)?;
+        let (sources, mut notes) = select(&self.controller.state(), &vm, &request)?;
+        let plan = Plan { vm, sources, request };
+        if !plan.sources.is_empty() {
+            self.check_move(&plan).await?;
+        }
+        let is_copy = plan.vm.place.runner().is_none() && !plan.sources.is_empty();
+        let subject = is_copy.then(|| format!("disk move of VM {}", plan.vm.spec.name));
+        Ok(self.copying(subject, plan.vm.profile.pool.clone(), |api, progress| async move {
+            let mut new = NewVolumes::new(&api.controller);
+            let moved = match plan.vm.place.runner().filter(|_| !plan.sources.is_empty()) {
+                Some(_) => api.begin_move(&mut new, &plan, by, &mut notes, &progress).await,
+                None => api.move_stopped(&mut new, &plan, &mut notes, &progress).await.map(|()| 0),
+            };
+            let (move_task, vm_id) = (new.settle(moved).await?, plan.vm.id.to_string());
+            Ok(v1::WorkProgress { vm_id, move_task, move_notes: notes, ..Default::default() })
+        }))
+    }
+
+    async fn check_move(&self, Plan { vm, sources, request }: &Plan) -> Result<(), Status> {
+        let (storage, owners) = {
+            let state = self.controller.state();
+            let paths = Vec::from_iter(sources.iter().map(String::as_str));
+            state.check_disk_move(vm, &paths, request.keep_source).map_err(refusal)?;
+            match vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)) {
+                Some(node) if !node.capabilities.contains(DISK_MOVE) => {
+                    return Err(Status::failed_precondition(format!(
+                        "node {} runs an older release, which cannot move the disk of a running VM; upgrade it, \
+                         or migrate or stop the VM",
+                        node.name
+                    )));
+                }
+                Some(_) => {}
+                None => state.check_stopped(vm).map_err(refusal)?,
+            }
+            let owners = vm.spec.possible_owners.iter().map(|node| state.node_name(*node));
+            (state.storage(&request.storage).map_err(refusal)?, Vec::from_iter(owners))
+        };
+        let checks = self.checked(&request.storage, &storage).await.checks;
+        let mut relevant =
+            checks.iter().filter(|it| owners.is_empty() || owners.contains(&it.node));
+        if let Some(v1::StorageCheck { node, problem }) = relevant.find(|it| !it.problem.is_empty())
+        {
+            return Err(Status::failed_precondition(format!(
+                "node {node} may have to run VM {}, but cannot use storage {}: {problem}. Mount the storage \
+                 there, or restrict the VM's possible owners with `bell vm set`",
+                vm.spec.name, request.storage
+            )));
+        }
+        for source in sources {
+            self.check_disk_unshared(vm, Path::new(source)).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the volume that is to replace a disk. It joins the VM's pool only when it does.
+    async fn add_target(
+        &self,
+        new: &mut NewVolumes,
+        Plan { vm, request, .. }: &Plan,
+        source: &str,
+    ) -> Result<Target, Status> {
+        let managed = self.controller.state().volume_at(Path::new(source)).cloned();
+        let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
+        let kind = managed.as_ref().map(|it| it.kind).or(disk.map(VolumeKind::for_copy_of));
+        let name = managed.as_ref().map_or(&vm.spec.name, |it| &it.name);
+        let stem = String::from_iter(name.chars().take(STEM_LEN_MAX));
+        let name = format!("{stem}-{}", new_volumes::random_suffix());
+        let volume =
+            new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &request.storage, "");
+        new.add_as(&stem, volume, Some(&vm.spec)).await
+    }
+
+    /// Returns the task.
+    async fn begin_move(
+        &self,
+        new: &mut NewVolumes,
+        plan: &Plan,
+        by: String,
+        notes: &mut Vec<String>,
+        progress: &Progress,
+    ) -> Result<u64, Status> {
+        let mut disks = Vec::new();
+        for from in plan.sources.iter().cloned() {
+            let target = self.add_target(new, plan, &from).await?;
+            let to = new.fill(target, ("", PLACEHOLDER_BYTES), "", progress).await?;
+            disks.push(Relocation { from, to });
+        }
+        for disk in &disks {
+            notes.extend(move_records::begin(&self.controller, plan.vm.id, disk).await?);
+        }
+        let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
+        let begin = DiskMoveChange::Begin { vm: plan.vm.id, disks, keep_source, bytes_per_s, by };
+        Ok(match commit(&self.controller, Change::DiskMove(begin)).await? {
+            Outcome::Task(task) => task.0,
+            _ => 0,
+        })
+    }
+
+    async fn move_stopped(
+        &self,
+        new: &mut NewVolumes,
+        plan: &Plan,
+        notes: &mut Vec<String>,
+        progress: &Progress,
+    ) -> Result<(), Status> {
+        let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
+        new.bytes_per_s = bytes_per_s;
+        let (vm, mut epoch) = (plan.vm.id, plan.vm.epoch);
+        for from in &plan.sources {
+            let target = self.add_target(new, plan, from).await?;
+            let step =
+                format!("copying {}", Path::new(from).file_name().unwrap_or_default().display());
+            let to = new.fill(target, (from, 0), &step, progress).await?;
+            let bytes = new.finished.get(&to).copied().unwrap_or_default();
+            let disk = Relocation { from: from.clone(), to };
+            notes.extend(move_records::begin(&self.controller, vm, &disk).await?);
+            let copied =
+                DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
+            commit(&self.controller, Change::DiskMove(copied)).await?;
+            move_records::confirm(&self.controller, vm, &disk).await;
+            // As the commit has raised it.
+            epoch = epoch.next();
+            let state = self.controller.state();
+            let moved = format!("disk {from} of VM ");
+            let event = state.events.iter().rfind(|event| event.text.starts_with(&moved));
+            notes.extend(event.map(|event| event.text.clone()));
+        }
+        Ok(())
+    }
+}
+
+/// The paths of the disks to move, and a sentence for each one that is left out.
+fn select(
+    state: &State,
+    vm: &Vm,
+    request: &v1::MoveDiskRequest,
+) -> Result<(Vec<String>, Vec<String>), Status> {
+    let v1::MoveDiskRequest { disk: wanted, all, storage, bytes_per_s, .. } = request;
+    if *all != wanted.is_empty() {
+        return Err(Status::invalid_argument("give either one disk or `all`"));
+    }
+    if (1..BYTES_PER_S_MIN).contains(bytes_per_s) {
+        return Err(Status::invalid_argument("the bandwidth limit must be at least 1M (1 MiB/s)"));
+    }
+    let root = state.storage(storage).map_err(refusal)?.path;
+    let (mut sources, mut notes) = (Vec::new(), Vec::new());
+    for disk in &vm.spec.disks {
+        let volume = state.volume_at(&disk.path).filter(|volume| volume.kind != VolumeKind::Nvram);
+        let is_named = volume.is_some_and(|volume| volume.name == *wanted);
+        if !((*all && !is_cd(disk)) || is_named || disk.path == Path::new(wanted)) {
+            continue;
+        }
+        let path = disk.path.display().to_string();
+        match why_immovable(disk).filter(|_| *all) {
+            _ if disk.path.starts_with(&root) => {
+                notes.push(format!("disk {path} is already on storage {storage}"));
+            }
+            Some(why) => notes.push(format!("disk {path} stays where it is: {why}")),
+            None => sources.push(path),
+        }
+    }
+    if !*all && sources.is_empty() && notes.is_empty() {
+        return Err(Status::not_found(format!(
+            "VM {0} has no disk `{1}`; `bell vm show {0}` shows its disks",
+            vm.spec.name,
+            excerpt(wanted)
+        )));
+    }
+    Ok((sources, notes))
+}

@@ -1,0 +1,63 @@
+//! A VM's CD drive, and the NVRAM disk that the cluster creates for it.
+
+use std::path::PathBuf;
+
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::vm::hardware::drives::{append, disk_on, lacks_nvram};
+use bellwether_core::{HardwareChange, Vm};
+use bellwether_proto::v1;
+use bellwether_types::vm::{DiskBus, NVRAM_BYTES, VmSpec};
+use tonic::Status;
+
+use super::provision::placeholder;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes};
+use crate::tasks::progress::Progress;
+
+/// Adds an NVRAM disk with a placeholder for its path if the VM lacks one, and returns its position.
+pub fn plan_nvram(spec: &mut VmSpec) -> Option<usize> {
+    let place = lacks_nvram(spec).then_some(spec.disks.len())?;
+    append(spec, disk_on(DiskBus::Nvram, placeholder(place)));
+    Some(place)
+}
+
+impl AdminApi {
+    /// Records an NVRAM volume and writes its file. Returns the path.
+    pub async fn write_nvram(&self, new: &mut NewVolumes, vm: &Vm) -> Result<PathBuf, Status> {
+        self.require_catalog()?;
+        let storage = {
+            // Beside the first managed disk, which is on a storage that the VM may use and its nodes reach.
+            let state = self.controller.state();
+            let mut volumes = vm.spec.disks.iter().filter_map(|disk| state.volume_at(&disk.path));
+            let first = volumes.find(|volume| volume.kind == VolumeKind::Disk);
+            first.map(|volume| volume.storage.clone()).unwrap_or_default()
+        };
+        let volume = new_volumes::volume(VolumeKind::Nvram, &vm.spec.name, &storage, "");
+        let target = new.add(new_volumes::for_vm(volume, vm, NVRAM_BYTES), Some(&vm.spec)).await?;
+        Ok(new.fill(target, ("", NVRAM_BYTES), "", &Progress::unread()).await?.into())
+    }
+
+    /// The changes that insert or eject a CD.
+    pub fn cd_changes(
+        &self,
+        vm: &Vm,
+        v1::Cdrom { path, image }: v1::Cdrom,
+    ) -> Result<Vec<HardwareChange>, Status> {
+        if !vm.spec.options.hardware.is_pc() {
+            return Err(Status::failed_precondition(format!(
+                "VM {} has the machine type {}, which has no CD drive; the type pc-1 has one, and is chosen when \
+                 a VM is created",
+                vm.spec.name, vm.spec.options.hardware.machine
+            )));
+        }
+        let path = match (path.is_empty(), image.is_empty()) {
+            (true, true) => None,
+            (false, true) => Some(path),
+            (true, false) => Some(self.find_volume(VolumeKind::Image, &image)?.path),
+            (false, false) => {
+                return Err(Status::invalid_argument("a CD is a file or an image; give only one"));
+            }
+        };
+        Ok(vm.cd_changes(path.map(PathBuf::from).as_deref()))
+    }
+}

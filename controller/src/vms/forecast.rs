@@ -1,0 +1,199 @@
+//! Read-only RPCs that forecast and explain placement decisions.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bellwether_core::members::voters::{Quorum, controller_on};
+use bellwether_core::placement::explain;
+use bellwether_core::placement::forecast::{Forecast, Pace, Scenario, forecast, without_quorum};
+use bellwether_core::tasks::cluster_task::AnyTask;
+use bellwether_core::{Node, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{Arbiter, NodeId};
+use tonic::Status;
+
+use super::readiness;
+use crate::base::commit::refusal;
+use crate::base::view;
+use crate::scope::handler::AdminApi;
+use crate::tasks::service::seen_events;
+
+/// A client with several endpoints waits only a few seconds for each.
+const TESTS_MAX: Duration = Duration::from_secs(2);
+
+impl AdminApi {
+    pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::Forecast, Status> {
+        let (scenario, quorum) = self.scenario(request)?;
+        readiness::test_now(&self.controller, TESTS_MAX).await;
+        let fence_proof_ms = self.fence_proof_ms(&scenario);
+        let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
+        let now = self.controller.clock.now_ms();
+        // A large cluster has many decisions to make, and the leader has other things to do.
+        let work = move || {
+            let told = match scenario {
+                Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
+                    without_quorum(&state, &lost)
+                }
+                scenario => {
+                    let pace = Pace { fence_proof_ms, ..Pace::measured(&state) };
+                    forecast(&state, &timing, &pace, scenario, now)
+                }
+            };
+            to_message(&state, told, quorum)
+        };
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|error| Status::internal(format!("compute the forecast: {error}")))
+    }
+
+    /// When all lost nodes that have VMs under the `lease` arbiter would be proven off, if they would.
+    fn fence_proof_ms(&self, scenario: &Scenario) -> Option<u64> {
+        let Scenario::NodesDown(lost) = scenario else { return None };
+        let (hosts, state) = (readiness::hosts(&self.controller), self.controller.state());
+        let needs_proof =
+            |node: &&NodeId| state.vms_of(**node).any(|vm| vm.arbiter() == Arbiter::Lease);
+        let times = lost.iter().filter(needs_proof).map(|node| hosts.get(node)?.fence_proof_ms);
+        times.collect::<Option<Vec<_>>>()?.into_iter().max()
+    }
+
+    /// The scenario and, for the loss of hosts, what remains of the controllers.
+    fn scenario(&self, request: v1::WhatIfRequest) -> Result<(Scenario, Option<Quorum>), Status> {
+        let v1::WhatIfRequest { nodes_down, drain, add_vm, site_down, rack_down } = request;
+        let has_domain = !site_down.is_empty() || !rack_down.is_empty();
+        match (&nodes_down[..], &drain[..], add_vm, has_domain) {
+            ([_, ..], [], None, false) => {
+                let (lost, state) = (self.node_set(&nodes_down)?, self.controller.state());
+                let controllers = lost.iter().filter_map(|node| controller_on(&state, *node));
+                let gone = controllers.map(|it| it.id).collect();
+                let quorum = self.controller.observed().voters.without(&gone);
+                Ok((Scenario::NodesDown(lost), Some(quorum)))
+            }
+            ([], [_, ..], None, false) => Ok((Scenario::Drain(self.node_set(&drain)?), None)),
+            ([], [], None, true) => self.domain_down(&site_down, &rack_down),
+            ([], [], Some(new), false) => {
+                let mut spec = self.spec(new.spec)?;
+                super::drives::plan_nvram(&mut spec);
+                let mut changes = new.rules.unwrap_or_default();
+                let affinity = self.affinity(&mut changes)?.unwrap_or_default();
+                Ok((Scenario::AddVm(Box::new((spec, self.rules(changes)?, affinity))), None))
+            }
+            _ => Err(Status::invalid_argument(
+                "specify exactly one of: nodes that are down, a site or rack that is down, nodes to drain, or a VM to add",
+            )),
+        }
+    }
+
+    fn domain_down(&self, site: &str, rack: &str) -> Result<(Scenario, Option<Quorum>), Status> {
+        let state = self.controller.state();
+        let domain = state.topology.find(site, rack).map_err(refusal)?;
+        let quorum = self.controller.observed().voters.without(&state.controllers_in(&domain));
+        Ok((Scenario::NodesDown(state.nodes_in(&domain)), Some(quorum)))
+    }
+
+    fn node_set(&self, names: &[String]) -> Result<BTreeSet<NodeId>, Status> {
+        names.iter().map(|name| Ok(self.find_node(name)?.id)).collect()
+    }
+
+    pub async fn explain_vm(&self, request: v1::VmRequest) -> Result<v1::VmExplanation, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let state = self.controller.state();
+        let node = vm.place.runner().map(|runner| state.node_name(runner.node));
+        let verdicts = explain::nodes_for(&state, &vm).into_iter().map(|(node, judged)| {
+            let free = judged.as_ref().ok().copied();
+            v1::NodeVerdict {
+                node: state.node_name(node),
+                could_take_it: judged.is_ok(),
+                reason: judged.err().map(|reason| reason.to_string()).unwrap_or_default(),
+                memory_free_mib: free.map_or(0, |free| free.memory_mib),
+                vcpus_free: free.map_or(0, |free| free.vcpus),
+                dirty_percent: free.map_or(0, |free| percent(free.dirty_permyriad)),
+            }
+        });
+        Ok(v1::VmExplanation {
+            vm: vm.spec.name.clone(),
+            node: node.unwrap_or_default(),
+            placed: placement(&state, &vm),
+            pending: vm.pending.clone().or(vm.halted.clone()).unwrap_or_default(),
+            next: explain::next_place(&state, vm.id).unwrap_or_default(),
+            nodes: verdicts.collect(),
+            dirtying: vm.dirtying.as_ref().map(view::dirtying),
+        })
+    }
+
+    pub async fn explain_task(
+        &self,
+        v1::TaskRequest { id }: v1::TaskRequest,
+    ) -> Result<v1::TaskExplanation, Status> {
+        let task = Some(self.censor_task(self.task(id)?));
+        let state = self.controller.state();
+        let events = match self.scope.find_task(&state, id)? {
+            AnyTask::Vm(task) => seen_events(&self.scope, &state, explain::events_of(&state, task)),
+            AnyTask::Cluster(task) => {
+                let own = state.events.iter().filter(|event| event.task == Some(task.id));
+                seen_events(&self.scope, &state, own)
+            }
+        };
+        Ok(v1::TaskExplanation { task, events })
+    }
+}
+
+fn percent(permyriad: u64) -> u32 {
+    u32::try_from(permyriad / 100).unwrap_or(u32::MAX)
+}
+
+/// The recorded decision, if it is the one that counts: a VM that runs nowhere is explained by what
+/// it waits for.
+fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
+    let placed = vm.placed.as_ref()?;
+    let runner = vm.place.runner().filter(|runner| runner.node == placed.node)?;
+    Some(v1::Placement {
+        node: state.node_name(runner.node),
+        at_ms: placed.at,
+        task: placed.task.0,
+        kind: placed.kind.as_str().into(),
+        requested_by: placed.by.clone(),
+        why: placed.why.clone(),
+    })
+}
+
+fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Forecast {
+    let name = |id: NodeId| state.nodes.get(&id).map(|node: &Node| node.name.clone());
+    let moves = told.moves.into_iter().map(|one| v1::ForecastMove {
+        vm: one.vm,
+        kind: one.kind.as_str().into(),
+        from: one.from.and_then(name).unwrap_or_default(),
+        to: name(one.to).unwrap_or_default(),
+        at_ms: one.at_ms,
+        outage_ms: one.outage_ms,
+        why: one.why,
+    });
+    let stuck = told.stuck.into_iter().map(|one| v1::ForecastStuck {
+        vm: one.vm,
+        reason: one.reason,
+        before: one.before,
+    });
+    let nodes = told.nodes.into_iter().map(|node| v1::ForecastNode {
+        name: node.name,
+        phase: node.phase.into(),
+        memory_free_before_mib: node.before.memory_mib,
+        memory_free_after_mib: node.after.memory_mib,
+        vcpus_free_before: node.before.vcpus,
+        vcpus_free_after: node.after.vcpus,
+        vms_before: node.before.vms as u64,
+        vms_after: node.after.vms as u64,
+    });
+    v1::Forecast {
+        moves: moves.collect(),
+        stuck: stuck.collect(),
+        nodes: nodes.collect(),
+        events: told.events.into_iter().map(|(at_ms, text)| v1::TaskLine { at_ms, text }).collect(),
+        ends_ms: told.ends_ms,
+        finished: told.finished,
+        refused: told.refused.unwrap_or_default(),
+        quorum: quorum.map(|it| v1::ForecastQuorum {
+            kept: it.is_kept(),
+            left: it.left as u64,
+            voters: it.voters as u64,
+        }),
+    }
+}

@@ -1,0 +1,126 @@
+//! Sends each running VM its guest settings and its CPU weight and limit, collects what the guests report, and logs
+//! lost heartbeats and overdue thaws.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::vm::profile::ProfileChange;
+use bellwether_core::{Node, State, Vm};
+use bellwether_proto::v1;
+use bellwether_proto::v1::host_guests_client::HostGuestsClient;
+use bellwether_types::capability::GUEST_SERVICES;
+use bellwether_types::{Epoch, NodeId, VmId};
+use tonic::Status;
+
+use crate::base::agents::within;
+use crate::base::commit::commit;
+use crate::base::controller::Controller;
+use crate::base::jobs::BackgroundJobs;
+use crate::base::links::Use;
+
+const INTERVAL: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Keeps a call below gRPC's limit of 4 MiB, even if each VM has as many values as it may.
+const VMS_PER_CALL: usize = 32;
+
+pub async fn keep(controller: Arc<Controller>) {
+    let mut jobs = BackgroundJobs::default();
+    loop {
+        jobs.run(nodes_with_guests(&controller), |node| {
+            let controller = Arc::clone(&controller);
+            async move { try_sync(&controller, node, None).await }
+        });
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Sends one VM its settings ahead of the next round, which makes up for a failure.
+pub async fn sync_now(controller: &Controller, id: VmId) {
+    let node = controller.state().vms.get(&id).and_then(|vm| Some(vm.place.runner()?.node));
+    if let Some(node) = node {
+        try_sync(controller, node, Some(id)).await;
+    }
+}
+
+pub fn cpu_share(vm: &Vm) -> v1::CpuShare {
+    v1::CpuShare { weight: vm.profile.cpu_weight, limit_percent: vm.profile.cpu_limit_percent }
+}
+
+async fn try_sync(controller: &Controller, node: NodeId, only: Option<VmId>) {
+    if let Err(status) = sync(controller, node, only).await {
+        tracing::debug!(node_id = node.0, error = status.message(), "cannot query guests");
+    }
+}
+
+/// Also forgets the guests that no longer run.
+fn nodes_with_guests(controller: &Controller) -> Vec<NodeId> {
+    let state = controller.state();
+    let runs = |id: &VmId| state.vms.get(id).is_some_and(|vm| vm.place.runner().is_some());
+    controller.inventory.lock().guests.retain(|id, _| runs(id));
+    let serves = |node: &&Node| node.is_online() && node.capabilities.contains(GUEST_SERVICES);
+    let nodes = state.nodes.values().filter(serves).map(|node| node.id);
+    nodes.filter(|node| state.vms_of(*node).next().is_some()).collect()
+}
+
+async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result<(), Status> {
+    let (channel, guests) = {
+        let (state, now) = (controller.state(), controller.clock.now_ms());
+        let Some(node) = state.nodes.get(&id) else { return Ok(()) };
+        let vms = state.vms_of(id).filter(|vm| only.is_none_or(|only| only == vm.id));
+        let guests: Vec<_> = vms.filter_map(|vm| settings(&state, vm, now)).collect();
+        (controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?, guests)
+    };
+    let mut client = HostGuestsClient::new(channel);
+    for batch in guests.chunks(VMS_PER_CALL) {
+        let request = v1::SyncGuestsRequest {
+            guests: batch.iter().map(|(_, _, settings, _)| settings.clone()).collect(),
+            cpu: batch.iter().map(|(vm, _, _, cpu)| (vm.to_string(), *cpu)).collect(),
+        };
+        let reply = client.sync_guests(within(TIMEOUT, request)).await?.into_inner();
+        for change in note(controller, batch, reply.guests) {
+            commit(controller, change).await?;
+        }
+    }
+    Ok(())
+}
+
+type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
+
+fn settings(state: &State, vm: &Vm, now: u64) -> Option<Asked> {
+    let settings = v1::GuestSettings {
+        vm_id: vm.id.to_string(),
+        values: vm.profile.values.clone(),
+        heartbeat_restart_s: state.heartbeat_restart_s(vm, now),
+    };
+    Some((vm.id, vm.place.runner()?.epoch, settings, cpu_share(vm)))
+}
+
+/// Keeps the answers, and returns the commands for what is new of heartbeats and thaws.
+fn note(
+    controller: &Controller,
+    asked: &[Asked],
+    mut answers: BTreeMap<String, v1::GuestInfo>,
+) -> Vec<Change> {
+    let (state, mut changes) = (controller.state(), Vec::new());
+    for (id, epoch, settings, _) in asked {
+        let Some((vm, info)) = state.vms.get(id).zip(answers.remove(&settings.vm_id)) else {
+            continue;
+        };
+        let lost = !vm.profile.heartbeat_lost;
+        if vm.task.is_none() && info.heartbeat == if lost { "lost" } else { "ok" } {
+            changes
+                .push(Change::Profile { vm: *id, change: ProfileChange::NoteHeartbeat { lost } });
+        }
+        if info.thaw_overdue != vm.profile.thaw_overdue {
+            let change = ProfileChange::NoteThaw { overdue: info.thaw_overdue };
+            changes.push(Change::Profile { vm: *id, change });
+        }
+        let before = controller.inventory.lock().guests.insert(*id, (*epoch, info.clone()));
+        if before.is_none_or(|(_, before)| before != info) {
+            controller.note_volatile_change();
+        }
+    }
+    changes
+}

@@ -1,0 +1,82 @@
+//! Converts the hardware fields of a request into a list of changes.
+
+use std::path::PathBuf;
+
+use bellwether_core::HardwareChange;
+use bellwether_proto::{cpu_model, v1};
+use bellwether_types::Arbiter;
+use bellwether_types::vm::{DiskSpec, Hardware, NicSpec};
+use tonic::Status;
+
+use crate::network::service::address;
+
+/// More than any VM needs. Each change is checked against all earlier ones.
+const DEVICE_CHANGES_MAX: usize = 128;
+
+/// The changes in the order in which they are applied: removals first, to free slots for additions.
+pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Status> {
+    use HardwareChange as To;
+    let disks = wanted.remove_disks.len() + wanted.set_disks.len() + wanted.add_disks.len();
+    let nics = wanted.remove_nics.len() + wanted.set_nics.len() + wanted.add_nics.len();
+    if disks + nics > DEVICE_CHANGES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "one request can change at most {DEVICE_CHANGES_MAX} disks and NICs"
+        )));
+    }
+    let pc = pc_changes(&wanted)?;
+    let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
+    let devices = [
+        each(wanted.remove_disks, |disk| Ok(To::RemoveDisk(disk.into())))?,
+        each(wanted.set_disks, |disk| Ok(To::SetDisk(DiskSpec::try_from(disk)?)))?,
+        each(wanted.add_disks, |disk| Ok(To::AddDisk(DiskSpec::try_from(disk)?)))?,
+        each(wanted.remove_nics, |nic| Ok(To::RemoveNic(address(&nic)?)))?,
+        each(wanted.set_nics, |nic| Ok(To::SetNic(NicSpec::try_from(nic)?)))?,
+        each(wanted.add_nics, |nic| Ok(To::AddNic(NicSpec::try_from(nic)?)))?,
+    ];
+    let others = [
+        wanted.memory_mib.map(To::MemoryMib),
+        wanted.vcpus.map(To::Vcpus),
+        wanted.kernel.map(|kernel| To::Kernel(path(kernel))),
+        wanted.initrd.map(|initrd| To::Initrd(path(initrd))),
+        wanted.cmdline.map(To::Cmdline),
+        arbiter(&wanted.arbiter)?.map(To::Arbiter),
+        Some(wanted.cpu).filter(|word| !word.is_empty()).map(cpu_model).transpose()?.map(To::Cpu),
+        wanted.oem_strings.map(|all| To::OemStrings(all.strings)),
+    ];
+    Ok(others.into_iter().chain(pc).flatten().chain(devices.into_iter().flatten()).collect())
+}
+
+/// The changes to the settings of the machine type `pc-1`.
+fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 5], Status> {
+    use HardwareChange as To;
+    let Hardware { firmware, display, boot_order, .. } = Hardware::try_from(v1::Hardware {
+        firmware: wanted.firmware.clone(),
+        display: wanted.display.clone(),
+        boot_order: wanted.boot_order.clone().unwrap_or_default().devices,
+        ..Default::default()
+    })?;
+    Ok([
+        (!wanted.firmware.is_empty()).then_some(To::Firmware(firmware)),
+        (!wanted.display.is_empty()).then_some(To::Display(display)),
+        wanted.tpm.map(To::Tpm),
+        wanted.hyperv.map(To::Hyperv),
+        wanted.boot_order.as_ref().map(|_| To::BootOrder(boot_order)),
+    ])
+}
+
+fn each<T>(
+    items: Vec<T>,
+    change: impl Fn(T) -> Result<HardwareChange, Status>,
+) -> Result<Vec<HardwareChange>, Status> {
+    items.into_iter().map(change).collect()
+}
+
+/// The arbiter for a word; an empty one says nothing.
+pub fn arbiter(word: &str) -> Result<Option<Arbiter>, Status> {
+    if word.is_empty() {
+        return Ok(None);
+    }
+    Arbiter::from_word(word).map(Some).ok_or_else(|| {
+        Status::invalid_argument(format!("unknown arbiter `{word}`; give storage or lease"))
+    })
+}

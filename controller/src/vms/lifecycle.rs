@@ -1,0 +1,290 @@
+//! RPCs that create and list VMs, and start tasks on them.
+
+use bellwether_core::command::Change;
+use bellwether_core::placement::returns::PlacementChange;
+use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::vm::hardware::drives::lacks_nvram;
+use bellwether_core::vm::hardware::needs::unmet;
+use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
+use bellwether_proto::v1;
+use bellwether_types::NodeId;
+use bellwether_types::vm::VmSpec;
+use tonic::Status;
+
+use super::drives::plan_nvram;
+use crate::base::agents;
+use crate::base::agents::outcome_unknown;
+use crate::base::commit::{commit, refusal};
+use crate::base::controller::Controller;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::NewVolumes;
+
+impl AdminApi {
+    pub async fn get_vm(&self, request: v1::VmRequest) -> Result<v1::VmReply, Status> {
+        self.vm(&request.vm)
+    }
+
+    pub fn vm(&self, name: &str) -> Result<v1::VmReply, Status> {
+        self.vm_reply(&self.find_vm(name)?, 0)
+    }
+
+    pub fn vm_reply(&self, vm: &Vm, task: u64) -> Result<v1::VmReply, Status> {
+        let state = self.controller.state();
+        let now = state.vms.get(&vm.id).filter(|now| self.scope.sees(&now.profile.pool));
+        Ok(v1::VmReply { vm: Some(self.describe(&state, now.unwrap_or(vm))), task })
+    }
+
+    pub async fn create_vm(
+        &self,
+        request: v1::CreateVmRequest,
+        who: String,
+    ) -> Result<v1::VmReply, Status> {
+        let start = request.start;
+        let vm = self.draft(request, &[])?;
+        self.scope.check_start(start, &vm.profile.pool)?;
+        self.inspect(&vm.spec, None).await?;
+        if start {
+            self.admit(&vm)?;
+        }
+        // A repeated command is to be told of its name, not of its disks.
+        let (id, name) = (vm.id, &vm.spec.name);
+        if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
+            return Err(Status::already_exists(format!("there is a VM named {name} already")));
+        }
+        match lacks_nvram(&vm.spec) {
+            true => self.create_with_nvram(vm).await?,
+            false => self.commit_creation(vm).await?,
+        }
+        match start {
+            true => self.begin(TaskKind::Start, &id.to_string(), "", who).await,
+            false => self.vm(&id.to_string()),
+        }
+    }
+
+    async fn create_with_nvram(&self, mut vm: Vm) -> Result<(), Status> {
+        self.require_catalog()?;
+        let place = plan_nvram(&mut vm.spec);
+        self.controller.state().check_new_vm(&vm).map_err(refusal)?;
+        let mut new = NewVolumes::new(&self.controller);
+        let created = async {
+            if let Some(place) = place {
+                vm.spec.disks[place].path = self.write_nvram(&mut new, &vm).await?;
+            }
+            self.commit_provision(vm, &new, None).await.map(drop)
+        };
+        let created = created.await;
+        new.settle(created).await
+    }
+
+    async fn commit_creation(&self, vm: Vm) -> Result<(), Status> {
+        let Vm { id, spec, rules, arbiter, profile, .. } = vm;
+        let _requested = self.check_unshared(id, &spec).await?;
+        let change = if profile.pool.is_empty() && profile.affinity.is_empty() {
+            // Controllers of the first release know only this one.
+            Change::CreateVm { id, spec, rules, arbiter }
+        } else {
+            let (volumes, copied) = (Default::default(), None);
+            Change::Provision { id, spec, rules, arbiter, profile, volumes, copied }
+        };
+        commit(&self.controller, change).await.map(drop)
+    }
+
+    /// Asks one of the VM's possible nodes whether its files are there and good, so that a mistake
+    /// is found now and not in the middle of a failover.
+    ///
+    /// A change is not refused for a problem that the VM had `before` it.
+    pub async fn inspect(&self, spec: &VmSpec, before: Option<&VmSpec>) -> Result<(), Status> {
+        let mut problems = self.problems_of(spec).await;
+        if let Some(before) = before.filter(|_| !problems.is_empty()) {
+            let known = self.problems_of(before).await;
+            problems.retain(|problem| !known.contains(problem));
+        }
+        match problems.is_empty() {
+            true => Ok(()),
+            false => Err(Status::invalid_argument(problems.join("; "))),
+        }
+    }
+
+    pub async fn problems_of(&self, spec: &VmSpec) -> Vec<String> {
+        let Some(node) = possible_node(&self.controller, spec) else { return Vec::new() };
+        // A node that cannot be asked now says nothing about the VM.
+        agents::inspect(&self.controller, &node, spec).await.unwrap_or_else(|error| {
+            tracing::warn!(node_id = node.id.0, %error, "cannot inspect the VM's files");
+            Vec::new()
+        })
+    }
+
+    pub async fn start_vm(
+        &self,
+        request: v1::StartVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        self.begin(TaskKind::Start, &request.vm, &request.node, by).await
+    }
+
+    pub async fn shutdown_vm(
+        &self,
+        request: v1::StopVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        self.begin(TaskKind::Shutdown, &request.vm, "", by).await
+    }
+
+    pub async fn stop_vm(
+        &self,
+        request: v1::StopVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        self.begin(TaskKind::Stop, &request.vm, "", by).await
+    }
+
+    pub async fn migrate_vm(
+        &self,
+        request: v1::MigrateVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let via = self.checked_via(&vm, &request.via)?;
+        let node = self.named_node(&request.node)?;
+        let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
+        let change = match via {
+            Some(via) => Change::Placement(PlacementChange::Migrate { request, via }),
+            None => Change::BeginTask(request),
+        };
+        self.commit_task(&vm, change).await
+    }
+
+    pub async fn restore_vm(
+        &self,
+        request: v1::StartVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        self.begin(TaskKind::Restore, &request.vm, &request.node, by).await
+    }
+
+    pub async fn discard_vm(
+        &self,
+        request: v1::VmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        self.begin(TaskKind::Discard, &request.vm, "", by).await
+    }
+
+    pub async fn save_vm(
+        &self,
+        request: v1::SaveVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        let kind = if request.compress { TaskKind::SavePacked } else { TaskKind::Save };
+        self.begin(kind, &request.vm, "", by).await
+    }
+
+    async fn begin(
+        &self,
+        kind: TaskKind,
+        vm: &str,
+        node: &str,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(vm)?;
+        let node = self.named_node(node)?;
+        match (kind, &vm.place) {
+            (TaskKind::Start, Place::Stopped) => self.check_no_saved_user(&vm).await?,
+            (TaskKind::Shutdown, Place::Runner(runner)) => self.check_disks_named(&vm, runner)?,
+            _ => {}
+        }
+        let request = TaskRequest { vm: vm.id, kind, node, by };
+        self.commit_task(&vm, Change::BeginTask(request)).await
+    }
+
+    /// The node that a request names; none lets the planner choose.
+    pub fn named_node(&self, name: &str) -> Result<Option<NodeId>, Status> {
+        (!name.is_empty()).then(|| self.find_node(name).map(|node| node.id)).transpose()
+    }
+
+    async fn commit_task(&self, vm: &Vm, change: Change) -> Result<v1::VmReply, Status> {
+        let task = match commit(&self.controller, change).await? {
+            Outcome::Task(task) => task.0,
+            _ => 0,
+        };
+        self.vm_reply(vm, task)
+    }
+
+    /// A shutdown promises that nothing is lost, but it would close the only handle on a deleted disk file.
+    fn check_disks_named(&self, vm: &Vm, runner: &Runner) -> Result<(), Status> {
+        let observed = self.controller.observed();
+        let report = observed.report(runner.node, vm.id, runner.epoch);
+        match report.and_then(|report| report.reason.strip_prefix(DISK_FILE_WARNING)) {
+            None => Ok(()),
+            Some(warning) => Err(Status::failed_precondition(format!(
+                "{warning}. To stop the VM and lose the data, use `bell vm stop {}`",
+                vm.spec.name
+            ))),
+        }
+    }
+
+    pub async fn delete_vm(
+        &self,
+        v1::VmRequest { vm }: v1::VmRequest,
+        by: String,
+    ) -> Result<v1::DeleteVmReply, Status> {
+        let id = self.find_vm(&vm)?.id;
+        let request = TaskRequest { vm: id, kind: TaskKind::Delete, node: None, by };
+        commit(&self.controller, Change::BeginTask(request)).await?;
+        let mut states = self.controller.raft.watch_state();
+        let gone = states.wait_for(|view| !view.state.vms.contains_key(&id));
+        match tokio::time::timeout(std::time::Duration::from_secs(10), gone).await {
+            Ok(Ok(_)) => Ok(v1::DeleteVmReply {}),
+            _ => Err(Status::deadline_exceeded(format!(
+                "VM {vm} is still being deleted; see `bell task list`"
+            ))),
+        }
+    }
+
+    pub async fn pause_vm(&self, request: v1::VmRequest) -> Result<v1::VmReply, Status> {
+        self.set_paused(&request.vm, true).await
+    }
+
+    pub async fn resume_vm(&self, request: v1::VmRequest) -> Result<v1::VmReply, Status> {
+        self.set_paused(&request.vm, false).await
+    }
+
+    async fn set_paused(&self, vm: &str, paused: bool) -> Result<v1::VmReply, Status> {
+        let found = self.find_vm(vm)?;
+        let change = Change::SetPaused { vm: found.id, paused };
+        let committed = commit(&self.controller, change).await?;
+        // Intent first: should this leader die now, asking again does the rest.
+        match agents::set_paused(&self.controller, &found, paused).await {
+            Ok(()) => {
+                if let Some(runner) = found.place.runner() {
+                    self.controller.note(|observed| {
+                        observed.note_paused(runner.node, found.id, runner.epoch, paused);
+                    });
+                }
+                self.vm_reply(&found, 0)
+            }
+            // It may have been done, so the intent stays; asking again does the rest.
+            Err(status) if agents::is_unknown(status.code()) => {
+                let word = if paused { "pause" } else { "resume" };
+                Err(outcome_unknown(&format!("{word} VM {vm}"), &status))
+            }
+            Err(status) if committed == Outcome::Unchanged => Err(status),
+            Err(status) => {
+                let undo = Change::SetPaused { vm: found.id, paused: !paused };
+                commit(&self.controller, undo).await?;
+                Err(status)
+            }
+        }
+    }
+}
+
+/// An online node that may run the VM; if possible, one that supports its hardware.
+pub fn possible_node(controller: &Controller, spec: &VmSpec) -> Option<Node> {
+    let state = controller.state();
+    let may = |id: &NodeId| spec.possible_owners.is_empty() || spec.possible_owners.contains(id);
+    let mut nodes = state.nodes.values().filter(|node| node.is_online() && may(&node.id));
+    nodes.clone().find(|node| unmet(spec, true, node).is_none()).or_else(|| nodes.next()).cloned()
+}
+
+/// How the reason of a running VM begins if a disk's file was deleted or replaced (`vmm.proto`).
+pub const DISK_FILE_WARNING: &str = "disk-file: ";

@@ -1,0 +1,243 @@
+//! Lists VMs without holding up commits or lease renewals.
+//!
+//! A listing runs off the async workers. It takes the state again for each chunk of VMs, because a commit has to copy
+//! a state that a reader still holds, and it locks the agents' reports only to copy from them.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::fmt::Write;
+
+use bellwether_core::{State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::{Epoch, NodeId, VmId, VmState};
+use tonic::Status;
+
+use crate::base::controller::Controller;
+use crate::base::inventory::Known;
+use crate::base::view;
+use crate::scope::handler::AdminApi;
+use crate::scope::listing::{COMPLETE_LISTS, PAGES};
+
+const PAGE_SIZE_MAX: u32 = 1_000;
+const SEARCH_BYTES_MAX: usize = 256;
+const TAGS_MAX: usize = 64;
+impl AdminApi {
+    pub async fn list_vms(&self, _: v1::ListVmsRequest) -> Result<v1::ListVmsReply, Status> {
+        self.listing(&COMPLETE_LISTS, |api| {
+            let mut ids = Vec::new();
+            api.scan(|_, chunk| ids.extend(chunk.iter().map(|vm| vm.id)));
+            v1::ListVmsReply { vms: api.describe_each(ids) }
+        })
+        .await
+    }
+
+    /// The page token is the name of the last VM of the previous page, so changes in between skip no other VM.
+    pub async fn find_vms(&self, request: v1::FindVmsRequest) -> Result<v1::FindVmsReply, Status> {
+        let filter = self.filter(&request)?;
+        let size = match request.page_size {
+            0 => PAGE_SIZE_MAX,
+            size => size.min(PAGE_SIZE_MAX),
+        };
+        self.listing(&PAGES, move |api| api.page(filter, &request.page_token, size as usize)).await
+    }
+
+    /// Leaves out VMs that were deleted, or have left the caller's pools, since they were found.
+    fn describe_each(&self, ids: impl IntoIterator<Item = VmId>) -> Vec<v1::Vm> {
+        let describe = |id: VmId| {
+            let state = self.controller.state();
+            let vm = state.vms.get(&id).filter(|vm| self.scope.sees(&vm.profile.pool))?;
+            Some(self.describe(&state, vm))
+        };
+        ids.into_iter().filter_map(describe).collect()
+    }
+
+    fn filter(&self, request: &v1::FindVmsRequest) -> Result<Filter, Status> {
+        let v1::FindVmsRequest { tags, node, state, search, pool, .. } = request.clone();
+        if search.len() > SEARCH_BYTES_MAX || tags.len() > TAGS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "give at most {SEARCH_BYTES_MAX} bytes to search for, and at most {TAGS_MAX} tags"
+            )));
+        }
+        let wanted = VmState::from_word(&state);
+        if wanted.is_none() && !state.is_empty() {
+            return Err(Status::invalid_argument(format!(
+                "`{}` is not the state of a VM; give one such as running, stopped, paused or saved",
+                excerpt(&state)
+            )));
+        }
+        if !pool.is_empty() {
+            self.scope.find_pool(&self.controller.state(), &pool)?;
+        }
+        let node = match node.as_str() {
+            "" => None,
+            name if self.scope.sees_nodes() => Some(self.find_node(name)?.id),
+            _ => {
+                return Err(Status::permission_denied(
+                    "selecting VMs by node needs the permission cluster.view; leave the node out",
+                ));
+            }
+        };
+        Ok(Filter { tags, pool, node, state: wanted, search: Search::new(&search) })
+    }
+
+    /// One pass counts the matches, and keeps those with the first names after `token`.
+    fn page(&self, mut filter: Filter, token: &str, size: usize) -> v1::FindVmsReply {
+        let reports = filter.state.map(|_| Reports::of(&self.controller)).unwrap_or_default();
+        // One more than a page, to know whether another page follows. The last name is on top.
+        let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
+        self.scan(|state, chunk| {
+            let known = filter.search.may_be_address.then(|| self.controller.inventory.lock());
+            for vm in
+                chunk.iter().filter(|vm| filter.matches(state, &reports, known.as_deref(), vm))
+            {
+                total += 1;
+                let name = vm.spec.name.as_str();
+                let is_beyond = first.len() > size
+                    && first.peek().is_some_and(|(last, _)| last.as_str() < name);
+                if name > token && !is_beyond {
+                    first.push((name.to_owned(), vm.id));
+                }
+                if first.len() > size + 1 {
+                    first.pop();
+                }
+            }
+        });
+        let has_more = first.len() > size;
+        let mut page = first.into_sorted_vec();
+        page.truncate(size);
+        let last = page.last().filter(|_| has_more).map(|(name, _)| name.clone());
+        v1::FindVmsReply {
+            vms: self.describe_each(page.into_iter().map(|(_, id)| id)),
+            next_page_token: last.unwrap_or_default(),
+            total: if token.is_empty() { total } else { 0 },
+        }
+    }
+}
+
+struct Filter {
+    tags: Vec<String>,
+    pool: String,
+    node: Option<NodeId>,
+    state: Option<VmState>,
+    search: Search,
+}
+
+impl Filter {
+    fn matches(
+        &mut self,
+        state: &State,
+        reports: &Reports,
+        known: Option<&Known>,
+        vm: &Vm,
+    ) -> bool {
+        let seen = || view::state_by_report(state, vm, reports.state_of(vm).map(|it| (it, ""))).0;
+        (self.pool.is_empty() || self.pool == vm.profile.pool)
+            && self.node.is_none_or(|node| vm.place.runner().is_some_and(|it| it.node == node))
+            && self.tags.iter().all(|tag| vm.profile.has_tag(tag))
+            && self.state.is_none_or(|wanted| seen() == wanted)
+            && self.search.matches(vm, known)
+    }
+}
+
+/// Text to find in upper or lower case.
+struct Search {
+    lower_case: String,
+    /// Addresses take long to gather, so they are searched only for text that could be part of one.
+    may_be_address: bool,
+    /// The texts of one VM. It is kept so that no VM needs an allocation.
+    texts: String,
+}
+
+impl Search {
+    fn new(text: &str) -> Self {
+        let is_in_address = |it: char| it.is_ascii_hexdigit() || ".:".contains(it);
+        let may_be_address = !text.is_empty() && text.chars().all(is_in_address);
+        Self { lower_case: text.to_lowercase(), may_be_address, texts: String::new() }
+    }
+
+    /// Addresses are searched only with `known`.
+    fn matches(&mut self, vm: &Vm, known: Option<&Known>) -> bool {
+        if self.lower_case.is_empty() {
+            return true;
+        }
+        let (texts, profile) = (&mut self.texts, &vm.profile);
+        texts.clear();
+        texts.extend([vm.spec.name.as_str(), "\n", profile.description.as_str()]);
+        for (key, value) in &profile.tags {
+            texts.extend(["\n", key.as_str(), "=", value.as_str()]);
+        }
+        if let Some(known) = known {
+            for address in profile.attachments.iter().filter_map(|it| it.address) {
+                let _never_fails = write!(texts, "\n{address}");
+            }
+            for address in known.guest_of(vm).into_iter().flat_map(|guest| &guest.addresses) {
+                texts.extend(["\n", address.as_str()]);
+            }
+        }
+        match self.lower_case.is_ascii() || texts.is_ascii() {
+            true => texts.make_ascii_lowercase(),
+            false => *texts = texts.to_lowercase(),
+        }
+        texts.contains(self.lower_case.as_str())
+    }
+}
+
+/// The states that each node has reported, sorted by VM and epoch.
+#[derive(Default)]
+struct Reports(BTreeMap<NodeId, Vec<Reported>>);
+
+type Reported = ((VmId, Epoch), VmState);
+
+impl Reports {
+    fn of(controller: &Controller) -> Self {
+        let nodes = Vec::from_iter(controller.observed().nodes.keys().copied());
+        let copy = |node: NodeId| {
+            let mut states = {
+                let observed = controller.observed();
+                let vms = observed.nodes.get(&node)?.vms.iter();
+                Vec::from_iter(vms.map(|it| ((it.vm, it.epoch), it.state)))
+            };
+            states.sort_unstable_by_key(|(key, _)| *key);
+            Some((node, states))
+        };
+        Self(nodes.into_iter().filter_map(copy).collect())
+    }
+
+    fn state_of(&self, vm: &Vm) -> Option<VmState> {
+        let runner = vm.place.runner()?;
+        let states = self.0.get(&runner.node)?;
+        let at = states.binary_search_by_key(&(vm.id, runner.epoch), |(key, _)| *key).ok()?;
+        states.get(at).map(|(_, state)| *state)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_core::vm::profile::Attachment;
+    use bellwether_types::{Mac, VmRules};
+
+    use super::*;
+
+    #[test]
+    fn a_search_finds_names_descriptions_tags_and_addresses_in_any_case() {
+        let (name, kernel) = ("Web-1".into(), "/k".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let mut vm = Vm::new(VmId::MIN, spec.try_into().unwrap(), VmRules::default(), 0);
+        vm.profile.description = "Shop in MÜNCHEN".into();
+        vm.profile.tags.insert("tier".into(), "Front".into());
+        let address = Some([10, 88, 0, 7].into());
+        let attachment = Attachment { mac: Mac::of(vm.id, 0), network: "lan".into(), address };
+        vm.profile.attachments.push(attachment);
+        let finds = |text: &str| {
+            let (mut search, known) = (Search::new(text), Known::default());
+            let known = search.may_be_address.then_some(&known);
+            search.matches(&vm, known)
+        };
+        for text in ["", "wEB-", "shop in", "münchen", "tier=front", "88.0.7"] {
+            assert!(finds(text), "{text}");
+        }
+        for text in ["web-2", "1shop", "lan", "88.0.8"] {
+            assert!(!finds(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Plans a live migration without starting it.
+
+use std::time::Duration;
+
+use bellwether_core::placement::forecast::{DirtyRate, Effort, Pace, Plan, migration};
+use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::{State, TaskKind, Vm};
+use bellwether_proto::v1;
+use bellwether_types::{NodeId, PreCopy};
+use tonic::Status;
+
+use crate::base::{agents, view};
+use crate::scope::handler::AdminApi;
+
+/// A sample takes a second. The plan is made without it before `bell` gives up on this controller.
+const SAMPLE_MAX: Duration = Duration::from_secs(2);
+
+impl AdminApi {
+    pub async fn plan_migration(
+        &self,
+        request: v1::MigrateVmRequest,
+        by: String,
+    ) -> Result<v1::MigrationPlan, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        self.checked_via(&vm, &request.via)?;
+        let node = self.named_node(&request.node)?;
+        let request = TaskRequest { vm: vm.id, kind: TaskKind::Migrate, node, by };
+        let plan = self.plan_with(vm.clone(), request.clone(), None).await?;
+        // Not by its refusals: whether a move that has a destination gives up depends on the rate.
+        if plan.destination.is_empty() || vm.rules.pre_copy == PreCopy::Never {
+            return Ok(plan);
+        }
+        match self.sample(&vm).await {
+            Some(rate) => self.plan_with(vm, request, Some(rate)).await,
+            None => Ok(plan),
+        }
+    }
+
+    async fn plan_with(
+        &self,
+        vm: Vm,
+        request: TaskRequest,
+        sampled: Option<DirtyRate>,
+    ) -> Result<v1::MigrationPlan, Status> {
+        let (state, timing) = (self.controller.state_to_keep(), self.controller.timing.clone());
+        let now = self.controller.clock.now_ms();
+        // A copy of a large cluster's state takes a moment, and the leader has other things to do.
+        let work = move || {
+            let plan = migration(&state, &timing, &Pace::measured(&state), request, sampled, now);
+            to_message(&state, &vm, &plan)
+        };
+        let plan = tokio::task::spawn_blocking(work).await;
+        plan.map_err(|error| Status::internal(format!("plan the migration: {error}")))
+    }
+
+    /// The guest's dirty rate now, for this plan alone. It slows the guest: only for those who may move it.
+    async fn sample(&self, vm: &Vm) -> Option<DirtyRate> {
+        let asked = tokio::time::timeout(SAMPLE_MAX, agents::sample(&self.controller, vm)).await;
+        let rate = asked.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        rate.inspect_err(
+            |error| tracing::debug!(vm_id = %vm.id, %error, "cannot sample the dirty rate"),
+        )
+        .ok()
+    }
+}
+
+fn to_message(state: &State, vm: &Vm, plan: &Plan) -> v1::MigrationPlan {
+    let name = |node: Option<NodeId>| node.map(|id| state.node_name(id)).unwrap_or_default();
+    v1::MigrationPlan {
+        vm: vm.spec.name.clone(),
+        source: name(plan.from),
+        destination: name(plan.to),
+        why: plan.why.clone(),
+        refusals: plan.refusals.clone(),
+        effort: plan.effort.map(effort),
+    }
+}
+
+fn effort(effort: Effort) -> v1::MigrationEffort {
+    v1::MigrationEffort {
+        converges: effort.converges,
+        rounds: effort.rounds,
+        bytes: effort.bytes,
+        duration_ms: effort.duration_ms,
+        outage_us: effort.outage_us,
+        bandwidth_bytes_per_s: effort.bandwidth_bytes_per_s,
+        dirtying: effort.dirtying.as_ref().map(view::dirtying),
+        slowed_percent: effort.slowed_percent.into(),
+        sampled: effort.sampled.map(
+            |DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes }| v1::DirtyRate {
+                bytes_per_s,
+                working_set_bytes,
+                in_use_bytes,
+            },
+        ),
+        bandwidth_assumed: effort.is_bandwidth_assumed,
+    }
+}

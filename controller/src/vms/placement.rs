@@ -1,0 +1,131 @@
+//! The policy, affinity groups and violations of placement rules, between the API and the core.
+
+use bellwether_core::placement::affinity::Groups;
+use bellwether_core::placement::policy::{HostShutdown, Policy, PolicyPatch};
+use bellwether_core::placement::violations::Violation;
+use bellwether_core::saga::direct::Via;
+use bellwether_core::{State, Vm, version};
+use bellwether_proto::{rules, v1};
+use bellwether_types::network::Cidr;
+use bellwether_types::text::excerpt;
+use tonic::Status;
+
+use crate::base::commit::refusal;
+use crate::scope::handler::AdminApi;
+
+/// The migration network of a cluster that has none.
+const NO_NETWORK: &str = "none";
+
+impl AdminApi {
+    /// The request's changes to the policy, if it has any. They are checked here, so that a request that is refused
+    /// changes no other setting either.
+    pub fn checked_policy(
+        &self,
+        request: &v1::SetClusterRequest,
+    ) -> Result<Option<PolicyPatch>, Status> {
+        let patch = PolicyPatch {
+            return_after_drain: request.return_after_drain,
+            enforce_rules: request.enforce_rules,
+            balance: request.balance,
+            balance_threshold_percent: request.balance_threshold_percent,
+            host_shutdown: request.host_shutdown.as_deref().map(host_shutdown).transpose()?,
+            migrate_via: request.migrate_via.as_deref().map(via).transpose()?,
+            migration_network: request.migration_network.as_deref().map(network).transpose()?,
+        };
+        if patch == PolicyPatch::default() {
+            return Ok(None);
+        }
+        Policy::default().patched(patch).map_err(refusal)?;
+        self.require_placement().map(|()| Some(patch))
+    }
+
+    /// The path that a migration request names, if the VM and the cluster can take it.
+    pub fn checked_via(&self, vm: &Vm, word: &str) -> Result<Option<Via>, Status> {
+        if word.is_empty() {
+            return Ok(None);
+        }
+        let via = via(word)?;
+        via.check(vm).map_err(refusal)?;
+        let support = self.controller.support(None);
+        let supported = version::require(&self.controller.state(), &support, version::DIRECT);
+        match supported {
+            Ok(()) => Ok(Some(via)),
+            // Such a cluster has no other path.
+            Err(_) if via == Via::Storage => Ok(None),
+            Err(rejection) => Err(refusal(rejection)),
+        }
+    }
+
+    /// Takes the affinity groups out of the changes to a VM.
+    pub fn affinity(&self, changes: &mut v1::VmChanges) -> Result<Option<Groups>, Status> {
+        let groups = changes.affinity.take().map(rules::affinity).transpose()?;
+        if groups.as_ref().is_some_and(|groups| !groups.is_empty()) {
+            self.require_placement()?;
+        }
+        Ok(groups)
+    }
+
+    fn require_placement(&self) -> Result<(), Status> {
+        let support = self.controller.support(None);
+        version::require(&self.controller.state(), &support, version::MAINTENANCE).map_err(refusal)
+    }
+
+    /// Causes name nodes and other VMs, so only a caller who sees all VMs gets them.
+    pub fn violations(&self, state: &State, vm: &Vm) -> Vec<v1::RuleViolation> {
+        let (sees_all, now) = (self.scope.sees(""), self.controller.clock.now_ms());
+        let shown = |violation: Violation| v1::RuleViolation {
+            rule: violation.rule.as_str().into(),
+            strength: violation.strength.as_str().into(),
+            text: violation.to_string(),
+            cause: if sees_all { state.cause_of(vm, &violation) } else { String::new() },
+            remedy: state.remedy_for(vm, &violation, sees_all, now),
+            group: violation.group,
+        };
+        state.violations(vm).into_iter().map(shown).collect()
+    }
+}
+
+/// The cluster settings and the policy, without the reserved failure domain.
+pub fn settings(state: &State) -> v1::ClusterSettings {
+    let policy = state.policy;
+    v1::ClusterSettings {
+        return_after_drain: policy.return_after_drain,
+        enforce_rules: policy.enforce_rules,
+        balance: policy.balance,
+        balance_threshold_percent: policy.balance_threshold(),
+        host_shutdown: policy.host_shutdown.as_str().into(),
+        migrate_via: policy.migrate_via.as_str().into(),
+        migration_network: policy.migration_network.map_or(NO_NETWORK.into(), |it| it.to_string()),
+        ..state.settings.into()
+    }
+}
+
+fn host_shutdown(word: &str) -> Result<HostShutdown, Status> {
+    HostShutdown::from_word(word).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "`{}` is not a host shutdown policy; give stop, migrate-or-save or migrate-or-shut-down",
+            excerpt(word)
+        ))
+    })
+}
+
+fn via(word: &str) -> Result<Via, Status> {
+    Via::from_word(word).ok_or_else(|| {
+        let word = excerpt(word);
+        Status::invalid_argument(format!(
+            "`{word}` is not a migration path; give storage or network"
+        ))
+    })
+}
+
+fn network(text: &str) -> Result<Option<Cidr>, Status> {
+    if text == NO_NETWORK {
+        return Ok(None);
+    }
+    text.parse().ok().filter(|_| text.contains('/')).map(Some).ok_or_else(|| {
+        Status::invalid_argument(format!(
+            "`{}` is not a migration network; give a subnet such as 10.1.0.0/24, or {NO_NETWORK}",
+            excerpt(text)
+        ))
+    })
+}

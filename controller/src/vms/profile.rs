@@ -1,0 +1,129 @@
+//! Tags and guest settings of VMs, and showing VMs.
+
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::vm::hardware::drives::is_cd;
+use bellwether_core::vm::profile::{DiskCheckpoint, Edit, ProfileChange};
+use bellwether_core::{State, Vm, all_nics};
+use bellwether_proto::v1;
+use tonic::Status;
+
+use super::guests;
+use crate::base::view;
+use crate::scope::handler::AdminApi;
+
+pub fn edit(request: v1::EditVmRequest) -> Edit {
+    let v1::EditVmRequest {
+        set_tags,
+        remove_tags,
+        description,
+        set_values,
+        remove_values,
+        heartbeat_restart_s,
+        cpu_weight,
+        cpu_limit_percent,
+        ..
+    } = request;
+    Edit {
+        set_tags,
+        remove_tags,
+        description,
+        set_values,
+        remove_values,
+        heartbeat_restart_s,
+        cpu_weight,
+        cpu_limit_percent,
+    }
+}
+
+impl AdminApi {
+    pub async fn edit_vm(&self, request: v1::EditVmRequest) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let changes_cpu = request.cpu_weight.or(request.cpu_limit_percent).is_some();
+        let edit = edit(request);
+        self.scope.check_cpu(&vm.profile, &edit)?;
+        self.change_profile(&vm, ProfileChange::Edit(edit)).await?;
+        if changes_cpu {
+            guests::sync_now(&self.controller, vm.id).await;
+        }
+        self.vm_reply(&vm, 0)
+    }
+
+    /// A VM as the API shows it to the caller.
+    pub fn describe(&self, state: &State, vm: &Vm) -> v1::Vm {
+        let profile = &vm.profile;
+        let report = view::report(&self.controller.observed(), vm).cloned();
+        let guest = self.controller.inventory.lock().guest_of(vm).cloned();
+        let networks = nic_networks(vm);
+        let assigned = networks.iter().map(|nic| nic.address.clone());
+        let mut addresses: Vec<String> = assigned.filter(|address| !address.is_empty()).collect();
+        let others =
+            guest.iter().flat_map(|guest| &guest.addresses).filter(|it| !addresses.contains(it));
+        addresses.extend(others.cloned().collect::<Vec<_>>());
+        let last_backup = vm.last_backup();
+        let mut shown = v1::Vm {
+            tags: profile.tags.clone(),
+            description: profile.description.clone(),
+            addresses,
+            guest,
+            values: profile.values.clone(),
+            heartbeat_restart_s: profile.heartbeat_restart_s,
+            networks,
+            quarantined: profile.quarantine.is_some(),
+            quarantine_allow: profile
+                .quarantine
+                .iter()
+                .flat_map(|it| &it.allow)
+                .map(ToString::to_string)
+                .collect(),
+            last_backup_ms: last_backup.map_or(0, |(_, backup)| backup.at),
+            last_backup_repository: last_backup.map(|(name, _)| name.clone()).unwrap_or_default(),
+            restoring_backup: profile.restoring.iter().map(|it| it.backup.as_str()).collect(),
+            pool: profile.pool.clone(),
+            cpu_weight: profile.cpu_weight,
+            cpu_limit_percent: profile.cpu_limit_percent,
+            violations: self.violations(state, vm),
+            ..view::vm(state, vm, report.as_ref())
+        };
+        shown.checkpoints.extend(profile.checkpoints.iter().map(|it| checkpoint(state, vm, it)));
+        for disk in &vm.spec.disks {
+            let path = || disk.path.display().to_string();
+            match state.volume_at(&disk.path) {
+                Some(it) if it.kind == VolumeKind::Disk => {
+                    drop(shown.managed_disks.insert(path(), it.name.clone()))
+                }
+                Some(it) if it.kind == VolumeKind::Seed => shown.seed = path(),
+                Some(it) if it.kind == VolumeKind::Image && is_cd(disk) => {
+                    shown.cdrom_image.clone_from(&it.name);
+                }
+                _ => {}
+            }
+        }
+        self.scope.censor_vm(state, shown)
+    }
+}
+
+fn nic_networks(vm: &Vm) -> Vec<v1::NicNetwork> {
+    let mut shown = Vec::<v1::NicNetwork>::new();
+    for (mac, _) in all_nics(vm) {
+        let nic = view::nic_network(vm, mac);
+        let has_settings = !nic.network.is_empty() || !nic.firewall.is_empty();
+        if has_settings && !shown.contains(&nic) {
+            shown.push(nic);
+        }
+    }
+    shown
+}
+
+fn checkpoint(state: &State, vm: &Vm, checkpoint: &DiskCheckpoint) -> v1::Checkpoint {
+    let is_reverting = vm.profile.reverting.as_ref() == Some(&checkpoint.name);
+    let copies = checkpoint.copies.values().filter_map(|copy| state.catalog.volumes.get(copy));
+    v1::Checkpoint {
+        name: checkpoint.name.clone(),
+        state: if is_reverting { "restoring" } else { "taken" }.into(),
+        at_ms: checkpoint.at,
+        bytes: copies.map(|copy| copy.bytes).sum(),
+        requested_by: checkpoint.by.clone(),
+        disks_only: true,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,201 @@
+//! Creates a VM together with its managed disks, cloud-init seed and NVRAM disk. One commit makes all of them exist.
+
+use std::path::PathBuf;
+
+use bellwether_core::Vm;
+use bellwether_core::access::pools::Amounts;
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
+use bellwether_core::vm::hardware::drives::{disk_on, is_hard_disk};
+use bellwether_core::vm::profile::Profile;
+use bellwether_proto::v1;
+use bellwether_types::vm::{DiskSpec, VmSpec};
+use bellwether_types::{Arbiter, VmId};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::cloud_init::{self, SeedFiles};
+use super::drives::plan_nvram;
+use super::{hardware, profile};
+use crate::base::agents::within;
+use crate::base::commit::{commit, refusal};
+use crate::base::files::CALL_TIMEOUT;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes, Target};
+use crate::tasks::progress::{Progress, Work};
+
+/// A path that stands for a disk whose file does not exist yet, so that the VM can be checked before any copy.
+pub fn placeholder(index: usize) -> PathBuf {
+    format!("/new disk {index}").into()
+}
+
+pub fn new_id() -> VmId {
+    VmId::from_uuid(Uuid::now_v7())
+}
+
+/// Gives each disk without a path a placeholder, and returns the positions of these disks in ascending order.
+fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<usize>, Status> {
+    let disks = request.spec.iter_mut().flat_map(|spec| &mut spec.disks);
+    let mut places = Vec::new();
+    for (index, disk) in disks.enumerate().filter(|(_, disk)| disk.path.is_empty()) {
+        (disk.path, disk.format) = (placeholder(index).display().to_string(), "raw".into());
+        places.push(index);
+    }
+    match places.len() == new_disks {
+        true => Ok(places),
+        false => {
+            Err(Status::invalid_argument("each disk without a path needs one entry in new_disks"))
+        }
+    }
+}
+
+/// Adds the disk for a seed, and returns its position. It is on the bus of the first disk, for which the guest has a
+/// driver.
+fn plan_seed(spec: &mut VmSpec) -> usize {
+    let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
+    let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
+    spec.disks.push(DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) });
+    place
+}
+
+/// Writes these files to a new seed, and the others of the seed `copy_from`, which may be empty or the target itself.
+pub async fn fill_seed(
+    new: &mut NewVolumes,
+    Target { file, worker }: Target,
+    files: SeedFiles,
+    copy_from: &str,
+) -> Result<String, Status> {
+    let path = file.path.clone();
+    let request = v1::CreateSeedRequest { file: Some(file), files, copy_from: copy_from.into() };
+    let written = worker.client.clone().create_seed(within(CALL_TIMEOUT, request)).await;
+    let written = written.map_err(|status| worker.failed(&status))?.into_inner();
+    new.finished.insert(path.clone(), written.total_bytes);
+    Ok(path)
+}
+
+impl AdminApi {
+    pub async fn provision_vm(&self, request: v1::ProvisionRequest) -> Result<Work, Status> {
+        self.require_catalog()?;
+        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit } = request;
+        let mut request = vm.unwrap_or_default();
+        let places = make_room(&mut request, new_disks.len())?;
+        let mut vm = self.draft(request, &places)?;
+        let edit = profile::edit(edit.unwrap_or_default());
+        self.scope.check_cpu(&vm.profile, &edit)?;
+        vm.profile = vm.profile.edited(edit).map_err(refusal)?;
+        let mut growth = vm.share();
+        for disk in &mut new_disks {
+            disk.pool.clone_from(&vm.profile.pool);
+            self.scope.place_disk(&self.controller.state(), disk)?;
+            let image_bytes = self.check_new_disk(disk)?.map_or(0, |image| image.bytes);
+            growth = growth.plus(Amounts::disk(disk.bytes.max(image_bytes)));
+        }
+        self.scope.check_cloud_init(cloud_init.as_ref())?;
+        let notes = cloud_init.as_mut().map(cloud_init::review).transpose()?.unwrap_or_default();
+        let seed = cloud_init
+            .map(|config| cloud_init::files(&self.controller.state(), &vm, &config))
+            .transpose()?;
+        let seed = seed.map(|files| (plan_seed(&mut vm.spec), files));
+        let nvram = plan_nvram(&mut vm.spec);
+        self.controller.state().check_new_vm(&vm).map_err(refusal)?;
+        self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
+        let has_image = new_disks.iter().any(|disk| !disk.image.is_empty());
+        let subject = has_image.then(|| format!("creation of VM {}", vm.spec.name));
+        Ok(self.copying(subject, vm.profile.pool.clone(), move |api, progress| async move {
+            let mut new = NewVolumes::new(&api.controller);
+            let disks = places.into_iter().zip(new_disks).collect();
+            let created = api.provision(&mut new, vm, disks, (seed, nvram), &progress).await;
+            Ok(v1::WorkProgress { notes, ..new.settle(created).await? })
+        }))
+    }
+
+    /// The VM of a request, if the caller may create it. The disks at `new_places` are still to be created.
+    pub fn draft(&self, request: v1::CreateVmRequest, new_places: &[usize]) -> Result<Vm, Status> {
+        let spec = self.spec(request.spec)?;
+        let mut changes = request.rules.unwrap_or_default();
+        let affinity = self.affinity(&mut changes)?.unwrap_or_default();
+        let rules = self.rules(changes)?;
+        let arbiter = hardware::arbiter(&request.arbiter)?.unwrap_or(Arbiter::Storage);
+        let state = self.controller.state();
+        let pool = self.scope.pool_for_new(&state, &request.pool)?;
+        let profile = Profile { pool, affinity, ..Profile::default() };
+        let vm = Vm { arbiter, profile, ..Vm::new(new_id(), spec, rules, 0) };
+        let mut given = vm.clone();
+        for place in new_places.iter().rev() {
+            given.spec.disks.remove(*place);
+        }
+        self.scope.check_vm(&state, None, &given).map(|()| vm)
+    }
+
+    /// The specification of a request, with its NICs on the networks that they name.
+    pub fn spec(&self, spec: Option<v1::VmSpec>) -> Result<VmSpec, Status> {
+        let mut spec = spec.ok_or_else(|| Status::invalid_argument("the VM has no spec"))?;
+        self.scope.resolve_networks(&self.controller.state(), &mut spec.nics)?;
+        Ok(VmSpec::try_from(spec)?)
+    }
+
+    async fn provision(
+        &self,
+        new: &mut NewVolumes,
+        mut vm: Vm,
+        disks: Vec<(usize, v1::NewDisk)>,
+        (seed, nvram): (Option<(usize, SeedFiles)>, Option<usize>),
+        progress: &Progress,
+    ) -> Result<v1::WorkProgress, Status> {
+        for (place, mut disk) in disks {
+            if disk.name.is_empty() {
+                disk.name = self.free_disk_name(&vm.spec.name);
+            }
+            vm.spec.disks[place].path =
+                self.write_disk(new, &disk, Some(&vm.spec), progress).await?.into();
+        }
+        if let Some(place) = nvram {
+            vm.spec.disks[place].path = self.write_nvram(new, &vm).await?;
+        }
+        if let Some((place, files)) = seed {
+            vm.spec.disks[place].path = self.write_seed(new, &vm.spec, files, "").await?.into();
+        }
+        self.commit_provision(vm, new, None).await
+    }
+
+    /// The first of `VM-0`, `VM-1` and so on that no disk has.
+    pub fn free_disk_name(&self, vm: &str) -> String {
+        let state = self.controller.state();
+        let mut names = (0..u32::MAX).map(|number| format!("{vm}-{number}"));
+        names.find(|name| state.find_volume(VolumeKind::Disk, name).is_none()).unwrap_or_default()
+    }
+
+    /// A name for a new volume of a VM. Only the names of disks must be unique.
+    pub fn volume_name(&self, kind: VolumeKind, vm: &str) -> String {
+        if kind == VolumeKind::Disk { self.free_disk_name(vm) } else { vm.to_owned() }
+    }
+
+    /// Writes a seed with these files, and the others of the seed `copy_from` if one is given. Returns its path.
+    pub async fn write_seed(
+        &self,
+        new: &mut NewVolumes,
+        vm: &VmSpec,
+        files: SeedFiles,
+        copy_from: &str,
+    ) -> Result<String, Status> {
+        let target =
+            new.add(new_volumes::volume(VolumeKind::Seed, &vm.name, "", ""), Some(vm)).await?;
+        fill_seed(new, target, files, copy_from).await
+    }
+
+    /// Checks the VM on a node, as `CreateVm` does, and creates it.
+    pub async fn commit_provision(
+        &self,
+        vm: Vm,
+        new: &NewVolumes,
+        copied: Option<CopiedAt>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let Vm { id, spec, rules, arbiter, profile, .. } = vm;
+        self.inspect(&spec, None).await?;
+        let _requested = self.check_unshared(id, &spec).await?;
+        let volumes = new.finished.clone();
+        let change = Change::Provision { id, spec, rules, arbiter, profile, volumes, copied };
+        commit(&self.controller, change).await?;
+        Ok(v1::WorkProgress { vm_id: id.to_string(), ..Default::default() })
+    }
+}

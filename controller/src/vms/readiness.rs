@@ -1,0 +1,226 @@
+//! Runs the tests of [`bellwether_core::readiness`]: whether each running VM would restart if its node failed.
+//!
+//! Planning costs VMs times nodes, so it runs in the background, and pauses long enough to use only a small share of
+//! one CPU. The tests are paced too.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::readiness::{Host, Probe, ProbeResult, ReadinessChange, Survey, Visit};
+use bellwether_core::{Outcome, State, Vm};
+use bellwether_types::NodeId;
+use futures::{StreamExt, stream};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::base::controller::Controller;
+use crate::base::{agents, lock};
+use crate::network::nodes;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+/// While nothing changes, the nodes are visited only for the tests that have become due.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Each unit of planning is followed by this many units of rest.
+const REST_PER_WORK: u32 = 50;
+const REST_PER_PROBE: Duration = Duration::from_millis(10);
+/// A shorter rest is saved up, because a timer is less exact.
+const REST_MIN: Duration = Duration::from_millis(20);
+const PROBES_AT_ONCE: usize = 4;
+/// How often one visit plans again after new findings. The next visit continues.
+const PLANS_MAX: usize = 4;
+/// A request repeats all tests only in a cluster of at most this many VMs.
+const ON_REQUEST_VMS_MAX: usize = 500;
+/// A test that takes this long has met a hung storage, and keeps one of the agent's threads.
+const HUNG_AFTER: Duration = Duration::from_secs(9);
+/// Beyond this many of those, each one pauses the tests on its node for a minute longer than the last. Agents of
+/// release 0.2 would otherwise run out of threads.
+const HUNG_TESTS_FREE: u32 = 16;
+const PAUSE_PER_HUNG_TEST: Duration = Duration::from_secs(60);
+const HUNG_FORGOTTEN_AFTER: Duration = Duration::from_secs(3_600);
+
+/// What the leader knows of its tests.
+#[derive(Default)]
+pub struct Readiness {
+    pub survey: Mutex<Survey>,
+    /// Held from the plan for a node's loss until its results are recorded, so that older results replace no newer.
+    surveying: tokio::sync::Mutex<()>,
+    hung_tests: Mutex<HungTests>,
+}
+
+/// For each node, how many tests have hung, and until when it gets no more.
+#[derive(Default)]
+struct HungTests(BTreeMap<NodeId, (u32, Instant)>);
+
+impl HungTests {
+    fn note(&mut self, node: NodeId, now: Instant) {
+        self.0.retain(|_, (_, until)| now < *until + HUNG_FORGOTTEN_AFTER);
+        let (count, until) = self.0.entry(node).or_insert((0, now));
+        *count += 1;
+        *until = now + PAUSE_PER_HUNG_TEST * count.saturating_sub(HUNG_TESTS_FREE);
+    }
+
+    fn is_paused(&self, node: NodeId, now: Instant) -> bool {
+        self.0.get(&node).is_some_and(|(_, until)| now < *until)
+    }
+}
+
+pub async fn keep(controller: &Controller) {
+    let mut last: Option<(u64, Instant)> = None;
+    loop {
+        let revision = controller.revision();
+        if last.is_none_or(|(known, at)| known != revision || at.elapsed() >= IDLE_INTERVAL) {
+            last = Some((revision, Instant::now()));
+            visit_all_paced(controller).await;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Repeats all tests for at most `limit`, unless the cluster is too large for that. Returns when they began, or else 0.
+pub async fn test_now(controller: &Controller, limit: Duration) -> u64 {
+    if controller.state().vms.len() > ON_REQUEST_VMS_MAX {
+        return 0;
+    }
+    let since = controller.clock.now_ms();
+    let visit_all = async {
+        for node in nodes(controller) {
+            visit(controller, node, since).await;
+        }
+    };
+    if timeout(limit, visit_all).await.is_err() {
+        tracing::debug!("the readiness tests have not finished in time");
+    }
+    since
+}
+
+/// What the leader knows of the host of each node.
+pub fn hosts(controller: &Controller) -> BTreeMap<NodeId, Host> {
+    let state = controller.state();
+    state.nodes.keys().map(|node| (*node, host(controller, &state, *node))).collect()
+}
+
+fn host(controller: &Controller, state: &State, node: NodeId) -> Host {
+    Host::of(state, &controller.observed(), &controller.timing, node)
+}
+
+fn nodes(controller: &Controller) -> Vec<NodeId> {
+    controller.state().nodes.keys().copied().collect()
+}
+
+async fn visit_all_paced(controller: &Controller) {
+    let mut rest = Duration::ZERO;
+    for node in nodes(controller) {
+        let retest_ms = Survey::retest_ms(&controller.state());
+        rest += visit(controller, node, controller.clock.now_ms().saturating_sub(retest_ms)).await;
+        if rest >= REST_MIN {
+            sleep(std::mem::take(&mut rest)).await;
+        }
+    }
+    let obsolete = {
+        let state = controller.state();
+        lock(&controller.part::<Readiness>().survey).prune(&state, controller.clock.now_ms());
+        state.obsolete_findings()
+    };
+    if let Some(change) = obsolete {
+        commit(controller, change).await;
+    }
+}
+
+/// Plans the loss of a node, and runs the tests that have not run `since` then. Returns the rest that this earns.
+async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
+    let _turn = controller.part::<Readiness>().surveying.lock().await;
+    let (mut rest, changes) =
+        (Duration::ZERO, lock(&controller.part::<Readiness>().survey).changes());
+    for _ in 0..PLANS_MAX {
+        let begun = Instant::now();
+        let visit = plan(controller, node, since);
+        rest += begun.elapsed() * REST_PER_WORK + REST_PER_PROBE * visit.probes.len() as u32;
+        let probes = stream::iter(visit.probes.clone()).map(|it| probe(controller, it));
+        let results = probes.buffer_unordered(PROBES_AT_ONCE).collect().await;
+        let change = {
+            let state = controller.state();
+            lock(&controller.part::<Readiness>().survey).record(&state, visit, &results)
+        };
+        let Some(change) = change else { break };
+        if !commit(controller, change).await {
+            break;
+        }
+    }
+    if lock(&controller.part::<Readiness>().survey).changes() != changes {
+        controller.note_volatile_change();
+    }
+    rest
+}
+
+fn plan(controller: &Controller, node: NodeId, since: u64) -> Visit {
+    let (state, now) = (controller.state(), controller.clock.now_ms());
+    let host = host(controller, &state, node);
+    let mut visit = Visit::plan(&state, &controller.observed(), node, host);
+    lock(&controller.part::<Readiness>().survey).add_probes(&state, &mut visit, since, now);
+    visit
+}
+
+async fn probe(controller: &Controller, probe: Probe) -> (Probe, ProbeResult) {
+    let vm = controller.state().vms.get(&probe.vm).cloned();
+    match vm {
+        Some(vm) => (probe, test_start(controller, probe.node, &vm).await),
+        None => (probe, ProbeResult::Unanswered("the VM was deleted".into())),
+    }
+}
+
+/// Asks a node whether it could start a VM, which need not exist in the cluster.
+pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> ProbeResult {
+    let node = {
+        let state = controller.state();
+        let Some(node) = state.nodes.get(&node).filter(|node| node.is_online()) else {
+            return ProbeResult::Unanswered("it is not online".into());
+        };
+        if let Err(problem) = nodes::check_last_status(controller, &state, node.id, vm) {
+            return ProbeResult::Failed(problem);
+        }
+        node.clone()
+    };
+    let begun = Instant::now();
+    if lock(&controller.part::<Readiness>().hung_tests).is_paused(node.id, begun) {
+        let why = "many of its tests have timed out; check its storage mounts";
+        return ProbeResult::Unanswered(why.into());
+    }
+    let answer = agents::test_start(controller, &node, &vm.spec).await;
+    if answer.is_ok() && begun.elapsed() >= HUNG_AFTER {
+        lock(&controller.part::<Readiness>().hung_tests).note(node.id, Instant::now());
+    }
+    match answer {
+        Ok(problems) => problems.first().map_or(ProbeResult::Passed, |problem| {
+            let label = format!("VM {}: ", vm.spec.name);
+            ProbeResult::Failed(problem.strip_prefix(&label).unwrap_or(problem).to_owned())
+        }),
+        Err(status) => ProbeResult::Unanswered(status.message().to_owned()),
+    }
+}
+
+/// Returns whether the state has changed.
+pub async fn commit(controller: &Controller, change: ReadinessChange) -> bool {
+    let outcome = controller.propose(Change::Readiness(change)).await;
+    if let Err(error) = &outcome {
+        tracing::debug!(%error, "cannot record the readiness of VMs");
+    }
+    matches!(outcome, Ok(Outcome::Done))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_whose_tests_keep_hanging_gets_ever_longer_pauses() {
+        let (mut hung, node, now) = (HungTests::default(), NodeId(1), Instant::now());
+        (0..HUNG_TESTS_FREE).for_each(|_| hung.note(node, now));
+        assert!(!hung.is_paused(node, now));
+        (0..2).for_each(|_| hung.note(node, now));
+        assert!(hung.is_paused(node, now + PAUSE_PER_HUNG_TEST) && !hung.is_paused(NodeId(2), now));
+        let later = now + 2 * HUNG_FORGOTTEN_AFTER;
+        hung.note(node, later);
+        assert!(!hung.is_paused(node, later));
+    }
+}

@@ -1,0 +1,156 @@
+//! RPCs that change VM rules and cluster settings, and lift a node's quarantine.
+
+use bellwether_core::command::Change;
+use bellwether_core::placement::affinity::Groups;
+use bellwether_core::placement::planner;
+use bellwether_core::placement::returns::PlacementChange;
+use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::vm::hardware::changed;
+use bellwether_core::vm::hardware::drives::{disk_on, lacks_nvram};
+use bellwether_core::{HardwareChange, Outcome, TaskKind, Vm, ruled};
+use bellwether_proto::{restart_policy, rules, v1};
+use bellwether_types::vm::DiskBus;
+use bellwether_types::{NodeId, VmId, VmPatch, VmRules};
+use tonic::Status;
+
+use crate::base::commit::{commit, refusal};
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::NewVolumes;
+
+impl AdminApi {
+    /// For a running VM, a task hotplugs disks and NICs immediately.
+    pub async fn set_vm(
+        &self,
+        request: v1::SetVmRequest,
+        by: String,
+    ) -> Result<v1::VmReply, Status> {
+        let mut new = NewVolumes::new(&self.controller);
+        let changed = self.change_vm(request, by, &mut new).await;
+        new.settle(changed).await
+    }
+
+    /// `new` gets the NVRAM volume, if the VM needs one from now on.
+    async fn change_vm(
+        &self,
+        request: v1::SetVmRequest,
+        by: String,
+        new: &mut NewVolumes,
+    ) -> Result<v1::VmReply, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let mut changes = request.changes.unwrap_or_default();
+        let affinity = self.affinity(&mut changes)?;
+        let target = changes.memory_target_mib;
+        let patch = self.patch(changes)?;
+        let mut hardware = self.hardware_changes(&vm, request.hardware.unwrap_or_default())?;
+        self.check_allowed(&vm, patch.clone(), affinity.as_ref(), &hardware)?;
+        let name = Some(request.name).filter(|name| !name.is_empty());
+        let mut _requested = None;
+        if !hardware.is_empty() {
+            let spec = vm.spec_with(&hardware).map_err(refusal)?;
+            self.inspect(&spec, Some(&vm.spec)).await?;
+            _requested = Some(self.check_unshared(vm.id, &spec).await?);
+            // A request that removes the NVRAM disk is refused, and does not get an empty one.
+            let had_nvram = changed(&vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_some();
+            if lacks_nvram(&spec) && !had_nvram {
+                let path = self.write_nvram(new, &vm).await?;
+                hardware.push(HardwareChange::AddDisk(disk_on(DiskBus::Nvram, path)));
+            }
+        }
+        let target = target.map(|mib| Some(mib).filter(|mib| *mib > 0));
+        hardware.extend(target.map(HardwareChange::MemoryTarget));
+        let id = vm.id;
+        let runs = vm.place.runner().is_some();
+        let plugs = runs && hardware.iter().any(|change| change.is_pluggable(&vm));
+        let plug = plugs.then_some(TaskRequest { vm: id, kind: TaskKind::Plug, node: None, by });
+        let change = match (affinity.filter(|groups| *groups != vm.profile.affinity), plug) {
+            (Some(affinity), plug) => Change::Placement(PlacementChange::Reconfigure {
+                vm: id,
+                affinity,
+                name,
+                patch,
+                hardware,
+                plug,
+            }),
+            (None, Some(request)) => Change::ReconfigureNow { request, name, patch, hardware },
+            // Controllers of the release before know this one.
+            _ if name.is_none() && hardware.is_empty() => Change::SetVm { vm: id, patch },
+            _ => Change::Reconfigure { vm: id, name, patch, hardware },
+        };
+        let task = match commit(&self.controller, change).await? {
+            Outcome::Task(task) => task.0,
+            _ => 0,
+        };
+        self.vm_reply(&vm, task)
+    }
+
+    fn hardware_changes(
+        &self,
+        vm: &Vm,
+        mut wanted: v1::HardwareChanges,
+    ) -> Result<Vec<HardwareChange>, Status> {
+        let cd = wanted.cdrom.take().map(|cdrom| self.cd_changes(vm, cdrom)).transpose()?;
+        let state = self.controller.state();
+        self.scope.resolve_networks(&state, &mut wanted.add_nics)?;
+        self.scope.resolve_networks(&state, &mut wanted.set_nics)?;
+        Ok([super::hardware::changes(wanted)?, cd.unwrap_or_default()].concat())
+    }
+
+    /// Checks that the caller may make these changes, before any node is asked about the files that they name.
+    fn check_allowed(
+        &self,
+        vm: &Vm,
+        patch: VmPatch,
+        affinity: Option<&Groups>,
+        wanted: &[HardwareChange],
+    ) -> Result<(), Status> {
+        let mut next = ruled(vm, patch);
+        next.profile.affinity.clone_from(affinity.unwrap_or(&vm.profile.affinity));
+        let spec = next.spec_with(wanted).map_err(refusal)?;
+        let arbiter = changed(vm, &[vm.changes.as_slice(), wanted].concat()).arbiter;
+        let after = Vm { spec, arbiter, changes: Vec::new(), ..next };
+        self.scope.check_vm(&self.controller.state(), Some(vm), &after)
+    }
+
+    /// The rules of a VM that is to be created.
+    pub fn rules(&self, changes: v1::VmChanges) -> Result<VmRules, Status> {
+        let mut rules = VmRules::default();
+        rules.change(self.patch(changes)?);
+        Ok(rules)
+    }
+
+    /// Names become numbers and ids; words become values.
+    fn patch(&self, changes: v1::VmChanges) -> Result<VmPatch, Status> {
+        let restart = Some(changes.restart).filter(|word| !word.is_empty()).map(restart_policy);
+        let owners = changes.possible_owners.map(|names| self.nodes_named(&names)).transpose()?;
+        let preferred = changes.preferred_owners.map(|names| self.nodes_named(&names));
+        Ok(VmPatch {
+            possible_owners: owners.map(|nodes| nodes.into_iter().collect()),
+            priority: changes.priority,
+            restart: restart.transpose()?,
+            preferred_owners: preferred.transpose()?,
+            failback: rules::failback(&changes.failback)?,
+            anti_affinity: changes.anti_affinity.map(rules::groups).transpose()?,
+            start_after: changes.start_after.map(|names| self.vms_named(&names)).transpose()?,
+            restart_limit: changes.restart_limit.map(rules::restart_limit),
+            pre_copy: rules::pre_copy(&changes.pre_copy)?,
+            downtime_ms: changes.downtime_ms,
+        })
+    }
+
+    fn nodes_named(&self, names: &v1::NodeNames) -> Result<Vec<NodeId>, Status> {
+        if !names.nodes.is_empty() && !self.scope.sees_nodes() {
+            self.scope.check_may_place()?;
+        }
+        names.nodes.iter().map(|name| Ok(self.find_node(name)?.id)).collect()
+    }
+
+    fn vms_named<C: FromIterator<VmId>>(&self, names: &v1::VmNames) -> Result<C, Status> {
+        names.vms.iter().map(|name| Ok(self.find_vm(name)?.id)).collect()
+    }
+
+    /// Refuses a VM that is to start at once and must not, before it is created. The start itself
+    /// is checked again: only there is it certain.
+    pub fn admit(&self, vm: &Vm) -> Result<(), Status> {
+        planner::admit(&self.controller.state(), vm).map_err(Status::failed_precondition)
+    }
+}

@@ -1,0 +1,194 @@
+//! Refuses a change that would make two VMs share a MAC address or a writable disk file.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bellwether_core::vm::hardware::sharing::{DiskUse, conflicts};
+use bellwether_core::{Node, State, Vm};
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::text::shell_word;
+use bellwether_types::vm::VmSpec;
+use tonic::{Code, Status};
+
+use super::lifecycle::possible_node;
+use crate::base::agents;
+use crate::base::commit::rejected;
+use crate::base::controller::Controller;
+use crate::scope::handler::AdminApi;
+
+/// The most paths in one request to an agent (`agent.proto`).
+const PATHS_MAX: usize = 4096;
+/// Keeps a request of long paths below gRPC's limit of 4 MiB.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// A start must not wait long for a node that it may not even need. The check at the restore remains.
+const START_CHECK_MAX: Duration = Duration::from_secs(3);
+
+/// The specifications that have been requested and not committed yet. A request is checked against the
+/// earlier ones too, so that two concurrent requests cannot take the same address or disk.
+#[derive(Default)]
+pub struct Requests(Mutex<Vec<Arc<(VmId, VmSpec)>>>);
+
+/// Keeps a specification among the [`Requests`] until it is dropped.
+pub struct Requested<'a> {
+    requests: &'a Requests,
+    entry: Arc<(VmId, VmSpec)>,
+}
+
+impl Requests {
+    fn lock(&self) -> MutexGuard<'_, Vec<Arc<(VmId, VmSpec)>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a request, and returns the earlier ones for other VMs.
+    fn add(&self, id: VmId, spec: &VmSpec) -> (Requested<'_>, Vec<Arc<(VmId, VmSpec)>>) {
+        let entry = Arc::new((id, spec.clone()));
+        let mut all = self.lock();
+        let earlier = all.iter().filter(|other| other.0 != id).cloned().collect();
+        all.push(Arc::clone(&entry));
+        (Requested { requests: self, entry }, earlier)
+    }
+}
+
+impl Drop for Requested<'_> {
+    fn drop(&mut self) {
+        self.requests.lock().retain(|entry| !Arc::ptr_eq(entry, &self.entry));
+    }
+}
+
+impl AdminApi {
+    /// Checks the specification that VM `id` is to get. Keep the result until the change is committed.
+    pub async fn check_unshared(&self, id: VmId, spec: &VmSpec) -> Result<Requested<'_>, Status> {
+        // Before the state is read: whatever has left the list by now is in the state, or was refused.
+        let (requested, earlier) = self.controller.part::<Requests>().add(id, spec);
+        let known: Vec<DiskUse> = {
+            let state = self.controller.state();
+            let specs: Vec<&VmSpec> = earlier.iter().map(|it| &it.1).collect();
+            state.check_macs_free(id, spec, &specs).map_err(|refusal| rejected(&refusal))?;
+            state.vms.get(&id).map(|vm| state.disk_uses(vm).collect()).unwrap_or_default()
+        };
+        // A VM may keep a disk that it shares already.
+        let (mut others, new): (Vec<_>, Vec<_>) =
+            DiskUse::of(id, spec).partition(|it| known.contains(it));
+        others.extend(earlier.iter().flat_map(|it| DiskUse::of(it.0, &it.1)));
+        self.refuse_conflict(id, spec, new, others).await.map(|()| requested)
+    }
+
+    /// Checks one disk that a VM has already, whose path may name another file by now.
+    pub async fn check_disk_unshared(&self, vm: &Vm, path: &Path) -> Result<(), Status> {
+        let (new, others) = DiskUse::of(vm.id, &vm.spec).partition(|used| used.path == path);
+        self.refuse_conflict(vm.id, &vm.spec, new, others).await
+    }
+
+    async fn refuse_conflict(
+        &self,
+        id: VmId,
+        spec: &VmSpec,
+        new: Vec<DiskUse>,
+        others: Vec<DiskUse>,
+    ) -> Result<(), Status> {
+        match self
+            .first_conflict(spec, new, others, |state| {
+                uses_of_others(state, id, state.vms.values())
+            })
+            .await
+        {
+            None => Ok(()),
+            Some((ours, theirs)) => Err(Status::failed_precondition(format!(
+                "VM {}: {}; a disk can be shared only if every use is read-only. Give the VM a copy, or remove \
+                 the disk from VM {} first",
+                spec.name,
+                describe(&ours, &theirs),
+                theirs.vm_name
+            ))),
+        }
+    }
+
+    /// Refuses to boot a VM on a disk that a saved VM needs unchanged. Such a pair exists if a link was
+    /// changed later, or if an earlier release accepted it.
+    pub async fn check_no_saved_user(&self, vm: &Vm) -> Result<(), Status> {
+        if self.controller.state().sealed_vms().all(|other| other.id == vm.id) {
+            return Ok(());
+        }
+        let own = DiskUse::of(vm.id, &vm.spec).collect();
+        let saved = |state: &State| uses_of_others(state, vm.id, state.sealed_vms());
+        let conflict = self.first_conflict(&vm.spec, own, Vec::new(), saved);
+        match tokio::time::timeout(START_CHECK_MAX, conflict).await.ok().flatten() {
+            Some((ours, theirs)) if theirs.vm != vm.id => {
+                Err(Status::failed_precondition(format!(
+                    "{}, which is saved and could not resume if the disk were written; remove the disk with `bell vm \
+                 disk remove {} {}`, or give up the saved memory with `bell vm discard {}`",
+                    describe(&ours, &theirs),
+                    ours.vm_name,
+                    shell_word(&ours.path),
+                    theirs.vm_name
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The first of `new` that conflicts with another use: one in `new`, in `others` or `in_state`.
+    async fn first_conflict(
+        &self,
+        spec: &VmSpec,
+        new: Vec<DiskUse>,
+        mut others: Vec<DiskUse>,
+        in_state: impl Fn(&State) -> Vec<DiskUse>,
+    ) -> Option<(DiskUse, DiskUse)> {
+        if new.is_empty() {
+            return None;
+        }
+        let node = possible_node(&self.controller, spec)?;
+        // A node that cannot answer says nothing about the disks. The locks and the check at a restore remain.
+        let warn = |error: &Status| {
+            if error.code() != Code::Unimplemented {
+                tracing::warn!(node_id = node.id.0, %error, "cannot compare the disks of VMs");
+            }
+        };
+        let mut identities =
+            identify(&self.controller, &node, &new).await.inspect_err(warn).ok()?;
+        others.extend(in_state(&self.controller.state()));
+        identities.extend(identify(&self.controller, &node, &others).await.inspect_err(warn).ok()?);
+        let uses = [&new[..], &others].concat();
+        let found =
+            conflicts(&uses, &identities).into_iter().find(|(first, _)| new.contains(first));
+        found.map(|(ours, theirs)| (ours.clone(), theirs.clone()))
+    }
+}
+
+fn uses_of_others<'a>(
+    state: &'a State,
+    id: VmId,
+    vms: impl Iterator<Item = &'a Vm>,
+) -> Vec<DiskUse> {
+    vms.filter(|vm| vm.id != id).flat_map(|vm| state.disk_uses(vm)).collect()
+}
+
+/// Says whose disk `ours` is.
+pub fn describe(ours: &DiskUse, theirs: &DiskUse) -> String {
+    let (path, owner) = (ours.path.display(), &theirs.vm_name);
+    match ours.path == theirs.path {
+        true => format!("the disk {path} belongs to VM {owner}"),
+        false => {
+            format!("the disk {path} is the same file as {}, of VM {owner}", theirs.path.display())
+        }
+    }
+}
+
+/// Asks one node for the identity of each disk.
+pub async fn identify(
+    controller: &Controller,
+    node: &Node,
+    uses: &[DiskUse],
+) -> Result<Vec<String>, Status> {
+    let longest = uses.iter().map(|used| used.path.as_os_str().len()).max().unwrap_or_default();
+    let mut identities = Vec::with_capacity(uses.len());
+    for batch in uses.chunks((REQUEST_BYTES_MAX / longest.max(1)).clamp(1, PATHS_MAX)) {
+        let paths = batch.iter().map(|used| used.path.display().to_string()).collect();
+        let request = v1::IdentifyDisksRequest { paths };
+        identities.extend(agents::identify_disks(controller, node, request).await?);
+    }
+    Ok(identities)
+}

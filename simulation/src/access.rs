@@ -1,0 +1,213 @@
+//! Random requests about users, roles, tokens, directories, pools, the audit log and notifications, sent beside those
+//! of [`crate::provisioning`], whose VMs they use. [`check`] is their part of the oracle.
+
+use bellwether_core::access::audit::AuditChange;
+use bellwether_core::access::auth::{
+    ApiToken, AuthChange, CustomRole, Grant, LoginMethod, PasswordHash, PasswordProof, Permission,
+    Secret, directory_of,
+};
+use bellwether_core::access::directories::{
+    Directory, DirectoryChange, LdapSettings, ServerSecret, Source,
+};
+use bellwether_core::access::pools::{Amounts, Pool, PoolChange};
+use bellwether_core::command::Change;
+use bellwether_core::notifications::{
+    Channel, EventFilter, NotificationChange, TargetSettings, WebhookSettings,
+};
+use bellwether_core::state::Level;
+use bellwether_core::{HardwareChange, State};
+use bellwether_types::VmPatch;
+use bellwether_types::audit::Entry;
+
+use crate::provisioning::{VOLUME_BYTES, any_vm};
+use crate::rng::Rng;
+
+const USER: &str = "ops";
+const ROLE: &str = "starter";
+const POOL: &str = "shop";
+const DIRECTORY: &str = "corp";
+const GROUP: &str = "staff@corp";
+const TARGET: &str = "chat";
+
+pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
+    let pool = |step, change| Some((step, Change::Pool(change)));
+    let directory = |step, change| Some((step, Change::Directory(change)));
+    match rng.below(24) {
+        0 | 1 => {
+            let (vms, memory_mib) = (rng.below(3), 64 * rng.below(4));
+            let quota =
+                Amounts { vms, vcpus: 0, memory_mib, disk_bytes: VOLUME_BYTES * rng.below(3) };
+            pool(
+                "set-pool",
+                PoolChange::Set { name: POOL.into(), pool: Pool { quota, ..Pool::default() } },
+            )
+        }
+        2 => pool("delete-pool", PoolChange::Delete { name: POOL.into() }),
+        3..=5 => {
+            let name = if rng.permille(700) { POOL } else { "" };
+            pool("assign", PoolChange::Assign { vm: any_vm(state, rng)?.id, pool: name.into() })
+        }
+        6 => {
+            let (vm, patch) = (any_vm(state, rng)?.id, VmPatch::default());
+            let hardware = vec![HardwareChange::MemoryMib(64 * rng.within(1, 3))];
+            Some(("resize", Change::Reconfigure { vm, name: None, patch, hardware }))
+        }
+        7 => {
+            let (urls, base_dn) = (vec!["ldaps://corp.example".into()], "dc=example".into());
+            let source = Source::Ldap(LdapSettings { urls, base_dn, ..LdapSettings::default() });
+            let settings = Directory { source, ca_pem: String::new() };
+            directory(
+                "set-directory",
+                DirectoryChange::Set { name: DIRECTORY.into(), directory: settings },
+            )
+        }
+        8 => directory("delete-directory", DirectoryChange::Delete { name: DIRECTORY.into() }),
+        9 | 10 => {
+            let entries = vec![Entry { user: format!("{:x}", rng.next()), ..Entry::default() }];
+            let after = state.audit.log.head().0;
+            Some(("audit", Change::Audit(AuditChange { after, entries, keys: Vec::new() })))
+        }
+        11 | 12 => Some(notify(state, rng)),
+        _ => authorise(state, rng).map(|(step, change)| (step, Change::Auth(change))),
+    }
+}
+
+fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
+    let name = TARGET.to_owned();
+    if state.notifications.targets.contains_key(TARGET) {
+        // A late report of a deposed leader may name an old event.
+        let cursor = rng.below(state.next_event);
+        return (
+            "deliver",
+            Change::Notification(NotificationChange::Delivered { name, cursor, dropped: 0 }),
+        );
+    }
+    let url = ServerSecret { value: "https://chat.example/hook".into() };
+    let (nodes, vm_ids, vms, pools, text) = Default::default();
+    let settings = TargetSettings {
+        channel: Channel::Webhook(WebhookSettings { url, ..WebhookSettings::default() }),
+        ca_pem: String::new(),
+        filter: EventFilter { level: Level::Warn, nodes, vm_ids, vms, pools, text },
+    };
+    ("set-target", Change::Notification(NotificationChange::Set { name, settings }))
+}
+
+fn authorise(state: &State, rng: &mut Rng) -> Option<(&'static str, AuthChange)> {
+    let (name, key) = (USER.to_owned(), format!("{:064x}", rng.next()));
+    let role = (*rng.pick(&[ROLE, "viewer", "admin"])?).to_owned();
+    let pool = rng.permille(400).then(|| POOL.to_owned());
+    let is_group = rng.permille(400);
+    let subject = if is_group { GROUP } else { USER }.to_owned();
+    let grant = Grant { is_group, subject, role: role.clone(), pool: pool.clone() };
+    Some(match rng.below(12) {
+        0 | 1 => {
+            let (salt, hash) = (rng.next().to_le_bytes().to_vec(), Secret(vec![1; 32]));
+            let password = PasswordHash { memory_kib: 8, passes: 1, salt, hash };
+            let description = String::new();
+            ("create-user", AuthChange::CreateUser { name, description, password, grant: None })
+        }
+        2 => ("delete-user", AuthChange::DeleteUser { name }),
+        3 => {
+            let permissions = [Permission::VmPower.name().to_owned()].into();
+            let role = CustomRole { description: String::new(), permissions };
+            ("set-role", AuthChange::SetRole { name: ROLE.into(), role })
+        }
+        4 => ("delete-role", AuthChange::DeleteRole { name: ROLE.into() }),
+        5 | 6 => ("grant", AuthChange::AddGrant(grant)),
+        7 => {
+            let grants = Vec::from_iter(state.auth.grants.iter());
+            ("revoke", AuthChange::RemoveGrant((*rng.pick(&grants)?).clone()))
+        }
+        8 => {
+            let salt = state.auth.users.get(USER)?.password.salt.clone();
+            let (proof, method) =
+                (Some(PasswordProof { salt, totp_step: None }), LoginMethod::Local);
+            (
+                "login",
+                AuthChange::OpenSession { key, user: name, method, groups: Vec::new(), proof },
+            )
+        }
+        9 => {
+            let (user, groups) = (format!("{USER}@{DIRECTORY}"), vec![GROUP.to_owned()]);
+            let method = LoginMethod::Ldap;
+            ("login", AuthChange::OpenSession { key, user, method, groups, proof: None })
+        }
+        _ => {
+            let token = ApiToken {
+                name: format!("token-{}", rng.below(4)),
+                role,
+                pool,
+                created_by: name.clone(),
+                owner: Some(name),
+                groups: Vec::new(),
+                certificate: None,
+                ceiling: Permission::ALL.iter().map(|it| it.name().to_owned()).collect(),
+                created_at_ms: 0,
+                expires_ms: state.events.back()?.at + 60_000,
+                is_expiry_announced: false,
+            };
+            ("token", AuthChange::CreateToken { key, token })
+        }
+    })
+}
+
+/// What must hold across one committed command.
+pub fn check(before: &State, after: &State) -> Result<(), String> {
+    check_references(after)?;
+    let mut head = before.audit.log.head();
+    for entry in after.audit.log.after(head.0) {
+        entry.verify(Some(head)).map_err(|broken| broken.to_string())?;
+        head = (entry.seq, entry.hash);
+    }
+    if head != after.audit.log.head() {
+        return Err("the audit log was rewritten".into());
+    }
+    for (name, pool) in &after.pools.all {
+        let Amounts { vms, vcpus, memory_mib, disk_bytes } = pool.quota;
+        let amounts = used(before, name, true).into_iter().zip(used(after, name, false));
+        let mut amounts = amounts.zip([vms, vcpus, memory_mib, disk_bytes]);
+        if amounts.any(|((was, is), limit)| limit != 0 && is > was.max(limit)) {
+            return Err(format!("pool {name} has grown beyond its quota"));
+        }
+    }
+    let cursor = |state: &State| Some(state.notifications.targets.get(TARGET)?.delivery.cursor);
+    match cursor(after) < cursor(before) {
+        true => Err("delivered events are to be sent again".into()),
+        false => Ok(()),
+    }
+}
+
+/// Counted from the VMs and volumes, not from the index that `apply` relies on. `with_shared` adds the volumes that
+/// the pool's VMs have but that still count elsewhere.
+fn used(state: &State, pool: &str, with_shared: bool) -> [u64; 4] {
+    let vms = || state.vms.values().filter(|vm| vm.profile.pool == pool);
+    let specs = || vms().map(|vm| &vm.spec);
+    let is_held = |path: &str| {
+        vms().any(|vm| vm.referenced_files().into_iter().any(|it| it.as_os_str() == path))
+    };
+    let volumes = state.catalog.volumes.iter();
+    let volumes = volumes.filter(|(path, it)| it.pool == pool || (with_shared && is_held(path)));
+    [
+        specs().count() as u64,
+        specs().map(|spec| u64::from(spec.vcpus)).sum(),
+        specs().map(|spec| spec.memory_mib).sum(),
+        volumes.map(|(_, volume)| volume.bytes).sum(),
+    ]
+}
+
+/// A name that is used again must not inherit rights.
+fn check_references(state: &State) -> Result<(), String> {
+    let auth = &state.auth;
+    let has_subject = |subject: &str| match directory_of(subject) {
+        Some(directory) => state.directories.contains(directory),
+        None => auth.users.contains_key(subject),
+    };
+    let has = |role: &str, pool: &Option<String>| {
+        auth.role(role).is_ok() && pool.iter().all(|pool| state.pools.contains(pool))
+    };
+    let is_whole = auth.grants.iter().all(|it| has_subject(&it.subject) && has(&it.role, &it.pool))
+        && auth.sessions.values().all(|it| has_subject(&it.user))
+        && auth.tokens.values().all(|it| has(&it.role, &it.pool))
+        && auth.tokens.values().flat_map(|it| &it.owner).all(|owner| has_subject(owner));
+    is_whole.then_some(()).ok_or_else(|| "a grant, session or token names something deleted".into())
+}

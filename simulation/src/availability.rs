@@ -1,0 +1,109 @@
+//! Suspensions of failover and load balancing: the administrator's requests, and their part of the oracle.
+
+use bellwether_core::command::Change;
+use bellwether_core::fencing::ha::HaChange;
+use bellwether_core::placement::balance::{self, Loads, Mode, Plan, Usage};
+use bellwether_core::{Liveness, Outcome, Place, Runner, State, Step, Vm};
+use bellwether_types::VmId;
+
+use crate::admin::{self, HOST, Told};
+use crate::kernel::MS;
+use crate::rng::Rng;
+use crate::wire::ApiCall;
+use crate::world::Shared;
+
+const BY: &str = "admin";
+
+/// `bell cluster ha off`, or without a duration `ha on`.
+pub fn change(vm: Option<VmId>, for_ms: Option<u64>) -> Change {
+    Change::Ha(match for_ms {
+        Some(duration_ms) => HaChange::Suspend { vm, duration_ms, by: BY.into() },
+        None => HaChange::Resume { vm, by: BY.into() },
+    })
+}
+
+/// Suspensions are rare and short, so that most faults still meet a failover.
+pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
+    let vm = rng.pick(&Vec::from_iter(state.vms.keys().copied())).copied();
+    match rng.below(60) {
+        0 => Some(("suspend", change(None, Some(rng.within(1_000, 12_000))))),
+        1 => Some(("suspend-vm", change(Some(vm?), Some(rng.within(1_000, 20_000))))),
+        2 | 3 => Some(("resume", change(vm.filter(|_| rng.permille(500)), None))),
+        4..=7 => {
+            let plan = plan(state, |_| rng.below(101));
+            Some(("balance", plan.moves.first()?.begin(Some(BY))))
+        }
+        _ => None,
+    }
+}
+
+/// `bell cluster balance`, with guests that use all their vCPUs and memory. It migrates one VM at a time.
+pub async fn balance(world: &Shared) -> Told {
+    let mut told = Told::Done(Outcome::Unchanged);
+    for _ in 0..balance::MOVES_MAX {
+        let plan = world.committed(|state| plan(state, |_| 100));
+        if let Some(why) = plan.obstacle {
+            return Told::Refused(why);
+        }
+        let Some(next) = plan.moves.first() else { break };
+        told = admin::ask(world, ApiCall::Change(next.begin(Some(BY)))).await;
+        let Told::Done(Outcome::Task(id)) = told else { break };
+        let outcome = || world.committed(|state| state.tasks.get(&id)?.outcome.clone());
+        while outcome().is_none() {
+            world.sleep(HOST, 100 * MS).await;
+        }
+        if let Some(Err(why)) = outcome() {
+            return Told::Refused(why);
+        }
+    }
+    told
+}
+
+/// Each guest uses `busy_percent` of its vCPUs, and all its memory. A host has as many CPUs as it offers vCPUs, but
+/// at most eight.
+fn plan(state: &State, mut busy_percent: impl FnMut(&Vm) -> u64) -> Plan {
+    let (mut loads, now) = (Loads::default(), state.events.back().map_or(0, |event| event.at));
+    for node in state.nodes.values() {
+        let used = state.vms_of(node.id).map(|vm| {
+            let cpu_us = u64::from(vm.spec.vcpus) * busy_percent(vm) * 10_000;
+            (vm.id, Usage { cpu_us, memory_kib: vm.spec.memory_mib << 10 })
+        });
+        loads.hear(node.id, node.vcpus.min(8), used, (now, 0));
+    }
+    balance::plan(state, &loads, Mode::Requested, now)
+}
+
+/// What must hold across one committed command: while a VM's failover is suspended, no unreachable runner is revoked
+/// and no takeover begins.
+pub fn check(before: &State, after: &State) -> Result<(), String> {
+    let liveness = |runner: &Runner| {
+        let node = before.nodes.get(&runner.node)?;
+        (node.boot_id == Some(runner.boot_id)).then_some(&node.liveness)
+    };
+    let is_silent = |runner: &Runner| matches!(liveness(runner), Some(Liveness::Unknown { .. }));
+    let prepares = |state: &State, vm: &Vm| {
+        let task = vm.task.and_then(|id| state.tasks.get(&id));
+        task.is_some_and(|task| matches!(task.step, Step::Prepare(_)))
+    };
+    // A guest that this command has sealed in no file runs no more. Its takeover still has to wait.
+    let was_sealed = |old: &Vm| {
+        let outcome = old.task.and_then(|id| after.tasks.get(&id)?.outcome.clone());
+        matches!(outcome, Some(Err(error)) if error.contains("so there is no state file"))
+    };
+    for old in before.vms.values().filter(|vm| before.ha.covering(vm.id).is_some()) {
+        let Some(new) = after.vms.get(&old.id) else { continue };
+        let what = match (&old.place, &new.place) {
+            (Place::Runner(runner), Place::Revoked(_)) if is_silent(runner) && !was_sealed(old) => {
+                "was revoked"
+            }
+            (Place::Revoked(runner), Place::Revoked(_))
+                if is_silent(runner) && !prepares(before, old) && prepares(after, new) =>
+            {
+                "is being taken over"
+            }
+            _ => continue,
+        };
+        return Err(format!("VM {} {what} although its failover is suspended", old.spec.name));
+    }
+    Ok(())
+}

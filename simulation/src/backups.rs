@@ -1,0 +1,149 @@
+//! Random requests about backup repositories, policies and restores, sent beside those of [`crate::provisioning`],
+//! whose VMs and volumes they use.
+//!
+//! The oracle checks that a refusal has no effect, that nothing names a removed repository, and that a VM which is
+//! being restored keeps the disks that lack blocks.
+
+use bellwether_core::backup::{
+    BackupChange, Correction, LastBackup, Location, PolicyJob, PolicySettings, Replacement,
+    Repository, Restoring, RunStep, Secrets,
+};
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::CatalogChange;
+use bellwether_core::{HardwareChange, State, Vm, version};
+use bellwether_types::VmPatch;
+use bellwether_types::vm::DiskSpec;
+
+use crate::provisioning::{VOLUME_BYTES, any_vm, any_volume};
+use crate::rng::Rng;
+
+const REPOSITORIES: [&str; 2] = ["near", "far"];
+const POLICY: &str = "nightly";
+const BACKUP: &str = "0123456789abcdef";
+
+pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
+    let name = REPOSITORIES[rng.index(REPOSITORIES.len())].to_owned();
+    let (vm, path) = (any_vm(state, rng), any_volume(state, rng));
+    let is_by_id = state.version >= version::BY_ID;
+    let (step, change) = match rng.below(13) {
+        0 | 1 => ("add-repository", add_repository(name)),
+        2 => ("remove-repository", BackupChange::RemoveRepository { name }),
+        3 => {
+            let tags = ["backup".to_owned()].into();
+            let vms = vm.iter().map(|vm| vm.spec.name.clone()).collect();
+            let settings =
+                PolicySettings { repository: name, vms, tags, ..PolicySettings::default() };
+            (
+                "set-policy",
+                BackupChange::SetPolicy { name: POLICY.into(), settings, now: rng.next() },
+            )
+        }
+        4 => ("delete-policy", BackupChange::DeletePolicy { name: POLICY.into() }),
+        5 => {
+            let steps =
+                [RunStep::Begin, RunStep::Miss, RunStep::Interrupt, RunStep::End { error: None }];
+            let (policy, step) = (POLICY.into(), rng.pick(&steps)?.clone());
+            (
+                "run",
+                BackupChange::AdvanceRun { policy, job: PolicyJob::Backup, step, now: rng.next() },
+            )
+        }
+        6 => {
+            let backup =
+                LastBackup { id: BACKUP.into(), at: rng.next(), consistency: "crash".into() };
+            ("back-up", BackupChange::NoteBackup { vm: vm?.id, repository: name, backup })
+        }
+        7 => prune(state, vm?, name)?,
+        8 => {
+            let (vm, disk) = (vm?.id, vm?.spec.disks.first()?.path.clone());
+            let hardware = vec![
+                HardwareChange::RemoveDisk(disk),
+                HardwareChange::AddDisk(DiskSpec::raw(path?)),
+            ];
+            let patch = VmPatch::default();
+            return Some(("swap-disk", Change::Reconfigure { vm, name: None, patch, hardware }));
+        }
+        9 if is_by_id => {
+            let name = format!("renamed-{}", rng.below(3));
+            return Some((
+                "rename-disk",
+                Change::Catalog(CatalogChange::RenameDisk { path: path?, name }),
+            ));
+        }
+        10 if is_by_id => match state.backups.deleted_vms.back().zip(vm) {
+            Some((old, vm)) => (
+                "inherit",
+                BackupChange::Inherit { vm: vm.id, deleted: old.id, predecessors: <_>::default() },
+            ),
+            None => verify(state, name)?,
+        },
+        _ => restore(vm?, name, path?, is_by_id),
+    };
+    Some((step, Change::Backup(change)))
+}
+
+fn add_repository(name: String) -> BackupChange {
+    let repository = Repository {
+        id: name.clone(),
+        location: Location { path: format!("/{name}"), ..Location::default() },
+        secrets: Secrets { key: vec![1; 32], ..Secrets::default() },
+        ..Repository::default()
+    };
+    BackupChange::AddRepository { name, repository }
+}
+
+/// A verification fails, and the next one succeeds.
+fn verify(state: &State, repository: String) -> Option<(&'static str, BackupChange)> {
+    let change = match state.repository(&repository).ok()?.1.verification_error {
+        None => BackupChange::NoteVerificationFailure { repository, error: "bad index".into() },
+        Some(_) => BackupChange::NoteVerified {
+            repository,
+            count: 1,
+            damaged: <_>::default(),
+            is_complete: true,
+        },
+    };
+    Some(("verify", change))
+}
+
+/// The next step of a deletion of the VM's backups.
+fn prune(state: &State, vm: &Vm, repository: String) -> Option<(&'static str, BackupChange)> {
+    let &Repository { revision, checked_revision, .. } = state.repository(&repository).ok()?.1;
+    let backups = [BACKUP.to_owned()].into();
+    if revision == checked_revision {
+        return Some(("begin-deletion", BackupChange::BeginDeletion { repository, backups }));
+    }
+    let from = vm.profile.last_backups.get(&repository).cloned();
+    let corrections = vec![Correction { vm: vm.id, from, to: None }];
+    Some((
+        "correct",
+        BackupChange::CorrectLast { repository, revision, corrections, deleted: backups },
+    ))
+}
+
+/// The next step of an instant restore.
+fn restore(
+    vm: &Vm,
+    repository: String,
+    path: String,
+    is_by_id: bool,
+) -> (&'static str, BackupChange) {
+    let backup = BACKUP.to_owned();
+    if vm.profile.restoring.is_some() {
+        return ("end-restore", BackupChange::EndRestore { vm: vm.id, backup });
+    }
+    let files = [(path.clone(), "disk-0".to_owned())].into();
+    let old = vm.spec.disks.first().filter(|_| is_by_id).map(|it| it.path.display().to_string());
+    let replacement = Replacement {
+        predecessors: old.into_iter().map(|old| (path.clone(), old)).collect(),
+        disks: vec![DiskSpec::raw(&path)],
+        kernel: None,
+        initrd: None,
+        cmdline: String::new(),
+        hardware: Default::default(),
+        volumes: [(path, VOLUME_BYTES)].into(),
+        restoring: Some(Restoring { repository, backup, files, error: None }),
+        source: Default::default(),
+    };
+    ("begin-restore", BackupChange::ReplaceDisks { vm: vm.id, replacement })
+}

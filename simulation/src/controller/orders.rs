@@ -1,0 +1,252 @@
+//! Commands from the leader to agents, over the simulated network.
+
+use std::path::Path;
+use std::rc::Rc;
+
+use bellwether_agent_core::{Answer, Order as What, Stamped};
+use bellwether_controller_steps::{Agents, Locks, Progress, Result, Sealed};
+use bellwether_core::fencing::shut_out::Terms;
+use bellwether_core::saga::answer::{self, Failure, Kind};
+use bellwether_core::saga::direct::{Via, lock_wait_ms};
+use bellwether_core::state::Runner;
+use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
+use bellwether_core::tasks::task::{Measures, Retry};
+use bellwether_core::vm::state_file;
+use bellwether_core::{Attempt, StepEvent, Task, Vm};
+use bellwether_types::{Epoch, FenceProof, NodeId, PreCopy, StateFileRef, TaskId, VmId};
+
+use super::lead::Leadership;
+use super::{Controller, This};
+use crate::kernel::{MS, Nanos, SECOND};
+use crate::net::Address;
+use crate::wire::{Code, Details, Order, OrderReply, Request, Response, Status, disk_of};
+
+pub const SHORT: Nanos = 15 * SECOND;
+const SEAL: Nanos = 600 * SECOND;
+
+/// Orders on behalf of one task.
+pub struct Orders {
+    controller: This,
+    term: u64,
+    task: TaskId,
+    via: Via,
+    vm_id: VmId,
+    vm: Option<Vm>,
+}
+
+impl Agents for Orders {
+    type Tail = ();
+
+    fn vm(&self) -> Result<&Vm> {
+        self.vm.as_ref().ok_or_else(|| Failure::Unknown("the VM is gone from the state".into()))
+    }
+
+    async fn prepare(&self, attempt: Attempt, terms: Terms) -> Result<bool> {
+        let vm = self.vm()?;
+        let details = Details::Prepare { memory_mib: vm.spec.memory_mib, disk: disk_of(vm), terms };
+        self.ask(attempt, What::Prepare { arbiter: vm.arbiter() }, details).await?;
+        // The reply only adds a line to the task's log.
+        Ok(false)
+    }
+
+    async fn take_over(&self, attempt: Attempt) -> Result<Locks> {
+        let details = Details::TakeOver { wait_ms: self.controller.world.timing.lock_wait_ms };
+        Ok(match self.ask(attempt, What::TakeOver, details).await? {
+            // The modelled takeover does not watch the claim, so no holder is taken for dead.
+            OrderReply::NotHeld { holder } => Locks::Busy { holder, lives: true },
+            OrderReply::Answer(Answer::TakenOver { handover, predecessor }) => {
+                let file = |it| state_file::handed_over(Path::new(""), self.vm_id, &it);
+                Locks::Held { handover: handover.map(file), predecessor }
+            }
+            _ => Locks::Held { handover: None, predecessor: None },
+        })
+    }
+
+    /// All rounds in one call. The destination is asked once.
+    async fn pre_copy(
+        &self,
+        source: &Runner,
+        load_at: Option<Attempt>,
+        progress: &Progress,
+    ) -> Result<(Measures, Option<()>)> {
+        if let Some(attempt) = load_at {
+            self.ask(attempt, What::LoadAhead, Details::Plain).await?;
+        }
+        let may_give_up = self.vm()?.rules.pre_copy == PreCopy::GiveUp;
+        let to = load_at.filter(|_| self.via == Via::Network);
+        let details = Details::PreCopy { may_give_up, to };
+        let OrderReply::Copied(copied) = self.ask(of(source), What::PreCopy, details).await? else {
+            return Ok((Measures::new(), None));
+        };
+        let measures = Measures::from([
+            ("dirty_bytes_per_s".to_owned(), copied.dirty),
+            ("bandwidth_bytes_per_s".to_owned(), copied.bandwidth),
+        ]);
+        progress.note(measures.clone());
+        if copied.gave_up {
+            let error = "the guest changes its memory faster than the storage takes it".into();
+            return Err(Failure::Refused { error, retry: Retry::OtherNode });
+        }
+        Ok((measures, None))
+    }
+
+    async fn end_pre_copy(&self, source: &Runner) -> Result<()> {
+        self.ask(of(source), What::EndPreCopy, Details::Plain).await.map(drop)
+    }
+
+    async fn seal(&self, source: &Runner, _: Option<()>) -> Result<Sealed> {
+        match self.ask(of(source), What::Seal, Details::Seal).await? {
+            OrderReply::Answer(Answer::Sealed(sealed)) => {
+                Ok(Sealed { file: sealed.file, measures: Measures::new() })
+            }
+            _ => Err(Failure::Unknown("the answer has no file".into())),
+        }
+    }
+
+    async fn load(&self, attempt: Attempt, file: &StateFileRef) -> Result<StepEvent> {
+        let details = Details::LoadState { file: file.clone() };
+        self.ask(attempt, What::LoadState { hash: file.hash }, details).await?;
+        Ok(StepEvent::Loaded { measures: Measures::new() })
+    }
+
+    async fn activate(&self, attempt: Attempt, file: Option<&StateFileRef>) -> Result<StepEvent> {
+        let wait_ms = lock_wait_ms(&self.controller.world.timing, file);
+        let paused = file.is_some() && self.vm()?.stays_paused();
+        let details = Details::Activate { wait_ms, paused };
+        let what = What::Activate { hash: file.map(|file| file.hash) };
+        match self.give(attempt, what, details).await {
+            Ok(_) => Ok(StepEvent::Activated { measures: Measures::new() }),
+            Err(status) => self.uncertain(status),
+        }
+    }
+
+    async fn claim_back(
+        &self,
+        source: Attempt,
+        sealed: Epoch,
+        file: &StateFileRef,
+    ) -> Result<StepEvent> {
+        let details = Details::ClaimBack { file: file.clone() };
+        match self.give(source, What::ClaimBack { sealed_epoch: sealed }, details).await {
+            Ok(_) => Ok(StepEvent::ClaimedBack { measures: Measures::new() }),
+            Err(status) => self.uncertain(status),
+        }
+    }
+
+    async fn release(&self, attempt: Attempt) -> Result<StepEvent> {
+        match self.ask(attempt, What::Release, Details::Plain).await? {
+            OrderReply::Released { reason, boot_id } => {
+                let proof = FenceProof::Released { node: attempt.node, boot_id };
+                Ok(StepEvent::Released { proof, reason })
+            }
+            _ => Err(Failure::Unknown("the answer names no boot".into())),
+        }
+    }
+
+    async fn shut_down(&self, runner: &Runner) -> Result<()> {
+        self.ask(of(runner), What::Shutdown, Details::Plain).await.map(drop)
+    }
+
+    async fn move_disk(
+        &self,
+        runner: &Runner,
+        (disk, verb): (&Relocation, MoveVerb),
+        _: &Progress,
+    ) -> Result<StepEvent> {
+        let to = disk.to.trim_start_matches("/s/").to_owned();
+        let details = Details::MoveDisk { to, verb };
+        loop {
+            match (self.ask(of(runner), What::Adjust, details.clone()).await?, verb) {
+                (OrderReply::DiskReady, _) => {
+                    return Ok(StepEvent::DiskCopied { bytes: crate::provisioning::VOLUME_BYTES });
+                }
+                (_, MoveVerb::Switch | MoveVerb::Abort) => return Ok(StepEvent::DiskSettled),
+                _ => self.controller.world.sleep(self.controller.host(), 200 * MS).await,
+            }
+        }
+    }
+
+    async fn remove_state(&self, node: NodeId, up_to: Epoch, purge: bool) -> Result<()> {
+        let to = Attempt { node, epoch: up_to };
+        self.ask(to, What::RemoveState, Details::RemoveState { purge }).await.map(drop)
+    }
+}
+
+fn of(runner: &Runner) -> Attempt {
+    Attempt { node: runner.node, epoch: runner.epoch }
+}
+
+impl Orders {
+    pub fn new(leadership: &Leadership, task: &Task) -> Self {
+        let Leadership { this, term } = leadership;
+        let vm = this.state().vms.get(&task.vm).cloned();
+        Self {
+            controller: Rc::clone(this),
+            term: *term,
+            task: task.id,
+            via: task.via,
+            vm_id: task.vm,
+            vm,
+        }
+    }
+
+    async fn give(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply, Status> {
+        let at_most = if matches!(what, What::PreCopy | What::Seal) { SEAL } else { SHORT };
+        let (term, task, boot) = (self.term, self.task.0, self.controller.boot_of(to.node));
+        let stamped = Stamped { term, task, epoch: to.epoch, boot, order: what };
+        send(&self.controller, to.node, Order { vm: self.vm_id, stamped, details }, at_most).await
+    }
+
+    /// Gives an order that lets no guest run.
+    async fn ask(&self, to: Attempt, what: What, details: Details) -> Result<OrderReply> {
+        self.give(to, what, details).await.map_err(|status| self.failure(status))
+    }
+
+    fn read(&self, status: &Status) -> (Kind, String) {
+        let kind = kind(status.code);
+        let name = match kind {
+            Kind::Silent => "silent",
+            Kind::NeverRan => "never-ran",
+            Kind::Unfit => "unfit",
+            Kind::Refused => "refused",
+        };
+        self.controller.world.hit("answer", name);
+        (kind, status.message.clone())
+    }
+
+    fn failure(&self, status: Status) -> Failure {
+        let (kind, error) = self.read(&status);
+        answer::failure(kind, error)
+    }
+
+    fn uncertain(&self, status: Status) -> Result<StepEvent> {
+        let (kind, error) = self.read(&status);
+        answer::uncertain(kind, error)
+    }
+}
+
+/// Gives an order and waits for the answer.
+pub async fn send(
+    controller: &Controller,
+    node: NodeId,
+    order: Order,
+    at_most: Nanos,
+) -> Result<OrderReply, Status> {
+    let request = Request::Order(Box::new(order));
+    let net = controller.world.net.clone();
+    match net.call(controller.host(), Address::Agent(node), request, at_most).await {
+        Ok(Response::Order(reply)) => Ok(reply),
+        Ok(_) => Err(Status::new(Code::Internal, "another question was answered")),
+        Err(error) => Err(error.status()),
+    }
+}
+
+/// What the code of a status says (`agent.proto`), as the product's shell reads it.
+fn kind(code: Code) -> Kind {
+    match code {
+        Code::Unavailable | Code::DeadlineExceeded | Code::Unknown => Kind::Silent,
+        Code::Aborted => Kind::NeverRan,
+        Code::DataLoss => Kind::Unfit,
+        _ => Kind::Refused,
+    }
+}

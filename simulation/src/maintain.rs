@@ -1,0 +1,237 @@
+//! Rolling maintenance: its requests, and a model of the commands on the hosts.
+//!
+//! Every command takes [`COMMAND_MS`], and restarts the host's agent and controller as a package upgrade does. The
+//! command `flaky` fails in the first attempt on a task's first host. No command or reboot may begin on a host that
+//! has a VM.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bellwether_controller_steps::{CommandState, HostCommand};
+use bellwether_core::State;
+use bellwether_core::command::Change;
+use bellwether_core::maintenance::rolling::{
+    Controllers, HostWork, MaintainChange, STEP_TIMEOUT_MS, order,
+};
+use bellwether_core::members::voters::Voters;
+use bellwether_types::{BootId, NodeId, TaskId};
+
+use crate::kernel::{HostId, MS, Nanos};
+use crate::net::Address;
+use crate::rng::Rng;
+use crate::script::words::{self, Words, duration_ms};
+use crate::world::{Shared, World};
+use crate::{Fault, faults, provisioning, run};
+
+pub const GROUP: &str = "maintain";
+pub const CASES: &[&str] = &[
+    "begin",
+    "resume",
+    "cancel",
+    "check",
+    "move-leadership",
+    "drain",
+    "run",
+    "reboot",
+    "validate",
+    "return",
+];
+
+const COMMAND_MS: u64 = 2_000;
+const SHUTDOWN_MS: u64 = 500;
+const REBOOT_MS: u64 = 6_000;
+
+/// The commands that have started, by node, task, attempt and whether it is the reboot: in which boot, and when.
+pub type Started = BTreeMap<(NodeId, TaskId, u32, bool), (BootId, Nanos)>;
+
+/// `bell cluster maintain`.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Maintain {
+    command: Option<String>,
+    reboot: bool,
+    resume: bool,
+    step_timeout_ms: Option<u64>,
+}
+
+impl Maintain {
+    pub(crate) fn parse(words: &mut Words<'_>) -> words::Result<Self> {
+        let mut request = Self::default();
+        while let Some(word) = words.next() {
+            match word {
+                "--run" => request.command = Some(words.take("a command")?.to_owned()),
+                "--reboot" => request.reboot = true,
+                "--resume" => request.resume = true,
+                "--step-timeout" => {
+                    request.step_timeout_ms = Some(duration_ms(words.take("a duration")?)?)
+                }
+                "--yes" | "-y" | "--no-wait" => {}
+                other => {
+                    return Err(format!(
+                        "the simulator does not support `{other}` for `bell cluster maintain`"
+                    ));
+                }
+            }
+        }
+        Ok(request)
+    }
+
+    pub(crate) fn change(&self, world: &World) -> Change {
+        let controllers = controllers(world, world.leader.get().unwrap_or(1));
+        world.committed(|state| self.change_of(state, &controllers))
+    }
+
+    fn change_of(&self, state: &State, controllers: &Controllers) -> Change {
+        let Self { command, reboot, resume, step_timeout_ms } = self.clone();
+        let by = "admin".to_owned();
+        if resume {
+            return Change::Maintain(MaintainChange::Resume { step_timeout_ms, by });
+        }
+        let work = HostWork {
+            command,
+            reboot,
+            step_timeout_ms: step_timeout_ms.unwrap_or(STEP_TIMEOUT_MS),
+        };
+        let hosts = order(state, &state.nodes.keys().copied().collect(), controllers);
+        Change::Maintain(MaintainChange::Begin { work, hosts, by })
+    }
+}
+
+impl std::fmt::Display for Maintain {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let options = [
+            self.command.as_ref().map(|name| format!(" --run {name}")),
+            self.reboot.then(|| " --reboot".into()),
+            self.resume.then(|| " --resume".into()),
+            self.step_timeout_ms.map(|ms| format!(" --step-timeout {}s", ms / 1_000)),
+        ];
+        write!(f, "bell cluster maintain{}", String::from_iter(options.into_iter().flatten()))
+    }
+}
+
+pub fn controllers(world: &World, leader: u64) -> Controllers {
+    let ids = || 1..=world.cluster.controllers;
+    let hears = |id| world.net.hears(HostId(leader), Address::Controller(id));
+    let voters = Voters(ids().map(|id| (id, id == leader || hears(id))).collect());
+    Controllers { leader, voters, by_node: ids().map(|id| (NodeId(id), id)).collect() }
+}
+
+/// What the agent does with `RunCommand`, after `node-agent/src/host_commands.rs`.
+pub fn run_command(
+    world: &Shared,
+    term: u64,
+    request: HostCommand<'_>,
+) -> Result<CommandState, String> {
+    let HostCommand { maintenance, node, boot_id, name } = request;
+    if world.runtime(node, |runtime| runtime.term > term) {
+        return Err("the node has seen a newer term".into());
+    }
+    let key = (node, maintenance.task, maintenance.attempt, name.is_none());
+    let started = world.host_commands.borrow().get(&key).copied();
+    let Some((boot, at)) = started else {
+        if boot_id != world.boot(node) {
+            return Err("the host has rebooted since the request".into());
+        }
+        world.host_commands.borrow_mut().insert(key, (boot_id, world.kernel.now()));
+        start(world, node, name);
+        return Ok(CommandState::Starting);
+    };
+    let has_ended = world.kernel.now() >= at + COMMAND_MS * MS;
+    let is_first = maintenance.hosts_done == 0 && maintenance.attempt == 1;
+    Ok(match name {
+        _ if boot != world.boot(node) => CommandState::Interrupted {
+            error: "the command was interrupted".into(),
+            output: Vec::new(),
+        },
+        _ if !has_ended => CommandState::Running,
+        Some("flaky") if is_first => CommandState::Failed {
+            error: "command flaky exited with status 1".into(),
+            output: Vec::new(),
+        },
+        _ => CommandState::Succeeded,
+    })
+}
+
+fn start(world: &Shared, id: NodeId, name: Option<&str>) {
+    if let Some(vm) =
+        world.committed(|state| state.vms_of(id).next().map(|vm| vm.spec.name.clone()))
+    {
+        world
+            .oracle
+            .borrow_mut()
+            .fail(format!("maintenance: n{id} is worked on while it runs VM {vm}"));
+    }
+    world.say(
+        "host",
+        format!("n{id} runs {}, and has no VMs", name.unwrap_or("its reboot command")),
+    );
+    let (node, for_ms) = (id.0, SHUTDOWN_MS);
+    let effects = match name {
+        Some(_) => {
+            vec![Fault::KillAgent { node, for_ms }, Fault::KillController { id: node, for_ms }]
+        }
+        None => vec![Fault::Power { node, for_ms: REBOOT_MS }],
+    };
+    soon(world, effects);
+}
+
+/// The modelled Raft has no transfer, so the leader stops for longer than an election takes.
+pub fn step_down(world: &Shared, id: u64) {
+    soon(world, vec![Fault::KillController { id, for_ms: 3_000 }]);
+}
+
+fn soon(world: &Shared, effects: Vec<Fault>) {
+    let there = Rc::clone(world);
+    world
+        .kernel
+        .after(SHUTDOWN_MS * MS, move |_| effects.iter().for_each(|it| faults::cause(&there, it)));
+}
+
+/// In every eighth seed, an administrator begins, resumes and cancels maintenances until the faults end.
+pub fn plan(world: &Shared, seed: u64, heal_at_ms: u64) {
+    if seed % 8 != 3 {
+        return;
+    }
+    let world = Rc::clone(world);
+    run::spawn_admin(&Rc::clone(&world), async move {
+        provisioning::send(Rc::clone(&world), heal_at_ms, GROUP, request).await;
+        provisioning::send(world, u64::MAX / MS, GROUP, wind_up).await;
+    });
+}
+
+fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
+    if state.running_maintenance().is_some() {
+        return cancel(state).filter(|_| rng.below(150) == 0);
+    }
+    let request = Maintain {
+        command: [None, Some("upgrade"), Some("flaky")][rng.index(3)].map(String::from),
+        reboot: rng.below(4) > 0,
+        resume: state.maintenance.is_some() && rng.below(4) > 0,
+        step_timeout_ms: Some(20_000),
+    };
+    // Without a known leader, its host can come at any place.
+    let unknown = Controllers { leader: 0, voters: Voters::default(), by_node: BTreeMap::new() };
+    let name = if request.resume { "resume" } else { "begin" };
+    (rng.below(8) == 0).then(|| (name, request.change_of(state, &unknown)))
+}
+
+fn cancel(state: &State) -> Option<(&'static str, Change)> {
+    let task = state.running_maintenance()?.task;
+    Some(("cancel", Change::CancelTask { task, by: "admin".into() }))
+}
+
+/// One cancellation must end the task. A node that it leaves drained is resumed.
+fn wind_up(state: &State, _: &mut Rng) -> Option<(&'static str, Change)> {
+    match state.running_maintenance() {
+        Some(it) => cancel(state).filter(|_| it.cancelled_by.is_none()),
+        None => {
+            let node = state.maintenance.as_ref()?.drained?;
+            Some(("node resumed", Change::Cordon { node, cordoned: false }))
+        }
+    }
+}
+
+/// Why the cluster is not at rest, if a maintenance is the reason.
+pub fn unrest(state: &State) -> Option<String> {
+    let it = state.running_maintenance()?;
+    Some(format!("the maintenance is stuck at {}", it.step.as_str()))
+}

@@ -1,0 +1,121 @@
+//! The leader's calls in a rotation, after `controller/src/certificates/renewal.rs`.
+//!
+//! The core says what each member must have, and what a round commits.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use bellwether_controller_steps::Leader;
+use bellwether_core::command::Change;
+use bellwether_core::members::rotation::{
+    Authority, IdentityChange, MemberId, RotationPhase, Stage, confirmation, stage,
+};
+use bellwether_types::{MemberRole, NodeId};
+
+use super::PHASE_MS;
+use super::member::{Call, Identity};
+use crate::controller::Leadership;
+use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
+use crate::net::Address;
+use crate::sync::all;
+use crate::wire::{Code, Request, Response, Status};
+use crate::world::{Shared, World};
+
+const CALL_MAX: Nanos = 5 * SECOND;
+
+/// The command of `bell cluster rotate-ca`. The new CA inherits the key of state files that this controller has.
+pub fn begin(world: &World, controller: u64, old: &str) -> Result<Change, Status> {
+    let own = world.identity_of((MemberRole::Controller, controller))?;
+    let old = own.authority(old).filter(|ca| ca.pin == own.issuer).cloned();
+    let old = old.ok_or_else(|| Status::new(Code::FailedPrecondition, "that is another CA"))?;
+    let number = world.with_identities(|it| {
+        it.created += 1;
+        it.created
+    });
+    let new = Authority { pin: format!("ca-{}", number.unwrap_or(0)), pem: old.pem.clone() };
+    Ok(Change::Identity(IdentityChange::BeginRotation { old, new, by: "admin".into() }))
+}
+
+/// In a run with rotations, looks after the members' identities for as long as the leadership lasts.
+pub fn start(world: &Shared, leader: &Leadership, id: u64, process: ProcId) {
+    if world.identities.borrow().is_some() {
+        let rounds = Rounds { world: Rc::clone(world), leader: leader.clone(), id };
+        world.kernel.spawn(process, rounds.run());
+    }
+}
+
+struct Rounds {
+    world: Shared,
+    leader: Leadership,
+    id: u64,
+}
+
+impl Rounds {
+    async fn run(self) {
+        let (mut asked_in, mut checked) = (None, BTreeSet::new());
+        while self.leader.still_leads() {
+            self.world.sleep(HostId(self.id), PHASE_MS * MS).await;
+            let now = stage(&self.leader.state());
+            if std::mem::replace(&mut asked_in, now) != now {
+                checked.clear();
+            }
+            let due = self.due(&checked);
+            let results = all(due.iter().map(|member| self.check(*member, now))).await;
+            let done = due.iter().zip(results).filter_map(|(member, it)| it.map(|()| *member));
+            let done = Vec::from_iter(done);
+            checked.extend(done.iter().copied());
+            let change = confirmation(&self.leader.state(), now, &done, !due.is_empty());
+            if let Some(change) = change {
+                // The members stay due if it fails.
+                let _repeated = self.leader.propose(Change::Identity(change)).await;
+            }
+        }
+    }
+
+    fn due(&self, checked: &BTreeSet<MemberId>) -> Vec<MemberId> {
+        let state = self.leader.state();
+        let rotation = state.authorities.rotation.as_ref();
+        let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
+        let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
+        let is_missing = |(role, id)| rotation.is_some_and(|it| !it.has_confirmed(role, id));
+        members.filter(|member| !checked.contains(member) || is_missing(*member)).collect()
+    }
+
+    /// Reads a member's identity and replaces it. `None` if the member may not have what `asked_in` calls for.
+    async fn check(&self, member: MemberId, asked_in: Stage) -> Option<()> {
+        let replaces = self.call(member, Call::Describe).await?;
+        let new = self.wanted(&replaces)?;
+        let phase = stage(&self.leader.state()).map(|(_, phase)| phase);
+        if new == replaces && phase.is_none_or(|it| it == RotationPhase::Ready) {
+            return Some(());
+        }
+        if !self.leader.confirm().await || stage(&self.leader.state()) != asked_in {
+            return None;
+        }
+        self.call(member, Call::Install { replaces, new }).await.map(drop)
+    }
+
+    /// Outside a rotation, members trust what the leader trusts.
+    fn wanted(&self, in_use: &Identity) -> Option<Identity> {
+        let state = self.leader.state();
+        let Some(rotation) = &state.authorities.rotation else {
+            let own = self.world.identity_of((MemberRole::Controller, self.id)).ok()?;
+            own.authority(&in_use.issuer)?;
+            return Some(Identity { trusted: own.trusted, issuer: in_use.issuer.clone() });
+        };
+        let target = rotation.target();
+        let issuer = target.issuer.map_or(&in_use.issuer, |ca| &ca.pin).clone();
+        Some(Identity { trusted: target.trusted.into_iter().cloned().collect(), issuer })
+    }
+
+    async fn call(&self, (role, id): MemberId, call: Call) -> Option<Identity> {
+        let to = match role {
+            MemberRole::Controller => Address::Controller(id),
+            MemberRole::Agent => Address::Agent(NodeId(id)),
+        };
+        match self.world.net.call(HostId(self.id), to, Request::Identity(call), CALL_MAX).await {
+            Ok(Response::Identity(identity)) => Some(identity),
+            _ => None,
+        }
+    }
+}

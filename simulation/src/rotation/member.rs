@@ -1,0 +1,112 @@
+//! A member's certificate and trusted CAs, after `crates/member/src/live.rs` and `crates/pki/src/trust.rs`.
+
+use std::rc::Rc;
+
+use bellwether_core::members::rotation::{Authority, MemberId};
+use bellwether_types::MemberRole;
+
+use super::GROUP;
+use crate::faults;
+use crate::kernel::{HostId, MS, ProcId};
+use crate::net::Responder;
+use crate::scenario::Fault;
+use crate::wire::{Code, Response, Status};
+use crate::world::{Shared, World};
+
+/// What a member has on its disk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Identity {
+    pub trusted: Vec<Authority>,
+    /// The pin of the CA that has issued its certificate.
+    pub issuer: String,
+}
+
+impl Identity {
+    pub fn authority(&self, pin: &str) -> Option<&Authority> {
+        self.trusted.iter().find(|ca| ca.pin == pin)
+    }
+}
+
+pub struct Member {
+    pub identity: Identity,
+    /// The process that is replacing the files. Its lock ends with it.
+    writer: Option<ProcId>,
+}
+
+impl Member {
+    pub fn new(identity: Identity) -> Self {
+        Self { identity, writer: None }
+    }
+}
+
+/// The service `MemberIdentity`. Both calls return the identity.
+#[derive(Clone, Debug)]
+pub enum Call {
+    Describe,
+    Install { replaces: Identity, new: Identity },
+}
+
+impl World {
+    fn with_member<T>(&self, id: MemberId, change: impl FnOnce(&mut Member) -> T) -> Option<T> {
+        self.with_identities(|it| it.members.get_mut(&id).map(change)).flatten()
+    }
+
+    pub(super) fn identity_of(&self, id: MemberId) -> Result<Identity, Status> {
+        let identity = self.with_member(id, |it| it.identity.clone());
+        identity.ok_or_else(|| Status::new(Code::FailedPrecondition, "it has no identity"))
+    }
+}
+
+pub fn serve(world: &Shared, id: MemberId, process: ProcId, call: Call, responder: Responder) {
+    let there = Rc::clone(world);
+    world.kernel.spawn(process, async move {
+        let done = match call {
+            Call::Describe => Ok(()),
+            Call::Install { replaces, new } => install(&there, id, process, &replaces, new).await,
+        };
+        responder.answer(done.and_then(|()| there.identity_of(id)).map(Response::Identity));
+    });
+}
+
+/// Writes the trusted CAs, and then the certificate.
+async fn install(
+    world: &Shared,
+    id: MemberId,
+    process: ProcId,
+    replaces: &Identity,
+    new: Identity,
+) -> Result<(), Status> {
+    let refusal = world.with_member(id, |it| match it.writer == Some(process) {
+        true => Some("another request is being written"),
+        false if it.identity != *replaces => Some("outdated request refused"),
+        false => {
+            (it.writer, it.identity.trusted) = (Some(process), new.trusted);
+            None
+        }
+    });
+    if let Some(why) = refusal.flatten() {
+        world.hit(GROUP, why);
+        return Err(Status::new(Code::Aborted, why));
+    }
+    world.check_identities();
+    if new.issuer != replaces.issuer {
+        sometimes_crash(world, id);
+    }
+    world.sleep(HostId(id.1), 5 * MS).await;
+    world.with_member(id, |it| (it.writer, it.identity.issuer) = (None, new.issuer));
+    world.check_identities();
+    Ok(())
+}
+
+fn sometimes_crash(world: &Shared, (role, id): MemberId) {
+    if world.healed.get() || world.with_identities(|it| it.rng.permille(40)) != Some(true) {
+        return;
+    }
+    let fault = match role {
+        MemberRole::Controller => Fault::KillController { id, for_ms: 1_000 },
+        MemberRole::Agent => Fault::KillAgent { node: id, for_ms: 1_000 },
+    };
+    world.hit(GROUP, "crash between two writes");
+    let there = Rc::clone(world);
+    world.kernel.after(MS, move |_| faults::inject(&there, &fault));
+}

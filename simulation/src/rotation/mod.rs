@@ -1,0 +1,296 @@
+//! Rotations of the CA under faults: a second run of every 32nd seed.
+//!
+//! An administrator begins, cancels and finishes rotations while VMs are saved, restored and migrated. Besides a third
+//! of the seed's faults, most phases get a crash or a partition of their own.
+
+pub(crate) mod lead;
+pub(crate) mod member;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bellwether_core::access::directories::ServerSecret;
+use bellwether_core::command::Change;
+use bellwether_core::members::rotation::{
+    Authority, IdentityChange, MemberId, RotationPhase, Stage, stage,
+};
+use bellwether_core::{Outcome, Place, State, version};
+use bellwether_types::MemberRole;
+
+use self::member::{Identity, Member};
+use crate::admin::{self, HOST, Told};
+use crate::faults;
+use crate::kernel::MS;
+use crate::rng::Rng;
+use crate::run::{Run, Verdict, run_in, spawn_admin};
+use crate::scenario::{Cluster, Event, Fault, Request, Scenario};
+use crate::wire::ApiCall;
+use crate::world::{Shared, World};
+
+pub const GROUP: &str = "rotation";
+pub const CASES: &[&str] = &[
+    "begin",
+    "cancel",
+    "finish",
+    "done",
+    "done with a saved VM",
+    "crash between two writes",
+    "outdated request refused",
+    "leader killed in trust",
+    "leader killed in issue",
+    "leader killed in ready",
+    "leader killed in retire",
+    "leader killed in withdraw",
+    "member killed in trust",
+    "member killed in issue",
+    "member killed in ready",
+    "member killed in retire",
+    "member killed in withdraw",
+    "partition in trust",
+    "partition in issue",
+    "partition in ready",
+    "partition in retire",
+    "partition in withdraw",
+];
+
+/// The pin of the CA that a cluster is founded with.
+const FIRST_PIN: &str = "ca-0";
+/// The key of state files. It stands for all the secrets of a modelled CA.
+const STATE_KEY: &str = "state key";
+/// A phase takes at least as long as the leader's pause between two rounds.
+const PHASE_MS: u64 = 250;
+
+/// What a world knows of its CAs and its members' files.
+pub struct Identities {
+    members: BTreeMap<MemberId, Member>,
+    /// How many CAs were created after the first.
+    created: u64,
+    /// The pins of the CA that the last rotation has left, and of those before it.
+    current: String,
+    retired: BTreeSet<String>,
+    stage: Stage,
+    rng: Rng,
+}
+
+impl Identities {
+    fn new(seed: u64, cluster: &Cluster) -> Self {
+        let first =
+            Authority { pin: FIRST_PIN.into(), pem: ServerSecret { value: STATE_KEY.into() } };
+        let identity = Identity { issuer: first.pin.clone(), trusted: vec![first] };
+        let controllers = (1..=cluster.controllers).map(|id| (MemberRole::Controller, id));
+        let members = controllers.chain((1..=cluster.nodes).map(|id| (MemberRole::Agent, id)));
+        Self {
+            members: members.map(|id| (id, Member::new(identity.clone()))).collect(),
+            created: 0,
+            current: FIRST_PIN.into(),
+            retired: BTreeSet::new(),
+            stage: None,
+            rng: Rng::of(seed, "rotation faults"),
+        }
+    }
+
+    /// What must hold after every write. It includes members that are down, because they have to be able to return.
+    fn check(&self) -> Result<(), String> {
+        let all = || self.members.iter().map(|(id, it)| (id, &it.identity));
+        for ((role, id), own) in all() {
+            let stranger = all().find(|(_, other)| own.authority(&other.issuer).is_none());
+            if let Some(((its_role, its_id), other)) = stranger {
+                let issuer = &other.issuer;
+                return Err(format!(
+                    "{its_role} {its_id} is shut out: {role} {id} does not trust {issuer}"
+                ));
+            }
+            if let Some(ca) = own.trusted.iter().find(|ca| self.retired.contains(&ca.pin)) {
+                return Err(format!("{role} {id} trusts {}, which was retired", ca.pin));
+            }
+            let key = own.authority(&own.issuer).map(|ca| ca.pem.value.as_str());
+            if *role == MemberRole::Controller && key != Some(STATE_KEY) {
+                return Err(format!("controller {id} has lost the key of state files"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl World {
+    /// `None` in a run without rotations.
+    fn with_identities<T>(&self, change: impl FnOnce(&mut Identities) -> T) -> Option<T> {
+        self.identities.borrow_mut().as_mut().map(change)
+    }
+
+    fn check_identities(&self) {
+        if let Some(Err(what)) = self.with_identities(|it| it.check()) {
+            self.oracle.borrow_mut().fail(what);
+        }
+    }
+}
+
+pub fn takes_part(seed: u64) -> bool {
+    seed % 32 == 6
+}
+
+/// Runs the rotations of a seed. The text of a violation begins with [`GROUP`].
+pub fn run(seed: u64) -> Run {
+    let (mut scenario, mut rng) = (Scenario::random(seed), Rng::of(seed, "rotation scenario"));
+    scenario.cluster.is_latest = true;
+    // A phase waits for every member, so few would end under all the faults.
+    scenario.events.retain(|it| match it.event {
+        Event::Fault(_) => rng.below(3) == 0,
+        // It may be false without its fault.
+        Event::Request(Request::ConfirmDown { .. }) => false,
+        Event::Request(_) => true,
+    });
+    let mut result = run_with(&scenario, |world| spawn_admin(world, administer(Rc::clone(world))));
+    if let Verdict::Broken { what, .. } = &mut result.verdict {
+        *what = format!("{GROUP}: {what}");
+    }
+    result
+}
+
+fn run_with(scenario: &Scenario, plan: impl FnOnce(&Shared)) -> Run {
+    let world = World::new(scenario.seed, &scenario.cluster);
+    world.identities.replace(Some(Identities::new(scenario.seed, &scenario.cluster)));
+    run_in(world, scenario, plan)
+}
+
+/// After the faults, it only finishes the rotation that is under way.
+async fn administer(world: Shared) {
+    let mut rng = world.rng(GROUP);
+    loop {
+        world.sleep(HOST, rng.within(50, 500) * MS).await;
+        let Some((name, call)) = world.committed(|state| request(&world, state, &mut rng)) else {
+            continue;
+        };
+        if matches!(admin::ask(&world, call).await, Told::Done(it) if it != Outcome::Unchanged) {
+            world.hit(GROUP, name);
+        }
+    }
+}
+
+/// Some requests come in a phase that must refuse them.
+fn request(world: &World, state: &State, rng: &mut Rng) -> Option<(&'static str, ApiCall)> {
+    if !world.founded.get() || state.version < version::MAINTENANCE {
+        return None;
+    }
+    let (by, is_healed) = ("admin".to_owned(), world.healed.get());
+    let begin = || ("begin", ApiCall::RotateCa { old: current_pin(state).into() });
+    let Some((task, phase)) = stage(state) else { return (!is_healed).then(begin) };
+    match rng.below(6) {
+        0 | 1 => {
+            let finish = IdentityChange::FinishRotation { by, force: false };
+            Some(("finish", ApiCall::Change(Change::Identity(finish))))
+        }
+        _ if is_healed => None,
+        2 => Some(begin()),
+        3 => Some(("cancel", ApiCall::Change(Change::CancelTask { task, by }))),
+        4 if phase == RotationPhase::Trust => {
+            Some(("cancel", ApiCall::Change(Change::CancelTask { task, by })))
+        }
+        _ => None,
+    }
+}
+
+fn current_pin(state: &State) -> &str {
+    if state.authorities.pin.is_empty() { FIRST_PIN } else { &state.authorities.pin }
+}
+
+/// Follows the phases of the committed state.
+pub(crate) fn applied(world: &Shared, state: &State) {
+    let now = stage(state);
+    let before = world.with_identities(|it| std::mem::replace(&mut it.stage, now));
+    match (before.filter(|before| *before != now), now) {
+        (Some(_), Some((_, phase))) => {
+            world.say(GROUP, format!("phase {}", phase.as_str()));
+            plan_fault(world, now);
+        }
+        (Some(Some((_, RotationPhase::Retire))), None) => retire(world, state),
+        _ => {}
+    }
+}
+
+fn retire(world: &World, state: &State) {
+    world.hit(GROUP, "done");
+    if state.vms.values().any(|vm| matches!(vm.place, Place::Sealed { .. })) {
+        world.hit(GROUP, "done with a saved VM");
+    }
+    world.with_identities(|it| {
+        it.retired.insert(std::mem::replace(&mut it.current, state.authorities.pin.clone()))
+    });
+    world.check_identities();
+}
+
+/// Aims a fault at a phase that has just begun.
+fn plan_fault(world: &Shared, aimed_at: Stage) {
+    let drawn = world.with_identities(|it| {
+        let rng = &mut it.rng;
+        let (node, for_ms) = (rng.within(1, world.cluster.nodes), rng.within(200, 3_000));
+        let fault = match rng.below(8) {
+            0 | 1 => ("leader killed", Fault::KillLeader { for_ms }),
+            2 => ("member killed", Fault::KillAgent { node, for_ms }),
+            3 => ("member killed", Fault::Power { node, for_ms }),
+            4 | 5 => ("partition", Fault::Split { side: vec![node], for_ms }),
+            _ => return None,
+        };
+        Some((rng.below(PHASE_MS * MS), fault))
+    });
+    let (Some((delay, (name, fault))), Some((_, phase))) = (drawn.flatten(), aimed_at) else {
+        return;
+    };
+    let there = Rc::clone(world);
+    world.kernel.after(delay, move |_| {
+        if !there.healed.get() && there.committed(stage) == aimed_at {
+            there.hit(GROUP, format!("{name} in {}", phase.as_str()));
+            faults::inject(&there, &fault);
+        }
+    });
+}
+
+/// Why the cluster is not at rest, if its CA is the reason.
+pub(crate) fn unrest(world: &World, state: &State) -> Option<String> {
+    if let Some((task, phase)) = stage(state) {
+        let (phase, missing) = (phase.as_str(), state.rotation_waits_for());
+        return Some(format!("rotation {task} is stuck at {phase}, and waits for {missing:?}"));
+    }
+    let (identities, pin) = (world.identities.borrow(), current_pin(state));
+    let mut members = identities.as_ref()?.members.iter();
+    let ((role, id), _) = members.find(|(_, it)| it.identity.issuer != pin)?;
+    Some(format!("{role} {id} has no certificate of {pin}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::coverage::Coverage;
+    use crate::scenario::Timed;
+
+    #[test]
+    fn a_rotation_shuts_nobody_out_and_ends_after_the_faults() {
+        let mut coverage = Coverage::default();
+        for seed in (1..=128).filter(|seed| takes_part(*seed)) {
+            let result = run(seed);
+            assert_eq!(result.verdict, Verdict::Held, "replay: cargo xtask sim --seed {seed}");
+            coverage.merge(&result.coverage);
+        }
+        assert!(coverage.count(GROUP, "done") >= 4);
+        assert_eq!(run(6), run(6));
+    }
+
+    #[test]
+    fn a_phase_that_ends_without_a_member_is_caught() {
+        let mut scenario = Scenario::calm(Cluster { is_latest: true, ..Cluster::of(3, &[]) });
+        let fault = Fault::KillAgent { node: 3, for_ms: 30_000 };
+        scenario.events.push(Timed { at_ms: 8_000, event: Event::Fault(fault) });
+        let confirm_falsely = |world: Shared| async move {
+            world.sleep(HOST, 9_000 * MS).await;
+            admin::ask(&world, ApiCall::RotateCa { old: FIRST_PIN.into() }).await;
+            let (task, phase) = world.committed(stage).unwrap();
+            let (controllers, agents) = (BTreeSet::new(), BTreeSet::from([3]));
+            let confirm = IdentityChange::Confirm { task, phase, controllers, agents };
+            admin::ask(&world, ApiCall::Change(Change::Identity(confirm))).await;
+        };
+        let result =
+            run_with(&scenario, |world| spawn_admin(world, confirm_falsely(Rc::clone(world))));
+        let Verdict::Broken { what, .. } = result.verdict else { panic!("nothing was caught") };
+        assert!(what.ends_with("is shut out: agent 3 does not trust ca-1"), "{what}");
+    }
+}
