@@ -1,5 +1,7 @@
 //! Compiles the .proto files with protox, so that no protoc is needed.
 
+use std::collections::BTreeSet;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "vm.proto",
@@ -35,6 +37,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "shutdown.proto",
         "screen.proto",
         "viewer.proto",
+        "task.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");
@@ -50,6 +53,41 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     let builder = tonic_prost_build::configure().btree_map(".").skip_debug(secrets);
-    builder.compile_fds_with_config(compiler.file_descriptor_set(), config)?;
+    let (builder, descriptors) =
+        (builder.codec_path("crate::rpc::Codec"), compiler.file_descriptor_set());
+    let methods = descriptors.file.iter().flat_map(|it| &it.service).flat_map(|it| &it.method);
+    let messages = BTreeSet::from_iter(methods.flat_map(|it| [it.input_type(), it.output_type()]));
+    let names = Vec::from_iter(messages.iter().filter_map(|it| it.rsplit('.').next())).join(", ");
+    builder.compile_fds_with_config(descriptors, config)?;
+    let generated = out.join("bellwether.v1.rs");
+    let code = share_calls(&std::fs::read_to_string(&generated)?)
+        .ok_or("tonic's code has changed; adapt `share_calls`")?;
+    std::fs::write(generated, format!("{code}\ncrate::rpc::wire!({names});\n"))?;
     Ok(())
+}
+
+/// Makes the generated clients and servers use `src/rpc.rs` for each RPC with a single request.
+fn share_calls(code: &str) -> Option<String> {
+    const ARM_START: &str = "\" => {\n                    #[allow(non_camel_case_types)]";
+    const ARM_END: &str = "\n                }\n";
+    let mut parts = code.split(ARM_START);
+    let mut shared = parts.next()?.to_owned();
+    for part in parts {
+        let (arm, rest) = part.split_once(ARM_END)?;
+        let kind = ["unary", "server_streaming"]
+            .into_iter()
+            .find(|it| arm.contains(&format!("grpc.{it}(")));
+        let Some(kind) = kind else {
+            shared.extend([ARM_START, part]);
+            continue;
+        };
+        let method = arm.split_once("<T as ")?.1.split_once('(')?.0;
+        shared.push_str(&format!(
+            "\" => crate::rpc::{kind}(crate::rpc::server!(self), Arc::clone(&self.inner), req, \
+             |inner, request| <T as {method}(inner, request)),\n{rest}"
+        ));
+    }
+    let call = "self.inner.unary(req, path, codec)";
+    let is_known = shared.contains("crate::rpc::unary(") && shared.contains(call);
+    is_known.then(|| shared.replace(call, "crate::rpc::call(&mut self.inner, req, path, codec)"))
 }

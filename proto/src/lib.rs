@@ -4,6 +4,7 @@
 
 mod audit;
 mod convert;
+mod rpc;
 pub mod rules;
 
 pub use convert::{ConvertError, cpu_model, restart_policy};
