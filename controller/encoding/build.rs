@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".bellwether.replicated.SiteKey",
         ".bellwether.replicated.AuthSecret",
         ".bellwether.replicated.ServerSecret",
+        ".bellwether.replicated.StoredRequest",
     ];
     tonic_prost_build::configure().btree_map(".").skip_debug(secrets).compile_fds(descriptors)?;
     Ok(())

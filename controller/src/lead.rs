@@ -9,24 +9,69 @@ use bellwether_core::fencing::watchdog::LeaderTiming;
 use bellwether_core::reconcile::{Stray, strays};
 use bellwether_raft::Stopped;
 use bellwether_types::TaskId;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::backup::policies;
-use crate::backup::restore::feeds;
 use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::pace;
-use crate::certificates::renewal;
 use crate::fencing::{evictions, owner_probe, power};
 use crate::members::{reachability, upgrade, voters};
-use crate::monitor::space;
-use crate::network::nodes;
 use crate::sagas::leadership::Leadership;
-use crate::storage::{checks, clean_up};
-use crate::tasks::supervisor;
+use crate::storage::checks;
 use crate::vms::{balloons, guests};
-use crate::{certificates, recovery};
+use crate::{
+    backup, certificates, dr, identity, monitor, network, notify, recovery, storage, tasks, vms,
+};
+
+/// The work that a new leader can resume.
+const JOBS: &[&tasks::Job] = &[
+    &storage::storages::MOVE_STORAGE,
+    &storage::upload::UPLOAD,
+    &storage::volumes::CREATE_DISK,
+    &vms::clone::CLONE,
+    &vms::disk_checkpoints::DISK_CHECKPOINT,
+    &vms::disk_checkpoints::REVERT,
+    &vms::disk_move::MOVE_DISK,
+    &vms::provision::CREATE,
+    &backup::restore::RESTORE,
+    &backup::service::create::BACKUP,
+    &backup::service::repositories::DELETE,
+    &backup::service::repositories::PRUNE,
+    &backup::service::repositories::VERIFY,
+    &dr::service::plans::PLAN,
+    &dr::service::plans::TEST,
+    &dr::service::recovery::FAILOVER,
+    &dr::service::recovery::SWITCHOVER,
+];
+
+type Loop = fn(Arc<Controller>) -> BoxFuture<'static, ()>;
+
+/// What runs beside the planning rounds for as long as the leadership lasts.
+const LOOPS: &[Loop] = &[
+    |it| Box::pin(recovery::survey_late_nodes(it)),
+    |it| Box::pin(recovery::keep_backups(it)),
+    |it| Box::pin(upgrade::keep(it)),
+    |it| Box::pin(reachability::watch(it)),
+    |it| Box::pin(guests::keep(it)),
+    |it| Box::pin(network::nodes::keep(it)),
+    |it| Box::pin(owner_probe::keep(it)),
+    |it| Box::pin(storage::clean_up::clean_up(it)),
+    |it| Box::pin(vms::clone::clean_up(it)),
+    |it| Box::pin(monitor::space::watch_space(it)),
+    |it| Box::pin(backup::policies::keep(it)),
+    |it| Box::pin(backup::policies::correct_last_backups(it)),
+    |it| Box::pin(backup::health::probe_regularly(it)),
+    |it| Box::pin(backup::restore::feeds::keep(it)),
+    |it| Box::pin(dr::keep(it)),
+    |it| Box::pin(identity::keep(it)),
+    |it| Box::pin(monitor::keep(it)),
+    |it| Box::pin(notify::keep(it)),
+    |it| Box::pin(certificates::renewal::keep(it)),
+    |it| Box::pin(certificates::watch(it)),
+    |it| Box::pin(tasks::supervisor::keep(it, JOBS)),
+];
 
 /// Leads whenever this controller is the leader.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
@@ -110,27 +155,9 @@ impl Leader {
             () = recovery::finish(&self.controller) => {}
             _ = status.wait_for(|it| !it.is_leader() || it.term != self.leadership.term) => return,
         }
-        background.spawn(recovery::survey_late_nodes(Arc::clone(&self.controller)));
-        background.spawn(recovery::keep_backups(Arc::clone(&self.controller)));
-        background.spawn(upgrade::keep(Arc::clone(&self.controller)));
-        background.spawn(reachability::watch(Arc::clone(&self.controller)));
-        background.spawn(guests::keep(Arc::clone(&self.controller)));
-        background.spawn(nodes::keep(Arc::clone(&self.controller)));
-        background.spawn(owner_probe::keep(Arc::clone(&self.controller)));
-        background.spawn(clean_up::clean_up(Arc::clone(&self.controller)));
-        background.spawn(crate::vms::clone::clean_up(Arc::clone(&self.controller)));
-        background.spawn(supervisor::fail_abandoned(Arc::clone(&self.controller)));
-        background.spawn(space::watch_space(Arc::clone(&self.controller)));
-        background.spawn(policies::keep(Arc::clone(&self.controller)));
-        background.spawn(policies::correct_last_backups(Arc::clone(&self.controller)));
-        background.spawn(crate::backup::health::probe_regularly(Arc::clone(&self.controller)));
-        background.spawn(feeds::keep(Arc::clone(&self.controller)));
-        background.spawn(crate::dr::keep(Arc::clone(&self.controller)));
-        background.spawn(crate::identity::keep(Arc::clone(&self.controller)));
-        background.spawn(crate::monitor::keep(Arc::clone(&self.controller)));
-        background.spawn(crate::notify::keep(Arc::clone(&self.controller)));
-        background.spawn(renewal::keep(Arc::clone(&self.controller)));
-        background.spawn(certificates::watch(Arc::clone(&self.controller)));
+        for run in LOOPS {
+            background.spawn(run(Arc::clone(&self.controller)));
+        }
         let term = self.leadership.term;
         while self.leadership.still_leads() {
             let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
@@ -151,6 +178,10 @@ impl Leader {
                 _ = reports.changed() => {}
                 _ = status.wait_for(|it| !it.is_leader() || it.term != term) => return,
                 _ = tick.tick() => {}
+                Some(Err(error)) = background.join_next() => {
+                    tracing::error!(%error, "one of the leader's loops has panicked; starting all again");
+                    return;
+                }
                 Some(done) = self.executors.join_next() => self.ended(done),
             }
             pace::wait_until(next_round).await;

@@ -30,8 +30,8 @@ use crate::readiness::ReadinessChange;
 use crate::state::{Dirtying, Member};
 use crate::storage::catalog::{CatalogChange, CopiedAt, Finished};
 use crate::storage::disk_move::DiskMoveChange;
-use crate::tasks::cluster_task::CopyChange;
 use crate::tasks::task::{StepEvent, TaskRequest};
+use crate::tasks::work::{WorkChange, WorkStep};
 use crate::vm::hardware::HardwareChange;
 use crate::vm::profile::{Profile, ProfileChange};
 
@@ -270,8 +270,14 @@ pub enum Change {
         task: TaskId,
         by: String,
     },
-    /// Records the beginning or the end of a request that copies disks.
-    Copy(CopyChange),
+    /// Records the beginning or the end of long work.
+    Work(WorkChange),
+    /// Records a step of long work, together with the command that it consists of.
+    WorkStep {
+        task: TaskId,
+        step: WorkStep,
+        change: Option<Box<Change>>,
+    },
 }
 
 impl Change {
@@ -328,7 +334,8 @@ impl Change {
             | Self::Maintain(_)
             | Self::Ha(_)
             | Self::Readiness(_)
-            | Self::Copy(_)
+            | Self::Work(_)
+            | Self::WorkStep { .. }
             | Self::Catalog(_)
             | Self::RemoveMember { .. }
             | Self::RaiseVersion { .. } => None,

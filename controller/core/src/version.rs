@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests |
+//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any
 //! controller can be rolled back. The version never falls.
@@ -46,6 +46,8 @@ pub const READINESS: u32 = 3;
 pub const BY_ID: u32 = 3;
 /// From this version on, one join token serves both roles of a host, and no other host.
 pub const HOST_TOKENS: u32 = 3;
+/// From this version on, all long work is a task, which can outlive its client and its leader.
+pub const TASKS: u32 = 3;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -75,7 +77,11 @@ impl Change {
             Self::Placement(_) => MAINTENANCE,
             Self::DiskMove(_) => MAINTENANCE,
             Self::Shutdown(_) => MAINTENANCE,
-            Self::CancelTask { .. } | Self::Copy(_) => MAINTENANCE,
+            Self::Work(change) if !change.is_known_to_version_2() => TASKS,
+            Self::WorkStep { change, .. } => {
+                change.as_ref().map_or(TASKS, |it| it.min_version().max(TASKS))
+            }
+            Self::CancelTask { .. } | Self::Work(_) => MAINTENANCE,
             Self::Ceph(_) => STORAGE_FENCING,
             Self::Ha(_) => MAINTENANCE,
             Self::Readiness(_) | Self::Auth(AuthChange::AnnounceExpiry) => READINESS,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use bellwether_core::command::Change;
 use bellwether_types::network::{Cidr, FirewallRule};
 use bellwether_types::{Epoch, Features, Id, Mac, NodeId, TaskId};
 use uuid::Uuid;
@@ -97,6 +98,7 @@ macro_rules! oneof {
     } $(else { $($other:pat => $fallback:expr,)* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {
             #[allow(clippy::needless_update, reason = "a nested message may have more fields")]
+            #[allow(clippy::useless_conversion, reason = "only some messages are boxed")]
             fn to_wire(&self) -> pb::$wire {
                 let kind = match self {
                     $(Self::$variant $(($value))? $({ $($field),* })? => pb::$module::Kind::$variant(
@@ -122,7 +124,8 @@ macro_rules! oneof {
     (@payload $module:ident $variant:ident) => { pb::Empty {} };
     (@payload $module:ident $variant:ident ($value:ident)) => { $crate::Convert::to_wire($value) };
     (@payload $module:ident $variant:ident { $($field:ident),* }) => {
-        pb::$module::$variant { $($field: $crate::Convert::to_wire($field),)* ..Default::default() }
+        // prost boxes a message that contains itself.
+        pb::$module::$variant { $($field: $crate::Convert::to_wire($field),)* ..Default::default() }.into()
     };
 }
 
@@ -183,6 +186,17 @@ impl<W, T: Convert<W>> Convert<Option<W>> for Option<T> {
 
     fn from_wire(wire: Option<W>) -> Result<Self, DecodeError> {
         wire.map(T::from_wire).transpose()
+    }
+}
+
+/// For a command within a command.
+impl Convert<Box<pb::Change>> for Box<Change> {
+    fn to_wire(&self) -> Box<pb::Change> {
+        Box::new((**self).to_wire())
+    }
+
+    fn from_wire(wire: Box<pb::Change>) -> Result<Self, DecodeError> {
+        Change::from_wire(*wire).map(Box::new)
     }
 }
 

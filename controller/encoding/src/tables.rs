@@ -322,7 +322,8 @@ oneof!(Change => Change in change {
     Readiness(change),
     Shutdown(change),
     CancelTask { task, by },
-    Copy(change),
+    Work(change),
+    WorkStep { task, step, change },
 });
 oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },

@@ -21,6 +21,7 @@ use bellwether_proto::v1::shutdowns_server::ShutdownsServer;
 use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
+use bellwether_proto::v1::tasks_server::TasksServer;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
@@ -53,6 +54,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         )
         .add_service(ShutdownsServer::new(api.clone()))
         .add_service(SitesServer::new(api.clone()))
+        .add_service(TasksServer::new(api.clone()))
         .add_service(StoragesServer::new(api));
     let routes = crate::audit::add_routes(routes, controller);
     let routes = crate::directory::add_routes(routes, controller);

@@ -9,7 +9,8 @@ use tonic::Streaming;
 
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::{AdminApi, serve_scoped};
-use crate::tasks::progress::Work;
+
+type Work = BoxStream<v1::WorkProgress>;
 
 serve_scoped! {
     impl Admin for AdminApi {
@@ -76,8 +77,8 @@ serve_scoped! {
         fn clone_vm(v1::CloneRequest) -> Work;
         fn find_vms(v1::FindVmsRequest) -> v1::FindVmsReply;
         fn edit_vm(v1::EditVmRequest) -> v1::VmReply;
-        fn move_disk(v1::MoveDiskRequest, by) -> Work;
-        fn take_disk_checkpoint(v1::CheckpointRequest, by) -> Work;
+        fn move_disk(v1::MoveDiskRequest) -> Work;
+        fn take_disk_checkpoint(v1::CheckpointRequest) -> Work;
         fn restore_disk_checkpoint(v1::CheckpointRequest) -> Work;
         fn delete_disk_checkpoint(v1::CheckpointRequest) -> v1::VmReply;
     }
@@ -111,6 +112,7 @@ serve_scoped! {
         fn rename_disk(v1::RenameDiskRequest) -> v1::Volume;
         fn delete_volume(v1::VolumeRequest) -> v1::Done;
         fn upload(Streaming<v1::UploadFrame>) -> v1::Volume;
+        fn get_upload(v1::UploadRequest) -> v1::UploadStatus;
         fn download(v1::DownloadRequest) -> BoxStream<v1::DataFrame>;
     }
 }

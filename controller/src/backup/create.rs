@@ -8,16 +8,18 @@
 //!
 //! Nothing exists before its manifest does, so a lost leader leaves only unused data, which the next prune frees.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::backup::BackupChange;
 use bellwether_core::storage::catalog::CopiedAt;
-use bellwether_core::{Node, Place, State, Step, TaskKind, Vm};
+use bellwether_core::tasks::work::Target;
+use bellwether_core::{Node, Place, State, TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_proto::v1::BackupStage;
-use bellwether_types::VmId;
+use bellwether_types::{TaskId, VmId};
 use futures::future::{join_all, try_join_all};
 use tokio::sync::Barrier;
 use tokio::time::{Instant, sleep};
@@ -25,13 +27,16 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::mover::{self, Access, Input, Job, Mover, Output};
-use super::{Progress, Running, change, record, repository};
+use super::{change, record, repository};
 use crate::backup::Activity;
 use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::tasks::Progress;
+use crate::tasks::{self, Begin, Task};
 
+const TAKEN_STEP: &str = "taken";
 const RETRIES_MAX: u32 = 3;
 /// Doubles with each retry. It lets the leader notice a lost node or VMM before the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -57,16 +62,36 @@ struct Part {
     is_saved: bool,
 }
 
-/// Takes the backups, and records the result with each VM.
-pub async fn run(
-    controller: &Controller,
-    plan: &Plan,
-    running: &Running,
-) -> Result<v1::BackupProgress, Status> {
-    let result = with_retries(controller, plan, running).await;
-    if result.is_ok() {
-        controller.part::<Activity>().probes.note_reachable(&plan.access.repository);
+impl Plan {
+    pub fn begin(&self, state: &State, request: Vec<u8>) -> Begin {
+        let names = Vec::from_iter(self.vms.iter().map(|vm| state.vm_name(*vm))).join(", ");
+        let subject =
+            format!("backup of {} {names}", if self.vms.len() == 1 { "VM" } else { "VMs" });
+        let pools = BTreeSet::from_iter(
+            self.vms.iter().filter_map(|vm| Some(&state.vms.get(vm)?.profile.pool)),
+        );
+        let pool =
+            pools.first().filter(|_| pools.len() == 1).map(|it| (*it).clone()).unwrap_or_default();
+        let mut begin = Begin { subject, pool, ..self.access.begin("", request) };
+        begin.targets.extend(self.vms.iter().copied().map(Target::Vm));
+        begin
     }
+}
+
+/// Takes the backups, and records the result with each VM.
+pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status> {
+    let controller = &task.controller;
+    let result = match task.recall(TAKEN_STEP) {
+        Some(taken) => Ok(taken),
+        None => with_retries(controller, plan, task).await,
+    };
+    if let Ok(taken) = &result {
+        controller.part::<Activity>().probes.note_reachable(&plan.access.repository);
+        if task.recall::<v1::BackupProgress>(TAKEN_STEP).is_none() {
+            let _else_taken_again = task.note(tasks::Step::new(TAKEN_STEP, taken)).await;
+        }
+    }
+    task.mark_reported();
     for (index, &vm) in plan.vms.iter().enumerate() {
         let repository = plan.access.name.clone();
         let news = match result.as_ref().map(|done| done.backups.get(index)) {
@@ -88,7 +113,7 @@ pub async fn run(
 async fn with_retries(
     controller: &Controller,
     plan: &Plan,
-    running: &Running,
+    task: &Task,
 ) -> Result<v1::BackupProgress, Status> {
     let (mut retries, mut delay) = (0, Duration::ZERO);
     loop {
@@ -98,14 +123,12 @@ async fn with_retries(
         };
         let uploading = async {
             sleep(delay).await;
-            upload(controller, plan, &group, &running.progress).await
+            upload(controller, plan, &group, task).await
         };
         // Only the upload can be cancelled: the commit of a group must not stop halfway.
         let uploaded = tokio::select! {
             uploaded = uploading => uploaded,
-            () = running.cancel.notified() => {
-                return Err(Status::failed_precondition("the backup was cancelled"));
-            }
+            who = task.cancellation() => return Err(task.give_up(&who)),
         };
         let result = match uploaded {
             Ok(parts) => commit(controller, &plan.access, parts, &group).await,
@@ -114,7 +137,7 @@ async fn with_retries(
         match result {
             Err(status) if status.code() == Code::Aborted && retries < RETRIES_MAX => {
                 tracing::warn!(error = status.message(), "a backup was interrupted; retrying");
-                running.progress.step(format!("retrying after: {}", status.message()));
+                task.progress.step(format!("retrying after: {}", status.message()));
                 (delay, retries) = (RETRY_DELAY * (1 << retries), retries + 1);
             }
             result => return result,
@@ -127,9 +150,9 @@ async fn upload(
     controller: &Controller,
     plan: &Plan,
     group: &str,
-    progress: &Progress,
+    task: &Task,
 ) -> Result<Vec<Part>, Status> {
-    let vms = await_settled(controller, &plan.vms, progress).await?;
+    let (vms, progress) = (await_settled(controller, &plan.vms, task).await?, &task.progress);
     let names = Vec::from_iter(vms.iter().map(|vm| vm.spec.name.as_str())).join(", ");
     let step = format!("backing up {names}");
     progress.step(&step);
@@ -219,7 +242,7 @@ async fn discard(controller: &Controller, access: &Access, group: &str, cause: S
 async fn await_settled(
     controller: &Controller,
     ids: &[VmId],
-    progress: &Progress,
+    task: &Task,
 ) -> Result<Vec<Vm>, Status> {
     let since = Instant::now();
     loop {
@@ -230,7 +253,8 @@ async fn await_settled(
             let vms = vms.collect::<Result<Vec<_>, _>>()?;
             ids.iter().try_for_each(|id| state.check_owned(*id, "back up")).map_err(refusal)?;
             vms.iter().try_for_each(|vm| check_whole(vm))?;
-            match vms.iter().find_map(|vm| obstacle(&state, vm)) {
+            let awaited = task.awaited().map(|it| (it.text, wait_max(&state, it.task)));
+            match awaited.or_else(|| vms.iter().find_map(|vm| obstacle(&state, vm))) {
                 None => return Ok(vms.into_iter().cloned().collect()),
                 Some(obstacle) => obstacle,
             }
@@ -241,9 +265,7 @@ async fn await_settled(
                 wait_max.as_secs()
             )));
         }
-        if !progress.latest().step.ends_with(&why) {
-            progress.step(format!("waiting: {why}"));
-        }
+        task.progress.step(format!("waiting: {why}"));
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -253,20 +275,19 @@ pub fn check_whole(vm: &Vm) -> Result<(), Status> {
     vm.check_not_restoring("back up").and_then(|()| vm.check_not_reverting()).map_err(refusal)
 }
 
-/// What a backup of this VM has to wait for, and for how long at most.
+/// How long a backup waits for a task.
+fn wait_max(state: &State, task: TaskId) -> Duration {
+    use TaskKind::{Checkpoint, Migrate, MoveDisk, Save, SavePacked};
+    let copies = |task: &bellwether_core::Task| {
+        matches!(task.kind, Migrate | Save | SavePacked | Checkpoint | MoveDisk)
+    };
+    if state.tasks.get(&task).is_none_or(copies) { COPY_WAIT_MAX } else { WAIT_MAX }
+}
+
+/// What else a backup of this VM has to wait for, and for how long at most.
 fn obstacle(state: &State, vm: &Vm) -> Option<(String, Duration)> {
     let name = &vm.spec.name;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
-    // A start can wait for capacity for days, and touches no disk meanwhile.
-    let is_pending = |step: &Step| is_off && *step == Step::Choose && vm.pending.is_some();
-    if let Some(task) = vm.task.and_then(|id| state.tasks.get(&id))
-        && !is_pending(&task.step)
-    {
-        use TaskKind::{Checkpoint, Migrate, MoveDisk, Save, SavePacked};
-        let copies = matches!(task.kind, Migrate | Save | SavePacked | Checkpoint | MoveDisk);
-        let why = format!("VM {name} is busy with task {} ({})", task.id, task.kind.as_str());
-        return Some((why, if copies { COPY_WAIT_MAX } else { WAIT_MAX }));
-    }
     if vm.coming_back().is_some() {
         return Some((format!("VM {name} is being reverted to a checkpoint"), WAIT_MAX));
     }
@@ -384,11 +405,8 @@ impl Group<'_> {
     fn note(&self, index: usize, report: &v1::BackupProgress) {
         let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
         parts[index] = (report.bytes, report.total_bytes);
-        self.progress.report(v1::BackupProgress {
-            step: self.step.clone(),
-            bytes: parts.iter().map(|part| part.0).sum(),
-            total_bytes: parts.iter().map(|part| part.1).sum(),
-            ..Default::default()
-        });
+        let (bytes, total_bytes) =
+            (parts.iter().map(|it| it.0).sum(), parts.iter().map(|it| it.1).sum());
+        self.progress.report(&self.step, bytes, total_bytes);
     }
 }

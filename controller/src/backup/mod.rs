@@ -13,7 +13,7 @@ pub mod restore;
 pub mod schedule;
 pub mod service;
 
-pub use activity::{Activity, Progress, Running};
+pub use activity::Activity;
 use bellwether_core::Outcome;
 use bellwether_core::backup::BackupChange;
 use bellwether_core::command::Change;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bellwether_core::backup::{Location, Repository, Secrets};
+use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State};
 use bellwether_member::CallFailure;
 use bellwether_proto::v1;
@@ -15,11 +16,12 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::Progress;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::files::{NODES_TRIED_MAX, Worker, no_worker};
 use crate::base::links::Use;
+use crate::tasks::Progress;
+use crate::tasks::{Begin, Task};
 
 pub use bellwether_proto::v1::mover_input::Kind as Input;
 pub use bellwether_proto::v1::mover_job::Kind as Job;
@@ -45,6 +47,27 @@ impl Access {
         let state = controller.state();
         let (name, repository) = state.repository(name).map_err(refusal)?;
         Ok(Self { name: name.clone(), repository: repository.clone() })
+    }
+
+    /// What a task on the whole repository is about, such as "prune of repository nas".
+    pub fn begin(&self, noun: &str, request: Vec<u8>) -> Begin {
+        let (subject, targets) = (
+            format!("{noun} of repository {}", self.name),
+            vec![Target::Repository(self.repository.id.clone())],
+        );
+        Begin { subject, pool: String::new(), targets, request }
+    }
+
+    /// Refuses another repository that has taken the name of the one with which a task has begun.
+    pub fn of_task(task: &Task, name: &str) -> Result<Self, Status> {
+        let access = Self::to(&task.controller, name)?;
+        let target = Target::Repository(access.repository.id.clone());
+        match !task.is_resumed || task.read(|work| work.targets.contains(&target)) {
+            true => Ok(access),
+            false => {
+                Err(Status::not_found(format!("repository {name} was replaced by another one")))
+            }
+        }
     }
 
     fn job(&self, kind: Job) -> v1::MoverJob {
@@ -157,7 +180,7 @@ impl Mover {
     pub async fn finish(&mut self, progress: &Progress) -> Result<v1::BackupProgress, Status> {
         self.drain(|output| {
             if let Output::Progress(report) = output {
-                progress.report(report);
+                progress.report(report.step, report.bytes, report.total_bytes);
             }
         })
         .await

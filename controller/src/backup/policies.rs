@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::access::auth::Permission;
 use bellwether_core::backup::{
     BackupChange, GROUP_MAX, PolicyJob, PolicySettings, Retention, RunStep,
 };
+use bellwether_core::tasks::work::Operation;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
@@ -17,10 +19,12 @@ use tonic::Status;
 
 use super::create::{self, Plan};
 use super::mover::Access;
-use super::{Activity, Progress, repository, schedule};
+use super::{repository, schedule};
 use crate::backup;
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
+use crate::scope::handler::AdminApi;
+use crate::tasks::Task;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many backups and verifications of all policies run at once. A group counts as one.
@@ -96,6 +100,27 @@ impl Run {
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
+    /// It ends with this leader. The next one repeats the run.
+    fn task(&self, operation: Operation) -> Arc<Task> {
+        let permission = if operation == Operation::Prune {
+            Permission::BackupManage
+        } else {
+            Permission::BackupRun
+        };
+        let task = Task::new(
+            &AdminApi::on_behalf_of(
+                &self.controller,
+                format!("policy {}", self.policy),
+                permission,
+            ),
+            operation,
+            false,
+        );
+        // The end of the run is an event.
+        task.mark_reported();
+        task
+    }
+
     /// The settings as they are now; `None` if the policy was deleted.
     fn settings(&self) -> Option<PolicySettings> {
         self.controller.state().backups.policies.get(&self.policy).map(|it| it.settings.clone())
@@ -139,8 +164,10 @@ impl Run {
             if plan.vms.is_empty() || self.settings().is_none() {
                 return Ok(());
             }
-            if let Ok(running) = self.controller.part::<Activity>().reserve(&plan.vms) {
-                return create::run(&self.controller, &plan, &running).await.map(drop);
+            let (task, begin) =
+                (self.task(Operation::Backup), plan.begin(&self.controller.state(), Vec::new()));
+            if !task.would_be_refused(&begin) {
+                return task.run_inline(begin, create::run(&task, &plan)).await.map(drop);
             }
             if since.elapsed() > BUSY_WAIT_MAX {
                 return Err(Status::aborted("another backup was still running after an hour"));
@@ -161,12 +188,16 @@ impl Run {
             time_zone: settings.time_zone,
             ..Default::default()
         };
-        repository::prune(&self.controller, access, job, &Progress::default()).await.map(drop)
+        let task = self.task(Operation::Prune);
+        let prune =
+            task.unless_cancelled(repository::prune(&self.controller, access, job, &task.progress));
+        task.run_inline(access.begin("prune", Vec::new()), prune).await.map(drop)
     }
 
     async fn verify(&self, access: &Access) -> Option<String> {
-        let (_slot, progress) = (self.slots.acquire().await, Progress::default());
-        match repository::verify(&self.controller, access, String::new(), &progress).await {
+        let (_slot, task) = (self.slots.acquire().await, self.task(Operation::Verify));
+        let verify = repository::verify(&self.controller, access, String::new(), &task);
+        match task.run_inline(access.begin("verification", Vec::new()), verify).await {
             Ok(result) if result.damaged.is_empty() => None,
             Ok(result) => Some(format!("damaged backups: {}", result.damaged.len())),
             Err(status) => Some(status.message().to_owned()),

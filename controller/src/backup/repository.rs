@@ -4,15 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_core::State;
 use bellwether_core::backup::{BackupChange, Correction, LastBackup, Retention};
+use bellwether_core::tasks::cluster_task::ClusterTask;
+use bellwether_core::tasks::work::Operation;
+use bellwether_core::tasks::work::Target;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
 use super::mover::{Access, Input, Job, Mover, Output};
-use super::{Progress, change, choice, health, record};
+use super::{change, choice, health, record};
 use crate::backup::Activity;
 use crate::base::controller::Controller;
+use crate::tasks::Progress;
+use crate::tasks::Task;
 
 /// Calls `each` for every backup in the repository.
 pub async fn list(
@@ -63,9 +68,9 @@ pub async fn verify(
     controller: &Controller,
     access: &Access,
     vm: String,
-    progress: &Progress,
+    task: &Task,
 ) -> Result<v1::BackupProgress, Status> {
-    let is_complete = vm.is_empty();
+    let (is_complete, progress) = (vm.is_empty(), &task.progress);
     let verified = async {
         let (vm, note) = choice::resolve(controller, access, &vm, 0).await?;
         let mut mover =
@@ -74,7 +79,8 @@ pub async fn verify(
         result.notes.extend(note);
         Ok(result)
     };
-    let result: Result<_, Status> = verified.await;
+    // A cancellation says nothing about the repository.
+    let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
     health::note_verification(controller, access, result.as_ref().err()).await;
     let result = result?;
     let verified = BackupChange::NoteVerified {
@@ -96,7 +102,24 @@ pub async fn take_turn(
 ) -> OwnedMutexGuard<()> {
     let turn = controller.part::<Activity>().turn(repository);
     if turn.try_lock().is_err() {
-        progress.step(format!("waiting for a prune of repository {repository} to end"));
+        let state = controller.state();
+        let is_prune = |it: &&ClusterTask| {
+            it.work.as_ref().is_some_and(|work| {
+                let id = state
+                    .backups
+                    .repositories
+                    .get(repository)
+                    .map(|it| Target::Repository(it.id.clone()));
+                matches!(work.operation, Operation::Prune | Operation::DeleteBackup)
+                    && id.is_some_and(|it| work.targets.contains(&it))
+            })
+        };
+        let task =
+            state.active_cluster_tasks().find(is_prune).map(|it| format!(" (task {})", it.id));
+        progress.step(format!(
+            "waiting for a prune of repository {repository} to end{}",
+            task.unwrap_or_default()
+        ));
     }
     turn.lock_owned().await
 }
@@ -145,7 +168,9 @@ async fn follow_prune(
                 mover.send(Input::Proceed(stage)).await;
             }
             Output::Progress(last) if last.done => return Ok(last),
-            Output::Progress(report) => progress.report(report),
+            Output::Progress(report) => {
+                progress.report(report.step, report.bytes, report.total_bytes)
+            }
             _ => {}
         }
     }
@@ -156,6 +181,10 @@ fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
     let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
+    let targets = state.running_work().flat_map(|work| &work.targets);
+    pinned.extend(
+        targets.filter_map(|it| if let Target::Backup(id) = it { Some(id.clone()) } else { None }),
+    );
     pinned.extend(marks.map(|(_, mark)| mark.backup.clone()));
     pinned
 }

@@ -11,7 +11,7 @@ pub mod jobs;
 pub mod leadership;
 pub mod links;
 pub mod pace;
-mod parts;
+pub mod parts;
 pub mod rpc;
 pub mod view;
 

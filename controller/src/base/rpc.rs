@@ -38,23 +38,6 @@ macro_rules! serve {
 
 pub(crate) use serve;
 
-/// Streams the reports, and then the result.
-pub fn relay<T: Clone + Send + Sync + 'static>(
-    reports: tokio::sync::watch::Receiver<T>,
-    result: impl Future<Output = Result<T, tonic::Status>> + Send + 'static,
-) -> BoxStream<T> {
-    Box::pin(futures::stream::unfold(Some((reports, Box::pin(result))), |running| async move {
-        let (mut reports, mut result) = running?;
-        tokio::select! {
-            Ok(()) = reports.changed() => {
-                let report = reports.borrow_and_update().clone();
-                Some((Ok(report), Some((reports, result))))
-            }
-            last = &mut result => Some((last, None)),
-        }
-    }))
-}
-
 pub fn rate_limited(cause: &str, wait: Duration) -> Status {
     let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
     let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));

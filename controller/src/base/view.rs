@@ -296,7 +296,9 @@ pub fn cluster_task(task: &ClusterTask) -> v1::Task {
     let (outcome, error) = outcome(task.outcome.as_ref());
     v1::Task {
         id: task.id.0,
-        kind: task.kind.as_str().into(),
+        kind: task.kind_name().into(),
+        operation: task.work.as_ref().map(|it| it.operation.as_str().into()).unwrap_or_default(),
+        cancelled: task.was_cancelled(),
         subject: task.subject.clone(),
         step: task.step.clone(),
         outcome: outcome.into(),
@@ -326,6 +328,9 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
     let name = |node: Option<_>| node.map(|id| state.node_name(id)).unwrap_or_default();
     v1::Task {
         id: task.id.0,
+        operation: String::new(),
+        activity: String::new(),
+        cancelled: task.is_cancelled && matches!(task.outcome, Some(Err(_))),
         kind: task.kind.as_str().into(),
         vm_id: task.vm.to_string(),
         vm_name: task.vm_name.clone(),

@@ -21,30 +21,13 @@ use bellwether_core::Outcome;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
-use tokio::sync::watch;
 use tonic::Status;
 
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::tasks::Task;
 pub use duties::{Problems, keep};
 pub use readiness::{failover_readiness, refresh_readiness};
-
-/// Where long work says how far it has come.
-pub type Progress = watch::Sender<v1::RecoveryProgress>;
-
-pub fn report(progress: &Progress, step: impl Into<String>, bytes: u64, total_bytes: u64) {
-    let step = step.into();
-    progress.send_modify(|it| (it.step, it.bytes, it.total_bytes) = (step, bytes, total_bytes));
-}
-
-/// Adds warnings that the client has not had yet.
-pub fn warn(progress: &Progress, mut warnings: Vec<String>) {
-    progress.send_if_modified(|it| {
-        warnings.retain(|new| !it.warnings.contains(new));
-        it.warnings.extend_from_slice(&warnings);
-        !warnings.is_empty()
-    });
-}
 
 pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Status> {
     commit(controller, Change::Dr(change)).await
@@ -64,4 +47,27 @@ pub async fn note_joined(controller: &Controller, opened: &Replication) -> Resul
 /// A replication by its ID, or by a name as in `ReplicationRequest`.
 pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> {
     controller.state().find_replication(name).cloned().map_err(refusal)
+}
+
+/// The report of a switchover that the last leader has carried out.
+fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::RecoveryReport {
+    let ended_ms = task.controller.clock.now_ms();
+    let begun_ms =
+        task.controller.state().cluster_tasks.get(&task.id()).map_or(ended_ms, |it| it.created_at);
+    let rto_ms = ended_ms.saturating_sub(begun_ms);
+    let vms = replication.vms.values().map(|vm| v1::RecoveredVm {
+        vm: vm.name.clone(),
+        rto_ms,
+        ..Default::default()
+    });
+    let notes =
+        vec!["the leader changed during the switchover, so its downtime was not measured".into()];
+    v1::RecoveryReport {
+        mode: "switchover".into(),
+        begun_ms,
+        ended_ms,
+        vms: vms.collect(),
+        notes,
+        ..Default::default()
+    }
 }

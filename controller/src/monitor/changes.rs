@@ -17,6 +17,7 @@ use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
 use crate::base::view;
 use crate::scope::{self, Scope};
+use crate::tasks::service;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -111,15 +112,13 @@ impl Watcher {
         shown.sort_by_key(|task| (task.has_ended(), std::cmp::Reverse(task.id())));
         shown.truncate(TASKS_MAX);
         shown.sort_by_key(|task| std::cmp::Reverse(task.id()));
-        let (progress, viewer) = (self.controller.watch_progress(), Scope::viewing(&self.caller));
+        let viewer = Scope::viewing(&self.caller);
         let censor = viewer.censoring(state);
-        let describe = |task: AnyTask<'_>| {
-            let mut described = v1::Task { log: Vec::new(), ..view::any_task(state, task) };
-            if let Some(measures) = progress.borrow().get(&task.id()).filter(|_| !task.has_ended())
-            {
-                described.measures.extend(measures.clone());
-            }
-            censor.task(described)
+        let describe = |task| {
+            censor.task(v1::Task {
+                log: Vec::new(),
+                ..service::describe(&self.controller, state, task)
+            })
         };
         (shown.into_iter().map(describe).collect(), running as u64)
     }

@@ -115,6 +115,7 @@ impl Censor<'_> {
             *text = self.text(text, &task.vm_name);
         }
         task.subject = self.text(&task.subject, "");
+        task.activity = self.text(&task.activity, "");
         if !self.scope.sees_nodes() {
             (task.source, task.destination) = (String::new(), String::new());
         }

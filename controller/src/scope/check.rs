@@ -35,7 +35,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "TakeDiskCheckpoint" | "RestoreDiskCheckpoint" | "DeleteDiskCheckpoint" => Target::Vm,
         "Console" | "GetConsoleLog" | "Download" | "GetVmUsage" => Target::Vm,
         "Vnc" | "Screenshot" | "SendKeys" => Target::Vm,
-        "GetTask" | "WatchTask" | "ExplainTask" | "CancelTask" => Target::Task,
+        "GetTask" | "WatchTask" | "AwaitTask" | "ExplainTask" | "CancelTask" => Target::Task,
         "ListVms" | "FindVms" | "ListTasks" | "ListEvents" | "GetOverview" => Target::Handler,
         "ListProtection" => Target::Handler,
         "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,

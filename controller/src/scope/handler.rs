@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bellwether_core::access::auth::Permission;
+use bellwether_core::access::auth::{Permission, Rights};
 use bellwether_core::command::Change;
 use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{Node, Vm, version};
@@ -49,6 +49,8 @@ pub struct AdminApi {
     pub scope: Scope,
     /// That caller, as a task names them.
     pub by: String,
+    /// The caller is a policy or a schedule.
+    pub is_automatic: bool,
 }
 
 impl AdminApi {
@@ -65,7 +67,13 @@ impl AdminApi {
 
     pub fn new(controller: Arc<Controller>) -> Self {
         let by = bellwether_core::reconcile::BY_CLUSTER.into();
-        Self { controller, scope: Scope::unlimited(), by }
+        Self { controller, scope: Scope::unlimited(), by, is_automatic: false }
+    }
+
+    /// For work that no user has asked for. Cancelling it needs this permission.
+    pub fn on_behalf_of(controller: &Arc<Controller>, by: String, permission: Permission) -> Self {
+        let scope = Scope::with_rights(Rights::all(), permission);
+        Self { controller: Arc::clone(controller), scope, by, is_automatic: true }
     }
 
     pub fn find_vm(&self, name: &str) -> Result<Vm, Status> {

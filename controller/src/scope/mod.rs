@@ -64,6 +64,15 @@ impl Scope {
         Self { rights: Arc::clone(&caller.rights), permission }
     }
 
+    /// For work that an earlier leader has admitted.
+    pub fn with_rights(rights: Rights, permission: Permission) -> Self {
+        Self { rights: Arc::new(rights), permission }
+    }
+
+    pub fn rights(&self) -> &Rights {
+        &self.rights
+    }
+
     pub fn viewing(caller: &Caller) -> Self {
         Self::new(caller, Permission::VmView)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::storage::catalog::VolumeState;
+use bellwether_core::tasks::work::Target;
 
 use crate::base::controller::Controller;
 use crate::base::files::{self};
@@ -41,6 +42,15 @@ fn abandoned_volumes(controller: &Controller) -> Vec<(String, VolumeState)> {
     // Read again: a request releases a volume only after the commit that completes it.
     let state = controller.state();
     let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
-    let paths = paths.into_iter().filter(|path| !state.is_being_moved(path));
+    let is_used = |path: &String| {
+        state.running_work().any(|it| it.targets.contains(&Target::Volume(path.clone())))
+    };
+    // A task keeps only what it is creating.
+    let is_deleting = |path: &String| {
+        state.catalog.volumes.get(path).is_some_and(|it| it.state == VolumeState::Deleting)
+    };
+    let paths = paths
+        .into_iter()
+        .filter(|path| !state.is_being_moved(path) && (is_deleting(path) || !is_used(path)));
     paths.filter_map(with_state).filter(|(_, it)| *it != VolumeState::Ready).collect()
 }

@@ -1,29 +1,32 @@
-//! Long requests that stream their progress, and the volumes that they create.
+//! The volumes that one request or task is creating.
 
+use std::path::Path;
 use std::sync::Arc;
 
-use bellwether_core::Vm;
+use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{
     CatalogChange, DEFAULT_STORAGE, Finished, Volume, VolumeKind, VolumeState,
 };
+use bellwether_core::tasks::work;
+use bellwether_core::{Outcome, Vm};
+use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::vm::VmSpec;
-use tonic::Status;
+use tonic::{Response, Status, Streaming};
 use uuid::Uuid;
 
-use crate::base::commit::refusal;
+use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::base::files::{self, Worker};
 use crate::base::inventory::Hold;
-use crate::tasks::progress::Progress;
+use crate::tasks::{Step, Task};
 
 const SECTOR_BYTES: u64 = 512;
 
-impl Progress {}
-
-/// The volumes that one request is creating. If the request is dropped, the leader cleans them up.
+/// The leader cleans up what is left unfinished when the request is dropped, or the task has ended.
 pub struct NewVolumes {
     controller: Arc<Controller>,
+    task: Option<Arc<Task>>,
     added: Vec<(String, Hold)>,
     /// Those whose files are complete.
     pub finished: Finished,
@@ -66,36 +69,82 @@ impl NewVolumes {
     pub fn new(controller: &Arc<Controller>) -> Self {
         Self {
             controller: Arc::clone(controller),
+            task: None,
             added: Vec::new(),
             finished: Finished::new(),
             bytes_per_s: 0,
         }
     }
 
+    pub fn of_task(task: &Arc<Task>) -> Self {
+        Self { task: Some(Arc::clone(task)), ..Self::new(&task.controller) }
+    }
+
     /// Records a volume, for a VM if one is given.
-    pub async fn add(&mut self, volume: Volume, vm: Option<&VmSpec>) -> Result<Target, Status> {
-        self.add_as(&volume.name.clone(), volume, vm).await
+    ///
+    /// A resumed task gets the volume that it has recorded for the same `role`, with whatever is written already. So
+    /// the role must name the contents, such as a source and the epoch at which it is read.
+    pub async fn add(
+        &mut self,
+        role: &str,
+        volume: Volume,
+        vm: Option<&VmSpec>,
+    ) -> Result<Target, Status> {
+        self.add_as((role, &volume.name.clone()), volume, vm).await
     }
 
     /// The same for a volume whose file is named after `stem`.
     pub async fn add_as(
         &mut self,
-        stem: &str,
+        (role, stem): (&str, &str),
         volume: Volume,
         vm: Option<&VmSpec>,
     ) -> Result<Target, Status> {
-        let storage = self.controller.state().storage(&volume.storage).map_err(refusal)?;
+        let known = self.task.as_ref().and_then(|task| Self::recall(task, role));
+        let name = known.as_ref().map_or(volume.storage.clone(), |path| {
+            self.controller.state().storage_of(Path::new(path)).to_owned()
+        });
+        let storage = self.controller.state().storage(&name).map_err(refusal)?;
         let worker = Worker::find(&self.controller, &storage, vm).await?;
         let plural = if volume.kind == VolumeKind::Nvram { "" } else { "s" };
         let file = format!("{}{plural}/{stem}-{}.raw", volume.kind.as_str(), random_suffix());
-        let path = storage.path.join(file).display().to_string();
+        let path = known.clone().unwrap_or_else(|| storage.path.join(file).display().to_string());
         self.added.extend(self.controller.inventory.hold(&path).map(|hold| (path.clone(), hold)));
-        files::change(&self.controller, CatalogChange::AddVolume { path: path.clone(), volume })
+        if known.is_none() {
+            let step = Step::new(format!("volume for {role}"), &path)
+                .using(work::Target::Volume(path.clone()));
+            self.commit(
+                step,
+                Change::Catalog(CatalogChange::AddVolume { path: path.clone(), volume }),
+            )
             .await?;
+        } else if self
+            .controller
+            .state()
+            .volume_at(Path::new(&path))
+            .is_none_or(|it| it.state != VolumeState::Creating)
+        {
+            return Err(Status::failed_precondition(format!(
+                "{path} was deleted before it was complete; try again"
+            )));
+        }
         Ok(Target {
             file: v1::FileRef { storage: Some(files::storage_ref(&storage)), path },
             worker,
         })
+    }
+
+    /// The path of the volume that a task has recorded for a role.
+    pub fn recall(task: &Task, role: &str) -> Option<String> {
+        task.recall(&format!("volume for {role}"))
+    }
+
+    /// Commits a change, as a step of the task if there is one.
+    pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
+        match &self.task {
+            Some(task) => task.commit(step, change).await,
+            None => commit(&self.controller, change).await,
+        }
     }
 
     /// Creates the file as a copy of `source`, or empty. `bytes` is its size, or 0 for the source's.
@@ -104,7 +153,6 @@ impl NewVolumes {
         Target { file, worker }: Target,
         (source, bytes): (&str, u64),
         step: &str,
-        progress: &Progress,
     ) -> Result<String, Status> {
         let path = file.path.clone();
         let request = v1::CreateFileRequest {
@@ -112,13 +160,24 @@ impl NewVolumes {
             source: source.into(),
             bytes,
             bytes_per_s: self.bytes_per_s,
+            resumable: self.task.as_ref().is_some_and(|task| task.keeps_running()),
         };
-        progress.report(step, 0, 0);
-        let bytes = progress
-            .follow(step, &worker, worker.client.clone().create_file(request).await)
-            .await?;
+        let started = worker.client.clone().create_file(request).await;
+        let bytes = follow_copy(self.task.as_deref(), step, &worker, started).await?;
         self.finished.insert(path.clone(), bytes);
         Ok(path)
+    }
+
+    /// Completes the only volume, as the result of its task.
+    pub async fn finish_one(&self, volume: v1::Volume) -> Result<v1::WorkProgress, Status> {
+        let (path, bytes) = (volume.path.clone(), volume.bytes);
+        let done = v1::WorkProgress { volume: Some(volume), ..Default::default() };
+        self.commit(
+            Step::result(done.clone()),
+            Change::Catalog(CatalogChange::FinishVolume { path, bytes }),
+        )
+        .await?;
+        Ok(done)
     }
 
     /// Passes a request's result on. After a failure, it first removes the volumes that are not complete.
@@ -130,5 +189,33 @@ impl NewVolumes {
             }
         }
         result
+    }
+}
+
+/// Passes a node's copy on as `step`, and returns the size of the result. Cancelling the task ends the copy.
+pub async fn follow_copy(
+    task: Option<&Task>,
+    step: &str,
+    worker: &Worker,
+    started: Result<Response<Streaming<v1::FileProgress>>, Status>,
+) -> Result<u64, Status> {
+    let report = |bytes, total_bytes| {
+        task.iter().for_each(|it| it.progress.report(step, bytes, total_bytes))
+    };
+    let copy = async {
+        report(0, 0);
+        failpoint::hold("copy.begun").await;
+        let mut copy = started.map_err(|status| worker.failed(&status))?.into_inner();
+        while let Some(next) = copy.message().await.map_err(|status| worker.failed(&status))? {
+            if next.done {
+                return Ok(next.total_bytes);
+            }
+            report(next.bytes, next.total_bytes);
+        }
+        Err(worker.failed(&Status::aborted("the copy ended early")))
+    };
+    match task {
+        Some(task) => task.unless_cancelled(copy).await,
+        None => copy.await,
     }
 }

@@ -1,18 +1,25 @@
 //! Named storages: adding, checking, removing, and moving the default one.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bellwether_core::Node;
+use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, DEFAULT_STORAGE, Storage, is_low};
 use bellwether_proto::v1;
 use futures::future::join_all;
+use prost::Message;
 use tonic::Status;
 
+use super::new_volumes::follow_copy;
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
+use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::tasks::progress::Work;
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const MOVE_STORAGE: Job = job!(MoveStorage, AdminApi::copy_default_storage);
 
 impl AdminApi {
     pub async fn list_storages(
@@ -89,7 +96,15 @@ impl AdminApi {
     pub async fn move_default_storage(
         &self,
         request: v1::MoveStorageRequest,
-    ) -> Result<Work, Status> {
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&MOVE_STORAGE, &request).await
+    }
+
+    async fn copy_default_storage(
+        &self,
+        request: v1::MoveStorageRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let to = normalised(&request.path);
         let (from, since_event) = {
@@ -99,15 +114,16 @@ impl AdminApi {
         };
         let worker = self.first_worker()?;
         let subject = format!("move of the default storage to {}", to.display());
-        Ok(self.copying(Some(subject), String::new(), move |api, progress| async move {
-            let (from, target) = (from.display().to_string(), to.display().to_string());
-            let request = v1::CopyStorageRequest { from, to: target };
-            let started = worker.client.clone().copy_storage(request).await;
-            progress.follow("copying the storage", &worker, started).await?;
-            files::change(&api.controller, CatalogChange::MoveDefaultStorage { to, since_event })
-                .await?;
-            Ok(v1::WorkProgress::default())
-        }))
+        task.begin(Begin { subject, request: request.encode_to_vec(), ..Begin::default() }).await?;
+        let request = v1::CopyStorageRequest {
+            from: from.display().to_string(),
+            to: to.display().to_string(),
+        };
+        let started = worker.client.clone().copy_storage(request).await;
+        follow_copy(Some(task), "copying the storage", &worker, started).await?;
+        let moved = Change::Catalog(CatalogChange::MoveDefaultStorage { to, since_event });
+        task.commit(Step::result(v1::WorkProgress::default()), moved).await?;
+        Ok(v1::WorkProgress::default())
     }
 }
 

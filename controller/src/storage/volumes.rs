@@ -1,6 +1,7 @@
 //! Managed disks and images: listing, creating, growing, renaming and deleting them.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::access::pools::PoolChange;
@@ -11,6 +12,7 @@ use bellwether_proto::v1;
 use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::VmSpec;
+use prost::Message;
 use tonic::Status;
 
 use super::new_volumes::{self, NewVolumes};
@@ -18,10 +20,13 @@ use crate::base::agents;
 use crate::base::agents::{outcome_unknown, within};
 use crate::base::commit::{commit, refusal};
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
+use crate::base::rpc::BoxStream;
 use crate::scope::Scope;
 use crate::scope::handler::AdminApi;
 use crate::scope::listing::COMPLETE_LISTS;
-use crate::tasks::progress::{Progress, Work};
+use crate::tasks::{Begin, Job, Task, job};
+
+pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
 
 pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
     let kind = [VolumeKind::Disk, VolumeKind::Image].into_iter().find(|it| it.as_str() == word);
@@ -82,31 +87,59 @@ impl AdminApi {
         .await
     }
 
-    pub async fn create_disk(&self, mut disk: v1::NewDisk) -> Result<Work, Status> {
+    pub async fn create_disk(
+        &self,
+        disk: v1::NewDisk,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&CREATE_DISK, &disk).await
+    }
+
+    async fn write_new_disk(
+        &self,
+        mut disk: v1::NewDisk,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
         self.scope.place_disk(&self.controller.state(), &mut disk)?;
-        let subject = (!disk.image.is_empty()).then(|| {
-            format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name))
-        });
-        Ok(self.copying(subject, disk.pool.clone(), |api, progress| async move {
-            let mut new = NewVolumes::new(&api.controller);
-            let created = async {
-                api.write_disk(&mut new, &disk, None, &progress).await?;
-                api.finish(&new).await
-            };
-            let created = created.await;
-            new.settle(created).await?;
-            let volume = Some(api.find_volume(VolumeKind::Disk, &disk.name)?);
-            Ok(v1::WorkProgress { volume, ..Default::default() })
-        }))
+        if self.check_new_disk(&disk)?.is_some() {
+            if !task.is_resumed {
+                let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, "");
+                self.controller.state().check_new_volume(&volume).map_err(refusal)?;
+            }
+            let subject =
+                format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name));
+            task.begin(Begin {
+                subject,
+                pool: disk.pool.clone(),
+                request: disk.encode_to_vec(),
+                ..Begin::default()
+            })
+            .await?;
+        }
+        let mut new = NewVolumes::of_task(task);
+        let created = async {
+            let path = self.write_disk(&mut new, (0, &disk), None).await?;
+            new.finish_one(self.as_finished(&new, &path)?).await
+        };
+        let created = created.await;
+        new.settle(created).await
     }
 
-    pub async fn finish(&self, new: &NewVolumes) -> Result<(), Status> {
-        for (path, bytes) in new.finished.clone() {
-            files::change(&self.controller, CatalogChange::FinishVolume { path, bytes }).await?;
-        }
-        Ok(())
+    /// A volume whose file is written, as it is once it is complete.
+    pub(super) fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
+        let state = self.controller.state();
+        let deleted = || {
+            Status::failed_precondition("the volume was deleted before it was complete; try again")
+        };
+        let (volume, bytes) =
+            state.catalog.volumes.get(path).zip(new.finished.get(path)).ok_or_else(deleted)?;
+        Ok(view(
+            &self.scope,
+            &state,
+            path,
+            &Volume { state: VolumeState::Ready, bytes: *bytes, ..volume.clone() },
+        ))
     }
 
     /// Checks a disk that is to be created, and returns its image.
@@ -132,9 +165,8 @@ impl AdminApi {
     pub async fn write_disk(
         &self,
         new: &mut NewVolumes,
-        disk: &v1::NewDisk,
+        (place, disk): (usize, &v1::NewDisk),
         vm: Option<&VmSpec>,
-        progress: &Progress,
     ) -> Result<String, Status> {
         let image = self.check_new_disk(disk)?;
         let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
@@ -147,8 +179,10 @@ impl AdminApi {
             None => (format!("creating disk {}", disk.name), String::new(), String::new()),
         };
         let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
-        let target = new.add(Volume { bytes, pool: disk.pool.clone(), ..volume }, vm).await?;
-        new.fill(target, (&source, disk.bytes), &step, progress).await
+        let role = format!("disk {place} from {source}");
+        let target =
+            new.add(&role, Volume { bytes, pool: disk.pool.clone(), ..volume }, vm).await?;
+        new.fill(target, (&source, disk.bytes), &step).await
     }
 
     pub async fn rename_disk(

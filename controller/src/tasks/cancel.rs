@@ -49,14 +49,14 @@ fn of_vm_task(task: &Task) -> Permission {
     }
 }
 
-fn of_cluster_task(task: &ClusterTask) -> Permission {
+pub(super) fn of_cluster_task(task: &ClusterTask) -> Permission {
     match task.kind {
         ClusterTaskKind::Maintain
         | ClusterTaskKind::ClusterShutdown
         | ClusterTaskKind::ClusterStart => Permission::ClusterManage,
         ClusterTaskKind::RotateCa => Permission::AccessManage,
-        ClusterTaskKind::Copy => {
-            let named = task.copy.as_ref().and_then(|it| Permission::from_name(&it.permission));
+        ClusterTaskKind::Work => {
+            let named = task.work.as_ref().and_then(|it| Permission::from_name(&it.permission));
             named.unwrap_or(Permission::ClusterManage)
         }
     }

@@ -1,97 +1,113 @@
-//! Progress.
+//! How far work is, and the three messages in which the API says so.
 
-use std::sync::Arc;
-
-use bellwether_failpoint as failpoint;
+use bellwether_core::tasks::work::Operation;
 use bellwether_proto::v1;
-use futures::stream;
-use tokio::sync::mpsc;
-use tonic::{Response, Status, Streaming};
+use tokio::sync::watch;
 
-use super::copy_task::CopyTask;
-use crate::base::files::Worker;
-use crate::base::rpc::BoxStream;
-
-pub type Work = BoxStream<v1::WorkProgress>;
-
-/// Where work reports how far it is. Reports that the client is too slow for are dropped.
-pub struct Progress {
-    reports: mpsc::Sender<v1::WorkProgress>,
-    task: Option<Arc<CopyTask>>,
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Report {
+    pub step: String,
+    pub bytes: u64,
+    /// 0 if it is unknown.
+    pub total_bytes: u64,
+    pub warnings: Vec<String>,
+    /// The VM that a restore has created, once it exists.
+    pub vm_id: String,
+    /// Once the task has begun, its number; 0 if the cluster's version does not record it.
+    pub task: Option<u64>,
 }
 
-/// Runs `work` while the stream is read, so that a client that goes away cancels it.
-pub fn run<F>(work: impl FnOnce(Progress) -> F) -> Work
-where
-    F: Future<Output = Result<v1::WorkProgress, Status>> + Send + 'static,
-{
-    let (sender, reports) = mpsc::channel(8);
-    let running = Some((Box::pin(work(Progress { reports: sender, task: None })), reports));
-    Box::pin(stream::unfold(running, |running| async move {
-        let (mut work, mut reports) = running?;
-        tokio::select! {
-            Some(report) = reports.recv() => Some((Ok(report), Some((work, reports)))),
-            result = &mut work => Some((result.map(|last| v1::WorkProgress { done: true, ..last }), None)),
-        }
-    }))
-}
+/// Where work reports. A reader sees only the newest report.
+#[derive(Default)]
+pub struct Progress(watch::Sender<Report>);
 
 impl Progress {
-    /// For short work within a request that has no stream.
-    pub fn unread() -> Self {
-        Self { reports: mpsc::channel(1).0, task: None }
+    pub fn update(&self, change: impl FnOnce(&mut Report)) {
+        self.0.send_if_modified(|report| {
+            let before = report.clone();
+            change(report);
+            *report != before
+        });
     }
 
-    pub fn report(&self, step: &str, bytes: u64, total_bytes: u64) {
-        let mut report =
-            v1::WorkProgress { step: step.into(), bytes, total_bytes, ..Default::default() };
-        if let Some(task) = &self.task {
-            task.note_progress(bytes, total_bytes);
-            report.task = task.id.0;
-        }
-        let _dropped_if_full = self.reports.try_send(report);
+    pub fn report(&self, step: impl Into<String>, bytes: u64, total_bytes: u64) {
+        self.update(|it| (it.step, it.bytes, it.total_bytes) = (step.into(), bytes, total_bytes));
     }
 
-    pub fn of_task(self, task: Arc<CopyTask>) -> Self {
-        Self { task: Some(task), ..self }
+    pub fn step(&self, step: impl Into<String>) {
+        self.report(step, 0, 0);
     }
 
-    /// Waits until the request's task is cancelled, and returns who did that.
-    pub async fn cancellation(&self) -> String {
-        match &self.task {
-            Some(task) => task.cancellation().await,
-            None => std::future::pending().await,
-        }
+    /// Adds the warnings that are new.
+    pub fn warn(&self, mut warnings: Vec<String>) {
+        self.update(|it| {
+            warnings.retain(|new| !it.warnings.contains(new));
+            it.warnings.extend(warnings);
+        });
     }
 
-    /// Passes a node's copy on as `step`, and returns the size of the result. Cancelling the task ends the copy.
-    pub async fn follow(
-        &self,
-        step: &str,
-        worker: &Worker,
-        started: Result<Response<Streaming<v1::FileProgress>>, Status>,
-    ) -> Result<u64, Status> {
-        let copy = self.relay(step, worker, started);
-        match &self.task {
-            Some(task) => task.unless_cancelled(copy).await,
-            None => copy.await,
-        }
+    pub fn latest(&self) -> Report {
+        self.0.borrow().clone()
     }
 
-    pub async fn relay(
-        &self,
-        step: &str,
-        worker: &Worker,
-        started: Result<Response<Streaming<v1::FileProgress>>, Status>,
-    ) -> Result<u64, Status> {
-        failpoint::hold("copy.begun").await;
-        let mut copy = started.map_err(|status| worker.failed(&status))?.into_inner();
-        while let Some(report) = copy.message().await.map_err(|status| worker.failed(&status))? {
-            if report.done {
-                return Ok(report.total_bytes);
-            }
-            self.report(step, report.bytes, report.total_bytes);
-        }
-        Err(worker.failed(&Status::aborted("the copy ended early")))
+    pub fn watch(&self) -> watch::Receiver<Report> {
+        self.0.subscribe()
     }
 }
+
+impl Report {
+    /// As the message of a request for this operation.
+    pub fn message(self, operation: Operation, done: bool) -> v1::TaskProgress {
+        use Operation as Is;
+        let Self { step, bytes, total_bytes, warnings, vm_id, task } = self;
+        let (task, mut message) = (task.unwrap_or(0), v1::TaskProgress::default());
+        match operation {
+            Is::Backup | Is::RestoreBackup | Is::Verify | Is::Prune | Is::DeleteBackup => {
+                let rest = v1::BackupProgress { vm_id, ..Default::default() };
+                message.backup =
+                    Some(v1::BackupProgress { step, bytes, total_bytes, task, done, ..rest });
+            }
+            Is::Switchover | Is::SiteFailover | Is::RecoveryTest | Is::RecoveryPlan => {
+                message.recovery = Some(v1::RecoveryProgress {
+                    step,
+                    bytes,
+                    total_bytes,
+                    task,
+                    done,
+                    warnings,
+                    report: None,
+                });
+            }
+            _ => {
+                let rest = v1::WorkProgress::default();
+                message.work =
+                    Some(v1::WorkProgress { step, bytes, total_bytes, task, done, ..rest });
+            }
+        }
+        message
+    }
+}
+
+/// The message that a request for long work streams.
+pub trait Reply: Send + 'static {
+    /// As the result of the work.
+    fn into_result(self) -> v1::TaskProgress;
+    fn from_message(message: v1::TaskProgress) -> Self;
+}
+
+macro_rules! replies {
+    ($($reply:ident in $field:ident),*) => {$(
+        impl Reply for v1::$reply {
+            fn into_result(self) -> v1::TaskProgress {
+                // It names no task: REST would answer 202, as if the work were still under way.
+                v1::TaskProgress { $field: Some(Self { done: true, task: 0, ..self }), ..Default::default() }
+            }
+
+            fn from_message(message: v1::TaskProgress) -> Self {
+                message.$field.unwrap_or_default()
+            }
+        }
+    )*};
+}
+
+replies!(WorkProgress in work, BackupProgress in backup, RecoveryProgress in recovery);

@@ -9,21 +9,34 @@ use bellwether_core::state::Event;
 use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_core::tasks::task::Measures;
 use bellwether_proto::v1;
+use bellwether_proto::v1::tasks_server::Tasks;
 use bellwether_raft::StateView;
 use bellwether_types::TaskId;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::Running;
+use super::cancel::of_cluster_task;
 use crate::base::commit::confirm;
+use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
 use crate::base::view;
 use crate::scope::Scope;
-use crate::scope::handler::AdminApi;
+use crate::scope::handler::{AdminApi, serve_scoped};
 
 /// For so long a stream brings no news before a quorum is asked again whether this controller leads.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+serve_scoped! {
+    impl Tasks for AdminApi {
+        type AwaitTaskStream = BoxStream<v1::TaskProgress>;
+
+        fn await_task(v1::TaskRequest) -> BoxStream<v1::TaskProgress>;
+    }
+}
 
 impl AdminApi {
     pub async fn list_tasks(
@@ -33,7 +46,8 @@ impl AdminApi {
         let state = self.controller.state();
         let wanted =
             |task: &AnyTask<'_>| (all || !task.has_ended()) && self.scope.sees(task.pool());
-        let tasks = state.all_tasks().filter(wanted).map(|task| view::any_task(&state, task));
+        let tasks = state.all_tasks().filter(wanted);
+        let tasks = tasks.map(|task| describe(&self.controller, &state, task));
         let censor = self.scope.censoring(&state);
         let mut tasks: Vec<v1::Task> = tasks.map(|task| censor.task(task)).collect();
         tasks.sort_by_key(|task| task.id);
@@ -52,7 +66,7 @@ impl AdminApi {
     pub fn task(&self, id: u64) -> Result<v1::Task, Status> {
         let state = self.controller.state();
         let task = self.scope.find_task(&state, id)?;
-        Ok(with_progress(view::any_task(&state, task), &self.controller.watch_progress().borrow()))
+        Ok(describe(&self.controller, &state, task))
     }
 
     /// The task now and after each change, until it has ended.
@@ -61,18 +75,59 @@ impl AdminApi {
         v1::TaskRequest { id }: v1::TaskRequest,
     ) -> Result<BoxStream<v1::Task>, Status> {
         let first = self.task(id)?;
-        let rest = stream::unfold(
-            (first.clone(), self.controller.raft.watch_state(), self.controller.watch_progress()),
-            move |(last, mut states, mut progress)| async move {
+        let controller = &self.controller;
+        let start = (
+            first.clone(),
+            Arc::clone(controller),
+            controller.raft.watch_state(),
+            controller.watch_progress(),
+        );
+        let rest =
+            stream::unfold(start, |(last, controller, mut states, mut progress)| async move {
                 if last.outcome != "running" {
                     return None;
                 }
-                let next = next_of(&mut states, &mut progress, id, &last).await?;
-                Some((next.clone(), (next, states, progress)))
-            },
-        );
+                let next = next_of(&controller, &mut states, &mut progress, &last).await?;
+                Some((next.clone(), (next, controller, states, progress)))
+            });
         let (api, all) = (self.clone(), stream::iter([first]).chain(rest));
         Ok(self.while_leading(Box::pin(all.map(move |task| Ok(api.censor_task(task))))))
+    }
+
+    /// [`Self::watch_task`], with the messages that the task's request would get.
+    pub async fn await_task(
+        &self,
+        request: v1::TaskRequest,
+    ) -> Result<BoxStream<v1::TaskProgress>, Status> {
+        if let AnyTask::Cluster(task) =
+            self.scope.find_task(&self.controller.state(), request.id)?
+            && task.work.is_some()
+        {
+            self.scope.require(
+                of_cluster_task(task),
+                &task.pool,
+                "seeing the result of this task",
+            )?;
+        }
+        let (api, tasks) = (self.clone(), self.watch_task(request).await?);
+        Ok(Box::pin(tasks.map_ok(move |task| {
+            let message = api
+                .message_of(TaskId(task.id))
+                .filter(|(has_ended, _)| *has_ended == (task.outcome != "running"));
+            v1::TaskProgress { task: Some(task), ..message.unwrap_or_default().1 }
+        })))
+    }
+
+    /// Whether a task's work has ended, and its result or else its progress.
+    fn message_of(&self, id: TaskId) -> Option<(bool, v1::TaskProgress)> {
+        let state = self.controller.state();
+        let task = state.cluster_tasks.get(&id)?;
+        let work = task.work.as_ref()?;
+        if task.outcome.is_some() {
+            return Some((true, v1::TaskProgress::decode(work.result.as_slice()).ok()?));
+        }
+        let running = Running::of(&self.controller).find(|it| it.key == work.key)?;
+        Some((false, running.progress.latest().message(work.operation, false)))
     }
 
     pub async fn list_events(
@@ -147,16 +202,17 @@ type Cursor = (Scope, u64, States, std::vec::IntoIter<v1::Event>);
 
 /// The task when it no longer is what it was; none when it is forgotten.
 async fn next_of(
+    controller: &Controller,
     states: &mut States,
     progress: &mut Progress,
-    id: u64,
     last: &v1::Task,
 ) -> Option<v1::Task> {
     loop {
+        states.mark_unchanged();
+        progress.mark_unchanged();
         let task = {
-            let state = &states.borrow_and_update().state;
-            let task = view::any_task(state, state.any_task(TaskId(id))?);
-            with_progress(task, &progress.borrow_and_update())
+            let state = controller.state();
+            describe(controller, &state, state.any_task(TaskId(last.id))?)
         };
         if task != *last {
             return Some(task);
@@ -168,12 +224,15 @@ async fn next_of(
     }
 }
 
-/// A task that is under way, with how far it is within its step.
-fn with_progress(mut task: v1::Task, all: &BTreeMap<TaskId, Measures>) -> v1::Task {
-    if let Some(progress) = all.get(&TaskId(task.id)).filter(|_| task.outcome == "running") {
-        task.measures.extend(progress.clone());
+/// A task, with how far it is within its step. It is not censored yet.
+pub fn describe(controller: &Controller, state: &State, task: AnyTask<'_>) -> v1::Task {
+    let mut described = view::any_task(state, task);
+    if !task.has_ended() {
+        let measures = controller.watch_progress().borrow().get(&task.id()).cloned();
+        described.measures.extend(measures.unwrap_or_default());
+        Running::of(controller).describe(&mut described);
     }
-    task
+    described
 }
 
 /// Those of the events that the caller sees, as they see them.

@@ -43,7 +43,7 @@ impl AdminApi {
         request: v1::CheckpointRequest,
         by: String,
     ) -> Result<v1::VmReply, Status> {
-        let v1::CheckpointRequest { vm, name, node } = request;
+        let v1::CheckpointRequest { vm, name, node, .. } = request;
         if name.is_empty() && kind != TaskKind::Checkpoint {
             return Err(Status::invalid_argument("the checkpoint name is missing"));
         }

@@ -7,24 +7,36 @@ use bellwether_core::access::pools::Amounts;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::tasks::work::Target;
 use bellwether_core::vm::definition::{Definition, Purpose};
 use bellwether_core::vm::hardware::in_words;
+use bellwether_core::{Checkpoint, State};
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
+use bellwether_types::VmId;
 use futures::StreamExt;
+use prost::Message;
 use tonic::Status;
 
 use super::cloud_init;
-use super::provision::{new_id, placeholder};
+use super::provision::placeholder;
 use crate::base::agents;
+use crate::base::commit::until;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
 use crate::storage::volumes::at_rest;
-use crate::tasks::copy_task::cancelled;
-use crate::tasks::progress::{Progress, Work};
+use crate::tasks::Running;
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const CLONE: Job = job!(Clone, AdminApi::make_clone);
+
+/// Who requests the checkpoint from which a running VM is cloned.
+const BY_CLONE: &str = "a clone";
+const CHECKPOINT_STEP: &str = "checkpoint";
 
 /// Where the contents of the source's disks are read.
 enum Source {
@@ -35,38 +47,56 @@ enum Source {
 }
 
 impl AdminApi {
-    pub async fn clone_vm(&self, request: v1::CloneRequest) -> Result<Work, Status> {
+    pub async fn clone_vm(
+        &self,
+        request: v1::CloneRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&CLONE, &request).await
+    }
+
+    async fn make_clone(
+        &self,
+        mut request: v1::CloneRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let source = self.find_vm(&request.vm)?;
+        request.vm = source.id.to_string();
         source.check_not_restoring("clone").map_err(refusal)?;
-        let (clone, notes) = self.draft_clone(&source, &request.name)?;
+        let (clone, notes) = self.draft_clone(&source, (task.new_vm_id(0), &request.name))?;
         let network = request.network.clone().unwrap_or_default();
         cloud_init::identity(&self.controller.state(), &clone, &network)?;
-        self.check_clone_allowed(&source, &clone, &request)?;
-        let subject = format!("clone of VM {} as {}", source.spec.name, clone.spec.name);
-        Ok(self.copying(Some(subject), clone.profile.pool.clone(), |api, progress| async move {
-            let with_notes = |done| v1::WorkProgress { notes, ..done };
-            if source.place.runner().is_none() {
-                let from = Source::Disks(at_rest(&source)?);
-                return api
-                    .copy_vm(&source, clone, from, &request, &progress)
-                    .await
-                    .map(with_notes);
-            }
-            // If this request is dropped, the leader deletes the checkpoint.
-            let name = format!("clone-{}", new_volumes::random_suffix());
-            let _hold = api.controller.inventory.hold(&name);
-            let from =
-                Source::Checkpoint(api.checkpoint_for_clone(&source, &name, &progress).await?);
-            let cloned = api.copy_vm(&source, clone, from, &request, &progress).await;
-            if let Ok(Outcome::Task(task)) =
-                commit(&api.controller, delete_checkpoint(&source, &name)).await
-            {
-                let _left_to_the_leader =
-                    api.await_task(task, "deleting the checkpoint", &progress).await;
-            }
-            cloned.map(with_notes)
-        }))
+        if !task.is_resumed {
+            self.check_clone_allowed(&source, &clone, &request)?;
+        }
+        let is_off =
+            source.place.runner().is_none() && task.recall::<()>(CHECKPOINT_STEP).is_none();
+        let copied = is_off.then(|| at_rest(&source)).transpose()?;
+        let name = format!("clone-{}", task.suffix());
+        task.begin(Begin {
+            subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),
+            pool: clone.profile.pool.clone(),
+            // The leader deletes the checkpoint if the task ends without doing so.
+            targets: vec![Target::Vm(source.id), Target::Checkpoint(name.clone())],
+            request: request.encode_to_vec(),
+        })
+        .await?;
+        let done = v1::WorkProgress { vm_id: clone.id.to_string(), notes, ..Default::default() };
+        let from = match copied {
+            Some(copied) => Source::Disks(copied),
+            None => Source::Checkpoint(self.checkpoint_for_clone(&source, &name, task).await?),
+        };
+        let cloned = self
+            .copy_vm((&source, from), clone, &request, (task, Step::result(done.clone())))
+            .await;
+        if !is_off
+            && let Ok(Outcome::Task(deletion)) =
+                commit(&self.controller, delete_checkpoint(&source, &name)).await
+        {
+            let _left_to_the_leader =
+                await_vm_task(task, deletion, "deleting the checkpoint").await;
+        }
+        cloned.map(|()| done)
     }
 
     /// A clone keeps the read-only files and the rules of its source. Its NICs are checked like new ones.
@@ -88,7 +118,11 @@ impl AdminApi {
 
     /// The clone with a new identity, and placeholders for the disks that are to be copied.
     /// Also returns notes on the settings that it does not get.
-    fn draft_clone(&self, source: &Vm, name: &str) -> Result<(Vm, Vec<String>), Status> {
+    fn draft_clone(
+        &self,
+        source: &Vm,
+        (id, name): (VmId, &str),
+    ) -> Result<(Vm, Vec<String>), Status> {
         if source.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
             return Err(Status::failed_precondition(format!(
                 "VM {} has a NIC on an existing tap device, which two VMs cannot share; remove that NIC first",
@@ -97,7 +131,7 @@ impl AdminApi {
         }
         let state = self.controller.state();
         let definition = Definition::of(&state, source).for_purpose(Purpose::Clone);
-        let (mut clone, _no_forwards) = definition.into_vm(new_id());
+        let (mut clone, _no_forwards) = definition.into_vm(id);
         clone.spec.name = name.into();
         for (index, disk) in clone.spec.disks.iter_mut().enumerate().filter(|(_, it)| !it.read_only)
         {
@@ -116,28 +150,40 @@ impl AdminApi {
         &self,
         vm: &Vm,
         name: &str,
-        progress: &Progress,
+        task: &Task,
     ) -> Result<PathBuf, Status> {
-        let request =
-            TaskRequest { vm: vm.id, kind: TaskKind::Checkpoint, node: None, by: BY_CLONE.into() };
-        let begun =
-            commit(&self.controller, Change::BeginCheckpoint { request, name: name.into() })
-                .await?;
-        let Outcome::Task(task) = begun else {
-            return Err(Status::internal("no checkpoint was begun"));
-        };
-        tokio::select! {
-            taken = self.await_task(task, "taking a checkpoint of the running VM", progress) => taken?,
-            by = progress.cancellation() => {
-                let error = cancelled(&by);
-                // The leader deletes a checkpoint that was complete first.
-                let _refused_then = commit(&self.controller, Change::CancelTask { task, by }).await;
-                return Err(error);
+        if task.recall::<()>(CHECKPOINT_STEP).is_none() {
+            let request = TaskRequest {
+                vm: vm.id,
+                kind: TaskKind::Checkpoint,
+                node: None,
+                by: BY_CLONE.into(),
+            };
+            task.commit(
+                Step::new(CHECKPOINT_STEP, &()),
+                Change::BeginCheckpoint { request, name: name.into() },
+            )
+            .await?;
+        }
+        let checkpoint = |vm: Vm| vm.checkpoints.into_iter().find(|it| it.name == name);
+        let begun = checkpoint(self.find_vm(&vm.id.to_string())?);
+        let Checkpoint { task: taking, taken, .. } = begun.ok_or_else(|| {
+            Status::failed_precondition(
+                "taking a checkpoint of the running VM failed; see `bell task list --all`",
+            )
+        })?;
+        if taken.is_none() {
+            tokio::select! {
+                taken = await_vm_task(task, taking, "taking a checkpoint of the running VM") => taken?,
+                by = task.cancellation() => {
+                    let error = task.give_up(&by);
+                    // The leader deletes a checkpoint that was complete first.
+                    let _refused_then = commit(&self.controller, Change::CancelTask { task: taking, by }).await;
+                    return Err(error);
+                }
             }
         }
-        let now = self.find_vm(&vm.id.to_string())?;
-        let taken =
-            now.checkpoints.iter().find(|it| it.task == task).and_then(|it| it.taken.as_ref());
+        let taken = checkpoint(self.find_vm(&vm.id.to_string())?).and_then(|it| it.taken);
         if taken.is_none_or(|taken| taken.spec.disks != vm.spec.disks) {
             return Err(Status::aborted(format!(
                 "VM {} was changed meanwhile; try again",
@@ -145,36 +191,19 @@ impl AdminApi {
             )));
         }
         let storage = agents::storage(&self.controller.state());
-        Ok(Path::new(&storage).join(format!("state/{}.checkpoint.{task}", vm.id)))
-    }
-
-    async fn await_task(&self, id: TaskId, step: &str, progress: &Progress) -> Result<(), Status> {
-        let mut updates = self.watch_task(v1::TaskRequest { id: id.0 }).await?;
-        progress.report(step, 0, 0);
-        while let Some(task) = updates.next().await.transpose()? {
-            match task.outcome.as_str() {
-                "running" => {}
-                "done" => return Ok(()),
-                _ => {
-                    return Err(Status::failed_precondition(format!(
-                        "{step} failed: {}",
-                        task.error
-                    )));
-                }
-            }
-        }
-        Err(Status::aborted(format!("{step} was interrupted")))
+        Ok(Path::new(&storage).join(format!("state/{}.checkpoint.{taking}", vm.id)))
     }
 
     async fn copy_vm(
         &self,
-        source: &Vm,
+        (source, from): (&Vm, Source),
         mut clone: Vm,
-        from: Source,
         request: &v1::CloneRequest,
-        progress: &Progress,
-    ) -> Result<v1::WorkProgress, Status> {
-        let mut new = NewVolumes::new(&self.controller);
+        (task, result): (&Arc<Task>, Step),
+    ) -> Result<(), Status> {
+        let mut new = NewVolumes::of_task(task);
+        let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
+        let epoch = copied.map_or(0, |it| it.epoch.0);
         let cloned = async {
             for (index, disk) in source.spec.disks.iter().enumerate() {
                 let known = self.controller.state().volume_at(&disk.path).cloned();
@@ -194,9 +223,18 @@ impl AdminApi {
                     let volume = new_volumes::volume(kind, &name, storage, &origin);
                     let bytes = known.as_ref().map_or(0, |known| known.bytes);
                     let volume = new_volumes::for_vm(volume, &clone, bytes);
-                    let target = new.add(volume, Some(&clone.spec)).await?;
-                    let step = format!("copying to {} {name}", kind.as_str());
-                    new.fill(target, (&file, 0), &step, progress).await?
+                    let target = new
+                        .add(&format!("{file} at epoch {epoch}"), volume, Some(&clone.spec))
+                        .await?;
+                    let name = self
+                        .controller
+                        .state()
+                        .catalog
+                        .volumes
+                        .get(&target.file.path)
+                        .map_or(name, |it| it.name.clone());
+                    new.fill(target, (&file, 0), &format!("copying to {} {name}", kind.as_str()))
+                        .await?
                 } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
                     let network = request.network.clone().unwrap_or_default();
                     let network =
@@ -208,32 +246,38 @@ impl AdminApi {
                 };
                 clone.spec.disks[index].path = path.into();
             }
-            let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
             // The source may have been quarantined during the copy.
             let quarantine =
                 self.find_vm(&source.id.to_string()).ok().and_then(|it| it.profile.quarantine);
             clone.profile.quarantine = quarantine.or(clone.profile.quarantine.take());
-            self.commit_provision(clone, &new, copied).await
+            self.commit_provision(clone, &new, copied, result).await
         };
         let cloned = cloned.await;
         new.settle(cloned).await
     }
 }
 
-/// Who requests the checkpoint from which a running VM is cloned.
-pub const BY_CLONE: &str = "a clone";
-
-pub fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {
+fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {
+    let state = controller.state();
+    let is_used =
+        |name: &str| Running::of(controller).uses(&state, &Target::Checkpoint(name.into()));
     let abandoned = |vm: &Vm| {
         let mut of_clones =
             vm.checkpoints.iter().filter(|it| it.by == BY_CLONE && !it.is_coming_back);
-        let checkpoint = of_clones.find(|it| !controller.inventory.is_held(&it.name))?;
-        Some(delete_checkpoint(vm, &checkpoint.name))
+        Some(delete_checkpoint(vm, &of_clones.find(|it| !is_used(&it.name))?.name))
     };
-    controller.state().vms.values().filter(|vm| vm.task.is_none()).filter_map(abandoned).collect()
+    state.vms.values().filter(|vm| vm.task.is_none()).filter_map(abandoned).collect()
 }
 
-pub fn delete_checkpoint(vm: &Vm, name: &str) -> Change {
+async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status> {
+    work.progress.step(step);
+    let outcome =
+        |state: &State| state.tasks.get(&id).map_or(Some(Ok(())), |it| it.outcome.clone());
+    let outcome = until(&work.controller, outcome).await?;
+    outcome.map_err(|error| Status::failed_precondition(format!("{step} failed: {error}")))
+}
+
+fn delete_checkpoint(vm: &Vm, name: &str) -> Change {
     let kind = TaskKind::DeleteCheckpoint;
     let request = TaskRequest { vm: vm.id, kind, node: None, by: BY_CLONE.into() };
     Change::BeginCheckpoint { request, name: name.into() }

@@ -5,83 +5,85 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
+use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::tasks::work::Target;
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
+use prost::Message;
 use tonic::Status;
 
 use crate::base::agents::within;
 use crate::base::commit::{confirm, refusal};
 use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
-use crate::base::inventory::Hold;
+use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::follow_copy;
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::tasks::progress::{Progress, Work};
+use crate::tasks::{Begin, Job, Step, Task, job};
 
-/// A disk's copy that is ready to be renamed over it.
+pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
+pub const REVERT: Job = job!(Revert, AdminApi::revert);
+
+const REVERTING_STEP: &str = "begin the revert";
+
+/// A disk, and where its new contents are prepared.
 struct Staged {
     worker: Worker,
     file: v1::FileRef,
     disk: String,
-}
-
-/// The copies of one revert. Those that are left when it fails or is cancelled are removed before the next begins.
-struct StagedCopies {
-    copies: Vec<Staged>,
-    hold: Option<Hold>,
-}
-
-impl Drop for StagedCopies {
-    fn drop(&mut self) {
-        let (copies, hold) = (std::mem::take(&mut self.copies), self.hold.take());
-        // Ends with the last of its calls, each of which has a timeout.
-        tokio::spawn(async move {
-            for Staged { mut worker, file, .. } in copies {
-                let _replaced_by_the_next_revert =
-                    worker.client.remove_file(within(CALL_TIMEOUT, file)).await;
-            }
-            drop(hold);
-        });
-    }
+    source: String,
 }
 
 impl AdminApi {
     pub async fn take_disk_checkpoint(
         &self,
-        v1::CheckpointRequest { vm, mut name, .. }: v1::CheckpointRequest,
-        by: String,
-    ) -> Result<Work, Status> {
+        request: v1::CheckpointRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&DISK_CHECKPOINT, &request).await
+    }
+
+    async fn copy_to_checkpoint(
+        &self,
+        mut request: v1::CheckpointRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
-        let vm = self.find_vm(&vm)?;
-        if name.is_empty() {
-            name = format!("checkpoint-{}", new_volumes::random_suffix());
+        let vm = self.find_vm(&request.vm)?;
+        if request.name.is_empty() {
+            request.name = format!("checkpoint-{}", task.suffix());
         }
+        let name = request.name.clone();
         self.controller.state().check_disk_checkpoint(&vm, &name, vm.epoch).map_err(refusal)?;
-        let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
-        self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
-        let subject = format!("checkpoint {name} of VM {}", vm.spec.name);
-        Ok(self.copying(Some(subject), vm.profile.pool.clone(), |api, progress| async move {
-            let mut new = NewVolumes::new(&api.controller);
-            let taken = async {
-                let copies = api.copy_disks(&mut new, &vm, &progress).await?;
-                let checkpoint = DiskCheckpoint { name, at: 0, by, copies };
-                let (epoch, volumes) = (vm.epoch, new.finished.clone());
-                api.change_profile(&vm, ProfileChange::AddCheckpoint { checkpoint, epoch, volumes })
-                    .await
+        if !task.is_resumed {
+            let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
+            self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
+        }
+        task.begin(about(format!("checkpoint {name} of VM {}", vm.spec.name), &vm, request))
+            .await?;
+        let mut new = NewVolumes::of_task(task);
+        let taken = async {
+            let copies = self.copy_disks(&mut new, &vm).await?;
+            let checkpoint = DiskCheckpoint { name, at: 0, by: task.by.clone(), copies };
+            let change = ProfileChange::AddCheckpoint {
+                checkpoint,
+                epoch: vm.epoch,
+                volumes: new.finished.clone(),
             };
-            let taken = taken.await;
-            new.settle(taken).await.map(|()| done(&vm))
-        }))
+            task.commit(Step::result(done(&vm)), Change::Profile { vm: vm.id, change }).await
+        };
+        let taken = taken.await;
+        new.settle(taken).await.map(|_| done(&vm))
     }
 
     async fn copy_disks(
         &self,
         new: &mut NewVolumes,
         vm: &Vm,
-        progress: &Progress,
     ) -> Result<BTreeMap<String, String>, Status> {
         let mut copies = BTreeMap::new();
         for disk in vm.spec.disks.iter().filter(|disk| !disk.read_only) {
@@ -94,8 +96,10 @@ impl AdminApi {
             let storage = self.controller.state().storage_of(&disk.path).to_owned();
             let volume = new_volumes::volume(VolumeKind::Snapshot, &vm.spec.name, &storage, "");
             let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
-            let target = new.add(new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
-            let copy = new.fill(target, (&path, 0), &copying(&path), progress).await?;
+            let role = format!("{path} at epoch {}", vm.epoch.0);
+            let target =
+                new.add(&role, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
+            let copy = new.fill(target, (&path, 0), &copying(&path)).await?;
             copies.insert(path, copy);
         }
         Ok(copies)
@@ -103,52 +107,43 @@ impl AdminApi {
 
     pub async fn restore_disk_checkpoint(
         &self,
-        v1::CheckpointRequest { vm, name, .. }: v1::CheckpointRequest,
-    ) -> Result<Work, Status> {
-        let vm = self.find_vm(&vm)?;
-        self.controller.state().check_revertible(&vm, &name).map_err(refusal)?;
-        let hold = self.controller.inventory.hold(&vm.id.to_string()).ok_or_else(|| {
-            Status::failed_precondition(format!(
-                "VM {} is being reverted; wait for that",
-                vm.spec.name
-            ))
-        })?;
-        let subject = format!("revert of VM {} to checkpoint {name}", vm.spec.name);
-        Ok(self.copying(Some(subject), vm.profile.pool.clone(), |api, progress| async move {
-            let mut staged = StagedCopies { copies: Vec::new(), hold: Some(hold) };
-            api.revert(&vm, name, &mut staged.copies, &progress).await?;
-            staged.copies.clear();
-            Ok(done(&vm))
-        }))
+        request: v1::CheckpointRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&REVERT, &request).await
     }
 
     async fn revert(
         &self,
-        vm: &Vm,
-        name: String,
-        staged: &mut Vec<Staged>,
-        progress: &Progress,
-    ) -> Result<(), Status> {
-        let copies = self.controller.state().revert_copies(vm, &name);
+        request: v1::CheckpointRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let (vm, name) = (self.find_vm(&request.vm)?, request.name.clone());
+        self.controller.state().check_revertible(&vm, &name).map_err(refusal)?;
+        task.begin(about(
+            format!("revert of VM {} to checkpoint {name}", vm.spec.name),
+            &vm,
+            request,
+        ))
+        .await?;
+        let (copies, mut staged) = (self.controller.state().revert_copies(&vm, &name), Vec::new());
         for (disk, source) in copies {
             let (worker, file) = self.worker_for(&disk, Some(&vm.spec)).await?;
-            let file = v1::FileRef { path: staged_path(&disk), ..file };
-            let request =
-                v1::CreateFileRequest { file: Some(file.clone()), source, ..Default::default() };
-            progress
-                .follow(&copying(&disk), &worker, worker.client.clone().create_file(request).await)
-                .await?;
-            staged.push(Staged { worker, file, disk });
+            staged.push(Staged {
+                worker,
+                file: v1::FileRef { path: staged_path(&disk), ..file },
+                disk,
+                source,
+            });
         }
-        self.change_profile(vm, ProfileChange::BeginRevert { name: name.clone() }).await?;
-        for Staged { worker, file, disk } in staged.iter() {
-            // A later leader may have finished this revert, and the VM may have run since.
-            confirm(&self.controller).await.map_err(|status| Status::aborted(status.message()))?;
-            let request = v1::ReplaceFileRequest { from: file.path.clone(), to: disk.clone() };
-            let replaced = worker.client.clone().replace_file(within(CALL_TIMEOUT, request)).await;
-            replaced.map_err(|status| worker.failed(&status))?;
+        let reverted = replace_disks(task, (&vm, name), &staged).await;
+        // The next leader may be using the copies.
+        if reverted.is_err() && confirm(&self.controller).await.is_ok() {
+            for Staged { mut worker, file, .. } in staged {
+                let _replaced_by_the_next_revert =
+                    worker.client.remove_file(within(CALL_TIMEOUT, file)).await;
+            }
         }
-        self.change_profile(vm, ProfileChange::EndRevert { name }).await
+        reverted.map(|()| done(&vm))
     }
 
     pub async fn delete_disk_checkpoint(
@@ -159,6 +154,68 @@ impl AdminApi {
         self.change_profile(&vm, ProfileChange::DeleteCheckpoint { name }).await?;
         self.vm_reply(&vm, 0)
     }
+}
+
+async fn replace_disks(
+    task: &Task,
+    (vm, name): (&Vm, String),
+    staged: &[Staged],
+) -> Result<(), Status> {
+    let change = |change| Change::Profile { vm: vm.id, change };
+    if task.recall::<()>(REVERTING_STEP).is_none() {
+        for it in staged {
+            let step = format!("stage {}", it.source);
+            if task.recall::<()>(&step).is_none() {
+                it.copy(task).await?;
+                task.note(Step::new(step, &())).await?;
+            }
+        }
+        let step = Step::new(REVERTING_STEP, &()).cannot_be_undone();
+        task.commit(step, change(ProfileChange::BeginRevert { name: name.clone() })).await?;
+    }
+    for it in staged {
+        let step = format!("replace {}", it.disk);
+        if task.recall::<()>(&step).is_some() {
+            continue;
+        }
+        let replaced = it.replace(task).await;
+        // The last leader may have renamed the copy without recording that.
+        if replaced.is_err() && task.is_resumed {
+            it.copy(task).await?;
+            it.replace(task).await?;
+        } else {
+            replaced?;
+        }
+        task.note(Step::new(step, &())).await?;
+    }
+    task.commit(Step::result(done(vm)), change(ProfileChange::EndRevert { name })).await.map(drop)
+}
+
+impl Staged {
+    async fn copy(&self, task: &Task) -> Result<(), Status> {
+        let (file, source) = (Some(self.file.clone()), self.source.clone());
+        let started = self
+            .worker
+            .client
+            .clone()
+            .create_file(v1::CreateFileRequest { file, source, ..Default::default() })
+            .await;
+        follow_copy(Some(task), &copying(&self.disk), &self.worker, started).await.map(drop)
+    }
+
+    async fn replace(&self, task: &Task) -> Result<(), Status> {
+        // A later leader may have finished this revert, and the VM may have run since.
+        confirm(&task.controller).await.map_err(|status| Status::aborted(status.message()))?;
+        let request =
+            v1::ReplaceFileRequest { from: self.file.path.clone(), to: self.disk.clone() };
+        let replaced = self.worker.client.clone().replace_file(within(CALL_TIMEOUT, request)).await;
+        replaced.map(drop).map_err(|status| self.worker.failed(&status))
+    }
+}
+
+fn about(subject: String, vm: &Vm, request: v1::CheckpointRequest) -> Begin {
+    let request = v1::CheckpointRequest { vm: vm.id.to_string(), ..request }.encode_to_vec();
+    Begin { subject, pool: vm.profile.pool.clone(), targets: vec![Target::Vm(vm.id)], request }
 }
 
 fn copying(disk: &str) -> String {

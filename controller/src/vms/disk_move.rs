@@ -1,30 +1,36 @@
 //! `MoveDisk`: copies the disks of a stopped VM, or creates the targets for a running one and begins its task.
 //!
-//! No task creates a target. A repeated `CreateFile` replaces the file, which may be the disk by then.
+//! The VM's task creates no target. A repeated `CreateFile` replaces the file, which may be the disk by then.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::storage::disk_move::{DiskMoveChange, Relocation, why_immovable};
+use bellwether_core::tasks::work;
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::DISK_MOVE;
 use bellwether_types::text::excerpt;
+use prost::Message;
 use tonic::Status;
 
-use crate::base::commit::{commit, refusal};
+use crate::base::commit::refusal;
+use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::move_records;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
-use crate::tasks::progress::{Progress, Work};
+use crate::tasks::{Begin, Job, Step, Task, job};
 
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// The size of a new target: a VMM opens no empty file, and sets the length itself.
 const PLACEHOLDER_BYTES: u64 = 512;
 /// Leaves room for a suffix in the name of a volume.
 const STEM_LEN_MAX: usize = 64;
+
+pub const MOVE_DISK: Job = job!(MoveDisk, AdminApi::move_disks);
 
 /// A checked request.
 struct Plan {
@@ -37,26 +43,37 @@ impl AdminApi {
     pub async fn move_disk(
         &self,
         request: v1::MoveDiskRequest,
-        by: String,
-    ) -> Result<Work, Status> {
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&MOVE_DISK, &request).await
+    }
+
+    async fn move_disks(
+        &self,
+        mut request: v1::MoveDiskRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let vm = self.find_vm(&request.vm)?;
-        let (sources, mut notes) = select(&self.controller.state(), &vm, &request)?;
-        let plan = Plan { vm, sources, request };
-        if !plan.sources.is_empty() {
-            self.check_move(&plan).await?;
+        let mut done = v1::WorkProgress { vm_id: vm.id.to_string(), ..Default::default() };
+        // A disk that was named by its path has another one once it is moved.
+        if let Some(notes) = task.recall::<v1::WorkProgress>(&moved_step(&request.disk)) {
+            return Ok(v1::WorkProgress { move_notes: notes.move_notes, ..done });
         }
-        let is_copy = plan.vm.place.runner().is_none() && !plan.sources.is_empty();
-        let subject = is_copy.then(|| format!("disk move of VM {}", plan.vm.spec.name));
-        Ok(self.copying(subject, plan.vm.profile.pool.clone(), |api, progress| async move {
-            let mut new = NewVolumes::new(&api.controller);
-            let moved = match plan.vm.place.runner().filter(|_| !plan.sources.is_empty()) {
-                Some(_) => api.begin_move(&mut new, &plan, by, &mut notes, &progress).await,
-                None => api.move_stopped(&mut new, &plan, &mut notes, &progress).await.map(|()| 0),
-            };
-            let (move_task, vm_id) = (new.settle(moved).await?, plan.vm.id.to_string());
-            Ok(v1::WorkProgress { vm_id, move_task, move_notes: notes, ..Default::default() })
-        }))
+        let (sources, notes) = select(&self.controller.state(), &vm, &request)?;
+        done.move_notes = notes;
+        let Some(first) = sources.first() else { return Ok(done) };
+        if !request.all {
+            request.disk.clone_from(first);
+        }
+        request.vm = vm.id.to_string();
+        let plan = Plan { vm, sources, request };
+        self.check_move(&plan).await?;
+        let mut new = NewVolumes::of_task(task);
+        let moved = match plan.vm.place.runner() {
+            Some(_) => self.begin_move(&mut new, &plan, &mut done).await,
+            None => self.move_stopped(&mut new, &plan, task, &mut done).await,
+        };
+        new.settle(moved).await.map(|()| done)
     }
 
     async fn check_move(&self, Plan { vm, sources, request }: &Plan) -> Result<(), Status> {
@@ -100,7 +117,7 @@ impl AdminApi {
         &self,
         new: &mut NewVolumes,
         Plan { vm, request, .. }: &Plan,
-        source: &str,
+        (source, role): (&str, &str),
     ) -> Result<Target, Status> {
         let managed = self.controller.state().volume_at(Path::new(source)).cloned();
         let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
@@ -110,66 +127,86 @@ impl AdminApi {
         let name = format!("{stem}-{}", new_volumes::random_suffix());
         let volume =
             new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &request.storage, "");
-        new.add_as(&stem, volume, Some(&vm.spec)).await
+        new.add_as((role, &stem), volume, Some(&vm.spec)).await
     }
 
-    /// Returns the task.
     async fn begin_move(
         &self,
         new: &mut NewVolumes,
         plan: &Plan,
-        by: String,
-        notes: &mut Vec<String>,
-        progress: &Progress,
-    ) -> Result<u64, Status> {
+        done: &mut v1::WorkProgress,
+    ) -> Result<(), Status> {
         let mut disks = Vec::new();
         for from in plan.sources.iter().cloned() {
-            let target = self.add_target(new, plan, &from).await?;
-            let to = new.fill(target, ("", PLACEHOLDER_BYTES), "", progress).await?;
-            disks.push(Relocation { from, to });
+            let target =
+                self.add_target(new, plan, (&from, &format!("the mirror of {from}"))).await?;
+            disks.push(Relocation {
+                from,
+                to: new.fill(target, ("", PLACEHOLDER_BYTES), "").await?,
+            });
         }
         for disk in &disks {
-            notes.extend(move_records::begin(&self.controller, plan.vm.id, disk).await?);
+            done.move_notes.extend(move_records::begin(&self.controller, plan.vm.id, disk).await?);
         }
         let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
-        let begin = DiskMoveChange::Begin { vm: plan.vm.id, disks, keep_source, bytes_per_s, by };
-        Ok(match commit(&self.controller, Change::DiskMove(begin)).await? {
-            Outcome::Task(task) => task.0,
-            _ => 0,
-        })
+        let begin = DiskMoveChange::Begin {
+            vm: plan.vm.id,
+            disks,
+            keep_source,
+            bytes_per_s,
+            by: self.by.clone(),
+        };
+        if let Outcome::Task(task) =
+            new.commit(Step::result(done.clone()), Change::DiskMove(begin)).await?
+        {
+            done.move_task = task.0;
+        }
+        Ok(())
     }
 
     async fn move_stopped(
         &self,
         new: &mut NewVolumes,
         plan: &Plan,
-        notes: &mut Vec<String>,
-        progress: &Progress,
+        task: &Task,
+        done: &mut v1::WorkProgress,
     ) -> Result<(), Status> {
         let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
-        new.bytes_per_s = bytes_per_s;
         let (vm, mut epoch) = (plan.vm.id, plan.vm.epoch);
+        task.begin(Begin {
+            subject: format!("disk move of VM {}", plan.vm.spec.name),
+            pool: plan.vm.profile.pool.clone(),
+            targets: vec![work::Target::Vm(vm)],
+            request: plan.request.encode_to_vec(),
+        })
+        .await?;
+        new.bytes_per_s = bytes_per_s;
         for from in &plan.sources {
-            let target = self.add_target(new, plan, from).await?;
+            let target =
+                self.add_target(new, plan, (from, &format!("{from} at epoch {}", epoch.0))).await?;
             let step =
                 format!("copying {}", Path::new(from).file_name().unwrap_or_default().display());
-            let to = new.fill(target, (from, 0), &step, progress).await?;
+            let to = new.fill(target, (from, 0), &step).await?;
             let bytes = new.finished.get(&to).copied().unwrap_or_default();
             let disk = Relocation { from: from.clone(), to };
-            notes.extend(move_records::begin(&self.controller, vm, &disk).await?);
+            done.move_notes.extend(move_records::begin(&self.controller, vm, &disk).await?);
             let copied =
                 DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
-            commit(&self.controller, Change::DiskMove(copied)).await?;
+            task.commit(Step::new(moved_step(from), &*done), Change::DiskMove(copied)).await?;
             move_records::confirm(&self.controller, vm, &disk).await;
             // As the commit has raised it.
             epoch = epoch.next();
             let state = self.controller.state();
             let moved = format!("disk {from} of VM ");
             let event = state.events.iter().rfind(|event| event.text.starts_with(&moved));
-            notes.extend(event.map(|event| event.text.clone()));
+            done.move_notes.extend(event.map(|event| event.text.clone()));
         }
         Ok(())
     }
+}
+
+fn moved_step(disk: &str) -> String {
+    format!("move {disk}")
 }
 
 /// The paths of the disks to move, and a sentence for each one that is left out.

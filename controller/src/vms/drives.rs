@@ -12,7 +12,6 @@ use tonic::Status;
 use super::provision::placeholder;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::tasks::progress::Progress;
 
 /// Adds an NVRAM disk with a placeholder for its path if the VM lacks one, and returns its position.
 pub fn plan_nvram(spec: &mut VmSpec) -> Option<usize> {
@@ -33,8 +32,10 @@ impl AdminApi {
             first.map(|volume| volume.storage.clone()).unwrap_or_default()
         };
         let volume = new_volumes::volume(VolumeKind::Nvram, &vm.spec.name, &storage, "");
-        let target = new.add(new_volumes::for_vm(volume, vm, NVRAM_BYTES), Some(&vm.spec)).await?;
-        Ok(new.fill(target, ("", NVRAM_BYTES), "", &Progress::unread()).await?.into())
+        let target = new
+            .add("the NVRAM", new_volumes::for_vm(volume, vm, NVRAM_BYTES), Some(&vm.spec))
+            .await?;
+        Ok(new.fill(target, ("", NVRAM_BYTES), "").await?.into())
     }
 
     /// The changes that insert or eject a CD.

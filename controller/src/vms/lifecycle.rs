@@ -12,12 +12,14 @@ use bellwether_types::vm::VmSpec;
 use tonic::Status;
 
 use super::drives::plan_nvram;
+use super::provision::new_id;
 use crate::base::agents;
 use crate::base::agents::outcome_unknown;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::Step;
 
 impl AdminApi {
     pub async fn get_vm(&self, request: v1::VmRequest) -> Result<v1::VmReply, Status> {
@@ -40,7 +42,7 @@ impl AdminApi {
         who: String,
     ) -> Result<v1::VmReply, Status> {
         let start = request.start;
-        let vm = self.draft(request, &[])?;
+        let vm = self.draft(new_id(), request, &[])?;
         self.scope.check_start(start, &vm.profile.pool)?;
         self.inspect(&vm.spec, None).await?;
         if start {
@@ -70,7 +72,7 @@ impl AdminApi {
             if let Some(place) = place {
                 vm.spec.disks[place].path = self.write_nvram(&mut new, &vm).await?;
             }
-            self.commit_provision(vm, &new, None).await.map(drop)
+            self.commit_provision(vm, &new, None, Step::new("create", &())).await
         };
         let created = created.await;
         new.settle(created).await

@@ -1,6 +1,7 @@
 //! Creates a VM together with its managed disks, cloud-init seed and NVRAM disk. One commit makes all of them exist.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
@@ -11,6 +12,7 @@ use bellwether_core::vm::profile::Profile;
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskSpec, VmSpec};
 use bellwether_types::{Arbiter, VmId};
+use prost::Message;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -18,11 +20,14 @@ use super::cloud_init::{self, SeedFiles};
 use super::drives::plan_nvram;
 use super::{hardware, profile};
 use crate::base::agents::within;
-use crate::base::commit::{commit, refusal};
+use crate::base::commit::refusal;
 use crate::base::files::CALL_TIMEOUT;
+use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
-use crate::tasks::progress::{Progress, Work};
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const CREATE: Job = job!(Create, AdminApi::create_with_disks);
 
 /// A path that stands for a disk whose file does not exist yet, so that the VM can be checked before any copy.
 pub fn placeholder(index: usize) -> PathBuf {
@@ -74,12 +79,24 @@ pub async fn fill_seed(
 }
 
 impl AdminApi {
-    pub async fn provision_vm(&self, request: v1::ProvisionRequest) -> Result<Work, Status> {
+    pub async fn provision_vm(
+        &self,
+        request: v1::ProvisionRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&CREATE, &request).await
+    }
+
+    async fn create_with_disks(
+        &self,
+        request: v1::ProvisionRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
-        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit } = request;
+        let stored = request.encode_to_vec();
+        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit, .. } = request;
         let mut request = vm.unwrap_or_default();
         let places = make_room(&mut request, new_disks.len())?;
-        let mut vm = self.draft(request, &places)?;
+        let mut vm = self.draft(task.new_vm_id(0), request, &places)?;
         let edit = profile::edit(edit.unwrap_or_default());
         self.scope.check_cpu(&vm.profile, &edit)?;
         vm.profile = vm.profile.edited(edit).map_err(refusal)?;
@@ -98,19 +115,32 @@ impl AdminApi {
         let seed = seed.map(|files| (plan_seed(&mut vm.spec), files));
         let nvram = plan_nvram(&mut vm.spec);
         self.controller.state().check_new_vm(&vm).map_err(refusal)?;
-        self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
-        let has_image = new_disks.iter().any(|disk| !disk.image.is_empty());
-        let subject = has_image.then(|| format!("creation of VM {}", vm.spec.name));
-        Ok(self.copying(subject, vm.profile.pool.clone(), move |api, progress| async move {
-            let mut new = NewVolumes::new(&api.controller);
+        if !task.is_resumed {
+            self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
+        }
+        if new_disks.iter().any(|disk| !disk.image.is_empty()) {
+            let (subject, pool) =
+                (format!("creation of VM {}", vm.spec.name), vm.profile.pool.clone());
+            task.begin(Begin { subject, pool, request: stored, ..Begin::default() }).await?;
+        }
+        let mut new = NewVolumes::of_task(task);
+        let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
+        let created = async {
             let disks = places.into_iter().zip(new_disks).collect();
-            let created = api.provision(&mut new, vm, disks, (seed, nvram), &progress).await;
-            Ok(v1::WorkProgress { notes, ..new.settle(created).await? })
-        }))
+            self.write_volumes(&mut new, &mut vm, disks, (seed, nvram)).await?;
+            self.commit_provision(vm, &new, None, Step::result(done.clone())).await
+        };
+        let created = created.await;
+        new.settle(created).await.map(|()| done)
     }
 
     /// The VM of a request, if the caller may create it. The disks at `new_places` are still to be created.
-    pub fn draft(&self, request: v1::CreateVmRequest, new_places: &[usize]) -> Result<Vm, Status> {
+    pub fn draft(
+        &self,
+        id: VmId,
+        request: v1::CreateVmRequest,
+        new_places: &[usize],
+    ) -> Result<Vm, Status> {
         let spec = self.spec(request.spec)?;
         let mut changes = request.rules.unwrap_or_default();
         let affinity = self.affinity(&mut changes)?.unwrap_or_default();
@@ -119,7 +149,7 @@ impl AdminApi {
         let state = self.controller.state();
         let pool = self.scope.pool_for_new(&state, &request.pool)?;
         let profile = Profile { pool, affinity, ..Profile::default() };
-        let vm = Vm { arbiter, profile, ..Vm::new(new_id(), spec, rules, 0) };
+        let vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, 0) };
         let mut given = vm.clone();
         for place in new_places.iter().rev() {
             given.spec.disks.remove(*place);
@@ -134,28 +164,27 @@ impl AdminApi {
         Ok(VmSpec::try_from(spec)?)
     }
 
-    async fn provision(
+    async fn write_volumes(
         &self,
         new: &mut NewVolumes,
-        mut vm: Vm,
+        vm: &mut Vm,
         disks: Vec<(usize, v1::NewDisk)>,
         (seed, nvram): (Option<(usize, SeedFiles)>, Option<usize>),
-        progress: &Progress,
-    ) -> Result<v1::WorkProgress, Status> {
+    ) -> Result<(), Status> {
         for (place, mut disk) in disks {
             if disk.name.is_empty() {
                 disk.name = self.free_disk_name(&vm.spec.name);
             }
             vm.spec.disks[place].path =
-                self.write_disk(new, &disk, Some(&vm.spec), progress).await?.into();
+                self.write_disk(new, (place, &disk), Some(&vm.spec)).await?.into();
         }
         if let Some(place) = nvram {
-            vm.spec.disks[place].path = self.write_nvram(new, &vm).await?;
+            vm.spec.disks[place].path = self.write_nvram(new, vm).await?;
         }
         if let Some((place, files)) = seed {
             vm.spec.disks[place].path = self.write_seed(new, &vm.spec, files, "").await?.into();
         }
-        self.commit_provision(vm, new, None).await
+        Ok(())
     }
 
     /// The first of `VM-0`, `VM-1` and so on that no disk has.
@@ -178,8 +207,13 @@ impl AdminApi {
         files: SeedFiles,
         copy_from: &str,
     ) -> Result<String, Status> {
-        let target =
-            new.add(new_volumes::volume(VolumeKind::Seed, &vm.name, "", ""), Some(vm)).await?;
+        let target = new
+            .add(
+                &format!("the seed from {copy_from}"),
+                new_volumes::volume(VolumeKind::Seed, &vm.name, "", ""),
+                Some(vm),
+            )
+            .await?;
         fill_seed(new, target, files, copy_from).await
     }
 
@@ -189,13 +223,13 @@ impl AdminApi {
         vm: Vm,
         new: &NewVolumes,
         copied: Option<CopiedAt>,
-    ) -> Result<v1::WorkProgress, Status> {
+        step: Step,
+    ) -> Result<(), Status> {
         let Vm { id, spec, rules, arbiter, profile, .. } = vm;
         self.inspect(&spec, None).await?;
         let _requested = self.check_unshared(id, &spec).await?;
         let volumes = new.finished.clone();
         let change = Change::Provision { id, spec, rules, arbiter, profile, volumes, copied };
-        commit(&self.controller, change).await?;
-        Ok(v1::WorkProgress { vm_id: id.to_string(), ..Default::default() })
+        new.commit(step, change).await.map(drop)
     }
 }

@@ -2,4 +2,6 @@
 
 pub mod cancel;
 pub mod cluster_task;
+pub mod exclusion;
 pub mod task;
+pub mod work;

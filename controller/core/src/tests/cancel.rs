@@ -7,8 +7,9 @@ use super::model::{Fate, Model};
 use super::scenarios::{running, until};
 use crate::command::Change;
 use crate::tasks::cancel::MIGRATION_PAUSE_MS;
-use crate::tasks::cluster_task::{ClusterTaskKind, CopyChange, Copying, ENDED_MAX};
+use crate::tasks::cluster_task::{ClusterTaskKind, ENDED_MAX};
 use crate::tasks::task::{Measures, Retry, TaskRequest};
+use crate::tasks::work::{Work, WorkChange};
 use crate::{Desired, Outcome, Place, StepEvent, TaskKind, version};
 
 fn upgraded() -> (Model, VmId, NodeId) {
@@ -177,10 +178,20 @@ fn a_paused_vm_migrates_only_to_a_node_that_keeps_it_paused() {
     assert_eq!(model.apply(Change::SetPaused { vm, paused: false }), Outcome::Done);
 }
 
+pub(super) fn end_work(task: TaskId, outcome: Result<(), String>) -> Change {
+    Change::Work(WorkChange::End {
+        task,
+        outcome,
+        is_cancelled: false,
+        is_reported: false,
+        result: Vec::new(),
+    })
+}
+
 fn begin_copy(model: &mut Model) -> TaskId {
-    let copy = Copying { key: "k".into(), permission: "vm.create".into(), cancelled_by: None };
+    let work = Work { key: "k".into(), permission: "vm.create".into(), ..Work::default() };
     let (subject, by, pool) = ("clone of VM a as b".into(), "admin".into(), String::new());
-    match model.apply(Change::Copy(CopyChange::Begin { subject, by, pool, copy })) {
+    match model.apply(Change::Work(WorkChange::Begin { subject, by, pool, work })) {
         Outcome::Task(task) => task,
         other => panic!("{other:?}"),
     }
@@ -192,9 +203,9 @@ fn a_cancelled_copy_runs_until_its_request_ends_it() {
     let task = begin_copy(&mut model);
     assert_eq!(cancel(&mut model, task), Outcome::Done);
     let asked = &model.state.cluster_tasks[&task];
-    assert_eq!(asked.copy.as_ref().unwrap().cancelled_by.as_deref(), Some("eve"));
+    assert_eq!(asked.work.as_ref().unwrap().cancelled_by.as_deref(), Some("eve"));
     assert_eq!(asked.outcome, None);
-    let end = |outcome| Change::Copy(CopyChange::End { task, outcome });
+    let end = |outcome| end_work(task, outcome);
     assert_eq!(model.apply(end(Ok(()))), Outcome::Done);
     assert_eq!(model.apply(end(Err("abandoned".into()))), Outcome::Unchanged);
     assert_eq!(model.state.cluster_tasks[&task].outcome, Some(Ok(())));
@@ -208,7 +219,7 @@ fn ended_copies_are_bounded_and_displace_no_other_cluster_task() {
     let running = begin_copy(&mut model);
     for _ in 0..ENDED_MAX + 5 {
         let task = begin_copy(&mut model);
-        model.apply(Change::Copy(CopyChange::End { task, outcome: Ok(()) }));
+        model.apply(end_work(task, Ok(())));
     }
     let kept = &model.state.cluster_tasks;
     assert_eq!(kept.len(), ENDED_MAX + 2);

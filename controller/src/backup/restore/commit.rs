@@ -4,17 +4,29 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bellwether_core::backup::{BackupChange, LastBackup, Predecessors, Replacement};
+use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::{State, Vm, version};
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
+use prost::Message;
 use tonic::Status;
 
-use super::Restore;
+use super::settings::Settings;
 use super::target::predecessors;
-use crate::backup::{self, repository};
+use super::{RESTORED_STEP, Restore, nics};
+use crate::backup::mover::Access;
+use crate::backup::{record, repository};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::{Step, Task};
+
+const INHERITED_STEP: &str = "inherit";
+const SETTLED_STEP: &str = "settle";
+
+fn restored(restore: &Restore) -> Step {
+    Step::new(RESTORED_STEP, &restore.result()).cannot_be_undone()
+}
 
 impl AdminApi {
     /// Commits the restore, with the settings that depend on the cluster as it is after the copy.
@@ -23,17 +35,78 @@ impl AdminApi {
         restore: &mut Restore,
         record: &v1::BackedUpVm,
         new: &mut NewVolumes,
-        by: &str,
+        task: &Task,
     ) -> Result<(), Status> {
         let Restore { request, vm, is_replacing, settings, notes, .. } = restore;
         let is_copy = !*is_replacing && !request.name.is_empty();
         notes.extend(settings.renew_seed(self, (vm, is_copy), new).await?);
-        notes.extend(settings.quarantine(self, vm, by).await?);
+        notes.extend(settings.quarantine(self, vm, &task.by).await?);
         self.commit_restore(restore, record, new).await?;
-        let Restore { vm, settings, notes, .. } = restore;
+        let Restore { request, backup, vm, is_replacing, settings, notes, .. } = restore;
+        if !*is_replacing {
+            notes.extend(self.inherit((request, backup, record), vm, task).await);
+        }
         notes.extend(settings.forward_ports(self, vm.id).await);
         notes.extend(self.changed_addresses(vm));
+        self.announce_restored(vm, backup, task).await;
         Ok(())
+    }
+
+    /// Does what follows the commit, if the last leader has not. What fails now is only a note.
+    pub(super) async fn settle_after_last_leader(
+        &self,
+        (access, request): (&Access, &v1::RestoreBackupRequest),
+        mut done: v1::BackupProgress,
+        task: &Task,
+    ) -> v1::BackupProgress {
+        let vm =
+            done.vm_id.parse().ok().and_then(|id| self.controller.state().vms.get(&id).cloned());
+        let Some(vm) = vm.filter(|_| task.recall::<()>(SETTLED_STEP).is_none()) else {
+            return done;
+        };
+        let settled = async {
+            let choice = request.choice.clone().unwrap_or_default();
+            let (_, opened) = repository::open(&self.controller, access, choice, false).await?;
+            let record = v1::BackedUpVm::decode(opened.specification.as_slice())
+                .map_err(record::unreadable)?;
+            let (backup, mut notes) = (opened.backup.unwrap_or_default(), Vec::new());
+            if vm.id == task.new_vm_id(0) {
+                notes.extend(self.inherit((request, &backup, &record), &vm, task).await);
+                let (_, forwards, _) = record::revive(
+                    &self.controller.state(),
+                    &record,
+                    (vm.id, &vm.spec.name),
+                    nics(request, false),
+                )?;
+                notes.extend(
+                    Settings::new(&backup, &record, None, forwards)
+                        .forward_ports(self, vm.id)
+                        .await,
+                );
+            }
+            self.announce_restored(&vm, &backup, task).await;
+            Ok::<_, Status>(notes)
+        };
+        let settled = settled.await;
+        done.notes.extend(settled.unwrap_or_else(|status| {
+            vec![format!(
+                "the VM may lack its port forwards and backup policies: {}",
+                status.message()
+            )]
+        }));
+        done
+    }
+
+    /// The feed of an instant restore raises the event instead.
+    async fn announce_restored(&self, vm: &Vm, backup: &v1::Backup, task: &Task) {
+        let (step, ended) = (
+            Step::new(SETTLED_STEP, &()),
+            BackupChange::EndRestore { vm: vm.id, backup: backup.id.clone() },
+        );
+        let _only_an_event = match vm.profile.restoring {
+            None => task.commit(step, Change::Backup(ended)).await.map(drop),
+            Some(_) => task.note(step).await,
+        };
     }
 
     async fn commit_restore(
@@ -45,9 +118,7 @@ impl AdminApi {
         let (mut vm, source) = (restore.vm.clone(), self.source(restore));
         if !restore.is_replacing {
             vm.profile.last_backups = source;
-            self.commit_provision(vm, new, None).await?;
-            self.inherit(restore, record).await;
-            return Ok(());
+            return self.commit_provision(vm, new, None, restored(restore)).await;
         }
         let old = self.find_vm(&vm.id.to_string())?;
         self.inspect(&vm.spec, Some(&old.spec)).await?;
@@ -68,27 +139,36 @@ impl AdminApi {
             source,
             predecessors: names.clone(),
         };
-        backup::change(&self.controller, BackupChange::ReplaceDisks { vm: vm.id, replacement })
-            .await?;
+        new.commit(
+            restored(restore),
+            Change::Backup(BackupChange::ReplaceDisks { vm: vm.id, replacement }),
+        )
+        .await?;
         restore.notes.extend(renamed(&self.controller.state(), &names));
         Ok(())
     }
 
     /// Lets a VM that was restored in place of a deleted one take over its policies, and the names of its disks.
-    async fn inherit(&self, restore: &mut Restore, record: &v1::BackedUpVm) {
-        let Restore { request, backup, vm, notes, .. } = restore;
+    /// Returns notes.
+    async fn inherit(
+        &self,
+        (request, backup, record): (&v1::RestoreBackupRequest, &v1::Backup, &v1::BackedUpVm),
+        vm: &Vm,
+        task: &Task,
+    ) -> Vec<String> {
         let is_by_id = self.controller.state().version >= version::BY_ID;
         let is_heir = is_by_id && request.name.is_empty() && !backup.vm_exists;
-        let Some(deleted) = backup.vm_id.parse().ok().filter(|_| is_heir) else { return };
+        let is_due = is_heir && task.recall::<()>(INHERITED_STEP).is_none();
+        let Some(deleted) = backup.vm_id.parse().ok().filter(|_| is_due) else { return Vec::new() };
         let names = predecessors(&self.controller.state(), record, None, &vm.spec.disks);
         let change = BackupChange::Inherit { vm: vm.id, deleted, predecessors: names.clone() };
-        match backup::change(&self.controller, change).await {
-            Ok(_) => notes.extend(renamed(&self.controller.state(), &names)),
-            Err(status) => notes.push(format!(
+        match task.commit(Step::new(INHERITED_STEP, &()), Change::Backup(change)).await {
+            Ok(_) => renamed(&self.controller.state(), &names),
+            Err(status) => vec![format!(
                 "the VM may lack the backup policies and the disk names of the deleted one ({}); see `bell backup \
                  status` and `bell disk list`",
                 status.message()
-            )),
+            )],
         }
     }
 

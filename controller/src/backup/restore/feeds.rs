@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::backup::mover::{Access, Job, Mover, Output};
-use crate::backup::{self, Activity, Progress};
+use crate::backup::{self, Activity};
 use crate::base::controller::Controller;
+use crate::tasks::Progress;
 
 /// Keeps a burst of commits from causing as many rounds.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -127,6 +128,6 @@ async fn attempt(
             let continues = BackupChange::NoteFeed { vm, error: None };
             is_stalled = backup::change(controller, continues).await.is_err();
         }
-        progress.report(v1::BackupProgress { step: format!("restoring {name}"), ..report });
+        progress.report(format!("restoring {name}"), report.bytes, report.total_bytes);
     }
 }

@@ -1,25 +1,31 @@
 //! The disks, kernel, initrd and CD of a restored VM: which are used again, and writing the others.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bellwether_core::backup::Restoring;
 use bellwether_core::storage::catalog::{VolumeKind, check_name};
 use bellwether_core::vm::hardware::drives::take_cd;
-use bellwether_core::{State, Vm};
+use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
-use tonic::Status;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 
 use super::{Restore, is_instant};
-use crate::backup::Progress;
+use crate::backup::mover::Access;
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::base::agents;
 use crate::base::files::no_worker;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
+use crate::tasks::{Step, Task};
 use crate::vms::lifecycle::possible_node;
 use crate::vms::provision::placeholder;
+
+const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
+const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
 
 /// A disk, kernel or initrd of the backup.
 pub(super) struct File {
@@ -141,15 +147,15 @@ impl AdminApi {
         }
     }
 
-    /// Records a volume for each file that is not reused, and has one mover write them all.
+    /// Records a volume for each file that is not reused, and has a mover write it.
     pub(super) async fn write_files(
         &self,
         Restore { access, request, backup, vm, files, .. }: &mut Restore,
         new: &mut NewVolumes,
-        progress: &Progress,
+        task: &Task,
     ) -> Result<(), Status> {
         let step = format!("restoring {}", vm.spec.name);
-        progress.step(&step);
+        task.progress.step(&step);
         let mut targets = Vec::new();
         for (index, file) in files.iter().enumerate() {
             if file.is_reused {
@@ -171,8 +177,10 @@ impl AdminApi {
             };
             let volume =
                 new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
-            let target =
-                new.add(new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?.file;
+            let target = new
+                .add(&file.name, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec))
+                .await?
+                .file;
             *paths(&mut vm.spec)[index] = target.path.clone().into();
             new.finished.insert(target.path.clone(), bytes);
             let on_demand =
@@ -186,22 +194,71 @@ impl AdminApi {
                 });
                 mark.files.insert(target.path.clone(), file.name.clone());
             }
-            targets.push(v1::RestoreTarget {
-                name: file.name.clone(),
-                file: Some(target),
-                on_demand,
-            });
+            targets.push((
+                v1::RestoreTarget { name: file.name.clone(), file: Some(target), on_demand },
+                bytes,
+            ));
         }
         let node = mover::node_for(&self.controller, &vm.spec).await?;
-        let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
-        let mut mover = Mover::on(&self.controller, &node, access, job).await?;
-        // The mover knows only the name that the VM had in the backup.
-        let written = mover.drain(|output| {
-            if let Output::Progress(report) = output {
-                progress.report(v1::BackupProgress { step: step.clone(), ..report });
+        let total_bytes = targets.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
+        // Each large file has a job of its own, so that the next leader need not write it again.
+        let (large, small): (Vec<_>, Vec<_>) = targets
+            .into_iter()
+            .partition(|(it, bytes)| !it.on_demand && *bytes >= OWN_JOB_BYTES_MIN);
+        let mut done_bytes = 0;
+        for batch in large.into_iter().map(|it| vec![it]).chain([small]).filter(|it| !it.is_empty())
+        {
+            let bytes: u64 = batch.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
+            let targets = Vec::from_iter(batch.into_iter().map(|it| it.0));
+            let written = format!(
+                "write {}",
+                Vec::from_iter(targets.iter().map(|it| it.name.as_str())).join(", ")
+            );
+            if task.recall::<()>(&written).is_none() {
+                let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
+                // The mover knows only the name that the VM had in the backup, and counts only the stored bytes.
+                let relay = |output| {
+                    if let Output::Progress(report) = output {
+                        let part = (u128::from(bytes) * u128::from(report.bytes))
+                            .checked_div(report.total_bytes.into());
+                        task.progress.report(
+                            &step,
+                            done_bytes + part.unwrap_or(0) as u64,
+                            total_bytes,
+                        );
+                    }
+                };
+                write(task, (&node, access), job, relay).await?;
+                task.note(Step::new(written, &())).await?;
             }
-        });
-        written.await.map(drop)
+            done_bytes += bytes;
+        }
+        Ok(())
+    }
+}
+
+/// A mover of the last leader keeps its files locked until its agent notices that the leader is gone.
+async fn write(
+    task: &Task,
+    (node, access): (&Node, &Access),
+    job: Job,
+    relay: impl Fn(Output),
+) -> Result<(), Status> {
+    let deadline = Instant::now() + LAST_WRITER_WAIT_MAX;
+    loop {
+        let written = async {
+            Mover::on(&task.controller, node, access, job.clone()).await?.drain(&relay).await
+        };
+        match written.await {
+            Err(status)
+                if task.is_resumed
+                    && status.code() == Code::FailedPrecondition
+                    && Instant::now() < deadline =>
+            {
+                sleep(Duration::from_secs(1)).await
+            }
+            written => return written.map(drop),
+        }
     }
 }
 

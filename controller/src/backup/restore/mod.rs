@@ -1,7 +1,7 @@
 //! Restores a VM from a backup. One commit completes the new volumes and creates the VM, or swaps its disks.
 //!
 //! For an instant restore the disks are almost empty at that commit, which therefore also marks the VM as restoring.
-//! From then on the leader fills them (`lead/restores.rs`), and this request only watches.
+//! From then on the leader fills them ([`feeds`]), and the task only watches.
 
 mod commit;
 pub mod feeds;
@@ -10,10 +10,11 @@ mod settings;
 mod start;
 mod target;
 
-use bellwether_core::backup::BackupChange;
-use bellwether_core::{Node, Vm};
+use std::sync::Arc;
+
+use bellwether_core::tasks::work::Target;
+use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::TaskId;
 use bellwether_types::vm::{Hardware, VmSpec};
 use prost::Message;
 use tonic::{Code, Status};
@@ -23,14 +24,12 @@ use self::settings::Settings;
 use self::target::target;
 use super::mover::Access;
 use super::record::{self, Nics};
-use super::service::Reports;
-use super::service::create::about;
-use super::{Activity, Progress, repository};
-use crate::backup;
+use super::service::{Reports, with_names};
+use super::{Activity, repository};
 use crate::base::commit::{confirm, refusal};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
-use crate::vms::provision::new_id;
+use crate::tasks::{self, Begin, Task, job};
 
 /// One restore.
 struct Restore {
@@ -44,6 +43,59 @@ struct Restore {
     files: Vec<File>,
     settings: Settings,
     notes: Vec<String>,
+}
+
+impl Restore {
+    /// The next leader gets the backup by its ID, and the VM by its ID or its new name.
+    fn begin(&self) -> Begin {
+        let Self { access, backup, vm, .. } = self;
+        let choice = v1::BackupChoice {
+            repository: access.name.clone(),
+            id: backup.id.clone(),
+            ..Default::default()
+        };
+        let request = v1::RestoreBackupRequest { choice: Some(choice), ..self.request.clone() };
+        let subject = format!("restore of VM {} from backup {}", vm.spec.name, backup.id);
+        let mut begin = Begin {
+            subject,
+            pool: vm.profile.pool.clone(),
+            ..access.begin("", request.encode_to_vec())
+        };
+        let own =
+            if self.is_replacing { Target::Vm(vm.id) } else { Target::NewVm(vm.spec.name.clone()) };
+        begin.targets.extend([own, Target::Backup(backup.id.clone())]);
+        begin
+    }
+
+    fn result(&self) -> v1::BackupProgress {
+        v1::BackupProgress {
+            backups: vec![self.backup.clone()],
+            backup_count: 1,
+            vm_id: self.vm.id.to_string(),
+            vm_name: self.vm.spec.name.clone(),
+            notes: self.notes.clone(),
+            ..Default::default()
+        }
+    }
+}
+
+/// As [`target`], for a resumed restore. Names may have passed to other VMs since it began.
+fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<&'a Vm>), Status> {
+    let found = |target: &Target| match target {
+        Target::Vm(id) => state.vms.get(id).map(|vm| (vm.spec.name.clone(), Some(vm))),
+        Target::NewVm(name) => Some((name.clone(), None)),
+        _ => None,
+    };
+    task.read(|work| work.targets.iter().find_map(found))
+        .ok_or_else(|| Status::not_found("the VM was deleted"))
+}
+
+fn nics(request: &v1::RestoreBackupRequest, is_replacing: bool) -> Nics {
+    match request.name.is_empty() {
+        _ if is_replacing || request.no_nics => Nics::Omitted,
+        true => Nics::OldAddresses,
+        false => Nics::NewAddresses,
+    }
 }
 
 fn is_instant(request: &v1::RestoreBackupRequest) -> bool {
@@ -71,98 +123,104 @@ fn check_source(
     }
 }
 
+pub const RESTORE: tasks::Job = job!(RestoreBackup, AdminApi::restore);
+
+/// The step that creates the VM or swaps its disks. Its value is the result so far.
+const RESTORED_STEP: &str = "restored";
+
 impl AdminApi {
     pub async fn restore_backup(
         &self,
         request: v1::RestoreBackupRequest,
-        by: String,
     ) -> Result<Reports, Status> {
+        self.run_task(&RESTORE, &request).await
+    }
+
+    async fn restore(
+        &self,
+        request: v1::RestoreBackupRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
         self.require_catalog()?;
-        let repository = request.choice.as_ref().map_or("", |choice| &choice.repository);
-        let access = Access::to(&self.controller, repository)?;
+        let choice = request.choice.clone().unwrap_or_default();
+        let access = Access::of_task(task, &choice.repository)?;
         if !request.storage.is_empty() {
             self.controller.state().storage(&request.storage).map_err(refusal)?;
         }
-        Ok(self.reporting(|api, progress| async move {
-            api.run_restore(access, request, by, &progress).await
-        }))
+        let start = request.start;
+        let done = match task.recall(RESTORED_STEP) {
+            None => self.write_and_commit(access, request, task).await?,
+            Some(done) => self.settle_after_last_leader((&access, &request), done, task).await,
+        };
+        let vm = done.vm_id.parse().map_err(|_| Status::internal("the restore has no VM"))?;
+        if start {
+            self.start_restored((vm, &done.vm_name), task).await?;
+        }
+        Ok(with_names(&self.controller, done))
     }
 
-    async fn run_restore(
+    async fn write_and_commit(
         &self,
         access: Access,
         request: v1::RestoreBackupRequest,
-        by: String,
-        progress: &Progress,
+        task: &Arc<Task>,
     ) -> Result<v1::BackupProgress, Status> {
+        let progress = &task.progress;
         // A prune that is under way does not know the pin. A copy would just fail, but a guest would lose its disks.
         let turn = if is_instant(&request) {
-            Some(repository::take_turn(&self.controller, &access.name, progress).await)
+            Some(
+                task.unless_cancelled(async {
+                    Ok(repository::take_turn(&self.controller, &access.name, progress).await)
+                })
+                .await?,
+            )
         } else {
             None
         };
+        progress.step("opening the backup");
         // Read before the backup is opened, because the state forgets a deletion once the backup is gone. The
         // confirmation ensures that it has those of earlier leaders.
         confirm(&self.controller).await?;
-        let access = Access::to(&self.controller, &access.name)?;
+        let access = Access::of_task(task, &access.name)?;
         let choice = request.choice.clone().unwrap_or_default();
         let (mover, opened) = repository::open(&self.controller, &access, choice, true).await?;
         let backup = opened.backup.unwrap_or_default();
         check_source(&access, &request, &backup)?;
-        let pin = self.controller.part::<Activity>().pin(&access.name, &backup.id);
+        let _pin = self.controller.part::<Activity>().pin(&access.name, &backup.id);
         drop((mover, turn));
-        let record = v1::BackedUpVm::decode(opened.specification.as_slice());
-        let record = record.map_err(record::unreadable)?;
-        let mut restore = self.draft_restore(access, request, backup, &record)?;
+        let record =
+            v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
+        let mut restore = self.draft_restore((access, request, backup), &record, task)?;
         restore.notes.extend(opened.notes);
         self.plan_files(&mut restore, &record, &opened.unchanged_files).await?;
         self.check_restore(&restore)?;
-        let mut new = NewVolumes::new(&self.controller);
-        let Restore { vm, backup, .. } = &restore;
-        let subject = format!("restore of VM {} from backup {}", vm.spec.name, backup.id);
-        let task = self.begin_copy(subject, vm.profile.pool.clone()).await?;
-        progress.set_task(task.id);
-        let written = self.write_files(&mut restore, &mut new, progress);
-        let committed = match task.unless_cancelled(written).await {
-            Ok(()) => self.complete_restore(&mut restore, &record, &mut new, &by).await,
-            Err(status) => Err(status),
-        };
-        task.end(new.settle(committed).await).await?;
-        progress.set_task(TaskId(0));
-        drop(pin);
-        let Restore { request, backup, vm, notes, .. } = restore;
-        if vm.profile.restoring.is_none() {
-            let ended = BackupChange::EndRestore { vm: vm.id, backup: backup.id.clone() };
-            let _only_an_event = backup::change(&self.controller, ended).await;
-        }
-        if request.start {
-            self.start_restored(&vm, by, progress).await?;
-        }
-        let done = v1::BackupProgress {
-            backups: vec![backup],
-            backup_count: 1,
-            vm_name: vm.spec.name.clone(),
-            notes,
-            ..Default::default()
-        };
-        Ok(about(vm.id, done))
+        task.begin(restore.begin()).await?;
+        let mut new = NewVolumes::of_task(task);
+        let committed =
+            match task.unless_cancelled(self.write_files(&mut restore, &mut new, task)).await {
+                Ok(()) => self.complete_restore(&mut restore, &record, &mut new, task).await,
+                Err(status) => Err(status),
+            };
+        new.settle(committed).await.map(|()| restore.result())
     }
 
     fn draft_restore(
         &self,
-        access: Access,
-        request: v1::RestoreBackupRequest,
-        backup: v1::Backup,
+        (access, request, backup): (Access, v1::RestoreBackupRequest, v1::Backup),
         record: &v1::BackedUpVm,
+        task: &Task,
     ) -> Result<Restore, Status> {
         let state = self.controller.state();
-        let (name, existing) = &target(&state, &request, &backup)?;
-        let nics = match existing {
-            None if !request.no_nics && request.name.is_empty() => Nics::OldAddresses,
-            None if !request.no_nics => Nics::NewAddresses,
-            _ => Nics::Omitted,
+        let (name, existing) = &match task.is_resumed {
+            true => target_as_begun(&state, task)?,
+            false => target(&state, &request, &backup)?,
         };
-        let revived = record::revive(&state, record, (new_id(), name), nics);
+        let revived = record::revive(
+            &state,
+            record,
+            (task.new_vm_id(0), name),
+            nics(&request, existing.is_some()),
+        );
         let (mut vm, forwards, mut notes) = revived.map_err(|status| match status.code() {
             Code::DataLoss => record::unreadable(status.message()),
             _ => status,

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use bellwether_core::access::auth::Permission;
+use bellwether_core::network::Network;
 use bellwether_core::network::PortForward;
 use bellwether_core::storage::catalog::{CatalogChange, VolumeKind};
 use bellwether_core::vm::definition::Forward;
@@ -110,6 +111,11 @@ impl Settings {
         let mut notes = Vec::new();
         for Forward { network, is_udp, port, to_port } in self.forwards.clone() {
             let forward = PortForward { is_udp, port, vm, to_port };
+            let has_it =
+                |network: &Network| network.overlay.iter().any(|it| it.forwards.contains(&forward));
+            if api.controller.state().network(&network).is_ok_and(has_it) {
+                continue;
+            }
             let added = async {
                 api.scope.require(Permission::NetworkManage, "", "forwarding a port")?;
                 let change = CatalogChange::AddForward { name: network, forward };

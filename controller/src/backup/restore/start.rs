@@ -2,54 +2,65 @@
 
 use std::time::Duration;
 
-use bellwether_core::{Desired, Vm};
+use bellwether_core::Desired;
 use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::about;
-use crate::backup::Progress;
 use crate::scope::handler::AdminApi;
+use crate::tasks::{Report, Task};
 
+const STARTED_STEP: &str = "start";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a request watches a restore that is stalled, or a VM that cannot start.
+/// How long the task watches a restore that is stalled, or a VM that cannot start.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 impl AdminApi {
     /// Starts the VM, and waits until it runs and its disks are complete.
     pub(super) async fn start_restored(
         &self,
-        vm: &Vm,
-        by: String,
-        progress: &Progress,
+        (id, name): (VmId, &str),
+        work: &Task,
     ) -> Result<(), Status> {
-        let name = &vm.spec.name;
         let unfinished = |why: &str| {
             Status::failed_precondition(format!(
                 "VM {name} was created from the backup, but {why}; see `bell vm show {name}`"
             ))
         };
-        let request = v1::StartVmRequest { vm: vm.id.to_string(), ..Default::default() };
-        let started = self.start_vm(request, by).await;
-        let task =
-            started.map_err(|it| unfinished(&format!("not started: {}", it.message())))?.task;
+        let task = match work.recall(STARTED_STEP) {
+            Some(task) => task,
+            None => {
+                let started = self.start_unless_starting(id, work).await;
+                let task =
+                    started.map_err(|it| unfinished(&format!("not started: {}", it.message())))?;
+                work.once(STARTED_STEP, task).await?
+            }
+        };
         let mut good_at = Instant::now();
         loop {
-            match self.watch_restore(vm.id, TaskId(task)).map_err(|why| unfinished(&why))? {
+            match self.watch_restore(id, TaskId(task)).map_err(|why| unfinished(&why))? {
                 None => return Ok(()),
                 Some((_, Some(why))) if good_at.elapsed() > STALL_WAIT_MAX => {
                     return Err(unfinished(&format!("{why}; the cluster keeps trying")));
                 }
                 Some((report, obstacle)) => {
                     good_at = if obstacle.is_none() { Instant::now() } else { good_at };
-                    if report != progress.latest() {
-                        progress.report(report);
-                    }
+                    work.progress.update(|it| *it = Report { task: it.task, ..report });
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the VM's task, or 0 if it runs.
+    async fn start_unless_starting(&self, id: VmId, work: &Task) -> Result<u64, Status> {
+        let vm = self.find_vm(&id.to_string())?;
+        if work.is_resumed && vm.desired == Desired::Running {
+            return Ok(vm.task.map_or(0, |task| task.0));
+        }
+        let request = v1::StartVmRequest { vm: id.to_string(), ..Default::default() };
+        Ok(self.start_vm(request, work.by.clone()).await?.task)
     }
 
     /// The progress and what holds it up; `None` when all is done; or why it will not go on.
@@ -57,7 +68,7 @@ impl AdminApi {
         &self,
         id: VmId,
         start: TaskId,
-    ) -> Result<Option<(v1::BackupProgress, Option<String>)>, String> {
+    ) -> Result<Option<(Report, Option<String>)>, String> {
         let state = self.controller.state();
         let vm = state.vms.get(&id).ok_or("it was deleted since")?;
         let pending = vm.pending.as_ref().map(|why| format!("it is not running: {why}"));
@@ -76,7 +87,7 @@ impl AdminApi {
             None if vm.task == Some(start) => {
                 let why = vm.pending.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
                 let step = format!("starting {}{why}", vm.spec.name);
-                Ok(Some((about(id, v1::BackupProgress { step, ..Default::default() }), pending)))
+                Ok(Some((Report { step, vm_id: id.to_string(), ..Report::default() }, pending)))
             }
             None => Ok(None),
         }

@@ -1,66 +1,55 @@
 //! RPCs that begin and cancel backups, and show each VM's state.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::backup::{GROUP_MAX, Restoring};
+use bellwether_core::command::Change;
+use bellwether_core::tasks::work::Target;
+use bellwether_core::tasks::work::{Operation, Work};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
+use bellwether_types::TaskId;
 use bellwether_types::VmId;
+use prost::Message;
 use tonic::Status;
 
-use super::{Reports, finish, relay};
+use super::{Reports, with_names};
 use crate::backup::create::{self, Plan};
 use crate::backup::mover::Access;
-use crate::backup::{Activity, Running, health};
+use crate::backup::{Activity, health};
+use crate::base::commit::commit;
 use crate::scope::handler::AdminApi;
 use crate::scope::listing::COMPLETE_LISTS;
+use crate::tasks::{self, Task, job};
+use crate::tasks::{Reply, Report, Running};
 
 /// Only a backup that is writing its manifests takes more than a moment to end.
 const CANCEL_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Cancels a backup when its client goes away.
-struct CancelOnDrop(Weak<Running>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        if let Some(running) = self.0.upgrade() {
-            running.cancel.notify_one();
-        }
-    }
-}
+pub const BACKUP: tasks::Job = job!(Backup, AdminApi::back_up);
 
 impl AdminApi {
-    pub(super) async fn create_backup(
-        &self,
-        request: v1::CreateBackupRequest,
-    ) -> Result<Reports, Status> {
-        self.require_catalog()?;
-        let plan = self.backup_plan(&request)?;
-        let running = self.controller.part::<Activity>().reserve(&plan.vms).map_err(|busy| {
-            Status::failed_precondition(format!(
-                "VM {0} is already being backed up; wait for that, or run `bell backup cancel {0}`",
-                self.controller.state().vm_name(busy)
-            ))
-        })?;
-        running.progress.step(format!("backing up {}", request.vms.join(", ")));
-        let (reports, begun) = (running.progress.watch(), running.progress.latest());
-        let (controller, backup) = (Arc::clone(&self.controller), Arc::downgrade(&running));
-        // A client that reads slowly must not keep a guest frozen. The task ends with the leadership at the latest.
-        let task = tokio::spawn(async move {
-            finish(&controller, create::run(&controller, &plan, &running)).await
-        });
-        if request.detach {
-            return Ok(relay(reports, std::future::ready(Ok(begun))));
-        }
-        let cancel = CancelOnDrop(backup);
-        Ok(relay(reports, async move {
-            let _cancel = cancel;
-            task.await.map_err(|error| Status::internal(error.to_string()))?
-        }))
+    pub async fn create_backup(&self, request: v1::CreateBackupRequest) -> Result<Reports, Status> {
+        self.run_task(&BACKUP, &request).await
     }
 
-    fn backup_plan(&self, request: &v1::CreateBackupRequest) -> Result<Plan, Status> {
+    async fn back_up(
+        &self,
+        mut request: v1::CreateBackupRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
+        self.require_catalog()?;
+        let plan = self.backup_plan(&request, task)?;
+        let step = format!("backing up {}", request.vms.join(", "));
+        (request.repository, request.vms) =
+            (plan.access.name.clone(), plan.vms.iter().map(ToString::to_string).collect());
+        let begin = plan.begin(&self.controller.state(), request.encode_to_vec());
+        task.begin_with_step(begin, step).await?;
+        Ok(with_names(&self.controller, create::run(task, &plan).await?))
+    }
+
+    fn backup_plan(&self, request: &v1::CreateBackupRequest, task: &Task) -> Result<Plan, Status> {
         let v1::CreateBackupRequest { no_freeze, require_freeze, compare, bytes_per_s, .. } =
             *request;
         if no_freeze && require_freeze {
@@ -77,7 +66,7 @@ impl AdminApi {
         }
         let settings =
             v1::BackupJob { no_freeze, require_freeze, compare, bytes_per_s, ..Default::default() };
-        Ok(Plan { access: Access::to(&self.controller, &request.repository)?, vms, settings })
+        Ok(Plan { access: Access::of_task(task, &request.repository)?, vms, settings })
     }
 
     /// Answers when the backup has ended, so that the next one can begin.
@@ -87,18 +76,21 @@ impl AdminApi {
     ) -> Result<v1::Done, Status> {
         let vm = self.find_vm(&request.vm)?;
         let name = &vm.spec.name;
-        let Some(running) = self.controller.part::<Activity>().backup_of(vm.id) else {
+        let Some(running) = self.backup_of(vm.id) else {
             return Err(Status::failed_precondition(format!("VM {name} is not being backed up")));
         };
-        running.cancel.notify_one();
-        let mut reports = running.progress.watch();
-        drop(running);
-        let ended = async { while reports.changed().await.is_ok() {} };
-        tokio::time::timeout(CANCEL_WAIT_MAX, ended).await.map_err(|_| {
-            Status::failed_precondition(format!(
-                "the backup of VM {name} is already being committed; see `bell backup status`"
-            ))
-        })?;
+        match running.id() {
+            TaskId(0) => running.stop(&self.by),
+            task => drop(
+                commit(&self.controller, Change::CancelTask { task, by: self.by.clone() }).await?,
+            ),
+        }
+        let _cancelled_or_done =
+            tokio::time::timeout(CANCEL_WAIT_MAX, running.ended()).await.map_err(|_| {
+                Status::failed_precondition(format!(
+                    "the backup of VM {name} is already being committed; see `bell backup status`"
+                ))
+            })?;
         Ok(v1::Done {})
     }
 
@@ -117,11 +109,17 @@ impl AdminApi {
         .await
     }
 
+    fn backup_of(&self, vm: VmId) -> Option<Arc<Task>> {
+        let is_it = |work: &Work| {
+            work.operation == Operation::Backup && work.targets.contains(&Target::Vm(vm))
+        };
+        Running::of(&self.controller).find(is_it)
+    }
+
     fn vm_backup_status(&self, state: &State, vm: &Vm) -> v1::VmBackupStatus {
         let (last, profile) = (vm.last_backup(), &vm.profile);
         let policies = state.backups.policies.iter().filter(|(_, it)| it.settings.covers(vm));
-        let backup =
-            self.controller.part::<Activity>().backup_of(vm.id).map(|it| it.progress.latest());
+        let backup = self.backup_of(vm.id).map(|it| it.progress.latest());
         let restore = profile.restoring.as_ref().map(|mark| self.restore_progress(vm, mark));
         let status = health::of_vm(&self.controller, state, vm);
         v1::VmBackupStatus {
@@ -133,12 +131,14 @@ impl AdminApi {
             consistency: last.map(|(_, it)| it.consistency.clone()).unwrap_or_default(),
             last_error: profile.backup_error.clone().unwrap_or_default(),
             policies: policies.map(|(name, _)| name.clone()).collect(),
-            running: backup.or(restore),
+            running: backup
+                .or(restore)
+                .map(|it| Reply::from_message(it.message(Operation::Backup, false))),
         }
     }
 
     /// How far an instant restore is, or what it waits for.
-    pub fn restore_progress(&self, vm: &Vm, mark: &Restoring) -> v1::BackupProgress {
+    pub fn restore_progress(&self, vm: &Vm, mark: &Restoring) -> Report {
         let name = &vm.spec.name;
         let step = match (vm.place.runner(), &mark.error) {
             (Some(_), None) => format!("restoring {name}"),
@@ -149,11 +149,6 @@ impl AdminApi {
             }
         };
         let feed = self.controller.part::<Activity>().feed_of(vm.id).unwrap_or_default();
-        v1::BackupProgress { step, ..about(vm.id, feed) }
+        Report { step, vm_id: vm.id.to_string(), ..feed }
     }
-}
-
-/// A report that names the restored VM.
-pub fn about(vm: VmId, report: v1::BackupProgress) -> v1::BackupProgress {
-    v1::BackupProgress { vm_id: vm.to_string(), ..report }
 }

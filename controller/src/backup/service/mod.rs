@@ -2,18 +2,14 @@
 
 pub mod create;
 mod policies;
-mod repositories;
-
-use std::sync::Arc;
+pub mod repositories;
 
 use bellwether_proto::v1;
 use bellwether_proto::v1::backups_server::Backups;
-use tokio::sync::watch;
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
-use super::{Progress, choice};
+use super::choice;
 use crate::base::controller::Controller;
-use crate::base::leadership::while_leading;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::{AdminApi, serve_scoped};
 
@@ -38,7 +34,7 @@ serve_scoped! {
         fn verify_backups(v1::VerifyBackupsRequest) -> Reports;
         fn prune_backups(v1::PruneBackupsRequest) -> Reports;
         fn delete_backup(v1::BackupChoice) -> Reports;
-        fn restore_backup(v1::RestoreBackupRequest, by) -> Reports;
+        fn restore_backup(v1::RestoreBackupRequest) -> Reports;
         fn read_backup(Streaming<v1::BackupRead>) -> BoxStream<v1::BackupData>;
         fn set_backup_policy(v1::BackupPolicy) -> v1::BackupPolicy;
         fn list_backup_policies(v1::ListBackupPoliciesRequest) -> v1::ListBackupPoliciesReply;
@@ -47,35 +43,9 @@ serve_scoped! {
     }
 }
 
-impl AdminApi {
-    /// Runs `work` while the stream is read and this controller leads.
-    pub fn reporting<F>(&self, work: impl FnOnce(Self, Progress) -> F) -> Reports
-    where
-        F: Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
-    {
-        let (controller, progress) = (Arc::clone(&self.controller), Progress::default());
-        let reports = progress.watch();
-        let work = Box::pin(work(self.clone(), progress));
-        relay(reports, async move { finish(&controller, work).await })
-    }
-}
-
-/// Waits for work while this controller leads, and adds the present names of the VMs to its result.
-async fn finish(
-    controller: &Controller,
-    work: impl Future<Output = Result<v1::BackupProgress, Status>>,
-) -> Result<v1::BackupProgress, Status> {
-    let mut result = while_leading(controller, work).await?;
+/// Adds the present names of the VMs to a result.
+pub fn with_names(controller: &Controller, mut result: v1::BackupProgress) -> v1::BackupProgress {
     let state = controller.state();
     result.backups.iter_mut().for_each(|backup| choice::describe(&state, backup));
-    Ok(result)
-}
-
-fn relay(
-    reports: watch::Receiver<v1::BackupProgress>,
-    result: impl Future<Output = Result<v1::BackupProgress, Status>> + Send + 'static,
-) -> Reports {
-    crate::base::rpc::relay(reports, async {
-        Ok(v1::BackupProgress { done: true, ..result.await? })
-    })
+    result
 }

@@ -6,18 +6,25 @@ use bellwether_core::Node;
 use bellwether_core::backup::{BackupChange, Location, Repository, Secrets};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
+use bellwether_types::text::excerpt;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
 use tonic::{Code, Status, Streaming};
 use uuid::Uuid;
 
-use super::{BoxStream, Reports};
+use super::{BoxStream, Reports, with_names};
 use crate::backup::mover::{self, Access, INPUTS_MAX, Input, Job, Mover, Output};
 use crate::backup::{self, Activity, choice, health, repository, schedule};
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::files::no_worker;
 use crate::scope::handler::AdminApi;
+use crate::tasks::{self, Begin, Task, job};
+
+pub const VERIFY: tasks::Job = job!(Verify, AdminApi::verify);
+pub const PRUNE: tasks::Job = job!(Prune, AdminApi::prune);
+pub const DELETE: tasks::Job = job!(DeleteBackup, AdminApi::delete_one);
 
 const READ_BYTES_MAX: u32 = 2 << 20;
 
@@ -34,7 +41,7 @@ fn view(controller: &Controller, name: &str, repository: &Repository) -> v1::Rep
 }
 
 impl AdminApi {
-    pub(super) async fn add_repository(
+    pub async fn add_repository(
         &self,
         v1::AddRepositoryRequest { name, location, secrets }: v1::AddRepositoryRequest,
     ) -> Result<v1::Repository, Status> {
@@ -85,7 +92,7 @@ impl AdminApi {
         }
     }
 
-    pub(super) async fn list_repositories(
+    pub async fn list_repositories(
         &self,
         _: v1::ListRepositoriesRequest,
     ) -> Result<v1::ListRepositoriesReply, Status> {
@@ -95,7 +102,7 @@ impl AdminApi {
         Ok(v1::ListRepositoriesReply { repositories: all.collect() })
     }
 
-    pub(super) async fn remove_repository(
+    pub async fn remove_repository(
         &self,
         v1::RepositoryRequest { name }: v1::RepositoryRequest,
     ) -> Result<v1::Done, Status> {
@@ -108,7 +115,7 @@ impl AdminApi {
         Ok(v1::Done {})
     }
 
-    pub(super) async fn list_backups(
+    pub async fn list_backups(
         &self,
         v1::ListBackupsRequest { repository, vm }: v1::ListBackupsRequest,
     ) -> Result<BoxStream<v1::Backup>, Status> {
@@ -134,55 +141,120 @@ impl AdminApi {
         })))
     }
 
-    pub(super) async fn verify_backups(
+    pub async fn verify_backups(
         &self,
         request: v1::VerifyBackupsRequest,
     ) -> Result<Reports, Status> {
-        let access = Access::to(&self.controller, &request.repository)?;
-        Ok(self.reporting(|api, progress| async move {
-            repository::verify(&api.controller, &access, request.vm, &progress).await
-        }))
+        self.run_task(&VERIFY, &request).await
     }
 
-    pub(super) async fn prune_backups(
+    async fn verify(
         &self,
-        request: v1::PruneBackupsRequest,
-    ) -> Result<Reports, Status> {
-        let access = Access::to(&self.controller, &request.repository)?;
+        mut request: v1::VerifyBackupsRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
+        let access = Access::of_task(task, &request.repository)?;
+        task.progress.step("opening the repository");
+        let note = self.resolve_once(&access, &mut request.vm, task).await?;
+        request.repository.clone_from(&access.name);
+        task.begin(access.begin("verification", request.encode_to_vec())).await?;
+        let mut result = repository::verify(&self.controller, &access, request.vm, task).await?;
+        result.notes.extend(note);
+        Ok(with_names(&self.controller, result))
+    }
+
+    /// Replaces the name of a VM by the ID that it means in the repository. Returns a note on that choice.
+    async fn resolve_once(
+        &self,
+        access: &Access,
+        vm: &mut String,
+        task: &Task,
+    ) -> Result<Option<String>, Status> {
+        if task.is_resumed {
+            return Ok(None);
+        }
+        let (id, note) = choice::resolve(&self.controller, access, vm, 0).await?;
+        *vm = id;
+        Ok(note)
+    }
+
+    pub async fn prune_backups(&self, request: v1::PruneBackupsRequest) -> Result<Reports, Status> {
+        self.run_task(&PRUNE, &request).await
+    }
+
+    async fn prune(
+        &self,
+        mut request: v1::PruneBackupsRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
+        let access = Access::of_task(task, &request.repository)?;
+        repository::retention(request.keep).check().map_err(refusal)?;
+        schedule::time_zone(&request.time_zone)?;
+        task.progress.step("opening the repository");
+        let note = match self.resolve_once(&access, &mut request.vm, task).await {
+            // It is no error that there is nothing to delete, and unused space is still freed.
+            Err(status) if status.code() == Code::NotFound => {
+                request.vm = VmId::from_uuid(Uuid::nil()).to_string();
+                None
+            }
+            resolved => resolved?,
+        };
+        request.repository.clone_from(&access.name);
+        if !request.dry_run {
+            task.begin(access.begin("prune", request.encode_to_vec())).await?;
+        }
         let v1::PruneBackupsRequest { vm, keep, time_zone, dry_run, .. } = request;
-        repository::retention(keep).check().map_err(refusal)?;
-        schedule::time_zone(&time_zone)?;
-        Ok(self.reporting(|api, progress| async move {
-            let (vm, note) = match choice::resolve(&api.controller, &access, &vm, 0).await {
-                // It is no error that there is nothing to delete, and unused space is still freed.
-                Err(status) if status.code() == Code::NotFound => {
-                    (VmId::from_uuid(Uuid::nil()).to_string(), None)
-                }
-                resolved => resolved?,
-            };
-            let job = v1::PruneJob { vm, keep, time_zone, dry_run, ..Default::default() };
-            let mut result = repository::prune(&api.controller, &access, job, &progress).await?;
-            result.notes.extend(note);
-            Ok(result)
-        }))
+        let job = v1::PruneJob { vm, keep, time_zone, dry_run, ..Default::default() };
+        let mut result = task
+            .unless_cancelled(repository::prune(&self.controller, &access, job, &task.progress))
+            .await?;
+        result.notes.extend(note);
+        Ok(with_names(&self.controller, result))
     }
 
-    pub(super) async fn delete_backup(&self, choice: v1::BackupChoice) -> Result<Reports, Status> {
-        let access = Access::to(&self.controller, &choice.repository)?;
-        Ok(self.reporting(|api, progress| async move {
-            // A backup that is named only by its ID is not opened, so that a damaged one can be deleted.
-            let delete_id = if choice.vm.is_empty() && !choice.id.is_empty() {
-                choice.id
-            } else {
-                let opened = repository::open(&api.controller, &access, choice, false);
-                opened.await?.1.backup.unwrap_or_default().id
-            };
-            let job = v1::PruneJob { delete_id, ..Default::default() };
-            repository::prune(&api.controller, &access, job, &progress).await
-        }))
+    pub async fn delete_backup(&self, choice: v1::BackupChoice) -> Result<Reports, Status> {
+        self.run_task(&DELETE, &choice).await
     }
 
-    pub(super) async fn read_backup(
+    async fn delete_one(
+        &self,
+        choice: v1::BackupChoice,
+        task: &Arc<Task>,
+    ) -> Result<v1::BackupProgress, Status> {
+        let access = Access::of_task(task, &choice.repository)?;
+        // A backup that is named only by its ID is not opened, so that a damaged one can be deleted.
+        let id = if choice.vm.is_empty() && !choice.id.is_empty() {
+            choice.id
+        } else {
+            task.progress.step("opening the repository");
+            repository::open(&self.controller, &access, choice, false)
+                .await?
+                .1
+                .backup
+                .unwrap_or_default()
+                .id
+        };
+        let by_id = v1::BackupChoice {
+            repository: access.name.clone(),
+            id: id.clone(),
+            ..Default::default()
+        };
+        let subject = format!("deletion of backup {}", excerpt(&id));
+        task.begin(Begin { subject, ..access.begin("", by_id.encode_to_vec()) }).await?;
+        let job = v1::PruneJob { delete_id: id, ..Default::default() };
+        match task
+            .unless_cancelled(repository::prune(&self.controller, &access, job, &task.progress))
+            .await
+        {
+            // The last leader has deleted it.
+            Err(status) if task.is_resumed && status.code() == Code::NotFound => {
+                Ok(v1::BackupProgress::default())
+            }
+            result => Ok(with_names(&self.controller, result?)),
+        }
+    }
+
+    pub async fn read_backup(
         &self,
         mut requests: Streaming<v1::BackupRead>,
     ) -> Result<BoxStream<v1::BackupData>, Status> {

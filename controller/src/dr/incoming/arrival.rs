@@ -13,18 +13,22 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::DiskBus;
 use bellwether_types::{Epoch, StateFileRef, VmId};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
 use super::{files, points};
 use crate::base::controller::Controller;
-use crate::dr::{Problems, Progress, change, find, link, report, warn};
+use crate::dr::unmeasured_switchover;
+use crate::dr::{Problems, change, find, link};
+use crate::tasks::Progress;
+use crate::tasks::Task;
 
 /// How often a wait looks for problems, which are not part of the replicated state.
 const PROBLEM_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a request watches work that is held up.
+const LAST_ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(60);
+/// How long a task watches work that is held up.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Checks that this site could run the VMs now.
@@ -294,10 +298,7 @@ async fn wait(
         if good_at.elapsed() > STALL_WAIT_MAX {
             return Err(Status::failed_precondition(format!("{step}; the cluster keeps trying")));
         }
-        let is_new = progress.borrow().step != step;
-        if is_new {
-            report(progress, step, 0, 0);
-        }
+        progress.step(step);
         if let Ok(Err(_)) = timeout(PROBLEM_INTERVAL, states.changed()).await {
             return Err(Status::aborted("this controller is stopping"));
         }
@@ -318,8 +319,42 @@ pub(super) async fn until_left(
     find(controller, id)
 }
 
-/// Asks the owner for a switchover to this site, and passes its progress on.
+/// Has the owner switch over to this site.
+///
+/// The owner may still be working for the last leader, so a resumed task keeps asking for a while.
 pub async fn switchover_here(
+    task: &Task,
+    replication: &Replication,
+    cold: bool,
+) -> Result<v1::RecoveryReport, Status> {
+    let (controller, id) = (&task.controller, &replication.id);
+    let (deadline, progress) = (Instant::now() + LAST_ATTEMPT_WAIT_MAX, &task.progress);
+    let switched = async {
+        loop {
+            let now = find(controller, id)?;
+            if task.is_resumed && now.owns() {
+                follow(controller, id, now.generation, progress).await?;
+                return Ok(unmeasured_switchover(task, &now));
+            }
+            match request_switchover(controller, &now, cold, progress).await {
+                Err(_) if task.is_resumed && Instant::now() < deadline => {
+                    sleep(Duration::from_secs(1)).await
+                }
+                result => return result,
+            }
+        }
+    };
+    tokio::select! {
+        result = switched => result,
+        who = task.cancellation() => Err(Status::failed_precondition(format!(
+            "{}; if the VMs were already being stopped, they still switch over: see `bell replication status`",
+            task.give_up(&who).message()
+        ))),
+    }
+}
+
+/// Asks the owner for a switchover to this site, and passes its progress on.
+async fn request_switchover(
     controller: &Arc<Controller>,
     replication: &Replication,
     cold: bool,
@@ -341,8 +376,8 @@ pub async fn switchover_here(
         if next.done {
             return Ok(next.report.unwrap_or_default());
         }
-        warn(progress, next.warnings);
-        report(progress, next.step, next.bytes, next.total_bytes);
+        progress.warn(next.warnings);
+        progress.report(next.step, next.bytes, next.total_bytes);
     }
     Err(Status::aborted(format!(
         "the owner stopped reporting, so the outcome is unknown; see `bell replication status {name}`"

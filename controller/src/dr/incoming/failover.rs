@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bellwether_core::State;
+use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Role};
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
@@ -13,18 +14,67 @@ use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
 use crate::base::controller::Controller;
-use crate::dr::{Problems, Progress, change, find, link, report};
+use crate::dr::{Problems, change, find, link};
+use crate::tasks::Progress;
+use crate::tasks::{Step, Task};
 
-/// Fails over, or with `dry_run` reports what that would lose.
+/// The step that takes the ownership. Its value is the report so far, with the new generation as its `number`.
+const TAKEN_STEP: &str = "take the ownership";
+
+/// Fails over, or with `dry_run` reports what that would lose. `task` is given if it does nothing else.
 pub async fn failover(
     controller: &Arc<Controller>,
     replication: &Replication,
     request: &v1::FailoverRequest,
-    by: &str,
+    (by, task): (&str, Option<&Task>),
     progress: &Progress,
 ) -> Result<v1::RecoveryReport, Status> {
+    let id = &replication.id;
+    let mut told = match task.and_then(|task| task.recall(TAKEN_STEP)) {
+        Some(told) => told,
+        None => {
+            let prepared = prepare(controller, id, request, by, progress);
+            let (told, failover) = match task {
+                Some(task) => task.unless_cancelled(prepared).await?,
+                None => prepared.await?,
+            };
+            match (failover.filter(|_| !request.dry_run), task) {
+                (Some(it), Some(task)) => drop(
+                    task.commit(Step::new(TAKEN_STEP, &told).cannot_be_undone(), Change::Dr(it))
+                        .await?,
+                ),
+                (Some(it), None) => drop(change(controller, it).await?),
+                (None, _) => {}
+            }
+            told
+        }
+    };
+    let generation = std::mem::take(&mut told.number);
+    if !request.dry_run {
+        if generation != 0 {
+            follow(controller, id, generation, progress).await?;
+        }
+        let (rto_ms, now) =
+            (controller.clock.now_ms().saturating_sub(told.begun_ms), find(controller, id)?);
+        for (vm, own) in told.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
+            (vm.started_as, vm.rto_ms) = (own.started_as, rto_ms);
+        }
+    }
+    told.ended_ms = controller.clock.now_ms();
+    Ok(told)
+}
+
+/// Returns the report, and the command unless this site is the owner already. The report's `number` is the generation
+/// whose arrival is to be awaited, or 0.
+async fn prepare(
+    controller: &Arc<Controller>,
+    id: &str,
+    request: &v1::FailoverRequest,
+    by: &str,
+    progress: &Progress,
+) -> Result<(v1::RecoveryReport, Option<DrChange>), Status> {
     let begun_ms = controller.clock.now_ms();
-    let replication = &until_left(controller, &replication.id, progress).await?.without_joining();
+    let replication = &until_left(controller, id, progress).await?.without_joining();
     let Replication { id, name, .. } = replication;
     let choice = request.point.clone().unwrap_or_default();
     let is_chosen = choice.number != 0 || choice.at_ms != 0 || choice.frozen;
@@ -36,7 +86,7 @@ pub async fn failover(
     let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
     let number = match &replication.role {
         role if *role == Role::Replica || is_stuck => {
-            report(progress, "reading the recovery point", 0, 0);
+            progress.step("reading the recovery point");
             let mut chosen = point(controller, replication, &choice).await?;
             // The newest point may be unreadable, which must not prevent a failover to an older one.
             if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
@@ -71,29 +121,26 @@ pub async fn failover(
     if number.is_some() {
         told.notes.extend(warnings(controller, replication, is_chosen));
     }
-    if !request.dry_run {
-        let mut generation = replication.generation;
-        if let Some(number) = number {
-            let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
-            let vms = replication.vms.keys().copied().filter(|_| is_chosen && is_by_id).collect();
-            change(
-                controller,
-                DrChange::Failover { id, generation, number, start, by, quarantines, vms },
-            )
-            .await?;
-            generation = if is_stuck { generation } else { replication.next_generation() };
-        }
-        if number.is_some() || matches!(replication.role, Role::Arriving { .. }) {
-            follow(controller, id, generation, progress).await?;
-        }
-        let rto_ms = controller.clock.now_ms().saturating_sub(begun_ms);
-        let now = find(controller, id)?;
-        for (vm, own) in told.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
-            (vm.started_as, vm.rto_ms) = (own.started_as, rto_ms);
-        }
-    }
-    told.ended_ms = controller.clock.now_ms();
-    Ok(told)
+    let generation = replication.generation;
+    told.number = match number {
+        Some(_) if !is_stuck => replication.next_generation(),
+        _ if matches!(replication.role, Role::Arriving { .. }) => generation,
+        _ => 0,
+    };
+    let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
+    let vms = replication.vms.keys().copied().filter(|_| is_chosen && is_by_id).collect();
+    Ok((
+        told,
+        number.map(|number| DrChange::Failover {
+            id,
+            generation,
+            number,
+            start,
+            by,
+            quarantines,
+            vms,
+        }),
+    ))
 }
 
 /// Cluster version 2 cannot keep a later quarantine, so there the VM must not start.

@@ -19,7 +19,8 @@ use super::{every_second, timers};
 use crate::base::commit::until;
 use crate::base::controller::Controller;
 use crate::dr::link::Links;
-use crate::dr::{Problems, Progress, find, incoming};
+use crate::dr::{Problems, find, incoming};
+use crate::tasks::Progress;
 
 /// Uses the record of the replication's generation, which begins when this leader first sees that generation.
 fn with<T>(
@@ -179,5 +180,5 @@ async fn fail_over(controller: &Arc<Controller>, own: &Replication) -> Result<()
     let by = format!("the witness {}", witness.unwrap_or_default());
     let point = Some(v1::PointChoice { name: own.id.clone(), ..<_>::default() });
     let request = v1::FailoverRequest { point, ..<_>::default() };
-    incoming::failover(controller, own, &request, &by, &Progress::default()).await.map(drop)
+    incoming::failover(controller, own, &request, (&by, None), &Progress::default()).await.map(drop)
 }

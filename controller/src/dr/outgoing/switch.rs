@@ -123,10 +123,10 @@ impl Switch {
         self.enter(&[Stage::Beginning, Stage::Copying, Stage::Stopping], Stage::Failed(why.into()));
     }
 
-    /// Does nothing once the VMs are being stopped.
-    pub fn cancel(&self) {
+    /// Does nothing, and returns false, once the VMs are being stopped.
+    pub fn cancel(&self) -> bool {
         let why = "it was cancelled by its client";
-        self.enter(&[Stage::Beginning, Stage::Copying], Stage::Failed(why.into()));
+        self.enter(&[Stage::Beginning, Stage::Copying], Stage::Failed(why.into()))
     }
 
     pub fn is_copying(&self) -> bool {

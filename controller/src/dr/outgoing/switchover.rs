@@ -1,4 +1,4 @@
-//! A switchover as its client sees it: the checks, the beginning, and the result. The stream does the work between.
+//! A switchover as its task sees it: the checks, the beginning, and the result. The stream does the work between.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,15 @@ use crate::base::commit::until;
 use crate::base::controller::Controller;
 use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
-use crate::dr::{Progress, change, find, link, report, warn};
+use crate::dr::unmeasured_switchover;
+use crate::dr::{change, find, link};
+use crate::tasks::Progress;
+use crate::tasks::Task;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the client waits for a task to end, or for the link to return.
 const HINDRANCE_MAX: Duration = Duration::from_secs(15);
+const SETTLE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 struct CancelOnDrop(Arc<Switch>);
 
@@ -33,23 +37,29 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Moves the VMs to the other site. If this is dropped before they are being stopped, the switchover is aborted.
+/// Moves the VMs to the other site. If the task is cancelled before they are being stopped, the switchover is aborted.
 pub async fn switchover(
-    controller: &Arc<Controller>,
+    task: &Task,
     replication: &Replication,
     cold: bool,
-    by: &str,
-    progress: &Progress,
 ) -> Result<v1::RecoveryReport, Status> {
+    let (controller, by, progress) = (&task.controller, task.by.as_str(), &task.progress);
+    let generation = task.once("generation", replication.generation).await?;
+    if task.is_resumed
+        && let Some(report) = finish_for_last_leader(task, &replication.id, generation).await?
+    {
+        return Ok(report);
+    }
     let begun_ms = controller.clock.now_ms();
     let mut notes = controller.state().separated_dependencies(replication);
     notes.extend(controller.state().interrupted_policies(replication));
     notes.extend(controller.state().abandoned_firewalls(replication));
-    warn(progress, notes.clone());
-    let (replication, vms) = await_point(controller, &replication.id, cold, progress).await?;
+    progress.warn(notes.clone());
+    let (replication, vms) =
+        task.unless_cancelled(await_point(task, &replication.id, cold)).await?;
     let site = controller.state().site_name(replication.peer);
-    report(progress, format!("checking that site {site} can run the VMs"), 0, 0);
-    check_arrival(controller, &replication, vms.clone(), cold).await?;
+    progress.step(format!("checking that site {site} can run the VMs"));
+    task.unless_cancelled(check_arrival(controller, &replication, vms.clone(), cold)).await?;
 
     let (flow, attempt) =
         (controller.part::<Outgoing>().flow(&replication), replication.attempt + 1);
@@ -62,16 +72,16 @@ pub async fn switchover(
     switch.begin();
     flow.wake.notify_one();
 
-    let generation = await_answer(controller, &replication, &switch, progress).await?;
+    let mut answer = std::pin::pin!(await_answer(controller, &replication, &switch, progress));
+    let generation = tokio::select! {
+        answer = &mut answer => answer?,
+        who = task.cancellation() => match switch.cancel() {
+            true => answer.await.map_err(|_| task.give_up(&who))?,
+            false => answer.await?,
+        },
+    };
     failpoint::hold("dr.switchover.learned").await;
-    report(progress, format!("starting at site {site}"), 0, 0);
-    await_arrival(controller, &replication, generation).await.map_err(|status| {
-        Status::failed_precondition(format!(
-            "site {site} owns {} now, but has not reported it running: {}; see `bell vm list` there",
-            replication.name,
-            status.message()
-        ))
-    })?;
+    await_running(controller, &replication, generation, progress).await?;
     let (stopped_ms, ended_ms) = (switch.read(|it| it.stopped_ms), controller.clock.now_ms());
     let recovered = |vm: v1::ReplicaVm| v1::RecoveredVm {
         started_as: if vm.runs { vm.name.clone() } else { String::new() },
@@ -82,6 +92,52 @@ pub async fn switchover(
     };
     let (mode, vms) = ("switchover".into(), vms.into_iter().map(recovered).collect());
     Ok(v1::RecoveryReport { mode, begun_ms, ended_ms, vms, notes, ..<_>::default() })
+}
+
+/// Waits for what has become of the last leader's attempt. Returns a report if the VMs have moved.
+async fn finish_for_last_leader(
+    task: &Task,
+    id: &str,
+    generation: u64,
+) -> Result<Option<v1::RecoveryReport>, Status> {
+    let controller = &task.controller;
+    task.progress.step("waiting for the outcome of the last leader's attempt");
+    let is_settled = |state: &State| {
+        let role = state.dr.replications.get(id).map(|now| &now.role);
+        (!matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))).then_some(())
+    };
+    let _refused_by_the_next_attempt =
+        timeout(SETTLE_WAIT_MAX, until(controller, is_settled)).await;
+    let now = find(controller, id)?;
+    match now.role {
+        _ if now.generation == generation => Ok(None),
+        Role::Leaving { unreplicated: false, .. } | Role::Replica => {
+            await_running(controller, &now, now.generation, &task.progress).await?;
+            Ok(Some(unmeasured_switchover(task, &now)))
+        }
+        _ => Err(overtaken(&now.name)),
+    }
+}
+
+fn overtaken(name: &str) -> Status {
+    Status::failed_precondition(format!("a failover has overtaken the switchover of {name}"))
+}
+
+async fn await_running(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+    generation: u64,
+    progress: &Progress,
+) -> Result<(), Status> {
+    let site = controller.state().site_name(replication.peer);
+    progress.step(format!("starting at site {site}"));
+    await_arrival(controller, replication, generation).await.map_err(|status| {
+        Status::failed_precondition(format!(
+            "site {site} owns {} now, but has not reported it running: {}; see `bell vm list` there",
+            replication.name,
+            status.message()
+        ))
+    })
 }
 
 /// Why a switchover cannot begin unless an operator acts.
@@ -128,12 +184,6 @@ fn under_way(name: &str) -> String {
 
 /// Why a switchover cannot begin yet, although that may pass by itself.
 fn hindrance(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
-    let state = controller.state();
-    let mut vms = replication.vms.keys().filter_map(|id| state.vms.get(id));
-    if let Some(task) = vms.find_map(|vm| state.tasks.get(&vm.task?)) {
-        let (name, kind) = (&task.vm_name, task.kind.as_str());
-        return Some(format!("VM {name} is busy with task {} ({kind})", task.id));
-    }
     let is_settled = replication.role == Role::Owner && replication.to_resume.is_empty();
     let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
     let unconfirmed = replication.is_unconfirmed.then(|| "the ownership is unconfirmed".to_owned());
@@ -142,11 +192,11 @@ fn hindrance(controller: &Arc<Controller>, replication: &Replication) -> Option<
 
 /// Waits until the replica has a point from after the request. Returns that, and the replication as it is then.
 async fn await_point(
-    controller: &Arc<Controller>,
+    task: &Task,
     id: &str,
     cold: bool,
-    progress: &Progress,
 ) -> Result<(Replication, Vec<v1::ReplicaVm>), Status> {
+    let (controller, progress) = (&task.controller, &task.progress);
     let (asked_ms, mut unhindered) = (controller.clock.now_ms(), Instant::now());
     loop {
         let replication = find(controller, id)?;
@@ -154,12 +204,14 @@ async fn await_point(
             return Err(Status::failed_precondition(why));
         }
         let flow = controller.part::<Outgoing>().flow(&replication);
-        if let Some(why) = hindrance(controller, &replication) {
+        if let Some(why) =
+            task.awaited().map(|it| it.text).or_else(|| hindrance(controller, &replication))
+        {
             if unhindered.elapsed() >= HINDRANCE_MAX {
                 let text = format!("cannot switch {} over: {why}", replication.name);
                 return Err(Status::failed_precondition(text));
             }
-            report(progress, format!("waiting: {why}"), 0, 0);
+            progress.step(format!("waiting: {why}"));
         } else {
             unhindered = Instant::now();
             let figures = flow.figures();
@@ -173,7 +225,7 @@ async fn await_point(
                 Some(false) => "waiting for the first copy",
                 _ => "sending the changes of the disks",
             };
-            report(progress, step, figures.done_bytes, figures.backlog_bytes);
+            progress.report(step, figures.done_bytes, figures.backlog_bytes);
             flow.wake.notify_one();
         }
         sleep(REPORT_INTERVAL).await;
@@ -230,7 +282,7 @@ async fn await_answer(
     while timeout(REPORT_INTERVAL, until(controller, is_past)).await.is_err() {
         switch.read(|shared| report_copy(shared, switch.cold, progress));
     }
-    report(progress, format!("handing over to site {site}"), 0, 0);
+    progress.step(format!("handing over to site {site}"));
     let is_answered = |state: &State| {
         let role = state.dr.replications.get(id).map(|now| &now.role);
         (!matches!(role, Some(Role::Surrendered { .. }))).then_some(())
@@ -242,17 +294,14 @@ async fn await_answer(
             if surrendered.elapsed() >= HINDRANCE_MAX {
                 return Err(Status::deadline_exceeded(text));
             }
-            report(progress, text, 0, 0);
+            progress.step(text);
         }
     }
     let now = find(controller, id)?;
     let why = match now.role {
         Role::Leaving { unreplicated: false, .. } | Role::Replica => return Ok(now.generation),
         Role::Surrendered { .. } => return Err(Status::deadline_exceeded(stranded(name, &site))),
-        _ if now.generation != replication.generation => {
-            let text = format!("a failover has overtaken the switchover of {name}");
-            return Err(Status::failed_precondition(text));
-        }
+        _ if now.generation != replication.generation => return Err(overtaken(name)),
         _ => switch.read(Shared::failure),
     };
     let why = why.unwrap_or_else(|| format!("site {site} refused it, and the events say why"));
@@ -272,7 +321,7 @@ fn report_copy(shared: &Shared, cold: bool, progress: &Progress) {
         _ => "copying memory",
     };
     let total_bytes = members().map(|it| it.memory_bytes.max(it.sent_bytes)).sum();
-    report(progress, step, members().map(|it| it.sent_bytes).sum(), total_bytes);
+    progress.report(step, members().map(|it| it.sent_bytes).sum(), total_bytes);
 }
 
 /// Waits until the other site reports the VMs running. That may change its leader meanwhile.

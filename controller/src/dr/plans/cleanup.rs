@@ -15,7 +15,6 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::Subject;
 use super::isolation::ORIGINAL_TAG;
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
@@ -52,10 +51,9 @@ pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Op
     }
 }
 
-/// Removes a test. A request that is still working on it fails with `why`.
+/// Removes a test. A task that is still working on it fails with `why`.
 pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Status> {
-    let subject = Subject::Test(name.into());
-    let _claim = controller.part::<Runs>().take_over(&subject, why).await;
+    let _claim = controller.part::<Runs>().take_over(name, why).await;
     remove(controller, name).await
 }
 

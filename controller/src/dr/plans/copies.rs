@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Test};
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{State, Vm};
@@ -12,20 +13,23 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use super::cleanup;
 use super::isolation::{self, Networks, Port, TestNetwork};
 use super::run::{Recovered, Run, about};
-use super::{Subject, cleanup};
 use crate::backup::mover::{Job, Output};
 use crate::backup::record::{INITRD, KERNEL};
 use crate::base::commit::refusal;
+use crate::dr::jobs;
 use crate::dr::plans::Runs;
-use crate::dr::{self, jobs};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::vms::provision::new_id;
+use crate::tasks::Step;
 
 /// How many points are copied at once.
 const COPY_JOBS_MAX: usize = 4;
+
+const RECORDED_STEP: &str = "record the test";
+const PASSED_STEP: &str = "pass the test";
 
 /// What a test is going to create.
 #[derive(Default)]
@@ -50,36 +54,29 @@ struct DraftVm {
 
 impl Run<'_> {
     pub(super) async fn test(&mut self, keep_s: u64, dry_run: bool) -> Result<(), Status> {
-        let (controller, name) =
-            (self.controller, format!("test-{}", new_volumes::random_suffix()));
-        let draft = self.draft(&name).await?;
+        let (task, name) = (self.task, self.test_name());
         if dry_run {
-            return Ok(());
+            return self.draft(&name).await.map(drop);
         }
-        let record = Test {
-            vms: draft.groups.iter().flat_map(|it| &it.vms).map(|vm| vm.id).collect(),
-            networks: draft.networks.all().into_iter().map(|it| it.name.clone()).collect(),
-            expires_at: 0,
-        };
-        let is_new = is_unused(&controller.state(), &name, &record);
-        let claim =
-            controller.part::<Runs>().claim(&Subject::Test(name.clone())).filter(|_| is_new);
-        let mut claim =
-            claim.ok_or_else(|| Status::aborted(format!("{name} is in use; try again")))?;
+        let claim = self.controller.part::<Runs>().claim(&name);
+        let mut claim = claim.ok_or_else(|| Status::aborted(format!("{name} is being removed")))?;
         let result = tokio::select! {
-            result = self.carry_out(&name, &draft, record, keep_s) => result,
+            result = task.unless_cancelled(self.carry_out(&name, keep_s)) => result,
             why = claim.stopped() => Err(Status::aborted(why)),
         };
         if result.is_ok() && keep_s > 0 {
             self.report.test = name;
             return Ok(());
         }
-        dr::report(self.progress, "removing the copies", 0, 0);
-        if let Err(status) = cleanup::remove(controller, &name).await {
-            let why = status.message();
-            self.report
-                .notes
-                .push(format!("{name} is not removed yet: {why}; the cluster retries"));
+        // Otherwise a test of that name is another one's.
+        if task.recall::<()>(RECORDED_STEP).is_some() {
+            self.progress.step("removing the copies");
+            if let Err(status) = cleanup::remove(self.controller, &name).await {
+                self.report.notes.push(format!(
+                    "{name} is not removed yet: {}; the cluster retries",
+                    status.message()
+                ));
+            }
         }
         result
     }
@@ -108,10 +105,13 @@ impl Run<'_> {
         for (replication, (point, sources)) in replications.into_iter().zip(points) {
             let mut vms = Vec::new();
             for source in sources {
-                let (id, original) = (new_id(), &source.vm);
-                state
-                    .check_new_vm(&isolation::bare_copy(&state, original, id, test))
-                    .map_err(refusal)?;
+                let (id, original) =
+                    (self.task.new_vm_id(source.vm.id.uuid().as_u128()), &source.vm);
+                if !state.vms.contains_key(&id) {
+                    state
+                        .check_new_vm(&isolation::bare_copy(&state, original, id, test))
+                        .map_err(refusal)?;
+                }
                 let record = v1::BackedUpVm::decode(source.stored.description.as_slice());
                 let record = record.map_err(|error| {
                     about(&original.spec.name, &Status::failed_precondition(error.to_string()))
@@ -119,7 +119,7 @@ impl Run<'_> {
                 let ports =
                     draft.networks.connect(test, replication.peer, original, &record.networks);
                 self.note_point(original.id, &point);
-                self.report.notes.extend(source.notes.iter().cloned());
+                self.add_notes(source.notes.clone());
                 vms.push(DraftVm { id, source, record, ports });
             }
             draft.groups.push(Group { replication, point, vms });
@@ -127,18 +127,20 @@ impl Run<'_> {
         Ok(draft)
     }
 
-    async fn carry_out(
-        &mut self,
-        name: &str,
-        draft: &Draft,
-        test: Test,
-        keep_s: u64,
-    ) -> Result<(), Status> {
-        let controller = self.controller;
-        dr::change(controller, DrChange::SetTest { name: name.into(), test: test.clone() }).await?;
+    async fn carry_out(&mut self, name: &str, keep_s: u64) -> Result<(), Status> {
+        let (controller, task) = (self.controller, self.task);
+        if let Some(report) = task.recall(PASSED_STEP) {
+            self.report = report;
+            return Ok(());
+        }
+        let draft = &self.draft(name).await?;
+        let test = self.record_test(name, draft).await?;
         let api = AdminApi::new(controller.clone());
         for network in draft.networks.all() {
-            dr::report(self.progress, format!("creating network {}", network.name), 0, 0);
+            if task.is_resumed && controller.state().network(&network.name).is_ok() {
+                continue;
+            }
+            self.progress.step(format!("creating network {}", network.name));
             create_network(&api, network).await?;
         }
         let (slots, mut jobs) = (Semaphore::new(COPY_JOBS_MAX), Vec::new());
@@ -153,11 +155,37 @@ impl Run<'_> {
         for tier in 0..self.resolved.tiers.len() {
             self.bring_up(tier).await?;
         }
-        if keep_s > 0 {
-            let test = Test { expires_at: controller.clock.now_ms() + keep_s * 1_000, ..test };
-            dr::change(controller, DrChange::SetTest { name: name.into(), test }).await?;
+        let passed = Step::new(PASSED_STEP, &self.report);
+        if keep_s == 0 {
+            return task.note(passed).await;
         }
-        Ok(())
+        let test = Test { expires_at: controller.clock.now_ms() + keep_s * 1_000, ..test };
+        task.commit(passed, Change::Dr(DrChange::SetTest { name: name.into(), test }))
+            .await
+            .map(drop)
+    }
+
+    /// Records what the test is going to create, and the points that the next leader must use too.
+    async fn record_test(&self, name: &str, draft: &Draft) -> Result<Test, Status> {
+        for Group { replication, point, .. } in &draft.groups {
+            self.task.once(&format!("point of {}", replication.id), point.number).await?;
+        }
+        let test = Test {
+            vms: draft.groups.iter().flat_map(|it| &it.vms).map(|vm| vm.id).collect(),
+            networks: draft.networks.all().into_iter().map(|it| it.name.clone()).collect(),
+            expires_at: 0,
+        };
+        if self.task.recall::<()>(RECORDED_STEP).is_some() {
+            let is_intact = self.controller.state().dr.tests.get(name) == Some(&test);
+            return is_intact
+                .then_some(test)
+                .ok_or_else(|| Status::aborted(format!("{name} was ended or changed")));
+        }
+        if !is_unused(&self.controller.state(), name, &test) {
+            return Err(Status::aborted(format!("{name} is in use; try again")));
+        }
+        let change = Change::Dr(DrChange::SetTest { name: name.into(), test: test.clone() });
+        self.task.commit(Step::new(RECORDED_STEP, &()), change).await.map(|_| test)
     }
 
     /// Creates the volumes and the VMs of one point, and returns notes. Clean-up removes what a failure leaves.
@@ -171,8 +199,9 @@ impl Run<'_> {
         let _slot = slots.acquire().await;
         let (controller, replication) = (self.controller, &group.replication);
         let (mut targets, mut written) = (BTreeMap::new(), Vec::new());
-        for vm in &group.vms {
-            let (mut new, mut paths) = (NewVolumes::new(controller), BTreeMap::new());
+        for vm in group.vms.iter().filter(|it| self.task.recall::<()>(&created_step(it)).is_none())
+        {
+            let (mut new, mut paths) = (NewVolumes::of_task(self.task), BTreeMap::new());
             let (stored, original) = (&vm.source.stored, &vm.source.vm);
             for (index, file) in stored.files.iter().enumerate() {
                 let replica =
@@ -183,19 +212,24 @@ impl Run<'_> {
                     replica.map_or("", |it| it.storage.as_str()),
                     &cleanup::volume_source(test),
                 );
-                let target = new.add(volume, Some(&original.spec)).await?.file;
+                let role = format!("{}/{}", stored.vm_id, file.name);
+                let target = new.add(&role, volume, Some(&original.spec)).await?.file;
                 new.finished.insert(target.path.clone(), file.bytes);
                 paths.insert(file.name.clone(), target.path.clone());
-                targets.insert(format!("{}/{}", stored.vm_id, file.name), target);
+                targets.insert(role, target);
             }
             written.push((vm, new, paths));
         }
-        let copied = self.copy_point(turn, group, targets).await;
-        copied.map_err(|status| about(&replication.name, &status))?;
+        let step = format!("copy the point of {}", replication.id);
+        if self.task.recall::<()>(&step).is_none() {
+            let copied = self.copy_point(turn, group, targets).await;
+            copied.map_err(|status| about(&replication.name, &status))?;
+            self.task.note(Step::new(step, &())).await?;
+        }
         let (_naming, mut notes) = (controller.part::<Runs>().naming.lock().await, Vec::new());
         for (vm, new, paths) in written {
             let (copy, changes) = self.complete(test, replication, vm, &paths)?;
-            api.commit_provision(copy, &new, None).await?;
+            api.commit_provision(copy, &new, None, Step::new(created_step(vm), &())).await?;
             notes.extend(changes);
         }
         Ok(notes)
@@ -208,13 +242,13 @@ impl Run<'_> {
         targets: BTreeMap<String, v1::FileRef>,
     ) -> Result<(), Status> {
         let step = format!("copying the recovery point of {}", group.replication.name);
-        dr::report(self.progress, step.as_str(), 0, 0);
+        self.progress.step(step.as_str());
         let replica = Some(jobs::replica_ref(&self.controller.state(), &group.replication)?);
         let job = Job::CopyPoint(v1::CopyPointJob { replica, number: group.point.number, targets });
         let mut mover = jobs::anywhere(self.controller, turn, job).await?;
         let relay = |output: Output| {
             if let Output::Progress(done) = output {
-                dr::report(self.progress, step.as_str(), done.bytes, done.total_bytes);
+                self.progress.report(step.as_str(), done.bytes, done.total_bytes);
             }
         };
         mover.drain(relay).await.map(drop)
@@ -234,6 +268,10 @@ impl Run<'_> {
         let notes = isolation::add_nics(&state, &mut copy, &original, &vm.ports)?;
         Ok((copy, notes))
     }
+}
+
+fn created_step(vm: &DraftVm) -> String {
+    format!("create {}", vm.id)
 }
 
 /// Clean-up goes by these names, so nothing may have them yet.

@@ -1,7 +1,7 @@
 //! Test failovers, recovery plans and drills.
 //!
-//! A request records its test or report before it changes anything else, and has a [`Claim`] while it works. A record
-//! that is unfinished and unclaimed was left by a client that went away, or by an earlier leader. [`keep`] ends those.
+//! A task records its test or report before it changes anything else. A record that is unfinished and the target of no
+//! task was left by one that has failed. [`keep`] ends those.
 
 mod cleanup;
 mod copies;
@@ -18,13 +18,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bellwether_core::access::auth::Permission;
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::Progress;
+use super::service::reported;
 use crate::base::controller::Controller;
+use crate::scope::handler::AdminApi;
+use crate::tasks::{Reply, Running, Task};
 
 pub use cleanup::end_test;
 pub use reports::view as report_view;
@@ -34,16 +38,10 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// After a test could not be removed, or a drill could not begin.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Subject {
-    Plan(String),
-    Test(String),
-}
-
 /// With each claim, the reason for which its holder is asked to stop.
-type Claims = BTreeMap<Subject, watch::Sender<Option<String>>>;
+type Claims = BTreeMap<String, watch::Sender<Option<String>>>;
 
-/// The plans and tests that this leader is working on.
+/// The tests that this leader is working on.
 #[derive(Default)]
 pub struct Runs {
     claims: Mutex<Claims>,
@@ -53,10 +51,10 @@ pub struct Runs {
     naming: tokio::sync::Mutex<()>,
 }
 
-/// The sole right to work on a plan or a test, until it is dropped.
+/// The sole right to work on a test, until it is dropped.
 struct Claim<'a> {
     runs: &'a Runs,
-    subject: Subject,
+    subject: String,
     stop: watch::Receiver<Option<String>>,
 }
 
@@ -66,18 +64,18 @@ impl Runs {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn claim(&self, subject: &Subject) -> Option<Claim<'_>> {
+    fn claim(&self, subject: &str) -> Option<Claim<'_>> {
         let mut claims = self.claims();
         if claims.contains_key(subject) {
             return None;
         }
         let (sender, stop) = watch::channel(None);
-        claims.insert(subject.clone(), sender);
-        Some(Claim { runs: self, subject: subject.clone(), stop })
+        claims.insert(subject.into(), sender);
+        Some(Claim { runs: self, subject: subject.into(), stop })
     }
 
     /// Asks the holder of a claim to stop, and takes the claim once it has.
-    async fn take_over(&self, subject: &Subject, why: &str) -> Claim<'_> {
+    async fn take_over(&self, subject: &str, why: &str) -> Claim<'_> {
         loop {
             if let Some(claim) = self.claim(subject) {
                 return claim;
@@ -105,9 +103,13 @@ impl Drop for Claim<'_> {
     }
 }
 
+fn is_running(controller: &Controller, plan: &str) -> bool {
+    Running::of(controller).uses(&controller.state(), &Target::Plan(plan.into()))
+}
+
 /// Removes the tests that are over, closes interrupted runs, and begins drills. Runs while this controller leads.
 pub async fn keep(controller: Arc<Controller>) {
-    let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Subject, AbortHandle>::new());
+    let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Target, AbortHandle>::new());
     loop {
         while tasks.try_join_next().is_some() {}
         under_way.retain(|_, task| !task.is_finished());
@@ -122,32 +124,42 @@ pub async fn keep(controller: Arc<Controller>) {
 }
 
 /// The tests to remove and the plans to drill, each with the reason.
-fn due(controller: &Controller) -> Vec<(Subject, &'static str)> {
+fn due(controller: &Controller) -> Vec<(Target, &'static str)> {
     let claims = controller.part::<Runs>().claims();
     let (state, now) = (controller.state(), controller.clock.now_ms());
     let mut due = Vec::new();
     for (name, test) in &state.dr.tests {
-        let subject = Subject::Test(name.clone());
-        let why = cleanup::why_over(&state, test, claims.contains_key(&subject), now);
+        let subject = Target::Test(name.clone());
+        let why = cleanup::why_over(
+            &state,
+            test,
+            claims.contains_key(name) || Running::of(controller).uses(&state, &subject),
+            now,
+        );
         due.extend(why.map(|why| (subject, why)));
     }
     for (name, plan) in &state.dr.plans {
-        let subject = Subject::Plan(name.clone());
+        let subject = Target::Plan(name.clone());
         let is_time = definition::next_drill_ms(plan).is_some_and(|at| at <= now);
-        if is_time && !claims.contains_key(&subject) {
+        if is_time && !Running::of(controller).uses(&state, &subject) {
             due.push((subject, "a drill"));
         }
     }
     due
 }
 
-async fn attend(controller: Arc<Controller>, subject: Subject, why: &'static str) {
+async fn attend(controller: Arc<Controller>, subject: Target, why: &'static str) {
     let result = match &subject {
-        Subject::Test(name) => end_test(&controller, name, why).await,
-        Subject::Plan(name) => {
+        Target::Test(name) => end_test(&controller, name, why).await,
+        Target::Plan(name) => {
             let request = v1::RunRecoveryPlanRequest { name: name.clone(), ..Default::default() };
-            run(&controller, Mode::Drill, &request, why, &Progress::default()).await.map(drop)
+            let api = AdminApi::on_behalf_of(&controller, why.into(), Permission::DrTest);
+            let task = Task::new(&api, Operation::RecoveryPlan, false);
+            let drill =
+                async { Ok(reported(run(&task, Mode::Drill, &request).await?).into_result()) };
+            task.run(Box::pin(drill)).await.map(drop)
         }
+        _ => Ok(()),
     };
     if let Err(status) = result {
         tracing::warn!(?subject, error = status.message(), "cannot remove a test or begin a drill");
@@ -161,19 +173,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_claim_passes_on_only_after_its_holder_has_stopped() {
-        let (runs, subject) = (Runs::default(), Subject::Test("t".into()));
-        let mut first = runs.claim(&subject).unwrap();
-        assert!(runs.claim(&subject).is_none());
-        assert!(runs.claim(&Subject::Plan("t".into())).is_some());
+        let (runs, subject) = (Runs::default(), "t");
+        let mut first = runs.claim(subject).unwrap();
+        assert!(runs.claim(subject).is_none());
+        assert!(runs.claim("other").is_some());
         let holder = async move {
             let why = first.stopped().await;
             drop(first);
             why
         };
-        let (why, second) = tokio::join!(holder, runs.take_over(&subject, "it has expired"));
+        let (why, second) = tokio::join!(holder, runs.take_over(subject, "it has expired"));
         assert_eq!(why, "it has expired");
-        assert!(runs.claim(&subject).is_none());
+        assert!(runs.claim(subject).is_none());
         drop(second);
-        assert!(runs.claim(&subject).is_some());
+        assert!(runs.claim(subject).is_some());
     }
 }

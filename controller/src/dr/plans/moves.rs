@@ -16,10 +16,10 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::run::{MOVERS_MAX, Mode, Recovered, Run, about};
-use super::{Subject, cleanup, reports};
+use super::{cleanup, is_running, reports};
 use crate::base::commit;
-use crate::dr::plans::Runs;
-use crate::dr::{self, Problems, Progress, incoming, link};
+use crate::dr::{self, Problems, incoming, link};
+use crate::tasks::Progress;
 
 /// How long a run waits for an arrival that an earlier one began.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -33,12 +33,14 @@ impl Run<'_> {
             self.warn_of_losses(&away);
             return Ok(());
         }
+        self.keep_report().await?;
         self.prepare(&away).await?;
-        dr::report(self.progress, "failing over", 0, 0);
+        self.progress.step("failing over");
         let slots = Semaphore::new(MOVERS_MAX);
         let moves = Vec::from_iter(away.iter().map(|it| self.fail_one(it, &slots)));
         let results = join_all(moves).await;
         self.note_moves(&away, results);
+        self.keep_report().await?;
         for tier in 0..self.resolved.tiers.len() {
             self.await_arrivals(tier).await;
             self.bring_up(tier).await?;
@@ -68,7 +70,7 @@ impl Run<'_> {
         self.choice.at_ms != 0 || self.choice.frozen
     }
 
-    fn add_notes(&mut self, notes: Vec<String>) {
+    pub(super) fn add_notes(&mut self, notes: Vec<String>) {
         for note in notes {
             if !self.report.notes.contains(&note) {
                 self.report.notes.push(note);
@@ -78,9 +80,16 @@ impl Run<'_> {
 
     async fn fail_one(&self, replication: &Replication, slots: &Semaphore) -> Moved {
         let (_slot, point) = (slots.acquire().await, Some(self.choice_for(replication)));
-        let request = v1::FailoverRequest { point, dry_run: false, no_start: true };
+        let request = v1::FailoverRequest { point, no_start: true, ..Default::default() };
         let current = dr::find(self.controller, &replication.id)?;
-        incoming::failover(self.controller, &current, &request, self.by, &Progress::default()).await
+        incoming::failover(
+            self.controller,
+            &current,
+            &request,
+            (self.by, None),
+            &Progress::default(),
+        )
+        .await
     }
 
     /// A consistency group switches over with the first tier that has one of its VMs.
@@ -97,6 +106,7 @@ impl Run<'_> {
             let moves = Vec::from_iter(now.iter().map(|it| self.switch_one(it, cold)));
             let results = join_all(moves).await;
             self.note_moves(&now, results);
+            self.keep_report().await?;
             self.await_arrivals(tier).await;
             self.bring_up(tier).await?;
         }
@@ -105,7 +115,7 @@ impl Run<'_> {
 
     async fn switch_one(&self, replication: &Replication, cold: bool) -> Moved {
         let current = dr::find(self.controller, &replication.id)?;
-        incoming::switchover_here(self.controller, &current, cold, self.progress).await
+        incoming::switchover_here(self.task, &current, cold).await
     }
 
     fn is_in(&self, tier: usize, replication: &Replication) -> bool {
@@ -116,7 +126,9 @@ impl Run<'_> {
     async fn check(&mut self) -> Result<Vec<Replication>, Status> {
         let (mut away, mut failures) = (Vec::new(), Vec::new());
         for replication in self.resolved.replications.values() {
-            if replication.owns() {
+            if replication.owns() && self.task.is_resumed {
+                continue;
+            } else if replication.owns() {
                 self.report.notes.push(format!(
                     "this site already owns {}, so this run does not measure its recovery",
                     replication.name
@@ -172,8 +184,7 @@ impl Run<'_> {
     }
 
     fn check_movable(&self, replication: &Replication) -> Result<(), Status> {
-        let runs = &self.controller.part::<Runs>();
-        let is_running = |plan: &String| runs.claims().contains_key(&Subject::Plan(plan.clone()));
+        let is_running = |plan: &String| is_running(self.controller, plan);
         let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
         let contact = link::contact(self.controller, replication.peer);
         // A new leader has not asked yet, and knows of no problem.
@@ -198,7 +209,7 @@ impl Run<'_> {
     async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
         let tests = blocking_tests(&self.controller.state(), away);
         for test in tests {
-            dr::report(self.progress, format!("removing {test}"), 0, 0);
+            self.progress.step(format!("removing {test}"));
             // A recovery matters more than a copy that cannot be removed now.
             let ended = cleanup::end_test(self.controller, &test, cleanup::ORIGINAL_ARRIVES).await;
             self.report.notes.push(match ended {

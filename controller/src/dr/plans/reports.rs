@@ -1,6 +1,7 @@
 //! Records the reports of plans, and clears what an interrupted or failed run has left.
 
 use bellwether_core::State;
+use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Report};
 use bellwether_proto::v1;
 use bellwether_types::text::shorten;
@@ -8,9 +9,10 @@ use prost::Message;
 use tonic::Status;
 
 use super::Runs;
-use super::{Claim, Claims, Mode, Subject};
+use super::{Mode, is_running};
 use crate::base::controller::Controller;
 use crate::dr;
+use crate::tasks::{Step, Task};
 
 /// These keep a report small enough for the replicated state.
 const TEXT_CHARS_MAX: usize = 400;
@@ -21,23 +23,17 @@ pub fn view(stored: &Report) -> v1::RecoveryReport {
     v1::RecoveryReport { number: stored.number, plan: stored.plan.clone(), ..report }
 }
 
-/// Claims the plan, and records the report under the next number.
-pub(super) async fn open<'a>(
-    controller: &'a Controller,
-    report: &mut v1::RecoveryReport,
-) -> Result<Claim<'a>, Status> {
+/// Records the report under the next number, or gives it the number and the time that the last leader gave it.
+pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result<(), Status> {
+    const STEP: &str = "open the report";
+    let controller = &task.controller;
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    // Once the plan is claimed, the remains of its last run would count as those of this one.
-    clear_remains(controller).await;
-    let claim =
-        controller.part::<Runs>().claim(&Subject::Plan(report.plan.clone())).ok_or_else(|| {
-            let text =
-                format!("recovery plan {} is already running; wait for its end", report.plan);
-            Status::failed_precondition(text)
-        })?;
+    if let Some(v1::RecoveryReport { number, begun_ms, .. }) = task.recall(STEP) {
+        (report.number, report.begun_ms) = (number, begun_ms);
+        return Ok(());
+    }
     report.number = controller.state().dr.reports.iter().map(|it| it.number).max().unwrap_or(0) + 1;
-    dr::change(controller, record(report)).await?;
-    Ok(claim)
+    task.commit(Step::new(STEP, &*report), Change::Dr(record(report))).await.map(drop)
 }
 
 /// The command that stores a report.
@@ -64,14 +60,15 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
 /// Closes the reports, and clears the arrival plans, of plans that are not running. Returns whether it succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
-    clear_remains(controller).await
-}
-
-async fn clear_remains(controller: &Controller) -> bool {
-    let changes = {
-        let claims = controller.part::<Runs>().claims();
-        remains(&controller.state(), &claims, controller.clock.now_ms())
-    };
+    // In this order, because a run closes its report before its task ends.
+    let plans = Vec::from_iter(
+        controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
+    );
+    let arriving =
+        Vec::from_iter(controller.state().dr.replications.values().filter_map(arrival_plan));
+    let idle =
+        Vec::from_iter(plans.into_iter().chain(arriving).filter(|it| !is_running(controller, it)));
+    let changes = remains(&controller.state(), &idle, controller.clock.now_ms());
     let mut is_tidy = true;
     for change in changes {
         if let Err(status) = dr::change(controller, change).await {
@@ -88,8 +85,8 @@ pub fn arrival_plan(replication: &Replication) -> Option<String> {
     Some(v1::RecoveryPlan::decode(encoded).unwrap_or_default().name)
 }
 
-fn remains(state: &State, claims: &Claims, now_ms: u64) -> Vec<DrChange> {
-    let is_idle = |plan: &str| !claims.contains_key(&Subject::Plan(plan.into()));
+fn remains(state: &State, idle: &[String], now_ms: u64) -> Vec<DrChange> {
+    let is_idle = |plan: &str| idle.iter().any(|it| it == plan);
     let open = state.dr.reports.iter().filter(|it| !it.has_ended && is_idle(&it.plan));
     let mut changes = Vec::from_iter(open.map(|stored| {
         let error = "the run was interrupted, because its client went away or the leader changed; run the plan again";
@@ -114,7 +111,7 @@ mod tests {
 
     #[test]
     fn only_what_no_run_or_arrival_needs_is_cleared() {
-        let (mut state, runs) = (State::default(), Runs::default());
+        let mut state = State::default();
         for (number, has_ended) in [(1, true), (2, false)] {
             let report = Report { number, plan: "all".into(), has_ended, report: Vec::new() };
             state.dr.reports.push_back(report);
@@ -133,10 +130,8 @@ mod tests {
             let replication = state.dr.replications.get_mut(name).unwrap();
             (replication.role, replication.arrival_plan) = (role, plan.encode_to_vec());
         }
-        let claim = runs.claim(&Subject::Plan("all".into()));
-        assert!(remains(&state, &runs.claims(), 9).is_empty());
-        drop(claim);
-        let changes = remains(&state, &runs.claims(), 9);
+        assert!(remains(&state, &[], 9).is_empty());
+        let changes = remains(&state, &["all".into()], 9);
         let DrChange::Report { number: 2, has_ended: true, error, .. } = &changes[0] else {
             panic!("{changes:?}");
         };

@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bellwether_core::command::Change;
 use bellwether_core::dr::Replication;
+use bellwether_core::tasks::work::Target;
 use bellwether_core::{Desired, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
 use futures::future::join_all;
+use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -16,7 +19,10 @@ use super::definition::{self, Resolved};
 use super::gate::{self, Gate};
 use super::reports;
 use crate::base::controller::Controller;
-use crate::dr::{self, Progress, incoming};
+use crate::dr::service::reported;
+use crate::dr::{self, incoming};
+use crate::tasks::Progress;
+use crate::tasks::{Begin, Step, Task};
 use crate::vms::provision::placeholder;
 
 const KEEP_S_MAX: u64 = 30 * 86_400;
@@ -75,6 +81,7 @@ pub fn about(subject: &str, status: &Status) -> Status {
 }
 
 pub struct Run<'a> {
+    pub task: &'a Arc<Task>,
     pub controller: &'a Arc<Controller>,
     pub progress: &'a Progress,
     pub by: &'a str,
@@ -86,6 +93,8 @@ pub struct Run<'a> {
     pub copies: BTreeMap<VmId, VmId>,
     /// Its VMs are in the order of the members, followed by the missing ones.
     pub report: v1::RecoveryReport,
+    /// How many times the report was kept for the next leader.
+    kept: usize,
 }
 
 /// A VM of a point, and what a failover would make of it.
@@ -97,27 +106,32 @@ pub struct Recovered {
 
 /// Tests one VM or group. It leaves no report in the cluster.
 pub async fn test_one(
-    controller: &Arc<Controller>,
-    request: v1::RecoveryTestRequest,
-    by: &str,
-    progress: &Progress,
+    task: &Arc<Task>,
+    mut request: v1::RecoveryTestRequest,
 ) -> Result<v1::RecoveryReport, Status> {
     check_keep(request.keep_s)?;
     let gate = Gate::parse(&request.gate, request.gate_timeout_s)?;
-    let mut run = Run::new(controller, Mode::Test, request.point.unwrap_or_default(), by, progress);
-    run.set_members(Resolved::single(dr::find(controller, &run.choice.name)?, gate));
+    let point = request.point.get_or_insert_default();
+    let replication = dr::find(&task.controller, &point.name)?;
+    point.name.clone_from(&replication.id);
+    let mut run = Run::new(task, Mode::Test, point.clone());
+    let (subject, targets) =
+        (format!("recovery test of {}", replication.name), vec![Target::Test(run.test_name())]);
+    task.begin(Begin { subject, targets, request: request.encode_to_vec(), ..Begin::default() })
+        .await?;
+    run.set_members(Resolved::single(replication, gate));
+    run.recall_report();
     run.test(request.keep_s, false).await?;
     Ok(run.finish(Ok(())))
 }
 
 /// Runs a plan. Once its report is recorded, a failure is returned in that report.
 pub async fn run(
-    controller: &Arc<Controller>,
+    task: &Arc<Task>,
     mode: Mode,
     request: &v1::RunRecoveryPlanRequest,
-    by: &str,
-    progress: &Progress,
 ) -> Result<v1::RecoveryReport, Status> {
+    let controller = &task.controller;
     let (plan, resolved) = {
         let state = controller.state();
         let mut plan = definition::current(&state, definition::find(&state, &request.name)?)?;
@@ -129,7 +143,7 @@ pub async fn run(
     };
     let choice =
         v1::PointChoice { at_ms: request.at_ms, frozen: request.frozen, ..Default::default() };
-    let mut run = Run::new(controller, mode, choice, by, progress);
+    let mut run = Run::new(task, mode, choice);
     (run.report.plan, run.plan) = (request.name.clone(), Some(plan));
     let resolved = resolved.map(|resolved| run.set_members(resolved));
     if request.dry_run {
@@ -137,33 +151,82 @@ pub async fn run(
         run.execute(request).await?;
         return Ok(run.finish(Ok(())));
     }
-    let claim = reports::open(controller, &mut run.report).await?;
+    // Once the task has begun, the remains of the plan's last run would count as those of this one.
+    reports::tidy(controller).await;
+    task.begin(Begin {
+        subject: format!("{} of recovery plan {}", mode.as_str(), request.name),
+        targets: vec![Target::Plan(request.name.clone()), Target::Test(run.test_name())],
+        request: request.encode_to_vec(),
+        ..Begin::default()
+    })
+    .await?;
+    reports::open(task, &mut run.report).await?;
+    run.recall_report();
     let result = match resolved {
-        Ok(()) => run.execute(request).await,
+        // A test removes its copies when it is cancelled.
+        Ok(()) if matches!(mode, Mode::Test | Mode::Drill) => run.execute(request).await,
+        Ok(()) => task.unless_cancelled(run.execute(request)).await,
         Err(status) => Err(status),
     };
     let mut report = run.finish(result);
-    if let Err(status) = dr::change(controller, reports::record(&report)).await {
+    task.mark_reported();
+    let (step, record) =
+        (Step::result_so_far(reported(report.clone())), Change::Dr(reports::record(&report)));
+    if let Err(status) = task.commit(step, record).await {
         report.notes.push(format!("this report was not recorded: {}", status.message()));
     }
-    drop(claim);
-    reports::tidy(controller).await;
     Ok(report)
 }
 
 impl<'a> Run<'a> {
-    fn new(
-        controller: &'a Arc<Controller>,
-        mode: Mode,
-        choice: v1::PointChoice,
-        by: &'a str,
-        progress: &'a Progress,
-    ) -> Self {
+    fn new(task: &'a Arc<Task>, mode: Mode, choice: v1::PointChoice) -> Self {
+        let (controller, progress, by) = (&task.controller, &task.progress, task.by.as_str());
         let begun_ms = controller.clock.now_ms();
         let report =
             v1::RecoveryReport { mode: mode.as_str().into(), begun_ms, ..Default::default() };
         let (resolved, copies) = (Resolved::default(), BTreeMap::new());
-        Self { controller, progress, by, mode, plan: None, choice, resolved, copies, report }
+        Self {
+            task,
+            controller,
+            progress,
+            by,
+            mode,
+            plan: None,
+            choice,
+            resolved,
+            copies,
+            report,
+            kept: 0,
+        }
+    }
+
+    pub fn test_name(&self) -> String {
+        format!("test-{}", self.task.suffix())
+    }
+
+    /// Keeps what is measured so far for the next leader.
+    pub async fn keep_report(&mut self) -> Result<(), Status> {
+        self.kept += 1;
+        self.task.note(Step::new(format!("report {}", self.kept), &self.report)).await
+    }
+
+    /// Takes over what the last leader has measured. What has failed there is tried again.
+    fn recall_report(&mut self) {
+        let mut last = None;
+        while let Some(report) =
+            self.task.recall::<v1::RecoveryReport>(&format!("report {}", self.kept + 1))
+        {
+            (self.kept, last) = (self.kept + 1, Some(report));
+        }
+        let Some(last) = last else { return };
+        for entry in self.report.vms.iter_mut().filter(|it| it.error.is_empty()) {
+            if let Some(known) = last.vms.iter().find(|it| it.vm == entry.vm && it.error.is_empty())
+            {
+                entry.clone_from(known);
+            }
+        }
+        (self.report.begun_ms, self.report.notes) = (last.begun_ms, last.notes);
+        self.report.notes.push("the leader changed during this run".into());
     }
 
     pub fn set_members(&mut self, resolved: Resolved) {
@@ -215,7 +278,11 @@ impl<'a> Run<'a> {
     }
 
     pub fn choice_for(&self, replication: &Replication) -> v1::PointChoice {
-        v1::PointChoice { name: replication.id.clone(), ..self.choice.clone() }
+        let name = replication.id.clone();
+        match self.task.recall(&format!("point of {name}")) {
+            Some(number) => v1::PointChoice { name, number, ..Default::default() },
+            None => v1::PointChoice { name, ..self.choice.clone() },
+        }
     }
 
     /// The chosen point of each replication, and its VMs with placeholders for their paths.
@@ -223,7 +290,7 @@ impl<'a> Run<'a> {
         &self,
         replications: &[Replication],
     ) -> Vec<Result<(v1::RecoveryPoint, Vec<Recovered>), Status>> {
-        dr::report(self.progress, "choosing the recovery points", 0, 0);
+        self.progress.step("choosing the recovery points");
         let slots = Semaphore::new(MOVERS_MAX);
         let points = Vec::from_iter(replications.iter().map(|it| self.point(it, &slots)));
         join_all(points).await
@@ -282,7 +349,7 @@ impl<'a> Run<'a> {
             "" => String::new(),
             name => format!(" of tier {name}"),
         };
-        dr::report(self.progress, format!("starting the VMs{place}"), 0, 0);
+        self.progress.step(format!("starting the VMs{place}"));
         let (mut started, mut starts, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
         for (index, member) in self.resolved.members.iter().enumerate() {
             let error = &self.report.vms[index].error;
@@ -306,6 +373,7 @@ impl<'a> Run<'a> {
             let entry = &mut self.report.vms[index];
             entry.started_as = self.controller.state().vm_name(id);
             match result {
+                Ok(_) if entry.rto_ms != 0 => {}
                 Ok(rto_ms) => entry.rto_ms = rto_ms,
                 Err(status) => {
                     entry.error = status.message().to_owned();
@@ -314,7 +382,8 @@ impl<'a> Run<'a> {
                 }
             }
         }
-        outcome
+        outcome?;
+        self.keep_report().await
     }
 
     /// Returns the VM's recovery time. A switchover has started the VMs that ran, and leaves the others off.
@@ -323,7 +392,7 @@ impl<'a> Run<'a> {
         if self.mode != Mode::Switchover {
             let task = gate::start(controller, id, self.by).await?;
             if let Some(why) = controller.state().barred(id) {
-                dr::report(self.progress, format!("waiting: {why}"), 0, 0);
+                self.progress.step(format!("waiting: {why}"));
             }
             gate.pass(controller, id, task).await?;
         } else if is_wanted(controller, id) {

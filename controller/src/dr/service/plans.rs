@@ -1,33 +1,38 @@
 //! The `RecoveryPlans` service.
 
+use std::sync::Arc;
+
 use bellwether_core::State;
+use bellwether_core::access::auth::Permission;
 use bellwether_core::dr::{DrChange, Plan, Test};
 use bellwether_proto::v1;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlans;
 use prost::Message;
 use tonic::Status;
 
-use super::recovering;
+use super::{Reports, reported};
 use crate::base::leadership::while_leading;
-use crate::base::rpc::{BoxStream, serve};
 use crate::dr;
 use crate::dr::plans::{self, Mode, definition};
-use crate::scope::handler::AdminApi;
+use crate::scope::Scope;
+use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::tasks::{self, Task, job};
 
-type Steps = BoxStream<v1::RecoveryProgress>;
+pub const TEST: tasks::Job = job!(RecoveryTest, AdminApi::test_recovery);
+pub const PLAN: tasks::Job = job!(RecoveryPlan, AdminApi::run_plan);
 
-serve! {
+serve_scoped! {
     impl RecoveryPlans for AdminApi {
-        type StartRecoveryTestStream = Steps;
-        type RunRecoveryPlanStream = Steps;
+        type StartRecoveryTestStream = Reports;
+        type RunRecoveryPlanStream = Reports;
 
-        fn start_recovery_test(v1::RecoveryTestRequest, by) -> Steps;
+        fn start_recovery_test(v1::RecoveryTestRequest) -> Reports;
         fn end_recovery_test(v1::EndRecoveryTestRequest, by) -> v1::Done;
         fn list_recovery_tests(v1::ListRecoveryTestsRequest) -> v1::ListRecoveryTestsReply;
         fn set_recovery_plan(v1::RecoveryPlan) -> v1::RecoveryPlan;
         fn list_recovery_plans(v1::RecoveryPlanRequest) -> v1::ListRecoveryPlansReply;
         fn delete_recovery_plan(v1::RecoveryPlanRequest) -> v1::Done;
-        fn run_recovery_plan(v1::RunRecoveryPlanRequest, by) -> Steps;
+        fn run_recovery_plan(v1::RunRecoveryPlanRequest) -> Reports;
         fn list_recovery_reports(v1::RecoveryPlanRequest) -> v1::ListRecoveryReportsReply;
     }
 }
@@ -36,12 +41,17 @@ impl AdminApi {
     async fn start_recovery_test(
         &self,
         request: v1::RecoveryTestRequest,
-        by: String,
-    ) -> Result<Steps, Status> {
+    ) -> Result<Reports, Status> {
+        self.run_task(&TEST, &request).await
+    }
+
+    async fn test_recovery(
+        &self,
+        request: v1::RecoveryTestRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::RecoveryProgress, Status> {
         self.require_catalog()?;
-        Ok(recovering(&self.controller, |controller, progress| async move {
-            plans::test_one(&controller, request, &by, &progress).await
-        }))
+        plans::test_one(task, request).await.map(reported)
     }
 
     async fn end_recovery_test(
@@ -107,13 +117,24 @@ impl AdminApi {
     async fn run_recovery_plan(
         &self,
         request: v1::RunRecoveryPlanRequest,
-        by: String,
-    ) -> Result<Steps, Status> {
+    ) -> Result<Reports, Status> {
+        // Cancelling a run needs the permission that it has needed.
+        let permission =
+            if Mode::of(&request)? == Mode::Test { Permission::DrTest } else { Permission::DrRun };
+        let api = Self {
+            scope: Scope::with_rights(self.scope.rights().clone(), permission),
+            ..self.clone()
+        };
+        api.run_task(&PLAN, &request).await
+    }
+
+    async fn run_plan(
+        &self,
+        request: v1::RunRecoveryPlanRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::RecoveryProgress, Status> {
         self.require_catalog()?;
-        let mode = Mode::of(&request)?;
-        Ok(recovering(&self.controller, move |controller, progress| async move {
-            plans::run(&controller, mode, &request, &by, &progress).await
-        }))
+        plans::run(task, Mode::of(&request)?, &request).await.map(reported)
     }
 
     async fn list_recovery_reports(

@@ -1,56 +1,93 @@
 //! The `Recovery` service.
 
+use std::sync::Arc;
+
 use bellwether_core::State;
 use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_core::tasks::work::Target;
 use bellwether_proto::v1;
 use bellwether_proto::v1::recovery_server::Recovery;
 use bellwether_types::text::excerpt;
+use prost::Message;
 use tonic::Status;
 
-use super::recovering;
-use crate::base::rpc::{BoxStream, serve};
+use super::{Reports, reported};
 use crate::dr::{self, incoming, outgoing};
-use crate::scope::handler::AdminApi;
+use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::tasks::{self, Begin, Task, job};
 
-type Reports = BoxStream<v1::RecoveryProgress>;
+pub const SWITCHOVER: tasks::Job = job!(Switchover, AdminApi::switch_over);
+pub const FAILOVER: tasks::Job = job!(SiteFailover, AdminApi::fail_over);
 
-serve! {
+const DIRECTION_STEP: &str = "comes here";
+
+serve_scoped! {
     impl Recovery for AdminApi {
         type SwitchoverStream = Reports;
         type FailoverStream = Reports;
 
-        fn switchover(v1::SwitchoverRequest, by) -> Reports;
-        fn failover(v1::FailoverRequest, by) -> Reports;
+        fn switchover(v1::SwitchoverRequest) -> Reports;
+        fn failover(v1::FailoverRequest) -> Reports;
         fn confirm_owner(v1::ReplicationRequest, by) -> v1::Replication;
     }
 }
 
 impl AdminApi {
-    async fn switchover(
-        &self,
-        request: v1::SwitchoverRequest,
-        by: String,
-    ) -> Result<Reports, Status> {
-        let replication = dr::find(&self.controller, &request.name)?;
-        let comes_here = matches!(replication.role, Role::Replica | Role::Leaving { .. });
-        check_destination(&self.controller.state(), &replication, &request, comes_here)?;
-        let cold = request.cold;
-        Ok(recovering(&self.controller, move |controller, progress| async move {
-            match comes_here {
-                true => incoming::switchover_here(&controller, &replication, cold, &progress).await,
-                false => {
-                    outgoing::switchover(&controller, &replication, cold, &by, &progress).await
-                }
-            }
-        }))
+    async fn switchover(&self, request: v1::SwitchoverRequest) -> Result<Reports, Status> {
+        self.run_task(&SWITCHOVER, &request).await
     }
 
-    async fn failover(&self, request: v1::FailoverRequest, by: String) -> Result<Reports, Status> {
-        let name = request.point.as_ref().map_or("", |point| &point.name);
+    async fn switch_over(
+        &self,
+        mut request: v1::SwitchoverRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::RecoveryProgress, Status> {
+        let replication = dr::find(&self.controller, &request.name)?;
+        request.name.clone_from(&replication.id);
+        let comes_here = match task.recall(DIRECTION_STEP) {
+            Some(comes_here) => comes_here,
+            None => {
+                let comes_here = matches!(replication.role, Role::Replica | Role::Leaving { .. });
+                check_destination(&self.controller.state(), &replication, &request, comes_here)?;
+                task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
+                task.once(DIRECTION_STEP, comes_here).await?
+            }
+        };
+        let report = match comes_here {
+            true => incoming::switchover_here(task, &replication, request.cold).await,
+            false => outgoing::switchover(task, &replication, request.cold).await,
+        };
+        report.map(reported)
+    }
+
+    async fn failover(&self, request: v1::FailoverRequest) -> Result<Reports, Status> {
+        self.run_task(&FAILOVER, &request).await
+    }
+
+    async fn fail_over(
+        &self,
+        mut request: v1::FailoverRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::RecoveryProgress, Status> {
+        let name = &mut request.point.get_or_insert_default().name;
         let replication = dr::find(&self.controller, name)?;
-        Ok(recovering(&self.controller, move |controller, progress| async move {
-            incoming::failover(&controller, &replication, &request, &by, &progress).await
-        }))
+        name.clone_from(&replication.id);
+        if !request.dry_run {
+            // The limit on tasks must not hold up a failover.
+            if let Err(status) =
+                task.begin(about("failover", &replication, request.encode_to_vec())).await
+            {
+                tracing::warn!(error = status.message(), "a failover runs without a task");
+            }
+        }
+        let failover = incoming::failover(
+            &self.controller,
+            &replication,
+            &request,
+            (&self.by, Some(task)),
+            &task.progress,
+        );
+        failover.await.map(reported)
     }
 
     async fn confirm_owner(
@@ -61,6 +98,18 @@ impl AdminApi {
         let id = dr::find(&self.controller, &request.name)?.id;
         dr::change(&self.controller, DrChange::Confirm { id: id.clone(), by }).await?;
         Ok(outgoing::describe(&self.controller, &dr::find(&self.controller, &id)?))
+    }
+}
+
+/// What a task that moves the VMs of a replication is about.
+pub fn about(noun: &str, replication: &Replication, request: Vec<u8>) -> Begin {
+    let vms = replication.vms.keys().copied().map(Target::Vm);
+    let targets = vms.chain([Target::Replication(replication.id.clone())]).collect();
+    Begin {
+        subject: format!("{noun} of {}", replication.name),
+        pool: String::new(),
+        targets,
+        request,
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bellwether_core::access::auth::Permission;
 use bellwether_core::dr::{DrChange, Replication, Role};
 use bellwether_member::not_started;
 use bellwether_pki::ConnectInfo;
@@ -11,12 +12,15 @@ use bellwether_proto::v1::site_link_server::SiteLink;
 use bellwether_types::ClusterId;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::recovering;
+use super::recovery::about;
+use super::reported;
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
 use crate::base::leadership::while_leading;
 use crate::base::rpc::BoxStream;
 use crate::dr::{change, incoming, link, outgoing};
+use crate::scope::handler::AdminApi;
+use crate::tasks::{self, Task, job};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -192,11 +196,12 @@ impl SiteLink for SiteLinkApi {
         request: Request<v1::RequestSwitchoverRequest>,
     ) -> Reply<Self::RequestSwitchoverStream> {
         let Call { site, message, .. } = self.accept(request).await?;
-        let (replication, cold) = (self.current(site, message.of.as_ref())?, message.cold);
+        let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
-        Ok(Response::new(recovering(&self.controller, move |controller, progress| async move {
-            outgoing::switchover(&controller, &replication, cold, &by, &progress).await
-        })))
+        let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
+        // The other site has the task that outlives its client. This one ends when that site stops asking.
+        let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
+        api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
     }
 
     async fn set_automatic(&self, request: Request<v1::SetAutomaticRequest>) -> Reply<v1::Done> {
@@ -209,6 +214,18 @@ impl SiteLink for SiteLinkApi {
         let Call { site, term, message } = self.accept(request).await?;
         link::answer_claims(&self.controller, term, site, message).await.map(Response::new)
     }
+}
+
+const REQUESTED_SWITCHOVER: tasks::Job = job!(Switchover, give_up_vms);
+
+async fn give_up_vms(
+    api: &AdminApi,
+    request: v1::SwitchoverRequest,
+    task: &Arc<Task>,
+) -> Result<v1::RecoveryProgress, Status> {
+    let replication = crate::dr::find(&api.controller, &request.name)?;
+    task.begin(about("switchover", &replication, Vec::new())).await?;
+    outgoing::switchover(task, &replication, request.cold).await.map(reported)
 }
 
 #[cfg(test)]

@@ -192,14 +192,19 @@ impl State {
         self.done(at, format!("the default storage was moved from {from} to {to}"))
     }
 
-    fn add_volume(&mut self, at: u64, path: String, volume: Volume) -> Applied {
+    /// Checks the name and the size of a volume that is to be added.
+    pub fn check_new_volume(&self, volume: &Volume) -> Result<(), Rejection> {
         let (kind, name) = (volume.kind.as_str(), &volume.name);
         check_name(kind, name)?;
         check_size(volume.bytes)?;
         let is_taken = volume.kind.is_named() && self.find_volume(volume.kind, name).is_some();
-        if is_taken || self.catalog.volumes.contains_key(&path) {
-            let text = format!("the {kind} {name} already exists; choose another name");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+        if is_taken { Err(exists(volume)) } else { Ok(()) }
+    }
+
+    fn add_volume(&mut self, at: u64, path: String, volume: Volume) -> Applied {
+        self.check_new_volume(&volume)?;
+        if self.catalog.volumes.contains_key(&path) {
+            return Err(exists(&volume));
         }
         if !Path::new(&path).starts_with(self.storage(&volume.storage)?.path) {
             return Err(Rejection::conflict(format!("storage {} has moved", volume.storage)));
@@ -329,4 +334,10 @@ pub fn check_size(bytes: u64) -> Result<(), Rejection> {
             "a size of {bytes} bytes is invalid; give a multiple of 512 bytes, at most 64 TiB"
         ))),
     }
+}
+
+fn exists(volume: &Volume) -> Rejection {
+    let text =
+        format!("the {} {} already exists; choose another name", volume.kind.as_str(), volume.name);
+    Rejection::new(RejectionKind::AlreadyExists, text)
 }

@@ -25,7 +25,7 @@ impl State {
             });
         };
         match task.kind {
-            ClusterTaskKind::Copy => self.cancel_copy(at, id, by),
+            ClusterTaskKind::Work => self.cancel_work(at, id, by),
             ClusterTaskKind::Maintain => self.cancel_maintain(at, id, by),
             ClusterTaskKind::ClusterShutdown | ClusterTaskKind::ClusterStart => {
                 self.cancel_cluster_shutdown(at, id, by)

@@ -1,13 +1,18 @@
 //! Begins, records and ends the tasks that are not about one VM.
 
+use std::collections::BTreeMap;
+
 use bellwether_types::TaskId;
 
-use super::{COPIES_MAX, ClusterTask, ClusterTaskKind, CopyChange, ENDED_MAX};
+use super::{ClusterTask, ClusterTaskKind, ENDED_MAX};
 use crate::apply::{About, Applied};
-use crate::command::{Outcome, Rejection};
+use crate::command::{Change, Command, Outcome, Rejection};
 use crate::state::{Level, State};
+use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cancel::cancelled_by;
 use crate::tasks::task::append_to_log;
+use crate::tasks::work::{RUNNING_MAX, Target, Work, WorkChange, WorkStep};
+use crate::version::TASKS;
 
 impl State {
     /// Begins a task, with a line in its log and an event.
@@ -56,72 +61,128 @@ impl State {
         outcome: Result<(), String>,
         is_cancelled: bool,
     ) {
+        let is_recorded = self.version >= TASKS;
         let Some(task) = self.active_cluster_task(id) else { return };
+        task.is_cancelled = is_cancelled && is_recorded;
         let (level, text) = match &outcome {
             Ok(()) => (Level::Info, "is done".to_owned()),
             Err(error) if is_cancelled => (Level::Info, format!("was {error}")),
             Err(error) => (Level::Error, format!("failed: {error}")),
         };
         (task.outcome, task.ended_at) = (Some(outcome), at);
-        let is_copy = task.kind == ClusterTaskKind::Copy;
+        if let Some(work) = &mut task.work {
+            (work.request, work.steps) = (None, BTreeMap::new());
+            work.targets.retain(|it| matches!(it, Target::Vm(_)));
+        }
+        let class = class(task);
         self.announce(at, id, level, |_| text);
-        self.trim_cluster_tasks(is_copy);
+        self.trim_cluster_tasks(class);
     }
 
     /// Resumes a task that has ended.
     pub(crate) fn reopen_cluster_task(&mut self, at: u64, id: TaskId) {
         let Some(task) = self.cluster_tasks.get_mut(&id) else { return };
         if task.outcome.take().is_some() {
-            task.ended_at = 0;
+            (task.ended_at, task.is_cancelled) = (0, false);
             self.announce(at, id, Level::Info, |_| "is resumed".into());
         }
     }
 
-    pub(crate) fn change_copies(&mut self, at: u64, change: CopyChange) -> Applied {
+    pub(crate) fn change_work(&mut self, at: u64, change: WorkChange) -> Applied {
         match change {
-            CopyChange::Begin { subject, by, pool, copy } => {
-                if self.active_cluster_tasks().filter(|it| it.copy.is_some()).count() >= COPIES_MAX
-                {
+            WorkChange::Begin { subject, by, pool, work } => {
+                if self.running_work().count() >= RUNNING_MAX {
                     return Err(Rejection::conflict(format!(
-                        "{COPIES_MAX} copies are under way, which is the limit; try again when one has ended"
+                        "{RUNNING_MAX} long operations are under way, which is the limit; try again when one has ended"
                     )));
                 }
-                let id = self.insert_cluster_task(at, ClusterTaskKind::Copy, subject, by);
+                let id = self.insert_cluster_task(at, ClusterTaskKind::Work, subject, by);
                 if let Some(task) = self.active_cluster_task(id) {
-                    (task.step, task.pool, task.copy) = ("copy".into(), pool, Some(copy));
+                    (task.pool, task.work) = (pool, Some(work));
+                    task.step = task.kind_name().into();
                 }
                 self.announce(at, id, Level::Info, |it| format!("begins, requested by {}", it.by));
                 Ok(Outcome::Task(id))
             }
-            CopyChange::End { task, outcome } => {
-                let Some(copy) = self.active_cluster_task(task).and_then(|it| it.copy.as_ref())
-                else {
-                    return Ok(Outcome::Unchanged);
-                };
-                // The request may have failed before it noticed the cancellation.
-                let asked = copy.cancelled_by.as_deref().map(cancelled_by);
-                let is_cancelled = asked.is_some_and(|error| outcome == Err(error));
+            WorkChange::End { task, outcome, is_cancelled, is_reported, result } => {
+                let Some(work) = self.active_work(task) else { return Ok(Outcome::Unchanged) };
+                work.result = result;
+                // Cluster version 2 says it only in the error.
+                let asked = work.cancelled_by.as_deref().map(cancelled_by);
+                let is_cancelled = is_cancelled || asked.is_some_and(|error| outcome == Err(error));
+                if let Some(error) =
+                    outcome.as_ref().err().filter(|_| !is_cancelled && !is_reported)
+                {
+                    self.report_failure(at, task, error);
+                }
                 self.close_cluster_task(at, task, outcome, is_cancelled);
                 Ok(Outcome::Done)
             }
         }
     }
 
-    /// Asks the request to stop. It ends its task itself, because it may complete first.
-    pub(crate) fn cancel_copy(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
+    /// Records a step, unless its command is refused.
+    pub(crate) fn take_work_step(
+        &mut self,
+        at: u64,
+        id: TaskId,
+        step: WorkStep,
+        change: Option<Box<Change>>,
+    ) -> Applied {
+        let Some(work) = self.active_work(id) else {
+            return Err(Rejection::conflict(format!("task {id} has ended")));
+        };
+        if work.steps.contains_key(&step.name) {
+            return Err(Rejection::conflict(format!("task {id} has already taken this step")));
+        }
+        if let Some(who) = work.cancelled_by.as_deref().filter(|_| step.is_final) {
+            return Err(Rejection::conflict(cancelled_by(who)));
+        }
+        let outcome = change.map_or(Outcome::Done, |it| self.apply(Command { at, change: *it }));
+        if let Some(work) =
+            self.active_work(id).filter(|_| !matches!(outcome, Outcome::Rejected(_)))
+        {
+            work.record(step);
+        }
+        Ok(outcome)
+    }
+
+    /// Asks the work to stop. It ends its task itself, because it may complete first.
+    pub(crate) fn cancel_work(&mut self, at: u64, id: TaskId, by: &str) -> Applied {
         let Some(task) = self.cluster_tasks.get_mut(&id) else { return Ok(Outcome::Unchanged) };
-        let Some(copy) = task.copy.as_mut().filter(|copy| copy.cancelled_by.is_none()) else {
+        let Some(work) = task.work.as_mut().filter(|work| work.cancelled_by.is_none()) else {
             return Ok(Outcome::Unchanged);
         };
         if task.outcome.is_some() {
-            return Err(crate::tasks::cancel::apply::refused(
+            return Err(refused(id, ENDED));
+        }
+        if work.is_committed {
+            return Err(refused(
                 id,
-                crate::tasks::cancel::apply::ENDED,
+                &format!(
+                    "its changes can no longer be undone; follow it with `bell task wait {id}`"
+                ),
             ));
         }
-        copy.cancelled_by = Some(by.to_owned());
+        work.cancelled_by = Some(by.to_owned());
         self.note_cluster_task(at, id, "cancel", format!("{by} asked to cancel the task"));
         Ok(Outcome::Done)
+    }
+
+    fn active_work(&mut self, id: TaskId) -> Option<&mut Work> {
+        self.active_cluster_task(id)?.work.as_mut()
+    }
+
+    fn report_failure(&mut self, at: u64, id: TaskId, error: &str) {
+        let Some(task) = self.cluster_tasks.get(&id).filter(|_| self.version >= TASKS) else {
+            return;
+        };
+        let (text, pool) = (format!("{} failed: {error}", task.subject), task.pool.clone());
+        let vm = task.work.as_ref().and_then(|work| work.vms().next());
+        self.event(at, Level::Error, About { vm, task: Some(id), node: None }, text);
+        if let Some(event) = self.events.back_mut() {
+            event.pool = pool;
+        }
     }
 
     fn insert_cluster_task(
@@ -133,20 +194,7 @@ impl State {
     ) -> TaskId {
         let id = TaskId(self.next_task);
         self.next_task += 1;
-        let task = ClusterTask {
-            id,
-            kind,
-            subject,
-            by,
-            step: "begin".into(),
-            log: Vec::new(),
-            outcome: None,
-            created_at: at,
-            ended_at: 0,
-            pool: String::new(),
-            copy: None,
-        };
-        self.cluster_tasks.insert(id, task);
+        self.cluster_tasks.insert(id, ClusterTask::new(id, kind, subject, by, at));
         id
     }
 
@@ -154,7 +202,7 @@ impl State {
         self.cluster_tasks.get_mut(&id).filter(|task| task.outcome.is_none())
     }
 
-    /// Logs a sentence about the task. It is an event too, except for a copy, whose result has its own events.
+    /// Logs a sentence about the task. It is an event too, except for work, whose result has its own events.
     fn announce(
         &mut self,
         at: u64,
@@ -163,23 +211,26 @@ impl State {
         predicate: impl FnOnce(&ClusterTask) -> String,
     ) {
         let Some(task) = self.cluster_tasks.get_mut(&id) else { return };
-        let is_copy = task.kind == ClusterTaskKind::Copy;
-        let name = if is_copy { &task.subject } else { task.kind.noun() };
+        let is_work = task.work.is_some();
+        let name = if is_work { &task.subject } else { task.kind.noun() };
         let text = format!("{name} {}", predicate(task));
         append_to_log(&mut task.log, at, text.clone());
-        if !is_copy {
+        if !is_work {
             self.event(at, level, About { task: Some(id), ..About::default() }, text);
         }
     }
 
-    /// Forgets the oldest ended copies, or the oldest other tasks, beyond the bound.
-    fn trim_cluster_tasks(&mut self, of_copies: bool) {
-        let counts = |task: &&ClusterTask| {
-            task.outcome.is_some() && (task.kind == ClusterTaskKind::Copy) == of_copies
-        };
+    /// Forgets the oldest ended tasks of a class beyond the bound.
+    fn trim_cluster_tasks(&mut self, of: Option<bool>) {
+        let counts = |task: &&ClusterTask| task.outcome.is_some() && class(task) == of;
         let surplus = self.cluster_tasks.values().rev().filter(counts).skip(ENDED_MAX);
         for id in surplus.map(|task| task.id).collect::<Vec<_>>() {
             self.cluster_tasks.remove(&id);
         }
     }
+}
+
+/// Whether it is work, and then whether that is automatic.
+fn class(task: &ClusterTask) -> Option<bool> {
+    task.work.as_ref().map(|work| work.is_automatic)
 }

@@ -8,20 +8,20 @@ pub(crate) mod apply;
 use bellwether_types::TaskId;
 
 use super::task::Task;
+use super::work::Work;
 use crate::state::State;
 
-/// How many ended cluster tasks are kept. Copies are counted apart, so that they do not displace the rest.
+/// How many ended cluster tasks are kept. Requested and automatic work are each counted apart, so that
+/// neither displaces the rest.
 pub const ENDED_MAX: usize = 100;
-/// How many copies can be under way.
-pub const COPIES_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClusterTaskKind {
     Maintain,
     ClusterShutdown,
     ClusterStart,
-    /// A request that copies disks. It lasts only as long as the leader that serves it.
-    Copy,
+    /// See [`Work`].
+    Work,
     RotateCa,
 }
 
@@ -31,7 +31,7 @@ impl ClusterTaskKind {
             Self::Maintain => "maintain",
             Self::ClusterShutdown => "cluster-shutdown",
             Self::ClusterStart => "cluster-start",
-            Self::Copy => "copy",
+            Self::Work => "copy",
             Self::RotateCa => "rotate-ca",
         }
     }
@@ -42,7 +42,7 @@ impl ClusterTaskKind {
             Self::Maintain => "maintenance",
             Self::ClusterShutdown => "cluster shutdown",
             Self::ClusterStart => "cluster start",
-            Self::Copy => "copy",
+            Self::Work => "work",
             Self::RotateCa => "CA rotation",
         }
     }
@@ -62,25 +62,43 @@ pub struct ClusterTask {
     pub ended_at: u64,
     /// The pool whose users may see it; empty for none.
     pub pool: String,
-    /// Only for a task of the kind `Copy`.
-    pub copy: Option<Copying>,
+    /// Only for a task of the kind `Work`.
+    pub work: Option<Work>,
+    /// It has failed because it was cancelled. Cluster version 2 does not record that.
+    pub is_cancelled: bool,
 }
 
-/// What the state knows about a request that copies disks.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Copying {
-    /// What the request holds in its controller's memory. The leader fails a copy whose key it does not hold.
-    pub key: String,
-    /// The permission that the request needed. Cancelling it needs the same.
-    pub permission: String,
-    /// Who has asked to cancel it. The task ends when the request has cleaned up.
-    pub cancelled_by: Option<String>,
-}
+impl ClusterTask {
+    /// A task that has just begun.
+    pub fn new(id: TaskId, kind: ClusterTaskKind, subject: String, by: String, at: u64) -> Self {
+        Self {
+            id,
+            kind,
+            subject,
+            by,
+            step: "begin".into(),
+            log: Vec::new(),
+            outcome: None,
+            created_at: at,
+            ended_at: 0,
+            pool: String::new(),
+            work: None,
+            is_cancelled: false,
+        }
+    }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum CopyChange {
-    Begin { subject: String, by: String, pool: String, copy: Copying },
-    End { task: TaskId, outcome: Result<(), String> },
+    /// Also for a task that has ended at cluster version 2, where only its error says so.
+    pub fn was_cancelled(&self) -> bool {
+        let error = self.outcome.as_ref().and_then(|it| it.as_ref().err());
+        self.is_cancelled
+            || error.is_some_and(|it| it.starts_with(&super::cancel::cancelled_by("")))
+    }
+
+    /// Its kind in the API.
+    pub fn kind_name(&self) -> &'static str {
+        let operation = self.work.as_ref().map(|it| it.operation).filter(|it| !it.is_copy());
+        operation.map_or(self.kind.as_str(), |it| it.as_str())
+    }
 }
 
 /// A task of either sort.

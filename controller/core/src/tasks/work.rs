@@ -1,0 +1,207 @@
+//! Long work that the leader carries out itself, such as a clone, a backup or a recovery plan (ADR 0055).
+//!
+//! ```text
+//!   Begin --> Step, Step, ... --> Step that cannot be undone --> Step, ... --> End
+//!     \\------ CancelTask marks it; the work cleans up and ends ------/ refused
+//! ```
+//!
+//! A step records a value and applies a command in one commit, and only once. The next leader runs the stored request
+//! again, and finds in the steps what is done. Work without a stored request fails with its leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_types::{TaskId, VmId};
+
+use crate::access::auth::Rights;
+use crate::state::State;
+
+/// How much work can be under way.
+pub const RUNNING_MAX: usize = 256;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub enum Operation {
+    /// Cluster version 2 records no more than that the work copies disks.
+    #[default]
+    Copy,
+    Create,
+    CreateDisk,
+    Clone,
+    DiskCheckpoint,
+    Revert,
+    MoveDisk,
+    MoveStorage,
+    RestoreBackup,
+    Upload,
+    Download,
+    Backup,
+    Verify,
+    Prune,
+    DeleteBackup,
+    Switchover,
+    SiteFailover,
+    RecoveryTest,
+    RecoveryPlan,
+}
+
+impl Operation {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Copy => "copy",
+            Self::Create => "create",
+            Self::CreateDisk => "create-disk",
+            Self::Clone => "clone",
+            Self::DiskCheckpoint => "disk-checkpoint",
+            Self::Revert => "revert",
+            Self::MoveDisk => "move-disk",
+            Self::MoveStorage => "move-storage",
+            Self::RestoreBackup => "restore-backup",
+            Self::Upload => "upload",
+            Self::Download => "download",
+            Self::Backup => "backup",
+            Self::Verify => "verify",
+            Self::Prune => "prune",
+            Self::DeleteBackup => "delete-backup",
+            Self::Switchover => "switchover",
+            Self::SiteFailover => "site-failover",
+            Self::RecoveryTest => "recovery-test",
+            Self::RecoveryPlan => "recovery-plan",
+        }
+    }
+
+    /// Whether it is a task at cluster version 2 already. Its kind in the API is then `copy`.
+    pub const fn is_copy(self) -> bool {
+        use Operation as Is;
+        matches!(
+            self,
+            Is::Copy
+                | Is::Create
+                | Is::CreateDisk
+                | Is::Clone
+                | Is::DiskCheckpoint
+                | Is::Revert
+                | Is::MoveDisk
+                | Is::MoveStorage
+                | Is::RestoreBackup
+        )
+    }
+}
+
+/// What work uses. The leader cleans up nothing that is a target of running work.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Target {
+    Vm(VmId),
+    /// The name of a VM that a restore is to create.
+    NewVm(String),
+    /// The path of a volume that is being created.
+    Volume(String),
+    /// The name of a checkpoint that a clone is read from.
+    Checkpoint(String),
+    /// By the ID of the repository.
+    Repository(String),
+    /// The ID of a backup that is being read.
+    Backup(String),
+    Replication(String),
+    Plan(String),
+    Test(String),
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Work {
+    /// A UUID, by which the leader knows the work before it has a number.
+    pub key: String,
+    /// The permission that the request needed. Cancelling it needs the same.
+    pub permission: String,
+    /// Who has asked to cancel it. The task ends when the work has cleaned up.
+    pub cancelled_by: Option<String>,
+    pub operation: Operation,
+    pub targets: BTreeSet<Target>,
+    /// A policy or a schedule has begun it.
+    pub is_automatic: bool,
+    /// Until it ends, if it outlives its leader.
+    pub request: Option<StoredRequest>,
+    /// Until it ends, the value of each step by its name.
+    pub steps: BTreeMap<String, Vec<u8>>,
+    /// It can no longer be cancelled.
+    pub is_committed: bool,
+    /// Once it has ended, an encoded `TaskProgress`.
+    pub result: Vec<u8>,
+}
+
+/// What the next leader needs to continue.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct StoredRequest {
+    /// The encoded request, with IDs in place of names.
+    pub message: Vec<u8>,
+    /// Those of the caller, when the work began.
+    pub rights: Rights,
+}
+
+/// A request can hold a guest's secrets.
+impl std::fmt::Debug for StoredRequest {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("StoredRequest").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct WorkStep {
+    pub name: String,
+    pub value: Vec<u8>,
+    /// What the work uses from now on.
+    pub targets: BTreeSet<Target>,
+    /// It cannot be undone, so it is refused after a cancellation, and no cancellation follows it.
+    pub is_final: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WorkChange {
+    Begin {
+        subject: String,
+        by: String,
+        pool: String,
+        work: Work,
+    },
+    /// The last three are for cluster version 3. A failure raises an event, unless it `is_reported` already.
+    End {
+        task: TaskId,
+        outcome: Result<(), String>,
+        is_cancelled: bool,
+        is_reported: bool,
+        result: Vec<u8>,
+    },
+}
+
+impl Work {
+    pub fn record(&mut self, WorkStep { name, value, targets, is_final }: WorkStep) {
+        self.steps.insert(name, value);
+        self.targets.extend(targets);
+        self.is_committed |= is_final;
+    }
+
+    pub fn vms(&self) -> impl Iterator<Item = VmId> {
+        self.targets.iter().filter_map(|it| if let Target::Vm(id) = it { Some(*id) } else { None })
+    }
+
+    /// The part that cluster version 2 knows.
+    pub fn for_version_2(&self) -> Self {
+        Self { key: self.key.clone(), permission: self.permission.clone(), ..Self::default() }
+    }
+}
+
+impl WorkChange {
+    pub fn is_known_to_version_2(&self) -> bool {
+        match self {
+            Self::Begin { work, .. } => *work == work.for_version_2(),
+            Self::End { is_cancelled, is_reported, result, .. } => {
+                !is_cancelled && !is_reported && result.is_empty()
+            }
+        }
+    }
+}
+
+impl State {
+    /// The work that has not ended.
+    pub fn running_work(&self) -> impl Iterator<Item = &Work> {
+        self.active_cluster_tasks().filter_map(|task| task.work.as_ref())
+    }
+}

@@ -1,0 +1,93 @@
+//! Downloads of a VM's disks. The leader relays the frames from a node to the client.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::CopiedAt;
+use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_proto::v1;
+use bellwether_types::DiskFormat;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::volumes::at_rest;
+use crate::base::commit::refusal;
+use crate::base::files::Worker;
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::AdminApi;
+use crate::tasks::{Begin, Task};
+
+type Frames = mpsc::Sender<Result<v1::DataFrame, Status>>;
+
+impl AdminApi {
+    pub async fn download(
+        &self,
+        v1::DownloadRequest { vm, path }: v1::DownloadRequest,
+    ) -> Result<BoxStream<v1::DataFrame>, Status> {
+        let vm = self.find_vm(&vm)?;
+        let copied = at_rest(&vm)?;
+        let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(&path));
+        if disk.is_none_or(|disk| disk.format != DiskFormat::Raw) {
+            return Err(Status::not_found(format!("VM {} has no raw disk {path}", vm.spec.name)));
+        }
+        if self.controller.state().volume_at(Path::new(&path)).is_none() {
+            let action = "downloading a file that is not a managed disk";
+            self.scope.require(Permission::HostPaths, "", action)?;
+        }
+        let (worker, file) = self.worker_for(&path, Some(&vm.spec)).await?;
+        let source = worker
+            .client
+            .clone()
+            .read_file(file)
+            .await
+            .map_err(|it| worker.failed(&it))?
+            .into_inner();
+        let subject = format!("download of a disk of VM {}", vm.spec.name);
+        let begin = Begin {
+            subject,
+            pool: vm.profile.pool,
+            targets: vec![Target::Vm(vm.id)],
+            ..Begin::default()
+        };
+        let (api, (client, frames)) = (self.clone(), mpsc::channel(4));
+        // It ends with the client or the leadership at the latest.
+        tokio::spawn(async move {
+            let (task, mut last) = (Task::new(&api, Operation::Download, false), None);
+            let relayed = task.run_inline(begin, async {
+                last = Some(
+                    task.unless_cancelled(relay(&task, (&worker, source), copied, &client)).await?,
+                );
+                Ok(v1::WorkProgress::default())
+            });
+            // After the end of the task, so that it is not in the way of the client's next request.
+            let last = relayed.await.map(|_| last.unwrap_or_default());
+            let _unless_it_is_gone = client.send(last.map_err(|status| api.censor(status))).await;
+        });
+        Ok(Box::pin(ReceiverStream::new(frames)))
+    }
+}
+
+/// Sends all frames but the last, which it returns.
+async fn relay(
+    task: &Arc<Task>,
+    (worker, mut source): (&Worker, Streaming<v1::DataFrame>),
+    copied: CopiedAt,
+    client: &Frames,
+) -> Result<v1::DataFrame, Status> {
+    loop {
+        let frame = tokio::select! {
+            frame = source.message() => frame.map_err(|status| worker.failed(&status))?,
+            () = client.closed() => return Err(task.disconnected()),
+        };
+        let frame =
+            frame.ok_or_else(|| worker.failed(&Status::aborted("the download ended early")))?;
+        task.controller.state().check_unchanged(copied).map_err(refusal)?;
+        if frame.last {
+            return Ok(frame);
+        }
+        task.progress.report("downloading", frame.offset, frame.total_bytes);
+        client.send(Ok(frame)).await.map_err(|_| task.disconnected())?;
+    }
+}

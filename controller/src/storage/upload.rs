@@ -1,0 +1,286 @@
+//! Uploads. The leader relays the frames from the client to a node.
+//!
+//! The task of an upload with a resume key waits for its client to come back. Each request is then one attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::storage::catalog::Volume;
+use bellwether_core::tasks::work::{Operation, Work};
+use bellwether_member::not_started;
+use bellwether_proto::v1;
+use bellwether_types::text::{excerpt, shorten};
+use prost::Message;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::new_volumes::{self, NewVolumes, Target};
+use super::volumes::kind_of;
+use crate::base::agents::within;
+use crate::base::files::{CALL_TIMEOUT, Worker};
+use crate::scope::handler::AdminApi;
+use crate::tasks::{Begin, Job, Reply, Running, Task, job};
+
+pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
+
+/// A client that sends nothing for this long has given up. Skipping a long run of zeros takes it a while.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
+const SOURCE_CHARS_MAX: usize = 256;
+const KEY_BYTES_MAX: usize = 256;
+const ROLE: &str = "the upload";
+
+/// The data of one request.
+struct Attempt {
+    frames: Streaming<v1::UploadFrame>,
+    offset: u64,
+    /// Gets the error if the attempt fails and the task continues.
+    interrupted: oneshot::Sender<Status>,
+}
+
+/// How requests hand their attempts to the task.
+struct Attempts(mpsc::Sender<Attempt>, Mutex<mpsc::Receiver<Attempt>>);
+
+impl Default for Attempts {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(1);
+        Self(sender, Mutex::new(receiver))
+    }
+}
+
+/// Why an attempt has ended without a complete file.
+enum Failure {
+    ClientGone,
+    Node(Status),
+}
+
+impl AdminApi {
+    pub async fn upload(
+        &self,
+        mut frames: Streaming<v1::UploadFrame>,
+    ) -> Result<v1::Volume, Status> {
+        self.require_catalog()?;
+        let header = checked(next(&mut frames).await.ok().and_then(|frame| frame.header))?;
+        let task = self.task_for(&header)?;
+        let (interrupted, interruption) = oneshot::channel();
+        let attempt = async {
+            let attempt = Attempt { frames, offset: header.offset, interrupted };
+            let _never_closed = task.parts.get::<Attempts>().0.send(attempt).await;
+            interruption.await
+        };
+        tokio::select! {
+            Ok(status) = attempt => Err(status),
+            ended = task.ended() => Ok(v1::WorkProgress::from_message(ended?).volume.unwrap_or_default()),
+        }
+    }
+
+    /// The task that this request continues, or a new one.
+    fn task_for(&self, header: &v1::UploadHeader) -> Result<Arc<Task>, Status> {
+        let v1::UploadHeader { kind, name, resume_key, .. } = header;
+        match self.find_upload(kind, name)? {
+            Some((task, first))
+                if !resume_key.is_empty()
+                    && (&first.resume_key, first.bytes) == (resume_key, header.bytes) =>
+            {
+                Ok(task)
+            }
+            Some((task, _)) => Err(Status::already_exists(format!(
+                "the {kind} {name} is being uploaded by task {0}, with other contents; choose another name, or run \
+                 `bell task cancel {0}`",
+                task.id()
+            ))),
+            None if header.offset != 0 => Err(no_upload(kind, name)),
+            None => {
+                let task = Task::new(self, Operation::Upload, !resume_key.is_empty());
+                self.spawn_job(&UPLOAD, header.encode_to_vec(), &task);
+                Ok(task)
+            }
+        }
+    }
+
+    /// The upload that is under way or waits for its client, and its first header.
+    fn find_upload(
+        &self,
+        kind: &str,
+        name: &str,
+    ) -> Result<Option<(Arc<Task>, v1::UploadHeader)>, Status> {
+        let header = |work: &Work| {
+            let request = work.request.as_ref().filter(|_| work.operation == Operation::Upload)?;
+            v1::UploadHeader::decode(request.message.as_slice())
+                .ok()
+                .filter(|it| it.kind == kind && it.name == name)
+        };
+        let is_recorded = self.controller.state().running_work().any(|work| header(work).is_some());
+        match Running::of(&self.controller).find(|work| header(work).is_some()) {
+            Some(task) => Ok(task.read(header).map(|header| (task, header))),
+            None if is_recorded => Err(not_started("the leader has just changed")),
+            None => Ok(None),
+        }
+    }
+
+    pub async fn get_upload(
+        &self,
+        v1::UploadRequest { kind, name }: v1::UploadRequest,
+    ) -> Result<v1::UploadStatus, Status> {
+        let (task, header) =
+            self.find_upload(&kind, &name)?.ok_or_else(|| no_upload(&kind, &name))?;
+        let mut offset = 0;
+        if let Some(path) = NewVolumes::recall(&task, ROLE) {
+            let (worker, file) = self.worker_for(&path, None).await?;
+            offset = stored_bytes(&Target { file, worker }).await?;
+        }
+        Ok(v1::UploadStatus {
+            task: task.id().0,
+            resume_key: header.resume_key,
+            bytes: header.bytes,
+            offset,
+        })
+    }
+
+    async fn receive(
+        &self,
+        header: v1::UploadHeader,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let source = shorten(&header.source, SOURCE_CHARS_MAX);
+        let volume =
+            new_volumes::volume(kind_of(&header.kind)?, &header.name, &header.storage, &source);
+        let volume = Volume { bytes: header.bytes, ..volume };
+        if !task.is_resumed {
+            self.controller
+                .state()
+                .check_new_volume(&volume)
+                .map_err(crate::base::commit::refusal)?;
+        }
+        let subject = format!("upload of {} {}", header.kind, header.name);
+        task.begin(Begin { subject, request: header.encode_to_vec(), ..Begin::default() }).await?;
+        let mut new = NewVolumes::of_task(task);
+        let uploaded = async {
+            let path = new.add(ROLE, volume, None).await?.file.path;
+            task.unless_cancelled(self.take_attempts(task, &path, header.bytes)).await?;
+            new.finished.insert(path.clone(), header.bytes);
+            new.finish_one(self.as_finished(&new, &path)?).await
+        };
+        let uploaded = uploaded.await;
+        new.settle(uploaded).await
+    }
+
+    /// Returns when the file is complete. A new attempt ends the one before, whose client may be gone unnoticed.
+    async fn take_attempts(&self, task: &Task, path: &str, bytes: u64) -> Result<(), Status> {
+        let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
+        let can_wait = task.keeps_running() && task.id().0 != 0;
+        loop {
+            if newer.is_none() {
+                task.progress.update(|it| it.step = "waiting for the client".into());
+                newer = timeout(RESUME_WAIT_MAX, attempts.recv()).await.ok().flatten();
+            }
+            let expired = || {
+                Status::aborted(
+                    "the client has not continued the upload for an hour; start it again",
+                )
+            };
+            let Attempt { frames, offset, interrupted } = newer.take().ok_or_else(expired)?;
+            let (worker, file) = self.worker_for(path, None).await?;
+            let first = v1::WriteFileFrame {
+                file: Some(file.clone()),
+                bytes,
+                data: None,
+                resumable: can_wait,
+                offset,
+            };
+            let failure = tokio::select! {
+                relayed = relay(task, frames, Target { file, worker }, first) => match relayed {
+                    Ok(()) => return Ok(()),
+                    Err(failure) => failure,
+                },
+                next = attempts.recv(), if can_wait => {
+                    newer = next;
+                    Failure::ClientGone
+                }
+            };
+            let status = match failure {
+                Failure::ClientGone if can_wait => {
+                    Status::aborted("the upload was interrupted; repeat the command to continue it")
+                }
+                Failure::ClientGone => return Err(task.disconnected()),
+                Failure::Node(status) if can_wait && status.code() == Code::OutOfRange => status,
+                Failure::Node(status) => return Err(status),
+            };
+            let _unless_it_is_gone = interrupted.send(status);
+        }
+    }
+}
+
+fn checked(header: Option<v1::UploadHeader>) -> Result<v1::UploadHeader, Status> {
+    let problem = match header.filter(|header| header.bytes > 0) {
+        None => "the upload has no header, or is empty",
+        Some(it) if !matches!(it.format.as_str(), "" | "raw") => {
+            "the cluster takes only raw disks; import other formats with `bell image import`"
+        }
+        Some(it) if it.resume_key.len() > KEY_BYTES_MAX => {
+            "a resume key can have at most 256 bytes"
+        }
+        Some(it) => return kind_of(&it.kind).map(|_| it),
+    };
+    Err(Status::invalid_argument(problem))
+}
+
+fn no_upload(kind: &str, name: &str) -> Status {
+    let (kind, name) = (excerpt(kind), excerpt(name));
+    Status::not_found(format!(
+        "there is no upload of {kind} `{name}` to continue; start it from the beginning"
+    ))
+}
+
+/// How much need not be sent again. A node of release 0.2 keeps nothing.
+async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
+    match worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await {
+        Ok(reply) => Ok(reply.into_inner().bytes),
+        Err(status) if status.code() == Code::Unimplemented => Ok(0),
+        Err(status) => Err(worker.failed(&status)),
+    }
+}
+
+async fn next(frames: &mut Streaming<v1::UploadFrame>) -> Result<v1::UploadFrame, Failure> {
+    let frame = timeout(IDLE_MAX, frames.message()).await;
+    frame.ok().and_then(Result::ok).flatten().ok_or(Failure::ClientGone)
+}
+
+async fn relay(
+    task: &Task,
+    mut frames: Streaming<v1::UploadFrame>,
+    target: Target,
+    first: v1::WriteFileFrame,
+) -> Result<(), Failure> {
+    let (offset, bytes) = (first.offset, first.bytes);
+    if offset > 0 && offset > stored_bytes(&target).await.map_err(Failure::Node)? {
+        let text = format!("the upload cannot continue at byte {offset}; ask again where it can");
+        return Err(Failure::Node(Status::out_of_range(text)));
+    }
+    let (to_node, queue) = mpsc::channel(4);
+    let forward = async move {
+        let mut frame = first;
+        loop {
+            let is_last = frame.data.as_ref().is_some_and(|data| data.last);
+            task.progress.report(
+                "uploading",
+                frame.data.as_ref().map_or(offset, |it| it.offset),
+                bytes,
+            );
+            // If the node has ended the call, its answer says why.
+            if to_node.send(frame).await.is_err() || is_last {
+                return Ok(());
+            }
+            frame =
+                v1::WriteFileFrame { data: next(&mut frames).await?.data, ..Default::default() };
+        }
+    };
+    let worker: &Worker = &target.worker;
+    let write = async {
+        let written = worker.client.clone().write_file(ReceiverStream::new(queue)).await;
+        written.map_err(|status| Failure::Node(worker.failed(&status)))
+    };
+    tokio::try_join!(biased; forward, write).map(drop)
+}

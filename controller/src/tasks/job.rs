@@ -1,0 +1,170 @@
+//! Serves a request for long work: starts its job, and streams the progress and the result.
+
+use std::sync::Arc;
+
+use bellwether_core::tasks::work::Operation;
+use bellwether_proto::v1;
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::{Reply, Report, Task};
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::AdminApi;
+
+/// How to carry out the encoded request of an operation.
+pub struct Job {
+    pub operation: Operation,
+    pub run: for<'a> fn(
+        &'a AdminApi,
+        &'a [u8],
+        &'a Arc<Task>,
+    ) -> BoxFuture<'a, Result<v1::TaskProgress, Status>>,
+}
+
+/// The [`Job`] of an `async fn(&AdminApi, Request, &Arc<Task>) -> Result<impl Reply, Status>`.
+macro_rules! job {
+    ($operation:ident, $run:path) => {
+        $crate::tasks::Job {
+            operation: bellwether_core::tasks::work::Operation::$operation,
+            run: |api, request, task| {
+                Box::pin(async move {
+                    let request = prost::Message::decode(request);
+                    let request = request.map_err(|it| tonic::Status::internal(it.to_string()))?;
+                    $run(api, request, task).await.map($crate::tasks::Reply::into_result)
+                })
+            },
+        }
+    };
+}
+
+pub(crate) use job;
+
+/// How a task is tied to its request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mode {
+    /// It is cancelled when the client disconnects, and fails with the leader.
+    Bound,
+    KeepRunning,
+    /// It keeps running, and the reply comes once it has begun.
+    Detach,
+    /// The same for a client of release 0.2, whose reply names no task.
+    DetachBackup,
+}
+
+pub trait LongRequest: Message {
+    fn mode(&self) -> Mode;
+}
+
+macro_rules! long_requests {
+    ($($request:ident),*) => {$(
+        impl LongRequest for v1::$request {
+            fn mode(&self) -> Mode {
+                match (self.detach, self.keep_running) {
+                    (true, _) => Mode::Detach,
+                    (false, true) => Mode::KeepRunning,
+                    (false, false) => Mode::Bound,
+                }
+            }
+        }
+    )*};
+}
+
+long_requests!(
+    ProvisionRequest,
+    CloneRequest,
+    MoveDiskRequest,
+    CheckpointRequest,
+    NewDisk,
+    MoveStorageRequest
+);
+long_requests!(VerifyBackupsRequest, PruneBackupsRequest, BackupChoice, RestoreBackupRequest);
+long_requests!(SwitchoverRequest, FailoverRequest, RecoveryTestRequest, RunRecoveryPlanRequest);
+
+impl LongRequest for v1::CreateBackupRequest {
+    fn mode(&self) -> Mode {
+        match (self.detach, self.keep_running) {
+            (true, true) => Mode::Detach,
+            (true, false) => Mode::DetachBackup,
+            (false, true) => Mode::KeepRunning,
+            (false, false) => Mode::Bound,
+        }
+    }
+}
+
+impl AdminApi {
+    pub async fn run_task<R: Reply>(
+        &self,
+        job: &'static Job,
+        request: &impl LongRequest,
+    ) -> Result<BoxStream<R>, Status> {
+        let messages = self.follow_job(job, request.encode_to_vec(), request.mode()).await?;
+        Ok(Box::pin(messages.map_ok(R::from_message)))
+    }
+
+    /// Runs a job on its own, so that a client that reads slowly holds up nothing.
+    pub fn spawn_job(&self, job: &'static Job, request: Vec<u8>, task: &Arc<Task>) {
+        let (api, own) = (self.clone(), Arc::clone(task));
+        // It ends with the leadership at the latest.
+        tokio::spawn(task.run(Box::pin(async move { (job.run)(&api, &request, &own).await })));
+    }
+
+    async fn follow_job(
+        &self,
+        job: &'static Job,
+        request: Vec<u8>,
+        mode: Mode,
+    ) -> Result<BoxStream<v1::TaskProgress>, Status> {
+        let task = Task::new(self, job.operation, mode != Mode::Bound);
+        let mut client = Client { reports: task.progress.watch(), task, mode };
+        self.spawn_job(job, request, &client.task);
+        // A request that is refused at once gets no stream.
+        let (first, is_last) = client.next().await?;
+        let rest = stream::try_unfold((client, is_last), |(mut client, is_over)| async move {
+            if is_over {
+                return Ok(None);
+            }
+            let (message, is_last) = client.next().await?;
+            Ok(Some((message, (client, is_last))))
+        });
+        let api = self.clone();
+        Ok(Box::pin(
+            stream::iter([Ok(first)]).chain(rest.map_err(move |status| api.censor(status))),
+        ))
+    }
+}
+
+/// The request that has begun a task, while it is connected.
+struct Client {
+    task: Arc<Task>,
+    reports: watch::Receiver<Report>,
+    mode: Mode,
+}
+
+impl Client {
+    /// The next message, and whether it is the last.
+    async fn next(&mut self) -> Result<(v1::TaskProgress, bool), Status> {
+        tokio::select! {
+            biased;
+            _ = self.reports.changed() => {}
+            result = self.task.ended() => return result.map(|last| (last, true)),
+        }
+        let mut report = self.reports.borrow_and_update().clone();
+        let is_last = match self.mode {
+            Mode::Bound | Mode::KeepRunning => false,
+            Mode::Detach => report.task.is_some_and(|id| id != 0),
+            Mode::DetachBackup => report.task.take().is_some(),
+        };
+        Ok((report.message(self.task.read(|work| work.operation), is_last), is_last))
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        if !(self.mode == Mode::DetachBackup && self.task.has_begun()) {
+            self.task.lose_client();
+        }
+    }
+}
