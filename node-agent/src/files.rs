@@ -170,12 +170,14 @@ impl HostFiles for FilesService {
         &self,
         request: Request<v1::CreateFileRequest>,
     ) -> Answered<Self::CreateFileStream> {
-        let v1::CreateFileRequest { file, source, bytes, bytes_per_s } = request.into_inner();
+        let v1::CreateFileRequest { file, source, bytes, bytes_per_s, resumable } =
+            request.into_inner();
+        let options = volume::CreateOptions { bytes, bytes_per_s, resumable };
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());
         let read = source.clone();
         let create = move |target: &Target, _: Report| {
-            volume::create_limited(target, source.as_deref(), (bytes, bytes_per_s), &progress)
+            volume::create_with(target, source.as_deref(), options, &progress)
         };
         let work = async move { this.on_file_from(file, read, create).await };
         Ok(Response::new(streams::with_progress(work, reports)))
@@ -186,14 +188,22 @@ impl HostFiles for FilesService {
         request: Request<Streaming<v1::WriteFileFrame>>,
     ) -> Answered<v1::Done> {
         let mut messages = request.into_inner();
-        let (file, bytes) = streams::upload_header(&mut messages).await?;
+        let v1::WriteFileFrame { file, bytes, resumable, offset, .. } =
+            streams::upload_header(&mut messages).await?;
         let (sender, mut frames) = mpsc::channel(QUEUED_FRAMES_MAX);
         let write = self.on_file(FileRef::parse(file)?, move |target, report| {
-            volume::upload(target, bytes, std::iter::from_fn(|| frames.blocking_recv()), report)
+            let frames = std::iter::from_fn(|| frames.blocking_recv());
+            volume::upload_from(target, bytes, resumable.then_some(offset), frames, report)
         });
-        // Both are awaited, so that the `.part` is gone when the caller gets an error.
+        // Both are awaited, so that the `.part` is gone, or its offset saved, when the caller gets an error.
         let (received, written) = tokio::join!(streams::receive(messages, sender), write);
         received.and(written).map(done)
+    }
+
+    async fn get_resume_offset(&self, request: Request<v1::FileRef>) -> Answered<v1::FileProgress> {
+        let file = FileRef::parse(Some(request.into_inner()))?;
+        let bytes = self.on_file_briefly(file, |target, _| volume::resume_offset(target)).await?;
+        Ok(Response::new(v1::FileProgress { bytes, ..Default::default() }))
     }
 
     async fn read_file(&self, request: Request<v1::FileRef>) -> Answered<Self::ReadFileStream> {

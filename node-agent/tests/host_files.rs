@@ -61,7 +61,7 @@ impl Host {
     }
 
     fn header(&self, name: &str, bytes: u64) -> v1::WriteFileFrame {
-        v1::WriteFileFrame { file: Some(self.file(name)), bytes, data: None }
+        v1::WriteFileFrame { file: Some(self.file(name)), bytes, ..Default::default() }
     }
 
     async fn create(&self, file: v1::FileRef, source: &str) -> Result<u64, Status> {
@@ -187,6 +187,32 @@ async fn a_faulty_or_cancelled_upload_leaves_nothing() {
     }
     until_exists(&part, false).await;
     assert!(!disk.exists());
+}
+
+#[tokio::test]
+async fn a_resumable_upload_is_continued_and_then_stays_as_it_is() {
+    let host = Host::new().await;
+    let header = |offset| v1::WriteFileFrame { resumable: true, offset, ..host.header("a", 8) };
+    let write = async |frames: Vec<_>| host.client.clone().write_file(stream::iter(frames)).await;
+    let stored = async || {
+        host.client.clone().get_resume_offset(host.file("a")).await.unwrap().into_inner().bytes
+    };
+    assert_eq!(stored().await, 0);
+    let written = write(vec![header(0), frame(0, b"abcd")]).await;
+    assert_fails(written, Code::InvalidArgument, "interrupted");
+    assert_fails(write(vec![header(5)]).await, Code::FailedPrecondition, "only 4 bytes");
+    let plain = v1::WriteFileFrame { resumable: false, ..header(4) };
+    assert_fails(write(vec![plain]).await, Code::InvalidArgument, "only a resumable upload");
+    assert_eq!(stored().await, 4);
+    write(vec![header(4), frame(4, b"efgh"), frame(0, &[])]).await.unwrap();
+    assert_eq!(stored().await, 8);
+
+    write(vec![header(0), frame(0, b"other"), frame(0, &[])]).await.unwrap();
+    let file = Some(host.file("a"));
+    let request = v1::CreateFileRequest { file, resumable: true, ..Default::default() };
+    let replies = host.client.clone().create_file(request).await.unwrap().into_inner();
+    assert_eq!(replies.try_collect::<Vec<_>>().await.unwrap().pop().unwrap().total_bytes, 8);
+    assert_eq!(fs::read(host.path("default/a")).unwrap(), b"abcdefgh");
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use bellwether_claim::identity::LocalId;
 
 use crate::disk::{require_complete, require_not_smaller};
 use crate::error::{Result, VolumeError};
-use crate::part::{Part, part_path};
+use crate::part::{Part, Resumed, complete_bytes, part_path};
 use crate::source::Source;
 use crate::space::{require_space, writing_to};
 use crate::target::Target;
@@ -19,33 +19,56 @@ use crate::{Progress, Report};
 const CHUNK_BYTES: u64 = 8 << 20;
 const LIMITED_CHUNK_BYTES: u64 = 1 << 20;
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CreateOptions {
+    /// The size; 0 for that of the source.
+    pub bytes: u64,
+    /// The most that is copied per second; 0 for no limit.
+    pub bytes_per_s: u64,
+    /// The path is used for these contents only. A file that exists is complete, and an interrupted copy is continued.
+    pub resumable: bool,
+}
+
 /// Creates or replaces a file, and returns its size. With `bytes` 0, it has the size of the source.
 ///
 /// The source is a file or a block device, and is not locked.
 pub fn create(target: &Target, source: Option<&Path>, bytes: u64, report: Report) -> Result<u64> {
-    create_limited(target, source, (bytes, 0), report)
+    create_with(target, source, CreateOptions { bytes, ..CreateOptions::default() }, report)
 }
 
-/// [`create`] with a limit on what is copied per second; 0 for none.
-pub fn create_limited(
+/// [`create`] with more options.
+pub fn create_with(
     target: &Target,
     source: Option<&Path>,
-    (bytes, bytes_per_s): (u64, u64),
+    CreateOptions { bytes, bytes_per_s, resumable }: CreateOptions,
     report: Report,
 ) -> Result<u64> {
+    // A complete file no longer needs its source.
+    if resumable && let Some(bytes) = complete_bytes(target.path())? {
+        return Ok(bytes);
+    }
     let source = source.map(|path| open_source(path, target)).transpose()?;
-    let source = source.map(|source| Source { bytes_per_s, ..source });
     let total_bytes = source.as_ref().map_or(0, |source| source.bytes);
     let bytes = if bytes == 0 { total_bytes } else { bytes };
     if let Some(source) = &source {
         require_not_smaller(&source.path, source.bytes, bytes)?;
     }
     let reached = |bytes| report(Progress { bytes, total_bytes });
-    reached(0)?;
     writing_to(target.storage(), || {
-        let part = Part::create(target)?;
-        if let Some(source) = &source {
-            copy(source, part.writer(), target.storage(), &reached)?;
+        // More than the source has must have come from another one.
+        let choose = |stored| Ok(if stored <= total_bytes { stored } else { 0 });
+        let mut part = match resumable {
+            false => reached(0).and_then(|()| Part::create(target))?,
+            true => match Part::resume(target, choose, &reached)? {
+                Resumed::Part(part) => part,
+                Resumed::Complete(bytes) => return Ok(bytes),
+            },
+        };
+        if let Some(source) = source {
+            let source = Source { bytes_per_s, start: part.offset(), ..source };
+            let advance = |offset| part.advance(offset).and_then(|()| reached(offset));
+            let copied = copy(&source, part.writer(), target.storage(), &advance);
+            part.interrupt_if_cancelled(copied)?;
         }
         part.writer().set_len(bytes)?;
         part.commit(|| reached(total_bytes))?;
@@ -93,16 +116,20 @@ fn open_source(path: &Path, target: &Target) -> Result<Source> {
 }
 
 /// Copies by reflink, else by `copy_file_range`, else by reading and writing. `reached` gets the offset.
+///
+/// The file must end at the `start` of the source.
 pub(crate) fn copy(
     source: &Source,
     mut writer: Writer,
     storage: &Path,
     reached: &dyn Fn(u64) -> Result<()>,
 ) -> Result<()> {
-    if writer.reflink(source)? {
+    if source.start == 0 && writer.reflink(source)? {
         return Ok(());
     }
-    require_space(storage, source.needed_bytes()?)?;
+    // If the source hides its holes, only the allocated blocks show how much is left.
+    let left_bytes = source.allocated_bytes().saturating_sub(writer.allocated_bytes()?);
+    require_space(storage, source.needed_bytes()?.min(left_bytes))?;
     writer.set_len(source.bytes)?;
     // `copy_file_range` would fill the holes that the source does not report.
     let mut offloads = !source.hides_holes()?;

@@ -13,7 +13,7 @@ use bellwether_tracking::{grow_at_rest, restoring};
 use bellwether_types::size::describe;
 
 use crate::error::{Context, Result, VolumeError, if_found};
-use crate::part::part_path;
+use crate::part::{part_path, remove_sidecar};
 use crate::space::writing_to;
 use crate::target::{Target, parent, sync_parent};
 
@@ -111,13 +111,13 @@ pub(crate) fn require_not_smaller(path: &Path, present: u64, bytes: u64) -> Resu
     )))
 }
 
-/// Removes a file, its `.part` and its `.restoring`. A missing file is no error.
+/// Removes a file, its `.part` with the sidecar, and its `.restoring`. A missing file is no error.
 pub fn remove(target: &Target) -> Result<()> {
     let path = target.path();
     let unlink = |path: &Path| if_found(fs::remove_file(path).context("remove", path));
     let _locked = if_found(open_locked(path))?;
-    // The `.part` goes first, so that a copy that is still running cannot bring the file back.
-    let removed_part = unlink(&part_path(path))?;
+    // The `.part` goes first, so that a copy that is still running cannot bring the file or the sidecar back.
+    let removed_part = unlink(&part_path(path))?.or(remove_sidecar(path)?);
     if unlink(path)?.or(removed_part).is_some() {
         sync_parent(path)?;
     }

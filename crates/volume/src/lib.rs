@@ -2,7 +2,9 @@
 //!
 //! A new file is written as `PATH.part`, flushed, and then renamed, so its name never shows an incomplete file.
 //! An error or a cancellation removes the `.part`. After a crash, the next attempt reuses it and [`remove`]
-//! deletes it. An existing disk is changed only under the lock that VMMs take. One that an instant restore has
+//! deletes it. A resumable copy or upload keeps it if it is interrupted, and the next attempt continues it.
+//!
+//! An existing disk is changed only under the lock that VMMs take. One that an instant restore has
 //! not filled yet can only be removed, overwritten as a whole, or copied with its storage.
 //!
 //! Every function here blocks, on a hung mount indefinitely. The caller provides the threads and the timeouts,
@@ -23,16 +25,16 @@ mod transfer;
 mod tree;
 mod writer;
 
-pub use copy::{Draft, create, create_limited};
+pub use copy::{CreateOptions, Draft, create, create_with};
 pub use disk::{grow, lock_until, remove, replace, require_complete};
 pub use error::{Context, Result, VolumeError, if_found};
-pub use part::part_path;
+pub use part::{part_path, resume_offset};
 pub use restore::Restored;
 pub use seed::{SeedFiles, create_seed};
 pub use source::{Source, next_extent};
 pub use space::{Space, require_space, space};
 pub use target::{Target, checked_path, sync_parent};
-pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload};
+pub use transfer::{FRAME_BYTES_MAX, Frame, download, upload, upload_from};
 pub use tree::copy_storage;
 
 /// How far long work has come. Holes count as copied.

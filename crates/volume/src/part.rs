@@ -1,8 +1,21 @@
 //! A new file under its temporary name.
+//!
+//! A resumable one has a sidecar, `PATH.part.pos`, with an offset up to which the part is flushed and right. These
+//! rules keep that true, whenever a writer crashes:
+//!
+//! - Only the holder of the part's lock writes the sidecar, and it flushes the part before it raises the offset.
+//! - A writer first replaces the sidecar durably, and then cuts the part at its offset. What lay behind may be
+//!   damaged, and would show where zeros are skipped.
+//! - It creates that name once, and from then on writes to the open file. So it cannot bring back a sidecar that was
+//!   removed, or change that of a successor to which an NFS server has given its lock.
 
 use std::fs::{File, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_claim::identity::Naming;
@@ -15,40 +28,195 @@ use crate::target::{Target, sync_parent};
 use crate::writer::Writer;
 
 pub(crate) const FILE_MODE: u32 = 0o600;
+/// About the most work that a crash undoes.
+const SAVE_INTERVAL_BYTES: u64 = 256 << 20;
+/// The call of a previous leader holds the lock until its agent notices that the leader is gone.
+const RESUME_WAIT_MAX: Duration = Duration::from_secs(120);
+const SIDECAR_BYTES_MAX: u64 = 64;
 
 /// The name under which a new file is written.
 pub fn part_path(path: &Path) -> PathBuf {
     path.with_added_extension("part")
 }
 
-/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`], and is removed if it is dropped before.
+/// How many bytes of a resumable file are stored: all of them if it exists.
+pub fn resume_offset(target: &Target) -> Result<u64> {
+    // In this order, because a writer may commit meanwhile.
+    let stored = stored_bytes(target.path());
+    Ok(complete_bytes(target.path())?.unwrap_or(stored))
+}
+
+/// The size of a resumable file that has its name.
+pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
+    let Some(found) = if_found(fs::fresh_stat(path).context("look up", path))? else {
+        return Ok(None);
+    };
+    if !found.is_file() {
+        return Err(VolumeError::Refused(format!("`{}` is not a regular file", path.display())));
+    }
+    // Its writer may have crashed right after the rename.
+    sync_parent(path)?;
+    Ok(Some(found.bytes))
+}
+
+/// The offset in the sidecar, or 0 if there is any doubt.
+fn stored_bytes(destination: &Path) -> u64 {
+    let read = || {
+        let path = sidecar_path(destination);
+        fs::refresh_name(&path);
+        let file = open(&path, Open::read()).ok()?;
+        let text = io::read_to_string(file.take(SIDECAR_BYTES_MAX)).ok()?;
+        let offset = text.split_once(' ')?.0.parse().ok()?;
+        let part = fs::fresh_stat(part_path(destination)).ok()?;
+        (text == sidecar_text(offset) && offset <= part.bytes).then_some(offset)
+    };
+    read().unwrap_or(0)
+}
+
+fn sidecar_path(destination: &Path) -> PathBuf {
+    part_path(destination).with_added_extension("pos")
+}
+
+/// The length is fixed, for overwriting in place. The repetition shows a torn write.
+fn sidecar_text(offset: u64) -> String {
+    format!("{offset:020} {offset:020}\n")
+}
+
+/// Returns `None` if there was no sidecar.
+pub(crate) fn remove_sidecar(destination: &Path) -> Result<Option<()>> {
+    // A jailed process gets no resumable files, and no grant for this name.
+    if bellwether_broker::is_jailed() {
+        return Ok(None);
+    }
+    let path = sidecar_path(destination);
+    fs::refresh_name(&path);
+    if_found(fs::remove_file(&path).context("remove", &path))
+}
+
+fn open(path: &Path, how: Open) -> io::Result<File> {
+    open_undelegated(path, how.flags(OFlags::NOFOLLOW.bits().cast_signed()))
+}
+
+fn open_part(target: &Target) -> Result<File> {
+    target.create_directories()?;
+    let path = part_path(target.path());
+    open(&path, Open::read_write().create(FILE_MODE)).context("create", &path)
+}
+
+fn names(path: &Path, file: &File) -> bool {
+    matches!(Naming::of(path, file), Ok(Naming::SameFile))
+}
+
+/// What [`Part::resume`] has found.
+pub(crate) enum Resumed {
+    /// It ends at the offset where the writer continues.
+    Part(Part),
+    /// The file exists, and has this size.
+    Complete(u64),
+}
+
+/// The file `PATH.part`. It becomes `PATH` with [`Part::commit`], and is removed if it is dropped before, unless it
+/// is resumable and was interrupted.
 ///
 /// Its lock keeps a second writer out, and tells a live `.part` from one that a crash has left.
 pub(crate) struct Part {
     file: File,
     path: PathBuf,
     destination: PathBuf,
+    /// Only if it is resumable.
+    sidecar: Option<File>,
+    /// The offset up to which it is written.
+    reached: AtomicU64,
+    /// The offset in the sidecar.
+    saved: AtomicU64,
+    is_kept: bool,
     _lock: DiskLock,
 }
 
 impl Part {
     pub(crate) fn create(target: &Target) -> Result<Self> {
-        let destination = target.path().to_owned();
         // The commit checks this again, but a long copy should not start in vain.
-        if_found(open_locked(&destination))?;
-        target.create_directories()?;
-        let path = part_path(&destination);
-        let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
-        let how = Open::read_write().create(FILE_MODE).flags(no_follow);
-        let file = open_undelegated(&path, how).context("create", &path)?;
-        let part = Self { _lock: lock(&file, &path, false)?, file, path, destination };
-        part.writer().set_len(0)?;
+        if_found(open_locked(target.path()))?;
+        let file = open_part(target)?;
+        let lock = lock(&file, &part_path(target.path()), false)?;
+        let part = Self::new(target, file, lock);
+        if remove_sidecar(&part.destination)?.is_some() {
+            sync_parent(&part.path)?;
+        }
+        part.cut()?;
+        Ok(part)
+    }
+
+    /// Continues the work of earlier writers, and waits for one that is still there. `choose` gets the stored offset,
+    /// and returns that or a lower one. `report` gets it too. If either fails, what is stored stays.
+    pub(crate) fn resume(
+        target: &Target,
+        choose: impl FnOnce(u64) -> Result<u64>,
+        report: &dyn Fn(u64) -> Result<()>,
+    ) -> Result<Resumed> {
+        let (destination, path) = (target.path(), part_path(target.path()));
+        let until = Instant::now() + RESUME_WAIT_MAX;
+        let mut part = loop {
+            if let Some(bytes) = complete_bytes(destination)? {
+                return Ok(Resumed::Complete(bytes));
+            }
+            report(stored_bytes(destination))?;
+            let file = open_part(target)?;
+            match lock(&file, &path, false) {
+                Ok(lock) => break Self::new(target, file, lock),
+                Err(error) if Instant::now() >= until => return Err(error),
+                Err(VolumeError::InUse { .. }) => {}
+                // The previous writer has committed or removed it.
+                Err(_) if !names(&path, &file) => {}
+                Err(error) => return Err(error),
+            }
+        };
+        // After a commit just before the opening, this part is a new, empty one.
+        if let Some(bytes) = complete_bytes(destination)? {
+            return Ok(Resumed::Complete(bytes));
+        }
+        let stored = stored_bytes(destination);
+        part.is_kept = stored > 0;
+        report(stored)?;
+        let offset = choose(stored)?;
+        assert!(offset <= stored, "a part cannot continue behind what is stored");
+        part.is_kept = false;
+        part.restart_at(offset)?;
+        Ok(Resumed::Part(part))
+    }
+
+    fn new(target: &Target, file: File, lock: DiskLock) -> Self {
+        Self {
+            file,
+            path: part_path(target.path()),
+            destination: target.path().to_owned(),
+            sidecar: None,
+            reached: AtomicU64::new(0),
+            saved: AtomicU64::new(0),
+            is_kept: false,
+            _lock: lock,
+        }
+    }
+
+    fn restart_at(&mut self, offset: u64) -> Result<()> {
+        remove_sidecar(&self.destination)?;
+        let path = sidecar_path(&self.destination);
+        self.sidecar = Some(open(&path, Open::write().create(FILE_MODE)).context("create", &path)?);
+        self.reached.store(offset, Relaxed);
+        // This also notices a removal that came too early to find the sidecar.
+        self.save()?;
+        sync_parent(&path)?;
+        self.cut()
+    }
+
+    fn cut(&self) -> Result<()> {
+        self.writer().set_len(self.offset())?;
         // A jailed process does not own the file, and so may not set its mode.
         if !bellwether_broker::is_jailed() {
             let mode = Permissions::from_mode(FILE_MODE);
-            part.file.set_permissions(mode).context("set the mode of", &part.path)?;
+            self.file.set_permissions(mode).context("set the mode of", &self.path)?;
         }
-        Ok(part)
+        Ok(())
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -57,6 +225,45 @@ impl Part {
 
     pub(crate) fn writer(&self) -> Writer<'_> {
         Writer::new(&self.file, &self.path)
+    }
+
+    /// Where the writer continues.
+    pub(crate) fn offset(&self) -> u64 {
+        self.reached.load(Relaxed)
+    }
+
+    /// Notes that all bytes before `offset` are written. The file must be at least that long.
+    pub(crate) fn advance(&self, offset: u64) -> Result<()> {
+        self.reached.store(offset, Relaxed);
+        match offset - self.saved.load(Relaxed) >= SAVE_INTERVAL_BYTES {
+            true => self.save(),
+            false => Ok(()),
+        }
+    }
+
+    fn save(&self) -> Result<()> {
+        let Some(sidecar) = &self.sidecar else { return Ok(()) };
+        // Not `sync_data`: on CephFS, that leaves out the length.
+        self.file.sync_all().context("flush", &self.path)?;
+        self.require_names()?;
+        let written = sidecar.write_all_at(sidecar_text(self.offset()).as_bytes(), 0);
+        let path = sidecar_path(&self.destination);
+        written.and_then(|()| sidecar.sync_all()).context("write", &path)?;
+        self.saved.store(self.offset(), Relaxed);
+        Ok(())
+    }
+
+    /// Leaves a resumable part to the next writer, unless it has nothing in it or cannot be flushed.
+    pub(crate) fn interrupt(&mut self) {
+        self.is_kept = self.sidecar.is_some() && self.offset() > 0 && self.save().is_ok();
+    }
+
+    /// Passes on the result of a step of the work.
+    pub(crate) fn interrupt_if_cancelled(&mut self, result: Result<()>) -> Result<()> {
+        if matches!(result, Err(VolumeError::Cancelled)) {
+            self.interrupt();
+        }
+        result
     }
 
     /// Flushes the file and gives it its name, unless a VM uses a file of that name. `proceed` is the last
@@ -68,28 +275,43 @@ impl Part {
     }
 
     /// The same for a file that keeps the map of an instant restore.
-    pub(crate) fn rename(self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) fn rename(mut self, proceed: impl FnOnce() -> Result<()>) -> Result<()> {
         self.file.sync_all().context("flush", &self.path)?;
         let _replaced = if_found(open_locked(&self.destination))?;
-        proceed()?;
-        if !self.has_its_name() {
-            let path = self.destination.display();
-            return Err(VolumeError::Refused(format!("`{path}` was deleted while it was written")));
+        self.interrupt_if_cancelled(proceed())?;
+        self.require_names()?;
+        // First, so that no crash leaves a sidecar beside a complete file.
+        if self.sidecar.take().is_some() {
+            remove_sidecar(&self.destination)?;
         }
         fs::rename(&self.path, &self.destination).context("rename", &self.path)?;
         sync_parent(&self.destination)
     }
 
-    fn has_its_name(&self) -> bool {
-        matches!(Naming::of(&self.path, &self.file), Ok(Naming::SameFile))
+    fn require_names(&self) -> Result<()> {
+        let has_sidecar = |sidecar| names(&sidecar_path(&self.destination), sidecar);
+        if names(&self.path, &self.file) && self.sidecar.as_ref().is_none_or(has_sidecar) {
+            return Ok(());
+        }
+        let path = self.destination.display();
+        Err(VolumeError::Refused(format!("`{path}` was deleted while it was written")))
     }
 }
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // After a commit or a removal, the name may belong to another writer.
-        if self.has_its_name() {
-            // The error that led here is the one to report.
+        // After a commit, a removal or the loss of the lock, the names may belong to another writer.
+        let path = sidecar_path(&self.destination);
+        let sidecar = self.sidecar.take().and_then(|file| Naming::of(&path, &file).ok());
+        let has_its_name = names(&self.path, &self.file);
+        if sidecar == Some(Naming::OtherFile) || (has_its_name && self.is_kept) {
+            return;
+        }
+        // The error that led here is the one to report. The part goes last, because it keeps other writers out.
+        if has_its_name || sidecar == Some(Naming::SameFile) {
+            let _ = remove_sidecar(&self.destination);
+        }
+        if has_its_name {
             let _ = fs::remove_file(&self.path);
         }
     }

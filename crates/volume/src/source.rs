@@ -23,6 +23,8 @@ pub struct Source {
     pub bytes: u64,
     /// The most that a copy reads per second; 0 for no limit.
     pub(crate) bytes_per_s: u64,
+    /// What lies before this offset is skipped.
+    pub(crate) start: u64,
 }
 
 impl Source {
@@ -37,7 +39,7 @@ impl Source {
         let file = DiskLock::open(path, true, 0).context("open", path)?;
         let metadata = file.metadata().context("read the size of", path)?;
         let bytes = seek(&file, SeekFrom::End(0)).context("read the size of", path)?;
-        Ok(Self { file, path: path.into(), metadata, bytes, bytes_per_s: 0 })
+        Ok(Self { file, path: path.into(), metadata, bytes, bytes_per_s: 0, start: 0 })
     }
 
     /// The first range of data at or after `offset`.
@@ -51,7 +53,7 @@ impl Source {
         bytes_max: u64,
         mut visit: impl FnMut(Range<u64>) -> Result<()>,
     ) -> Result<()> {
-        let mut offset = 0;
+        let mut offset = self.start;
         while let Some(extent) = self.next_extent(offset)? {
             offset = extent.start;
             while offset < extent.end {
@@ -90,9 +92,13 @@ impl Source {
         Ok(data_bytes.min(self.allocated_bytes()))
     }
 
-    fn allocated_bytes(&self) -> u64 {
-        self.metadata.blocks().saturating_mul(STAT_BLOCK_BYTES)
+    pub(crate) fn allocated_bytes(&self) -> u64 {
+        allocated_bytes(&self.metadata)
     }
+}
+
+pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
+    metadata.blocks().saturating_mul(STAT_BLOCK_BYTES)
 }
 
 /// The first range of data in `within`. The path is for messages only.

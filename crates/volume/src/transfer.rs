@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::disk::{lock, require_complete};
 use crate::error::{Result, VolumeError};
-use crate::part::Part;
+use crate::part::{Part, Resumed};
 use crate::source::Source;
 use crate::space::writing_to;
 use crate::target::Target;
@@ -31,27 +31,80 @@ pub fn upload(
     frames: impl IntoIterator<Item = Frame>,
     report: Report,
 ) -> Result<()> {
+    upload_from(target, total_bytes, None, frames, report)
+}
+
+/// [`upload`], which is resumable if it has an `offset`: so many bytes of earlier attempts are kept, at most what
+/// [`crate::resume_offset`] has said. If the file exists, it is complete, and the frames are only checked.
+pub fn upload_from(
+    target: &Target,
+    total_bytes: u64,
+    offset: Option<u64>,
+    frames: impl IntoIterator<Item = Frame>,
+    report: Report,
+) -> Result<()> {
     let invalid = |problem: String| {
         VolumeError::Invalid(format!("the upload of `{}` {problem}", target.path().display()))
     };
+    let reached = |bytes| report(Progress { bytes, total_bytes });
+    let mut bytes = offset.unwrap_or(0);
+    if bytes > total_bytes {
+        return Err(invalid(format!("begins at offset {bytes}, behind its {total_bytes} bytes")));
+    }
     writing_to(target.storage(), || {
-        let part = Part::create(target)?;
-        let mut writer = part.writer();
-        writer.set_len(total_bytes)?;
-        let mut bytes = 0;
+        let mut part = match offset {
+            None => Some(Part::create(target)?),
+            Some(offset) => resume(target, offset, total_bytes, &reached)?,
+        };
+        let mut writer = part.as_ref().map(Part::writer);
+        writer.iter().try_for_each(|writer| writer.set_len(total_bytes))?;
+        let mut interruption = None;
         for frame in frames {
             bytes = check_frame(&frame, bytes, total_bytes).map_err(invalid)?;
-            let proceed = || report(Progress { bytes, total_bytes });
+            writer.iter_mut().try_for_each(|writer| writer.write(frame.offset, &frame.data))?;
+            part.iter().try_for_each(|part| part.advance(bytes))?;
             if frame.last {
-                return part.commit(proceed);
+                return part.map_or(Ok(()), |part| part.commit(|| reached(bytes)));
             }
-            writer.write(frame.offset, &frame.data)?;
-            proceed()?;
+            match reached(bytes) {
+                Err(VolumeError::Cancelled) => {
+                    interruption = Some(VolumeError::Cancelled);
+                    break;
+                }
+                reported => reported?,
+            }
         }
-        Err(invalid(format!(
-            "was interrupted after {bytes} of {total_bytes} bytes; start it again"
-        )))
+        part.iter_mut().for_each(Part::interrupt);
+        Err(interruption.unwrap_or_else(|| {
+            invalid(format!("was interrupted after {bytes} of {total_bytes} bytes; start it again"))
+        }))
     })
+}
+
+/// Returns `None` if the file is complete.
+fn resume(
+    target: &Target,
+    offset: u64,
+    total_bytes: u64,
+    reached: &dyn Fn(u64) -> Result<()>,
+) -> Result<Option<Part>> {
+    let refused = |why: String| {
+        let path = target.path().display();
+        VolumeError::Refused(format!(
+            "the upload of `{path}` cannot continue at byte {offset}: {why}"
+        ))
+    };
+    let choose = |stored| match offset <= stored {
+        true => Ok(offset),
+        false => Err(refused(format!("only {stored} bytes are stored"))),
+    };
+    match Part::resume(target, choose, reached)? {
+        Resumed::Part(part) => Ok(Some(part)),
+        Resumed::Complete(bytes) if bytes == total_bytes => Ok(None),
+        Resumed::Complete(bytes) => {
+            Err(refused(format!("the file is complete with {bytes} bytes, not {total_bytes}")))
+        }
+    }
 }
 
 /// Returns the offset at which the frame ends.

@@ -8,7 +8,7 @@ use std::path::Path;
 use bellwether_broker::fs;
 
 use crate::error::{Context, Result};
-use crate::source::Source;
+use crate::source::{Source, allocated_bytes};
 
 /// The most data that waits in the page cache. It keeps the final flush short, and progress honest.
 pub(crate) const UNFLUSHED_BYTES_MAX: u64 = 64 << 20;
@@ -32,7 +32,7 @@ pub(crate) fn nonzero_runs(data: &[u8]) -> Vec<Range<usize>> {
     runs
 }
 
-/// Writes to a file that was empty. No range may be written twice, because zeros are skipped.
+/// Writes where a file has no data yet. No range may be written twice, because zeros are skipped.
 pub(crate) struct Writer<'a> {
     file: &'a File,
     path: &'a Path,
@@ -46,6 +46,10 @@ impl<'a> Writer<'a> {
 
     pub(crate) fn set_len(&self, bytes: u64) -> Result<()> {
         fs::set_len(self.file, bytes).context("set the size of", self.path)
+    }
+
+    pub(crate) fn allocated_bytes(&self) -> Result<u64> {
+        Ok(allocated_bytes(&self.file.metadata().context("read the size of", self.path)?))
     }
 
     pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {

@@ -62,12 +62,15 @@ pub(super) fn with_frames(
     stream::select(frames, failure).boxed()
 }
 
-/// The file and the size from the first message of an upload.
+/// The first message of an upload.
 pub(super) async fn upload_header(
     messages: &mut Streaming<v1::WriteFileFrame>,
-) -> Result<(Option<v1::FileRef>, u64), Status> {
+) -> Result<v1::WriteFileFrame, Status> {
     match messages.message().await? {
-        Some(v1::WriteFileFrame { file, bytes, data: None }) => Ok((file, bytes)),
+        Some(v1::WriteFileFrame { resumable: false, offset: 1.., .. }) => {
+            Err(Status::invalid_argument("only a resumable upload can begin at an offset"))
+        }
+        Some(header @ v1::WriteFileFrame { data: None, .. }) => Ok(header),
         _ => Err(Status::invalid_argument("an upload must begin with its file, and no data")),
     }
 }

@@ -23,7 +23,9 @@ pub struct RawCheck {
 impl RawCheck {
     pub fn inspect(&mut self, frame: &UploadFrame) -> Result<(), ApiError> {
         if let Some(header) = frame.header.as_ref().filter(|header| header.format != "raw") {
-            *self = Self { bytes: Some(header.bytes), start: Some(vec![0; LAYOUT_BYTES]) };
+            // The beginning of a resumed upload came with an earlier request.
+            let start = (header.offset == 0).then(|| vec![0; LAYOUT_BYTES]);
+            *self = Self { bytes: Some(header.bytes), start };
         }
         let (Some(bytes), Some(DataFrame { offset, data, last, .. })) = (self.bytes, &frame.data)
         else {

@@ -63,7 +63,7 @@ async fn relay(
     let reply = tokio::select! {
         reply = &mut reply => reply?,
         sent = send_body(header, body, frames) => {
-            // The leader removes what it has of an incomplete upload before it replies.
+            // The leader removes what it has of an upload that cannot be resumed before it replies.
             let reply = reply.await;
             sent.and(reply)?
         }
@@ -80,18 +80,22 @@ fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
         let text =
             "the size of the upload is not known; send `Content-Length`, or `bytes` in the query";
         header.bytes = len
-            .and_then(|len| len.checked_next_multiple_of(SECTOR))
+            .and_then(|len| len.checked_add(header.offset)?.checked_next_multiple_of(SECTOR))
             .ok_or_else(|| ApiError::invalid(text))?;
+    }
+    if header.offset > header.bytes {
+        return Err(ApiError::invalid("`offset` is larger than `bytes`"));
     }
     Ok(header)
 }
 
+/// The body is the file from the `offset` of the header to its end.
 async fn send_body(
     header: UploadHeader,
     body: &mut Body,
     frames: mpsc::Sender<Bytes>,
 ) -> Result<(), ApiError> {
-    let total_bytes = header.bytes;
+    let (mut offset, total_bytes) = (header.offset, header.bytes);
     let mut check = RawCheck::default();
     let mut encode = |header, data| {
         let frame = UploadFrame { header, data };
@@ -99,11 +103,13 @@ async fn send_body(
     };
     // If the call takes no more, its reply says why.
     let _sent = frames.send(encode(Some(header), None)?).await;
-    let (mut offset, mut rest) = (0, Bytes::new());
+    let mut rest = Bytes::new();
     loop {
-        let mut data = read_frame(body, &mut rest).await?;
+        // Frames end at the same places from any offset, so that the last sector is checked in one piece.
+        let len_max = FRAME_LEN - (offset % FRAME_LEN as u64) as usize;
+        let mut data = read_frame(body, &mut rest, len_max).await?;
         let (len, last) = (data.len() as u64, data.is_empty());
-        if offset + len > total_bytes {
+        if len > total_bytes - offset {
             return Err(ApiError::new(ErrorCode::TooLarge, "the body is larger than `bytes`"));
         }
         // Zeros stay holes in the file. The empty frame shows that the upload is alive.
@@ -119,10 +125,10 @@ async fn send_body(
     }
 }
 
-/// The next [`FRAME_LEN`] bytes of the body, or fewer at its end.
-async fn read_frame(body: &mut Body, rest: &mut Bytes) -> Result<Vec<u8>, ApiError> {
+/// The next `len` bytes of the body, or fewer at its end.
+async fn read_frame(body: &mut Body, rest: &mut Bytes, len: usize) -> Result<Vec<u8>, ApiError> {
     let mut data = Vec::new();
-    while data.len() < FRAME_LEN {
+    while data.len() < len {
         if rest.is_empty() {
             let frame = timeout(BODY_TIMEOUT, body.frame()).await.map_err(|_| too_slow())?;
             let Some(frame) = frame else {
@@ -131,7 +137,7 @@ async fn read_frame(body: &mut Body, rest: &mut Bytes) -> Result<Vec<u8>, ApiErr
             };
             *rest = frame.map_err(|_| broken_body())?.into_data().unwrap_or_default();
         }
-        data.extend_from_slice(&rest.split_to(rest.len().min(FRAME_LEN - data.len())));
+        data.extend_from_slice(&rest.split_to(rest.len().min(len - data.len())));
     }
     Ok(data)
 }

@@ -62,6 +62,38 @@ async fn a_raw_upload_becomes_frames_without_its_zeros() {
 }
 
 #[tokio::test]
+async fn the_body_of_a_resumed_upload_is_the_rest_of_the_file() {
+    const MIB: u64 = 1 << 20;
+    let it = fixture(|frame| {
+        let is_last = v1::UploadFrame::decode(frame).unwrap().data.is_some_and(|data| data.last);
+        replies(is_last.then(|| v1::Volume { name: "i".into(), ..Default::default() }))
+    });
+    let line = |offset: u64| format!("POST /api/v1/upload?name=i&resume_key=k&offset={offset}");
+    let (qcow2, length) = (b"QFI\xfb\0\0\0\x03!".to_vec(), [("content-length", "9")]);
+    assert_eq!(it.ask(request(&line(MIB - 8), &length, qcow2.clone())).await.json["name"], "i");
+    let header = it.first_request::<v1::UploadFrame>().header.unwrap();
+    assert_eq!((&*header.resume_key, header.offset, header.bytes), ("k", MIB - 8, MIB + 512));
+    let frames =
+        it.seen().messages.into_iter().filter_map(|it| v1::UploadFrame::decode(it).unwrap().data);
+    let frames: Vec<_> = frames.map(|frame| (frame.offset, frame.data.len(), frame.last)).collect();
+    assert_eq!(frames, [(MIB - 8, 8, false), (MIB, 1, false), (MIB + 1, 0, true)]);
+
+    for (offset, error) in [(504, (413, "too_large")), (513, (400, "invalid_argument"))] {
+        let line = format!("{}&bytes=512", line(offset));
+        assert_eq!(it.ask(request(&line, &[], qcow2.clone())).await.error(), error);
+    }
+
+    let mut vhd = vec![0; MIB as usize + 100];
+    let footer = &mut vhd[MIB as usize - 412..];
+    footer[..8].copy_from_slice(b"conectix");
+    footer[48..56].copy_from_slice(&(2 * MIB - 512).to_be_bytes());
+    footer[63] = 2;
+    let line = format!("{}&bytes={}", line(MIB - 100), 2 * MIB);
+    let refused = it.ask(request(&line, &[], vhd)).await;
+    assert!(refused.json.to_string().contains("VHD image"), "{}", refused.json);
+}
+
+#[tokio::test]
 async fn an_upload_that_is_not_a_complete_raw_disk_is_refused_unless_it_says_raw() {
     const BYTES: usize = 2 << 20;
     let disk_bytes = (BYTES as u64 - 512).to_be_bytes();

@@ -6,6 +6,7 @@ mod disk;
 mod marker;
 mod mounts;
 mod restore;
+mod resume;
 mod seed;
 mod transfer;
 mod tree;

@@ -1,6 +1,9 @@
 //! Tests that need a small file system or a block device.
 
-use bellwether_volume::{VolumeError, copy_storage, create, grow, remove, replace, space, upload};
+use bellwether_volume::{
+    CreateOptions, VolumeError, copy_storage, create, create_with, grow, remove, replace, space,
+    upload, upload_from,
+};
 use tempfile::tempdir;
 
 use super::transfer::{data, frames_of, last};
@@ -38,6 +41,9 @@ fn a_full_storage_is_named_and_keeps_no_partial_file() {
         assert!(matches!(error, VolumeError::Full { .. }), "{error}");
         assert!(error.to_string().starts_with(&format!("{full} (8 MiB free)")), "{error}");
         assert!(names(storage).is_empty());
+        let frames = (0..12).map(|at| data(at * MIB, MIB)).chain([last()]);
+        assert_fails(upload_from(&disk, 12 * MIB, Some(0), frames, &proceed), &full);
+        assert!(names(storage).is_empty());
         assert_eq!(space(storage).unwrap().free_bytes, 8 * MIB);
     });
 }
@@ -51,6 +57,22 @@ fn a_sparse_file_may_be_larger_than_the_free_space() {
         create(&disk, Some(&source), 0, &proceed).unwrap();
         assert_same(&source, disk.path());
         assert_eq!(allocated_mib(disk.path()), 3);
+    });
+}
+
+#[test]
+#[ignore = "needs the right to mount"]
+fn a_resumed_copy_needs_space_only_for_the_rest() {
+    on_small_storage("a_resumed_copy_needs_space_only_for_the_rest", |storage| {
+        let (dir, disk) = (tempdir().unwrap(), target(storage, "disk"));
+        let source = sparse(dir.path().join("source"), 20, [0, 1, 2, 3, 4, 10]);
+        let options = CreateOptions { resumable: true, ..CreateOptions::default() };
+        let cancel =
+            |it: Progress| (it.bytes < 5 * MIB).then_some(()).ok_or(VolumeError::Cancelled);
+        assert_fails(create_with(&disk, Some(&source), options, &cancel), "cancelled");
+        assert!(space(storage).unwrap().free_bytes <= 3 * MIB);
+        create_with(&disk, Some(&source), options, &proceed).unwrap();
+        assert_same(&source, disk.path());
     });
 }
 
