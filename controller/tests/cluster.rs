@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
 
 use bellwether_member::{
     InitOptions, InitReport, JoinOptions, MemberConfig, MemberError, MemberRole, Ports,
@@ -14,13 +13,10 @@ use bellwether_pki::{
 };
 use bellwether_proto::v1;
 use bellwether_proto::v1::admin_client::AdminClient;
+pub use bellwether_test_support::wait::wait_for;
 use tempfile::TempDir;
 use tonic::transport::Channel;
 use uuid::Uuid;
-
-/// What takes a moment, on a machine that has much to do.
-pub const SOON: Duration = Duration::from_secs(60);
-const PACE: Duration = Duration::from_millis(20);
 
 /// Makes the first controller of a cluster, which nobody has started yet.
 pub fn init(place: &Path, address: IpAddr) -> InitReport {
@@ -36,18 +32,6 @@ pub fn init(place: &Path, address: IpAddr) -> InitReport {
         admin_name: "admin".into(),
     })
     .unwrap()
-}
-
-/// Asks until there is an answer.
-pub async fn wait_for<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = ask().await {
-            return found;
-        }
-        assert!(begun.elapsed() < SOON, "waited in vain for {what}");
-        tokio::time::sleep(PACE).await;
-    }
 }
 
 /// `bellwether-controller run`, killed when dropped.

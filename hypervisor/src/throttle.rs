@@ -111,6 +111,8 @@ impl Drop for ThrottleGuard {
 mod tests {
     use std::time::Instant;
 
+    use bellwether_test_support::wait::eventually;
+
     use super::*;
 
     #[test]
@@ -133,11 +135,7 @@ mod tests {
         }
         // Its holder may be held up itself.
         given_up.set();
-        let is_let_go = || Arc::strong_count(&given_up) == 1;
-        while !is_let_go() {
-            assert!(begun.elapsed() < Duration::from_secs(30), "it goes on");
-            thread::yield_now();
-        }
+        eventually("it goes on", || Arc::strong_count(&given_up) == 1);
         throttle.pass();
         let throttle_guard =
             ThrottleGuard::start(Arc::clone(&throttle), 99, Arc::default()).unwrap();

@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crate::attack::{DATA, Descriptor, RAM, WRITE, at, queue, used, write_queue};
 use crate::common::{Config, Vmm};
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::{AbortPreCopyRequest, PreCopyRequest};
+use bellwether_test_support::wait::eventually;
 use bellwether_vmm::devices::balloon::{Balloon, QUEUES, Stats};
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioDevice};
 use bellwether_vmm::gate::{Gate, Hold};
@@ -54,14 +54,6 @@ impl Rig {
         self.balloon.activate(1 << 32 | features, queues);
         self.balloon.queue_events()[index].write(1).unwrap();
     }
-
-    fn wait(&self, what: impl Fn(&Self) -> bool) {
-        let begun = Instant::now();
-        while !what(self) {
-            assert!(begun.elapsed() < Duration::from_secs(30), "it never happens");
-            std::thread::yield_now();
-        }
-    }
 }
 
 #[test]
@@ -73,7 +65,7 @@ fn pages_in_the_balloon_and_free_ones_cost_the_host_nothing() {
     rig.ram.memory().write_slice(&pages, GuestAddress(DATA)).unwrap();
     let before = rig.fill();
     rig.give(0, at(DATA, pages.len() as u32, 0, 0));
-    rig.wait(|rig| used(&rig.ram) == 1);
+    eventually("the buffer comes back", || used(&rig.ram) == 1);
     assert!(rig.ram.resident_bytes().unwrap() <= before - HALF + 64 * 1024);
     // Without hints a driver may have counted on; with them, the queue before is theirs.
     for (features, queue, is_taken) in
@@ -82,7 +74,7 @@ fn pages_in_the_balloon_and_free_ones_cost_the_host_nothing() {
         rig.balloon.reset();
         let before = rig.fill();
         rig.give_as(features, queue, at(HALF, HALF as u32, WRITE, 0));
-        rig.wait(|rig| used(&rig.ram) == 1);
+        eventually("the buffer comes back", || used(&rig.ram) == 1);
         let is_less = rig.ram.resident_bytes().unwrap() <= before - HALF + 64 * 1024;
         let first: u64 = rig.ram.memory().read_obj(GuestAddress(HALF)).unwrap();
         assert_eq!((is_less, first == 0), (is_taken, is_taken), "queue {queue} of {features}");
@@ -101,9 +93,11 @@ fn a_guest_is_asked_for_memory_and_for_its_statistics() {
     // The tag of free memory, and 5 bytes.
     rig.ram.memory().write_slice(&[4, 0, 5, 0, 0, 0, 0, 0, 0, 0], GuestAddress(DATA)).unwrap();
     rig.give(2, at(DATA, 10, 0, 0));
-    rig.wait(|rig| rig.balloon.stats() == Some(Stats { free: 5, ..Stats::default() }));
+    eventually("the statistics", || {
+        rig.balloon.stats() == Some(Stats { free: 5, ..Stats::default() })
+    });
     // Who asked gets new ones: the guest has its buffer back.
-    rig.wait(|rig| used(&rig.ram) == 1);
+    eventually("the buffer comes back", || used(&rig.ram) == 1);
 }
 
 /// How many pages the guest finds as they were, and how many are gone, when it has its free ones back.

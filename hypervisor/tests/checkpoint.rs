@@ -2,25 +2,23 @@
 //! which instant the disk is from.
 
 use bellwether_guest_logic::journal_format;
+use bellwether_test_support::wait::wait_for;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use crate::common::{Config, LONG, Vmm, assert_refused, disk};
+use crate::common::{Config, Vmm, assert_refused, disk};
 use bellwether_proto::v1::{
     BringBackRequest, CheckpointReply, CopyProgress, LockRequest, PreCopyRequest, StateFile,
     TakeCheckpointRequest,
 };
 use journal_format::{SECTOR_BYTES, checksum, decode};
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 const MIB: u64 = 1 << 20;
 const DISK: u64 = 64 * MIB;
-const PACE: Duration = Duration::from_millis(5);
 
 /// A guest that rewrites memory and writes its journal as fast as it can, on a disk half full.
 struct Busy {
@@ -85,16 +83,11 @@ impl Busy {
 
     /// Waits until the disks are copied, too.
     async fn complete(&mut self, generation: u64) -> CheckpointReply {
-        let done = async {
-            loop {
-                let reply = self.ask(generation, 0).await.unwrap();
-                if reply.disks.unwrap().done {
-                    return reply;
-                }
-                sleep(PACE).await;
-            }
-        };
-        timeout(LONG, done).await.expect("the checkpoint is never complete")
+        wait_for("the checkpoint is never complete", async || {
+            let reply = self.ask(generation, 0).await.unwrap();
+            reply.disks.unwrap().done.then_some(reply)
+        })
+        .await
     }
 
     /// Another VMM goes on from the checkpoint, under this epoch. Gives the number of the first record that
@@ -106,12 +99,10 @@ impl Busy {
         self.vmm.client.lock(LockRequest { epoch, wait_ms: 0 }).await.unwrap();
         let to = self.directory.path().join(format!("again.{epoch}.state"));
         let to = to.display().to_string();
-        let back = async {
-            while !bring_back(&mut self.vmm, &file.path, &to).await.unwrap().done {
-                sleep(PACE).await;
-            }
-        };
-        timeout(LONG, back).await.expect("the disks never come back");
+        wait_for("the disks never come back", async || {
+            bring_back(&mut self.vmm, &file.path, &to).await.unwrap().done.then_some(())
+        })
+        .await;
         let then = Path::new(&file.path).with_file_name("disk-0.raw");
         assert!(
             fs::read(&self.disk).unwrap() == fs::read(then).unwrap(),

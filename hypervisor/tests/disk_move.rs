@@ -1,10 +1,10 @@
 //! A guest's disk moves to another file, and a target that hangs delays no command.
 
 use std::path::Path;
-use std::time::Duration;
 
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_proto::v1::{MirrorDiskReply, MirrorDiskRequest, PauseRequest, ResumeRequest};
+use bellwether_test_support::wait::wait_for;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use tempfile::tempdir;
 use tokio::time::timeout;
@@ -13,7 +13,6 @@ use tonic::{Code, Status};
 use crate::common::{Config, LONG, Vmm, assert_refused, disk};
 
 const BYTES: u64 = 8 << 20;
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub async fn mirror(
     vmm: &mut Vmm,
@@ -27,13 +26,11 @@ pub async fn mirror(
 }
 
 pub async fn copy(vmm: &mut Vmm, paths: [&Path; 2]) -> Result<(), Status> {
-    let ready = async {
-        while !mirror(vmm, Verb::Copy, paths).await?.ready {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    };
-    timeout(LONG, ready).await.expect("the copy does not end")
+    wait_for("the copy does not end", async || match mirror(vmm, Verb::Copy, paths).await {
+        Ok(reply) => reply.ready.then_some(Ok(())),
+        Err(status) => Some(Err(status)),
+    })
+    .await
 }
 
 /// The guest writes its second disk.

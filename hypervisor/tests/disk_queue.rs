@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::driver::{DISCARD, Device, Driver, FLUSH, LONG, READ, WRITE, WRITE_ZEROES, wait_until};
+use crate::driver::{DISCARD, Device, Driver, FLUSH, LONG, READ, WRITE, WRITE_ZEROES};
 use bellwether_memory::{
     GuestRam, LazyOptions, LazyRestore, RestoreMode, SaveOptions, save_memory,
 };
 use bellwether_statefile::{Expect, Identity, StateFile, StateFileWriter};
+use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{Epoch, VmId};
 use bellwether_vmm::devices::block::{Block, Caching, Disk, DiskFaults};
@@ -273,7 +274,7 @@ fn a_disk_that_is_stopped_in_the_middle_goes_on_on_another_device() {
             }
             device.ring();
             let before = SLOTS - (round % u64::from(SLOTS)) as u16;
-            wait_until("nothing is answered", || driver.under_way() <= before);
+            eventually("nothing is answered", || driver.under_way() <= before);
             device.stop();
             stopped += driver.under_way();
             let next = Device::new(image.path(), words, &driver.ram);
@@ -300,7 +301,7 @@ fn what_the_storage_refuses_waits_and_the_rest_is_answered() {
             driver.put(slot, READ, (half + u64::from(slot) * 4096) / SECTOR, 4096);
         }
         device.ring();
-        wait_until("the guest is not held", || device.gate.is_held(Hold::DiskError));
+        eventually("the guest is not held", || device.gate.is_held(Hold::DiskError));
         assert!(device.faults.reason().contains("shorter"), "{}", device.faults.reason());
         device.stop();
         let refused = driver.under_way();
@@ -343,7 +344,7 @@ fn nothing_is_submitted_without_leave() {
                 driver.put(slot, WRITE, u64::from(slot) * BYTES / SECTOR, BYTES as u32);
             }
             device.ring();
-            wait_until("the disk goes on", || device.gate.is_held(Hold::Lease));
+            eventually("the disk goes on", || device.gate.is_held(Hold::Lease));
             assert!(device.gate.wait_disks_idle(LONG));
             let left = driver.under_way();
             assert!(left > 0, "{words}: all was written with leave for {} questions", 30 + round);
@@ -380,7 +381,7 @@ fn a_reset_ends_what_is_under_way_before_it_returns() {
             }
             device.start(&driver);
             // Sometimes at once, sometimes when a part is done.
-            wait_until("nothing is answered", || round % 2 == 1 || driver.under_way() < SLOTS);
+            eventually("nothing is answered", || round % 2 == 1 || driver.under_way() < SLOTS);
             device.block.reset();
             early += u32::from(driver.under_way() > 0);
             let after_reset = whole(&driver.ram);

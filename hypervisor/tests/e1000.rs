@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_memory::GuestRam;
 use bellwether_test_support::own_network::in_a_network_of_its_own;
+use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::NicSpec;
 use bellwether_types::{LinkState, Mac};
 use bellwether_vmm::devices::e1000::E1000;
@@ -47,14 +48,6 @@ struct Driver {
     peer: Tap,
 }
 
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < LONG, "never: {what}");
-        std::thread::yield_now();
-    }
-}
-
 impl Driver {
     /// It receives only frames for its own address.
     fn new(spec: &str) -> Self {
@@ -74,7 +67,7 @@ impl Driver {
         }
         driver.gate.release(Hold::NotStarted);
         driver.nic.connect();
-        until("the bridge forwards", || {
+        eventually("the bridge forwards", || {
             driver.send(&packet(GUEST, 1));
             next_mark(&driver.peer, Instant::now() + SOON) == Some(1)
         });
@@ -109,13 +102,13 @@ impl Driver {
 
     fn send(&self, packet: &[u8]) {
         self.offer(packet);
-        until("the frame is sent", || self.is_drained(TRANSMIT));
+        eventually("the frame is sent", || self.is_drained(TRANSMIT));
     }
 
     /// Provides one buffer, and returns the mark of the frame that fills it.
     fn receive(&self) -> u8 {
         self.post(RECEIVE, [2 * BUFFERS, 0]);
-        until("a frame is received", || self.is_drained(RECEIVE));
+        eventually("a frame is received", || self.is_drained(RECEIVE));
         self.ram.memory().read_obj(GuestAddress(2 * BUFFERS + 14)).unwrap()
     }
 
@@ -143,7 +136,7 @@ fn an_e1000_exchanges_frames_but_does_not_spoof() {
         }
         driver.set(IMS, 0x80);
         assert_eq!([driver.receive(), driver.receive()], [4, 5], "frames wait for buffers");
-        until("the interrupt", || driver.is_raised());
+        eventually("the interrupt", || driver.is_raised());
         driver.nic.config_write(5, &[4]);
         assert!(!driver.is_raised(), "INTx is disabled");
         driver.nic.config_write(5, &[0]);
@@ -167,14 +160,14 @@ fn an_e1000_waits_for_the_gate_and_then_announces_itself() {
         driver.gate.release(Hold::Save);
         assert_eq!(driver.heard(), Some(2));
         driver.nic.connect();
-        until("a RARP request", || {
+        eventually("a RARP request", || {
             let mut packet = [0; 2048];
             driver.peer.receive(&mut packet).unwrap();
             packet[18..26] == [&GUEST.0[..], &[0x80, 0x35]].concat()
         });
         driver.set(IMS, 4);
         driver.nic.set_link(LinkState::Down);
-        until("the link interrupt", || driver.is_raised());
+        eventually("the link interrupt", || driver.is_raised());
         assert_eq!((driver.get(ICR) & 4, driver.get(STATUS) & 2), (4, 0));
     });
 }
@@ -192,7 +185,7 @@ fn an_e1000_keeps_its_rate_limit_and_its_interrupt_throttle() {
         let begun = Instant::now();
         for _ in 0..3 {
             driver.set(ICS, 1 << 16);
-            until("the interrupt", || driver.is_raised());
+            eventually("the interrupt", || driver.is_raised());
             driver.get(ICR);
         }
         assert!(begun.elapsed() >= Duration::from_millis(20));

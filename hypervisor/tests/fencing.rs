@@ -11,6 +11,7 @@ use bellwether_proto::v1::{
     AdjustRequest, LockRequest, Nic, PauseRequest, PreCopyRequest, ResumeRequest,
 };
 use bellwether_test_support::own_network::in_a_network_of_its_own;
+use bellwether_test_support::wait::wait_for;
 use bellwether_vmm::clock::boottime_ns;
 use tempfile::tempdir;
 use tokio::time::interval;
@@ -244,11 +245,8 @@ fn leased_config(directory: &Path, page: &LeasePage) -> Config {
 
 /// A status in which the VMM says whether it holds its locks.
 async fn wait_locked(vmm: &mut Vmm, locked: bool) {
-    let until = Instant::now() + Duration::from_secs(10);
-    while vmm.status().await.locked != locked {
-        assert!(Instant::now() < until, "the locks are not {locked} for ten seconds");
-        tokio::task::yield_now().await;
-    }
+    let what = format!("the locks are not {locked}");
+    wait_for(&what, async || (vmm.status().await.locked == locked).then_some(())).await;
 }
 
 #[tokio::test]
@@ -318,11 +316,7 @@ async fn a_successor_finds_the_locks_free_and_keeps_them() {
     let refused = old.wait_state("paused", "claim-lost").await;
     assert!(refused.reason.contains("held by"), "{}", refused.reason);
     new.kill();
-    let until = Instant::now() + Duration::from_secs(10);
-    while !old.status().await.reason.starts_with("claim-lost: for good") {
-        assert!(Instant::now() < until, "{}", old.status().await.reason);
-        tokio::task::yield_now().await;
-    }
+    old.wait_state("paused", "claim-lost: for good").await;
     assert_refused(old.save(directory.path(), 1).await, Code::Aborted, &["claim"]);
     while !console.is_silent_for(Duration::from_millis(500)).await {}
     assert!(!old.status().await.locked);

@@ -1,12 +1,10 @@
 //! The `Guest` service and the heartbeat, with the test guest's minimal agent.
 
-use std::time::Duration;
-
-use crate::common::{Config, LONG, Vmm, assert_refused};
+use crate::common::{Config, Vmm, assert_refused};
 use bellwether_proto::v1::guest_client::GuestClient;
 use bellwether_proto::v1::{GuestInfo, GuestSettings};
+use bellwether_test_support::wait::wait_for;
 use tempfile::tempdir;
-use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 async fn sync(vmm: &Vmm, settings: GuestSettings) -> Result<GuestInfo, Status> {
@@ -25,12 +23,8 @@ async fn a_guest_whose_agent_stops_answering_is_ended_also_after_a_migration() {
     let mut config = Config::new();
     config.spec().cmdline += " agent=1";
     let mut source = Vmm::running(directory.path(), &config, 1).await;
-    let answered = async {
-        while heartbeat(&source).await != "ok" {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(LONG, answered).await.expect("the agent never answers");
+    wait_for("the agent never answers", async || (heartbeat(&source).await == "ok").then_some(()))
+        .await;
     let mut console = source.console().await;
     console.send("hang").await;
     console.wait_for("exit hang").await;

@@ -12,6 +12,7 @@ use crate::attack::{
     DATA, Descriptor, INDIRECT, NEXT, RAM, TABLE, USED, WRITE, at, queue, used, write_queue,
 };
 use bellwether_memory::GuestRam;
+use bellwether_test_support::wait::retry_every;
 use bellwether_types::vm::{DiskOptions, DiskSpec};
 use bellwether_types::{Discard, DiskLimits};
 use bellwether_vmm::devices::block::{Block, Caching, Disk, DiskFaults, RequestKind, parse};
@@ -151,18 +152,15 @@ impl Device {
     fn work(&self, queue: Queue, available: u16) -> bool {
         self.block.activate(FEATURES, vec![Some(queue)]);
         self.block.queue_events()[0].write(1).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
+        let timeout = Duration::from_secs(30);
+        retry_every(Duration::ZERO, "neither an answer nor a broken queue", timeout, || {
             // A chain may make the device write its answer over the ring itself.
             if used(&self.ram) != 0 {
-                return true;
+                return Ok(Some(true));
             }
-            if self.link.needs_reset() || available == 0 {
-                return false;
-            }
-            assert!(Instant::now() < deadline, "neither an answer nor a broken queue");
-            std::thread::yield_now();
-        }
+            Ok((self.link.needs_reset() || available == 0).then_some(false))
+        })
+        .unwrap()
     }
 
     /// Discards (11) or zeroes (13) a range; the status that it gets.

@@ -7,7 +7,7 @@ use std::net::UdpSocket;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::attack::{
     AVAILABLE, DATA, Descriptor, INDIRECT, NEXT, QUEUE_SIZE, RAM, TABLE, USED, WRITE, at, queue,
@@ -15,6 +15,7 @@ use crate::attack::{
 };
 use bellwether_memory::GuestRam;
 use bellwether_test_support::own_network::in_a_network_of_its_own;
+use bellwether_test_support::wait::retry_every;
 use bellwether_types::Mac;
 use bellwether_types::vm::NicOptions;
 use bellwether_vmm::devices::balloon::{Balloon, QUEUES};
@@ -159,18 +160,14 @@ impl Rig {
         queues[self.queue] = Some(queue());
         self.device.activate(FEATURES, queues);
         self.device.queue_events()[self.queue].write(1).unwrap();
-        let deadline = Instant::now() + LONG;
-        loop {
+        retry_every(Duration::ZERO, "neither an answer nor a broken queue", LONG, || {
             (self.poke)();
             if self.link.needs_reset() {
-                return Broken;
+                return Ok(Some(Broken));
             }
-            if used(&self.ram) == wanted {
-                return Answered;
-            }
-            assert!(Instant::now() < deadline, "neither an answer nor a broken queue");
-            std::thread::yield_now();
-        }
+            Ok((used(&self.ram) == wanted).then_some(Answered))
+        })
+        .unwrap()
     }
 
     fn reset(&self) {

@@ -5,10 +5,10 @@
 //! No access ends the VMM or its threads, and after a reset a well-behaved driver finds a working device.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use crate::attack::{AVAILABLE, DATA, RAM, TABLE, USED, WRITE, at, used, write_queue};
 use bellwether_memory::GuestRam;
+use bellwether_test_support::wait::eventually;
 use bellwether_vmm::devices::pci::{PciBus, PciDevice};
 use bellwether_vmm::devices::rng::Rng;
 use bellwether_vmm::devices::virtio::{Link, Msix, VirtioPci};
@@ -18,7 +18,6 @@ use bellwether_vmm::layout::{PCI_CONFIG_BYTES, PCI_CONFIG_START};
 use proptest::prelude::*;
 use vmm_sys_util::eventfd::EventFd;
 
-const LONG: Duration = Duration::from_secs(30);
 const SLOT: usize = 17;
 /// Registers of the configuration space.
 const COMMAND: u8 = 0x04;
@@ -164,11 +163,7 @@ impl Device {
         self.put(STATUS, 15, 1);
         assert_eq!(self.status(), 15);
         self.put(NOTIFY, 0, 2);
-        let deadline = Instant::now() + LONG;
-        while used(&self.ram) == 0 {
-            assert!(Instant::now() < deadline, "an honest driver gets no answer");
-            std::thread::yield_now();
-        }
+        eventually("an honest driver gets no answer", || used(&self.ram) != 0);
     }
 }
 

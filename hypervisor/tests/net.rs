@@ -9,6 +9,7 @@ use crate::common::{Config, Vmm};
 use bellwether_memory::GuestRam;
 use bellwether_proto::v1::Nic;
 use bellwether_test_support::own_network::{in_a_network_of_its_own, run};
+use bellwether_test_support::wait::{eventually, retry_every};
 use bellwether_types::vm::{NicOptions, NicSpec};
 use bellwether_types::{LinkState, Mac};
 use bellwether_vmm::devices::net::{Net, Tap, TapError, queues_of};
@@ -166,11 +167,12 @@ impl Card {
     }
 
     fn wait_status(&self, wanted: u16) {
-        let begun = Instant::now();
-        while self.status() != wanted {
-            assert!(begun.elapsed() < LONG, "the status stays {}", self.status());
-            std::thread::yield_now();
-        }
+        retry_every(Duration::ZERO, "the card's status", LONG, || {
+            let status = self.status();
+            anyhow::ensure!(status == wanted, "it stays {status}");
+            Ok(Some(()))
+        })
+        .unwrap();
     }
 
     /// Gives the card one chain in this queue, and waits until it comes back. The driver uses no other, and
@@ -182,11 +184,7 @@ impl Card {
         };
         write_queue(&self.ram, chain, &[0], 1);
         activate(Some(number));
-        let begun = Instant::now();
-        while used(&self.ram) == 0 {
-            assert!(begun.elapsed() < LONG, "the card does not serve queue {number}");
-            std::thread::yield_now();
-        }
+        eventually(&format!("the card does not serve queue {number}"), || used(&self.ram) != 0);
         activate(None);
     }
 
@@ -203,11 +201,7 @@ impl Card {
         let heads: Vec<u16> = (0..packets.len() as u16).collect();
         write_queue(&self.ram, &table, &heads, heads.len() as u16);
         self.net.activate(1 << 32, vec![None, Some(queue())]);
-        let begun = Instant::now();
-        while usize::from(used(&self.ram)) < packets.len() {
-            assert!(begun.elapsed() < LONG, "the card takes nothing");
-            std::thread::yield_now();
-        }
+        eventually("the card takes nothing", || usize::from(used(&self.ram)) >= packets.len());
         self.net.reset();
     }
 }
@@ -333,11 +327,10 @@ fn a_nic_is_announced_when_stp_lets_its_port_forward() {
         // This stands in for the end of the forward delay.
         ip("link set br0 type bridge stp_state 0");
         ip("link set bw1 type bridge_slave state 3");
-        let (begun, mut frame) = (Instant::now(), [0; 2048]);
-        while listener.receive(&mut frame).unwrap().is_none() || frame[24..26] != [0x80, 0x35] {
-            assert!(begun.elapsed() < LONG, "no RARP arrives");
-            std::thread::yield_now();
-        }
+        let mut frame = [0; 2048];
+        eventually("no RARP arrives", || {
+            listener.receive(&mut frame).unwrap().is_some() && frame[24..26] == [0x80, 0x35]
+        });
         assert_eq!(frame[18..24], mac(9).0);
     });
 }
@@ -440,10 +433,7 @@ fn a_guest_that_goes_on_elsewhere_is_asked_to_announce_itself() {
         acknowledge(&fourth.ram);
         fourth.net.restore(&state).unwrap();
         fourth.net.connect();
-        let begun = Instant::now();
-        while used(&fourth.ram) == 0 {
-            assert!(begun.elapsed() < LONG, "the card does not hear its driver");
-        }
+        eventually("the card does not hear its driver", || used(&fourth.ram) != 0);
         fourth.wait_status(UP | ANNOUNCE);
     });
 }

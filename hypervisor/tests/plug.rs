@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::common::{Config, LONG, Vmm, assert_refused, disk};
+use crate::common::{Config, Vmm, assert_refused, disk};
 use bellwether_proto::v1::{Devices, Disk, LoadRequest, LockRequest, Nic, PlugReply, PlugRequest};
 use bellwether_test_support::own_network::in_a_network_of_its_own;
+use bellwether_test_support::wait::{wait_for, wait_until};
 use bellwether_vmm::devices::PortDevice;
 use bellwether_vmm::devices::line::Line;
 use bellwether_vmm::devices::pci::PlugPorts;
@@ -38,16 +39,11 @@ pub async fn plug(vmm: &mut Vmm, wanted: Devices) -> PlugReply {
 
 /// Asks until the guest has let go of everything.
 pub async fn plug_in_the_end(vmm: &mut Vmm, wanted: Devices) -> PlugReply {
-    let settled = async {
-        loop {
-            let plugged = plug(vmm, wanted.clone()).await;
-            if !plugged.waits {
-                return plugged;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LONG, settled).await.expect("the guest lets nothing go")
+    wait_for("the guest lets nothing go", async || {
+        let plugged = plug(vmm, wanted.clone()).await;
+        (!plugged.waits).then_some(plugged)
+    })
+    .await
 }
 
 /// A guest without a disk that listens.
@@ -203,12 +199,7 @@ fn a_network_card_comes_and_goes() {
             assert_eq!(isolated, "1\n");
             vmm.console().await.wait_for("slot 18 come").await;
             assert_eq!(plug_in_the_end(&mut vmm, disks(&[])).await.nics.len(), 0);
-            let gone = async {
-                while tap.exists() {
-                    tokio::task::yield_now().await;
-                }
-            };
-            tokio::time::timeout(LONG, gone).await.expect("the tap stays");
+            wait_until("the tap stays", || !tap.exists()).await;
         });
     });
 }

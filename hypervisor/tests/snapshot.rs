@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::common::{Config, Console, Vmm, assert_refused, disk, number};
 use bellwether_proto::v1::{SaveReply, StateFile};
+use bellwether_test_support::wait::wait_until;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::{TempDir, tempdir};
 use tonic::Code;
@@ -120,21 +121,11 @@ async fn wait_closed(pid: u32, path: &str) {
         let mut targets = links.filter_map(|link| std::fs::read_link(link.unwrap().path()).ok());
         targets.any(|target| target.to_string_lossy().starts_with(path))
     };
-    let closed = async {
-        while is_open() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(crate::common::LONG, closed).await.expect("the consumed file stays open");
+    wait_until("the consumed file stays open", || !is_open()).await;
 }
 
 async fn wait_gone(path: &Path) {
-    let gone = async {
-        while path.exists() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(crate::common::LONG, gone).await.expect("the consumed file stays behind");
+    wait_until("the consumed file stays behind", || !path.exists()).await;
 }
 
 #[tokio::test]
@@ -429,12 +420,8 @@ async fn the_command_line_saves_and_restores() {
         .args(["--serial", &format!("file={}", serial.display())])
         .spawn()
         .unwrap();
-    let goes_on = async {
-        while !std::fs::read_to_string(&serial).is_ok_and(|log| log.contains("journal ")) {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(crate::common::LONG, goes_on).await.unwrap();
+    let goes_on = || std::fs::read_to_string(&serial).is_ok_and(|log| log.contains("journal "));
+    wait_until("the guest does not go on", goes_on).await;
     let status = client("status", &socket, &[]);
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!((status["state"].as_str(), status["epoch"].as_u64()), (Some("running"), Some(2)));

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bellwether_memory::GuestRam;
+use bellwether_test_support::wait::eventually;
 use bellwether_vmm::gate::{Gate, Hold};
 use bellwether_vmm::kvm::msr::{MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE};
 use bellwether_vmm::kvm::vcpu_state::{VcpuStateV1, align_counters};
@@ -12,8 +13,6 @@ use bellwether_vmm::kvm::{GuestBus, GuestEnd, Vcpu, Vm, kick};
 use bellwether_vmm::vcpus::Vcpus;
 use kvm_bindings::{KVM_MP_STATE_HALTED, kvm_msr_entry};
 use vm_memory::{Bytes, GuestAddress};
-
-use crate::driver::wait_until;
 
 const VCPUS: u8 = 2;
 /// x87 and SSE registers in an XSAVE area.
@@ -215,7 +214,7 @@ fn the_pit_ticks_without_acknowledgements() {
     (platform.pit.channels[0].mode, platform.pit.channels[0].count) = (2, 1_193);
     guest.vm.restore_platform(&platform).unwrap();
     for _ in 0..3 {
-        wait_until("the next tick does not come", || guest.save()[0].events.nmi.pending != 0);
+        eventually("the next tick does not come", || guest.save()[0].events.nmi.pending != 0);
         guest.restore(&states).unwrap();
     }
 }
@@ -242,12 +241,11 @@ fn many_vcpus_are_worked_on_side_by_side_and_answer_in_order() {
     let (gate, bus) = (Arc::new(Gate::new()), Arc::new(Bus) as _);
     let vcpus = Vcpus::start(vcpus, &gate, &bus, &(Arc::new(|_| {}) as _)).unwrap();
     let has_help = std::thread::available_parallelism().unwrap().get() > 1;
-    let (is_at_last, until) = (AtomicBool::new(false), Instant::now() + Duration::from_secs(30));
+    let is_at_last = AtomicBool::new(false);
     let ids = vcpus.map_stopped(|vcpu| {
         is_at_last.fetch_or(vcpu.id == 7, Ordering::SeqCst);
-        while has_help && vcpu.id == 1 && !is_at_last.load(Ordering::SeqCst) {
-            assert!(Instant::now() < until, "the others wait for this one");
-            std::thread::park_timeout(Duration::from_millis(1));
+        if has_help && vcpu.id == 1 {
+            eventually("the others wait for this one", || is_at_last.load(Ordering::SeqCst));
         }
         Ok(vcpu.id)
     });
@@ -283,11 +281,9 @@ fn a_guest_hears_that_it_stood_still_whoever_held_it() {
         // As the guest does when it has seen it.
         memory.write_obj(0u8, FLAGS).unwrap();
         gate.release(hold);
-        let until = Instant::now() + LONG;
-        while memory.read_obj::<u8>(FLAGS).unwrap() & STOPPED == 0 {
-            assert!(Instant::now() < until, "{hold:?}: its clock does not say so");
-            std::thread::yield_now();
-        }
+        eventually(&format!("{hold:?}: its clock does not say so"), || {
+            memory.read_obj::<u8>(FLAGS).unwrap() & STOPPED != 0
+        });
     }
     gate.hold(Hold::Ended);
     assert!(gate.wait_vcpus_out(LONG));

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bellwether_proto::v1::Hardware;
+use bellwether_test_support::wait::eventually;
 use bellwether_types::capability;
 use bellwether_types::vm::NVRAM_BYTES;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::Code;
 
 use crate::common::{Config, Vmm, assert_refused, disk};
-use crate::driver::wait_until;
 
 fn config(tpm: bool, hyperv: bool) -> Config {
     let mut config = Config::new();
@@ -58,7 +58,7 @@ async fn a_hung_swtpm_delays_no_migration_and_ends_with_its_vmm() {
     let hung = swtpm_of(&source);
     signal(&hung, Signal::STOP);
     let mut destination = source.moved(directory.path(), &config).await;
-    wait_until("swtpm's end", || !status_of(&hung).contains("State:\tT"));
+    eventually("swtpm's end", || !status_of(&hung).contains("State:\tT"));
 
     signal(&swtpm_of(&destination), Signal::KILL);
     let mut console = destination.console().await;

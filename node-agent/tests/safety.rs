@@ -3,9 +3,8 @@
 
 mod common;
 
-use std::time::Duration;
-
 use bellwether_proto::v1;
+use bellwether_test_support::wait::wait_until;
 use common::{Lab, new_vm, order, order_of, signal};
 use rustix::process::Signal;
 use tonic::{Code, Status};
@@ -158,12 +157,8 @@ async fn a_refused_release_calls_nothing_off() {
     let mut client = lab.client.clone();
     let activate = tokio::spawn(async move { client.activate(request).await });
     let record = lab.home(&vm, 1).join("incarnation.json");
-    let sent = async {
-        while !std::fs::read_to_string(&record).unwrap().contains("\"may_have_run\":true") {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), sent).await.unwrap();
+    let is_sent = || std::fs::read_to_string(&record).unwrap().contains("\"may_have_run\":true");
+    wait_until("the start is recorded", is_sent).await;
     let stale = v1::ReleaseRequest { order: order_of(&vm, 1, 4) };
     let refused = lab.client.release(stale).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");

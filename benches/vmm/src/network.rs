@@ -7,11 +7,12 @@
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_guest_logic::bench::{HOST_MAC, NET_HEADER_BYTES, headers};
 use bellwether_tap::{TUN_F_CSUM, TUN_F_TSO4, Tap};
+use bellwether_test_support::wait::retry_every;
 use bellwether_types::Mac;
 
 pub const GUEST_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
@@ -56,11 +57,12 @@ impl Network {
 
     /// A port forwards only some time after its tap was opened.
     pub fn await_forwarding(&self) -> Result<()> {
-        let deadline = Instant::now() + FORWARDING_MAX;
         for port in [self.tap.as_str(), self.own.name()] {
-            while !ip(&format!("-details link show {port}"))?.contains("state forwarding") {
-                ensure!(Instant::now() < deadline, "the bridge does not forward on {port}");
-            }
+            let what = format!("the bridge does not forward on {port}");
+            retry_every(Duration::ZERO, &what, FORWARDING_MAX, || {
+                let shown = ip(&format!("-details link show {port}"))?;
+                Ok(shown.contains("state forwarding").then_some(()))
+            })?;
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use bellwether_jail::{Cpu, Limits};
 use bellwether_jailer::Plan;
 use bellwether_lease::LeasePage;
 use bellwether_proto::v1::{self, vmm_client::VmmClient};
+use bellwether_test_support::wait::retry_every;
 use bellwether_types::vm::{DiskSpec, NicOptions, NicSpec, VmSpec};
 use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -152,14 +153,10 @@ fn plan(host: &Host, vm: VmId, home: &Path) -> Result<Plan> {
 }
 
 fn await_socket(socket: &Path) -> Result<()> {
-    let deadline = Instant::now() + CONNECT_MAX;
-    while let Err(error) = UnixStream::connect(socket) {
-        if Instant::now() > deadline {
-            return Err(error).context("connect to the VMM");
-        }
-        std::thread::park_timeout(CONNECT_PAUSE);
-    }
-    Ok(())
+    retry_every(CONNECT_PAUSE, "connect to the VMM", CONNECT_MAX, || {
+        Ok(Some(UnixStream::connect(socket)?))
+    })
+    .map(drop)
 }
 
 /// Creates the machine, starts it, and attaches to its console.

@@ -4,6 +4,9 @@
 //! `cargo run --release -p bellwether-memory --example switchover -- [dir] [MiB,..] [rounds] [pages of each] [pages of the residue]`
 #![expect(clippy::print_stdout, reason = "a benchmark talks to the person who runs it")]
 
+#[path = "../tests/no_guest/mod.rs"]
+mod no_guest;
+
 use std::error::Error;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -16,10 +19,11 @@ use bellwether_memory::{
 use bellwether_statefile::{
     Expect, Form, Identity, PAGE_SIZE, StateFile, StateFileWriter, StateKey,
 };
-use bellwether_test_support::memory::NoGuest;
 use bellwether_types::{Epoch, VmId};
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::no_guest::NoGuest;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 

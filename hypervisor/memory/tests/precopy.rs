@@ -1,6 +1,8 @@
 //! Pre-copy of memory that keeps changing: the restored memory equals the memory at the moment of the pause.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod no_guest;
+
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,13 +10,14 @@ use std::thread;
 
 use bellwether_memory::*;
 use bellwether_statefile::*;
-use bellwether_test_support::memory::NoGuest;
 use bellwether_types::{Epoch, VmId};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::no_guest::NoGuest;
 
 const MIB: u64 = 1 << 20;
 const PAGE: u64 = PAGE_SIZE;

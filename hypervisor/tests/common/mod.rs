@@ -13,6 +13,7 @@ use bellwether_proto::v1::{
     LoadRequest, PreCopyProgress, SaveReply, SaveRequest, StartReply, StartRequest, StateFile,
     StatusRequest, StopRequest, VmSpec, VmmStatus,
 };
+use bellwether_test_support::wait::{wait_for, wait_for_ok};
 use bellwether_types::Processor;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -23,7 +24,6 @@ use uuid::Uuid;
 
 /// Everything that should happen happens within this, on the slowest machine.
 pub const LONG: Duration = Duration::from_secs(60);
-const PACE: Duration = Duration::from_millis(5);
 
 /// The test guest; its absence fails the test.
 pub fn guest() -> PathBuf {
@@ -205,33 +205,23 @@ impl Vmm {
 
     /// Waits until the VMM shows this state and reason (its beginning).
     pub async fn wait_state(&mut self, state: &str, reason: &str) -> VmmStatus {
-        let reached = async {
-            loop {
-                let status = self.status().await;
-                if status.state == state && status.reason.starts_with(reason) {
-                    return status;
-                }
-                tokio::time::sleep(PACE).await;
+        wait_for_ok(&format!("never reached {state} ({reason})"), async || {
+            let status = self.status().await;
+            match status.state == state && status.reason.starts_with(reason) {
+                true => Ok(status),
+                false => Err(format!("{status:?}")),
             }
-        };
-        match timeout(LONG, reached).await {
-            Ok(status) => status,
-            Err(_) => panic!("never reached {state} ({reason}): {:?}", self.status().await),
-        }
+        })
+        .await
     }
 
     /// Waits until all restored memory is there.
     pub async fn wait_memory(&mut self) {
-        let whole = async {
-            loop {
-                let status = self.status().await;
-                if status.memory_loaded_bytes == status.memory_total_bytes {
-                    return;
-                }
-                tokio::time::sleep(PACE).await;
-            }
-        };
-        timeout(LONG, whole).await.expect("memory is never whole");
+        wait_for("memory is never whole", async || {
+            let status = self.status().await;
+            (status.memory_loaded_bytes == status.memory_total_bytes).then_some(())
+        })
+        .await;
     }
 
     pub async fn stop(&mut self) -> ExitStatus {
@@ -241,15 +231,7 @@ impl Vmm {
 
     /// Waits until the process has ended by itself.
     pub async fn wait_exit(&mut self) -> ExitStatus {
-        let ended = async {
-            loop {
-                if let Some(status) = self.child.try_wait().unwrap() {
-                    return status;
-                }
-                tokio::time::sleep(PACE).await;
-            }
-        };
-        timeout(LONG, ended).await.expect("the VMM does not end")
+        wait_for("the VMM does not end", async || self.child.try_wait().unwrap()).await
     }
 
     pub fn exit_record(&self) -> serde_json::Value {
@@ -289,15 +271,8 @@ impl Drop for Vmm {
 }
 
 async fn connect(socket: &Path) -> VmmClient<Channel> {
-    let answers = async {
-        loop {
-            if let Ok(channel) = bellwether_vmm::api::connect(socket).await {
-                return VmmClient::new(channel);
-            }
-            tokio::time::sleep(PACE).await;
-        }
-    };
-    timeout(LONG, answers).await.expect("the VMM does not answer on its socket")
+    let connect = async || bellwether_vmm::api::connect(socket).await;
+    VmmClient::new(wait_for_ok("the VMM does not answer on its socket", connect).await)
 }
 
 /// A boot loader on a busy machine sets the cursor where it is already, in the middle of a word; some firmware

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bellwether_memory::GuestRam;
+use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::block::{Block, BlockV2, Caching, Disk, DiskFaults};
 use bellwether_vmm::devices::saved::SavedDevice;
@@ -153,7 +154,7 @@ impl Driver {
     /// Waits for the next answer.
     pub fn wait(&mut self) -> (u16, u8) {
         let mut found = None;
-        wait_until("a request is never answered", || {
+        eventually("a request is never answered", || {
             found = self.answer();
             found.is_some()
         });
@@ -222,13 +223,5 @@ impl Device {
     pub fn stop(&self) {
         self.gate.hold(Hold::Save);
         assert!(self.gate.wait_disks_idle(LONG), "requests are still under way");
-    }
-}
-
-pub fn wait_until(what: &str, mut is_it: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !is_it() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::yield_now();
     }
 }

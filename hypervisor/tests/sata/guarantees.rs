@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::Section;
+use bellwether_test_support::wait::eventually;
 use bellwether_tracking::Owner;
 use bellwether_vmm::devices::ahci::{AhciV1, DeviceV1};
 use bellwether_vmm::devices::block::{DiskController, Mirror, OldContent};
@@ -70,7 +71,7 @@ fn nothing_is_written_after_the_lease_has_ended() {
         count.fetch_add(1, Ordering::SeqCst) < 9 || renewed.load(Ordering::SeqCst)
     }));
     hba.issue_queued(PORT, prepare_writes(&hba, 32));
-    wait_for("the lease is not checked", || checks.load(Ordering::SeqCst) > 100);
+    eventually("the lease is not checked", || checks.load(Ordering::SeqCst) > 100);
     hba.pause();
     let done = written(&image);
     assert!((1..9).contains(&done.count_ones()), "{done:#x}");
@@ -121,7 +122,7 @@ fn commands_that_wait_for_a_limit_continue_after_a_migration_or_a_disk_move() {
         let (mut hba, _disk) = started(&source, SLOW);
         let slots = prepare_writes(&hba, 16);
         hba.issue_queued(PORT, slots);
-        wait_for("nothing completes", || hba.get(PORT, SACT) != slots);
+        eventually("nothing completes", || hba.get(PORT, SACT) != slots);
         hba.pause();
         let waiting = hba.get(PORT, SACT);
         assert!(waiting != 0 && written(&source) == slots & !waiting);
@@ -145,7 +146,7 @@ fn a_storage_error_pauses_the_guest_and_the_command_continues_elsewhere() {
     hba.put(DATA, &[7; 512]);
     hba.prepare(PORT, 3, &ata(READ_DMA_EXT, 0, 9, 1), &[(DATA, 512)]);
     hba.set(PORT, CI, 8);
-    wait_for("the guest is not paused", || hba.gate.is_held(Hold::DiskError));
+    eventually("the guest is not paused", || hba.gate.is_held(Hold::DiskError));
     hba.pause();
     assert_eq!((hba.get(PORT, CI), hba.get(PORT, IS)), (8, 0));
     image.as_file().set_len(MIB).unwrap();

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bellwether_memory::GuestRam;
+use bellwether_test_support::wait::eventually;
 use bellwether_types::vm::DiskSpec;
 use bellwether_vmm::devices::ahci::Ahci;
 use bellwether_vmm::devices::block::{Backend, Block, Caching, Disk, DiskController, DiskFaults};
@@ -57,14 +58,6 @@ pub fn iso(blocks: u8, first: u8) -> Vec<u8> {
     let mut image = Vec::from_iter((0..blocks).flat_map(|block| [first + block; 2048]));
     image[16 * 2048..][..6].copy_from_slice(b"\x01CD001");
     image
-}
-
-pub fn wait_for(what: &str, is_it: impl Fn() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !is_it() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::yield_now();
-    }
 }
 
 pub struct Hba {
@@ -184,7 +177,7 @@ impl Hba {
     pub fn wait(&self, port: u64) -> Result<(), u8> {
         let has_failed = || self.get(port, IS) & (TASK_FILE_ERROR | HOST_BUS_ERROR) != 0;
         let is_idle = || self.get(port, CI) | self.get(port, SACT) == 0;
-        wait_for("a command never ends", || is_idle() || has_failed());
+        eventually("a command never ends", || is_idle() || has_failed());
         if !has_failed() {
             return Ok(());
         }

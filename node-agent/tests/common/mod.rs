@@ -19,6 +19,7 @@ use bellwether_pki::{
 use bellwether_proto::v1;
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_proto::v1::nodes_server::{Nodes, NodesServer};
+use bellwether_test_support::wait::{wait_for, wait_until};
 use bellwether_types::{ClusterId, NodeId};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -287,12 +288,7 @@ impl Lab {
     /// Waits until the stand-in VMM of an incarnation has made this file.
     pub async fn until_file(&self, vm: &str, epoch: u64, name: &str) {
         let path = self.home(vm, epoch).join(name);
-        let waited = async {
-            while !path.exists() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, waited).await.unwrap();
+        wait_until(name, || path.exists()).await;
     }
 
     /// Waits for another heartbeat on the storage than the one with this count.
@@ -303,15 +299,7 @@ impl Lab {
                 serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
             heartbeat["beat"].as_u64().filter(|count| *count != known)
         };
-        let waited = async {
-            loop {
-                match count() {
-                    Some(count) => return count,
-                    None => tokio::time::sleep(Duration::from_millis(5)).await,
-                }
-            }
-        };
-        tokio::time::timeout(TIMEOUT, waited).await.unwrap()
+        wait_for("another heartbeat", async || count()).await
     }
 
     pub async fn until_state(&mut self, vm: &str, state: &str) -> Heard {

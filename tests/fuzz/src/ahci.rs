@@ -3,6 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
+use bellwether_test_support::wait::eventually;
 use bellwether_vmm::devices::ahci::PortV1;
 use bellwether_vmm::devices::block::{Block, DiskController};
 use bellwether_vmm::devices::pci::PciDevice;
@@ -10,7 +11,7 @@ use bellwether_vmm::devices::saved::{SavedDevice, decode, encode};
 use tempfile::TempDir;
 
 use crate::Target;
-use crate::hba::{CI, DATA, Hba, IDENTIFY, SACT, Table, ata, iso, packet, wait_for};
+use crate::hba::{CI, DATA, Hba, IDENTIFY, SACT, Table, ata, iso, packet};
 use crate::input::{Input, Seed, put};
 
 const COMMAND: u64 = 0;
@@ -83,7 +84,7 @@ impl Controller {
     }
 
     fn settle(&self) {
-        wait_for("a command never ends", || {
+        eventually("a command never ends", || {
             let state = self.hba.ahci.save();
             let is_bus_master = state.config[4] & 4 != 0;
             let is_working = |port: &PortV1| {

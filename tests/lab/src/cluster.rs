@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use base64::Engine as _;
+use bellwether_test_support::wait::retry_every;
 use serde_json::Value;
 
 use crate::lab::{Lab, STORAGE};
 use crate::scenario::{VmForm, WatchdogWay};
 use crate::supply::SwitchMode;
-use crate::timeline::Timeline;
 
 pub(crate) const DATA: &str = "/var/lib/bellwether";
 /// The same directory on the storage host.
@@ -26,7 +26,7 @@ pub(crate) const COMMAND: Duration = Duration::from_secs(150);
 pub fn await_online(lab: &mut Lab, count: usize, limit: Duration) -> Result<()> {
     let from = any_well(lab)?;
     let lab = &*lab;
-    retry(&lab.timeline, &format!("{count} nodes online"), limit, || {
+    retry(&format!("{count} nodes online"), limit, || {
         let nodes = bell_json(lab, &from, &["node", "list"])?;
         let online =
             nodes.as_array().into_iter().flatten().filter(|node| node["phase"] == "online");
@@ -87,7 +87,7 @@ pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duratio
     let from = any_well(lab)?;
     let lab = &*lab;
     let what = format!("{node} to be fenced by {}", methods.join(" or "));
-    retry_every(Duration::from_secs(1), &lab.timeline, &what, limit, || {
+    retry_every(Duration::from_secs(1), &what, limit, || {
         let shown = bell_json(lab, &from, &["node", "show", node])?;
         let (storages, waiting) = (&shown["fencing"], &shown["vms_waiting_for_lease"]);
         let is_expected = |it: &Value| methods.iter().any(|method| it["method"] == *method);
@@ -304,7 +304,7 @@ pub fn remove_second_storage(lab: &mut Lab) -> Result<()> {
     let from = any_well(lab)?;
     let lab = &*lab;
     // The files of deleted disks are removed in the background.
-    retry(&lab.timeline, "the removal of the second storage", COMMAND, || {
+    retry("the removal of the second storage", COMMAND, || {
         if bell(lab, &from, &["storage", "list"])?.contains(SECOND_PATH) {
             bell(lab, &from, &["storage", "remove", SECOND])?;
         }
@@ -360,34 +360,10 @@ fn delete_vm(lab: &mut Lab, name: &str, has_managed_disks: bool) -> Result<()> {
 /// Asks again and again until there is an answer. An error counts as "not yet": while things are
 /// broken on purpose most questions fail for a while.
 pub fn retry<T>(
-    timeline: &Timeline,
     what: &str,
     limit: Duration,
     probe: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
     // Each `bell` takes seconds of an emulated host's only CPU.
-    retry_every(Duration::from_secs(2), timeline, what, limit, probe)
-}
-
-/// The same with a given pause between the questions.
-pub fn retry_every<T>(
-    pause: Duration,
-    timeline: &Timeline,
-    what: &str,
-    limit: Duration,
-    mut probe: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    let started = timeline.now();
-    let mut last = String::from("the condition is not met");
-    let (_never, pace) = std::sync::mpsc::channel::<()>();
-    while timeline.now() - started < limit {
-        match probe() {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) => "the condition is not met".clone_into(&mut last),
-            Err(error) => last = format!("{error:#}"),
-        }
-        // Nobody sends: this is the pace of the questions.
-        let _ = pace.recv_timeout(pause);
-    }
-    bail!("waited {} s for {what}: {last}", limit.as_secs())
+    retry_every(Duration::from_secs(2), what, limit, probe)
 }

@@ -40,7 +40,7 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
 /// The kernel of the guests lies on the storage, where every node finds it.
 fn prepare_storage(lab: &Lab, nodes: &[String]) -> Result<()> {
     for node in nodes {
-        retry(&lab.timeline, &format!("{node} to mount the storage"), MOUNT, || {
+        retry(&format!("{node} to mount the storage"), MOUNT, || {
             lab.exec_ok(node, &["mountpoint", "-q", STORAGE_PATH], COMMAND).map(Some)
         })?;
     }
@@ -144,7 +144,5 @@ fn address(node: &str) -> Result<String> {
 }
 
 fn await_leader(lab: &Lab, node: &str, limit: Duration) -> Result<()> {
-    retry(&lab.timeline, "a leader", limit, || {
-        bell(lab, node, &["cluster", "status"]).map(|_| Some(()))
-    })
+    retry("a leader", limit, || bell(lab, node, &["cluster", "status"]).map(|_| Some(())))
 }

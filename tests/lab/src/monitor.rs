@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use bellwether_test_support::wait::retry_every;
 use serde_json::{Value, json};
 
 use crate::timeline::Timeline;
@@ -70,19 +71,8 @@ impl Monitor {
 }
 
 fn connect(socket: &Path) -> Result<UnixStream> {
-    let mut waited = Duration::ZERO;
-    loop {
-        match UnixStream::connect(socket) {
-            Ok(stream) => return Ok(stream),
-            Err(_) if waited < CONNECT_MAX => {
-                thread::park_timeout(CONNECT_PAUSE);
-                waited += CONNECT_PAUSE;
-            }
-            Err(error) => {
-                return Err(error).with_context(|| format!("connect to {}", socket.display()));
-            }
-        }
-    }
+    let what = format!("connect to {}", socket.display());
+    retry_every(CONNECT_PAUSE, &what, CONNECT_MAX, || Ok(Some(UnixStream::connect(socket)?)))
 }
 
 #[cfg(test)]

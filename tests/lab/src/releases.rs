@@ -35,7 +35,7 @@ pub fn install(lab: &Lab, release: &str, daemon: &str, host: &str) -> Result<()>
 /// Waits until the cluster has this version, and all controllers follow its leader.
 pub fn await_version(lab: &mut Lab, version: u64, limit: Duration) -> Result<()> {
     let host = any_well(lab)?;
-    retry(&lab.timeline, &format!("cluster version {version}"), limit, || {
+    retry(&format!("cluster version {version}"), limit, || {
         let status = ask(lab, &host, &["cluster", "status"])?;
         let follows = |it: &Value| it["silent"] == false && it["matched"] == status["last_applied"];
         let controllers = status["controllers"].as_array().context("no controllers")?;
@@ -49,7 +49,7 @@ pub fn await_version(lab: &mut Lab, version: u64, limit: Duration) -> Result<()>
 
 pub fn await_capability(lab: &mut Lab, node: &str, name: &str, limit: Duration) -> Result<()> {
     let host = any_well(lab)?;
-    retry(&lab.timeline, &format!("{node} to report {name}"), limit, || {
+    retry(&format!("{node} to report {name}"), limit, || {
         let shown = ask(lab, &host, &["node", "show", node])?;
         Ok(shown["capabilities"]
             .as_array()

@@ -3,6 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a failure here fails the test")]
 
 pub mod loader;
-pub mod memory;
 pub mod own_network;
 pub mod qemu;
+pub mod wait;

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bellwether_backup::{ErrorKind, Location, Repository, S3Location};
+use bellwether_test_support::wait::retry_every;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use tempfile::TempDir;
 
@@ -54,10 +55,10 @@ impl Server {
 
         // Each call retries for more than a second.
         let store = Location::S3(server.location.clone()).store(Duration::from_secs(5)).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while let Err(error) = store.is_empty() {
-            assert!(Instant::now() < deadline, "{error}");
-        }
+        retry_every(Duration::ZERO, "MinIO", Duration::from_secs(60), || {
+            Ok(Some(store.is_empty()?))
+        })
+        .unwrap();
         server
     }
 

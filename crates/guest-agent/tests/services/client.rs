@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bellwether_guest_agent::AgentError;
+use bellwether_test_support::wait::wait_until;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::rig::{Rig, pass, until};
+use crate::rig::{Rig, pass};
 use crate::scripted::{Agent, SYNC};
 
 #[tokio::test(start_paused = true)]
@@ -33,7 +34,7 @@ async fn a_shutdown_does_not_wait_for_a_ping_to_a_silent_agent() {
     assert_eq!(rig.services.shut_down().await, Err(AgentError::Absent));
     let agent = Agent::start(&rig);
     agent.hang();
-    until("a ping", || !agent.received(SYNC).is_empty()).await;
+    wait_until("a ping", || !agent.received(SYNC).is_empty()).await;
     let (begun, second) = (Instant::now(), Duration::from_secs(1));
     assert_eq!(rig.services.shut_down().await, Err(AgentError::Silent(second)));
     assert_eq!(begun.elapsed(), second);
@@ -44,7 +45,7 @@ async fn a_shutdown_reaches_an_agent_that_is_busy_with_a_poll_and_no_handle_is_l
     let rig = Rig::start();
     let agent = Agent::start(&rig);
     agent.script().delays.insert("guest-file-open", Duration::from_secs(2));
-    until("an open file", || !agent.script().handles.is_empty()).await;
+    wait_until("an open file", || !agent.script().handles.is_empty()).await;
     assert_eq!(rig.services.shut_down().await, Ok(()));
     assert_eq!(agent.received("guest-shutdown"), [json!({"mode": "powerdown"})]);
     pass(10).await;

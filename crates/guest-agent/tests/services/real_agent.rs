@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_guest_agent::{AgentError, GUEST_FILE, HOST_FILE, Health};
+use bellwether_test_support::wait::wait_until;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use crate::rig::{Rig, until, values};
+use crate::rig::{Rig, values};
 
 const PROGRAM: &str = "/usr/sbin/qemu-ga";
 const BASIC: [&str; 5] = [
@@ -56,8 +57,10 @@ impl RealAgent {
 
     async fn connect(&self, rig: &Arc<Rig>) {
         let socket = self.path("/run/qga.sock");
-        until("the agent listens", || std::os::unix::net::UnixStream::connect(&socket).is_ok())
-            .await;
+        wait_until("the agent listens", || {
+            std::os::unix::net::UnixStream::connect(&socket).is_ok()
+        })
+        .await;
         tokio::spawn(carry(UnixStream::connect(socket).await.unwrap(), Arc::clone(rig)));
         rig.pipe.set_open(true);
     }
@@ -96,7 +99,7 @@ async fn qemu_ga_identifies_its_guest_and_exchanges_values() {
     fs::write(agent.path(GUEST_FILE), "ready=yes\n").unwrap();
     rig.set_values(&[]);
     agent.connect(&rig).await;
-    until("the guest's values", || !rig.services.report().facts.values.is_empty()).await;
+    wait_until("the guest's values", || !rig.services.report().facts.values.is_empty()).await;
     let report = rig.services.report();
     assert_eq!((report.health, report.facts.hostname.as_str()), (Health::Ok, "web-1"));
     assert_eq!(report.facts.values, values(&[("ready", "yes")]));
@@ -114,7 +117,7 @@ async fn qemu_ga_identifies_its_guest_and_exchanges_values() {
         rig.set_values(pairs);
         let text: String = pairs.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
         let is_written = || fs::read_to_string(agent.path(HOST_FILE)).is_ok_and(|it| it == text);
-        until("the host's values", || is_written() && !agent.has_open_values()).await;
+        wait_until("the host's values", || is_written() && !agent.has_open_values()).await;
     }
     let mode = fs::metadata(agent.path(HOST_FILE)).unwrap().mode();
     assert_eq!(mode & 0o777, 0o666, "the documentation warns of this mode");
@@ -129,7 +132,7 @@ async fn qemu_ga_with_blocked_commands_still_reports_the_rest() {
     assert!(info.commands.iter().all(|it| BASIC.contains(&it.as_str())), "{info:?}");
     rig.set_values(&[("a", "1")]);
     rig.services.restored(Duration::from_secs(60));
-    until("the OS", || !rig.services.report().facts.os.is_empty()).await;
+    wait_until("the OS", || !rig.services.report().facts.os.is_empty()).await;
     assert_eq!(rig.services.report().health, Health::Ok);
     assert!(!agent.path(HOST_FILE).exists());
     assert!(matches!(rig.services.shut_down().await, Err(AgentError::Refused(_))));

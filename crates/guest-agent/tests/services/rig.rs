@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bellwether_guest_agent::{GuestServices, Pipe, Settings, Values, Vm};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 pub const WALL_NS: u64 = 1_800_000_000_000_000_000;
 pub const FULL_SPEED: Option<Duration> = Some(Duration::MAX);
@@ -69,12 +69,4 @@ pub fn values(pairs: &[(&str, &str)]) -> Values {
 /// Advances the paused clock.
 pub async fn pass(seconds: u64) {
     sleep(Duration::from_secs(seconds)).await;
-}
-
-pub async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }

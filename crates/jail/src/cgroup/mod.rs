@@ -209,6 +209,8 @@ fn about(operation: &str, path: &Path, error: &io::Error) -> io::Error {
 mod tests {
     use std::process::{Command, Stdio};
 
+    use bellwether_test_support::wait::eventually;
+
     use super::*;
 
     const LIMITS: Limits =
@@ -252,10 +254,9 @@ mod tests {
 
         child.wait().unwrap();
         // The kernel takes a process out of its cgroup shortly after its exit.
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while group.directories.all().iter().any(|path| path.exists()) {
-            assert!(std::time::Instant::now() < deadline, "the group was not swept");
+        eventually("the group was not swept", || {
             groups.sweep();
-        }
+            !group.directories.all().iter().any(|path| path.exists())
+        });
     }
 }

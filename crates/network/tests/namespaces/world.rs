@@ -11,9 +11,10 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bellwether_network::{Config, Lease, Networks, Overlay};
+pub use bellwether_test_support::wait::eventually;
 use bellwether_types::Mac;
 use bellwether_types::network::tap_prefix;
 use rustix::thread::move_into_link_name_space;
@@ -65,13 +66,6 @@ fn shell(command: &str) -> Result<String, String> {
 
 pub fn sh(command: &str) -> String {
     shell(command).unwrap()
-}
-
-pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < LONG, "timed out: {what}");
-    }
 }
 
 /// A network namespace.

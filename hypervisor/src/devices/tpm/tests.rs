@@ -2,7 +2,8 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::time::Instant;
+
+use bellwether_test_support::wait::eventually;
 
 use super::crb::*;
 use super::store::COPY_BYTES;
@@ -168,7 +169,7 @@ impl Driver {
     }
 
     fn response(&self) -> Vec<u8> {
-        wait_until(|| self.register(START) == 0);
+        eventually("the command ends", || self.register(START) == 0);
         let mut response = vec![0; BUFFER_BYTES];
         self.tpm.read(BUFFER, &mut response);
         response.truncate(size_in(&response).unwrap());
@@ -193,14 +194,6 @@ impl Driver {
 
     fn assert_failed(&self) {
         assert_eq!((code(&self.response()), self.register(STATUS) & 1), (TPM_RC_FAILURE, 1));
-    }
-}
-
-fn wait_until(is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + LONG;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "it never happened");
-        thread::yield_now();
     }
 }
 
@@ -272,7 +265,7 @@ fn a_response_waits_until_the_disk_has_the_change() {
     source.succeed(DEFINE_INDEX);
     disk.fail_after(1, ErrorKind::WouldBlock);
     source.send(&command(WRITE_INDEX));
-    wait_until(|| disk.working().is_err());
+    eventually("the disk fails", || disk.working().is_err());
     source.gate.hold(Hold::Save);
     assert_eq!(source.register(START), 1);
 

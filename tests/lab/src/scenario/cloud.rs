@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
 use super::command::POLL_INTERVAL;
-use crate::cluster::{self, any_well, bell, bell_json, retry_every};
+use crate::cluster::{self, any_well, bell, bell_json};
 use crate::debian::cloud::{self, Login};
 
 const NETWORK: &str = "default";
@@ -42,10 +43,10 @@ impl Runner<'_> {
     }
 
     pub(super) fn log_in(&mut self, vm: &str, host: &str, within: Duration) -> Result<()> {
-        let (address, timeline) = (cloud::listed_address(self.lab, vm)?, self.lab.timeline.clone());
+        let address = cloud::listed_address(self.lab, vm)?;
         let login = Login { vm: vm.to_owned(), host: host.to_owned() };
         self.cloud.logins.push(login.clone());
-        retry_every(POLL_INTERVAL, &timeline, &format!("a login at {address}"), within, || {
+        retry_every(POLL_INTERVAL, &format!("a login at {address}"), within, || {
             login.open(self.lab, &address, within).map(Some)
         })
     }
@@ -59,7 +60,7 @@ impl Runner<'_> {
     pub(super) fn login_answers(&self, vm: &str, within: Duration) -> Result<()> {
         let login = self.login(vm)?;
         let wanted = login.answers(self.lab)? + ANSWERS_THAT_PROVE_A_SESSION;
-        retry_every(POLL_INTERVAL, &self.lab.timeline, "new answers of the session", within, || {
+        retry_every(POLL_INTERVAL, "new answers of the session", within, || {
             Ok((login.answers(self.lab)? >= wanted).then_some(()))
         })
     }
@@ -70,8 +71,7 @@ impl Runner<'_> {
         from: &str,
         within: Duration,
     ) -> Result<()> {
-        let timeline = self.lab.timeline.clone();
-        retry_every(POLL_INTERVAL, &timeline, "the gateway to move", within, || {
+        retry_every(POLL_INTERVAL, "the gateway to move", within, || {
             ensure!(cluster::gateway(self.lab, network)? != from, "it is still on {from}");
             Ok(Some(()))
         })

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
-use crate::cluster::retry_every;
 
 /// `bell vm create --image` copies a disk. This only ends a command that hangs.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -69,7 +69,7 @@ impl Runner<'_> {
     }
 
     pub(super) fn await_success(&self, command: &ShellCommand, within: Duration) -> Result<()> {
-        retry_every(POLL_INTERVAL, &self.lab.timeline, "the command to succeed", within, || {
+        retry_every(POLL_INTERVAL, "the command to succeed", within, || {
             self.run_command(command).map(Some)
         })
     }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_test_support::wait::retry_every;
 use serde_json::Value;
 
 use super::Runner;
 use super::command::POLL_INTERVAL;
-use crate::cluster::{self, STORAGE_PATH, any_well, bell_json, bell_within, retry_every};
+use crate::cluster::{self, STORAGE_PATH, any_well, bell_json, bell_within};
 use crate::debian::Variant;
 use crate::lab::STORAGE;
 
@@ -28,8 +29,8 @@ impl Runner<'_> {
 
     /// Waits until the guest has reported a value.
     pub(super) fn guest_value(&mut self, vm: &str, key: &str) -> Result<String> {
-        let (timeline, what) = (self.lab.timeline.clone(), format!("the value `{key}` of {vm}"));
-        retry_every(POLL_INTERVAL, &timeline, &what, TIMEOUT / 2, || {
+        let what = format!("the value `{key}` of {vm}");
+        retry_every(POLL_INTERVAL, &what, TIMEOUT / 2, || {
             Ok(cluster::vm(self.lab, vm)?["guest"]["values"][key].as_str().map(str::to_owned))
         })
     }

@@ -73,8 +73,6 @@ impl Runner<'_> {
     }
 
     fn await_log(&self, what: &str, limit: Duration, is_so: impl Fn(&Log) -> bool) -> Result<Log> {
-        retry(&self.lab.timeline, what, limit, || {
-            Ok(Some(debian::peer_log(self.lab)?).filter(&is_so))
-        })
+        retry(what, limit, || Ok(Some(debian::peer_log(self.lab)?).filter(&is_so)))
     }
 }

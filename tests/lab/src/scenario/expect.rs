@@ -28,16 +28,14 @@ impl Runner<'_> {
 
     /// Waits until no task works on a VM any more.
     pub(super) fn settled(&mut self, vm: &str, within: Duration) -> Result<()> {
-        let timeline = self.lab.timeline.clone();
-        retry(&timeline, "the VM's task to end", within, || {
+        retry("the VM's task to end", within, || {
             Ok((cluster::vm(self.lab, vm)?["task"] == 0).then_some(()))
         })
     }
 
     pub(super) fn expect(&mut self, what: &Expectation, within: Duration) -> Result<()> {
-        let timeline = self.lab.timeline.clone();
         let until = |what: &str, lab: &mut Lab, is_so: &mut dyn FnMut(&mut Lab) -> Result<bool>| {
-            retry(&timeline, what, within, || Ok(is_so(lab)?.then_some(())))
+            retry(what, within, || Ok(is_so(lab)?.then_some(())))
         };
         match what {
             Expectation::Runs { vm, on, not_on } => {
@@ -165,11 +163,10 @@ impl Runner<'_> {
         not_on: Option<&str>,
         within: Duration,
     ) -> Result<()> {
-        let timeline = self.lab.timeline.clone();
         let on = on.map(|node| self.name(node)).transpose()?;
         let not_on = not_on.map(|node| self.name(node)).transpose()?;
         let lab = &mut *self.lab;
-        retry(&timeline, "the VM to run on the expected node", within, || {
+        retry("the VM to run on the expected node", within, || {
             let vm = cluster::vm(lab, vm)?;
             Ok(is_running(&vm, on.as_deref(), not_on.as_deref())?.then_some(()))
         })?;
@@ -181,10 +178,10 @@ impl Runner<'_> {
     }
 
     fn watchdog_fired(&mut self, host: &str, before: Option<&str>, within: Duration) -> Result<()> {
-        let (timeline, since) = (self.lab.timeline.clone(), self.first_fault);
+        let since = self.first_fault;
         let what = format!("the watchdog of {host} to fire");
         let lab = &mut *self.lab;
-        let fired = retry(&timeline, &what, within, || {
+        let fired = retry(&what, within, || {
             let fired = lab.watchdog_fired(host)?;
             Ok(fired.into_iter().find(|at| Some(*at) > since))
         })?;

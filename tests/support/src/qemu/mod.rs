@@ -6,7 +6,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use crate::wait::retry_every;
 
 pub use qmp::Qmp;
 
@@ -91,18 +93,15 @@ impl Qemu {
 
     /// Connects to the QMP socket, as soon as QEMU listens. QEMU serves one connection at a time.
     pub fn qmp(&mut self) -> io::Result<Qmp> {
-        let deadline = Instant::now() + CONNECT_MAX;
-        loop {
-            let error = match Qmp::connect(&self.socket) {
-                Ok(qmp) => return Ok(qmp),
-                Err(error) => error,
-            };
-            if self.child.try_wait()?.is_some() || Instant::now() > deadline {
-                let message = format!("connect to QEMU: {error}; its log says: {}", self.log());
-                return Err(io::Error::new(error.kind(), message));
+        let connected = retry_every(CONNECT_PAUSE, "the QMP socket", CONNECT_MAX, || {
+            match Qmp::connect(&self.socket) {
+                Err(error) if self.child.try_wait()?.is_none() => Err(error.into()),
+                outcome => Ok(Some(outcome)),
             }
-            std::thread::park_timeout(CONNECT_PAUSE);
-        }
+        });
+        connected.and_then(|outcome| outcome.map_err(anyhow::Error::from)).map_err(|error| {
+            io::Error::other(format!("connect to QEMU: {error}; its log says: {}", self.log()))
+        })
     }
 
     /// What QEMU has written to its standard error.
