@@ -11,6 +11,7 @@ use anyhow::Context;
 use bellwether_controller::certificates::{self, cluster_ca};
 use bellwether_log::EscapedFields;
 use bellwether_member::{JoinOptions, MemberConfig, MemberError, MemberRole, Ports, make_admin};
+use bellwether_types::hex;
 use bellwether_types::text::Escaped;
 use clap::{Args, Parser, Subcommand};
 
@@ -125,8 +126,7 @@ enum Verb {
 /// Prints the secret and nothing else, so that it can be sent to a file.
 fn state_key(data_dir: &Path) -> anyhow::Result<()> {
     let key = cluster_ca(data_dir)?.state_key();
-    let digits: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-    writeln!(std::io::stdout(), "{digits}").context("print the key")
+    writeln!(std::io::stdout(), "{}", hex::encode(key.as_slice())).context("print the key")
 }
 
 fn admin_identity(data_dir: &Path, name: &str, to: &Path) -> anyhow::Result<()> {

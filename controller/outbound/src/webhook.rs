@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bellwether_proto::v1::{self, WebhookSettings};
 use bellwether_proxy::ProxySettings;
+use bellwether_types::hex;
 use http::Request;
 use http::header::CONTENT_TYPE;
 use openidconnect::url::Url;
@@ -90,7 +91,7 @@ fn body(notice: &Notice) -> Value {
 
 fn signature(secret: &str, body: &[u8]) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), body);
-    tag.as_ref().iter().fold("sha256=".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    format!("sha256={}", hex::encode(tag.as_ref()))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use bellwether_gateway::WebClient;
 use bellwether_member::not_started;
 use bellwether_pki::{ConnectInfo, Identity, Role};
 use bellwether_types::MemberRole;
-use bellwether_types::audit::hex;
+use bellwether_types::hex;
 use http::{HeaderMap, HeaderValue, Request};
 use tonic::Status;
 use tonic::body::Body;
@@ -141,7 +141,7 @@ fn presented_certificate(name: String, der: &[u8]) -> Option<Certificate> {
     let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
     Some(Certificate {
         name,
-        serial: hex(&parsed.serial.to_bytes_be()),
+        serial: hex::encode(&parsed.serial.to_bytes_be()),
         not_before_ms: ms(parsed.validity().not_before),
         not_after_ms: ms(parsed.validity().not_after),
     })

@@ -1,6 +1,7 @@
 //! Random secrets, and the hashes under which sessions and tokens are stored.
 
-use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use bellwether_types::hex;
+use data_encoding::BASE32_NOPAD;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use tonic::Status;
@@ -26,5 +27,5 @@ pub fn generate(prefix: &str) -> Result<String, Status> {
 
 /// A secret of 256 random bits needs neither a salt nor a slow hash.
 pub fn key_of(secret: &str) -> String {
-    HEXLOWER.encode(digest(&SHA256, secret.as_bytes()).as_ref())
+    hex::encode(digest(&SHA256, secret.as_bytes()).as_ref())
 }

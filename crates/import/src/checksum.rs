@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::Read;
 use std::str::FromStr;
 
+use bellwether_types::hex;
 use bellwether_types::text::excerpt;
 use ring::digest::{self, Algorithm, Context};
 
@@ -33,8 +34,7 @@ impl Checksum {
             name.is_none_or(|name| name.eq_ignore_ascii_case(known))
                 && hex.len() == 2 * algorithm.output_len()
         })?;
-        let is_hex = hex.bytes().all(|digit| digit.is_ascii_hexdigit());
-        is_hex.then(|| Self { name, algorithm, hex: hex.to_ascii_lowercase() })
+        Some(Self { name, algorithm, hex: hex::encode(&hex::decode(hex)?) })
     }
 
     pub(crate) fn verify(&self, job: &Job, name: &str, file: &File) -> Result<(), Error> {
@@ -83,5 +83,5 @@ pub(crate) fn hex_digest(
             read => context.update(&buffer[..read]),
         }
     }
-    Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(context.finish().as_ref()))
 }

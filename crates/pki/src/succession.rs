@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use bellwether_types::ClusterId;
+use bellwether_types::{ClusterId, hex};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
@@ -35,7 +35,7 @@ pub fn identity_of(certificate_pem: &str, cluster: ClusterId) -> Result<Identity
 pub fn serial_of(certificate_pem: &str) -> Result<String, PeerError> {
     let certificate = disk::one_certificate(certificate_pem)?;
     let bytes = parse(&certificate)?.serial.to_bytes_be();
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&bytes))
 }
 
 /// Like [`client_config`]. It sets `has_successor` when a server proves itself through a successor of the client's CA.

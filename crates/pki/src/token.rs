@@ -14,11 +14,12 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bellwether_types::hex;
 use ring::rand::{SecureRandom, SystemRandom};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::ca::{CaPin, parse_hex, sha256, write_hex};
+use crate::ca::{CaPin, sha256};
 use crate::identity::Role;
 
 const PREFIX: &str = "bw1";
@@ -115,7 +116,7 @@ impl PartialEq for SecretHash {
 
 impl fmt::Display for SecretHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_hex(f, &self.0)
+        f.write_str(&hex::encode(&self.0))
     }
 }
 
@@ -123,7 +124,7 @@ impl FromStr for SecretHash {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        parse_hex(text).map(Self).ok_or(TokenError::Hash)
+        hex::decode_array(text).map(Self).ok_or(TokenError::Hash)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Messages from JSON, and fields from the text of a path or a query. Errors never repeat a value, which may be a
 //! secret.
 
+use bellwether_types::hex;
 use prost_reflect::{
     DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value,
 };
@@ -115,7 +116,7 @@ fn single_value(kind: &Kind, json: &Json) -> Result<Value, JsonError> {
         Kind::Bool => (json.as_bool().map(Value::Bool), "true or false"),
         Kind::String => (json.as_str().map(|text| Value::String(text.into())), "a string"),
         Kind::Bytes => (
-            json.as_str().and_then(unhex).map(|bytes| Value::Bytes(bytes.into())),
+            json.as_str().and_then(hex::decode).map(|bytes| Value::Bytes(bytes.into())),
             "a string of hexadecimal digits, two for each byte",
         ),
         Kind::Double => (json.as_f64().map(Value::F64), "a number"),
@@ -142,10 +143,4 @@ fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
     let number = json.as_number()?;
     let whole = || number.as_f64().filter(|float| float.fract() == 0.0).map(|float| float as i128);
     T::try_from(number.as_i128().or_else(whole)?).ok()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
-    text.as_bytes().chunks(2).map(byte).collect()
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::LazyLock;
 
-use bellwether_types::audit::hex;
+use bellwether_types::hex;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
@@ -132,7 +132,7 @@ impl Serialize for Shown<&Value> {
                 hide_url_password(value).serialize(out)
             }
             Value::String(value) => value.serialize(out),
-            Value::Bytes(bytes) => hex(bytes).serialize(out),
+            Value::Bytes(bytes) => hex::encode(bytes).serialize(out),
             Value::Message(message) => Shown(message, form).serialize(out),
             Value::List(items) => out.collect_seq(items.iter().map(|item| Shown(item, form))),
             // Sorted, so that equal messages have equal ETags.

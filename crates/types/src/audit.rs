@@ -11,6 +11,9 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
+use crate::hex::decode_array;
+pub use crate::hex::encode as hex;
+
 pub type Hash = [u8; 32];
 
 /// The values of [`Entry::outcome`].
@@ -102,22 +105,14 @@ pub enum Break {
     Unlinked(u64),
 }
 
-/// In lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
-}
-
 fn write_hash<S: Serializer>(hash: &Hash, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(&hex(hash))
 }
 
 fn read_hash<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Hash, D::Error> {
     let text = String::deserialize(deserializer)?;
-    if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(serde::de::Error::custom("a hash must have 64 hexadecimal digits"));
-    }
-    Ok(std::array::from_fn(|at| u8::from_str_radix(&text[2 * at..][..2], 16).unwrap_or(0)))
+    decode_array(&text)
+        .ok_or_else(|| serde::de::Error::custom("a hash must have 64 hexadecimal digits"))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ pub mod capability;
 pub mod cpu;
 pub mod disk;
 pub mod feature;
+pub mod hex;
 pub mod host_command;
 pub mod ids;
 pub mod member;

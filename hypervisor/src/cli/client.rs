@@ -11,7 +11,7 @@ use bellwether_proto::v1::{
     PreCopyRequest, ResumeRequest, SaveReply, SaveRequest, SetBalloonRequest, ShutdownRequest,
     StartRequest, StatusRequest, StopRequest, VmmStatus,
 };
-use bellwether_types::audit::hex;
+use bellwether_types::hex;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -229,7 +229,7 @@ fn print_status(status: &VmmStatus) -> Result<()> {
             "available_bytes": it.available_bytes,
             "has_driver": it.has_driver,
         })),
-        "sealed": sealed.map(|file| json!({"path": file.path, "hash": hex(&file.hash), "epoch": file.epoch})),
+        "sealed": sealed.map(|file| json!({"path": file.path, "hash": hex::encode(&file.hash), "epoch": file.epoch})),
     }))
 }
 
@@ -290,7 +290,7 @@ fn print_saved(reply: &SaveReply, pre_copy: Option<&PreCopyProgress>) -> Result<
         (reply.file.clone().unwrap_or_default(), reply.timings.unwrap_or_default());
     print_json(&json!({
         "path": file.path,
-        "hash": hex(&file.hash),
+        "hash": hex::encode(&file.hash),
         "epoch": file.epoch,
         "bytes": file.bytes,
         "bytes_written": timings.bytes_written,

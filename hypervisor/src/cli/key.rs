@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use bellwether_statefile::StateKey;
+use bellwether_types::hex;
 
 /// Reads a key from a file: 64 hexadecimal digits. One that others can read is no secret, and refused.
 pub fn read(path: &Path) -> Result<StateKey> {
@@ -19,11 +20,10 @@ pub fn read(path: &Path) -> Result<StateKey> {
 }
 
 fn parse(text: &str) -> Result<StateKey> {
-    let digits: Option<Vec<u32>> = text.trim().chars().map(|digit| digit.to_digit(16)).collect();
-    let Some(digits) = digits.filter(|digits| digits.len() == 64) else {
+    let Some(key) = hex::decode_array::<32>(text.trim()) else {
         bail!("a key has 64 hexadecimal digits; `bellwether-controller state-key` prints it");
     };
-    Ok(StateKey::new(std::array::from_fn(|at| (digits[2 * at] << 4 | digits[2 * at + 1]) as u8)))
+    Ok(StateKey::new(key))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bellwether_broker::fs::{self, Open};
-use bellwether_types::{Epoch, VmId};
+use bellwether_types::{Epoch, VmId, hex};
 use rustix::fs::OFlags;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -490,8 +490,8 @@ fn check_identity(
         return Err(FormatError::WrongLength { found: length, expected: header.file_length });
     }
     if hash != &expect.hash {
-        let text = |hash: [u8; 32]| blake3::Hash::from(hash).to_hex().to_string();
-        return Err(FormatError::OtherHash { found: text(*hash), expected: text(expect.hash) });
+        let (found, expected) = (hex::encode(hash), hex::encode(&expect.hash));
+        return Err(FormatError::OtherHash { found, expected });
     }
     Ok(())
 }
