@@ -1,10 +1,9 @@
 //! Records why the VMM exited, in a file next to its socket. The file is written atomically.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use bellwether_broker::fs::{self, Open};
+use bellwether_broker::fs;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
@@ -101,9 +100,5 @@ fn write(path: &Path, record: &ExitRecord) -> std::io::Result<()> {
         record.reason.truncate(record.reason.floor_char_boundary(JAILED_REASON_BYTES_MAX));
         return bellwether_broker::host::record_exit(serde_json::to_vec(&record)?);
     }
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(".tmp");
-    let mut file = fs::open(&partial, Open::write().create(0o600).truncate())?;
-    file.write_all(&serde_json::to_vec(record)?)?;
-    fs::rename(&partial, path)
+    fs::replace_with(path, &path.with_added_extension("tmp"), 0o600, &serde_json::to_vec(record)?)
 }

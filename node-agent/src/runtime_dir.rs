@@ -314,8 +314,8 @@ impl Home {
         let tmp = self.dir.join(".incarnation.json.tmp");
         let bytes = serde_json::to_vec(record)
             .map_err(|source| RuntimeError::Damaged { path: path.clone(), source })?;
-        std::fs::write(&tmp, bytes).map_err(RuntimeError::io("write", &tmp))?;
-        std::fs::rename(&tmp, &path).map_err(RuntimeError::io("rename", &path))
+        let written = bellwether_broker::fs::replace_with(&path, &tmp, 0o666, &bytes);
+        written.map_err(RuntimeError::io("write", &path))
     }
 
     pub(crate) fn read_record(&self) -> Result<Option<IncarnationRecord>, RuntimeError> {

@@ -157,8 +157,7 @@ pub fn make_dir(path: &Path) -> Result<(), StorageError> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
         made => made.map_err(failed)?,
     }
-    let parent = path.parent().unwrap_or(path);
-    std::fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed)
+    bellwether_broker::fs::sync_parent(path).map_err(failed)
 }
 
 /// Removes the checkpoints of a VM that tasks before this one have left, except those that are kept.

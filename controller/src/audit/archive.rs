@@ -139,7 +139,7 @@ impl Archive {
     fn rotate(&self, complete: Option<File>, first_seq: u64) -> io::Result<File> {
         if let Some(file) = complete {
             file.sync_all()?;
-            File::open(&self.dir)?.sync_all()?;
+            bellwether_broker::fs::sync_dir(&self.dir)?;
         }
         bellwether_member::create_private_dir(&self.dir).map_err(io::Error::other)?;
         for oldest in self.files()?.into_iter().rev().skip(FILES_MAX - 1) {

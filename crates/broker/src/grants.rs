@@ -3,11 +3,9 @@
 //! A jailer outlives its agent, so it may read what a later release wrote: add keys, and never rename one.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use bellwether_types::vm::NicSpec;
@@ -145,10 +143,7 @@ impl Grants {
     /// Replaces the file atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         let staged = path.with_added_extension("new");
-        let mut options = File::options();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&staged)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        std::fs::rename(staged, path)
+        crate::fs::replace_with(path, &staged, 0o600, &serde_json::to_vec(self)?)
     }
 
     pub fn load(path: &Path) -> io::Result<Self> {

@@ -2,10 +2,10 @@
 //! sector size of a disk.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
@@ -123,9 +123,7 @@ fn name_at_home<'a>(grants: &Grants, path: &'a Path) -> Option<&'a str> {
 }
 
 fn write_exit(home: &Path, record: &[u8]) -> io::Result<()> {
-    let (staged, mut options) = (home.join("exit.json.tmp"), File::options());
-    options.write(true).create(true).truncate(true).mode(0o600).open(&staged)?.write_all(record)?;
-    fs::rename(staged, home.join("exit.json"))
+    crate::fs::replace_with(&home.join("exit.json"), &home.join("exit.json.tmp"), 0o600, record)
 }
 
 fn listen_here(path: &Path) -> io::Result<OwnedFd> {

@@ -74,7 +74,7 @@ impl DiskVersion {
         // The leading line break ends a line that a crash cut short.
         list.write_all(format!("\n{self}\n").as_bytes())?;
         list.sync_all()?;
-        fs::sync_dir(state_file.parent().unwrap_or(Path::new("/")))
+        fs::sync_parent(state_file)
     }
 
     /// Whether [`Self::accept_for`] was called with this version and state file, on any host.

@@ -1,10 +1,10 @@
 //! What happens when a process reaches a point. Debug builds only.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use bellwether_broker::fs::{self, Open};
+use bellwether_broker::fs;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::spec::{Action, Point, Spec, parse};
@@ -135,9 +135,8 @@ fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
 fn announce(dir: &Path, name: &str) -> io::Result<()> {
     let pid = bellwether_broker::host_pid();
     let tmp = dir.join(format!(".{name}.{pid}.tmp"));
-    fs::open(&tmp, Open::write().create(0o666).truncate())?
-        .write_all(pid.to_string().as_bytes())?;
-    fs::rename(&tmp, dir.join(format!("{name}.reached")))
+    let path = dir.join(format!("{name}.reached"));
+    fs::replace_with(&path, &tmp, 0o666, pid.to_string().as_bytes())
 }
 
 fn kill_self() -> ! {

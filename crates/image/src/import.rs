@@ -290,8 +290,7 @@ impl Partial {
         })?;
         // The first name goes, before what the directory says is made durable.
         drop(self);
-        let directory = target.parent().unwrap_or(Path::new("/"));
-        let synced = File::open(directory).and_then(|directory| directory.sync_all());
+        let synced = bellwether_broker::fs::sync_parent(target);
         synced.map_err(failed("sync the directory of")).inspect_err(|_| {
             let _removed = std::fs::remove_file(target);
         })

@@ -1,10 +1,12 @@
 //! Atomic writes: a file or directory is either complete or absent, even after a crash.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::DirBuilder;
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+
+use bellwether_broker::fs::{self, Open, parent, replace_durably};
 
 use crate::MemberError;
 
@@ -14,16 +16,13 @@ use crate::MemberError;
 /// its owner, so that a service can still read it.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), MemberError> {
     let temporary = sibling(path, "tmp");
-    let written = write_new(&temporary, bytes, mode)
-        .and_then(|()| keep_owner(path, &temporary))
-        .and_then(|()| std::fs::rename(&temporary, path))
-        .map_err(|source| MemberError::io("write", path, source));
-    if written.is_err() {
-        // The error that counts is the one above; a leftover is only untidy.
-        let _ = std::fs::remove_file(&temporary);
-    }
-    written?;
-    sync_dir(parent(path))
+    // A leftover of a crashed process with the same number; nobody else uses this name.
+    let _ = std::fs::remove_file(&temporary);
+    let written = replace_durably(path, &temporary, Open::write().create_new(mode), |file| {
+        file.write_all(bytes)?;
+        keep_owner(path, &temporary)
+    });
+    written.map(drop).map_err(|source| MemberError::io("write", path, source))
 }
 
 /// Creates a directory that only its owner can enter, with all its parents.
@@ -33,14 +32,6 @@ pub fn create_private_dir(path: &Path) -> Result<(), MemberError> {
         .mode(0o700)
         .create(path)
         .map_err(|source| MemberError::io("create the directory", path, source))
-}
-
-fn write_new(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
-    // A leftover of a crashed process with the same number; nobody else uses this name.
-    let _ = std::fs::remove_file(path);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }
 
 fn keep_owner(old: &Path, new: &Path) -> std::io::Result<()> {
@@ -53,18 +44,8 @@ fn keep_owner(old: &Path, new: &Path) -> std::io::Result<()> {
     }
 }
 
-pub(crate) fn sync_dir(path: &Path) -> Result<(), MemberError> {
-    File::open(path)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|source| MemberError::io("sync the directory", path, source))
-}
-
-/// The directory that holds `path`; a bare name lies in the current one.
-pub(crate) fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if parent != Path::new("") => parent,
-        _ => Path::new("."),
-    }
+fn sync_dir(path: &Path) -> Result<(), MemberError> {
+    fs::sync_dir(path).map_err(|source| MemberError::io("sync the directory", path, source))
 }
 
 fn sibling(path: &Path, kind: &str) -> PathBuf {

@@ -4,9 +4,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path};
 use std::time::SystemTime;
 
+use bellwether_broker::fs::parent;
 use bellwether_pki::{Ca, Identity, KeyAndCsr, Role, Validity, VerifiedCsr};
 
-use crate::files::{StagedDir, check_data_dir_free, create_private_dir, parent, write_atomic};
+use crate::files::{StagedDir, check_data_dir_free, create_private_dir, write_atomic};
 use crate::init::absolute;
 use crate::{CERTIFICATE_DAYS, MemberConfig, MemberError, open_member};
 

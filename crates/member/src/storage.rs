@@ -6,10 +6,11 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::sync_parent;
 use bellwether_types::ClusterId;
 
+use crate::MemberError;
 use crate::files::write_atomic;
-use crate::{MemberError, files};
 
 /// The file in the storage's root: the cluster's id and a newline.
 pub const STORAGE_MARK: &str = "cluster.id";
@@ -62,7 +63,7 @@ impl Drop for Mark {
         if let Some(path) = self.0.take() {
             // The error that counts is the one that led here.
             let _ = std::fs::remove_file(&path);
-            let _ = files::sync_dir(files::parent(&path));
+            let _ = sync_parent(&path);
         }
     }
 }

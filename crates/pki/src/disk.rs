@@ -1,11 +1,12 @@
 //! Stores certificates and keys on disk. Each file is written atomically, and keys are readable only by their
 //! owner.
 
-use std::fs::{DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use bellwether_broker::fs::{Open, replace_durably, sync_dir};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use zeroize::Zeroizing;
@@ -97,7 +98,7 @@ pub(crate) fn write_secret(dir: &Path, name: &str, contents: &str) -> Result<(),
 pub(crate) fn remove(dir: &Path, name: &str) -> Result<(), FilesError> {
     let path = dir.join(name);
     std::fs::remove_file(&path).map_err(|source| FilesError::io("remove", &path, source))?;
-    sync_dir(dir)
+    sync_dir(dir).map_err(|source| FilesError::io("sync the directory", dir, source))
 }
 
 /// Keeps other writers out until the result is dropped: several commands may renew one identity at once.
@@ -106,8 +107,6 @@ pub(crate) fn lock(dir: &Path) -> Result<File, FilesError> {
     locked.map_err(|source| FilesError::io("lock", dir, source))
 }
 
-/// Temporary file, fsync, rename, fsync of the directory: after a power cut the name means the old
-/// file or the new one, never a part of one.
 fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<(), FilesError> {
     let target = dir.join(name);
     // One fixed name, so that crashes leave at most one such file, which the next attempt removes.
@@ -117,28 +116,12 @@ fn write_atomic(dir: &Path, name: &str, contents: &[u8], mode: u32) -> Result<()
     {
         return Err(FilesError::io("remove", &tmp, source));
     }
-    let fail = |source| {
-        // The first error is the one to report; a file that stays is removed by the next attempt.
-        let _ = std::fs::remove_file(&tmp);
-        FilesError::io("write", &target, source)
-    };
-    write_new(&tmp, contents, mode).map_err(fail)?;
-    std::fs::rename(&tmp, &target).map_err(fail)?;
-    sync_dir(dir)
-}
-
-fn sync_dir(dir: &Path) -> Result<(), FilesError> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(|source| FilesError::io("sync the directory", dir, source))
-}
-
-fn write_new(path: &Path, contents: &[u8], mode: u32) -> std::io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    // Whatever the umask: root writes for the user of a unit, too.
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.write_all(contents)?;
-    file.sync_all()
+    let written = replace_durably(&target, &tmp, Open::write().create_new(mode), |file| {
+        // Whatever the umask: root writes for the user of a unit, too.
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(contents)
+    });
+    written.map(drop).map_err(|source| FilesError::io("write", &target, source))
 }
 
 /// Parses a PEM text that holds exactly one certificate.

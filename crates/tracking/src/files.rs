@@ -55,19 +55,17 @@ impl Files {
     /// Replaces the bits atomically.
     pub fn write_bits(&self, bits: &Bits) -> io::Result<()> {
         let staged = self.bits.with_extension(format!("bits.{}", bits.serial.0));
-        let written = create_file(&staged).and_then(|file| {
+        fs::replace(&self.bits, &staged, Open::write().create(0o666).truncate(), |file| {
             file.write_all_at(&frame(bits)?, 0)?;
-            file.sync_data()?;
-            fs::rename(&staged, &self.bits)
-        });
-        written.inspect_err(|_| drop(fs::remove_file(&staged)))?;
-        sync_directory(&self.bits)
+            file.sync_data()
+        })?;
+        fs::sync_parent(&self.bits)
     }
 
     pub fn remove(&self) -> io::Result<()> {
         remove_file(&self.marks)?;
         remove_file(&self.bits)?;
-        sync_directory(&self.marks)
+        fs::sync_parent(&self.marks)
     }
 }
 
@@ -75,10 +73,6 @@ impl Files {
 pub fn remove_file(path: &Path) -> io::Result<()> {
     fs::remove_file(path)
         .or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
-}
-
-pub fn sync_directory(of: &Path) -> io::Result<()> {
-    fs::sync_dir(of.parent().unwrap_or(Path::new("/")))
 }
 
 pub fn create_file(path: &Path) -> io::Result<File> {

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use bellwether_broker::fs::{self, Open, refresh_name};
 
 use crate::Bitmap;
-use crate::files::{create_file, remove_file, sync_directory};
+use crate::files::{create_file, remove_file};
 
 /// The unit in which a disk is filled.
 pub const BLOCK_BYTES: u64 = 256 << 10;
@@ -52,7 +52,7 @@ pub fn create(
     let file = create_file(&map_path(disk))?;
     file.write_all_at(&[&MAGIC[..], &sizes, &blocks.to_bytes(disk_bytes)].concat(), 0)?;
     file.sync_all()?;
-    sync_directory(disk)
+    fs::sync_parent(disk)
 }
 
 /// Moves the map, if there is one, to a new file, and returns that for [`record_filled`]. The disk's lock does not
@@ -75,7 +75,7 @@ pub fn take_over(
     file.sync_all()?;
     confirm()?;
     fs::rename(&staged, &path)?;
-    sync_directory(disk)?;
+    fs::sync_parent(disk)?;
     if fs::open(&path, Open::read())?.metadata()?.ino() != file.metadata()?.ino() {
         let text = format!("another runner replaced {}; start the VM again", path.display());
         return Err(io::Error::other(text));
@@ -92,7 +92,7 @@ pub fn staged_path(disk: &Path) -> PathBuf {
 pub fn remove(disk: &Path) -> io::Result<()> {
     remove_file(&staged_path(disk))?;
     remove_file(&map_path(disk))?;
-    sync_directory(disk)
+    fs::sync_parent(disk)
 }
 
 /// A map as it was read.

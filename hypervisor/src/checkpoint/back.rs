@@ -144,5 +144,5 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(about(to)(error)),
         _ => {}
     }
-    fs::sync_dir(to.parent().unwrap_or(Path::new("/")))
+    fs::sync_parent(to)
 }

@@ -64,7 +64,7 @@ fn copy(source: &File, partial: &Path, to: &Path) -> Result<()> {
     }
     target.sync_all()?;
     fs::rename(partial, to)?;
-    Ok(File::open(to.parent().unwrap_or(Path::new("/")))?.sync_all()?)
+    Ok(bellwether_broker::fs::sync_parent(to)?)
 }
 
 #[cfg(test)]

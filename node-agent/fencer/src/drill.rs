@@ -12,10 +12,10 @@
 //!
 //! A manual reset during the drill is indistinguishable from a reset by the watchdog.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use bellwether_broker::fs::{Open, replace_durably};
 use serde::{Deserialize, Serialize};
 
 /// In the directory that outlives a boot.
@@ -46,11 +46,9 @@ impl Record {
     /// Durable when it returns: the host may be reset at any moment.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let new = directory.join(".drill.json.tmp");
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        std::fs::rename(&new, directory.join(RECORD_FILE))?;
-        File::open(directory)?.sync_all()
+        let (how, bytes) = (Open::write().create(0o666).truncate(), serde_json::to_vec(self)?);
+        replace_durably(&directory.join(RECORD_FILE), &new, how, |file| file.write_all(&bytes))
+            .map(drop)
     }
 
     /// None if there was never a drill.

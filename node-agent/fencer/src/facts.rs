@@ -8,6 +8,7 @@
 use std::io;
 use std::path::Path;
 
+use bellwether_broker::fs::replace_with;
 use serde::{Deserialize, Serialize};
 
 use crate::device::WatchdogFacts;
@@ -103,8 +104,7 @@ impl Facts {
     /// Writes the facts: a reader sees all of them or none.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let new = directory.join(".facts.json.tmp");
-        std::fs::write(&new, serde_json::to_vec(self)?)?;
-        std::fs::rename(&new, directory.join(FACTS_FILE))
+        replace_with(&directory.join(FACTS_FILE), &new, 0o666, &serde_json::to_vec(self)?)
     }
 
     /// Reads the facts of a fencer's directory; `None` where no fencer has been, or the last one has

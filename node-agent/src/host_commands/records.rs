@@ -147,7 +147,7 @@ impl Record {
     pub fn write_job(&self, job: &Job) -> io::Result<()> {
         create_private_dir(&self.0).map_err(io::Error::other)?;
         for parent in self.0.ancestors().skip(1).take(2) {
-            File::open(parent)?.sync_all()?;
+            bellwether_broker::fs::sync_dir(parent)?;
         }
         self.write("job.json", job)
     }

@@ -2,9 +2,9 @@
 //!
 //! As with the grants, only the leader's commands add to the record; a VMM's replies can only select from it.
 
-use std::io;
 use std::path::PathBuf;
 
+use bellwether_broker::fs::replace_with;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::VmId;
@@ -36,9 +36,7 @@ fn load(home: &Home) -> Option<Record> {
 /// Like the other files of an incarnation it is not synced. A failure must not fail the command.
 fn save(home: &Home, record: &Record) {
     let (path, scratch) = (path(home), home.dir().join(".hardware.pb.tmp"));
-    let written: io::Result<()> = std::fs::write(&scratch, record.encode_to_vec())
-        .and_then(|()| std::fs::rename(&scratch, &path));
-    if let Err(error) = written {
+    if let Err(error) = replace_with(&path, &scratch, 0o666, &record.encode_to_vec()) {
         tracing::warn!(path = %path.display(), %error, "cannot record the VM's hardware");
         // No record is better than an outdated one.
         let _ = std::fs::remove_file(&path);

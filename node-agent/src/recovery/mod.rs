@@ -6,12 +6,11 @@ pub(crate) mod moves;
 pub(crate) mod notice;
 mod survey;
 
-use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bellwether_broker::fs::{Open, replace_durably};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_recovery_server::{HostRecovery, HostRecoveryServer};
 use tonic::{Request, Response, Status};
@@ -128,13 +127,7 @@ fn names_in(dir: &Path) -> Result<Vec<String>, StorageError> {
 /// Writes a file on the storage so that it is whole or absent, also if another node writes it at the same time.
 fn write_shared(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let scratch = path.with_extension(format!("new-{}", uuid::Uuid::new_v4()));
-    let write = || {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&scratch)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&scratch, path)?;
-        File::open(path.parent().unwrap_or(path))?.sync_all()
-    };
-    let written = write().inspect_err(|_| drop(std::fs::remove_file(&scratch)));
+    let how = Open::write().create_new(0o600);
+    let written = replace_durably(path, &scratch, how, |file| file.write_all(bytes)).map(drop);
     written.map_err(|source| StorageError::Io { operation: "write", path: path.into(), source })
 }

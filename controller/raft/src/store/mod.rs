@@ -317,7 +317,7 @@ fn make_directory(path: &Path) -> Result<(), StoreError> {
 }
 
 fn sync_directory(path: &Path) -> Result<(), StoreError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(|source| StoreError::Io {
+    bellwether_broker::fs::sync_dir(path).map_err(|source| StoreError::Io {
         operation: "sync directory",
         path: path.to_owned(),
         source,

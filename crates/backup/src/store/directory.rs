@@ -70,12 +70,10 @@ impl Directory {
     fn write(&self, temporary: &Path, path: &Path, data: &[u8]) -> io::Result<()> {
         self.ensure_folder(self.folder_of(temporary))?;
         self.ensure_folder(self.folder_of(path))?;
-        let mut file = fs::open(temporary, Open::write().create_new(0o660))?;
-        file.write_all(data)?;
-        file.sync_all()?;
+        let how = Open::write().create_new(0o660);
+        let file = fs::replace_durably(path, temporary, how, |file| file.write_all(data))?;
         uncache(&file, 0..data.len() as u64);
-        fs::rename(temporary, path)?;
-        fs::sync_dir(self.folder_of(path))
+        Ok(())
     }
 
     fn read(&self, path: &Path, range: Option<Range<u64>>) -> io::Result<Bytes> {
@@ -110,10 +108,7 @@ impl Store for Directory {
         }
         let unique = format!("{:016x}.{}", u64::from_le_bytes(random()?), name.replace('/', "."));
         let (temporary, path) = (self.root.join(TEMPORARY).join(unique), self.root.join(name));
-        self.write(&temporary, &path, &data).map_err(|error| {
-            let _ = fs::remove_file(&temporary);
-            failure("write", &path, &error)
-        })
+        self.write(&temporary, &path, &data).map_err(|error| failure("write", &path, &error))
     }
 
     fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {

@@ -4,6 +4,7 @@
 //! grants allow it. A directory is never opened, because its descriptor would lead out of the jail.
 
 mod operation;
+mod replace;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use std::path::Path;
 use rustix::fs::FallocateFlags;
 
 use self::operation::{OnFile, OnPath, Outcome, Request};
+pub use self::replace::{parent, replace, replace_durably, replace_with, sync_parent};
 pub use self::service::FileService;
 pub use self::values::{Entry, Kind, Open, Space, Stat};
 use crate::{Service, call, is_jailed};

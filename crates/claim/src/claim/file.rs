@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use bellwether_broker::fs::Open;
+use bellwether_broker::fs::{Open, sync_parent};
 use uuid::Uuid;
 
 use super::error::{ClaimError, io_error};
@@ -133,10 +133,7 @@ fn create(path: &Path, ours: &ClaimRecord) -> Result<(), ClaimError> {
 }
 
 pub(super) fn sync_directory(path: &Path) -> Result<(), ClaimError> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new(".")))
-        .and_then(|directory| directory.sync_all())
-        .map_err(io_error("fsync of the directory", path))
+    sync_parent(path).map_err(io_error("fsync of the directory", path))
 }
 
 pub(crate) fn read_current(path: &Path, file: &File) -> Result<(Slot, usize), ClaimError> {
