@@ -39,7 +39,7 @@ use crate::tasks::{self, Begin, Task};
 const TAKEN_STEP: &str = "taken";
 const RETRIES_MAX: u32 = 3;
 /// Doubles with each retry. It lets the leader notice a lost node or VMM before the next attempt.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::MAX);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a backup waits for a task that copies a VM's memory or disks, and for anything else.
 const COPY_WAIT_MAX: Duration = Duration::from_secs(900);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bellwether_core::State;
 use bellwether_core::dr::{Duty, Replication, ReplicationId, duty};
+use bellwether_types::backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -16,8 +17,8 @@ use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 
-const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), RETRY_MAX);
 
 /// Why the duty of a replication last failed.
 #[derive(Default)]
@@ -82,7 +83,7 @@ fn standing(state: &State, id: &str) -> Option<(u64, Duty)> {
 }
 
 async fn follow(controller: Arc<Controller>, id: ReplicationId) {
-    let mut pause = RETRY_MIN;
+    let mut backoff = RETRY;
     loop {
         let now = {
             let state = controller.state();
@@ -95,20 +96,20 @@ async fn follow(controller: Arc<Controller>, id: ReplicationId) {
             let begun = Instant::now();
             let result = carry_out(&controller, &replication, &now.1).await;
             if begun.elapsed() > RETRY_MAX {
-                pause = RETRY_MIN;
+                backoff = RETRY;
             }
             if let Err(status) = result {
                 controller.part::<Problems>().note(&id, status.message());
             }
-            sleep(pause).await;
+            sleep(backoff.next_delay()).await;
         };
         let has_changed = tokio::select! {
             biased;
             changed = changed => if changed.is_ok() { true } else { return },
             () = attempt => false,
         };
-        pause = if has_changed { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
         if has_changed {
+            backoff = RETRY;
             controller.part::<Problems>().clear(&id);
         }
     }

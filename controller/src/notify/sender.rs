@@ -15,6 +15,7 @@ use bellwether_core::command::Change;
 use bellwether_core::notifications::{Channel, NotificationChange, TargetSettings};
 use bellwether_core::state::EVENTS_MAX;
 use bellwether_outbound::{Error, Notice, mail, webhook};
+use bellwether_types::backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -30,8 +31,7 @@ const GATHER_TIME: Duration = Duration::from_secs(2);
 /// The pause after a mail, unless a full batch waits.
 const MAIL_INTERVAL: Duration = Duration::from_secs(30);
 const BATCH_EVENTS_MAX: usize = 500;
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// Runs a sender for each target, and replaces it when the target's settings change.
 pub async fn keep(controller: Arc<Controller>) {
@@ -118,7 +118,7 @@ async fn wait_for_events(controller: &Controller, name: &str) {
 
 /// Sends what waits until the target accepts it, and returns the number of events.
 async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings) -> usize {
-    let mut delay = RETRY_DELAY_MIN;
+    let mut backoff = RETRY;
     loop {
         let Some(Batch { notice, receipt }) = Batch::next(&controller.state(), name) else {
             return 0;
@@ -132,8 +132,7 @@ async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings)
             }
             Err(error) => note_failure(controller, name, error.to_string()).await,
         }
-        sleep(delay).await;
-        delay = RETRY_DELAY_MAX.min(delay * 2);
+        sleep(backoff.next_delay()).await;
     }
 }
 

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use bellwether_statefile::{
     AlignedBuf, CHUNK_SIZE, GROUP_CHUNKS, PAGE_SIZE, STRETCH_MAX, StateFile, chunk,
 };
+use bellwether_types::backoff::Backoff;
 use rustix::event::EventfdFlags;
 
 use crate::ram::{Content, GuestRam};
@@ -37,8 +38,7 @@ const FAILED: u8 = 3;
 const UNREAD: u8 = 4;
 
 /// The first and the longest pause before a read that the storage failed is repeated.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
 /// Where few pages are missing, a fill thread looks at so many chunks at a time.
 const SPARSE_CHUNKS: u64 = 64;
@@ -291,13 +291,15 @@ impl Loader {
         buffer: &mut AlignedBuf,
     ) -> Result<(), LoadError> {
         let deadline = Instant::now() + self.read_timeout;
-        let mut pause = RETRY_DELAY_MIN;
-        while failure.may_pass() && Instant::now() < deadline && !self.has_failed_within(pause) {
+        let mut backoff = RETRY;
+        while failure.may_pass()
+            && Instant::now() < deadline
+            && !self.has_failed_within(backoff.next_delay())
+        {
             match self.read(&[chunk], buffer) {
                 Ok(()) => return Ok(()),
                 Err(again) => failure = again,
             }
-            pause = (pause * 2).min(RETRY_DELAY_MAX);
         }
         Err(failure)
     }

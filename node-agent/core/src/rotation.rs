@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bellwether_types::NodeId;
+use bellwether_types::backoff::Backoff;
 
 /// The first pause after a whole round of controllers has failed.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -82,8 +83,7 @@ impl<T: PartialEq> Rotation<T> {
         if !(self.failures as usize).is_multiple_of(count) {
             return Duration::ZERO;
         }
-        let doublings = u32::try_from(rounds.saturating_sub(1).min(8)).unwrap_or(8);
-        (BACKOFF_MIN * 2_u32.pow(doublings)).min(BACKOFF_MAX)
+        Backoff::new(BACKOFF_MIN, BACKOFF_MAX).after(rounds.saturating_sub(1) as u32)
     }
 
     pub fn controllers(&self) -> &[T] {

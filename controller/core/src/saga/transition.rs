@@ -1,6 +1,9 @@
 //! Applies one event to a task: a [`Transition`] decides on copies of the task and its VM, which are then written
 //! back.
 
+use std::time::Duration;
+
+use bellwether_types::backoff::Backoff;
 use bellwether_types::{TaskId, VmId};
 
 use crate::apply::{About, Applied};
@@ -154,7 +157,7 @@ impl State {
         let ended = ended.filter_map(|task| Some((task.kind, task.outcome.as_ref()?)));
         let failed =
             ended.take_while(|(kind, outcome)| *kind == TaskKind::Migrate && outcome.is_err());
-        (DRAIN_PAUSE_MS << failed.take(4).count()).min(BACKOFF_MS_MAX)
+        pause_ms(DRAIN_PAUSE_MS, failed.take(4).count() as u32)
     }
 }
 
@@ -181,8 +184,10 @@ pub(crate) fn is_from_another_clock(at: u64, now: u64) -> bool {
 
 /// 0, 1, 2, 4 … seconds, to a minute: the first crash is mended at once.
 pub(crate) fn backoff_ms(failures: u32) -> u64 {
-    match failures {
-        0 => 0,
-        n => RETRY_MS.saturating_mul(1 << (n - 1).min(16)).min(BACKOFF_MS_MAX),
-    }
+    failures.checked_sub(1).map_or(0, |retries| pause_ms(RETRY_MS, retries))
+}
+
+fn pause_ms(first_ms: u64, retries: u32) -> u64 {
+    let [first, max] = [first_ms, BACKOFF_MS_MAX].map(Duration::from_millis);
+    Backoff::new(first, max).after(retries).as_millis() as u64
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bellwether_core::backup::{BackupChange, Restoring};
 use bellwether_core::{Node, Vm};
 use bellwether_proto::v1;
+use bellwether_types::backoff::Backoff;
 use bellwether_types::{Epoch, VmId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -20,8 +21,7 @@ use crate::tasks::Progress;
 /// Keeps a burst of commits from causing as many rounds.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Short, because the first attempt may come before the VMM has started, and the guest waits.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// A feed that has failed for this long is an event.
 const STALL_MIN: Duration = Duration::from_secs(5);
 
@@ -75,14 +75,14 @@ fn target(controller: &Controller, id: VmId) -> Option<Target> {
 
 async fn feed(controller: Arc<Controller>, vm: VmId) {
     let progress = controller.part::<Activity>().begin_feed(vm);
-    let (mut delay, mut good_at) = (RETRY_DELAY_MIN, Instant::now());
+    let (mut backoff, mut good_at) = (RETRY, Instant::now());
     while let Some(target) = target(&controller, vm) {
         let before = progress.latest().bytes;
         let Err(status) = attempt(&controller, vm, &target, &progress).await else { return };
         let error = status.message();
         tracing::debug!(vm_id = %vm, error, "the feed of a restore has failed");
         if progress.latest().bytes > before {
-            (delay, good_at) = (RETRY_DELAY_MIN, Instant::now());
+            (backoff, good_at) = (RETRY, Instant::now());
         }
         if target.has_task {
             // A start or a migration explains the failure, and reports its own.
@@ -95,8 +95,7 @@ async fn feed(controller: Arc<Controller>, vm: VmId) {
         let mut states = controller.raft.watch_state();
         let is_free = |vm: &Vm| target.has_task && vm.task.is_none();
         let freed = states.wait_for(|view| view.state.vms.get(&vm).is_none_or(is_free));
-        drop(timeout(delay, freed).await);
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        drop(timeout(backoff.next_delay(), freed).await);
     }
 }
 

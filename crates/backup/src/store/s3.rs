@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use bellwether_types::backoff::Backoff;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential, Checksum};
@@ -24,8 +25,7 @@ use crate::{Error, ErrorKind, Result};
 const ATTEMPTS: u32 = 12;
 /// Until the server has answered once, a wrong address is more likely than an outage.
 const FIRST_ATTEMPTS: u32 = 5;
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// No attempt begins later than so many stall timeouts after the first failure.
 const STALLS: u32 = 3;
 
@@ -114,7 +114,7 @@ impl S3 {
         F: Future<Output = object_store::Result<T>> + Send + 'static,
     {
         let path: Path = self.prefix.parts().chain(Path::from(name).parts()).collect();
-        let (mut attempts, mut pause, mut first_failure) = (0, PAUSE_MIN, None);
+        let (mut attempts, mut backoff, mut first_failure) = (0, RETRY, None);
         loop {
             let error = match self.wait_for(request(self.bucket.clone(), path.clone()))? {
                 Ok(value) => {
@@ -135,8 +135,7 @@ impl S3 {
                 let message = format!("{operation} {self}/{name}: {}. {remedy}", cause.trim_end());
                 return Err(Error::new(kind, message));
             }
-            pause_until(Instant::now() + pause);
-            pause = PAUSE_MAX.min(2 * pause);
+            pause_until(Instant::now() + backoff.next_delay());
         }
     }
 
