@@ -14,7 +14,6 @@ mod error;
 mod limits;
 mod listener;
 mod monitoring;
-mod rate;
 mod reply;
 mod request;
 mod rest;
@@ -35,9 +34,8 @@ use tonic::body::Body;
 use tower::util::BoxCloneSyncService;
 
 use error::ApiError;
-pub use limits::Limits;
+pub use limits::{Limits, client_of};
 use limits::{Rates, Slots};
-pub use rate::{Rate, client_of};
 use request::Head;
 pub use runtime::{WebRuntime, at_home};
 

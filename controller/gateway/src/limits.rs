@@ -2,17 +2,17 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_schema::ErrorCode;
+use bellwether_types::rate::Rate;
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
-use crate::rate::{Rate, client_of};
 
 /// The most clients and credentials whose rates are tracked at one time.
 const BUCKETS_MAX: usize = 100_000;
@@ -106,9 +106,17 @@ impl Rates {
             }
         }
         for key in keys.into_iter().flatten() {
-            self.rate.charge(buckets.full_at.entry(key).or_default(), now);
+            self.rate.charge(buckets.full_at.entry(key).or_default(), now, 1);
         }
         Ok(())
+    }
+}
+
+/// The address under which a client is counted. One IPv6 host can use any address of its /64.
+pub fn client_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        v4 => v4,
     }
 }
 

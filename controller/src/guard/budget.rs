@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
-use bellwether_gateway::Rate;
+use bellwether_types::rate::Rate;
 use tonic::Status;
 
 use super::call::Call;
@@ -57,7 +57,7 @@ impl Budgets {
     fn charge(&self, key: Key, now_ms: u64) {
         let (mut buckets, rate, now) = (self.lock(), key.0.rate(), Duration::from_millis(now_ms));
         buckets.retain(|_, full_at| *full_at > now);
-        rate.charge(buckets.entry(key).or_default(), now);
+        rate.charge(buckets.entry(key).or_default(), now, 1);
     }
 }
 

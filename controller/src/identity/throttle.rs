@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bellwether_gateway::{Rate, client_of};
+use bellwether_gateway::client_of;
+use bellwether_types::rate::Rate;
 use tonic::Status;
 
 use crate::base::rpc::rate_limited;
@@ -77,7 +78,7 @@ impl Throttle {
         }
         buckets.make_room(keys.len(), now);
         for key in &keys {
-            key.rate().charge(buckets.full_at.entry(key.clone()).or_default(), now);
+            key.rate().charge(buckets.full_at.entry(key.clone()).or_default(), now, 1);
         }
         Ok(Attempt { throttle: self, keys })
     }

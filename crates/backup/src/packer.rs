@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bellwether_types::rate::Bucket;
 use bytes::Bytes;
 
 use crate::keys::random;
@@ -24,7 +25,7 @@ pub struct Packer {
     repository: Repository,
     writer: BackupId,
     pack_bytes: usize,
-    bytes_per_s: u64,
+    begun: Instant,
     state: Mutex<State>,
     stored_bytes: AtomicU64,
     /// The buffers of uploaded packs. Using them again saves a page fault for each page.
@@ -38,8 +39,7 @@ struct State {
     packs: Vec<PackId>,
     /// The position in `packs`, the offset and the length.
     places: HashMap<BlobId, (u32, u32, u32)>,
-    /// When the bandwidth limit has allowed all that was added.
-    due: Instant,
+    bandwidth: Bucket,
 }
 
 impl State {
@@ -67,12 +67,13 @@ impl Packer {
             limit => limit.saturating_mul(PACK_SECONDS).max(1 << 20),
         };
         let (closed, packs, places) = Default::default();
+        let bandwidth = Bucket::empty(bytes_per_s, BURST, Duration::ZERO);
         Ok(Self {
             repository: repository.clone(),
             writer,
             pack_bytes: repository.tuning.pack_bytes.min(paced.min(1 << 30) as usize),
-            bytes_per_s,
-            state: Mutex::new(State { open: None, closed, packs, places, due: Instant::now() }),
+            begun: Instant::now(),
+            state: Mutex::new(State { open: None, closed, packs, places, bandwidth }),
             stored_bytes: AtomicU64::new(0),
             spare,
             uploads,
@@ -136,12 +137,9 @@ impl Packer {
     }
 
     fn account(&self, state: &mut State, bytes: u64) {
-        if self.bytes_per_s > 0 {
-            let earliest = Instant::now().checked_sub(BURST).unwrap_or(state.due);
-            let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-            state.due = state.due.max(earliest) + cost;
-            pause_until(state.due);
-        }
+        let now = self.begun.elapsed();
+        state.bandwidth.charge(now, bytes);
+        pause_until(self.begun + now + state.bandwidth.wait(now));
         self.stored_bytes.fetch_add(bytes, Relaxed);
     }
 }

@@ -17,6 +17,7 @@ pub mod member;
 pub mod network;
 pub mod nic;
 pub mod promise;
+pub mod rate;
 pub mod rules;
 pub mod size;
 pub mod spec;

@@ -3,6 +3,8 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bellwether_types::rate::Bucket;
+
 /// Ends what several threads do, also while they wait.
 #[derive(Debug, Default)]
 pub struct StopSignal {
@@ -35,9 +37,8 @@ impl StopSignal {
 /// than [`BURST`].
 #[derive(Debug)]
 pub struct RateLimit {
-    bytes_per_s: u64,
-    /// When what was taken so far is paid.
-    paid: Mutex<Instant>,
+    begun: Instant,
+    bucket: Mutex<Bucket>,
 }
 
 /// How far behind its rate a stream may catch up.
@@ -46,19 +47,14 @@ const BURST: Duration = Duration::from_millis(20);
 impl RateLimit {
     /// The rate, at least a byte a second; the clock starts now.
     pub fn new(bytes_per_s: u64) -> Self {
-        Self { bytes_per_s: bytes_per_s.max(1), paid: Mutex::new(Instant::now()) }
+        let bucket = Mutex::new(Bucket::empty(bytes_per_s.max(1), BURST, Duration::ZERO));
+        Self { begun: Instant::now(), bucket }
     }
 
     /// Takes leave for so many bytes, and waits until the rate allows them; false if stopped.
     pub fn take(&self, bytes: u64, stop: &StopSignal) -> bool {
-        let now = Instant::now();
-        let price = Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-        let wait = {
-            let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
-            let from = (*paid).max(now.checked_sub(BURST).unwrap_or(now));
-            *paid = from + price;
-            from.saturating_duration_since(now)
-        };
+        let now = self.begun.elapsed();
+        let wait = self.bucket.lock().unwrap_or_else(PoisonError::into_inner).reserve(now, bytes);
         if wait.is_zero() { !stop.is_set() } else { !stop.wait(wait) }
     }
 }

@@ -24,7 +24,6 @@ pub mod piix;
 pub mod ports;
 pub mod power;
 pub mod ps2;
-pub mod rate;
 pub mod rng;
 pub mod rtc;
 pub mod saved;

@@ -1,10 +1,12 @@
 //! What the leader measures while it sends, and the bandwidth limits. The callers pass in the controller's clock.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bellwether_core::dr::Settings;
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
+use bellwether_types::rate::Bucket;
 
 /// The time over which rates are averaged.
 const WINDOW_S: u64 = 10;
@@ -102,19 +104,18 @@ impl Meter {
 #[derive(Default)]
 pub struct Pace {
     bytes_per_s: u64,
-    free_us: u64,
+    bucket: Option<Bucket>,
 }
 
 impl Pace {
     /// How long a frame has to wait, in microseconds. A rate of 0 is no limit.
     pub fn reserve(&mut self, now_us: u64, bytes: u64, bytes_per_s: u64) -> u64 {
+        let now = Duration::from_micros(now_us);
         if self.bytes_per_s != bytes_per_s {
-            *self = Self { bytes_per_s, free_us: now_us };
+            let bucket = Bucket::empty(bytes_per_s, Duration::from_micros(BURST_US), now);
+            *self = Self { bytes_per_s, bucket: Some(bucket) };
         }
-        let Some(cost_us) = (bytes * 1_000_000).checked_div(bytes_per_s) else { return 0 };
-        let start_us = self.free_us.max(now_us.saturating_sub(BURST_US));
-        self.free_us = start_us + cost_us;
-        start_us.saturating_sub(now_us)
+        self.bucket.as_mut().map_or(0, |bucket| bucket.reserve(now, bytes).as_micros() as u64)
     }
 }
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::devices::rate::Rate;
+use bellwether_types::rate::Bucket;
 
 /// Unused leave of so long is saved up.
 const BURST: Duration = Duration::from_millis(100);
@@ -12,7 +12,7 @@ const BURST: Duration = Duration::from_millis(100);
 /// The limits of a NIC, as one of its pairs of queues sees them.
 pub(crate) struct Limits {
     /// Of all pairs together, by the queue that they are for.
-    rates: Arc<[Option<Mutex<Rate>>; 2]>,
+    rates: Arc<[Option<Mutex<Bucket>>; 2]>,
     /// What this pair has put off. Nobody rings for that.
     put_off: Cell<[bool; 2]>,
 }
@@ -20,7 +20,8 @@ pub(crate) struct Limits {
 impl Limits {
     /// `mbit_s` counts in each direction; 0 is no limit.
     pub fn new(mbit_s: u32) -> Self {
-        let rate = || Rate::new(u64::from(mbit_s) * 1_000_000 / 8, BURST).map(Mutex::new);
+        let bytes_per_s = u64::from(mbit_s) * 1_000_000 / 8;
+        let rate = || (mbit_s > 0).then(|| Mutex::new(Bucket::full(bytes_per_s, BURST)));
         Self { rates: Arc::new([rate(), rate()]), put_off: Cell::default() }
     }
 
@@ -46,7 +47,7 @@ impl Limits {
     /// Counts a packet of so many bytes.
     pub fn pay(&self, queue: usize, now_ns: u64, bytes: usize) {
         if let Some(rate) = &self.rates[queue] {
-            lock(rate).pay(now_ns, bytes as u64);
+            lock(rate).charge(Duration::from_nanos(now_ns), bytes as u64);
         }
     }
 
@@ -63,11 +64,11 @@ impl Limits {
     }
 
     fn rest_of(&self, queue: usize, now_ns: u64) -> Option<Duration> {
-        self.rates[queue].as_ref().map(|rate| lock(rate).wait(now_ns))
+        self.rates[queue].as_ref().map(|rate| lock(rate).wait(Duration::from_nanos(now_ns)))
     }
 }
 
-fn lock(rate: &Mutex<Rate>) -> MutexGuard<'_, Rate> {
+fn lock(rate: &Mutex<Bucket>) -> MutexGuard<'_, Bucket> {
     rate.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
