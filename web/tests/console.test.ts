@@ -250,9 +250,28 @@ step('a migration is cancelled from the page of its task', async () => {
   await visit(admin, `/tasks/${task.trim()}`);
   await button(admin, 'Cancel task…').click();
   await submit(admin, 'Cancel task');
-  await status(admin, 'Failed').waitFor();
+  await status(admin, 'Cancelled').waitFor();
   assert.equal(await vmNode(admin), node);
   await bell('cluster', 'set', '--pre-copy-mib-s', '0');
+});
+
+step('a clone survives closing its page, and shows in the task list', async () => {
+  const page = await logIn(browser, 1);
+  await bell('vm', 'create', 'original', '--image', setting('IMAGE'), '--memory', '64M');
+  await visit(page, '/vms/original');
+  await button(page, 'More').click();
+  await page.getByRole('menuitem', { name: 'Clone…' }).click();
+  const request = page.waitForRequest('**/clone');
+  await submit(page, 'Clone');
+  // A small disk may be copied before the page has closed.
+  assert.deepEqual((await request).postDataJSON(), { name: 'original-copy', keep_running: true });
+  await page.close();
+
+  await visit(admin, '/tasks?operation=clone');
+  await admin.locator('main').getByRole('link', { name: 'Clone of VM original as original-copy' }).click();
+  await status(admin, 'Done').waitFor();
+  await admin.getByText('Clone a VM', { exact: true }).waitFor();
+  for (const name of ['original-copy', 'original']) await bell('vm', 'delete', name, '--delete-disks', '--yes');
 });
 
 step('a banner shows for as long as HA is off', async () => {

@@ -19,8 +19,35 @@ const TASK_KINDS: Record<string, string> = {
   'rotate-ca': 'CA rotation',
 };
 
-export function taskTitle({ kind, vm_name, subject }: Task): string {
-  if (kind === 'copy') return sentence(subject);
+/** The values of a task's `operation`. */
+export const OPERATIONS: Record<string, string> = {
+  create: 'Create a VM',
+  clone: 'Clone a VM',
+  'create-disk': 'Create a disk',
+  'disk-checkpoint': 'Take a disk checkpoint',
+  revert: 'Revert to a disk checkpoint',
+  'move-disk': 'Move disks',
+  'move-storage': 'Move the default storage',
+  upload: 'Upload',
+  download: 'Download',
+  backup: 'Back up',
+  'restore-backup': 'Restore a backup',
+  verify: 'Verify backups',
+  prune: 'Prune backups',
+  'delete-backup': 'Delete a backup',
+  switchover: 'Site switchover',
+  'site-failover': 'Site failover',
+  'recovery-test': 'Recovery test',
+  'recovery-plan': 'Recovery plan',
+};
+
+/** The API reports a cancelled task as failed. */
+export function taskOutcome({ outcome, cancelled }: Task): string {
+  return cancelled ? 'cancelled' : outcome;
+}
+
+export function taskTitle({ kind, operation, vm_name, subject }: Task): string {
+  if (operation || kind === 'copy') return sentence(subject);
   return `${TASK_KINDS[kind] ?? sentence(kind)} ${vm_name}`.trim();
 }
 

@@ -1,11 +1,12 @@
 import { api, ok } from '../api/client';
 import type { Task } from '../api/types';
-import { bytes, duration } from '../format';
+import { bytes, duration, sentence } from '../format';
 import { recentTasks } from '../state/live';
 import { useQuery } from '../state/query';
 import { useStore } from '../state/store';
-import { Empty, Table, Time } from '../ui';
-import { taskTitle } from './names';
+import { Empty, Meter, Table, Time } from '../ui';
+import { canCancel, CancelButton } from './cancel';
+import { taskOutcome, taskTitle } from './names';
 import { allPages, usePage } from './paging';
 import { Outcome, Route } from './states';
 
@@ -21,14 +22,27 @@ export function useTasks(filter: string[]) {
 }
 
 /** How far a task is, or how it ended, in a few words. */
-export function taskProgress({ outcome, error, step, measures, fence_proof }: Task): string {
+export function taskProgress({ outcome, error, step, operation, activity, measures, fence_proof }: Task): string {
   if (outcome === 'failed') return error;
   if (outcome === 'running') {
     const copied = measures.disk_bytes ?? measures.precopy_bytes;
+    const total = measures.disk_total_bytes;
+    if (operation) return sentence(activity || 'working') + (total ? `, ${bytes(copied ?? 0)} of ${bytes(total)}` : '');
     return `Step: ${step}` + (copied ? `, ${bytes(copied)} copied` : '');
   }
   if (measures.outage_us !== undefined) return `Downtime ${duration(measures.outage_us / 1000)}`;
   return fence_proof && fence_proof !== 'released' ? `Fence proof: ${fence_proof}` : '';
+}
+
+export function hasMeter({ outcome, measures }: Task): boolean {
+  return outcome === 'running' && !!measures.disk_total_bytes;
+}
+
+export function TaskMeter({ task }: { task: Task }) {
+  const { disk_bytes = 0, disk_total_bytes = 0 } = task.measures;
+  return hasMeter(task) ? (
+    <Meter label={taskTitle(task)} value={disk_bytes} max={disk_total_bytes} tone="info" />
+  ) : null;
 }
 
 export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
@@ -41,7 +55,7 @@ export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
         rowKey={(task) => task.id}
         empty={
           <Empty icon="task" title="No tasks">
-            Starts, migrations and failovers appear here, each with its timeline.
+            Starts, migrations, failovers, copies and backups appear here, each with its timeline.
           </Empty>
         }
         columns={[
@@ -53,11 +67,12 @@ export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
               </a>
             ),
           },
-          { title: 'Outcome', cell: (task) => <Outcome outcome={task.outcome} /> },
+          { title: 'Outcome', cell: (task) => <Outcome outcome={taskOutcome(task)} /> },
           rows.some((task) => task.source || task.destination) && {
             title: 'Nodes',
             cell: (task) => <Route from={task.source} to={task.destination} />,
           },
+          rows.some(hasMeter) && { title: 'Progress', cell: (task) => <TaskMeter task={task} /> },
           { title: 'Details', kind: 'text', cell: taskProgress },
           { title: 'Requested by', cell: (task) => task.requested_by },
           { title: 'Started', cell: (task) => <Time ms={task.created_at_ms} /> },
@@ -65,6 +80,11 @@ export function TaskTable({ tasks, size }: { tasks: Task[]; size: number }) {
             title: 'Took',
             kind: 'number',
             cell: (task) => task.ended_at_ms > 0 && duration(task.ended_at_ms - task.created_at_ms),
+          },
+          rows.some(canCancel) && {
+            title: 'Actions',
+            kind: 'actions',
+            cell: (task) => <CancelButton small task={task} />,
           },
         ]}
       />

@@ -1,8 +1,9 @@
 import type { Task } from '../api/types';
 import { bytes } from '../format';
-import { taskTitle } from '../parts/names';
+import { canCancel, CancelButton } from '../parts/cancel';
+import { taskOutcome, taskTitle } from '../parts/names';
 import { Outcome, Route } from '../parts/states';
-import { taskProgress } from '../parts/tasks';
+import { hasMeter, TaskMeter, taskProgress } from '../parts/tasks';
 import { recentTasks } from '../state/live';
 import { savedStore } from '../state/saved';
 import { useStore } from '../state/store';
@@ -14,14 +15,17 @@ const expanded = savedStore('task-panel', '');
 /** Closed, it shows the newest task. Open, it shows the recent ones. */
 export function TaskPanel() {
   const { tasks, running } = useStore(recentTasks);
-  const own = useStore(works);
+  // Once the cluster lists the task of this tab's work, the task's row stands for it.
+  const own = useStore(works).filter(
+    (work) => !work.task || (work.outcome === 'running' && !tasks.some((task) => task.id === work.task)),
+  );
   const ownRunning = own.filter((work) => work.outcome === 'running').length;
   const open = !!useStore(expanded);
   const rows = [
     ...own.map((work) => ({ ...work, at: work.startedMs, row: <WorkRow key={`work-${work.id}`} work={work} /> })),
     ...tasks.map((task) => ({ ...task, at: task.created_at_ms, row: <TaskRow key={task.id} task={task} /> })),
   ].sort((a, b) => Number(b.outcome === 'running') - Number(a.outcome === 'running') || b.at - a.at);
-  const newest = tasks[0] && `${taskTitle(tasks[0])}: ${tasks[0].outcome}`;
+  const newest = tasks[0] && `${taskTitle(tasks[0])}: ${taskOutcome(tasks[0])}`;
 
   return (
     <section class={open ? 'task-panel open' : 'task-panel'} aria-label="Task panel">
@@ -44,13 +48,13 @@ export function TaskPanel() {
 function TaskRow({ task }: { task: Task }) {
   return (
     <li>
-      <Outcome outcome={task.outcome} />
+      <Outcome outcome={taskOutcome(task)} />
       <a class="strong" href={`/tasks/${task.id}`}>
         {taskTitle(task)}
       </a>
-      <Route from={task.source} to={task.destination} />
+      {hasMeter(task) ? <TaskMeter task={task} /> : <Route from={task.source} to={task.destination} />}
       <span class="muted">{taskProgress(task)}</span>
-      <Time ms={task.created_at_ms} />
+      {canCancel(task) ? <CancelButton small task={task} /> : <Time ms={task.created_at_ms} />}
     </li>
   );
 }

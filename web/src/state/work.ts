@@ -1,21 +1,18 @@
 import { toApiError } from '../api/error';
+import { cancelTask, isCancellation, runTask, type LongRequest, type Progress, type Report } from '../api/task';
 import { refresh, now } from './live';
 import { createStore } from './store';
-import { toastError } from './toasts';
+import { act, toastError } from './toasts';
 
-export interface Progress {
-  step?: string;
-  bytes?: number;
-  total_bytes?: number;
-}
-
-/** Long work that lasts only while this tab keeps its request open. */
+/** Long work that this tab has begun. Until it has a task, it lasts only while its request is open. */
 export interface Work extends Progress {
   id: number;
   title: string;
   startedMs: number;
   outcome: 'running' | 'done' | 'failed' | 'cancelled';
   error?: string;
+  /** Whether this tab has a part in it even when it has a task. */
+  needsTab: boolean;
   cancel: () => void;
 }
 
@@ -25,7 +22,7 @@ export const works = createStore<Work[]>([]);
 let lastId = 0;
 
 addEventListener('beforeunload', (event) => {
-  if (works.get().some((it) => it.outcome === 'running')) event.preventDefault();
+  if (works.get().some((it) => it.outcome === 'running' && (it.needsTab || !it.task))) event.preventDefault();
 });
 
 function update(id: number, change: Partial<Work>): void {
@@ -35,20 +32,26 @@ function update(id: number, change: Partial<Work>): void {
 /** Shows work in the task panel, where it can be cancelled. Resolves with its result, and rejects if it fails. */
 export async function runWork<T>(
   title: string,
-  run: (signal: AbortSignal, report: (progress: Progress) => void) => Promise<T>,
+  run: (signal: AbortSignal, report: Report) => Promise<T>,
+  { needsTab = true } = {},
 ): Promise<T> {
   const id = ++lastId;
   const abort = new AbortController();
+  let task = 0;
+  const cancel = () => (task ? act(() => cancelTask(task)) : abort.abort());
   const earlier = works.get().filter((it, index) => it.outcome === 'running' || index < ENDED_KEPT);
-  works.set([{ id, title, startedMs: now(), outcome: 'running', cancel: () => abort.abort() }, ...earlier]);
+  works.set([{ id, title, startedMs: now(), outcome: 'running', needsTab, cancel }, ...earlier]);
   try {
-    const result = await run(abort.signal, ({ step, bytes, total_bytes }) => update(id, { step, bytes, total_bytes }));
+    const result = await run(abort.signal, ({ step = '', bytes, total_bytes, task: reported = 0 }) => {
+      task ||= reported;
+      update(id, { step, bytes, total_bytes, task });
+    });
     update(id, { outcome: 'done' });
     return result;
   } catch (error) {
     update(
       id,
-      abort.signal.aborted ? { outcome: 'cancelled' } : { outcome: 'failed', error: toApiError(error).message },
+      isCancellation(error) ? { outcome: 'cancelled' } : { outcome: 'failed', error: toApiError(error).message },
     );
     throw error;
   } finally {
@@ -56,26 +59,34 @@ export async function runWork<T>(
   }
 }
 
+/** Whether the cluster has yet to accept or refuse it. */
+export function isPending({ outcome, step }: Work): boolean {
+  return outcome === 'running' && step === undefined;
+}
+
 /**
- * Runs a progress stream as work. Resolves at its first message, so that a dialog shows a refusal and otherwise
- * closes. A later failure becomes a toast. `then` gets the last message.
+ * Sends a request for long work. Resolves at its first message, so that a dialog shows a refusal and otherwise
+ * closes. A later failure becomes a toast. `then` gets the result, if this tab is still open.
  */
-export function startWork<T extends object>(
+export function startWork<T extends Progress>(
   title: string,
-  open: (signal: AbortSignal) => AsyncIterable<T>,
-  { then, progress = (it) => it }: { then?: (last: T) => unknown; progress?: (message: T) => Progress } = {},
+  request: LongRequest,
+  { then, needsTab = false }: { then?: (result: T) => unknown; needsTab?: boolean } = {},
 ): Promise<void> {
   return new Promise((accepted, refused) => {
-    let last: T | undefined;
-    runWork(title, async (signal, report) => {
-      for await (last of open(signal)) {
+    let isAccepted = false;
+    const run = async (signal: AbortSignal, report: Report) => {
+      const result = await runTask<T>(request, signal, (progress) => {
+        isAccepted = true;
         accepted();
-        report(progress(last));
-      }
-      if (last) await then?.(last);
-    }).then(accepted, (error: unknown) => {
-      if (!last) refused(toApiError(error));
-      else if (!(error instanceof DOMException)) toastError(error, `${title} failed`);
+        report(progress);
+      });
+      if (result) await then?.(result);
+    };
+    runWork(title, run, { needsTab }).then(accepted, (error: unknown) => {
+      if (isCancellation(error)) accepted();
+      else if (isAccepted) toastError(error, `${title} failed`);
+      else refused(toApiError(error));
     });
   });
 }

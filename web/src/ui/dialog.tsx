@@ -2,6 +2,8 @@ import { createContext, type ComponentChildren } from 'preact';
 import { useContext, useId, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { refresh } from '../state/live';
 import { createStore, useStore } from '../state/store';
+import { toastError } from '../state/toasts';
+import { isPending, works } from '../state/work';
 import { Button } from './button';
 import { TextField, useSubmit } from './fields';
 import { ErrorNotice } from './status';
@@ -86,13 +88,20 @@ interface FormDialogProps extends DialogProps {
   action: string;
   danger?: boolean;
   disabled?: boolean;
-  /** The dialog closes if this succeeds, and otherwise shows the error. */
+  /** The dialog closes if this succeeds, and otherwise shows the error. If it was closed meanwhile, a toast does. */
   onSubmit: () => Promise<unknown>;
 }
 
 export function FormDialog({ action, danger, disabled, onSubmit, children, ...modal }: FormDialogProps) {
   const close = useClose();
-  const submit = useSubmit(() => onSubmit().then(close).finally(refresh));
+  const isOpen = useRef(true);
+  useLayoutEffect(() => () => void (isOpen.current = false), []);
+  const fail = (error: unknown) => {
+    if (isOpen.current) throw error;
+    toastError(error, modal.title);
+  };
+  const submit = useSubmit(() => onSubmit().then(close, fail).finally(refresh));
+  const hasWork = useStore(works).some(isPending) && submit.busy;
   return (
     <Modal {...modal}>
       <form onSubmit={submit.onSubmit}>
@@ -101,7 +110,7 @@ export function FormDialog({ action, danger, disabled, onSubmit, children, ...mo
         </div>
         <ErrorNotice error={submit.error} />
         <div class="dialog-foot">
-          <Button onClick={close}>Cancel</Button>
+          <Button onClick={close}>{hasWork ? 'Continue in the background' : 'Cancel'}</Button>
           <Button submit kind={danger ? 'danger' : 'primary'} busy={submit.busy} disabled={disabled}>
             {action}
           </Button>

@@ -1,5 +1,4 @@
 import { api } from '../../api/client';
-import { stream } from '../../api/stream';
 import type { Schema } from '../../api/types';
 import { dateTime, plural, words } from '../../format';
 import { act, toast, toastWarnings } from '../../state/toasts';
@@ -28,7 +27,7 @@ type Result = Schema<'BackupProgress'>;
 
 /** Runs work on backups in the task panel, and reports its result. */
 export function backupWork(title: string, route: string, body: object, then: (result: Result) => void): Promise<void> {
-  return startWork(title, (signal) => stream<Result>('POST', route, { body, signal }), { then });
+  return startWork(title, { route, body }, { then });
 }
 
 export function RepositoryField({
@@ -65,6 +64,7 @@ export function BackUp({ repositories, vm = '' }: SectionProps & { vm?: string }
   const { values, bind } = useForm({ vms: vm, repository: repositories[0]?.name ?? '', freeze: 'try' });
   const { repository, freeze } = values;
   const vms = words(values.vms);
+  // `detach` alone keeps a backup running, also at cluster version 2. With `keep_running`, it would not do so there.
   const body = { repository, vms, no_freeze: freeze === 'never', require_freeze: freeze === 'require', detach: true };
   const start = () => api.POST('/backups', { body }).then(() => toast(`The backup of ${vms.join(', ')} has begun`));
   return (

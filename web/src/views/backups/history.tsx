@@ -1,5 +1,4 @@
 import { useState } from 'preact/hooks';
-import { stream } from '../../api/stream';
 import type { Schema } from '../../api/types';
 import { bytes, dateTime, duration } from '../../format';
 import { useQuery } from '../../state/query';
@@ -58,13 +57,12 @@ export function History({ repositories }: SectionProps) {
 }
 
 function deletion({ id, vm_name: vm, at_ms, repository }: Backup, onDeleted: (id: string) => void) {
-  const open = (signal: AbortSignal) =>
-    stream<Schema<'BackupProgress'>>('DELETE', path`/backups/${id}?repository=${repository}`, { signal });
+  const route = path`/backups/${id}?repository=${repository}`;
   return confirmItem({
     action: 'Delete',
     subject: `backup ${id}`,
     consequence: `${vm ? `${vm} can no longer be restored to ${dateTime(at_ms)}.` : 'The backup is deleted permanently.'} Other backups stay complete.`,
-    run: () => startWork(`Delete backup ${id}`, open, { then: () => onDeleted(id) }),
+    run: () => startWork(`Delete backup ${id}`, { method: 'DELETE', route }, { then: () => onDeleted(id) }),
   });
 }
 

@@ -1,5 +1,6 @@
 import { useState } from 'preact/hooks';
 import { ApiError } from '../../api/error';
+import { isCancellation } from '../../api/task';
 import { bytes } from '../../format';
 import { can } from '../../state/session';
 import { toast, toastError } from '../../state/toasts';
@@ -69,7 +70,7 @@ export default function Images() {
 function Upload() {
   const { values, set, bind } = useForm({ name: '', storage: '', raw: false });
   const [file, setFile] = useState<File>();
-  const taken = useVolumes('image').data?.some((it) => it.name === values.name);
+  const taken = useVolumes('image').data?.some((it) => it.name === values.name && it.state === 'ready');
   const choose = (chosen?: File) => {
     setFile(chosen);
     if (chosen && !values.name)
@@ -87,14 +88,14 @@ function Upload() {
     if (file.size === 0) throw new ApiError('invalid_argument', 'The file is empty.', 'Choose a raw disk image.');
     runWork(`Upload image ${values.name}`, (signal, report) => upload(file, values, signal, report)).then(
       () => toast(`Image ${values.name} is ready`),
-      (error: unknown) => error instanceof DOMException || toastError(error, `The upload of ${values.name} failed`),
+      (error: unknown) => isCancellation(error) || toastError(error, `The upload of ${values.name} failed`),
     );
   };
   return (
     <FormDialog title="Upload an image" action="Upload" onSubmit={() => Promise.resolve().then(start)}>
       <FileField
         label="File"
-        hint="A raw disk or an ISO. Keep this tab open until the task panel shows that it is done."
+        hint="A raw disk or an ISO. Closing this tab pauses the upload. To resume it, upload the same file under the same name within an hour."
         onChange={choose}
       />
       <div class="fields">

@@ -27,7 +27,7 @@ export function recover(title: string, route: string, body: object): Promise<voi
     );
     if (report.error) throw new ApiError('aborted', report.error);
   };
-  return startWork(title, (signal) => stream<Message>('POST', route, { body, signal }), { then });
+  return startWork(title, { route, body }, { then });
 }
 
 /** Asks what a request would do. `passed` is true only while the answer belongs to this very request. */

@@ -1,11 +1,10 @@
 import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
 import { api } from '../../api/client';
-import { stream } from '../../api/stream';
 import { bytes, GIB } from '../../format';
 import { setSearch, useSearch } from '../../state/router';
 import { can, poolsWith } from '../../state/session';
-import { startWork, type Progress } from '../../state/work';
+import { startWork } from '../../state/work';
 import {
   Card,
   Empty,
@@ -95,9 +94,7 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
   const images = useVolumes('image').data?.filter((it) => it.state === 'ready') ?? [];
   const { gib, ...rest } = values;
   const create = () =>
-    startWork(`Create disk ${values.name}`, (signal) =>
-      stream<Progress>('POST', '/disks', { body: { ...rest, bytes: toBytes(gib) }, signal }),
-    );
+    startWork(`Create disk ${values.name}`, { route: '/disks', body: { ...rest, bytes: toBytes(gib) } });
   return (
     <FormDialog title="Create a disk" action="Create" onSubmit={create}>
       <NameField {...bind('name')} />

@@ -1,14 +1,14 @@
 import { api, ok } from '../../api/client';
 import type { Task } from '../../api/types';
 import { bytes, dateTime, duration, plural, sentence } from '../../format';
-import { PROOFS, taskTitle } from '../../parts/names';
+import { CancelButton } from '../../parts/cancel';
+import { OPERATIONS, PROOFS, taskOutcome, taskTitle } from '../../parts/names';
 import { Outcome, Route } from '../../parts/states';
-import { PROGRESS_MS, taskProgress } from '../../parts/tasks';
+import { PROGRESS_MS, TaskMeter, taskProgress } from '../../parts/tasks';
 import { now } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { Button, Card, Facts, Loaded, Notice, Page, Stat } from '../../ui';
-import { CancelButton } from './cancel';
 import { Downtime, Timeline } from './timeline';
 
 export function TaskPage({ id }: { id: number }) {
@@ -20,7 +20,7 @@ export function TaskPage({ id }: { id: number }) {
     <Page
       title={task ? taskTitle(task) : `Task ${id}`}
       parent={{ label: 'Tasks', href: '/tasks' }}
-      badge={task && <Outcome outcome={task.outcome} />}
+      badge={task && <Outcome outcome={taskOutcome(task)} />}
       description={task && `Task ${id}, requested by ${task.requested_by} on ${dateTime(task.created_at_ms)}`}
       actions={
         task && (
@@ -39,7 +39,7 @@ export function TaskPage({ id }: { id: number }) {
         {({ events }) =>
           task && (
             <>
-              {task.error && <Notice tone="error" title={sentence(task.error)} />}
+              {task.error && <Notice tone={task.cancelled ? 'info' : 'error'} title={sentence(task.error)} />}
               <Figures task={task} />
               <Downtime measures={task.measures} />
               <Timeline task={task} events={events} />
@@ -57,12 +57,14 @@ function Figures({ task }: { task: Task }) {
   const took = Math.max(0, (task.ended_at_ms || now()) - task.created_at_ms);
   return (
     <div class="stats">
+      {task.operation in OPERATIONS && <Stat label="Operation" value={OPERATIONS[task.operation]} />}
       {(task.source || task.destination) && (
         <Stat label="Nodes" value={<Route from={task.source} to={task.destination} />} />
       )}
       {task.via && <Stat label="Path" value={sentence(task.via)} />}
       <Stat label="Duration" value={duration(took)}>
         {task.outcome === 'running' && taskProgress(task)}
+        <TaskMeter task={task} />
       </Stat>
       {outage_us !== undefined && (
         <Stat label="Downtime" value={duration(outage_us / 1000)}>

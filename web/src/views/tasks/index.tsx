@@ -1,17 +1,21 @@
+import type { Task } from '../../api/types';
 import { sentence } from '../../format';
-import { taskTitle } from '../../parts/names';
+import { OPERATIONS, taskOutcome, taskTitle } from '../../parts/names';
 import { TaskTable, useTasks } from '../../parts/tasks';
 import { setSearch, usePath, useSearch } from '../../state/router';
 import { Card, Loaded, NotFound, Page, SearchField, Select } from '../../ui';
 import { TaskPage } from './detail';
 
+const named = (values: string[]) => values.map((value) => [value, sentence(value)] as const);
+
 const FILTERS = [
   {
     field: 'kind',
     label: 'Kind',
-    values: ['failover', 'migrate', 'start', 'stop', 'shutdown', 'save', 'restore', 'checkpoint', 'delete'],
+    options: named(['failover', 'migrate', 'start', 'stop', 'shutdown', 'save', 'restore', 'checkpoint', 'delete']),
   },
-  { field: 'outcome', label: 'Outcome', values: ['running', 'done', 'failed'] },
+  { field: 'operation', label: 'Operation', options: Object.entries(OPERATIONS) },
+  { field: 'outcome', label: 'Outcome', options: named(['running', 'done', 'failed', 'cancelled']) },
 ];
 
 export default function Tasks() {
@@ -23,16 +27,20 @@ export default function Tasks() {
 function TaskList() {
   const search = useSearch();
   const text = search.get('search') ?? '';
-  const query = useTasks(FILTERS.flatMap(({ field }) => (search.get(field) ? `${field}=${search.get(field)}` : [])));
+  const outcome = search.get('outcome');
+  const filter = FILTERS.flatMap(({ field }) => (search.get(field) ? `${field}=${search.get(field)}` : []));
+  const query = useTasks(filter.map((it) => (it === 'outcome=cancelled' ? 'outcome=failed' : it)));
+  const matches = (task: Task) =>
+    (!outcome || taskOutcome(task) === outcome) && taskTitle(task).toLowerCase().includes(text.toLowerCase());
   return (
     <Page title="Tasks" description="Open a task to see its timeline.">
       <div class="toolbar">
         <SearchField label="Search tasks" value={text} onChange={(value) => setSearch({ search: value })} />
-        {FILTERS.map(({ field, label, values }) => (
+        {FILTERS.map(({ field, label, options }) => (
           <Select
             key={field}
             label={label}
-            options={[['', `Any ${field}`], ...values.map((value) => [value, sentence(value)] as const)]}
+            options={[['', `Any ${field}`], ...options]}
             value={search.get(field) ?? ''}
             onChange={(value) => setSearch({ [field]: value })}
           />
@@ -40,13 +48,7 @@ function TaskList() {
       </div>
       <Card>
         <Loaded query={query}>
-          {(tasks) => (
-            <TaskTable
-              key={search.toString()}
-              tasks={tasks.filter((task) => taskTitle(task).toLowerCase().includes(text.toLowerCase()))}
-              size={50}
-            />
-          )}
+          {(tasks) => <TaskTable key={search.toString()} tasks={tasks.filter(matches)} size={50} />}
         </Loaded>
       </Card>
     </Page>

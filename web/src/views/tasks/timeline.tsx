@@ -29,7 +29,9 @@ function moments(task: Task, events: ClusterEvent[]): Moment[] {
   const effects = around.filter((moment) => moment.at_ms > task.created_at_ms);
   const all = [...causes, ...logged, ...effects];
   if (task.outcome === 'done') all.push({ at_ms: task.ended_at_ms, text: 'the task is done', tone: 'ok' });
-  if (task.outcome === 'failed') all.push({ at_ms: task.ended_at_ms, text: 'the task has failed', tone: 'error' });
+  if (task.cancelled)
+    all.push({ at_ms: task.ended_at_ms, text: 'the task was cancelled', tone: 'neutral', icon: 'close' });
+  else if (task.outcome === 'failed') all.push({ at_ms: task.ended_at_ms, text: 'the task has failed', tone: 'error' });
   return all.sort((a, b) => a.at_ms - b.at_ms);
 }
 

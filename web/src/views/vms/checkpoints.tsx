@@ -1,5 +1,4 @@
 import { api, ok } from '../../api/client';
-import { stream } from '../../api/stream';
 import type { Schema, Vm } from '../../api/types';
 import { bytes, dateTime, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
@@ -79,16 +78,12 @@ export function Checkpoints({ vm }: { vm: Vm }) {
   );
 }
 
-function copyDisks(title: string, route: string, body = {}): Promise<void> {
-  return startWork(title, (signal) => stream('POST', route, { body, signal }));
-}
-
 function Take({ vm }: { vm: Vm }) {
   const { values: body, bind } = useForm({ name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
   const title = `Checkpoint ${nameOf(vm)}`;
   const take = () =>
     isOff(vm)
-      ? copyDisks(title, path`/vms/${vm.id}/disk-checkpoints`, body)
+      ? startWork(title, { route: path`/vms/${vm.id}/disk-checkpoints`, body })
       : api.POST('/vms/{vm}/checkpoints', { ...about(vm), body });
   const hint = isOff(vm)
     ? 'The VM is off, so only its disks are copied.'
@@ -108,7 +103,8 @@ async function turnOff(vm: Vm): Promise<void> {
 function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }: { vm: Vm; checkpoint: Checkpoint }) {
   const revert = async () => {
     if (!isOff(vm)) await turnOff(vm);
-    if (disks_only) return copyDisks(`Revert ${nameOf(vm)}`, path`/vms/${vm.id}/disk-checkpoints/${name}/restore`);
+    if (disks_only)
+      return startWork(`Revert ${nameOf(vm)}`, { route: path`/vms/${vm.id}/disk-checkpoints/${name}/restore` });
     await api.POST('/vms/{vm}/checkpoints/{name}/restore', { params: { path: { vm: vm.id, name } }, body: {} });
   };
   return (

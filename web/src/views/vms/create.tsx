@@ -1,5 +1,4 @@
 import { api } from '../../api/client';
-import { stream } from '../../api/stream';
 import type { Schema, Vm } from '../../api/types';
 import { bytes, GIB, lines, mib, toHex, words } from '../../format';
 import { nameOf } from '../../parts/names';
@@ -97,6 +96,8 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
   };
 }
 
+const START_HINT = 'It is started only if this tab is still open then.';
+
 /** Runs work that makes a VM. The VM's page opens afterwards, unless the user has gone elsewhere. */
 function make(title: string, route: string, body: object, name: string, start: boolean): Promise<void> {
   const from = location.href;
@@ -105,7 +106,7 @@ function make(title: string, route: string, body: object, name: string, start: b
     if (start) act(() => api.POST('/vms/{vm}/start', { params: { path: { vm: vm_id } }, body: {} }));
     if (location.href === from) navigate(path`/vms/${name}`);
   };
-  return startWork(title, (signal) => stream('POST', route, { body, signal }), { then });
+  return startWork(title, { route, body }, { then, needsTab: start });
 }
 
 function CreateForm({ all }: { all: Resources }) {
@@ -178,7 +179,7 @@ function CreateForm({ all }: { all: Resources }) {
       </div>
       <Checkbox label="SATA disk and e1000 NIC" hint="For guests without virtio drivers." {...bind('emulated')} />
       {!values.from_cd && <CloudInit bind={bind} />}
-      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
+      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" hint={START_HINT} {...bind('start')} />}
     </FormDialog>
   );
 }
@@ -239,7 +240,7 @@ export function Clone({ vm }: { vm: Vm }) {
         {...VM_NAME}
         {...bind('name')}
       />
-      {can('vm.power', vm.pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
+      {can('vm.power', vm.pool) && <Checkbox label="Start it when it is ready" hint={START_HINT} {...bind('start')} />}
     </FormDialog>
   );
 }

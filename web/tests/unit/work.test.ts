@@ -1,0 +1,151 @@
+// Long work against scripted replies.
+
+import assert from 'node:assert/strict';
+import { afterEach, test } from 'node:test';
+
+type Reply = Response | 'lost';
+
+const FILE = new File(['x'.repeat(1000)], 'a.raw', { lastModified: 5 });
+const STATUS = { task: 7, resume_key: 'a.raw:1000:5', bytes: 1024, offset: 512 };
+
+const replies: Reply[] = [];
+const requests: { line: string; body: string }[] = [];
+
+async function answer(request: Request): Promise<Response> {
+  requests.push({ line: `${request.method} ${request.url.split('/api/v1')[1]}`, body: await request.text() });
+  const reply = replies.shift() ?? refusal('internal', 'no reply is left');
+  if (reply === 'lost') throw new TypeError('the connection is lost');
+  return reply;
+}
+
+Object.assign(globalThis, {
+  fetch: answer,
+  addEventListener: () => undefined,
+  Request: class extends Request {
+    constructor(path: string, init?: RequestInit) {
+      super(`https://console.invalid${path}`, init);
+    }
+  },
+  XMLHttpRequest: class {
+    upload = {};
+    path = '';
+    onload = () => undefined;
+    onerror = () => undefined;
+    setRequestHeader = () => undefined;
+    open = (_: string, path: string) => (this.path = path);
+    send = (body: Blob) =>
+      answer(new Request(this.path, { method: 'POST', body })).then(
+        async (reply) =>
+          Object.assign(this, { status: reply.status, response: (await reply.json()) as unknown }).onload(),
+        () => this.onerror(),
+      );
+  },
+});
+// These read the globals above when they are loaded.
+const { runTask } = await import('../../src/api/task');
+const { runWork, works } = await import('../../src/state/work');
+const { upload } = await import('../../src/views/images/upload');
+// Retries do not wait.
+Object.assign(globalThis, { setTimeout: (run: () => void) => setImmediate(run) });
+
+afterEach(() => {
+  requests.length = 0;
+  assert.equal(replies.splice(0).length, 0);
+});
+
+/** A stream that breaks after these messages. */
+const events = (...messages: object[]) =>
+  new Response(messages.map((it) => `data: ${JSON.stringify(it)}\n\n`).join(''));
+const refusal = (code: string, message = code) => Response.json({ error: { code, message } }, { status: 409 });
+const lines = () => requests.map((it) => it.line);
+const clone = () => runWork('Clone', (signal, report) => runTask({ route: '/clone' }, signal, report));
+const uploadFile = () =>
+  runWork('Upload', (signal, report) => upload(FILE, { name: 'a', storage: '', raw: false }, signal, report));
+
+function scripted(name: string, script: Reply[], run: () => Promise<void>): void {
+  void test(name, () => (replies.push(...script), run()));
+}
+
+scripted(
+  'a broken stream is followed to the result of its task',
+  [
+    events({ task: 7 }),
+    'lost',
+    refusal('no_quorum'),
+    events({ task: { outcome: 'running' } }),
+    events({ task: { outcome: 'done' }, work: { vm_id: 'new' } }),
+  ],
+  async () => {
+    assert.deepEqual(await clone(), { vm_id: 'new' });
+    assert.deepEqual(requests[0], { line: 'POST /clone', body: '{"keep_running":true}' });
+    assert.deepEqual(lines().slice(1), Array(4).fill('GET /tasks/7/result'));
+  },
+);
+
+scripted('work without a task fails with its stream', [events({ task: 0 })], () =>
+  assert.rejects(clone(), { code: 'unreachable' }),
+);
+
+scripted(
+  'a task that fails reports its own error, whatever that says',
+  [events({ task: 7 }), events({ task: { outcome: 'failed', error: 'cancelled by the NAS' } })],
+  async () => {
+    await assert.rejects(clone(), { message: 'cancelled by the NAS' });
+    assert.equal(works.get()[0]?.outcome, 'failed');
+  },
+);
+
+scripted(
+  'a leader of release 0.2 leaves the error of the request',
+  [events({ task: 7 }), refusal('unimplemented')],
+  () => assert.rejects(clone(), { code: 'unreachable' }),
+);
+
+scripted('a deletion keeps running too', [new Response('event: end\n\n')], async () => {
+  await runTask({ method: 'DELETE', route: '/backups/b?repository=r' }, new AbortController().signal, () => undefined);
+  assert.deepEqual(lines(), ['DELETE /backups/b?repository=r&keep_running=true']);
+});
+
+scripted('cancelling aborts the request only if there is no task', [Response.json({})], async () => {
+  for (const task of [0, 7]) {
+    await runWork('Clone', async (signal, report) => {
+      report({ task });
+      works.get()[0]?.cancel();
+      while (task && replies.length > 0) await new Promise(setImmediate);
+      assert.equal(signal.aborted, !task);
+    });
+  }
+  assert.deepEqual(lines(), ['POST /tasks/7/cancel']);
+});
+
+scripted(
+  'an interrupted upload continues at the offset of the cluster',
+  [refusal('not_found'), 'lost', 'lost', Response.json(STATUS), Response.json({})],
+  async () => {
+    await uploadFile();
+    assert.match(requests[1]?.line ?? '', /resume_key=a.raw%3A1000%3A5&bytes=1024&offset=0$/);
+    assert.match(requests[4]?.line ?? '', /bytes=1024&offset=512$/);
+    assert.equal(requests[4]?.body.length, 488);
+  },
+);
+
+scripted(
+  'an upload whose task was cancelled elsewhere does not begin again',
+  [Response.json(STATUS), 'lost', refusal('not_found'), events({ task: { outcome: 'failed', cancelled: true } })],
+  () => assert.rejects(uploadFile(), { name: 'AbortError' }),
+);
+
+scripted(
+  'a refused upload cancels its task',
+  [refusal('not_found'), refusal('invalid_argument'), Response.json(STATUS), Response.json(STATUS), Response.json({})],
+  async () => {
+    await assert.rejects(uploadFile(), { code: 'invalid_argument' });
+    assert.equal(lines().at(-1), 'POST /tasks/7/cancel');
+  },
+);
+
+scripted(
+  'an upload that stores nothing gives up',
+  [...Array.from({ length: 5 }, (): Reply[] => [refusal('not_found'), 'lost']).flat(), refusal('not_found')],
+  () => assert.rejects(uploadFile(), { code: 'unreachable' }),
+);
