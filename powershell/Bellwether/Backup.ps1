@@ -43,21 +43,25 @@ function Backup-BwVM {
     It can be left out if the cluster has only one.
     .PARAMETER Freeze
     Try freezes the guest's file systems if it can, Require fails if it cannot, and Never leaves the guest alone.
+    .PARAMETER Detach
+    Returns the task instead of waiting for it, so the backups of several VMs run at the same time.
     .EXAMPLE
     Get-BwVM -Tag backup | Backup-BwVM -Repository nas
     #>
     [CmdletBinding(SupportsShouldProcess)]
-    [OutputType('Bellwether.Backup')]
+    [OutputType('Bellwether.Backup', 'Bellwether.Task')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
         [string] $Repository,
-        [ValidateSet('Try', 'Require', 'Never')] [string] $Freeze = 'Try'
+        [ValidateSet('Try', 'Require', 'Never')] [string] $Freeze = 'Try',
+        [Alias('NoWait')] [switch] $Detach
     )
     process {
         Invoke-VMChange $PSCmdlet $VM 'Back up the VM' {
             param($target)
             $request = @{ repository = $Repository; vms = @($target.Id); no_freeze = $Freeze -eq 'Never'; require_freeze = $Freeze -eq 'Require' }
-            $result = Invoke-Work "back up $($target.Name)" /backups $request
+            $result = Invoke-Work "back up $($target.Name)" /backups $request -Detach:$Detach
+            if ($Detach) { return $result }
             foreach ($backup in $result.backups) { ConvertTo-Object $backup Backup }
         }
     }

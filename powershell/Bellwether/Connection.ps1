@@ -115,7 +115,7 @@ function Invoke-BwApi {
     .EXAMPLE
     Invoke-BwApi /storages -List storages
     .EXAMPLE
-    Invoke-BwApi '/vms/{0}/clone' -Argument web-1 -Method POST -Body @{ name = 'web-2' }
+    Invoke-BwApi '/vms/{0}/clone' -Argument web-1 -Method POST -Body @{ name = 'web-2'; keep_running = $true }
     #>
     [CmdletBinding(SupportsShouldProcess)]
     [OutputType([hashtable])]

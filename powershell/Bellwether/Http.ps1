@@ -77,11 +77,11 @@ function ConvertFrom-TransportError([Exception] $Exception, [string] $Server, [b
     Get-Failure unreachable "cannot reach ${Server}: $cause" 'check the address, and that the controller runs'
 }
 
-# Reads server-sent events, and returns the last message.
+# Reads server-sent events, and returns the last message. A controller that is alive sends something every 15 s.
 function Read-EventStream($Response, [scriptblock] $OnMessage) {
     $reader = [IO.StreamReader]::new((Wait-Result $Response.Content.ReadAsStreamAsync()))
     $kind, $last = '', $null
-    while ($null -ne ($line = Wait-Result $reader.ReadLineAsync())) {
+    while ($null -ne ($line = Wait-Result $reader.ReadLineAsync().WaitAsync([timespan]::FromSeconds(60)))) {
         if ($line -match '^event: ?(.*)') { $kind = $Matches[1] }
         if ($kind -eq 'end') { return $last }
         if ($line -notmatch '^data: ?(.*)') { continue }
@@ -108,13 +108,14 @@ function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
         $response = Wait-Result $Connection.Client.SendAsync($request, [HttpCompletionOption] $completion, $cancel.Token)
         if ($response.IsSuccessStatusCode -and $response.Content.Headers.ContentType.MediaType -eq 'text/event-stream' -and $Call.OnMessage) {
             $cancel.CancelAfter(-1)
+            $Call.IsStreaming = $true
             return Read-EventStream $response $Call.OnMessage
         }
         $text = Wait-Result $response.Content.ReadAsStringAsync()
         if (-not $response.IsSuccessStatusCode) { throw (ConvertFrom-ErrorBody $text $response.StatusCode) }
         if ($text) { try { ConvertFrom-Json $text @script:JsonOptions } catch { throw (ConvertFrom-ErrorBody '' $response.StatusCode) } }
     }
-    catch [HttpRequestException], [IO.IOException], [OperationCanceledException] {
+    catch [HttpRequestException], [IO.IOException], [OperationCanceledException], [TimeoutException] {
         throw (ConvertFrom-TransportError $_.Exception $Server ([bool] $Call.Key))
     }
     finally {
@@ -132,7 +133,7 @@ function Invoke-Api {
 
     if (-not $Connection) { throw (Get-Failure not_connected 'not connected to a cluster' 'run Connect-Bellwether first') }
     if ($text = Format-Query $Query) { $Path += ($Path.Contains('?') ? '&' : '?') + $text }
-    $call = @{ Method = $Method; Path = $Path; OnMessage = $OnMessage }
+    $call = @{ Method = $Method; Path = $Path; OnMessage = $OnMessage; IsStreaming = $false }
     if ($Method -ne 'GET') { $call.Key = [guid]::NewGuid().ToString() }
     if ($Method -notin 'GET', 'DELETE') { $call.Json = $Body -is [string] ? $Body : (ConvertTo-Json ($Body ?? @{}) -Depth 32 -Compress) }
     $clock, $unknown, $count = [Diagnostics.Stopwatch]::StartNew(), $null, $Connection.Servers.Count
@@ -144,7 +145,7 @@ function Invoke-Api {
         if (-not $passing -and -not ($unknown -and $failure.Code -eq 'aborted' -and $failure.Message -match 'idempotency')) { throw $failure }
         # A throttled login must not be repeated, and a stream cannot be resumed.
         if ($failure.Code -eq 'rate_limited' -and -not $Connection.Token) { throw $failure }
-        if ($failure.Code -eq 'outcome_unknown' -and $OnMessage) { throw $failure }
+        if ($call.IsStreaming -or ($failure.Code -eq 'outcome_unknown' -and $OnMessage)) { throw $failure }
         if ($failure.Code -eq 'outcome_unknown') { $unknown = $failure }
         $Connection.Current = ($Connection.Current + 1) % $count
         if ($attempt % $count) { continue }
@@ -163,18 +164,4 @@ function Get-Paged([string] $Path, [string] $Field, [hashtable] $Query = @{}) {
         $page[$Field]
         $next.page_token = $page['next_page_token']
     } while ($next.page_token)
-}
-
-# Runs long work whose progress the cluster streams, and returns its last message.
-function Invoke-Work([string] $Activity, [string] $Path, $Body) {
-    try {
-        $result = Invoke-Api POST $Path $Body -OnMessage {
-            param($progress)
-            $percent = $progress.total_bytes ? [math]::Min(100.0, 100.0 * $progress.bytes / $progress.total_bytes) : -1
-            Write-Progress -Activity $Activity -Status ($progress.step ? $progress.step : 'working') -PercentComplete $percent
-        }
-    }
-    finally { Write-Progress -Activity $Activity -Completed }
-    foreach ($note in $result.notes) { Write-Warning $note }
-    $result
 }

@@ -57,7 +57,7 @@ function Get-BwVM {
 function New-BwVM {
     <#
     .SYNOPSIS
-    Creates a VM with a managed disk, and returns it.
+    Creates a VM with a managed disk, and returns it. Ctrl+C cancels the copy of its image.
     .PARAMETER Memory
     In bytes, such as 4GB.
     .PARAMETER Image
@@ -70,11 +70,13 @@ function New-BwVM {
     Public keys, which cloud-init installs for -User or the image's default user.
     .PARAMETER Kernel
     The path of a kernel on the nodes to boot directly. It needs the permission host.paths.
+    .PARAMETER Detach
+    Returns the task instead of waiting for it. Without -Image nothing is copied, and there may be no task to return.
     .EXAMPLE
     New-BwVM web-1 -Image debian -Memory 2GB -Vcpus 2 -DiskSize 20GB -Network lan -SshKey (Get-Content ~/.ssh/id_ed25519.pub) -Start
     #>
     [CmdletBinding(SupportsShouldProcess)]
-    [OutputType('Bellwether.VM')]
+    [OutputType('Bellwether.VM', 'Bellwether.Task')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [string] $Name,
         [uint64] $Memory = 1GB,
@@ -90,10 +92,12 @@ function New-BwVM {
         [string[]] $SshKey,
         [string] $Kernel,
         [string] $KernelCommandLine,
-        [switch] $Start
+        [switch] $Start,
+        [Alias('NoWait')] [switch] $Detach
     )
     process {
         Invoke-Reported $PSCmdlet $Name {
+            if ($Start -and $Detach) { throw (Get-Failure invalid_argument '-Start cannot be used with -Detach' 'run Start-BwVM after Wait-BwTask') }
             $spec = @{ name = $Name; vcpus = $Vcpus; memory_mib = ConvertTo-MiB $Memory; kernel = $Kernel; cmdline = $KernelCommandLine }
             $spec.nics = @(foreach ($one in $Network) { Get-NetworkNic $one })
             $request = @{ vm = @{ spec = $spec; pool = $Pool }; edit = @{ set_tags = ConvertTo-TagMap $Tag; description = $Description } }
@@ -103,7 +107,10 @@ function New-BwVM {
             }
             if ($User -or $SshKey) { $request.cloud_init = @{ user = $User; ssh_keys = @($SshKey | Where-Object { $_ }) } }
             if (-not $PSCmdlet.ShouldProcess($Name, "Create a VM with $Vcpus vCPUs and $($spec.memory_mib) MiB")) { return }
-            $id = (Invoke-Work "create $Name" /provision $request).vm_id
+            $result = Invoke-Work "create $Name" /provision $request -Detach:$Detach
+            if ($Detach) { return $result }
+            # Cluster version 2 stores no result to return after a lost connection.
+            $id = $result.vm_id ?? $Name
             if ($Start) { Invoke-VMRequest @{ Id = $id } /start }
             Read-VM $id
         }
@@ -239,25 +246,30 @@ function Checkpoint-BwVM {
     Takes a checkpoint: of the memory and disks of a running VM, or of the disks of a stopped one.
     .PARAMETER CheckpointName
     The default is made from the time.
+    .PARAMETER Detach
+    Returns the task instead of waiting for it.
     .EXAMPLE
     Checkpoint-BwVM db-1 -CheckpointName before-upgrade
     #>
     [CmdletBinding(SupportsShouldProcess)]
-    [OutputType('Bellwether.VM')]
+    [OutputType('Bellwether.VM', 'Bellwether.Task')]
     param(
         [Parameter(Mandatory, Position = 0, ValueFromPipeline)] [Alias('Name')] [SupportsWildcards()] [object[]] $VM,
         [Parameter(Position = 1)] [string] $CheckpointName = [datetime]::UtcNow.ToString('yyyyMMdd-HHmmss', [cultureinfo]::InvariantCulture),
-        [switch] $PassThru
+        [switch] $PassThru,
+        [Alias('NoWait')] [switch] $Detach
     )
     process {
         Invoke-ForEach $PSCmdlet VM $VM {
             param($target)
             if (-not $PSCmdlet.ShouldProcess($target.Name, "Take the checkpoint $CheckpointName")) { return }
             if ((Read-VM $target.Id).State -in 'stopped', 'failed') {
-                $null = Invoke-Work "checkpoint $($target.Name)" (Format-Path '/vms/{0}/disk-checkpoints' $target.Id) @{ name = $CheckpointName }
+                $route = Format-Path '/vms/{0}/disk-checkpoints' $target.Id
+                $task = Invoke-Work "checkpoint $($target.Name)" $route @{ name = $CheckpointName } -Detach:$Detach
+                if ($Detach -and $task) { $task }
             }
-            else { Invoke-VMRequest $target /checkpoints @{ name = $CheckpointName } }
-            if ($PassThru) { Read-VM $target.Id }
+            else { Invoke-VMRequest $target /checkpoints @{ name = $CheckpointName } -NoWait:$Detach }
+            if ($PassThru -and -not $Detach) { Read-VM $target.Id }
         }
     }
 }

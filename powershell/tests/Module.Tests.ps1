@@ -8,31 +8,8 @@ param(
     # An image that boots.
     [Parameter(Mandatory)] [string] $Image
 )
-$ErrorActionPreference = 'Stop'
-$ProgressPreference = 'SilentlyContinue'
-Import-Module (Join-Path $PSScriptRoot '../Bellwether')
-$script:failed = 0
+. "$PSScriptRoot/Common.ps1"
 $scratch = [IO.Directory]::CreateTempSubdirectory('bellwether-').FullName
-
-function Test-Case([string] $Name, [scriptblock] $Body) {
-    try { $null = & $Body; "ok: $Name" }
-    catch { $script:failed++; "FAILED: ${Name}: $_`n$($_.ScriptStackTrace)" }
-}
-
-function Assert-Equal($Actual, $Expected) {
-    if ("$Actual" -cne "$Expected") { throw "expected '$Expected', got '$Actual'" }
-}
-
-function Assert-Match([string] $Actual, [string] $Pattern) {
-    if ($Actual -notmatch $Pattern) { throw "expected /$Pattern/ in '$Actual'" }
-}
-
-function Assert-Failure([string] $Code, [scriptblock] $Body) {
-    $failure = try { $null = & $Body } catch { $_ }
-    if ($failure.Exception.Code -ne $Code) { throw "expected the error $Code, got '$failure'" }
-    Assert-Match $failure.FullyQualifiedErrorId "^$Code,"
-    Assert-Match $failure.Exception.Remedy '\w'
-}
 
 # -WhatIf writes to the host, which only a transcript captures.
 function Get-HostText([scriptblock] $Body) {
@@ -152,6 +129,17 @@ Test-Case 'the life of a VM' {
     Assert-Equal (Invoke-BwApi /volumes -Query @{ kind = 'disk' } -List volumes | Where-Object name -Like app*) ''
 }
 
+Test-Case '-Detach returns the task, and Wait-BwTask its result' {
+    Assert-Failure invalid_argument { New-BwVM later -Image $Image -Start -Detach }
+    $task = New-BwVM later -Image $Image -Memory 64MB -Detach
+    Assert-Equal ($task.PSObject.TypeNames[0], $task.Operation) 'Bellwether.Task create'
+    Assert-Equal ($task | Wait-BwTask -Result).VMId (Get-BwVM later).Id
+    Assert-Equal (Checkpoint-BwVM later first -Detach | Wait-BwTask).Operation disk-checkpoint
+    Assert-Equal (Backup-BwVM later -Detach | Wait-BwTask -Result).Backups.Id (Get-BwBackup later).Id
+    Remove-BwVMCheckpoint later first -Confirm:$false
+    Remove-BwVM later -DeleteDisks -Confirm:$false
+}
+
 Test-Case 'a viewer logs in with a password, and cannot change anything' {
     $created = Invoke-BwApi /users -Method POST -Body @{ name = 'vera'; role = 'viewer' }
     $credential = [pscredential]::new('vera', [Net.NetworkCredential]::new('', $created.password).SecurePassword)
@@ -163,4 +151,5 @@ Test-Case 'a viewer logs in with a password, and cannot change anything' {
 }
 
 Remove-Item $scratch -Recurse
-exit $script:failed
+& "$PSScriptRoot/Work.Tests.ps1"
+exit ($script:failed + $LASTEXITCODE)
