@@ -26,7 +26,7 @@ use tonic::{Code, Response, Status};
 use self::login::{Bearer, Login};
 use self::renewal::Renewal;
 use crate::contexts::Context;
-use crate::exit::{Exit, Failure, Subject};
+use crate::exit::{Exit, Failure, Subject, reason_of};
 
 pub type Audit = v1::audit_client::AuditClient<Connection>;
 pub type Availability = v1::availability_client::AvailabilityClient<Connection>;
@@ -50,6 +50,7 @@ pub type Sessions = v1::sessions_client::SessionsClient<Connection>;
 pub type Shutdowns = v1::shutdowns_client::ShutdownsClient<Connection>;
 pub type Sites = v1::sites_client::SitesClient<Connection>;
 pub type Storages = v1::storages_client::StoragesClient<Connection>;
+pub type Tasks = v1::tasks_client::TasksClient<Connection>;
 pub type Users = v1::users_client::UsersClient<Connection>;
 
 /// A channel to one controller, which adds the secret of a login to each request.
@@ -78,7 +79,7 @@ macro_rules! services {
 
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
-services!(ChannelTimes::default() => Availability);
+services!(ChannelTimes::default() => Availability, Tasks);
 services!(ChannelTimes::bulk() => ConfigurationBackups);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
@@ -175,15 +176,28 @@ impl Cluster {
         &self.endpoints
     }
 
+    /// The same controllers, for cleaning up when `--timeout` may have run out.
+    pub fn without_deadline(&self) -> Self {
+        let (endpoints, tls, bearer) =
+            (self.endpoints.clone(), self.tls.clone(), self.bearer.clone());
+        Self { endpoints, tls, renewal: None, bearer, deadline: None, days_to_renewal: None }
+    }
+
     /// An `Admin` client of one controller, connecting on first use.
     pub fn client(&self, endpoint: SocketAddr) -> Client {
         self.connect(endpoint)
     }
 
     fn connect<S: Service>(&self, endpoint: SocketAddr) -> S {
+        S::over(self.connection(endpoint, S::times()))
+    }
+
+    pub fn connection(&self, endpoint: SocketAddr, times: ChannelTimes) -> Connection {
         let (tls, server) = (self.tls.clone(), ServerIdentity::AnyController);
-        let channel = connect_channel_with(endpoint, tls, server, S::times());
-        S::over(InterceptedService::new(channel, self.bearer.clone()))
+        InterceptedService::new(
+            connect_channel_with(endpoint, tls, server, times),
+            self.bearer.clone(),
+        )
     }
 
     /// Like [`Self::ask`], for the service that the closure's parameter names.
@@ -226,6 +240,7 @@ impl Cluster {
         self.call(Kind::Mutation, what, subject, call).await
     }
 
+    /// This is compiled once for each call in the program, so all that can be is in [`Attempts`].
     async fn call<S: Service, T>(
         &self,
         kind: Kind,
@@ -233,57 +248,95 @@ impl Cluster {
         subject: &Subject,
         call: impl AsyncFn(S) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let until = self.deadline.unwrap_or(Instant::now() + ANSWER_TIMEOUT);
-        // A controller without a leader answers late. Cut off, it would give no reason, and leave it open whether
-        // a mutation was carried out.
-        let has_time = || Instant::now() + QUERY_TIMEOUT_MIN < until;
+        let mut attempts = Attempts::new(self, kind, what, subject);
         loop {
-            let (mut reasons, mut answering) = (Vec::new(), 0);
-            for (index, &endpoint) in self.endpoints.iter().enumerate() {
-                if answering > 0 && !has_time() {
-                    break;
+            let (endpoint, until) = attempts.next().await?;
+            let status = match timeout_at(until, call(self.connect(endpoint))).await {
+                Ok(Ok(reply)) => {
+                    self.renew_if_due(endpoint).await;
+                    return Ok(reply.into_inner());
                 }
-                let share = self.share(kind, until, index);
-                let answer = timeout_at(share, call(self.connect(endpoint))).await;
-                let next = match answer {
-                    Ok(Ok(reply)) => {
-                        self.renew_if_due(endpoint).await;
-                        return Ok(reply.into_inner());
-                    }
-                    Ok(Err(status)) => after(kind, what, subject, &status),
-                    Err(_) => after_timeout(kind, what),
-                };
-                let reason = match next {
-                    Next::GiveUp(failure) => return Err(failure),
-                    Next::Later(reason) => {
-                        answering += 1;
-                        format!("responded: {reason}")
-                    }
-                    Next::Elsewhere(reason) => reason,
-                };
-                reasons.push((endpoint, reason));
-            }
-            if answering == 0 {
-                return Err(match Instant::now() < until {
-                    true => unreachable(what, &reasons),
-                    false => out_of_time(what, &reasons),
-                });
+                Ok(Err(status)) => Some(status),
+                Err(_) => None,
+            };
+            attempts.record_failure(endpoint, status)?;
+        }
+    }
+}
+
+/// Decides which controller gets a request next, and when to give up.
+struct Attempts<'a> {
+    endpoints: &'a [SocketAddr],
+    kind: Kind,
+    what: &'a str,
+    subject: &'a Subject,
+    until: Instant,
+    /// Why each controller has failed in this round.
+    reasons: Vec<(SocketAddr, String)>,
+    /// How many of them will be able to serve soon.
+    answering: usize,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(cluster: &'a Cluster, kind: Kind, what: &'a str, subject: &'a Subject) -> Self {
+        let until = cluster.deadline.unwrap_or(Instant::now() + ANSWER_TIMEOUT);
+        let endpoints = &cluster.endpoints;
+        Self { endpoints, kind, what, subject, until, reasons: Vec::new(), answering: 0 }
+    }
+
+    /// The controller to ask, and until when it may take.
+    async fn next(&mut self) -> Result<(SocketAddr, Instant), Failure> {
+        let (what, all) = (self.what, self.endpoints.len());
+        if self.reasons.len() == all || (self.answering > 0 && !self.has_time()) {
+            if self.answering == 0 {
+                let describe = if Instant::now() < self.until { unreachable } else { out_of_time };
+                return Err(describe(what, &self.reasons));
             }
             // An election ends that.
             sleep(RETRY_INTERVAL).await;
-            if !has_time() {
-                return Err(leaderless(what, (answering, self.endpoints.len()), &reasons));
+            if !self.has_time() {
+                return Err(leaderless(what, (self.answering, all), &self.reasons));
             }
+            (self.reasons, self.answering) = (Vec::new(), 0);
         }
+        Ok((self.endpoints[self.reasons.len()], self.share()))
+    }
+
+    /// `status` is `None` for a timeout.
+    fn record_failure(
+        &mut self,
+        endpoint: SocketAddr,
+        status: Option<Status>,
+    ) -> Result<(), Failure> {
+        let next = match status {
+            Some(status) => after(self.kind, self.what, self.subject, &status),
+            None => after_timeout(self.kind, self.what),
+        };
+        let reason = match next {
+            Next::GiveUp(failure) => return Err(failure),
+            Next::Later(reason) => {
+                self.answering += 1;
+                format!("responded: {reason}")
+            }
+            Next::Elsewhere(reason) => reason,
+        };
+        self.reasons.push((endpoint, reason));
+        Ok(())
+    }
+
+    /// A controller without a leader answers late. Cut off, it would give no reason, and leave it open whether a
+    /// mutation was carried out.
+    fn has_time(&self) -> bool {
+        Instant::now() + QUERY_TIMEOUT_MIN < self.until
     }
 
     /// Until when one controller may take. A mutation gets all the time, as nobody else will be asked.
-    fn share(&self, kind: Kind, until: Instant, index: usize) -> Instant {
-        let left = until.saturating_duration_since(Instant::now());
-        let others = u32::try_from(self.endpoints.len() - index).unwrap_or(1);
-        match kind {
-            Kind::Mutation => until,
-            Kind::Query => until.min(Instant::now() + (left / others).max(QUERY_TIMEOUT_MIN)),
+    fn share(&self) -> Instant {
+        let left = self.until.saturating_duration_since(Instant::now());
+        let others = u32::try_from(self.endpoints.len() - self.reasons.len()).unwrap_or(1);
+        match self.kind {
+            Kind::Mutation => self.until,
+            Kind::Query => self.until.min(Instant::now() + (left / others).max(QUERY_TIMEOUT_MIN)),
         }
     }
 }
@@ -298,14 +351,14 @@ fn after(kind: Kind, what: &str, subject: &Subject, status: &Status) -> Next {
             Failure::new(Exit::Forbidden, format!("cannot {what}: {reason}"))
                 .remedy("use another --context, or renew its identity"),
         ),
-        CallFailure::Lost(reason) => match kind {
-            Kind::Query => Next::Elsewhere(reason),
-            Kind::Mutation => Next::GiveUp(Failure::outcome_unknown(what, &reason)),
+        CallFailure::Lost(_) => match kind {
+            Kind::Query => Next::Elsewhere(reason_of(status)),
+            Kind::Mutation => Next::GiveUp(Failure::outcome_unknown(what, &reason_of(status))),
         },
         CallFailure::Answered => match (status.code(), kind) {
-            (Code::Unavailable, Kind::Query) => Next::Later(status.message().to_owned()),
+            (Code::Unavailable, Kind::Query) => Next::Later(reason_of(status)),
             (Code::Unavailable, Kind::Mutation) => {
-                Next::GiveUp(Failure::outcome_unknown(what, status.message()))
+                Next::GiveUp(Failure::outcome_unknown(what, &reason_of(status)))
             }
             _ => Next::GiveUp(Failure::from_status(what, subject, status)),
         },

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use bellwether_member::CallFailure;
 use bellwether_schema::CODE_HEADER;
 use tonic::{Code, Status};
 
@@ -91,6 +92,11 @@ impl Failure {
         Self::new(Exit::Done, "")
     }
 
+    /// Skips the rest of a command that has printed its result, as with `--detach`. That is no error either.
+    pub fn finished_early() -> Self {
+        Self::new(Exit::Done, "")
+    }
+
     /// The request may have been carried out; repeating it might do it twice.
     pub fn outcome_unknown(what: &str, reason: &str) -> Self {
         Self::new(
@@ -103,7 +109,8 @@ impl Failure {
     /// A refusal in the cluster's own words.
     pub fn from_status(what: &str, subject: &Subject, status: &Status) -> Self {
         let exit = exit_of(status.code());
-        let said = match status.message() {
+        let reason = reason_of(status);
+        let said = match reason.as_str() {
             "" if status.code() == Code::Unimplemented => "the controllers are too old for this",
             "" => status.code().description(),
             message => message,
@@ -125,6 +132,26 @@ impl Failure {
                         || !said.contains("`bell ")
                 }),
             },
+        }
+    }
+}
+
+/// Why a call has failed, without the terms of HTTP/2.
+pub fn reason_of(status: &Status) -> String {
+    const LOST: &str = "the connection was closed unexpectedly";
+    const TRANSPORT_ERRORS: [&str; 3] =
+        ["h2 protocol error", "error reading a body from connection", "transport error"];
+    match CallFailure::of(status) {
+        CallFailure::NotConnected(reason)
+        | CallFailure::ServerRefused(reason)
+        | CallFailure::ClientRefused(reason)
+        | CallFailure::NotStarted(reason) => reason,
+        CallFailure::Lost(_) => LOST.into(),
+        // A controller that relays a call passes on the error of its own connection.
+        CallFailure::Answered => {
+            let message = status.message();
+            let start = TRANSPORT_ERRORS.iter().filter_map(|it| message.find(it)).min();
+            start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
         }
     }
 }
@@ -306,5 +333,18 @@ mod tests {
     #[test]
     fn the_readme_has_the_same_exit_codes() {
         assert!(include_str!("../../docs/reference/scripting.md").contains(EXIT_CODES));
+    }
+
+    #[test]
+    fn a_lost_connection_is_reported_without_transport_terms() {
+        let own = Status::from_error(std::io::Error::other("http2 error").into());
+        let relayed = Status::internal("node n1: h2 protocol error: http2 error");
+        for (status, end) in [
+            (own, "carried out: the connection was closed unexpectedly"),
+            (relayed, "node n1: the connection was closed unexpectedly"),
+        ] {
+            let message = Failure::from_status("x", &Subject::Cluster, &status).message;
+            assert!(message.ends_with(end), "{message}");
+        }
     }
 }

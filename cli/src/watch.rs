@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use bellwether_member::CallFailure;
+use bellwether_pki::ChannelTimes;
 use bellwether_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_stream::StreamExt;
+use tonic::codegen::BoxStream;
 use tonic::{Code, Status};
 
-use crate::client::{Client, Cluster, RETRY_INTERVAL};
-use crate::exit::{Exit, Failure, Subject};
+use crate::client::{Client, Cluster, Connection, RETRY_INTERVAL, Service, Tasks};
+use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::Progress;
 
 /// How long all controllers may be unreachable before the command gives up. The task keeps running.
@@ -32,9 +35,11 @@ pub async fn wait_for_tasks(
     let (updates, mut news) = mpsc::channel(UPDATES_MAX);
     let mut watchers = JoinSet::new();
     for &id in ids {
-        let clients =
-            cluster.endpoints().iter().map(|&endpoint| cluster.client(endpoint)).collect();
-        watchers.spawn(watch(clients, id, cluster.deadline(), updates.clone()));
+        watchers.spawn(watch(
+            Watcher::new(cluster, id, Rpc::WatchTask),
+            cluster.deadline(),
+            updates.clone(),
+        ));
     }
     drop(updates);
     let interrupt = tokio::signal::ctrl_c();
@@ -73,29 +78,21 @@ fn join(ids: &[u64]) -> String {
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Follows one task, from controller to controller.
+/// Sends each state of one task, and returns the last.
 async fn watch(
-    clients: Vec<Client>,
-    id: u64,
+    mut watcher: Watcher,
     deadline: Option<Instant>,
     updates: mpsc::Sender<v1::Task>,
 ) -> Result<v1::Task, Failure> {
-    let mut heard = Instant::now();
-    let mut reason = String::new();
     loop {
-        for client in &clients {
-            let followed = follow(client.clone(), id, &updates, &mut heard);
-            match before(deadline, followed).await {
-                Some(Ok(Some(task))) => return Ok(task),
-                Some(Ok(None)) => "the controller closed the stream".clone_into(&mut reason),
-                Some(Err(status)) => reason = retry_reason(id, &status)?,
-                None => return Err(cannot_follow(id, "timed out")),
-            }
+        let update = before(deadline, watcher.next()).await;
+        let task =
+            update.ok_or_else(|| cannot_follow(watcher.id, "timed out"))??.task.unwrap_or_default();
+        // The receiver is gone only when the command is ending.
+        let _ = updates.send(task.clone()).await;
+        if has_ended(&task) {
+            return Ok(task);
         }
-        if heard.elapsed() > RECONNECT_TIMEOUT {
-            return Err(cannot_follow(id, &reason));
-        }
-        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -107,46 +104,119 @@ pub async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>)
     }
 }
 
-/// Reads one stream; the task if it has ended, none if the stream has before it.
-async fn follow(
-    mut client: Client,
-    id: u64,
-    updates: &mpsc::Sender<v1::Task>,
-    heard: &mut Instant,
-) -> Result<Option<v1::Task>, Status> {
-    let mut stream = client.watch_task(v1::TaskRequest { id }).await?.into_inner();
-    let mut seen = false;
-    loop {
-        let message = stream.message().await;
-        // A stream may be silent for as long as a step takes, so that its end is when it was last
-        // heard. One that brought nothing at all was no contact.
-        if seen || matches!(message, Ok(Some(_))) {
-            *heard = Instant::now();
-        }
-        let Some(task) = message? else { return Ok(None) };
-        seen = true;
-        // The receiver is gone only when the command is ending.
-        let _ = updates.send(task.clone()).await;
-        if has_ended(&task) {
-            return Ok(Some(task));
-        }
-    }
+#[derive(Clone, Copy)]
+pub enum Rpc {
+    /// Every release has it, but it gives only the task.
+    WatchTask,
+    /// It also gives the progress and the result of the task's request.
+    AwaitTask,
 }
 
-/// Why to try again, or the failure if trying again cannot help.
-fn retry_reason(id: u64, status: &Status) -> Result<String, Failure> {
-    match CallFailure::of(status) {
-        CallFailure::NotConnected(reason)
-        | CallFailure::ServerRefused(reason)
-        | CallFailure::NotStarted(reason)
-        | CallFailure::Lost(reason) => Ok(reason),
-        CallFailure::ClientRefused(reason) => Err(Failure::new(Exit::Forbidden, reason)),
-        CallFailure::Answered => match status.code() {
-            Code::NotFound | Code::PermissionDenied | Code::Unauthenticated => {
-                Err(Failure::from_status(&format!("watch task {id}"), &Subject::Task(id), status))
+/// Follows one task, from controller to controller.
+pub struct Watcher {
+    id: u64,
+    rpc: Rpc,
+    connections: Vec<Connection>,
+    /// How many of them have failed in this round.
+    failed: usize,
+    /// The refusal of a controller that lacks the RPC. During an upgrade another one may have it.
+    too_old: Option<Failure>,
+    /// Only a stream that has brought a message.
+    stream: Option<BoxStream<v1::TaskProgress>>,
+    last_contact: Instant,
+}
+
+impl Watcher {
+    pub fn new(cluster: &Cluster, id: u64, rpc: Rpc) -> Self {
+        let connect = |&endpoint| cluster.connection(endpoint, ChannelTimes::default());
+        let connections = cluster.endpoints().iter().map(connect).collect();
+        Self {
+            id,
+            rpc,
+            connections,
+            failed: 0,
+            too_old: None,
+            stream: None,
+            last_contact: Instant::now(),
+        }
+    }
+
+    /// The next update. The failure is `Exit::Unknown` unless the cluster has refused.
+    pub async fn next(&mut self) -> Result<v1::TaskProgress, Failure> {
+        loop {
+            let reason = match self.read().await {
+                Ok(Some(update)) => return Ok(update),
+                Ok(None) => "the controller closed the stream".into(),
+                Err(status) => self.retry_reason(&status)?,
+            };
+            // A stream may be silent for as long as a step takes, so its end counts as contact.
+            if self.stream.take().is_some() {
+                self.last_contact = Instant::now();
             }
-            _ => Ok(status.message().to_owned()),
-        },
+            self.failed += 1;
+            if self.failed >= self.connections.len() {
+                self.failed = 0;
+                if let Some(failure) = self.too_old.take() {
+                    return Err(failure);
+                }
+                if self.last_contact.elapsed() > RECONNECT_TIMEOUT {
+                    return Err(cannot_follow(self.id, &reason));
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// The update with which the task ends.
+    pub async fn last(mut self) -> Result<v1::TaskProgress, Failure> {
+        loop {
+            let update = self.next().await?;
+            if update.task.as_ref().is_none_or(has_ended) {
+                return Ok(update);
+            }
+        }
+    }
+
+    async fn read(&mut self) -> Result<Option<v1::TaskProgress>, Status> {
+        if let Some(stream) = &mut self.stream {
+            return stream.next().await.transpose();
+        }
+        let Some(connection) = self.connections.get(self.failed).cloned() else { return Ok(None) };
+        let request = v1::TaskRequest { id: self.id };
+        let mut stream: BoxStream<v1::TaskProgress> = match self.rpc {
+            Rpc::AwaitTask => {
+                Box::pin(Tasks::over(connection).await_task(request).await?.into_inner())
+            }
+            Rpc::WatchTask => {
+                let tasks = Client::over(connection).watch_task(request).await?.into_inner();
+                let update = |task| v1::TaskProgress { task: Some(task), ..Default::default() };
+                Box::pin(tasks.map(move |task| task.map(update)))
+            }
+        };
+        let Some(first) = stream.next().await.transpose()? else { return Ok(None) };
+        (self.stream, self.too_old) = (Some(stream), None);
+        Ok(Some(first))
+    }
+
+    /// Why to try again, or the failure if trying again cannot help.
+    fn retry_reason(&mut self, status: &Status) -> Result<String, Failure> {
+        let id = self.id;
+        let refusal =
+            || Failure::from_status(&format!("watch task {id}"), &Subject::Task(id), status);
+        match (CallFailure::of(status), status.code()) {
+            (CallFailure::ClientRefused(reason), _) => {
+                return Err(Failure::new(Exit::Forbidden, reason));
+            }
+            (
+                CallFailure::Answered,
+                Code::NotFound | Code::PermissionDenied | Code::Unauthenticated,
+            ) => {
+                return Err(refusal());
+            }
+            (CallFailure::Answered, Code::Unimplemented) => self.too_old = Some(refusal()),
+            _ => {}
+        }
+        Ok(reason_of(status))
     }
 }
 

@@ -84,6 +84,7 @@ pub enum BackupCommand {
 /// changed are read.
 ///
 /// Ctrl-C cancels the backup. With --no-wait it continues in the cluster, and `bell backup status` shows it.
+/// --detach does the same, and prints the ID for `bell task wait`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell backup create web-1 --repo nas\n  \
     bell backup create db-1 db-2 --require-freeze\n  \

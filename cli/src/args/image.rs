@@ -16,6 +16,9 @@ pub enum ImageCommand {
     /// uploaded, so no storage needs to be mounted here. Temporary files go to $TMPDIR or /var/tmp. Every format
     /// except raw needs qemu-img. A cancelled or failed import leaves nothing behind.
     ///
+    /// The upload resumes by itself after a lost connection. If the command is killed or gives up, repeat it within
+    /// an hour with the same local file, and the upload continues where it stopped.
+    ///
     /// A file that the image names, such as a backing file or an extent, is read only if you list it with --with.
     /// An OVA becomes a VM, as with `bell vm import`.
     #[command(after_help = "Examples:\n  \

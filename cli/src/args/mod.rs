@@ -69,7 +69,8 @@ use crate::parse;
 /// Manage a Bellwether cluster: its nodes, virtual machines, tasks and events.
 ///
 /// Long operations, such as starting or migrating a VM, run in the cluster as tasks. By default, a command waits
-/// for its task and shows each step; with --no-wait it prints the task ID and returns.
+/// for its task and shows each step; with --no-wait it prints the task ID and returns. Copies, backups, restores and
+/// disaster recovery are tasks too: Ctrl-C cancels them, and --detach leaves them running. See `bell task --help`.
 ///
 /// Commands go to the cluster of the current context (see `bell context list`). To set up a new cluster, start with
 /// `bell setup --help`.
@@ -90,11 +91,14 @@ pub struct Global {
     #[arg(short, long, value_enum, default_value = "table", global = true)]
     pub output: Format,
     /// Wait for the command's task to finish (the default)
-    #[arg(long, global = true, conflicts_with = "no_wait")]
+    #[arg(long, global = true, conflicts_with_all = ["no_wait", "detach"])]
     pub wait: bool,
     /// Print the task ID and return without waiting
     #[arg(long, global = true)]
     pub no_wait: bool,
+    /// Like --no-wait, and also for copies, backups, restores and disaster recovery; see `bell task --help`
+    #[arg(long, global = true)]
+    pub detach: bool,
     /// Time limit for the whole command, such as 30s [default: 15s for a reply, no limit for a task]
     #[arg(long, value_name = "TIME", value_parser = parse::duration, global = true)]
     pub timeout: Option<Duration>,
@@ -104,6 +108,13 @@ pub struct Global {
     /// The configuration file that holds the contexts [default: ~/.config/bellwether/bell.toml]
     #[arg(long, value_name = "FILE", env = "BELLWETHER_CONFIG", global = true)]
     pub config: Option<PathBuf>,
+}
+
+impl Global {
+    /// The option that has set `no_wait`, for messages.
+    pub const fn no_wait_flag(&self) -> &'static str {
+        if self.detach { "--detach" } else { "--no-wait" }
+    }
 }
 
 /// How results are written to standard output.
@@ -190,8 +201,22 @@ pub enum Command {
     #[command(subcommand, verbatim_doc_comment)]
     Dr(DrCommand),
     Apply(ApplyArgs),
-    /// Show running and finished tasks, such as starts, migrations and failovers
-    #[command(subcommand)]
+    /// Show, follow and cancel tasks, such as starts, migrations, copies and backups
+    ///
+    /// Long work runs in the cluster as a task. It survives a lost connection and a change of leader,
+    /// and the command that began it reconnects. To leave a task running and come back to it:
+    ///
+    ///     bell vm clone web-1 web-2 --detach     prints the task ID, such as 42
+    ///     bell task list                         shows how far it is
+    ///     bell task wait 42                      follows it, and prints its result
+    ///     bell task cancel 42                    cancels it
+    ///
+    /// Ctrl-C and --timeout cancel a copy, backup, restore or recovery that the command has begun.
+    /// For a VM's other tasks, and in `bell task wait`, they only stop waiting.
+    ///
+    /// A command that has more to do after its task refuses --detach. Work that needs no task, such
+    /// as creating an empty disk, ignores it. So does most work until the cluster is fully upgraded.
+    #[command(subcommand, verbatim_doc_comment)]
     Task(TaskCommand),
     /// Predict the effect of a node failure, a drain or a new VM
     ///
@@ -355,5 +380,6 @@ mod tests {
         assert!(parse("bell vm start web-1 --no-wait").unwrap());
         assert!(parse("bell --no-wait vm start web-1").unwrap());
         assert!(parse("bell vm start web-1 --wait --no-wait").is_err());
+        assert!(parse("bell vm start web-1 --wait --detach").is_err());
     }
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 
 #[derive(Subcommand, Debug)]
 pub enum TaskCommand {
-    /// List the running tasks
+    /// List the running tasks, and how far each is
     #[command(after_help = "Example:\n  bell task list --all")]
     List {
         /// Include finished tasks
@@ -17,7 +17,21 @@ pub enum TaskCommand {
         /// Task ID, as listed by `bell task list`
         id: u64,
     },
-    /// Cancel a migration, save, checkpoint, copy or cluster task
+    /// Follow a task until it has ended, and print its result
+    ///
+    /// Use it after --detach or --no-wait, or when the command that began the task was cut off. It also prints the
+    /// result of a task that has already ended. Ctrl-C and --timeout only stop waiting; `bell task cancel` cancels.
+    ///
+    /// The exit code is 1 if the task failed, was cancelled, or found damaged backups. The JSON has the keys `task`
+    /// and `result`; the result is null if the task has none. Reading it needs the permission that began the task.
+    #[command(
+        after_help = "Examples:\n  bell task wait 42\n  bell task wait 42 --timeout 10m -o json"
+    )]
+    Wait {
+        /// Task ID, as printed by --detach or listed by `bell task list`
+        id: u64,
+    },
+    /// Cancel a migration, save, checkpoint, copy, backup or other task
     ///
     /// A migration or save can be cancelled while its memory is being copied, until the guest is about to be paused.
     /// The guest keeps running where it is. Checkpoints, disk moves and copies can be cancelled until they are almost

@@ -13,7 +13,7 @@ use self::chain::Chain;
 use super::{Session, check_path};
 use crate::args::{AuditCommand, AuditList};
 use crate::client::{Audit, Cluster};
-use crate::exit::{Exit, Failure, Subject};
+use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::{Table, local};
 use crate::watch::before;
 
@@ -99,7 +99,7 @@ async fn read(
             Ok(Some(entry)) => take(entry.into())?,
             Ok(None) => return Ok(()),
             Err(status) => {
-                let message = format!("cannot {WHAT} to its end: {}", status.message());
+                let message = format!("cannot {WHAT} to its end: {}", reason_of(&status));
                 return Err(Failure::new(Exit::Refused, message).remedy("run the command again"));
             }
         }

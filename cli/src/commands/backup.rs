@@ -20,16 +20,15 @@ use bellwether_types::size::describe;
 use bellwether_types::text::shell_word;
 use jiff::tz::TimeZone;
 use tokio_stream::StreamExt;
-use tonic::{Response, Status, Streaming};
 
-use self::source::{Replies, Source};
-use super::work::{self, Interrupt, Meter};
+use self::source::Source;
+use super::work::{self, Follower, Interrupt, OnInterrupt, stream_failure};
 use super::{Session, vm};
 use crate::args::{
     BackupChoiceArgs, BackupCommand, BackupCreateArgs, BackupFilterArgs, BackupKeyCommand,
     BackupPruneArgs, BackupRestoreArgs, BackupSourceArgs,
 };
-use crate::client::{Backups, Cluster};
+use crate::client::Backups;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, backup as view, escape, local, now_ms};
 
@@ -57,7 +56,9 @@ pub async fn run(session: &Session<'_>, command: BackupCommand) -> Result<(), Fa
 async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     let vms = vm::names(&cluster, "back up", args.vms, args.tags).await?;
-    let (what, detach) = (format!("back up {}", vms.join(", ")), session.global.no_wait);
+    let what = format!("back up {}", vms.join(", "));
+    // The released `--no-wait` gets no task ID.
+    let keep_running = session.global.detach || !session.global.no_wait;
     let request = v1::CreateBackupRequest {
         repository: args.repo.repo.unwrap_or_default(),
         vms,
@@ -65,24 +66,29 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
         require_freeze: args.require_freeze,
         compare: args.compare,
         bytes_per_s: args.bandwidth.unwrap_or(0),
-        detach,
+        detach: session.global.no_wait,
+        keep_running,
     };
     let call = async |mut client: Backups| client.create_backup(request.clone()).await;
-    let mut replies = begin(&cluster, &what, call).await?;
-    if detach {
-        let last = cancellable(session, &what, async {
+    let mut replies = cluster.change(&what, &Subject::Backup, call).await?;
+    let result = if keep_running {
+        work::follow(session, &cluster, &what, &Subject::Backup, replies).await?
+    } else {
+        cancellable(session, &what, async {
             let mut last = v1::BackupProgress::default();
             while let Some(progress) = replies.next().await {
-                last = progress.map_err(|status| broken(&what, &status))?;
+                last = progress.map_err(|it| stream_failure(&what, &Subject::Backup, &it))?;
             }
             Ok(last)
         })
-        .await?;
+        .await?
+    };
+    // Older controllers take `--detach` for `--no-wait`.
+    if !keep_running || (request.detach && result.backups.is_empty()) {
         let text = "the backup has begun; `bell backup status` shows its progress";
-        return report(session, &last, || text.to_owned());
+        return report(session, &result, || text.to_owned());
     }
-    let result = finish(session, &what, replies).await?;
-    report(session, &result, || result.backups.iter().map(view::created).collect())?;
+    report(session, &result, || summary("backup", &result))?;
     for backup in &result.backups {
         if !backup.consistency_note.is_empty() && !request.no_freeze {
             let (vm, note) = (&backup.vm, &backup.consistency_note);
@@ -148,15 +154,18 @@ async fn show(session: &Session<'_>, id: &str, source: &BackupSourceArgs) -> Res
 async fn verify(session: &Session<'_>, args: BackupFilterArgs) -> Result<(), Failure> {
     const WHAT: &str = "verify the backups";
     let source = Source::open(session, &args.source)?;
-    let replies = source.verify(WHAT, args.vm.unwrap_or_default()).await?;
-    let failed = |status| source.failure(WHAT, &status);
-    let result = cancellable(session, WHAT, follow(session, replies, failed, |_| false)).await?;
-    let shown = report(session, &result, || match result.damaged.is_empty() {
-        true => format!("{} verified; no damage found", count(result.backup_count)),
-        false => view::damage(&result.damaged).render(None),
-    });
+    let updates = source.verify(session, WHAT, args.vm.unwrap_or_default()).await?;
+    let describe_error = |status: &_| source.failure(WHAT, status);
+    let mut follower = Follower::new(session, source.cluster(), WHAT, &Subject::Backup, updates);
+    follower.describe_error = Some(&describe_error);
+    let result = follower.result(OnInterrupt::Cancel).await?;
+    let shown = report(session, &result, || summary("verify", &result));
+    check_damage(&result).and(shown)
+}
+
+pub(super) fn check_damage(result: &v1::BackupProgress) -> Result<(), Failure> {
     if result.damaged.is_empty() {
-        return shown;
+        return Ok(());
     }
     let message = format!("{} cannot be restored", count(result.damaged.len() as u64));
     Err(Failure::new(Exit::Refused, message).remedy(
@@ -174,36 +183,34 @@ async fn restore(session: &Session<'_>, args: BackupRestoreArgs) -> Result<(), F
         copy_first: args.copy_first,
         replace: args.replace,
         no_nics: args.no_nics,
+        keep_running: true,
+        detach: session.global.detach,
     };
     let is_instant = args.start && !args.copy_first;
     let call = async |mut client: Backups| client.restore_backup(request.clone()).await;
-    let mut replies = begin(&session.cluster()?, &what, call).await?;
-    let failed = |status| broken(&what, &status);
-    let is_detached = |progress: &v1::BackupProgress| !progress.vm_id.is_empty();
-    let first = follow(session, &mut replies, failed, is_detached);
-    let mut result = cancellable(session, &what, first).await?;
+    let cluster = session.cluster()?;
+    let updates = work::updates(cluster.change(&what, &Subject::Backup, call).await?);
+    let mut follower = Follower::new(session, Some(&cluster), &what, &Subject::Backup, updates);
+    follower.is_enough = |update| update.backup.as_ref().is_some_and(|it| !it.vm_id.is_empty());
+    let mut result: v1::BackupProgress = follower.result(OnInterrupt::Cancel).await?;
     if !result.done && !session.global.no_wait {
         if is_instant {
             session.output.note("the VM is starting; its disks are restored in the background");
         }
-        let rest = follow(session, replies, failed, |_| false);
-        result = tokio::select! {
-            result = rest => result?,
-            _ = async { Interrupt::new(session)?.wait().await; Ok::<_, Failure>(()) } => {
-                return Err(Failure::new(Exit::Unknown, "stopped waiting; the restore continues")
-                    .remedy("`bell backup status` shows its progress"));
-            }
-        };
+        let left = Failure::new(Exit::Unknown, "stopped waiting; the restore continues")
+            .remedy("`bell backup status` shows its progress");
+        follower.is_enough = |_| false;
+        result = follower.result(OnInterrupt::Leave(left)).await?;
     }
     let backup = result.backups.first();
     let reported = Some(&result.vm_name).filter(|name| !name.is_empty());
     let name =
         reported.or(args.name.as_ref()).or(backup.map(|it| &it.vm)).unwrap_or(&args.choice.vm);
-    let from = backup.map(|it| format!(" from backup {} of {}", it.id, local(it.at_ms)));
+    let from = origin(&result);
     let outcome = match (result.done, args.start) {
         (false, _) => "is starting; `bell backup status` shows the progress of its restore".into(),
-        (true, true) => format!("restored{}, and started", from.unwrap_or_default()),
-        (true, false) => format!("restored{}; it is stopped", from.unwrap_or_default()),
+        (true, true) => format!("restored{from}, and started"),
+        (true, false) => format!("restored{from}; it is stopped"),
     };
     report(session, &result, || escape(&format!("VM {name} {outcome}")))
 }
@@ -218,21 +225,48 @@ async fn prune(session: &Session<'_>, args: BackupPruneArgs) -> Result<(), Failu
         keep,
         time_zone: if has_calendar { time_zone(args.time_zone)? } else { String::new() },
         dry_run: args.dry_run,
+        keep_running: true,
+        detach: session.global.detach,
     };
     if keep.is_none() {
         session.output.note("no --keep option is above 0, so no backup is deleted");
     }
     let call = async |mut client: Backups| client.prune_backups(request.clone()).await;
-    let result = finish(session, WHAT, begin(&session.cluster()?, WHAT, call).await?).await?;
+    let cluster = session.cluster()?;
+    let replies = cluster.change(WHAT, &Subject::Backup, call).await?;
+    let result = work::follow(session, &cluster, WHAT, &Subject::Backup, replies).await?;
+    report(session, &result, || pruned(&result, args.dry_run))
+}
+
+fn pruned(result: &v1::BackupProgress, is_dry_run: bool) -> String {
     let (deleted, freed) = (count(result.backup_count), describe(result.freed_bytes));
-    let summary = match args.dry_run {
+    let summary = match is_dry_run {
         true => format!("{deleted} would be deleted; nothing was changed"),
         false => format!("{deleted} deleted, {freed} freed"),
     };
-    report(session, &result, || match result.backups.is_empty() {
+    match result.backups.is_empty() {
         true => summary,
         false => format!("{}\n{summary}", view::backups(&result.backups).render(None)),
-    })
+    }
+}
+
+/// The text for the result of a task with this `operation`.
+pub(super) fn summary(operation: &str, result: &v1::BackupProgress) -> String {
+    match operation {
+        "backup" => result.backups.iter().map(view::created).collect(),
+        "verify" if result.damaged.is_empty() => {
+            format!("{} verified; no damage found", count(result.backup_count))
+        }
+        "verify" => view::damage(&result.damaged).render(None),
+        "restore-backup" => escape(&format!("VM {} restored{}", result.vm_name, origin(result))),
+        _ => pruned(result, false),
+    }
+}
+
+/// The words after "restored" that name the backup.
+fn origin(result: &v1::BackupProgress) -> String {
+    let from = |it: &v1::Backup| format!(" from backup {} of {}", it.id, local(it.at_ms));
+    result.backups.first().map(from).unwrap_or_default()
 }
 
 async fn delete(
@@ -248,9 +282,17 @@ async fn delete(
     session.confirm(yes, &command, &question, &format!("`bell backup show {id}` describes it"))?;
     let what = format!("delete backup {id}");
     let repository = repository.unwrap_or_default();
-    let request = v1::BackupChoice { repository, id: id.clone(), ..Default::default() };
+    let request = v1::BackupChoice {
+        repository,
+        id: id.clone(),
+        keep_running: true,
+        detach: session.global.detach,
+        ..Default::default()
+    };
     let call = async |mut client: Backups| client.delete_backup(request.clone()).await;
-    let result = finish(session, &what, begin(&session.cluster()?, &what, call).await?).await?;
+    let cluster = session.cluster()?;
+    let replies = cluster.change(&what, &Subject::Backup, call).await?;
+    let result = work::follow(session, &cluster, &what, &Subject::Backup, replies).await?;
     report(session, &result, || {
         format!("backup {id} deleted, {} freed", describe(result.freed_bytes))
     })
@@ -258,7 +300,7 @@ async fn delete(
 
 fn choice(args: &BackupChoiceArgs, repository: String) -> v1::BackupChoice {
     let (vm, id) = (args.vm.clone(), args.id.clone().unwrap_or_default());
-    v1::BackupChoice { repository, vm, id, at_ms: args.at.unwrap_or(0) }
+    v1::BackupChoice { repository, vm, id, at_ms: args.at.unwrap_or(0), ..Default::default() }
 }
 
 /// The given time zone, or this machine's.
@@ -276,56 +318,7 @@ fn count(backups: u64) -> String {
     format!("{backups} backup{}", if backups == 1 { "" } else { "s" })
 }
 
-/// Begins long work that changes something.
-async fn begin(
-    cluster: &Cluster,
-    what: &str,
-    call: impl AsyncFn(Backups) -> Result<Response<Streaming<v1::BackupProgress>>, Status>,
-) -> Result<Replies<v1::BackupProgress>, Failure> {
-    Ok(Box::pin(cluster.change(what, &Subject::Backup, call).await?))
-}
-
-/// Waits for the result of such work.
-async fn finish(
-    session: &Session<'_>,
-    what: &str,
-    replies: Replies<v1::BackupProgress>,
-) -> Result<v1::BackupProgress, Failure> {
-    let failed = |status| broken(what, &status);
-    cancellable(session, what, follow(session, replies, failed, |_| false)).await
-}
-
-fn broken(what: &str, status: &Status) -> Failure {
-    let failure = Failure::from_status(what, &Subject::Backup, status);
-    match failure.exit {
-        Exit::Unknown | Exit::Unreachable => work::outcome_unknown(what, status.message()),
-        _ => failure,
-    }
-}
-
-/// Shows progress, and returns the last message, or the first one that `is_enough`.
-async fn follow(
-    session: &Session<'_>,
-    mut replies: impl tokio_stream::Stream<Item = Result<v1::BackupProgress, Status>> + Unpin,
-    failed: impl Fn(Status) -> Failure,
-    is_enough: impl Fn(&v1::BackupProgress) -> bool,
-) -> Result<v1::BackupProgress, Failure> {
-    let mut meter = Meter::new(session.output);
-    while let Some(progress) = replies.next().await {
-        let progress = progress.map_err(&failed)?;
-        if progress.done || is_enough(&progress) {
-            return Ok(progress);
-        }
-        meter.show(
-            &work::of_task(progress.task, &progress.step),
-            progress.bytes,
-            progress.total_bytes,
-        );
-    }
-    Err(failed(Status::unknown("the call ended early")))
-}
-
-/// Does work until a signal or `--timeout` drops it, which cancels it.
+/// Does work that is no task until a signal or `--timeout` drops it, which cancels it.
 async fn cancellable<T>(
     session: &Session<'_>,
     what: &str,
@@ -334,10 +327,7 @@ async fn cancellable<T>(
     let mut interrupt = Interrupt::new(session)?;
     tokio::select! {
         result = work => result,
-        exit = interrupt.wait() => {
-            let reason = if exit == Exit::Unknown { "timed out, which cancels it" } else { "cancelled" };
-            Err(Failure::new(exit, format!("cannot {what}: {reason}")))
-        }
+        exit = interrupt.wait() => Err(work::cancelled(what, exit)),
     }
 }
 

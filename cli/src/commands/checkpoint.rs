@@ -29,7 +29,12 @@ pub async fn run(session: &Session<'_>, command: CheckpointCommand) -> Result<()
 }
 
 fn about(vm: &str, name: &str) -> v1::CheckpointRequest {
-    v1::CheckpointRequest { vm: vm.to_owned(), name: name.to_owned(), node: String::new() }
+    v1::CheckpointRequest { vm: vm.to_owned(), name: name.to_owned(), ..Default::default() }
+}
+
+/// The same for work that copies disks.
+fn about_disks(session: &Session<'_>, vm: &str, name: &str) -> v1::CheckpointRequest {
+    v1::CheckpointRequest { keep_running: true, detach: session.global.detach, ..about(vm, name) }
 }
 
 async fn create(
@@ -44,11 +49,11 @@ async fn create(
         let name = name.clone().unwrap_or_else(|| unused_name(&known));
         let (what, subject) = (format!("{verb} VM {vm}"), Subject::Vm(vm.to_owned()));
         let call = async |mut c: Machines| {
-            if_implemented(c.take_disk_checkpoint(about(&known.id, &name)).await)
+            if_implemented(c.take_disk_checkpoint(about_disks(session, &known.id, &name)).await)
         };
         // Controllers without that call refuse below, with the exit code that scripts know.
         if let Some(stream) = cluster.change(&what, &subject, call).await? {
-            work::follow(session, &what, &subject, stream).await?;
+            work::follow(session, cluster, &what, &subject, stream).await?;
             let text = format!("checkpoint {name} of the disks of VM {vm} was created");
             return report(session, cluster, known, &text).await;
         }
@@ -65,7 +70,7 @@ fn unused_name(vm: &v1::Vm) -> String {
     names.find(|name| vm.checkpoints.iter().all(|it| it.name != *name)).unwrap_or_default()
 }
 
-/// Reports work that needed no task, in the same JSON as work that did.
+/// Reports work that was no task of the VM, in the same JSON as work that was.
 async fn report(
     session: &Session<'_>,
     cluster: &Cluster,
@@ -111,9 +116,10 @@ async fn restore(
     args: RestoreCheckpoint,
 ) -> Result<(), Failure> {
     if args.stop && session.global.no_wait {
-        return Err(Failure::usage(
-            "cannot use --stop with --no-wait: the VM must stop before it is reverted",
-        )
+        return Err(Failure::usage(format!(
+            "cannot use --stop with {}: the VM must stop before it is reverted",
+            session.global.no_wait_flag()
+        ))
         .remedy(format!("run `bell vm stop {}` first", args.vm.vm)));
     }
     // A slip in its name would be told when the VM is off already.
@@ -154,7 +160,7 @@ async fn restore(
     }
     let RestoreCheckpoint { vm: ConfirmArgs { vm, .. }, name, on, .. } = args;
     // By its ID, because another VM may have taken the name during the question.
-    let request = v1::CheckpointRequest { vm: known.id, name, node: on.unwrap_or_default() };
+    let request = v1::CheckpointRequest { node: on.unwrap_or_default(), ..about(&known.id, &name) };
     let call = async |mut c: Client, r| c.restore_checkpoint(r).await;
     let reply = act(cluster, "restore a checkpoint of", &vm, request, call).await?;
     finish(session, cluster, reply).await
@@ -168,9 +174,11 @@ async fn revert_disks(
 ) -> Result<(), Failure> {
     let (vm, name) = (&args.vm.vm, &args.name);
     let (what, subject) = (format!("restore a checkpoint of VM {vm}"), Subject::Vm(vm.clone()));
-    let call = async |mut c: Machines| c.restore_disk_checkpoint(about(&known.id, name)).await;
+    let call = async |mut c: Machines| {
+        c.restore_disk_checkpoint(about_disks(session, &known.id, name)).await
+    };
     let stream = cluster.change(&what, &subject, call).await?;
-    work::follow(session, &what, &subject, stream).await.map_err(|failure| {
+    work::follow(session, cluster, &what, &subject, stream).await.map_err(|failure| {
         failure.details([
             "if the disks are partly reverted, the VM cannot start until you repeat this command"
                 .into(),

@@ -8,7 +8,7 @@ use bellwether_import::{Companions, Location, fetch};
 use bellwether_proto::v1;
 
 use self::volume::Kind;
-use super::transfer::upload::Destination;
+use super::transfer::upload::{Destination, WHOLE};
 use super::work::Local;
 use super::{Session, work};
 use crate::args::{DisksCommand, ImportArgs, NewDiskArgs};
@@ -22,10 +22,13 @@ pub async fn run(session: &Session<'_>, command: DisksCommand) -> Result<(), Fai
         DisksCommand::Resize { name, size } => resize(session, name, size).await,
         DisksCommand::Rename { name, new_name } => rename(session, name, new_name).await,
         DisksCommand::Delete(args) => volume::delete(session, Kind::Disk, &args).await,
-        DisksCommand::Import(args) => match &args.to {
-            Some(to) => import::run(session, &args, to).await,
-            None => upload(session, args).await,
-        },
+        DisksCommand::Import(args) => {
+            session.refuse_detached_transfer()?;
+            match &args.to {
+                Some(to) => import::run(session, &args, to).await,
+                None => upload(session, args).await,
+            }
+        }
     }
 }
 
@@ -37,10 +40,13 @@ async fn create(session: &Session<'_>, args: NewDiskArgs) -> Result<(), Failure>
         bytes: args.size.unwrap_or(0) << 20,
         image: args.image.unwrap_or_default(),
         pool: args.pool.unwrap_or_default(),
+        keep_running: true,
+        detach: session.global.detach,
     };
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
-    let stream = session.cluster()?.change(&what, &Subject::Cluster, call).await?;
-    let last = work::follow(session, &what, &Subject::Cluster, stream).await?;
+    let cluster = session.cluster()?;
+    let stream = cluster.change(&what, &Subject::Cluster, call).await?;
+    let last = work::follow(session, &cluster, &what, &Subject::Cluster, stream).await?;
     volume::report_new(session, Kind::Disk, &last.volume.unwrap_or_default())
 }
 
@@ -65,7 +71,8 @@ async fn upload(session: &Session<'_>, args: ImportArgs) -> Result<(), Failure> 
     let ImportArgs { source, format, name, storage, size, with, .. } = args;
     let (from, name) = (Location::File(source), name.unwrap_or_default());
     let cluster = session.cluster()?;
-    let destination = Destination::new(&cluster, Kind::Disk, storage, &from);
+    let destination =
+        Destination::new(&cluster, Kind::Disk, storage, &from).read_with(Some(format), &with);
     destination.check(std::slice::from_ref(&name)).await?;
     let mut local = Local::new(session, format!("import `{from}`"))?;
     let raw = local
@@ -79,6 +86,6 @@ async fn upload(session: &Session<'_>, args: ImportArgs) -> Result<(), Failure> 
         let smaller = bellwether_image::ImportError::Smaller { disk: raw.bytes(), asked: bytes };
         return Err(Failure::usage(format!("cannot create disk {name}: {smaller}")));
     }
-    let disk = destination.upload(&mut local, &name, raw, bytes).await?;
+    let disk = destination.upload(&mut local, &name, WHOLE, raw, bytes).await?;
     volume::report_new(session, Kind::Disk, &disk)
 }

@@ -15,7 +15,7 @@ use bellwether_types::text::shell_word;
 use serde_json::json;
 
 use self::calls::recover;
-pub use self::calls::{broken, change, only, query, until_interrupted};
+pub use self::calls::{change, only, query, until_interrupted};
 use super::Session;
 use crate::args::{DrCommand, FailoverArgs, Global, PointArgs, RecoveryTestArgs, SwitchoverArgs};
 use crate::client::{Recovery, RecoveryPlans};
@@ -43,7 +43,14 @@ async fn switchover(
 ) -> Result<(), Failure> {
     let what = format!("{} {}", if home { "fail back" } else { "switch over" }, args.of.name);
     let site = site.unwrap_or_default();
-    let request = v1::SwitchoverRequest { name: args.of.name, site, cold: args.cold, home };
+    let request = v1::SwitchoverRequest {
+        name: args.of.name,
+        site,
+        cold: args.cold,
+        home,
+        keep_running: true,
+        detach: session.global.detach,
+    };
     let call = async |mut client: Recovery| client.switchover(request.clone()).await;
     conclude(session, &recover(session, &what, false, call).await?)
 }
@@ -56,7 +63,13 @@ async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Fail
     let what = format!("fail over {}", of.name);
     let attempt = async |dry_run: bool| {
         let point = Some(choice(&args.point));
-        let request = v1::FailoverRequest { point, dry_run, no_start: args.no_start };
+        let request = v1::FailoverRequest {
+            point,
+            dry_run,
+            no_start: args.no_start,
+            keep_running: !dry_run,
+            detach: session.global.detach && !dry_run,
+        };
         let call = async |mut client: Recovery| client.failover(request.clone()).await;
         recover(session, &what, dry_run, call).await
     };
@@ -145,10 +158,12 @@ async fn test(session: &Session<'_>, args: RecoveryTestArgs) -> Result<(), Failu
         keep_s: args.keep.unwrap_or(0),
         gate: args.gate.unwrap_or_default(),
         gate_timeout_s: timeout_ms.div_ceil(1000),
+        keep_running: true,
+        detach: session.global.detach,
     };
     // The cluster enforces the timeout, so that its report can say which VM missed the gate.
     let global = Global { timeout: None, ..session.global.clone() };
-    let session = &Session { global: &global, output: session.output };
+    let session = &Session { global: &global, ..*session };
     let call = async |mut client: RecoveryPlans| client.start_recovery_test(request.clone()).await;
     conclude(session, &recover(session, &what, false, call).await?)
 }

@@ -8,7 +8,7 @@ use bellwether_input::has_extension;
 use super::Session;
 use super::disk::volume::{self, Kind};
 use super::transfer::appliance::Plan;
-use super::transfer::upload::Destination;
+use super::transfer::upload::{Destination, WHOLE};
 use super::work::Local;
 use crate::args::{FetchArgs, ImageCommand, ImageImportArgs};
 use crate::exit::Failure;
@@ -22,10 +22,12 @@ pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Fai
 }
 
 async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Failure> {
+    session.refuse_detached_transfer()?;
     let ImageImportArgs { fetch: FetchArgs { source, checksum }, name, format, storage, with } =
         args;
     let cluster = session.cluster()?;
-    let destination = Destination::new(&cluster, Kind::Image, storage.clone(), &source);
+    let destination =
+        Destination::new(&cluster, Kind::Image, storage, &source).read_with(format, &with);
     // The name of an OVA is for a VM, and may be that of an image too.
     if !["ova", "ovf"].iter().any(|it| has_extension(Path::new(&source.file_name()), it)) {
         destination.check(std::slice::from_ref(&name)).await?;
@@ -41,12 +43,12 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
         .await?;
     if is_vm {
         session.output.note("this is an appliance, so it becomes a VM rather than an image; `bell vm import` has the options for it");
-        let disks = Destination::new(&cluster, Kind::Disk, storage, &source);
+        let disks = destination.for_kind(Kind::Disk);
         let plan = Plan::check(&cluster, disks, Some(name), None).await?;
         return plan.import(session, &mut local, image, &Default::default()).await;
     }
     let raw = local.run(move |job| image.to_raw(job, format, &companions)).await?;
     let bytes = raw.bytes();
-    let image = destination.upload(&mut local, &name, raw, bytes).await?;
+    let image = destination.upload(&mut local, &name, WHOLE, raw, bytes).await?;
     volume::report_new(session, Kind::Image, &image)
 }

@@ -51,6 +51,7 @@ use crate::watch::wait_for_tasks;
 pub struct Session<'a> {
     pub global: &'a Global,
     pub output: &'a Output,
+    signals: &'a work::Signals,
 }
 
 impl Session<'_> {
@@ -103,6 +104,20 @@ impl Session<'_> {
         self.confirm(yes || !self.output.can_ask(), command, question, instead)
     }
 
+    /// Refuses `--detach` for a command that has more to do than one task. `why` completes "because …".
+    fn refuse_detach(&self, why: &str, remedy: &str) -> Result<(), Failure> {
+        if !self.global.detach {
+            return Ok(());
+        }
+        Err(Failure::usage(format!("cannot use --detach, because {why}")).remedy(remedy))
+    }
+
+    /// The same for an import or export.
+    fn refuse_detached_transfer(&self) -> Result<(), Failure> {
+        let remedy = "omit --detach; to leave the command running, use nohup or tmux";
+        self.refuse_detach("the data passes through this machine", remedy)
+    }
+
     /// Waits for tasks unless told not to; none if it did not wait.
     async fn wait(&self, cluster: &Cluster, ids: &[u64]) -> Result<Option<Vec<v1::Task>>, Failure> {
         if self.global.no_wait {
@@ -137,13 +152,23 @@ fn check_tasks(tasks: &[v1::Task]) -> Result<(), Failure> {
         .remedy(format!("see each step with `bell task show {}`", task.id)))
 }
 
-pub async fn run(cli: Cli, output: &Output) -> Result<(), Failure> {
+pub async fn run(Cli { mut global, command }: Cli, output: &Output) -> Result<(), Failure> {
+    global.no_wait |= global.detach;
     // clap sees this only when both stand on the same side of the verb.
-    if cli.global.wait && cli.global.no_wait {
-        return Err(Failure::usage("--wait and --no-wait cannot be used together"));
+    if global.wait && global.no_wait {
+        let flag = global.no_wait_flag();
+        return Err(Failure::usage(format!("--wait and {flag} cannot be used together")));
     }
-    let session = Session { global: &cli.global, output };
-    match cli.command {
+    let signals = &work::Signals::default();
+    tokio::select! {
+        biased;
+        result = dispatch(Session { global: &global, output, signals }, command) => result,
+        failure = signals.unhandled() => Err(failure),
+    }
+}
+
+async fn dispatch(session: Session<'_>, command: Command) -> Result<(), Failure> {
+    match command {
         Command::Setup(args) => setup::setup(&session, args).await,
         Command::Join(args) => setup::join(&session, args).await,
         Command::Demo(args) => demo::run(&session, &args),
@@ -181,7 +206,7 @@ pub async fn run(cli: Cli, output: &Output) -> Result<(), Failure> {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "bell", &mut script);
-            output.bytes(&script)
+            session.output.bytes(&script)
         }
     }
 }

@@ -7,11 +7,11 @@ use bellwether_types::text::shell_word;
 use serde_json::json;
 
 use super::Session;
-use super::dr::{broken, change, only, query, until_interrupted};
-use super::work::Meter;
+use super::dr::{change, only, query, until_interrupted};
+use super::work::{Meter, stream_failure};
 use crate::args::{ReplicationCommand, ReplicationEnableArgs, ReplicationSetArgs};
 use crate::client::{Cluster, Replications};
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, escape, replication as view};
 
 /// How often `--wait` asks for the progress of the first copy.
@@ -176,7 +176,9 @@ async fn points(session: &Session<'_>, name: String) -> Result<(), Failure> {
     let mut replies = query(&session.cluster()?, &what, call).await?;
     let mut all = Vec::new();
     let read = async {
-        while let Some(point) = replies.message().await.map_err(|it| broken(&what, &it))? {
+        while let Some(point) =
+            replies.message().await.map_err(|it| stream_failure(&what, &Subject::Recovery, &it))?
+        {
             all.push(point);
         }
         Ok(())

@@ -58,11 +58,11 @@ async fn move_default(
     to: &Path,
 ) -> Result<(), Failure> {
     let (old, path) = (get(cluster, name).await?.path, to.display().to_string());
-    let (what, request) =
-        (format!("move storage {name}"), v1::MoveStorageRequest { path: path.clone() });
+    let (what, detach) = (format!("move storage {name}"), session.global.detach);
+    let request = v1::MoveStorageRequest { path: path.clone(), keep_running: true, detach };
     let call = async |mut client: Storages| client.move_default_storage(request.clone()).await;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;
-    work::follow(session, &what, &Subject::Cluster, stream).await?;
+    work::follow(session, cluster, &what, &Subject::Cluster, stream).await?;
     let json = json!({ "name": name, "path": path, "old_path": old });
     session.output.result(&json, || escape(&format!("storage {name} moved to {path}")))?;
     if Path::new(&old) != to {

@@ -1,13 +1,19 @@
 //! `bell task …`.
 
 use bellwether_proto::v1;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::Session;
+use super::disk::volume;
+use super::work::{Follower, OnInterrupt, unfinished};
+use super::{Session, backup, check_tasks, vm};
 use crate::args::TaskCommand;
 use crate::client::Cluster;
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{ToJson, escape, now_ms, task as task_sheet, task_title, tasks as tasks_table};
+use crate::output::{
+    Progress, ToJson, escape, now_ms, recovery, task as task_sheet, task_title,
+    tasks as tasks_table,
+};
+use crate::watch::wait_for_tasks;
 
 pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -26,16 +32,74 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
             let task = get(&cluster, id).await?;
             session.output.result(&task.to_json(), || task_sheet(&task, now_ms()))
         }
+        TaskCommand::Wait { id } => wait(session, &cluster, id).await,
         TaskCommand::Cancel { id } => cancel(session, &cluster, id).await,
     }
 }
 
-async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), Failure> {
-    let v1::CancelTaskReply { task, note } = cluster
+async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), Failure> {
+    // Other tasks have no result, and controllers that know no operations have no `AwaitTask`.
+    let last = if get(cluster, id).await?.operation.is_empty() {
+        let mut ended = wait_for_tasks(cluster, &[id], &mut Progress::new(session.output)).await?;
+        v1::TaskProgress { task: ended.pop(), ..Default::default() }
+    } else {
+        let left = OnInterrupt::Leave(unfinished(id, "stopped waiting", "continues"));
+        Follower::of_task(session, cluster, id).last(left).await?
+    };
+    let (result, text) = describe_result(&last);
+    let shown =
+        session.output.result(&json!({ "task": last.task.to_json(), "result": result }), || text);
+    let notes = last
+        .work
+        .iter()
+        .flat_map(|it| &it.notes)
+        .chain(last.backup.iter().flat_map(|it| &it.notes));
+    notes.for_each(|note| session.output.warning(note));
+    check_result(&last).and(shown)
+}
+
+/// The result of a task that has ended, as JSON and as text. A failure is reported on standard error instead.
+fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
+    let task = last.task.clone().unwrap_or_default();
+    if let Some(report) = last.recovery.as_ref().and_then(|it| it.report.as_ref()) {
+        return (report.to_json(), recovery::report(report));
+    }
+    if let Some(result) = &last.backup {
+        return (result.to_json(), backup::summary(&task.operation, result));
+    }
+    if task.outcome != "done" {
+        return (Value::Null, String::new());
+    }
+    let subject = if task.subject.is_empty() { task_title(&task) } else { task.subject.clone() };
+    let done =
+        vm::task_summary(&task).unwrap_or(escape(&format!("task {} ({subject}) is done", task.id)));
+    let Some(work) = &last.work else { return (Value::Null, done) };
+    let text = work.move_notes.iter().fold(done, |text, note| format!("{text}\n{}", escape(note)));
+    let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
+    (bellwether_schema::to_json(work), text)
+}
+
+fn check_result(last: &v1::TaskProgress) -> Result<(), Failure> {
+    if let Some(v1::Task { id, error, .. }) = last.task.as_ref().filter(|it| was_cancelled(it)) {
+        return Err(Failure::new(Exit::Refused, format!("task {id} did not complete: {error}")));
+    }
+    check_tasks(last.task.as_slice())?;
+    last.backup.as_ref().map_or(Ok(()), backup::check_damage)
+}
+
+pub(super) async fn request_cancel(
+    cluster: &Cluster,
+    id: u64,
+) -> Result<v1::CancelTaskReply, Failure> {
+    cluster
         .act(&format!("cancel task {id}"), &Subject::Task(id), async |mut client| {
             client.cancel_task(v1::TaskRequest { id }).await
         })
-        .await?;
+        .await
+}
+
+async fn cancel(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), Failure> {
+    let v1::CancelTaskReply { task, note } = request_cancel(cluster, id).await?;
     let ended = session.wait(cluster, &[id]).await?.and_then(|mut tasks| tasks.pop());
     let task = ended.or(task).unwrap_or_default();
     check_in_time(&task)?;
@@ -61,9 +125,9 @@ fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
     Err(Failure::new(Exit::Conflict, message).remedy(remedy))
 }
 
-/// The API marks a cancelled task by the beginning of its error.
+/// Older controllers, which set no `operation` either, mark a cancelled task only by the beginning of its error.
 pub(super) fn was_cancelled(task: &v1::Task) -> bool {
-    task.error.starts_with("cancelled by ")
+    task.cancelled || (task.operation.is_empty() && task.error.starts_with("cancelled by "))
 }
 
 pub(super) async fn get(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {
@@ -88,5 +152,33 @@ mod tests {
         let failure = failed("no space left").unwrap_err();
         assert_eq!(failure.exit, Exit::Conflict);
         assert_eq!(failure.message, "task 7 failed before it could be cancelled: no space left");
+    }
+
+    #[test]
+    fn only_older_controllers_mark_a_cancellation_by_text() {
+        let task = |cancelled, error: &str| v1::Task {
+            operation: "clone".into(),
+            cancelled,
+            error: error.into(),
+            ..Default::default()
+        };
+        assert!(was_cancelled(&task(true, "stopped")));
+        assert!(!was_cancelled(&task(false, "cancelled by the storage")));
+    }
+
+    #[test]
+    fn waiting_fails_for_a_failure_a_cancellation_and_damage() {
+        let exit = |outcome: &str, cancelled, damaged| {
+            let task = Some(v1::Task { outcome: outcome.into(), cancelled, ..Default::default() });
+            let damaged = vec![v1::BackupDamage::default(); damaged];
+            let backup = Some(v1::BackupProgress { damaged, ..Default::default() });
+            check_result(&v1::TaskProgress { task, backup, ..Default::default() })
+                .err()
+                .map(|it| it.exit)
+        };
+        assert_eq!(exit("done", false, 0), None);
+        for exit in [exit("failed", false, 0), exit("failed", true, 0), exit("done", false, 1)] {
+            assert_eq!(exit, Some(Exit::Refused));
+        }
     }
 }

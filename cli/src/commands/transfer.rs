@@ -17,6 +17,7 @@ use crate::args::{FetchArgs, VmImportArgs};
 use crate::exit::Failure;
 
 pub async fn import(session: &Session<'_>, args: VmImportArgs) -> Result<(), Failure> {
+    session.refuse_detached_transfer()?;
     let VmImportArgs { fetch: FetchArgs { source, checksum }, name, storage, network, hardware } =
         args;
     let cluster = session.cluster()?;

@@ -1,17 +1,20 @@
-//! Shows the progress of long work that lasts only as long as the command: streaming calls, and work on this machine.
+//! Shows the progress of long work, in the cluster or on this machine.
 
+mod follow;
+mod interrupt;
 mod local;
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use bellwether_proto::v1;
 use bellwether_types::size::describe;
-use tonic::Streaming;
 
-pub use self::local::{Interrupt, Local, failure};
-use super::Session;
-use crate::exit::{Exit, Failure, Subject};
+pub use self::follow::{
+    Follower, OnInterrupt, Updates, cancel_task, follow, result_of, unfinished, updates,
+};
+pub use self::interrupt::{Interrupt, Signals};
+pub use self::local::{Local, failure};
+use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::{Output, Progress, coarse};
 
 /// Without a terminal, a line is printed each time this share of a step is done.
@@ -20,54 +23,36 @@ const LOGGED_PERCENT: u128 = 25;
 const SAMPLES_MAX: usize = 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows the progress of a streaming call, and returns its last message. `what` completes "cannot …".
-pub async fn follow(
-    session: &Session<'_>,
-    what: &str,
-    subject: &Subject,
-    mut stream: Streaming<v1::WorkProgress>,
-) -> Result<v1::WorkProgress, Failure> {
-    let mut meter = Meter::new(session.output);
-    let last = async {
-        loop {
-            match stream.message().await {
-                Ok(Some(progress)) if progress.done => return Ok(progress),
-                Ok(Some(progress)) => {
-                    let step = of_task(progress.task, &progress.step);
-                    meter.show(&step, progress.bytes, progress.total_bytes);
-                }
-                Ok(None) => {
-                    return Err(outcome_unknown(what, "the controller ended the call early"));
-                }
-                Err(status) => return Err(stream_failure(what, subject, &status)),
-            }
-        }
-    };
-    match session.global.timeout {
-        Some(limit) => tokio::time::timeout(limit, last).await.unwrap_or_else(|_| {
-            Err(outcome_unknown(what, "timed out, which cancels unfinished work"))
-        }),
-        None => last.await,
-    }
-}
+/// The remedy for an unknown outcome in disaster recovery.
+pub const CHECK_RECOVERY: &str = "check with `bell replication status`, `bell site list`, `bell dr tests` or \
+                                  `bell dr plan reports` before you retry";
 
 /// A step with the number that `bell task cancel` takes, unless `task` is 0.
-pub fn of_task(task: u64, step: &str) -> String {
+fn of_task(task: u64, step: &str) -> String {
     if task == 0 || step.is_empty() { step.to_owned() } else { format!("task {task} {step}") }
 }
 
 /// The failure of a streaming call that the controller had accepted.
 pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> Failure {
     let failure = Failure::from_status(what, subject, status);
-    match status.code() {
-        _ if matches!(failure.exit, Exit::Unknown | Exit::Unreachable) => {
-            outcome_unknown(what, status.message())
+    let is_unknown = matches!(failure.exit, Exit::Unknown | Exit::Unreachable);
+    match subject {
+        Subject::Recovery if is_unknown => {
+            outcome_unknown(what, &reason_of(status)).remedy(CHECK_RECOVERY)
         }
-        tonic::Code::ResourceExhausted => {
+        _ if is_unknown => outcome_unknown(what, &reason_of(status)),
+        Subject::Backup | Subject::Recovery => failure,
+        _ if status.code() == tonic::Code::ResourceExhausted => {
             failure.remedy("`bell storage list` shows the free space of each storage")
         }
         _ => failure,
     }
+}
+
+/// The failure of work that was cancelled; `exit` is from [`Interrupt::wait`].
+pub fn cancelled(what: &str, exit: Exit) -> Failure {
+    let reason = if exit == Exit::Unknown { "timed out, which cancels it" } else { "cancelled" };
+    Failure::new(exit, format!("cannot {what}: {reason}"))
 }
 
 /// The task list may not show what became of such work.

@@ -229,6 +229,9 @@ impl ToJson for v1::Task {
             log,
             subject,
             via,
+            operation,
+            activity,
+            cancelled,
         } = self;
         json!({
             "id": id, "kind": kind, "vm_id": vm_id, "vm_name": vm_name, "step": step,
@@ -236,6 +239,7 @@ impl ToJson for v1::Task {
             "ended_at_ms": ended_at_ms, "source": source, "destination": destination,
             "requested_by": requested_by, "measures": measures, "fence_proof": fence_proof,
             "log": log.to_json(), "subject": subject, "via": via,
+            "operation": operation, "activity": activity, "cancelled": cancelled,
         })
     }
 }

@@ -71,6 +71,20 @@ pub(super) fn measure(key: &str, value: u64) -> (&str, String) {
     }
 }
 
+/// The bytes that a task has processed, and their total; 0 if it is unknown.
+pub fn disk_progress(task: &v1::Task) -> (u64, u64) {
+    let part = |name: &str| task.measures.get(name).copied().unwrap_or(0);
+    (part("disk_bytes"), part("disk_total_bytes"))
+}
+
+/// What running work is doing, and how far it is; `None` for any other task.
+pub(super) fn activity(task: &v1::Task) -> Option<String> {
+    let (bytes, total_bytes) = disk_progress(task);
+    let percent = (u128::from(bytes.min(total_bytes)) * 100).checked_div(total_bytes.into());
+    let percent = percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
+    (!task.activity.is_empty()).then(|| format!("{}{percent}", task.activity))
+}
+
 /// How far a copy of memory or of disks is, to be put behind the name of its step; empty when nothing is
 /// known.
 pub fn copied(task: &v1::Task) -> String {
@@ -118,5 +132,14 @@ mod tests {
         let measures = told.map(|(key, value)| (key.to_owned(), value)).into();
         let task = v1::Task { step: "pre-copy".into(), measures, ..Default::default() };
         assert_eq!(copied(&task), ", round 1: 300 MiB written");
+    }
+
+    #[test]
+    fn running_work_shows_its_activity_and_its_percent_if_known() {
+        assert_eq!(activity(&v1::Task::default()), None);
+        let mut task = v1::Task { activity: "copying".into(), ..Default::default() };
+        assert_eq!(activity(&task).unwrap(), "copying");
+        task.measures = [("disk_bytes".into(), 1), ("disk_total_bytes".into(), 4)].into();
+        assert_eq!(activity(&task).unwrap(), "copying: 25 %");
     }
 }

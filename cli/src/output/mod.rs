@@ -35,7 +35,7 @@ use serde_json::Value;
 pub use bellwether_types::text::escape;
 pub use json::ToJson;
 pub use machine::{checkpoints, ip_addresses, violation, vm, vms};
-pub use measures::copied;
+pub use measures::{copied, disk_progress};
 pub use plan::migration_plan;
 pub use progress::{Progress, task_title};
 pub use table::{

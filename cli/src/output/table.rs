@@ -4,7 +4,7 @@ use bellwether_proto::v1;
 use comfy_table::{ContentArrangement, presets};
 
 use super::escape;
-use super::measures::{exact_measures, measure, measures};
+use super::measures::{activity, exact_measures, measure, measures};
 use super::time::{ago, coarse, duration_us, local};
 use crate::contexts::Contexts;
 
@@ -232,7 +232,7 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
             task.id.to_string(),
             task.kind.clone(),
             or_dash(if task.subject.is_empty() { &task.vm_name } else { &task.subject }),
-            task.step.clone(),
+            activity(task).unwrap_or_else(|| task.step.clone()),
             task.outcome.clone(),
             ago(task.created_at_ms, now_ms),
             took(task, now_ms),
@@ -252,12 +252,14 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
     sheet
         .add("Task", task.id.to_string())
         .add("Kind", task.kind.clone())
+        .add("Operation", task.operation.clone())
         .add("VM", task.vm_name.clone())
         .add("Subject", task.subject.clone())
         .add("From", task.source.clone())
         .add("To", task.destination.clone())
         .add("Via", task.via.clone())
         .add("Step", task.step.clone())
+        .add("Activity", activity(task).unwrap_or_default())
         .add("Outcome", task.outcome.clone())
         .add("Error", task.error.clone())
         .add("Requested by", task.requested_by.clone())

@@ -58,7 +58,7 @@ impl DiskArg {
                 storage: storage.unwrap_or_default(),
                 bytes: bytes.unwrap_or(0),
                 image: image.unwrap_or_default(),
-                pool: String::new(),
+                ..Default::default()
             }),
         };
         Ok(Self { source, spec })

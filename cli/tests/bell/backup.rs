@@ -3,6 +3,7 @@
 mod mock;
 mod reading;
 mod secrets;
+mod tasks;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -110,7 +111,13 @@ fn named_and_tagged_vms_are_backed_up_as_one_group() {
     let vms = vec!["web".into(), "db".into()];
     assert_eq!(
         request,
-        CreateBackupRequest { vms, bytes_per_s: 50 << 20, compare: true, ..Default::default() }
+        CreateBackupRequest {
+            vms,
+            bytes_per_s: 50 << 20,
+            compare: true,
+            keep_running: true,
+            ..Default::default()
+        }
     );
     assert_eq!(lab.bell("backup create web -o json").json()["backups"][0]["at_ms"], AT_MS);
     expect(&lab.bell("backup create web --tag none"), 3, "no VM matches --tag none");
@@ -125,7 +132,8 @@ fn a_backup_can_be_cancelled_detached_or_lost() {
     state.lock().unwrap().ends = true;
     expect(&lab.bell("backup create web"), 6, "outcome unknown");
     expect(&lab.bell("backup create web --no-wait"), 0, "has begun");
-    assert!(state.lock().unwrap().last::<CreateBackupRequest>().detach);
+    let request: CreateBackupRequest = state.lock().unwrap().last();
+    assert!(request.detach && !request.keep_running);
 }
 
 #[test]

@@ -19,7 +19,8 @@ use crate::exit::Failure;
 
 pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> {
     if session.global.no_wait {
-        return Err(Failure::usage("`bell apply` waits for each step").remedy("omit --no-wait"));
+        let remedy = format!("omit {}", session.global.no_wait_flag());
+        return Err(Failure::usage("`bell apply` waits for each step").remedy(remedy));
     }
     let wanted = file::read(&args.file)?;
     let cluster = session.cluster()?;
@@ -41,8 +42,12 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     }
     let count = steps.len();
     for (done, step) in steps.into_iter().enumerate() {
-        session.output.note(&format!("[{}/{count}] {}", done + 1, step.title()));
-        step.carry_out(session, &cluster).await.map_err(|failure| {
+        let carried_out = async {
+            session.signals.check()?;
+            session.output.note(&format!("[{}/{count}] {}", done + 1, step.title()));
+            step.carry_out(session, &cluster).await
+        };
+        carried_out.await.map_err(|failure| {
             failure.details([format!(
                 "{done} of {count} changes were made; applying the file again makes the rest"
             )])

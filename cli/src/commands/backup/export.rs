@@ -25,6 +25,7 @@ const SPECIFICATION: &str = "vm.json";
 const HOLE_BYTES: usize = 4096;
 
 pub async fn run(session: &Session<'_>, args: BackupExportArgs) -> Result<(), Failure> {
+    session.refuse_detached_transfer()?;
     check_path("--to", &args.to)?;
     let directory = std::path::absolute(&args.to).map_err(|error| unwritable(&args.to, &error))?;
     let source = Source::open(session, &args.source)?;

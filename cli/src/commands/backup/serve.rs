@@ -29,6 +29,7 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const CACHED_BLOCKS_MAX: usize = 128;
 
 pub async fn run(session: &Session<'_>, args: BackupServeArgs) -> Result<(), Failure> {
+    session.refuse_detached_transfer()?;
     check_path("--socket", &args.socket)?;
     let source = Source::open(session, &args.source)?;
     let what = format!("read the backup of {}", args.choice.vm);

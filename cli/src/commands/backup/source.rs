@@ -14,7 +14,8 @@ use super::{cancellable, repository, secrets};
 use crate::args::BackupSourceArgs;
 use crate::client::{Backups, Cluster};
 use crate::commands::Session;
-use crate::exit::{Exit, Failure, Subject, exit_of};
+use crate::commands::work::{Updates, updates};
+use crate::exit::{Exit, Failure, Subject, exit_of, reason_of};
 
 /// The most reads that wait for their replies.
 pub const READS_MAX: usize = 8;
@@ -41,6 +42,13 @@ impl Source {
             secrets: Some(secrets),
             ..Default::default()
         })))
+    }
+
+    pub const fn cluster(&self) -> Option<&Cluster> {
+        match self {
+            Self::Cluster(cluster, _) => Some(cluster),
+            Self::Direct(_) => None,
+        }
     }
 
     /// The backups, oldest first, and the failure of the first repository that could not be listed. Without a name,
@@ -103,21 +111,28 @@ impl Source {
 
     pub async fn verify(
         &self,
+        session: &Session<'_>,
         what: &str,
         vm: String,
-    ) -> Result<Replies<v1::BackupProgress>, Failure> {
+    ) -> Result<Updates, Failure> {
         match self {
             Self::Cluster(cluster, repository) => {
-                let request = v1::VerifyBackupsRequest { repository: repository.clone(), vm };
+                let request = v1::VerifyBackupsRequest {
+                    repository: repository.clone(),
+                    vm,
+                    keep_running: true,
+                    detach: session.global.detach,
+                };
                 let call = async |mut client: Backups| client.verify_backups(request.clone()).await;
-                Ok(Box::pin(cluster.query(what, &Subject::Backup, call).await?))
+                Ok(updates(cluster.query(what, &Subject::Backup, call).await?))
             }
             Self::Direct(job) => {
+                session.refuse_detached_transfer()?;
                 let pick = |output| match output {
                     Output::Progress(progress) => Some(progress),
                     _ => None,
                 };
-                Ok(start(job, Job::Verify(v1::VerifyJob { vm }), pick).1)
+                Ok(updates(start(job, Job::Verify(v1::VerifyJob { vm }), pick).1))
             }
         }
     }
@@ -156,7 +171,7 @@ impl Source {
 
     /// The failure for an error among the replies. Reading changes nothing, so no outcome is unknown.
     pub fn failure(&self, what: &str, status: &Status) -> Failure {
-        let plain = |exit| Failure::new(exit, format!("cannot {what}: {}", status.message()));
+        let plain = |exit| Failure::new(exit, format!("cannot {what}: {}", reason_of(status)));
         match (self, exit_of(status.code())) {
             (_, Exit::Unknown | Exit::Unreachable) => plain(Exit::Refused),
             (Self::Direct(_), exit) => plain(exit),

@@ -92,10 +92,12 @@ pub async fn remove(cluster: &Cluster, kind: Kind, name: &str, path: &str) -> Re
 
 /// Prints what was done to a volume.
 pub fn report(session: &Session<'_>, volume: &v1::Volume, done: &str) -> Result<(), Failure> {
+    session.output.result(&to_json(volume), || summary(volume, done))
+}
+
+pub fn summary(volume: &v1::Volume, done: &str) -> String {
     let v1::Volume { kind, name, storage, bytes, .. } = volume;
-    session.output.result(&to_json(volume), || {
-        escape(&format!("{kind} {name} {done}: {} on storage {storage}", describe(*bytes)))
-    })
+    escape(&format!("{kind} {name} {done}: {} on storage {storage}", describe(*bytes)))
 }
 
 /// The same for a new volume, with the command that uses it.

@@ -1,19 +1,15 @@
-//! The RPCs of disaster recovery. Their work is not a task, so their failures point to other commands.
+//! The RPCs of disaster recovery, whose failures point to its own commands.
 
-use std::time::Duration;
-
-use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use tonic::{Response, Status, Streaming};
 
 use crate::client::{Cluster, Service};
 use crate::commands::Session;
-use crate::commands::work::{Interrupt, Meter};
+use crate::commands::work::{
+    CHECK_RECOVERY, Follower, Interrupt, OnInterrupt, stream_failure, updates,
+};
 use crate::exit::{Exit, Failure, Subject};
-
-const CHECK: &str = "check with `bell replication status`, `bell site list`, `bell dr tests` or \
-                     `bell dr plan reports` before you retry";
 
 pub async fn query<S: Service, T>(
     cluster: &Cluster,
@@ -29,7 +25,7 @@ pub async fn change<S: Service, T>(
     call: impl AsyncFn(S) -> Result<Response<T>, Status>,
 ) -> Result<T, Failure> {
     let result = cluster.change(what, &Subject::Recovery, call).await;
-    result.map_err(|it| if it.exit == Exit::Unknown { it.remedy(CHECK) } else { it })
+    result.map_err(|it| if it.exit == Exit::Unknown { it.remedy(CHECK_RECOVERY) } else { it })
 }
 
 /// The element of a list that was asked for by its name.
@@ -47,40 +43,18 @@ pub async fn recover<S: Service>(
     is_dry_run: bool,
     call: impl AsyncFn(S) -> Result<Response<Streaming<v1::RecoveryProgress>>, Status>,
 ) -> Result<v1::RecoveryReport, Failure> {
-    let mut replies = change(&session.cluster()?, what, call).await?;
-    let follow = async {
-        let (mut meter, mut warned) = (Meter::new(session.output), 0);
-        while let Some(progress) = replies.message().await.map_err(|it| broken(what, &it))? {
-            if let Some(report) = progress.report.filter(|_| progress.done) {
-                return Ok(report);
-            }
-            for warning in progress.warnings.iter().skip(warned) {
-                session.output.warning(warning);
-                warned += 1;
-            }
-            meter.show(&progress.step, progress.bytes, progress.total_bytes);
-        }
-        Err(broken(what, &Status::unknown("the call ended without a report")))
-    };
-    if is_dry_run {
-        // Signal handlers cannot be removed, and Ctrl-C must still end the prompt that follows.
-        let limit = session.global.timeout.unwrap_or(Duration::MAX);
-        let late = Failure::new(Exit::Unknown, "the dry run timed out; nothing was changed");
-        return tokio::time::timeout(limit, follow).await.unwrap_or(Err(late));
-    }
-    until_interrupted(session, &format!("the request to {what} may still complete"), follow).await
-}
-
-/// The failure of a stream that the controller had accepted.
-pub fn broken(what: &str, status: &Status) -> Failure {
-    let failure = Failure::from_status(what, &Subject::Recovery, status);
-    match failure.exit {
-        Exit::Unknown | Exit::Unreachable => match CallFailure::of(status) {
-            CallFailure::Lost(reason) => Failure::outcome_unknown(what, &reason).remedy(CHECK),
-            _ => Failure::outcome_unknown(what, status.message()).remedy(CHECK),
-        },
-        _ => failure,
-    }
+    let cluster = session.cluster()?;
+    let updates = updates(change(&cluster, what, call).await?);
+    let mut follower = Follower::new(session, Some(&cluster), what, &Subject::Recovery, updates);
+    let on_interrupt = if is_dry_run { OnInterrupt::EndDryRun } else { OnInterrupt::Cancel };
+    let last: v1::RecoveryProgress = follower.result(on_interrupt).await?;
+    last.report.ok_or_else(|| {
+        stream_failure(
+            what,
+            &Subject::Recovery,
+            &Status::unknown("the call ended without a report"),
+        )
+    })
 }
 
 /// Waits for `work` until a signal or `--timeout`. `consequence` says what then becomes of it.
@@ -93,6 +67,6 @@ pub async fn until_interrupted<T>(
     let stopped = Failure::new(Exit::Unknown, format!("stopped waiting; {consequence}"));
     tokio::select! {
         result = work => result,
-        _ = interrupt.wait() => Err(stopped.remedy(CHECK)),
+        _ = interrupt.wait() => Err(stopped.remedy(CHECK_RECOVERY)),
     }
 }

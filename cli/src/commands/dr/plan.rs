@@ -70,6 +70,8 @@ async fn run_plan(session: &Session<'_>, args: &RecoveryPlanRunArgs) -> Result<(
             frozen: args.frozen,
             dry_run,
             keep_s: args.keep.unwrap_or(0),
+            keep_running: !dry_run,
+            detach: session.global.detach && !dry_run,
         };
         let call =
             async |mut client: RecoveryPlans| client.run_recovery_plan(request.clone()).await;

@@ -52,12 +52,16 @@ impl<'a> Plan<'a> {
         let appliance = Arc::new(local.run(open).await?);
         let (spec, bus, has_cd) = self.choose(session, local, &appliance, options).await?;
         let numbered = (0_u32..).map(|number| volume_name(&spec.name, number));
-        let names = self.disks.free_names(numbered, appliance.disk_count()).await?;
+        // Each configuration may have other disks.
+        let part = |name: &dyn Display| format!("{name} of {:?}", options.configuration);
+        let parts = Vec::from_iter((0..appliance.disk_count()).map(|index| part(&index)));
+        let (names, cd_part) = (self.disks.choose_names(numbered, &parts).await?, part(&"cd"));
         let (images, mut cd_name) =
             (self.disks.for_kind(Kind::Image), volume_name(&spec.name, "cd"));
         let cd = if has_cd {
             let others = (2_u32..).map(|number| volume_name(&spec.name, format!("cd-{number}")));
-            cd_name = images.free_names(std::iter::once(cd_name).chain(others), 1).await?.concat();
+            let names = std::iter::once(cd_name).chain(others);
+            cd_name = images.choose_names(names, std::slice::from_ref(&cd_part)).await?.concat();
             let appliance = Arc::clone(&appliance);
             local.run(move |job| appliance.cd(job)).await?
         } else {
@@ -68,11 +72,17 @@ impl<'a> Plan<'a> {
             for (index, name) in names.iter().enumerate() {
                 let appliance = Arc::clone(&appliance);
                 let (raw, bytes) = local.run(move |job| appliance.disk(job, index)).await?;
-                made.push((Kind::Disk, self.disks.upload(local, name, raw, bytes).await?));
+                made.push((
+                    Kind::Disk,
+                    self.disks.upload(local, name, &parts[index], raw, bytes).await?,
+                ));
             }
             if let Some(iso) = cd {
                 let bytes = iso.bytes();
-                made.push((Kind::Image, images.upload(local, &cd_name, iso, bytes).await?));
+                made.push((
+                    Kind::Image,
+                    images.upload(local, &cd_name, &cd_part, iso, bytes).await?,
+                ));
             }
             if appliance.machine.cloud_init {
                 self.create_with_seed(session, with_disks(spec, &made, bus)).await
@@ -170,6 +180,7 @@ impl<'a> Plan<'a> {
         let request = v1::ProvisionRequest {
             vm: Some(v1::CreateVmRequest { spec: Some(spec), ..Default::default() }),
             cloud_init: Some(v1::CloudInit::default()),
+            keep_running: true,
             ..Default::default()
         };
         let id = vm::send_provision(session, self.cluster, &name, request).await?;

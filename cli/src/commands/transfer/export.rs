@@ -17,10 +17,11 @@ use crate::args::ExportArgs;
 use crate::client::{Cluster, Storages};
 use crate::commands::work::{self, Local, Meter};
 use crate::commands::{Session, check_path, vm};
-use crate::exit::{Exit, Failure, Subject};
+use crate::exit::{Exit, Failure, Subject, reason_of};
 use crate::output::escape;
 
 pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failure> {
+    session.refuse_detached_transfer()?;
     check_path("--to", &args.to)?;
     let cluster = session.cluster()?;
     let vm = vm::get(&cluster, &args.vm).await?;
@@ -144,7 +145,7 @@ async fn download(
         let failed = |status: tonic::Status| match Failure::from_status(&what, &subject, &status) {
             // Nothing in the cluster changes, so no outcome is unknown.
             failure if failure.exit == Exit::Unknown => {
-                broken.clone().details([status.message().into()])
+                broken.clone().details([reason_of(&status)])
             }
             failure => failure,
         };

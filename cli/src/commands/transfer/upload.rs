@@ -1,138 +1,443 @@
 //! Uploads a raw disk as a managed disk or image.
+//!
+//! The cluster keeps an interrupted upload for an hour, as a task. An upload with the same resume key continues it,
+//! whether this command retries or the operator repeats it.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bellwether_import::{Error, Job, Location, Source, for_each_extent};
+use bellwether_import::{Error, Format, Job, Location, Source, for_each_extent};
+use bellwether_input::has_extension;
+use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Response;
+use tonic::{Code, Response, Status};
 
-use crate::client::{Cluster, Storages};
+use crate::client::{Cluster, RETRY_INTERVAL, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::storage;
-use crate::commands::work::{Local, outcome_unknown, stream_failure};
-use crate::exit::{Exit, Failure, Subject};
+use crate::commands::work::{Local, cancel_task, outcome_unknown, result_of, stream_failure};
+use crate::exit::{Exit, Failure, Subject, exit_of, reason_of};
+use crate::output::escape;
+use crate::watch::{RECONNECT_TIMEOUT, Rpc, Watcher};
 
 /// How many frames, of at most 1 MiB, are read ahead of the network.
 const FRAMES_AHEAD: usize = 4;
+/// How long a cancelled command looks for the task of its upload.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const REPEAT: &str = "repeat the command within an hour to continue the upload of a local file; otherwise cancel \
+                      its task, which `bell task list` shows";
+/// The part of a source that has only one.
+pub const WHOLE: &str = "";
 
 /// Where the volumes of an import go.
+#[derive(Clone)]
 pub struct Destination<'a> {
     cluster: &'a Cluster,
     kind: Kind,
     storage: Option<String>,
     /// What is imported, for display.
     source: String,
+    /// Changes whenever the contents may have.
+    identity: u64,
+}
+
+/// The answer of `GetUpload`.
+enum Found {
+    Unsupported,
+    Nothing,
+    Upload(v1::UploadStatus),
+}
+
+impl Found {
+    fn upload(self) -> Option<v1::UploadStatus> {
+        if let Self::Upload(upload) = self { Some(upload) } else { None }
+    }
+
+    /// The upload, if this header continues it.
+    fn own(self, header: &v1::UploadHeader) -> Option<v1::UploadStatus> {
+        self.upload().filter(|it| it.resume_key == header.resume_key && it.bytes == header.bytes)
+    }
+}
+
+/// Why one request has not completed an upload.
+enum Stop {
+    Remote(Status),
+    /// The command was cancelled, or cannot read the source.
+    Local(Failure),
+}
+
+/// How an upload continues after a failed request.
+enum Next {
+    Resume(Box<Storages>, v1::UploadStatus),
+    Done(Box<v1::Volume>),
 }
 
 impl<'a> Destination<'a> {
     pub fn new(cluster: &'a Cluster, kind: Kind, storage: Option<String>, from: &Location) -> Self {
-        let source = match from {
-            Location::File(_) => from.file_name(),
-            Location::Url(_) => from.to_string(),
+        let (source, identity) = match from {
+            Location::File(path) => (from.file_name(), identity(path)),
+            Location::Url(_) => (from.to_string(), rand::random()),
         };
-        Self { cluster, kind, storage, source }
+        Self { cluster, kind, storage, source, identity }
+    }
+
+    /// Adds the options that also decide the contents.
+    #[must_use]
+    pub fn read_with(self, format: Option<Format>, companions: &[PathBuf]) -> Self {
+        let companions = Vec::from_iter(companions.iter().map(|path| identity(path)));
+        Self { identity: hash((self.identity, format!("{format:?}"), companions)), ..self }
     }
 
     /// The same destination for another kind of volume.
     pub fn for_kind(&self, kind: Kind) -> Self {
-        let (storage, source) = (self.storage.clone(), self.source.clone());
-        Self { cluster: self.cluster, kind, storage, source }
+        Self { kind, ..self.clone() }
     }
 
-    /// Checks, before the long work, that the storage exists and the names are free.
+    fn resume_key(&self, part: &str) -> String {
+        format!("{:016x}", hash((self.identity, &self.storage, part)))
+    }
+
+    /// Checks, before the long work, that the storage exists and that each name is free or can be resumed.
     pub async fn check(&self, names: &[String]) -> Result<(), Failure> {
         if let Some(name) = &self.storage {
             storage::get(self.cluster, name).await?;
         }
         let (word, volumes) = (self.kind.word(), volume::all(self.cluster, self.kind).await?);
-        match volumes.iter().find(|it| it.state != "deleting" && names.contains(&it.name)) {
-            Some(v1::Volume { name, .. }) => {
-                Err(Failure::new(Exit::Conflict, format!("{word} {name} already exists")).remedy(
-                    format!("choose another --name; `bell {word} list` shows those in use"),
-                ))
-            }
-            None => Ok(()),
+        for volume in volumes.iter().filter(|it| it.state != "deleting" && names.contains(&it.name))
+        {
+            let remedy = match self.upload_of(volume).await? {
+                Some(upload) if upload.resume_key == self.resume_key(WHOLE) => continue,
+                Some(v1::UploadStatus { task, .. }) if task != 0 => {
+                    format!(
+                        "choose another --name, or cancel its unfinished upload with `bell task cancel {task}`"
+                    )
+                }
+                _ => format!("choose another --name; `bell {word} list` shows those in use"),
+            };
+            let message = format!("{word} {} already exists", volume.name);
+            return Err(Failure::new(Exit::Conflict, message).remedy(remedy));
         }
+        Ok(())
     }
 
-    /// The first `count` of these names that no volume has. A renamed or deleted VM may have left some in use.
-    pub async fn free_names(
+    /// One of these names for each part: that of its interrupted upload, or else the first that no volume has. A
+    /// renamed or deleted VM may have left some in use.
+    pub async fn choose_names(
         &self,
         names: impl Iterator<Item = String>,
-        count: usize,
+        parts: &[String],
     ) -> Result<Vec<String>, Failure> {
         let volumes = volume::all(self.cluster, self.kind).await?;
-        Ok(names.filter(|name| volumes.iter().all(|it| it.name != *name)).take(count).collect())
+        let names = Vec::from_iter(names.take(volumes.len() + parts.len()));
+        let mut interrupted = Vec::new();
+        for volume in volumes.iter().filter(|it| names.contains(&it.name)) {
+            interrupted
+                .extend(self.upload_of(volume).await?.map(|it| (it.resume_key, &volume.name)));
+        }
+        let mut free = names.iter().filter(|name| volumes.iter().all(|it| it.name != **name));
+        let name_of = |part: &String| {
+            let own = interrupted.iter().find(|(key, _)| *key == self.resume_key(part));
+            own.map(|(_, name)| *name).or_else(|| free.next()).cloned()
+        };
+        Ok(parts.iter().filter_map(name_of).collect())
     }
 
-    /// Creates a volume of `bytes` bytes that begins with `raw`.
+    async fn upload_of(&self, volume: &v1::Volume) -> Result<Option<v1::UploadStatus>, Failure> {
+        if volume.state == "ready" {
+            return Ok(None);
+        }
+        Ok(self.find(self.cluster, &volume.name).await?.1.upload())
+    }
+
+    /// Looks for the unfinished upload of this name, and also returns a client of the controller that has answered.
+    /// `Cluster::change` would limit the whole upload to the time for one reply.
+    async fn find(&self, cluster: &Cluster, name: &str) -> Result<(Storages, Found), Failure> {
+        let request = v1::UploadRequest { kind: self.kind.word().into(), name: name.to_owned() };
+        let call = async |mut client: Storages| {
+            let found = match client.get_upload(request.clone()).await {
+                Ok(reply) => Found::Upload(reply.into_inner()),
+                Err(status) if status.code() == Code::NotFound => Found::Nothing,
+                Err(status) if status.code() == Code::Unimplemented => {
+                    // That answer does not show that the controller has a leader.
+                    client
+                        .list_volumes(v1::ListVolumesRequest { kind: request.kind.clone() })
+                        .await?;
+                    Found::Unsupported
+                }
+                Err(status) => return Err(status),
+            };
+            Ok(Response::new((client, found)))
+        };
+        cluster.query(&self.what(name), &Subject::Cluster, call).await
+    }
+
+    fn what(&self, name: &str) -> String {
+        format!("upload {} {name}", self.kind.word())
+    }
+
+    /// Creates a volume of `bytes` bytes that begins with `raw`, which is this `part` of the source.
     pub async fn upload(
         &self,
         local: &mut Local<'_>,
         name: &str,
+        part: &str,
         raw: Source,
         bytes: u64,
     ) -> Result<v1::Volume, Failure> {
-        let what = format!("upload {} {name}", self.kind.word());
-        let header = v1::UploadHeader {
+        let mut header = v1::UploadHeader {
             kind: self.kind.word().into(),
             name: name.to_owned(),
             storage: self.storage.clone().unwrap_or_default(),
             bytes,
             source: self.source.clone(),
             format: "raw".into(),
+            resume_key: self.resume_key(part),
+            offset: 0,
         };
-        let mut client = local.or_cancelled(self.connect(&what)).await??;
-        let (frames, receiver) = mpsc::channel(FRAMES_AHEAD);
-        let mut call = pin!(client.upload(ReceiverStream::new(receiver)));
-        let early = tokio::select! {
-            biased;
-            sent = local.run(move |job| send(job, header, &raw, &frames)) => sent.map(|()| None)?,
-            reply = &mut call => Some(reply),
-        };
-        let reply = match early {
-            Some(reply) => reply,
-            None => local
-                .or_cancelled(call)
-                .await
-                .map_err(|_| outcome_unknown(&what, "cancelled after all the data was sent"))?,
-        };
-        reply.map(Response::into_inner).map_err(|it| stream_failure(&what, &Subject::Cluster, &it))
+        let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
+        let (can_resume, raw) = (!matches!(found, Found::Unsupported), Arc::new(raw));
+        let mut upload = found.own(&header).unwrap_or_default();
+        // Set while the retries store nothing new.
+        let mut give_up_at = None;
+        loop {
+            header.offset = upload.offset;
+            let status = match attempt(local, &self.what(name), client, header.clone(), &raw).await
+            {
+                Ok(volume) => return Ok(volume),
+                Err(Stop::Local(failure)) => return Err(self.abandon(&header, failure).await),
+                Err(Stop::Remote(status)) => status,
+            };
+            let failure = stream_failure(&self.what(name), &Subject::Cluster, &status);
+            if !can_resume || !is_transient(&status, upload.offset) {
+                return Err(failure);
+            }
+            if give_up_at.is_none() {
+                local.output.note(&escape(&format!("retrying the upload: {}", reason_of(&status))));
+            }
+            let until = *give_up_at.get_or_insert(Instant::now() + RECONNECT_TIMEOUT);
+            match local.or_cancelled(self.reconnect(&header, upload.task, failure.clone())).await {
+                Ok(Ok(Next::Resume(other, next))) => {
+                    if next.offset > upload.offset {
+                        give_up_at = None;
+                    } else if Instant::now() > until {
+                        return Err(failure.remedy(REPEAT));
+                    }
+                    (client, upload) = (*other, next);
+                }
+                Ok(Ok(Next::Done(volume))) => return Ok(*volume),
+                Ok(Err(failure)) => return Err(failure),
+                Err(cancelled) => return Err(self.abandon(&header, cancelled).await),
+            }
+        }
     }
 
-    /// A client of a controller that answers. `Cluster::change` would limit the whole upload to the time for one
-    /// reply, and could not repeat the stream elsewhere.
-    async fn connect(&self, what: &str) -> Result<Storages, Failure> {
-        let probe = async |mut client: Storages| {
-            client.list_volumes(v1::ListVolumesRequest { kind: self.kind.word().into() }).await?;
-            Ok(Response::new(client))
+    /// Asks what has become of an upload whose request has failed. `task` is 0 if it is not known.
+    async fn reconnect(
+        &self,
+        header: &v1::UploadHeader,
+        task: u64,
+        failure: Failure,
+    ) -> Result<Next, Failure> {
+        let until = Instant::now() + RECONNECT_TIMEOUT;
+        let (client, found) = loop {
+            if Instant::now() > until {
+                return Err(failure.remedy(REPEAT));
+            }
+            sleep(RETRY_INTERVAL).await;
+            match self.find(self.cluster, &header.name).await {
+                Ok(answer) => break answer,
+                Err(other) if matches!(other.exit, Exit::Unreachable | Exit::Unknown) => {}
+                Err(_) => return Err(failure),
+            }
         };
-        self.cluster.query(what, &Subject::Cluster, probe).await
+        if let Some(upload) = found.own(header) {
+            return Ok(Next::Resume(Box::new(client), upload));
+        }
+        if task != 0 {
+            let last = Watcher::new(self.cluster, task, Rpc::AwaitTask)
+                .last()
+                .await
+                .map_err(|_| failure)?;
+            let failed =
+                |status| stream_failure(&self.what(&header.name), &Subject::Cluster, &status);
+            let done: v1::WorkProgress = result_of(last).map_err(failed)?;
+            return Ok(Next::Done(Box::new(done.volume.unwrap_or_default())));
+        }
+        // If the name is taken now, the upload may have completed. Otherwise it has left nothing, and begins again.
+        self.check(std::slice::from_ref(&header.name)).await.map_err(|_| failure)?;
+        Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
+    }
+
+    /// Cancels the upload's task, which would otherwise keep its data and its name for an hour.
+    async fn abandon(&self, header: &v1::UploadHeader, failure: Failure) -> Failure {
+        let cluster = self.cluster.without_deadline();
+        let Ok(Ok((_, found))) = timeout(LOOKUP_TIMEOUT, self.find(&cluster, &header.name)).await
+        else {
+            return failure.details([
+                "the unfinished upload may stay for an hour; see `bell task list`".into(),
+            ]);
+        };
+        let Some(upload) = found.own(header).filter(|it| it.task != 0) else { return failure };
+        match cancel_task(&cluster, upload.task).await {
+            Ok(task) if task.outcome == "done" => failure.details([format!(
+                "{} {} was already complete, and stays",
+                header.kind, header.name
+            )]),
+            Ok(_) => failure,
+            Err(unfinished) => {
+                Failure { remedy: unfinished.remedy, ..failure }.details([unfinished.message])
+            }
+        }
     }
 }
 
-/// Sends all frames. It stops without an error if the call ends first, since the reply then says why.
+/// Sends one request, with the data from the header's offset on.
+async fn attempt(
+    local: &mut Local<'_>,
+    what: &str,
+    mut client: Storages,
+    header: v1::UploadHeader,
+    raw: &Arc<Source>,
+) -> Result<v1::Volume, Stop> {
+    let (frames, mut receiver) = mpsc::channel(FRAMES_AHEAD);
+    let first = header.clone();
+    let mut call = pin!(async move {
+        // Reading up to the offset may take longer than the cluster lets a request be idle.
+        let data = if first.offset > 0 { receiver.recv().await } else { None };
+        let first =
+            std::iter::once(v1::UploadFrame { header: Some(first), data: None }).chain(data);
+        client.upload(tokio_stream::iter(first).chain(ReceiverStream::new(receiver))).await
+    });
+    let raw = Arc::clone(raw);
+    let early = tokio::select! {
+        biased;
+        sent = local.run(move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
+        reply = &mut call => Some(reply),
+    };
+    let reply = match early {
+        Some(reply) => reply,
+        None => local.or_cancelled(call).await.map_err(|_| {
+            Stop::Local(outcome_unknown(what, "cancelled after all the data was sent"))
+        })?,
+    };
+    reply.map(Response::into_inner).map_err(Stop::Remote)
+}
+
+/// Sends all data frames. It stops without an error if the call ends first, since the reply then says why.
 fn send(
     job: &Job,
-    header: v1::UploadHeader,
+    header: &v1::UploadHeader,
     raw: &Source,
     frames: &mpsc::Sender<v1::UploadFrame>,
 ) -> Result<(), Error> {
     let (step, total_bytes) = (format!("uploading {}", header.name), header.bytes);
-    let put = |header, data| match frames.blocking_send(v1::UploadFrame { header, data }) {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(_) => ControlFlow::Break(()),
+    let put = |offset, data: &[u8], last| {
+        let data = Some(v1::DataFrame { offset, data: data.to_vec(), total_bytes, last });
+        match frames.blocking_send(v1::UploadFrame { header: None, data }) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(_) => ControlFlow::Break(()),
+        }
     };
-    let put_data = |offset, data: &[u8], last| {
-        put(None, Some(v1::DataFrame { offset, data: data.to_vec(), total_bytes, last }))
+    let put_extent = |at, data: &[u8]| {
+        trim(at, data, header.offset)
+            .map_or(ControlFlow::Continue(()), |(at, data)| put(at, data, false))
     };
-    if put(Some(header), None).is_continue()
-        && for_each_extent(job, &step, raw, |at, data| put_data(at, data, false))?.is_continue()
-    {
-        let _ended = put_data(total_bytes, &[], true);
+    if for_each_extent(job, &step, raw, put_extent)?.is_continue() {
+        let _ended = put(total_bytes, &[], true);
     }
     Ok(())
+}
+
+/// The part of an extent from `offset` on, and where it begins.
+fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
+    let rest = data.get(usize::try_from(offset.saturating_sub(at)).ok()?..)?;
+    (!rest.is_empty()).then_some((at.max(offset), rest))
+}
+
+/// Whether another request may succeed where one from this offset has failed.
+fn is_transient(status: &Status, offset: u64) -> bool {
+    match status.code() {
+        // The leader has changed.
+        Code::Aborted => true,
+        // The upload has ended since `GetUpload`, or has less data now.
+        Code::NotFound | Code::OutOfRange => offset > 0,
+        code => {
+            matches!(exit_of(code), Exit::Unknown | Exit::Unreachable)
+                || matches!(CallFailure::of(status), CallFailure::Lost(_))
+        }
+    }
+}
+
+/// A number that stays the same while a file is unchanged. It is random if the metadata would not show a change: for a
+/// block device, and for an OVF descriptor, whose disks are other files.
+fn identity(path: &Path) -> u64 {
+    match path.metadata() {
+        Ok(it) if it.is_file() && !has_extension(path, "ovf") => {
+            hash((it.dev(), it.ino(), it.size(), it.mtime(), it.mtime_nsec()))
+        }
+        _ => rand::random(),
+    }
+}
+
+/// The same in every run of one release.
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extents_below_the_offset_are_skipped_or_trimmed() {
+        assert_eq!(trim(10, b"abcd", 0), Some((10, &b"abcd"[..])));
+        assert_eq!(trim(10, b"abcd", 13), Some((13, &b"d"[..])));
+        assert_eq!(trim(10, b"abcd", 14), None);
+        assert_eq!(trim(10, b"abcd", u64::MAX), None);
+    }
+
+    #[test]
+    fn only_an_unchanged_file_keeps_its_identity() {
+        let directory = tempfile::tempdir().unwrap();
+        let (disk, descriptor) = (directory.path().join("a.raw"), directory.path().join("a.ovf"));
+        std::fs::write(&disk, "a").unwrap();
+        std::fs::write(&descriptor, "a").unwrap();
+        let before = identity(&disk);
+        assert_eq!(identity(&disk), before);
+        std::fs::File::open(&disk).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_ne!(identity(&disk), before);
+        assert_ne!(identity(&descriptor), identity(&descriptor));
+    }
+
+    #[test]
+    fn an_upload_is_resumed_only_with_its_key_and_size() {
+        let header = v1::UploadHeader { resume_key: "k".into(), bytes: 9, ..Default::default() };
+        let resumes = |key: &str, bytes| {
+            let upload = v1::UploadStatus { resume_key: key.into(), bytes, ..Default::default() };
+            Found::Upload(upload).own(&header).is_some()
+        };
+        assert!(resumes("k", 9) && !resumes("other", 9) && !resumes("k", 8));
+    }
+
+    #[test]
+    fn a_refusal_is_not_retried() {
+        assert!(is_transient(&Status::unavailable(""), 0) && is_transient(&Status::aborted(""), 0));
+        assert!(is_transient(&Status::out_of_range(""), 1));
+        for status in
+            [Status::resource_exhausted(""), Status::failed_precondition(""), Status::not_found("")]
+        {
+            assert!(!is_transient(&status, 0), "{status}");
+        }
+    }
 }

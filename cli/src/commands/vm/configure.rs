@@ -174,6 +174,12 @@ async fn add_new_disk(
     disk: &DiskArg,
     new: &v1::NewDisk,
 ) -> Result<(), Failure> {
+    if !new.image.is_empty() {
+        session.refuse_detach(
+            "this command attaches the disk after it is copied",
+            "run `bell disk create NAME --image IMAGE --detach`, and add it with name=NAME after `bell task wait`",
+        )?;
+    }
     let v1::Volume { name, path, .. } = create_disk_for(session, cluster, &vm, new).await?;
     let add_disks = vec![disk.at(path.clone())];
     match set_hardware(cluster, vm, v1::HardwareChanges { add_disks, ..Default::default() }).await {
@@ -204,10 +210,13 @@ pub async fn create_disk_for(
         name => name.to_owned(),
     };
     let what = format!("create disk {name}");
-    let request = v1::NewDisk { name, pool: known.pool, ..new.clone() };
+    let request = v1::NewDisk { name, pool: known.pool, keep_running: true, ..new.clone() };
     let call = async |mut client: Storages| client.create_disk(request.clone()).await;
     let stream = cluster.change(&what, &Subject::Cluster, call).await?;
-    Ok(work::follow(session, &what, &Subject::Cluster, stream).await?.volume.unwrap_or_default())
+    Ok(work::follow(session, cluster, &what, &Subject::Cluster, stream)
+        .await?
+        .volume
+        .unwrap_or_default())
 }
 
 async fn unused_disk_name(cluster: &Cluster, vm: &v1::Vm) -> Result<String, Failure> {

@@ -18,6 +18,9 @@ use crate::spec_file::{Draft, draft, seed_warning, static_network};
 pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Failure> {
     // An invalid specification is refused before the cluster is asked.
     let draft = draft(args)?;
+    if args.start && draft.new_disks().iter().any(|disk| !disk.image.is_empty()) {
+        refuse_detached_start(session, &draft.spec.name)?;
+    }
     let cluster = session.cluster()?;
     let name = draft.spec.name.clone();
     // The released call also works with old controllers, but those would ignore the hardware of a PC.
@@ -38,8 +41,16 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
-    let id = provision(session, &cluster, draft).await?;
+    let id = provision(session, &cluster, draft, session.global.detach && !args.start).await?;
     conclude(session, &cluster, (&name, &id), args.start, &settings).await
+}
+
+fn refuse_detached_start(session: &Session<'_>, name: &str) -> Result<(), Failure> {
+    let remedy = format!(
+        "omit --start, and run `bell vm start {}` after `bell task wait`",
+        shell_word(name)
+    );
+    session.refuse_detach("this command starts the VM after its disks are copied", &remedy)
 }
 
 /// A new VM gets the quarantine of its disks, or of the VM that it is cloned from.
@@ -56,6 +67,7 @@ pub async fn provision(
     session: &Session<'_>,
     cluster: &Cluster,
     draft: Draft,
+    detach: bool,
 ) -> Result<String, Failure> {
     if let Some(warning) = draft.cloud_init.as_ref().and_then(seed_warning) {
         session.output.warning(&warning);
@@ -65,6 +77,8 @@ pub async fn provision(
         new_disks: draft.new_disks(),
         cloud_init: draft.cloud_init,
         edit: draft.edit,
+        keep_running: true,
+        detach,
     };
     send_provision(session, cluster, &draft.spec.name, request).await
 }
@@ -80,7 +94,7 @@ pub async fn send_provision(
     let call = async |mut client: Machines| client.provision_vm(request.clone()).await;
     let provision = async {
         let stream = cluster.change(&what, &subject, call).await?;
-        work::follow(session, &what, &subject, stream).await
+        work::follow(session, cluster, &what, &subject, stream).await
     };
     let done = provision.await.map_err(|failure| name_lists(failure, "image"))?;
     // The seed's warning is printed before the copy, and also with a controller that sends no notes.
@@ -92,6 +106,9 @@ pub async fn send_provision(
 
 pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failure> {
     let network = static_network(&args.network)?;
+    if args.start {
+        refuse_detached_start(session, &args.name)?;
+    }
     let cluster = session.cluster()?;
     let (what, subject) = (format!("clone VM {}", args.vm), Subject::NewVm(args.name.clone()));
     let request = v1::CloneRequest {
@@ -99,11 +116,13 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
         name: args.name.clone(),
         storage: args.storage.unwrap_or_default(),
         network: Some(network.clone()),
+        keep_running: true,
+        detach: session.global.detach,
     };
     let call = async |mut client: Machines| client.clone_vm(request.clone()).await;
     let copy = async {
         let stream = cluster.change(&what, &subject, call).await?;
-        work::follow(session, &what, &subject, stream).await
+        work::follow(session, &cluster, &what, &subject, stream).await
     };
     let done = copy.await.map_err(|failure| name_lists(failure, "vm"))?;
     done.notes.iter().for_each(|note| session.output.warning(note));
@@ -129,7 +148,10 @@ async fn conclude(
 ) -> Result<(), Failure> {
     let concluded = async {
         let reply = match start {
-            true => Verb::Start(None).send(cluster, name, id).await?,
+            true => {
+                session.signals.check()?;
+                Verb::Start(None).send(cluster, name, id).await?
+            }
             false => v1::VmReply { vm: Some(get(cluster, id).await?), task: 0 },
         };
         warn_of_quarantine(session, &reply);

@@ -16,10 +16,19 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let (what, subject) = (format!("move a disk of VM {vm}"), Subject::Vm(vm.clone()));
     let (disk, bytes_per_s) = (disk.unwrap_or_default(), bandwidth.unwrap_or(0));
-    let request = v1::MoveDiskRequest { vm, disk, all, storage: to, keep_source, bytes_per_s };
+    let request = v1::MoveDiskRequest {
+        vm,
+        disk,
+        all,
+        storage: to,
+        keep_source,
+        bytes_per_s,
+        keep_running: true,
+        detach: session.global.detach,
+    };
     let call = async |mut client: Machines| client.move_disk(request.clone()).await;
     let stream = cluster.change(&what, &subject, call).await?;
-    let done = work::follow(session, &what, &subject, stream).await?;
+    let done = work::follow(session, cluster, &what, &subject, stream).await?;
     let reply = v1::VmReply { vm: Some(get(cluster, &done.vm_id).await?), task: done.move_task };
     finish_with(session, cluster, reply, |vm, task| summary(vm, task, &done.move_notes)).await
 }

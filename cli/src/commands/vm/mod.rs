@@ -202,10 +202,15 @@ fn number(tasks: &[u64]) -> String {
 
 fn summary(vm: &v1::Vm, task: Option<&v1::Task>) -> String {
     let place = if vm.node.is_empty() { String::new() } else { format!(" on {}", vm.node) };
-    match task {
-        // A migration that a stop had to wait for ends with that stop.
-        Some(task) if task.kind == "migrate" && task.step != "release" => migration(task),
-        Some(task) if task.kind.ends_with("checkpoint") => checkpoint_summary(task),
-        _ => format!("VM {} is {}{place}", name_of(vm), vm.state),
+    let state = || format!("VM {} is {}{place}", name_of(vm), vm.state);
+    task.and_then(task_summary).unwrap_or_else(state)
+}
+
+/// The result of a task that has more to say than the VM's state.
+pub(super) fn task_summary(task: &v1::Task) -> Option<String> {
+    // A migration that a stop had to wait for ends with that stop.
+    if task.kind == "migrate" && task.step != "release" {
+        return Some(migration(task));
     }
+    task.kind.ends_with("checkpoint").then(|| checkpoint_summary(task))
 }

@@ -110,9 +110,10 @@ pub async fn reboot(
     let cluster = &session.cluster()?;
     let words = batch::words(&args.vms);
     if session.global.no_wait {
-        return Err(Failure::usage(
-            "cannot reboot with --no-wait: the VM must stop before it can start again",
-        )
+        return Err(Failure::usage(format!(
+            "cannot reboot with {}: the VM must stop before it can start again",
+            session.global.no_wait_flag()
+        ))
         .remedy(format!(
             "run `bell vm shutdown {words}`, then `bell vm start {words}` once the VM has stopped"
         )));

@@ -5,52 +5,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_import::{Error, Job, Scratch};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
-use super::Meter;
+use super::{Interrupt, Meter};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
 
 /// How long a cancelled job gets to stop `qemu-img`. A job that waits for a stalled server is abandoned.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The signals and the deadline that cancel a command. Once it exists, these signals no longer end the process.
-pub struct Interrupt {
-    signals: [Signal; 3],
-    deadline: Option<Instant>,
-}
-
-impl Interrupt {
-    pub fn new(session: &Session<'_>) -> Result<Self, Failure> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| {
-                Failure::new(Exit::Refused, format!("cannot wait for signals: {error}"))
-            })
-        };
-        let signals = [
-            listen(SignalKind::interrupt())?,
-            listen(SignalKind::terminate())?,
-            listen(SignalKind::hangup())?,
-        ];
-        Ok(Self { signals, deadline: session.global.timeout.map(|limit| Instant::now() + limit) })
-    }
-
-    /// Completes with the exit code when the command is cancelled.
-    pub async fn wait(&mut self) -> Exit {
-        let [interrupt, terminate, hangup] = &mut self.signals;
-        tokio::select! {
-            _ = interrupt.recv() => Exit::Refused,
-            _ = terminate.recv() => Exit::Refused,
-            _ = hangup.recv() => Exit::Refused,
-            () = sleep_until(self.deadline.unwrap_or_else(Instant::now)), if self.deadline.is_some() => {
-                Exit::Unknown
-            }
-        }
-    }
-}
 
 /// The local side of one import or export.
 pub struct Local<'a> {

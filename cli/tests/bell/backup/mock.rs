@@ -29,6 +29,10 @@ pub struct State {
     /// The replies of any long work. Unless `ends` is set, the stream then stays open.
     pub progress: Vec<Result<BackupProgress, Status>>,
     pub ends: bool,
+    /// What the task of that work ends with. Without it, there is no `AwaitTask`, as in release 0.2.
+    pub result: Option<TaskProgress>,
+    /// It is too late to cancel the task.
+    pub is_committed: bool,
     /// A read that includes this offset fails.
     pub damaged_at: Option<u64>,
     requests: Vec<Box<dyn Any + Send>>,
@@ -71,7 +75,20 @@ async fn route(
         }};
     }
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
+    let (has_result, is_committed) = {
+        let state = state.lock().unwrap();
+        (state.result.is_some(), state.is_committed)
+    };
     Ok(match method.as_str() {
+        "AwaitTask" if has_result => answer!(server_streaming, TaskRequest, |state, _| {
+            tokio_stream::iter(state.result.clone().map(Ok::<_, Status>))
+        }),
+        "WatchTask" => answer!(server_streaming, TaskRequest, |state, _| {
+            tokio_stream::once(Ok::<_, Status>(task(state)))
+        }),
+        "GetTask" => answer!(unary, TaskRequest, |state, _| task(state)),
+        "CancelTask" if is_committed => Status::failed_precondition("too late").into_http(),
+        "CancelTask" => answer!(unary, TaskRequest, |_, _| CancelTaskReply::default()),
         "AddRepository" => answer!(unary, AddRepositoryRequest, |_, it| {
             Repository {
                 name: it.name,
@@ -114,6 +131,10 @@ async fn route(
         }
         _ => Status::unimplemented(method).into_http(),
     })
+}
+
+fn task(state: &State) -> Task {
+    state.result.clone().unwrap().task.unwrap()
 }
 
 fn list(state: &State, request: ListBackupsRequest) -> Replies<Backup> {

@@ -73,6 +73,17 @@ fn an_image_is_uploaded_without_its_zeros_listed_and_deleted() {
 }
 
 #[test]
+fn an_interrupted_upload_continues_where_it_stopped() {
+    let site = Site::new();
+    let bytes = Vec::from_iter((0..4 << 20).map(|at| (at % 251) as u8 + 1));
+    site.lab.file("big", &bytes);
+    site.state.lock().unwrap().interrupt_at = Some((1 << 20) + 4096);
+    site.expect("image import big --name big", 0, "retrying the upload");
+    assert!(site.contents("big") == bytes);
+    assert_eq!(site.state.lock().unwrap().uploaded_bytes, bytes.len());
+}
+
+#[test]
 fn a_full_storage_stops_the_upload() {
     let site = Site::new();
     std::fs::write(site.lab.base.path().join("big"), vec![7; 32 << 20]).unwrap();

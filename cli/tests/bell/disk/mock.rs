@@ -24,6 +24,10 @@ pub struct State {
     pub uploaded_bytes: usize,
     /// The storage is full when the volume of this name is uploaded.
     pub full_at: String,
+    /// The leader changes once, when an upload has stored this much.
+    pub interrupt_at: Option<usize>,
+    /// That upload, and its contents.
+    interrupted: Option<(UploadStatus, Vec<u8>)>,
 }
 
 pub type Shared = Arc<Mutex<State>>;
@@ -62,6 +66,7 @@ async fn route(
         "CreateDisk" => answer!(server_streaming, create_disk),
         "MoveDefaultStorage" => answer!(server_streaming, move_storage),
         "Download" => answer!(server_streaming, download),
+        "GetUpload" => answer!(unary, get_upload),
         "Upload" => {
             let handler = service_fn(move |request| upload(Arc::clone(&state), request));
             Grpc::new(ProstCodec::default()).client_streaming(handler, call).await
@@ -75,12 +80,14 @@ async fn upload(
     request: Request<Streaming<UploadFrame>>,
 ) -> Result<Response<Volume>, Status> {
     let mut frames = request.into_inner();
-    let UploadHeader { kind, name, bytes, source, .. } =
+    let UploadHeader { kind, name, bytes, source, resume_key, offset, .. } =
         frames.message().await?.unwrap().header.unwrap();
     if name == state.lock().unwrap().full_at {
         return Err(Status::resource_exhausted("storage default is full"));
     }
-    let (mut contents, mut end) = (vec![0; bytes as usize], 0);
+    let kept = state.lock().unwrap().interrupted.take();
+    let (mut contents, mut end) =
+        (kept.map_or(vec![0; bytes as usize], |it| it.1), offset as usize);
     while let Some(frame) = frames.message().await? {
         let DataFrame { offset, data, last, .. } = frame.data.unwrap();
         let mut state = state.lock().unwrap();
@@ -93,6 +100,13 @@ async fn upload(
         end = offset as usize + data.len();
         contents[offset as usize..end].copy_from_slice(&data);
         state.uploaded_bytes += data.len();
+        if let Some(stored) = state.interrupt_at.take_if(|it| *it <= end) {
+            contents[stored..].fill(0);
+            state.uploaded_bytes -= end - stored;
+            let upload = UploadStatus { task: 7, resume_key, bytes, offset: stored as u64 };
+            state.interrupted = Some((upload, contents));
+            return Err(Status::aborted("the leader changed"));
+        }
     }
     Err(Status::invalid_argument("the upload is incomplete"))
 }
@@ -132,6 +146,10 @@ impl State {
             WorkProgress { step: "copying".into(), bytes: 1, total_bytes: 2, ..Default::default() };
         let done = WorkProgress { done: true, ..Default::default() };
         stream([half].into_iter().chain((request.path != "/broken").then_some(done)))
+    }
+
+    fn get_upload(&self, _: UploadRequest) -> Result<UploadStatus, Status> {
+        self.interrupted.as_ref().map(|it| it.0.clone()).ok_or(Status::not_found("no such upload"))
     }
 
     fn list_volumes(&self, request: ListVolumesRequest) -> Result<ListVolumesReply, Status> {

@@ -283,7 +283,7 @@ impl Admin for MockAdmin {
         self.work(&format!("take {name} of"), &vm, 12).await
     }
     async fn restore_checkpoint(&self, request: Request<CheckpointRequest>) -> Answer<VmReply> {
-        let CheckpointRequest { vm, name, node } = request.into_inner();
+        let CheckpointRequest { vm, name, node, .. } = request.into_inner();
         self.work(&format!("back to {name} on {node}"), &vm, 12).await
     }
     async fn delete_checkpoint(&self, request: Request<CheckpointRequest>) -> Answer<VmReply> {

@@ -63,7 +63,7 @@ impl Machines for MockMachines {
     }
     type CloneVmStream = Work;
     async fn clone_vm(&self, request: Request<CloneRequest>) -> Answer<Work> {
-        let CloneRequest { vm, name, storage, network } = request.into_inner();
+        let CloneRequest { vm, name, storage, network, .. } = request.into_inner();
         self.work(format!("clone {vm} {name} {storage} {}", network.unwrap().address), &name)
     }
     /// Two pages, against the order of the IDs. `web-1` stops at the third listing.
@@ -146,6 +146,9 @@ impl Storages for MockMachines {
         not_for_vms()
     }
     async fn upload(&self, _: Request<Streaming<UploadFrame>>) -> Answer<Volume> {
+        not_for_vms()
+    }
+    async fn get_upload(&self, _: Request<UploadRequest>) -> Answer<UploadStatus> {
         not_for_vms()
     }
     async fn download(&self, _: Request<DownloadRequest>) -> Answer<Self::DownloadStream> {

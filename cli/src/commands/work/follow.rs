@@ -1,0 +1,364 @@
+//! Follows long work in the cluster until it has a result.
+//!
+//! The progress comes from the request's own stream, and from `AwaitTask` once that has failed. Work with a task
+//! outlives its stream, so it is cancelled with `CancelTask`. Work without one is cancelled by dropping the stream.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use bellwether_proto::v1;
+use serde_json::json;
+use tokio::time::timeout;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Code, Status, Streaming};
+
+use super::{Interrupt, Meter, cancelled, of_task, stream_failure};
+use crate::client::Cluster;
+use crate::command_line::cluster_options;
+use crate::commands::{Session, task};
+use crate::exit::{Exit, Failure, Subject};
+use crate::output::disk_progress;
+use crate::watch::{Rpc, Watcher, has_ended};
+
+/// How long a cancelled task gets to clean up before the command ends without it.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a task that is too far along to be cancelled.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub type Updates = Pin<Box<dyn Stream<Item = Result<v1::TaskProgress, Status>>>>;
+
+/// The message that a request for long work streams.
+pub trait Reply: Sized + 'static {
+    fn into_update(self) -> v1::TaskProgress;
+    fn from_update(update: v1::TaskProgress) -> Option<Self>;
+}
+
+macro_rules! replies {
+    ($($reply:ident in $field:ident),*) => {$(
+        impl Reply for v1::$reply {
+            fn into_update(self) -> v1::TaskProgress {
+                v1::TaskProgress { $field: Some(self), ..Default::default() }
+            }
+
+            fn from_update(update: v1::TaskProgress) -> Option<Self> {
+                update.$field
+            }
+        }
+
+        impl<'a> From<&'a v1::$reply> for Position<'a> {
+            fn from(reply: &'a v1::$reply) -> Self {
+                let v1::$reply { task, ref step, bytes, total_bytes, done, .. } = *reply;
+                Self { task, step, bytes, total_bytes, done }
+            }
+        }
+    )*};
+}
+
+replies!(WorkProgress in work, BackupProgress in backup, RecoveryProgress in recovery);
+
+pub fn updates<R: Reply>(replies: impl Stream<Item = Result<R, Status>> + 'static) -> Updates {
+    Box::pin(replies.map(|reply| reply.map(R::into_update)))
+}
+
+/// What all kinds of progress have in common.
+#[derive(Default, PartialEq, Eq, Debug)]
+struct Position<'a> {
+    task: u64,
+    step: &'a str,
+    bytes: u64,
+    total_bytes: u64,
+    done: bool,
+}
+
+impl<'a> Position<'a> {
+    fn of(update: &'a v1::TaskProgress) -> Self {
+        let v1::TaskProgress { task, work, backup, recovery, .. } = update;
+        let reply = (work.as_ref().map(Self::from))
+            .or(backup.as_ref().map(Self::from))
+            .or(recovery.as_ref().map(Self::from));
+        let Some(task) = task else { return reply.unwrap_or_default() };
+        let (bytes, total_bytes) = disk_progress(task);
+        let own = Self { step: &task.activity, bytes, total_bytes, ..Self::default() };
+        Self { task: task.id, done: has_ended(task), ..reply.unwrap_or(own) }
+    }
+}
+
+/// What a signal or `--timeout` does to the work.
+pub enum OnInterrupt {
+    Cancel,
+    /// The work continues, and the command ends with this failure.
+    Leave(Failure),
+    /// A dry run before a prompt. Signal handlers cannot be removed, so it has none: Ctrl-C must end the prompt.
+    EndDryRun,
+}
+
+/// Shows the progress of a request, and returns its result. `what` completes "cannot …".
+pub async fn follow<R: Reply>(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    what: &str,
+    subject: &Subject,
+    stream: Streaming<R>,
+) -> Result<R, Failure> {
+    let mut follower = Follower::new(session, Some(cluster), what, subject, updates(stream));
+    follower.result(OnInterrupt::Cancel).await
+}
+
+pub struct Follower<'a> {
+    session: &'a Session<'a>,
+    /// `None` for work on this machine.
+    cluster: Option<&'a Cluster>,
+    what: &'a str,
+    subject: &'a Subject,
+    /// Describes the errors of the work, in place of [`stream_failure`].
+    pub describe_error: Option<&'a dyn Fn(&Status) -> Failure>,
+    /// Ends the following early, at an update for which it is true.
+    pub is_enough: fn(&v1::TaskProgress) -> bool,
+    source: Source,
+    /// 0 until the work has a task.
+    task: u64,
+    warned: Vec<String>,
+}
+
+enum Source {
+    Request(Updates),
+    /// With the failure of the request's stream, if there was one.
+    Task(Box<Watcher>, Option<Failure>),
+}
+
+impl<'a> Follower<'a> {
+    pub fn new(
+        session: &'a Session<'a>,
+        cluster: Option<&'a Cluster>,
+        what: &'a str,
+        subject: &'a Subject,
+        updates: Updates,
+    ) -> Self {
+        Self {
+            session,
+            cluster,
+            what,
+            subject,
+            describe_error: None,
+            is_enough: |_| false,
+            source: Source::Request(updates),
+            task: 0,
+            warned: Vec::new(),
+        }
+    }
+
+    /// Follows a task that another command has begun.
+    pub fn of_task(session: &'a Session<'a>, cluster: &'a Cluster, task: u64) -> Self {
+        let source = Source::Task(Box::new(Watcher::new(cluster, task, Rpc::AwaitTask)), None);
+        let none = Box::pin(tokio_stream::empty());
+        Self { source, task, ..Self::new(session, Some(cluster), "", &Subject::Cluster, none) }
+    }
+
+    /// The last reply of the request, or the failure of the work.
+    pub async fn result<R: Reply>(&mut self, on_interrupt: OnInterrupt) -> Result<R, Failure> {
+        let last = self.last(on_interrupt).await?;
+        result_of(last).map_err(|status| self.failure(&status))
+    }
+
+    /// Shows the progress, and returns the last update. It may be that of a task that has failed.
+    pub async fn last(&mut self, on_interrupt: OnInterrupt) -> Result<v1::TaskProgress, Failure> {
+        let session = self.session;
+        let mut interrupt = match on_interrupt {
+            OnInterrupt::EndDryRun => Interrupt::without_signals(session),
+            _ => Interrupt::new(session)?,
+        };
+        let followed = tokio::select! {
+            // An update that has arrived may have the task's number.
+            biased;
+            last = self.show_progress() => Ok(last),
+            exit = interrupt.wait() => Err(exit),
+        };
+        let last = match (followed, on_interrupt) {
+            (Ok(last), _) => last,
+            (Err(exit), OnInterrupt::Cancel) => self.cancel(exit, &mut interrupt).await,
+            (Err(_), OnInterrupt::Leave(failure)) => Err(failure),
+            (Err(_), OnInterrupt::EndDryRun) => {
+                Err(Failure::new(Exit::Unknown, "the dry run timed out; nothing was changed"))
+            }
+        };
+        session.signals.keep(interrupt);
+        last
+    }
+
+    async fn show_progress(&mut self) -> Result<v1::TaskProgress, Failure> {
+        let mut meter = Meter::new(self.session.output);
+        loop {
+            let update = self.next().await?;
+            let Position { task, step, bytes, total_bytes, done } = Position::of(&update);
+            if task != 0 {
+                self.task = task;
+            }
+            if done && task != 0 && update.task.is_none() && self.session.global.detach {
+                drop(meter);
+                return Err(self.detached());
+            }
+            if done || (self.is_enough)(&update) {
+                return Ok(update);
+            }
+            for warning in update.recovery.iter().flat_map(|it| &it.warnings) {
+                if !self.warned.contains(warning) {
+                    self.session.output.warning(warning);
+                    self.warned.push(warning.clone());
+                }
+            }
+            meter.show(&of_task(self.task, step), bytes, total_bytes);
+        }
+    }
+
+    async fn next(&mut self) -> Result<v1::TaskProgress, Failure> {
+        loop {
+            let status = match &mut self.source {
+                Source::Request(updates) => match updates.next().await {
+                    Some(Ok(update)) => return Ok(update),
+                    Some(Err(status)) => status,
+                    None => Status::unknown("the call ended early"),
+                },
+                // If `AwaitTask` is refused, the stream's failure is all that is known.
+                Source::Task(watcher, original) => {
+                    return watcher.next().await.map_err(|failure| {
+                        original.take().filter(|_| failure.exit != Exit::Unknown).unwrap_or(failure)
+                    });
+                }
+            };
+            let failure = self.failure(&status);
+            let Some(cluster) = self.cluster.filter(|_| self.task != 0) else {
+                return Err(failure);
+            };
+            let watcher = Watcher::new(cluster, self.task, Rpc::AwaitTask);
+            self.source = Source::Task(Box::new(watcher), Some(failure));
+        }
+    }
+
+    fn failure(&self, status: &Status) -> Failure {
+        match self.describe_error {
+            Some(describe) => describe(status),
+            None => stream_failure(self.what, self.subject, status),
+        }
+    }
+
+    /// Cancels the work, and returns its last update if it has ended by itself first. A second signal stops waiting.
+    async fn cancel(
+        &mut self,
+        exit: Exit,
+        interrupt: &mut Interrupt,
+    ) -> Result<v1::TaskProgress, Failure> {
+        let (what, id) = (self.what, self.task);
+        let mut stopped = cancelled(what, exit);
+        // The released exit code of disaster recovery, which may have done a part of its work.
+        let is_recovery = *self.subject == Subject::Recovery;
+        if is_recovery {
+            stopped.exit = Exit::Unknown;
+        }
+        let Some(cluster) = self.cluster.filter(|_| id != 0) else {
+            let reason = Status::unknown("stopped waiting, which cancels it unless it is too late");
+            return Err(if is_recovery { self.failure(&reason) } else { stopped });
+        };
+        self.session.signals.note_interrupt();
+        let ended = async {
+            if task::was_cancelled(&cancel_task(cluster, id).await?) {
+                return Err(stopped);
+            }
+            self.session.output.note(&format!("task {id} ended before it could be cancelled"));
+            self.is_enough = |_| false;
+            self.show_progress().await
+        };
+        tokio::select! {
+            last = ended => last,
+            () = interrupt.signal() => Err(unfinished(id, "stopped waiting", "may still complete")),
+        }
+    }
+
+    /// Reports the task of `--detach`, and ends the command.
+    fn detached(&self) -> Failure {
+        let (Session { global, output, .. }, id) = (self.session, self.task);
+        let shown = output.result(&json!({ "task_id": id }), || id.to_string());
+        if !output.is_json() {
+            let bell = format!("bell {}task", cluster_options(global));
+            output.note(&format!(
+                "task {id} continues in the cluster; follow it with `{bell} wait {id}`, or cancel it with \
+                 `{bell} cancel {id}`"
+            ));
+        }
+        shown.err().unwrap_or_else(Failure::finished_early)
+    }
+}
+
+/// The reply in an update, or the error that the request's stream would have had.
+pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
+    let code = i32::try_from(update.error_code).map_or(Code::Unknown, Code::from_i32);
+    let task = update.task.take().unwrap_or_default();
+    match (code, R::from_update(update)) {
+        (Code::Ok, Some(reply)) => Ok(reply),
+        // Cluster version 2 records neither a result nor a code.
+        (Code::Ok, None) if task.outcome == "done" => {
+            Err(Status::unknown(format!("task {} is done, but its result was lost", task.id)))
+        }
+        (Code::Ok, None) if task::was_cancelled(&task) => {
+            Err(Status::failed_precondition(task.error))
+        }
+        (Code::Ok, None) => Err(Status::aborted(task.error)),
+        (code, _) => Err(Status::new(code, task.error)),
+    }
+}
+
+/// Cancels a task, also after `--timeout`, and returns it if it ends soon, for whatever reason.
+pub async fn cancel_task(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {
+    let cluster = cluster.without_deadline();
+    let refusal = task::request_cancel(&cluster, id).await.err();
+    let limit = if refusal.is_some() { COMPLETION_TIMEOUT } else { CANCEL_TIMEOUT };
+    match (timeout(limit, Watcher::new(&cluster, id, Rpc::WatchTask).last()).await, refusal) {
+        (Ok(Ok(last)), _) => Ok(last.task.unwrap_or_default()),
+        (_, None) => Err(unfinished(id, "asked to cancel", "has not ended yet")),
+        (_, Some(refusal)) => {
+            Err(unfinished(id, "stopped waiting", "continues").details([refusal.message]))
+        }
+    }
+}
+
+pub fn unfinished(id: u64, done: &str, state: &str) -> Failure {
+    Failure::new(Exit::Unknown, format!("{done}; task {id} {state}"))
+        .remedy(format!("follow it with `bell task wait {id}`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ended(outcome: &str, error_code: Code) -> v1::TaskProgress {
+        let task =
+            v1::Task { id: 7, outcome: outcome.into(), error: "why".into(), ..Default::default() };
+        v1::TaskProgress { task: Some(task), error_code: error_code as u32, ..Default::default() }
+    }
+
+    #[test]
+    fn a_task_fails_with_the_code_that_its_stream_would_have_had() {
+        let error = |update| result_of::<v1::WorkProgress>(update).unwrap_err();
+        let status = error(ended("failed", Code::NotFound));
+        assert_eq!((status.code(), status.message()), (Code::NotFound, "why"));
+        assert_eq!(error(ended("failed", Code::Ok)).code(), Code::Aborted);
+        assert_eq!(error(ended("done", Code::Ok)).code(), Code::Unknown);
+    }
+
+    #[test]
+    fn a_failed_plan_has_a_report_as_its_result() {
+        let recovery = Some(v1::RecoveryProgress { done: true, ..Default::default() });
+        let update = v1::TaskProgress { recovery, ..ended("failed", Code::Ok) };
+        assert!(result_of::<v1::RecoveryProgress>(update).is_ok());
+    }
+
+    #[test]
+    fn an_update_without_a_reply_has_the_position_of_its_task() {
+        let mut update = ended("running", Code::Ok);
+        let task = update.task.as_mut().unwrap();
+        task.activity = "copying".into();
+        task.measures = [("disk_bytes".into(), 1), ("disk_total_bytes".into(), 2)].into();
+        let expected = Position { task: 7, step: "copying", bytes: 1, total_bytes: 2, done: false };
+        assert_eq!(Position::of(&update), expected);
+        assert!(Position::of(&ended("failed", Code::Internal)).done);
+    }
+}

@@ -1,0 +1,83 @@
+//! The signals and the deadline that cancel a command.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::Instant;
+
+use crate::commands::Session;
+use crate::exit::{Exit, Failure};
+use crate::watch::before;
+
+/// Once it exists, its signals no longer end the process.
+pub struct Interrupt {
+    signals: Vec<Signal>,
+    deadline: Option<Instant>,
+}
+
+impl Interrupt {
+    pub fn new(session: &Session<'_>) -> Result<Self, Failure> {
+        let mut signals = session.signals.kept.take();
+        if signals.is_empty() {
+            let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+            signals = kinds.into_iter().map(signal).collect::<Result<_, _>>().map_err(|error| {
+                Failure::new(Exit::Refused, format!("cannot wait for signals: {error}"))
+            })?;
+        }
+        Ok(Self { signals, ..Self::without_signals(session) })
+    }
+
+    pub fn without_signals(session: &Session<'_>) -> Self {
+        let deadline = session.global.timeout.map(|limit| Instant::now() + limit);
+        Self { signals: Vec::new(), deadline }
+    }
+
+    /// Completes with the exit code when the command is cancelled.
+    pub async fn wait(&mut self) -> Exit {
+        before(self.deadline, self.signal()).await.map_or(Exit::Unknown, |()| Exit::Refused)
+    }
+
+    pub async fn signal(&mut self) {
+        poll_fn(|context| poll_any(&mut self.signals, context)).await;
+    }
+}
+
+/// Lets signals end a command that continues after long work. Their handlers cannot be removed.
+#[derive(Default)]
+pub struct Signals {
+    kept: RefCell<Vec<Signal>>,
+    was_interrupted: Cell<bool>,
+}
+
+impl Signals {
+    pub(super) fn keep(&self, interrupt: Interrupt) {
+        self.kept.replace(interrupt.signals);
+    }
+
+    pub(super) fn note_interrupt(&self) {
+        self.was_interrupted.set(true);
+    }
+
+    /// Fails after an interrupt that came too late to cancel its work, so that no further work begins.
+    pub fn check(&self) -> Result<(), Failure> {
+        if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }
+    }
+
+    /// Completes at a signal after [`Self::keep`]. Poll it after the command, which may handle the signal itself.
+    pub async fn unhandled(&self) -> Failure {
+        poll_fn(|context| poll_any(&mut self.kept.borrow_mut(), context)).await;
+        interrupted()
+    }
+}
+
+fn interrupted() -> Failure {
+    Failure::new(Exit::Unknown, "interrupted before the command was complete")
+        .remedy("`bell task list --all` shows what was done")
+}
+
+fn poll_any(signals: &mut [Signal], context: &mut Context<'_>) -> Poll<()> {
+    let has_arrived = signals.iter_mut().any(|it| it.poll_recv(context).is_ready());
+    if has_arrived { Poll::Ready(()) } else { Poll::Pending }
+}
