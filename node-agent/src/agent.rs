@@ -163,6 +163,7 @@ fn services(
 fn own_capabilities(config: &AgentConfig) -> Vec<String> {
     let always = [
         capability::VOLUMES,
+        capability::RESUMABLE_FILES,
         capability::GUEST_SERVICES,
         capability::BACKUPS,
         capability::REPLICATION,

@@ -19,6 +19,7 @@ use bellwether_core::{Node, Place, State, TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_proto::v1::BackupStage;
+use bellwether_types::backoff::Backoff;
 use bellwether_types::{TaskId, VmId};
 use futures::future::{join_all, try_join_all};
 use tokio::sync::Barrier;
@@ -131,14 +132,20 @@ async fn with_retries(
             who = task.cancellation() => return Err(task.give_up(&who)),
         };
         let result = match uploaded {
-            Ok(parts) => commit(controller, &plan.access, parts, &group).await,
+            Ok(parts) => {
+                if !task.read(|work| work.is_committed) {
+                    task.note(tasks::Step::new("write the manifests", &()).cannot_be_undone())
+                        .await?;
+                }
+                commit(controller, &plan.access, parts, &group).await
+            }
             Err(status) => Err(status),
         };
         match result {
             Err(status) if status.code() == Code::Aborted && retries < RETRIES_MAX => {
                 tracing::warn!(error = status.message(), "a backup was interrupted; retrying");
                 task.progress.step(format!("retrying after: {}", status.message()));
-                (delay, retries) = (RETRY_DELAY * (1 << retries), retries + 1);
+                (delay, retries) = (RETRY.after(retries), retries + 1);
             }
             result => return result,
         }

@@ -8,7 +8,7 @@ use bellwether_core::storage::catalog::{CatalogChange, Storage};
 use bellwether_core::{Node, Outcome, State};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
-use bellwether_types::capability::VOLUMES;
+use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
 use bellwether_types::vm::VmSpec;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -79,6 +79,14 @@ impl Worker {
 pub fn workers(state: &State) -> Vec<Node> {
     let can = |node: &&Node| node.is_online() && node.capabilities.contains(VOLUMES);
     state.nodes.values().filter(can).cloned().collect()
+}
+
+/// Whether interrupted writes can be continued. An older node would empty such a file, and leave its offset behind.
+pub fn can_resume(state: &State) -> bool {
+    let is_older = |node: &Node| {
+        node.capabilities.contains(VOLUMES) && !node.capabilities.contains(RESUMABLE_FILES)
+    };
+    !state.nodes.values().any(is_older)
 }
 
 pub fn no_worker() -> Status {

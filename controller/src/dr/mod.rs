@@ -71,3 +71,7 @@ fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::Recovery
         ..Default::default()
     }
 }
+
+fn overtaken(name: &str) -> Status {
+    Status::failed_precondition(format!("a failover has overtaken the switchover of {name}"))
+}

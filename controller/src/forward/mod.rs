@@ -95,7 +95,7 @@ enum Route {
 }
 
 /// An administrator is answered only by a leader that a quorum follows. What agents say is confirmed where it
-/// counts (`api/nodes.rs`).
+/// counts (`members/leases.rs`).
 async fn route(layer: &ForwardLayer, request: &mut Request<Body>) -> Result<Route, Status> {
     let ForwardLayer { controller, confirmed_ms } = layer;
     let forwarded = origin::establish(controller, request)?;

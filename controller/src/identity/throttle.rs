@@ -133,6 +133,8 @@ impl Attempt<'_> {
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
+    use bellwether_schema::CODE_HEADER;
+
     use super::*;
 
     fn host(number: u32) -> IpAddr {

@@ -13,7 +13,7 @@ use crate::base::leadership::hand_over;
 use crate::scope::handler::AdminApi;
 
 impl AdminApi {
-    /// Takes a host out of the state. The leader then takes a controller's vote away (`lead/membership.rs`).
+    /// Takes a host out of the state. The leader then takes a controller's vote away (`voters.rs`).
     pub async fn remove_member(
         &self,
         request: v1::RemoveMemberRequest,

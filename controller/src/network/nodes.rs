@@ -32,10 +32,10 @@ const VNI_COUNT: u32 = (1 << 24) - 1;
 /// What all nodes should have. It is empty if the cluster manages no network and filters no NIC.
 #[derive(PartialEq, Default)]
 pub struct Desired {
-    overlays: Vec<(v1::Overlay, Overlay)>,
-    filters: Vec<v1::NicFilter>,
-    nodes: BTreeMap<NodeId, String>,
-    controllers: Vec<String>,
+    pub overlays: Vec<(v1::Overlay, Overlay)>,
+    pub filters: Vec<v1::NicFilter>,
+    pub nodes: BTreeMap<NodeId, String>,
+    pub controllers: Vec<String>,
 }
 
 /// What a node has accepted.

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::CopiedAt;
@@ -18,6 +19,9 @@ use crate::base::files::Worker;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::tasks::{Begin, Task};
+
+/// A client that reads nothing for this long has given up.
+const IDLE_MAX: Duration = Duration::from_secs(600);
 
 type Frames = mpsc::Sender<Result<v1::DataFrame, Status>>;
 
@@ -88,6 +92,6 @@ async fn relay(
             return Ok(frame);
         }
         task.progress.report("downloading", frame.offset, frame.total_bytes);
-        client.send(Ok(frame)).await.map_err(|_| task.disconnected())?;
+        client.send_timeout(Ok(frame), IDLE_MAX).await.map_err(|_| task.disconnected())?;
     }
 }

@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 use super::new_volumes::{self, NewVolumes, Target};
 use super::volumes::kind_of;
 use crate::base::agents::within;
-use crate::base::files::{CALL_TIMEOUT, Worker};
+use crate::base::files::{CALL_TIMEOUT, Worker, can_resume};
 use crate::scope::handler::AdminApi;
 use crate::tasks::{Begin, Job, Reply, Running, Task, job};
 
@@ -127,7 +127,8 @@ impl AdminApi {
         let (task, header) =
             self.find_upload(&kind, &name)?.ok_or_else(|| no_upload(&kind, &name))?;
         let mut offset = 0;
-        if let Some(path) = NewVolumes::recall(&task, ROLE) {
+        let path = NewVolumes::recall(&task, ROLE).filter(|_| can_resume(&self.controller.state()));
+        if let Some(path) = path {
             let (worker, file) = self.worker_for(&path, None).await?;
             offset = stored_bytes(&Target { file, worker }).await?;
         }
@@ -170,7 +171,7 @@ impl AdminApi {
     /// Returns when the file is complete. A new attempt ends the one before, whose client may be gone unnoticed.
     async fn take_attempts(&self, task: &Task, path: &str, bytes: u64) -> Result<(), Status> {
         let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
-        let can_wait = task.keeps_running() && task.id().0 != 0;
+        let can_wait = task.keeps_running() && can_resume(&self.controller.state());
         loop {
             if newer.is_none() {
                 task.progress.update(|it| it.step = "waiting for the client".into());
@@ -200,17 +201,32 @@ impl AdminApi {
                     Failure::ClientGone
                 }
             };
+            // Without any data there is nothing to keep, and the name is free for other contents at once.
+            let can_wait = can_wait && (task.is_resumed || newer.is_some() || has_data(task));
             let status = match failure {
                 Failure::ClientGone if can_wait => {
                     Status::aborted("the upload was interrupted; repeat the command to continue it")
                 }
                 Failure::ClientGone => return Err(task.disconnected()),
-                Failure::Node(status) if can_wait && status.code() == Code::OutOfRange => status,
+                // The node may be lost, or have less than it had.
+                Failure::Node(status)
+                    if can_wait
+                        && matches!(status.code(), Code::OutOfRange | Code::FailedPrecondition) =>
+                {
+                    Status::aborted(format!(
+                        "{}; repeat the command to continue the upload",
+                        status.message()
+                    ))
+                }
                 Failure::Node(status) => return Err(status),
             };
             let _unless_it_is_gone = interrupted.send(status);
         }
     }
+}
+
+fn has_data(task: &Task) -> bool {
+    task.progress.latest().bytes > 0
 }
 
 fn checked(header: Option<v1::UploadHeader>) -> Result<v1::UploadHeader, Status> {
@@ -234,13 +250,10 @@ fn no_upload(kind: &str, name: &str) -> Status {
     ))
 }
 
-/// How much need not be sent again. A node of release 0.2 keeps nothing.
+/// How much need not be sent again.
 async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
-    match worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await {
-        Ok(reply) => Ok(reply.into_inner().bytes),
-        Err(status) if status.code() == Code::Unimplemented => Ok(0),
-        Err(status) => Err(worker.failed(&status)),
-    }
+    let reply = worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await;
+    Ok(reply.map_err(|status| worker.failed(&status))?.into_inner().bytes)
 }
 
 async fn next(frames: &mut Streaming<v1::UploadFrame>) -> Result<v1::UploadFrame, Failure> {
@@ -254,8 +267,9 @@ async fn relay(
     target: Target,
     first: v1::WriteFileFrame,
 ) -> Result<(), Failure> {
-    let (offset, bytes) = (first.offset, first.bytes);
-    if offset > 0 && offset > stored_bytes(&target).await.map_err(Failure::Node)? {
+    let v1::WriteFileFrame { offset, bytes, resumable, .. } = first;
+    let stored = async { if resumable { stored_bytes(&target).await } else { Ok(0) } };
+    if offset > 0 && offset > stored.await.map_err(Failure::Node)? {
         let text = format!("the upload cannot continue at byte {offset}; ask again where it can");
         return Err(Failure::Node(Status::out_of_range(text)));
     }
@@ -266,7 +280,10 @@ async fn relay(
             let is_last = frame.data.as_ref().is_some_and(|data| data.last);
             task.progress.report(
                 "uploading",
-                frame.data.as_ref().map_or(offset, |it| it.offset),
+                frame
+                    .data
+                    .as_ref()
+                    .map_or(offset, |it| it.offset.saturating_add(it.data.len() as u64)),
                 bytes,
             );
             // If the node has ended the call, its answer says why.

@@ -17,12 +17,14 @@ use crate::scope::handler::AdminApi;
 /// How to carry out the encoded request of an operation.
 pub struct Job {
     pub operation: Operation,
-    pub run: for<'a> fn(
-        &'a AdminApi,
-        &'a [u8],
-        &'a Arc<Task>,
-    ) -> BoxFuture<'a, Result<v1::TaskProgress, Status>>,
+    pub run: Run,
 }
+
+type Run = for<'a> fn(
+    &'a AdminApi,
+    &'a [u8],
+    &'a Arc<Task>,
+) -> BoxFuture<'a, Result<v1::TaskProgress, Status>>;
 
 /// The [`Job`] of an `async fn(&AdminApi, Request, &Arc<Task>) -> Result<impl Reply, Status>`.
 macro_rules! job {

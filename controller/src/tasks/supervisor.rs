@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::Node;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::command::Change;
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::work::WorkChange;
-use bellwether_types::TaskId;
 use tokio::time::{sleep, timeout};
 
+use super::task::RESULT;
 use super::{Job, Running, Task};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
@@ -20,17 +21,21 @@ use crate::scope::handler::AdminApi;
 const PAUSE: Duration = Duration::from_millis(100);
 /// Work can also be dropped without a commit.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const NODES_WAIT_MAX: Duration = Duration::from_secs(15);
 const INTERRUPTED: &str = "the request was interrupted, because its client disconnected or the leader changed; check \
                            whether its result exists, and otherwise run the command again";
 
 /// Runs while this controller leads.
 pub async fn keep(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
     let mut states = controller.raft.watch_state();
+    if controller.state().running_work().any(|work| work.request.is_some()) {
+        let _resumed_all_the_same = timeout(NODES_WAIT_MAX, await_nodes(&controller)).await;
+    }
     loop {
         states.mark_unchanged();
         for task in unattended(&controller) {
             if resume(&controller, jobs, &task).is_none() {
-                fail(&controller, task.id).await;
+                end(&controller, &task).await;
             }
         }
         sleep(PAUSE).await;
@@ -39,6 +44,15 @@ pub async fn keep(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
         if let Ok(Err(_stopped)) = timeout(patience, states.changed()).await {
             return;
         }
+    }
+}
+
+/// The last leader's host may have been a node too. No work must be given to it while it still counts as online.
+async fn await_nodes(controller: &Controller) {
+    let is_unheard =
+        |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);
+    while controller.state().nodes.values().any(is_unheard) {
+        sleep(PAUSE).await;
     }
 }
 
@@ -68,15 +82,13 @@ fn resume(controller: &Arc<Controller>, jobs: &[&'static Job], task: &ClusterTas
     Some(())
 }
 
-async fn fail(controller: &Controller, task: TaskId) {
-    let outcome = Err(INTERRUPTED.into());
-    let end = WorkChange::End {
-        task,
-        outcome,
-        is_cancelled: false,
-        is_reported: false,
-        result: Vec::new(),
-    };
+/// It has succeeded if it has committed its result.
+async fn end(controller: &Controller, task: &ClusterTask) {
+    let result =
+        task.work.as_ref().and_then(|work| work.steps.get(RESULT).filter(|_| work.is_committed));
+    let outcome = result.map(|_| ()).ok_or_else(|| INTERRUPTED.into());
+    let (task, result) = (task.id, result.cloned().unwrap_or_default());
+    let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
     if let Err(status) = commit(controller, Change::Work(end)).await {
         tracing::warn!(task = task.0, error = status.message(), "cannot end an interrupted task");
     }

@@ -17,8 +17,8 @@ use bellwether_types::{TaskId, VmId};
 use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::timeout;
-use tonic::Status;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::{Progress, Reply, Running};
@@ -30,11 +30,15 @@ use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
 /// The step whose value is the result of the work.
-const RESULT: &str = "result";
+pub(super) const RESULT: &str = "result";
 const RESULT_BYTES_MAX: usize = 64 << 10;
 const DISCONNECTED: &str = "its client, which disconnected";
 /// How long new work waits for work in its way that is already ending.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A node keeps the files of the last leader's calls locked until it notices that the leader is gone.
+const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
+/// After this, what a user has asked for may no longer be what they want.
+const RECENT_MS_MAX: u64 = 10 * 60_000;
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;
 
@@ -155,8 +159,9 @@ impl Task {
         lock(&self.record).id
     }
 
+    /// Whether it has begun as a task that outlives its client.
     pub fn keeps_running(&self) -> bool {
-        self.keeps_running
+        self.keeps_running && self.id().0 != 0
     }
 
     pub fn has_begun(&self) -> bool {
@@ -273,7 +278,7 @@ impl Task {
         self.read(|work| T::decode(work.steps.get(name)?.as_slice()).ok())
     }
 
-    /// The value that was first given under this name.
+    /// The value that was first given under this name. Before the task has begun, it is recorded with the beginning.
     pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
         match self.recall(name) {
             Some(first) => Ok(first),
@@ -313,7 +318,7 @@ impl Task {
         let outcome = match change {
             Some(change) => commit(&self.controller, change).await.map_err(|status| {
                 // A commit whose outcome is unknown may have come before the cancellation.
-                (status.code() == tonic::Code::FailedPrecondition)
+                (status.code() == Code::FailedPrecondition)
                     .then(cancelled)
                     .flatten()
                     .unwrap_or(status)
@@ -322,7 +327,9 @@ impl Task {
         };
         let point = if step.is_final { "task.committed" } else { "task.step" };
         lock(&self.record).work.record(step);
-        failpoint::hold(point).await;
+        if self.has_begun() {
+            failpoint::hold(point).await;
+        }
         Ok(outcome)
     }
 
@@ -347,7 +354,7 @@ impl Task {
 
     /// Its client has gone, which cancels it unless it is to keep running.
     pub fn lose_client(&self) {
-        if !(self.keeps_running && self.id().0 != 0) {
+        if !self.keeps_running() {
             self.stop(DISCONNECTED);
         }
     }
@@ -390,6 +397,41 @@ impl Task {
         }
     }
 
+    /// Repeats a write that a node refuses because the last leader may still hold the file.
+    pub async fn despite_last_leader<T, F>(&self, write: impl Fn() -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let deadline = Instant::now() + LAST_WRITER_WAIT_MAX;
+        loop {
+            match write().await {
+                Err(status)
+                    if self.is_resumed
+                        && status.code() == Code::FailedPrecondition
+                        && Instant::now() < deadline
+                        && !self.has_given_up.load(Ordering::Relaxed) =>
+                {
+                    sleep(Duration::from_secs(1)).await
+                }
+                written => return written,
+            }
+        }
+    }
+
+    /// Keeps a resumed task from moving VMs between sites long after it was asked to, such as after an outage.
+    pub fn check_recent(&self) -> Result<(), Status> {
+        let now_ms = self.controller.clock.now_ms();
+        let begun_ms =
+            self.controller.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
+        match begun_ms.filter(|at| self.is_resumed && now_ms.abs_diff(*at) > RECENT_MS_MAX) {
+            None => Ok(()),
+            Some(_) => Err(Status::aborted(
+                "the leader changed, and the request is too old to move more VMs unattended; see `bell replication \
+                 status`, and repeat it if it is still wanted",
+            )),
+        }
+    }
+
     /// The work has raised its own event about its failure.
     pub fn mark_reported(&self) {
         self.is_reported.store(true, Ordering::Relaxed);
@@ -407,12 +449,17 @@ impl Task {
         let attended = Attended(Arc::clone(self));
         Box::pin(async move {
             let task = &attended.0;
-            let result = while_leading(&task.controller, async {
-                let result = task.attend(work).await;
-                task.end(&result).await;
-                result
-            });
-            let result = result.await;
+            let attended =
+                while_leading(&task.controller, async { Ok(task.attend(work).await) }).await;
+            // Without the leadership, the task is the next leader's.
+            if let Ok(result) = &attended {
+                let ended = async {
+                    task.end(result).await;
+                    Ok(())
+                };
+                let _else_ended_by_the_next_leader = while_leading(&task.controller, ended).await;
+            }
+            let result = attended.and_then(|result| result);
             task.ended.send_replace(Some(result.clone()));
             result
         })

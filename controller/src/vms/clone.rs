@@ -13,6 +13,7 @@ use bellwether_core::vm::hardware::in_words;
 use bellwether_core::{Checkpoint, State};
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
+use bellwether_types::Epoch;
 use bellwether_types::TaskId;
 use bellwether_types::VmId;
 use futures::StreamExt;
@@ -66,11 +67,20 @@ impl AdminApi {
         let (clone, notes) = self.draft_clone(&source, (task.new_vm_id(0), &request.name))?;
         let network = request.network.clone().unwrap_or_default();
         cloud_init::identity(&self.controller.state(), &clone, &network)?;
+        self.check_clone_allowed(&source, &clone, &request)?;
         if !task.is_resumed {
-            self.check_clone_allowed(&source, &clone, &request)?;
+            let state = self.controller.state();
+            state
+                .check_quota(&clone.profile.pool, Amounts::disk(state.writable_bytes(&source)))
+                .map_err(refusal)?;
         }
-        let is_off =
-            source.place.runner().is_none() && task.recall::<()>(CHECKPOINT_STEP).is_none();
+        // The next leader must copy the same moment.
+        let is_off = task.once("is off", source.place.runner().is_none()).await?;
+        let first =
+            CopiedAt { vm: source.id, epoch: Epoch(task.once("epoch", source.epoch.0).await?) };
+        if is_off {
+            self.controller.state().check_unchanged(first).map_err(refusal)?;
+        }
         let copied = is_off.then(|| at_rest(&source)).transpose()?;
         let name = format!("clone-{}", task.suffix());
         task.begin(Begin {
@@ -113,7 +123,7 @@ impl AdminApi {
         if !request.storage.is_empty() {
             self.scope.check_storage(&state, pool, &request.storage)?;
         }
-        state.check_quota(pool, Amounts::disk(state.writable_bytes(source))).map_err(refusal)
+        Ok(())
     }
 
     /// The clone with a new identity, and placeholders for the disks that are to be copied.
@@ -203,7 +213,6 @@ impl AdminApi {
     ) -> Result<(), Status> {
         let mut new = NewVolumes::of_task(task);
         let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
-        let epoch = copied.map_or(0, |it| it.epoch.0);
         let cloned = async {
             for (index, disk) in source.spec.disks.iter().enumerate() {
                 let known = self.controller.state().volume_at(&disk.path).cloned();
@@ -223,9 +232,7 @@ impl AdminApi {
                     let volume = new_volumes::volume(kind, &name, storage, &origin);
                     let bytes = known.as_ref().map_or(0, |known| known.bytes);
                     let volume = new_volumes::for_vm(volume, &clone, bytes);
-                    let target = new
-                        .add(&format!("{file} at epoch {epoch}"), volume, Some(&clone.spec))
-                        .await?;
+                    let target = new.add(&file, volume, Some(&clone.spec)).await?;
                     let name = self
                         .controller
                         .state()

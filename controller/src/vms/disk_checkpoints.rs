@@ -14,6 +14,7 @@ use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
+use bellwether_types::Epoch;
 use prost::Message;
 use tonic::Status;
 
@@ -58,7 +59,8 @@ impl AdminApi {
             request.name = format!("checkpoint-{}", task.suffix());
         }
         let name = request.name.clone();
-        self.controller.state().check_disk_checkpoint(&vm, &name, vm.epoch).map_err(refusal)?;
+        let epoch = Epoch(task.once("epoch", vm.epoch.0).await?);
+        self.controller.state().check_disk_checkpoint(&vm, &name, epoch).map_err(refusal)?;
         if !task.is_resumed {
             let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
             self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
@@ -96,9 +98,8 @@ impl AdminApi {
             let storage = self.controller.state().storage_of(&disk.path).to_owned();
             let volume = new_volumes::volume(VolumeKind::Snapshot, &vm.spec.name, &storage, "");
             let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
-            let role = format!("{path} at epoch {}", vm.epoch.0);
             let target =
-                new.add(&role, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
+                new.add(&path, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
             let copy = new.fill(target, (&path, 0), &copying(&path)).await?;
             copies.insert(path, copy);
         }
@@ -193,14 +194,13 @@ async fn replace_disks(
 
 impl Staged {
     async fn copy(&self, task: &Task) -> Result<(), Status> {
-        let (file, source) = (Some(self.file.clone()), self.source.clone());
-        let started = self
-            .worker
-            .client
-            .clone()
-            .create_file(v1::CreateFileRequest { file, source, ..Default::default() })
-            .await;
-        follow_copy(Some(task), &copying(&self.disk), &self.worker, started).await.map(drop)
+        let copy = || async {
+            let (file, source) = (Some(self.file.clone()), self.source.clone());
+            let request = v1::CreateFileRequest { file, source, ..Default::default() };
+            let started = self.worker.client.clone().create_file(request).await;
+            follow_copy(Some(task), &copying(&self.disk), &self.worker, started).await
+        };
+        task.despite_last_leader(copy).await.map(drop)
     }
 
     async fn replace(&self, task: &Task) -> Result<(), Status> {

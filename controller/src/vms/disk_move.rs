@@ -70,6 +70,10 @@ impl AdminApi {
         self.check_move(&plan).await?;
         let mut new = NewVolumes::of_task(task);
         let moved = match plan.vm.place.runner() {
+            Some(_) if task.is_resumed => Err(Status::failed_precondition(format!(
+                "VM {} was started while its disks were being copied; repeat the command",
+                plan.vm.spec.name
+            ))),
             Some(_) => self.begin_move(&mut new, &plan, &mut done).await,
             None => self.move_stopped(&mut new, &plan, task, &mut done).await,
         };

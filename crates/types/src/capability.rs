@@ -47,6 +47,8 @@ pub const HYPERV: &str = "hyperv";
 
 /// The agent manages files on storages: it serves `HostFiles`.
 pub const VOLUMES: &str = "volumes";
+/// It continues an interrupted copy or upload.
+pub const RESUMABLE_FILES: &str = "resumable-files";
 /// The agent manages networks and firewalls: it serves `HostNetworks`, and has the programs that this needs.
 pub const NETWORKS: &str = "networks";
 /// The agent passes on what guest agents report: it serves `HostGuests`.

@@ -54,6 +54,10 @@ pub(crate) fn complete_bytes(path: &Path) -> Result<Option<u64>> {
     if !found.is_file() {
         return Err(VolumeError::Refused(format!("`{}` is not a regular file", path.display())));
     }
+    // A writer that had lost its NFS lock has renamed what its successor was writing.
+    if if_found(fs::fresh_stat(sidecar_path(path)).context("look up", path))?.is_some() {
+        return Ok(None);
+    }
     // Its writer may have crashed right after the rename.
     sync_parent(path)?;
     Ok(Some(found.bytes))

@@ -58,6 +58,7 @@ mod shutdown;
 mod stalled_console;
 mod state_files;
 mod storage_full;
+mod tasks;
 mod torture;
 mod tutorial;
 mod upgrade;

@@ -32,7 +32,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "viewer operator admin pool",
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
-        CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes",
+        AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes",
     ),
     (
         "viewer operator admin",
@@ -49,7 +49,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ),
     (
         "operator admin",
-        "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload SetFirewall
+        "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
         RunRecoveryPlan",
     ),

@@ -1,7 +1,7 @@
 //! Storages, managed disks, images, clones and checkpoints of stopped VMs, through `bell`.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use bellwether_cluster_tests::wait::wait_for;
 use bellwether_cluster_tests::{Cluster, Options, StorageKind};
 use bellwether_pki::{ServerIdentity, client_config, connect_channel};
 use bellwether_proto::v1::{self, machines_client::MachinesClient};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -209,16 +210,45 @@ async fn a_full_storage_is_announced_and_refuses_without_leaving_anything() -> R
 }
 
 #[tokio::test]
-async fn an_upload_whose_client_is_killed_leaves_nothing() -> Result<()> {
+async fn an_upload_leaves_nothing_after_ctrl_c_and_is_continued_after_a_kill() -> Result<()> {
     let cluster = start(Options::patient(1)).await?;
-    let mut import = tokio::process::Command::new(&cluster.binaries().bell);
-    import.args(words("image import --name big")).arg(image(&cluster, 128)?);
-    let mut import =
-        import.arg("--config").arg(cluster.bell().config()).kill_on_drop(true).spawn()?;
-    wait_until("the upload to begin", SOON, async || Ok(!files(cluster.storage()).is_empty()))
+    let source = image(&cluster, 128)?;
+    for signal in [Signal::INT, Signal::KILL] {
+        let mut import = tokio::process::Command::new(&cluster.binaries().bell);
+        import.args(words("image import --name big")).arg(&source);
+        let mut import =
+            import.arg("--config").arg(cluster.bell().config()).kill_on_drop(true).spawn()?;
+        let has_data = |file: &PathBuf| fs::metadata(file).is_ok_and(|it| it.blocks() > 4_096);
+        wait_until("the upload to begin", SOON, async || {
+            Ok(files(cluster.storage()).iter().any(has_data))
+        })
         .await?;
-    import.kill().await?;
-    nothing_is_left(&cluster).await?;
+        let pid =
+            import.id().and_then(|id| Pid::from_raw(id.cast_signed())).context("it has ended")?;
+        kill_process(pid, signal)?;
+        import.wait().await?;
+        if signal == Signal::INT {
+            nothing_is_left(&cluster).await?;
+        }
+    }
+    let waiting = wait_for("the upload to wait", SOON, async || {
+        Ok(bell(&cluster, "task list")
+            .await?
+            .get(0)
+            .filter(|it| it["activity"] == "waiting for the client")
+            .cloned())
+    });
+    let task = waiting.await?["id"].clone();
+    refused(&cluster, &format!("image import {} --name big", image(&cluster, 1)?), "big").await?;
+    bell(&cluster, &format!("image import {source} --name big")).await?;
+    ensure!(
+        bell(&cluster, &format!("task show {task}")).await?["outcome"] == "done",
+        "another task has done it"
+    );
+    let [file] = &files(cluster.storage())[..] else {
+        anyhow::bail!("{:?}", files(cluster.storage()))
+    };
+    ensure!(fs::read(file)? == fs::read(&source)?, "the image differs");
     cluster.finish()
 }
 

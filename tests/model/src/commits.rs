@@ -1,4 +1,4 @@
-//! Models the leader's commits: the transitions of `controller/core/src/apply/{steps,seal,direct}.rs`.
+//! Models the leader's commits: the transitions of `controller/core/src/saga/`.
 //!
 //! A commit is a single transition, and Raft's ordering is assumed to be correct. The model's leader may at any
 //! time draw any conclusion that some possible report would support.

@@ -24,7 +24,7 @@ impl Run<'_> {
     ) -> Result<()> {
         let admin = self.cluster.admin();
         let request =
-            v1::CheckpointRequest { vm: VM.into(), name: "now".into(), node: String::new() };
+            v1::CheckpointRequest { vm: VM.into(), name: "now".into(), ..Default::default() };
         let mut outages = Vec::new();
         for number in 1..=count {
             let mark = watch.mark();

@@ -73,7 +73,7 @@ pub struct EventFilter {
     pub level: Level,
     pub nodes: Vec<String>,
     pub vm_ids: BTreeSet<VmId>,
-    /// Names that are not resolved to IDs yet; see `references.rs`.
+    /// Names that are not resolved to IDs yet; see `backup/references.rs`.
     pub vms: Vec<String>,
     pub pools: Vec<String>,
     pub text: String,

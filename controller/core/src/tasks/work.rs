@@ -15,7 +15,7 @@ use bellwether_types::{TaskId, VmId};
 use crate::access::auth::Rights;
 use crate::state::State;
 
-/// How much work can be under way.
+/// How much work can be under way, besides work that moves VMs between sites.
 pub const RUNNING_MAX: usize = 256;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -66,6 +66,11 @@ impl Operation {
             Self::RecoveryTest => "recovery-test",
             Self::RecoveryPlan => "recovery-plan",
         }
+    }
+
+    /// Whether it can move VMs between sites, which no limit may hold up.
+    pub const fn moves_vms(self) -> bool {
+        matches!(self, Self::Switchover | Self::SiteFailover | Self::RecoveryPlan)
     }
 
     /// Whether it is a task at cluster version 2 already. Its kind in the API is then `copy`.
@@ -154,6 +159,7 @@ pub struct WorkStep {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a command is only ever moved into a larger one")]
 pub enum WorkChange {
     Begin {
         subject: String,

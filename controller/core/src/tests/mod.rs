@@ -39,3 +39,4 @@ mod shutdown;
 mod storage_fencing;
 mod tokens;
 mod topology;
+mod work;

@@ -1,19 +1,16 @@
 //! The disks, kernel, initrd and CD of a restored VM: which are used again, and writing the others.
 
 use std::path::Path;
-use std::time::Duration;
 
 use bellwether_core::backup::Restoring;
 use bellwether_core::storage::catalog::{VolumeKind, check_name};
 use bellwether_core::vm::hardware::drives::take_cd;
-use bellwether_core::{Node, State, Vm};
+use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
-use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Restore, is_instant};
-use crate::backup::mover::Access;
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::base::agents;
@@ -25,8 +22,6 @@ use crate::vms::lifecycle::possible_node;
 use crate::vms::provision::placeholder;
 
 const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
-const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
-
 /// A disk, kernel or initrd of the backup.
 pub(super) struct File {
     name: String,
@@ -228,37 +223,18 @@ impl AdminApi {
                         );
                     }
                 };
-                write(task, (&node, access), job, relay).await?;
+                let write = || async {
+                    Mover::on(&self.controller, &node, access, job.clone())
+                        .await?
+                        .drain(relay)
+                        .await
+                };
+                task.despite_last_leader(write).await?;
                 task.note(Step::new(written, &())).await?;
             }
             done_bytes += bytes;
         }
         Ok(())
-    }
-}
-
-/// A mover of the last leader keeps its files locked until its agent notices that the leader is gone.
-async fn write(
-    task: &Task,
-    (node, access): (&Node, &Access),
-    job: Job,
-    relay: impl Fn(Output),
-) -> Result<(), Status> {
-    let deadline = Instant::now() + LAST_WRITER_WAIT_MAX;
-    loop {
-        let written = async {
-            Mover::on(&task.controller, node, access, job.clone()).await?.drain(&relay).await
-        };
-        match written.await {
-            Err(status)
-                if task.is_resumed
-                    && status.code() == Code::FailedPrecondition
-                    && Instant::now() < deadline =>
-            {
-                sleep(Duration::from_secs(1)).await
-            }
-            written => return written.map(drop),
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! RPCs that set, list and delete backup policies. The leader runs them in `lead/policies.rs`.
+//! RPCs that set, list and delete backup policies. The leader runs them in `backup/policies.rs`.
 
 use std::collections::BTreeSet;
 

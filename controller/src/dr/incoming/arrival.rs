@@ -20,6 +20,7 @@ use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
 use super::{files, points};
 use crate::base::controller::Controller;
+use crate::dr::overtaken;
 use crate::dr::unmeasured_switchover;
 use crate::dr::{Problems, change, find, link};
 use crate::tasks::Progress;
@@ -333,9 +334,13 @@ pub async fn switchover_here(
         loop {
             let now = find(controller, id)?;
             if task.is_resumed && now.owns() {
+                if now.by_attempt == 0 {
+                    return Err(overtaken(&now.name));
+                }
                 follow(controller, id, now.generation, progress).await?;
                 return Ok(unmeasured_switchover(task, &now));
             }
+            task.check_recent()?;
             match request_switchover(controller, &now, cold, progress).await {
                 Err(_) if task.is_resumed && Instant::now() < deadline => {
                     sleep(Duration::from_secs(1)).await
@@ -346,9 +351,10 @@ pub async fn switchover_here(
     };
     tokio::select! {
         result = switched => result,
+        // Only the owner knows whether that is in time, so the task does not count as cancelled.
         who = task.cancellation() => Err(Status::failed_precondition(format!(
-            "{}; if the VMs were already being stopped, they still switch over: see `bell replication status`",
-            task.give_up(&who).message()
+            "{who} has had the owner abort it; if the VMs were already being stopped, they still switch over: see \
+             `bell replication status`"
         ))),
     }
 }

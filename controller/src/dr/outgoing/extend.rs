@@ -1,4 +1,4 @@
-//! Adds VMs to a consistency group. The steps at both sites are drawn in `bellwether_core`'s `apply/dr/groups.rs`.
+//! Adds VMs to a consistency group. The steps at both sites are drawn in `bellwether_core`'s `dr/apply/groups.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

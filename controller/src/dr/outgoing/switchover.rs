@@ -19,6 +19,7 @@ use crate::base::commit::until;
 use crate::base::controller::Controller;
 use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
+use crate::dr::overtaken;
 use crate::dr::unmeasured_switchover;
 use crate::dr::{change, find, link};
 use crate::tasks::Progress;
@@ -50,6 +51,7 @@ pub async fn switchover(
     {
         return Ok(report);
     }
+    task.check_recent()?;
     let begun_ms = controller.clock.now_ms();
     let mut notes = controller.state().separated_dependencies(replication);
     notes.extend(controller.state().interrupted_policies(replication));
@@ -117,10 +119,6 @@ async fn finish_for_last_leader(
         }
         _ => Err(overtaken(&now.name)),
     }
-}
-
-fn overtaken(name: &str) -> Status {
-    Status::failed_precondition(format!("a failover has overtaken the switchover of {name}"))
 }
 
 async fn await_running(

@@ -58,8 +58,7 @@ impl Run<'_> {
         if dry_run {
             return self.draft(&name).await.map(drop);
         }
-        let claim = self.controller.part::<Runs>().claim(&name);
-        let mut claim = claim.ok_or_else(|| Status::aborted(format!("{name} is being removed")))?;
+        let mut claim = self.controller.part::<Runs>().take_over(&name, "its task continues").await;
         let result = tokio::select! {
             result = task.unless_cancelled(self.carry_out(&name, keep_s)) => result,
             why = claim.stopped() => Err(Status::aborted(why)),
@@ -222,7 +221,10 @@ impl Run<'_> {
         }
         let step = format!("copy the point of {}", replication.id);
         if self.task.recall::<()>(&step).is_none() {
-            let copied = self.copy_point(turn, group, targets).await;
+            let copied = self
+                .task
+                .despite_last_leader(|| self.copy_point(turn, group, targets.clone()))
+                .await;
             copied.map_err(|status| about(&replication.name, &status))?;
             self.task.note(Step::new(step, &())).await?;
         }

@@ -207,6 +207,9 @@ impl Run<'_> {
 
     /// Ends the tests that have the MAC addresses of these VMs, and records the plan's networks and addresses.
     async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
+        if !away.is_empty() {
+            self.task.check_recent()?;
+        }
         let tests = blocking_tests(&self.controller.state(), away);
         for test in tests {
             self.progress.step(format!("removing {test}"));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bellwether_core::command::Change;
-use bellwether_core::dr::Replication;
+use bellwether_core::dr::{Plan, Replication};
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Desired, Vm};
 use bellwether_proto::v1;
@@ -28,6 +28,30 @@ use crate::vms::provision::placeholder;
 const KEEP_S_MAX: u64 = 30 * 86_400;
 /// How many replications may each occupy a data mover at once.
 pub const MOVERS_MAX: usize = 32;
+const PLAN_STEP: &str = "plan";
+
+/// What a run needs of a [`Plan`].
+#[derive(Message)]
+struct FrozenPlan {
+    #[prost(bytes, tag = "1")]
+    definition: Vec<u8>,
+    /// The ID of each VM, by its name in the definition.
+    #[prost(btree_map = "string, string", tag = "2")]
+    vms: BTreeMap<String, String>,
+}
+
+impl FrozenPlan {
+    fn of(plan: &Plan) -> Self {
+        let vms = plan.vms.iter().map(|(name, id)| (name.clone(), id.to_string())).collect();
+        Self { definition: plan.definition.clone(), vms }
+    }
+
+    fn into_plan(self) -> Plan {
+        let vms =
+            self.vms.into_iter().filter_map(|(name, id)| Some((name, id.parse().ok()?))).collect();
+        Plan { definition: self.definition, vms, drilled_at: 0 }
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
@@ -132,9 +156,17 @@ pub async fn run(
     request: &v1::RunRecoveryPlanRequest,
 ) -> Result<v1::RecoveryReport, Status> {
     let controller = &task.controller;
+    // The next leader runs the plan as it was.
+    let stored = match task.recall::<FrozenPlan>(PLAN_STEP) {
+        Some(frozen) => frozen,
+        None => {
+            let frozen = FrozenPlan::of(definition::find(&controller.state(), &request.name)?);
+            task.once(PLAN_STEP, frozen).await?
+        }
+    };
     let (plan, resolved) = {
         let state = controller.state();
-        let mut plan = definition::current(&state, definition::find(&state, &request.name)?)?;
+        let mut plan = definition::current(&state, &stored.into_plan())?;
         let resolved = definition::resolve(&state, &plan);
         if let Ok(resolved) = &resolved {
             definition::address_by_id(&state, &mut plan, &resolved.members);

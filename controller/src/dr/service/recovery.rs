@@ -19,8 +19,6 @@ use crate::tasks::{self, Begin, Task, job};
 pub const SWITCHOVER: tasks::Job = job!(Switchover, AdminApi::switch_over);
 pub const FAILOVER: tasks::Job = job!(SiteFailover, AdminApi::fail_over);
 
-const DIRECTION_STEP: &str = "comes here";
-
 serve_scoped! {
     impl Recovery for AdminApi {
         type SwitchoverStream = Reports;
@@ -44,15 +42,12 @@ impl AdminApi {
     ) -> Result<v1::RecoveryProgress, Status> {
         let replication = dr::find(&self.controller, &request.name)?;
         request.name.clone_from(&replication.id);
-        let comes_here = match task.recall(DIRECTION_STEP) {
-            Some(comes_here) => comes_here,
-            None => {
-                let comes_here = matches!(replication.role, Role::Replica | Role::Leaving { .. });
-                check_destination(&self.controller.state(), &replication, &request, comes_here)?;
-                task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
-                task.once(DIRECTION_STEP, comes_here).await?
-            }
-        };
+        let is_replica = matches!(replication.role, Role::Replica | Role::Leaving { .. });
+        let comes_here = task.once("comes here", is_replica).await?;
+        if !task.is_resumed {
+            check_destination(&self.controller.state(), &replication, &request, comes_here)?;
+        }
+        task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
         let report = match comes_here {
             true => incoming::switchover_here(task, &replication, request.cold).await,
             false => outgoing::switchover(task, &replication, request.cold).await,
@@ -73,12 +68,7 @@ impl AdminApi {
         let replication = dr::find(&self.controller, name)?;
         name.clone_from(&replication.id);
         if !request.dry_run {
-            // The limit on tasks must not hold up a failover.
-            if let Err(status) =
-                task.begin(about("failover", &replication, request.encode_to_vec())).await
-            {
-                tracing::warn!(error = status.message(), "a failover runs without a task");
-            }
+            task.begin(about("failover", &replication, request.encode_to_vec())).await?;
         }
         let failover = incoming::failover(
             &self.controller,

@@ -100,7 +100,7 @@ fn raw_upload(op: &Operation, schemas: &mut Schemas) -> Value {
         "operationId": "UploadRaw",
         "tags": [op.method.parent_service().name()],
         "summary": "Uploads a new disk or image as the body of the request.",
-        "description": "The body is a raw disk; other formats are refused. Without `bytes`, its size is `Content-Length` rounded up to 512.",
+        "description": "The body is a raw disk; other formats are refused. Without `bytes`, its size is `offset` plus `Content-Length`, rounded up to 512.",
         "x-permission": op.permission,
         "x-pooled": op.pooled,
         "parameters": parameters::of_raw_upload(op, schemas),

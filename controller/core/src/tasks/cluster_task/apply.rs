@@ -91,7 +91,7 @@ impl State {
     pub(crate) fn change_work(&mut self, at: u64, change: WorkChange) -> Applied {
         match change {
             WorkChange::Begin { subject, by, pool, work } => {
-                if self.running_work().count() >= RUNNING_MAX {
+                if self.running_work().count() >= RUNNING_MAX && !work.operation.moves_vms() {
                     return Err(Rejection::conflict(format!(
                         "{RUNNING_MAX} long operations are under way, which is the limit; try again when one has ended"
                     )));

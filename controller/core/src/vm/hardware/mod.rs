@@ -11,7 +11,7 @@
 //!                                    \-- a disk or NIC was hotplugged -----^
 //! ```
 //!
-//! A separate task hotplugs disks and NICs into and out of a running VM (`apply/plug.rs`). `Vm::spec` is then updated
+//! A separate task hotplugs disks and NICs into and out of a running VM (`plug.rs`). `Vm::spec` is then updated
 //! from the devices that the VMM reports. Inserting or ejecting a CD is hotplug too; SATA and NVRAM disks wait.
 //!
 //! An automatic restart applies no pending change: a VM that crashed or lost its node restarts with the same

@@ -13,6 +13,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::choice::NothingDone;
+use crate::compare::items;
 use crate::driver::{INVALID_COMMAND_LINE, Scope, Soak, matched};
 use crate::faults::Fault;
 use crate::model::{Model, Vm};
@@ -64,6 +65,14 @@ impl Step<'_> {
         self.changes(|model| effect(model.vm(vm.key))).await
     }
 
+    /// For a command whose work is one task.
+    pub async fn changes_when_detached(self, effect: impl FnOnce(&mut Model)) -> Result<()> {
+        let Self { soak, site, line, .. } = self;
+        soak.detach_and_wait(site, &line).await?;
+        effect(&mut soak.model);
+        soak.verify(site, soak.scope).await
+    }
+
     /// Runs the command, perhaps with a fault, and checks that it has this effect and no other.
     pub async fn changes(self, effect: impl FnOnce(&mut Model)) -> Result<()> {
         let Self { soak, site, line, may_be_refused, is_interruptible } = self;
@@ -83,7 +92,7 @@ impl Step<'_> {
                 if may_be_refused {
                     return Err(NothingDone.into());
                 }
-            } else if soak.has_taken_effect(&after).await? {
+            } else if !soak.has_upload(site).await? && soak.has_taken_effect(&after).await? {
                 break;
             }
             ensure!(Instant::now() < deadline, "`bell {line}` keeps failing: {}", answer.err);
@@ -94,6 +103,19 @@ impl Step<'_> {
 }
 
 impl Soak {
+    /// An interrupted upload ends only when its command is repeated.
+    async fn has_upload(&self, site: usize) -> Result<bool> {
+        Ok(items(&self.query(site, "task list").await?)
+            .iter()
+            .any(|it| it["operation"] == "upload"))
+    }
+
+    /// Runs a command with `--detach`, and waits for its task with another one.
+    async fn detach_and_wait(&mut self, site: usize, line: &str) -> Result<()> {
+        let begun = self.command(site, &format!("{line} --detach")).await?;
+        self.command(site, &format!("task wait {}", begun["task_id"])).await.map(drop)
+    }
+
     /// Whether an interrupted command is certain to have done its work.
     async fn has_taken_effect(&self, after: &Model) -> Result<bool> {
         let listings = self.observe_when_idle().await?;

@@ -31,6 +31,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm quarantine --release", 6, release),
     operation!("vm cdrom", 4, change_cd),
     operation!("vm clone", 3, clone),
+    operation!("vm clone --detach", 1, clone_detached, Need::Command("task wait")),
     operation!("vm export and import", 3, export_and_import, Need::Program("qemu-img")),
     operation!("apply", 4, apply),
     operation!("vm delete", 6, delete),
@@ -172,6 +173,12 @@ async fn clone(soak: &mut Soak) -> Result<()> {
     let (name, vm) = (soak.new_vm_name()?, soak.vm(Vm::is_running_or_stopped)?);
     let line = format!("vm clone {} {name}", vm.name);
     soak.step(vm.site, line).changes(|model| model.add(vm.copy(&name))).await
+}
+
+async fn clone_detached(soak: &mut Soak) -> Result<()> {
+    let (name, vm) = (soak.new_vm_name()?, soak.vm(Vm::is_running_or_stopped)?);
+    let line = format!("vm clone {} {name}", vm.name);
+    soak.step(vm.site, line).changes_when_detached(|model| model.add(vm.copy(&name))).await
 }
 
 /// An OVA is sure to keep only the hardware and the bytes.

@@ -1,0 +1,138 @@
+//! The steps of long work, and the table of exclusions.
+
+use bellwether_types::{TaskId, VmId};
+
+use super::cancel::end_work;
+use super::model::Model;
+use super::scenarios::running;
+use crate::command::Change;
+use crate::state::Level;
+use crate::tasks::exclusion::Rule;
+use crate::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
+use crate::{Outcome, TaskKind, version};
+
+fn cluster() -> (Model, VmId) {
+    let (mut model, vm, _) = running();
+    model.state.version = version::TASKS;
+    (model, vm)
+}
+
+fn work(operation: Operation, vm: VmId) -> Work {
+    let (key, targets) = (format!("{operation:?}"), [Target::Vm(vm)].into());
+    Work { key, operation, targets, request: Some(StoredRequest::default()), ..Work::default() }
+}
+
+fn begin(model: &mut Model, work: Work) -> TaskId {
+    let begin = WorkChange::Begin {
+        subject: "the work".into(),
+        by: "ann".into(),
+        pool: "dev".into(),
+        work,
+    };
+    let Outcome::Task(task) = model.apply(Change::Work(begin)) else { panic!("refused") };
+    task
+}
+
+fn step(model: &mut Model, task: TaskId, (name, is_final): (&str, bool), change: Change) -> bool {
+    let step = WorkStep { name: name.into(), is_final, ..WorkStep::default() };
+    let outcome = model.apply(Change::WorkStep { task, step, change: Some(Box::new(change)) });
+    !matches!(outcome, Outcome::Rejected(_))
+}
+
+fn cancel(model: &mut Model, task: TaskId) -> bool {
+    model.apply(Change::CancelTask { task, by: "eve".into() }) == Outcome::Done
+}
+
+#[test]
+fn a_step_and_its_command_take_effect_together_and_once() {
+    let (mut model, vm) = cluster();
+    let task = begin(&mut model, work(Operation::Clone, vm));
+    let pause = |vm, paused| Change::SetPaused { vm, paused };
+    assert!(!step(
+        &mut model,
+        task,
+        ("pause", false),
+        pause(VmId::from_uuid(Default::default()), true)
+    ));
+    assert!(step(&mut model, task, ("pause", false), pause(vm, true)));
+    assert!(!step(&mut model, task, ("pause", false), pause(vm, false)));
+    model.apply(end_work(task, Ok(())));
+    assert!(!step(&mut model, task, ("late", false), pause(vm, false)));
+    assert!(model.state.vms[&vm].paused);
+    let ended = model.state.cluster_tasks[&task].work.as_ref().unwrap();
+    assert!(ended.request.is_none() && ended.steps.is_empty());
+}
+
+#[test]
+fn of_a_cancellation_and_a_final_step_only_the_first_counts() {
+    let (mut model, vm) = cluster();
+    let [first, second] =
+        [Operation::Clone, Operation::Backup].map(|it| begin(&mut model, work(it, vm)));
+    let pause = || Change::SetPaused { vm, paused: true };
+    assert!(cancel(&mut model, first) && !step(&mut model, first, ("commit", true), pause()));
+    assert!(!model.state.vms[&vm].paused);
+    assert!(step(&mut model, second, ("commit", true), pause()) && !cancel(&mut model, second));
+}
+
+#[test]
+fn a_failure_is_an_event_in_the_pool_of_the_task_and_a_cancellation_is_none() {
+    let (mut model, vm) = cluster();
+    let [failed, cancelled] =
+        [Operation::Clone, Operation::Verify].map(|it| begin(&mut model, work(it, vm)));
+    cancel(&mut model, cancelled);
+    model.apply(end_work(failed, Err("no space".into())));
+    model.apply(end_work(cancelled, Err("cancelled by eve".into())));
+    let event = model.state.events.back().unwrap();
+    assert_eq!((event.level, event.task), (Level::Error, Some(failed)));
+    assert_eq!((event.text.as_str(), event.pool.as_str()), ("the work failed: no space", "dev"));
+    assert!(model.state.cluster_tasks[&cancelled].is_cancelled);
+}
+
+#[test]
+fn the_table_names_the_task_in_the_way_and_nothing_holds_up_a_failover() {
+    let (mut model, vm) = cluster();
+    let revert = begin(&mut model, work(Operation::Revert, vm));
+    let obstacle =
+        |model: &Model, operation, vm, rule| model.state.obstacle((&work(operation, vm), rule), []);
+    let refusal = obstacle(&model, Operation::Clone, vm, Rule::Refused).unwrap();
+    assert!(
+        refusal.text.ends_with(&format!("is busy with task {revert} (the work)")),
+        "{refusal:?}"
+    );
+    assert_eq!(
+        obstacle(&model, Operation::Clone, VmId::from_uuid(Default::default()), Rule::Refused),
+        None
+    );
+    assert_eq!(
+        obstacle(&model, Operation::Revert, vm, Rule::Refused),
+        None,
+        "it is not in its own way"
+    );
+    assert_eq!(obstacle(&model, Operation::Backup, vm, Rule::Refused), None);
+    assert_eq!(
+        obstacle(&model, Operation::Backup, vm, Rule::Waits).map(|it| it.task),
+        Some(revert)
+    );
+    model.apply(end_work(revert, Ok(())));
+    let Outcome::Task(save) = model.begin(vm, TaskKind::Save) else { panic!("refused") };
+    assert_eq!(obstacle(&model, Operation::Backup, vm, Rule::Waits).map(|it| it.task), Some(save));
+    begin(&mut model, work(Operation::Switchover, vm));
+    for rule in [Rule::Refused, Rule::Waits] {
+        assert_eq!(obstacle(&model, Operation::SiteFailover, vm, rule), None);
+    }
+}
+
+#[test]
+fn only_what_release_0_2_knows_is_proposed_at_its_version() {
+    let (_, vm) = cluster();
+    let begin = |work| {
+        Change::Work(WorkChange::Begin {
+            subject: String::new(),
+            by: String::new(),
+            pool: String::new(),
+            work,
+        })
+    };
+    assert_eq!(begin(work(Operation::Clone, vm)).min_version(), version::TASKS);
+    assert_eq!(begin(work(Operation::Clone, vm).for_version_2()).min_version(), 2);
+}

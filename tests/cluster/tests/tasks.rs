@@ -1,0 +1,200 @@
+//! Long work outlives its client and its leader, can be awaited and cancelled, and excludes other work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::{SOON, Site, files_below, reach};
+use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::{Options, wait_for};
+use bellwether_proto::v1;
+use bellwether_proto::v1::machines_client::MachinesClient;
+use serde_json::Value;
+
+/// A leader comes to one of these after each commit of a task.
+const STEPS: [&str; 3] = ["task.begun", "task.step", "task.committed"];
+/// Large enough for a restore to write each disk on its own.
+const DISK_BYTES: usize = 16 << 20;
+
+/// A site with the image `base`, and the stopped VM `web` with two disks from it.
+async fn site_with_vm(nodes: usize) -> Result<(Site, Vec<u8>)> {
+    let site = Site::start(Options::patient(nodes)).await?;
+    let contents = Vec::from_iter((0..DISK_BYTES).map(|at| (at % 251 + 1) as u8));
+    let (image, kernel) = (site.cluster.root().join("base.raw"), site.cluster.guest("any")?.kernel);
+    fs::write(&image, &contents)?;
+    site.bell(&format!("image import {} --name base", image.display())).await?;
+    site.bell(&format!(
+        "vm create web --image base --memory 64M --no-nic --no-cloud-init --kernel {}",
+        kernel.display()
+    ))
+    .await?;
+    site.bell("vm disk add web image=base").await?;
+    Ok((site, contents))
+}
+
+/// Runs a command, and kills the leader after every step of its task. Returns its result, and the number of kills.
+///
+/// No file of a disk that was complete at a kill may be written again, unless `replaces_disks`.
+async fn through_kills(
+    site: &mut Site,
+    line: &str,
+    replaces_disks: bool,
+) -> Result<(Value, usize)> {
+    let holds =
+        STEPS.iter().map(|it| site.cluster.failpoints()?.hold(it)).collect::<Result<Vec<_>>>()?;
+    site.timeout = 8 * SOON;
+    let mut command = std::pin::pin!(site.spawn_json(line).json());
+    let (mut killed, mut complete) = (BTreeSet::new(), BTreeMap::new());
+    let result = loop {
+        let held = wait_for("the next step", site.timeout, async || {
+            Ok(holds.iter().filter_map(|it| it.reached()).find(|pid| !killed.contains(pid)))
+        });
+        let pid = tokio::select! {
+            result = &mut command => break result.with_context(|| format!("bell {line}"))?,
+            pid = held => pid?,
+        };
+        killed.insert(pid);
+        inodes(site)
+            .into_iter()
+            .for_each(|(path, inode)| _ = complete.entry(path).or_insert(inode));
+        let leader = site.cluster.leader().await?;
+        site.cluster.node(leader).kill_controller();
+        site.cluster.ensure_running()?;
+    };
+    drop(holds);
+    site.cluster.wait_whole().await?;
+    for (path, inode) in inodes(site).into_iter().filter(|_| !replaces_disks) {
+        ensure!(
+            complete.get(&path).is_none_or(|first| *first == inode),
+            "{path:?} was written again"
+        );
+    }
+    Ok((result, killed.len()))
+}
+
+fn inodes(site: &Site) -> BTreeMap<PathBuf, u64> {
+    let files = files_below(site.cluster.storage()).into_iter();
+    let disks = files.filter(|path| path.extension().is_some_and(|it| it == "raw"));
+    disks.filter_map(|path| Some((path.clone(), fs::metadata(path).ok()?.ino()))).collect()
+}
+
+async fn disks_of(site: &Site, vm: &str) -> Result<Vec<PathBuf>> {
+    let disks = site.cluster.admin().vm(vm).await?.spec.context("no spec")?.disks;
+    Ok(disks.into_iter().map(|disk| disk.path.into()).collect())
+}
+
+async fn has_both_disks(site: &Site, vm: &str, contents: &[u8]) -> Result<()> {
+    let disks = disks_of(site, vm).await?;
+    ensure!(disks.len() == 2, "VM {vm} has the disks {disks:?}");
+    for disk in disks {
+        ensure!(fs::read(&disk)? == contents, "{disk:?} of VM {vm} differs");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
+    let (mut site, contents) = site_with_vm(1).await?;
+    let (_, kills) = through_kills(&mut site, "vm clone web twin", false).await?;
+    ensure!(kills == 4, "the beginning, two disks and the commit are {kills} steps");
+    has_both_disks(&site, "twin", &contents).await?;
+
+    through_kills(&mut site, "vm checkpoint create web --name clean", false).await?;
+    for disk in disks_of(&site, "web").await? {
+        fs::write(disk, vec![7; DISK_BYTES])?;
+    }
+    through_kills(&mut site, "vm checkpoint restore web clean --yes", true).await?;
+    has_both_disks(&site, "web", &contents).await?;
+
+    let fast = site.cluster.root().join("fast");
+    fs::create_dir(&fast)?;
+    site.bell(&format!("storage add fast --path {}", fast.display())).await?;
+    through_kills(&mut site, "vm disk move twin --all --to fast", false).await?;
+    has_both_disks(&site, "twin", &contents).await?;
+    ensure!(disks_of(&site, "twin").await?.iter().all(|disk| disk.starts_with(&fast)));
+    let disks = site.bell("disk list").await?;
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    site.finish().await
+}
+
+#[tokio::test]
+async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
+    let (mut site, contents) = site_with_vm(3).await?;
+    through_kills(&mut site, "backup create web", false).await?;
+    ensure!(site.list("web").await?.len() == 1, "the backup was taken again");
+    let (restored, _) =
+        through_kills(&mut site, "backup restore web --latest --as copy", false).await?;
+    ensure!(restored["vm_name"] == "copy", "{restored}");
+    has_both_disks(&site, "copy", &contents).await?;
+    let (verified, _) = through_kills(&mut site, "backup verify", false).await?;
+    ensure!(verified["backup_count"] == 1, "{verified}");
+    site.finish().await
+}
+
+#[tokio::test]
+async fn recoveries_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
+    let mut pair = Pair::small().await?;
+    let web = pair.protected("web").await?;
+    pair.apply_plan(WEST, "name = \"shop\"\n[[tier]]\nname = \"all\"\nvms = [\"web\"]\n").await?;
+    let (tested, _) =
+        through_kills(&mut pair.sites[WEST], "dr plan run shop --test", false).await?;
+    ensure!(tested["number"] == 1 && tested["vms"][0]["rto_ms"] != 0, "{tested}");
+    pair.tests_end(WEST).await?;
+
+    through_kills(&mut pair.sites[EAST], "dr switchover web", true).await?;
+    pair.runs_at(WEST, &web).await?;
+    pair.caught_up(EAST, "web").await?;
+    ensure!(web.watch.record().boots() == 1, "the guest has rebooted");
+
+    pair.sites[WEST].cluster.power_off();
+    let (report, _) = through_kills(&mut pair.sites[EAST], "dr failover web --yes", true).await?;
+    ensure!(!report["vms"][0]["point"].is_null(), "the report has lost its point: {report}");
+    pair.runs_at(EAST, &web).await?;
+    drop(web);
+    pair.finish()
+}
+
+#[tokio::test]
+async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_failures() -> Result<()>
+{
+    let (site, contents) = site_with_vm(1).await?;
+    site.bell("vm checkpoint create web --name clean").await?;
+    let hold = site.cluster.failpoints()?.hold("copy.begun")?;
+    // Dropping it kills `bell`.
+    drop(reach(&hold, site.spawn("vm clone web twin")).await?);
+    let task = site.bell("task list").await?[0].clone();
+    ensure!(task["operation"] == "clone" && task["activity"] == "copying to disk twin-0", "{task}");
+    let in_the_way = format!("vm web is busy with task {} (clone of vm web as twin)", task["id"]);
+    site.refused("vm checkpoint restore web clean --yes", &in_the_way).await?;
+    a_released_client_cancels_by_disconnecting(&site).await?;
+    let doomed = site.bell("vm clone web doomed --detach").await?["task_id"].clone();
+    let kernel = site.cluster.guest("any")?.kernel;
+    site.bell(&format!("vm create doomed --memory 64M --no-nic --kernel {}", kernel.display()))
+        .await?;
+    hold.let_go();
+
+    let awaited = site.bell(&format!("task wait {}", task["id"])).await?;
+    ensure!(awaited["result"]["vm_id"] == site.cluster.admin().vm("twin").await?.id, "{awaited}");
+    has_both_disks(&site, "twin", &contents).await?;
+    site.refused(&format!("task wait {doomed}"), "already exists").await?;
+    site.event(&["clone of VM web as doomed failed"]).await?;
+    let disks = site.bell("disk list").await?;
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    site.finish().await
+}
+
+async fn a_released_client_cancels_by_disconnecting(site: &Site) -> Result<()> {
+    let request = v1::CloneRequest { vm: "web".into(), name: "gone".into(), ..Default::default() };
+    let clone = |channel| {
+        let request = request.clone();
+        async move { MachinesClient::new(channel).clone_vm(request).await }
+    };
+    let mut stream = site.cluster.admin().ask_over(clone).await?;
+    let task = stream.message().await?.context("no progress")?.task;
+    drop(stream);
+    let ended = site.cluster.admin().task_ended(task, SOON).await?;
+    ensure!(ended.cancelled && site.cluster.admin().vm("gone").await.is_err(), "{ended:?}");
+    Ok(())
+}
