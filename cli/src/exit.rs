@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use bellwether_member::CallFailure;
+pub use bellwether_member::reason_of;
 use bellwether_schema::CODE_HEADER;
 use tonic::{Code, Status};
 
@@ -132,26 +132,6 @@ impl Failure {
                         || !said.contains("`bell ")
                 }),
             },
-        }
-    }
-}
-
-/// Why a call has failed, without the terms of HTTP/2.
-pub fn reason_of(status: &Status) -> String {
-    const LOST: &str = "the connection was closed unexpectedly";
-    const TRANSPORT_ERRORS: [&str; 3] =
-        ["h2 protocol error", "error reading a body from connection", "transport error"];
-    match CallFailure::of(status) {
-        CallFailure::NotConnected(reason)
-        | CallFailure::ServerRefused(reason)
-        | CallFailure::ClientRefused(reason)
-        | CallFailure::NotStarted(reason) => reason,
-        CallFailure::Lost(_) => LOST.into(),
-        // A controller that relays a call passes on the error of its own connection.
-        CallFailure::Answered => {
-            let message = status.message();
-            let start = TRANSPORT_ERRORS.iter().filter_map(|it| message.find(it)).min();
-            start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The code that all RPCs share.
 //!
-//! tonic is generic over the messages, so each program would compile its framing once for every RPC, which is a third
-//! of the controller's code. Here it works on bytes and boxed messages instead, and `build.rs` points the generated
+//! tonic is generic over the messages, so each program would compile its framing once for every RPC.
+//! Here it works on bytes and boxed messages instead, and `build.rs` points the generated
 //! clients and servers to it. Each message's encoder and decoder is compiled once, in this crate.
 
 use std::convert::Infallible;

@@ -1,6 +1,6 @@
 //! Errors as `{"error": {"code", "message", "remedy"}}`.
 
-use bellwether_member::CallFailure;
+use bellwether_member::{CallFailure, reason_of};
 use bellwether_schema::{CODE_HEADER, ErrorCode, JsonError};
 use http::header::{ALLOW, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
@@ -46,7 +46,8 @@ impl ApiError {
             ErrorCode::OutcomeUnknown if read_only => ErrorCode::Unavailable,
             code => code,
         };
-        let text = match status.message() {
+        let reason = reason_of(status);
+        let text = match reason.as_str() {
             "" if code == ErrorCode::Unimplemented => "the leader is too old for this",
             "" => status.code().description(),
             text => text,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_core::backup::{Location, Repository, Secrets};
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State};
-use bellwether_member::CallFailure;
+use bellwether_member::{CallFailure, reason_of};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_backups_client::HostBackupsClient;
 use bellwether_types::capability::BACKUPS;
@@ -196,7 +196,7 @@ fn silent(node: &str) -> Status {
 fn failed(node: &str, status: &Status) -> Status {
     use Code::{Aborted, Cancelled, InvalidArgument, NotFound, ResourceExhausted};
     if CallFailure::of(status) != CallFailure::Answered {
-        let text = format!("{node}: the connection to its agent failed: {}", status.message());
+        let text = format!("{node}: the connection to its agent failed: {}", reason_of(status));
         return Status::aborted(text);
     }
     let code = match status.code() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, Storage};
 use bellwether_core::{Node, Outcome, State};
+use bellwether_member::reason_of;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
 use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
@@ -71,7 +72,7 @@ impl Worker {
             code @ (Code::ResourceExhausted | Code::InvalidArgument) => code,
             _ => Code::FailedPrecondition,
         };
-        Status::new(code, format!("{}: {}", self.node, status.message()))
+        Status::new(code, format!("{}: {}", self.node, reason_of(status)))
     }
 }
 

@@ -6,7 +6,6 @@ use bellwether_core::access::auth::{Permission, Rights};
 use bellwether_core::command::Change;
 use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{Node, Vm, version};
-use futures::TryStreamExt;
 use tonic::Status;
 
 use super::Scope;

@@ -386,14 +386,18 @@ impl Task {
     }
 
     /// Drops `work` and fails when the task is cancelled.
-    pub async fn unless_cancelled<T>(
+    pub fn unless_cancelled<T>(
         &self,
         work: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        tokio::select! {
-            biased;
-            who = self.cancellation() => Err(self.give_up(&who)),
-            result = work => result,
+    ) -> impl Future<Output = Result<T, Status>> {
+        // Jobs nest these, and each level would otherwise hold two copies of the one within.
+        let work = Box::pin(work);
+        async move {
+            tokio::select! {
+                biased;
+                who = self.cancellation() => Err(self.give_up(&who)),
+                result = work => result,
+            }
         }
     }
 

@@ -16,7 +16,6 @@ use bellwether_proto::v1;
 use bellwether_types::Epoch;
 use bellwether_types::TaskId;
 use bellwether_types::VmId;
-use futures::StreamExt;
 use prost::Message;
 use tonic::Status;
 

@@ -77,6 +77,26 @@ impl CallFailure {
     }
 }
 
+/// Why a call has failed, without the terms of HTTP/2.
+pub fn reason_of(status: &Status) -> String {
+    const LOST: &str = "the connection was closed unexpectedly";
+    const TRANSPORT_ERRORS: [&str; 3] =
+        ["h2 protocol error", "error reading a body from connection", "transport error"];
+    match CallFailure::of(status) {
+        CallFailure::NotConnected(reason)
+        | CallFailure::ServerRefused(reason)
+        | CallFailure::ClientRefused(reason)
+        | CallFailure::NotStarted(reason) => reason,
+        CallFailure::Lost(_) => LOST.into(),
+        // A controller that relays a call passes on the error of its own connection.
+        CallFailure::Answered => {
+            let message = status.message();
+            let start = TRANSPORT_ERRORS.iter().filter_map(|it| message.find(it)).min();
+            start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
+        }
+    }
+}
+
 /// When a peer's process ends, rustls reports a missing `close_notify` and refers to its manual.
 fn describe(error: &(dyn Error + 'static)) -> String {
     match error.to_string() {

@@ -31,7 +31,7 @@ mod wire;
 
 pub use address::ControllerAddress;
 pub use bellwether_types::{MemberRole, Ports};
-pub use call::{CallFailure, ELECTION_PATIENCE, not_started};
+pub use call::{CallFailure, ELECTION_PATIENCE, not_started, reason_of};
 pub use config::{
     KnownController, MEMBER_FILE, MemberConfig, check_name, check_place, open_member,
 };

@@ -24,6 +24,8 @@ pub fn start_runtime() -> io::Result<Runtime> {
         }
     };
     let mut builder = Builder::new_multi_thread();
+    // An unoptimized build needs more than tokio's 2 MiB. Only the pages in use take memory.
+    builder.thread_stack_size(8 << 20);
     let runtime =
         builder.worker_threads(workers).enable_all().on_thread_start(make_prompt).build()?;
     // The workers are the first threads, as nobody has blocking work before they run.

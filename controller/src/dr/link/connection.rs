@@ -198,10 +198,8 @@ fn is_broken(status: &Status) -> bool {
         || std::error::Error::source(status).is_some()
 }
 
-/// tonic says only "transport error"; the reason is the last of its sources.
 fn cause(status: &Status) -> String {
-    let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
-    excerpt(&causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string))
+    excerpt(&bellwether_member::reason_of(status))
 }
 
 /// Names the site, and avoids the codes that a client would take to be about this cluster.

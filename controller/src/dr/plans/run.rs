@@ -180,7 +180,7 @@ pub async fn run(
     let resolved = resolved.map(|resolved| run.set_members(resolved));
     if request.dry_run {
         resolved?;
-        run.execute(request).await?;
+        Box::pin(run.execute(request)).await?;
         return Ok(run.finish(Ok(())));
     }
     // Once the task has begun, the remains of the plan's last run would count as those of this one.
@@ -196,7 +196,7 @@ pub async fn run(
     run.recall_report();
     let result = match resolved {
         // A test removes its copies when it is cancelled.
-        Ok(()) if matches!(mode, Mode::Test | Mode::Drill) => run.execute(request).await,
+        Ok(()) if matches!(mode, Mode::Test | Mode::Drill) => Box::pin(run.execute(request)).await,
         Ok(()) => task.unless_cancelled(run.execute(request)).await,
         Err(status) => Err(status),
     };
