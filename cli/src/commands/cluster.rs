@@ -13,7 +13,9 @@ use crate::args::{ClusterCommand, ClusterSet, InitArgs, JoinRole};
 use crate::client::Cluster;
 use crate::contexts::{Context, ContextFile};
 use crate::exit::{Exit, Failure, Subject, exit_of};
-use crate::output::{ToJson, cluster_status as status_sheet, coarse, finding_line, now_ms};
+use crate::output::{
+    ToJson, cluster_status as status_sheet, coarse, finding_line, now_ms, status_json,
+};
 use crate::watch::before;
 
 pub async fn run(session: &Session<'_>, command: ClusterCommand) -> Result<(), Failure> {
@@ -229,7 +231,7 @@ pub async fn remove_member(
             client.remove_member(request.clone()).await
         })
         .await?;
-    session.output.result(&status.to_json(), || {
+    session.output.result(&status_json(&status), || {
         let (controllers, nodes) = (status.controllers.len(), status.nodes_total);
         format!("{name} was removed; the cluster has {controllers} controllers and {nodes} nodes")
     })?;
@@ -279,7 +281,7 @@ async fn set(session: &Session<'_>, args: &ClusterSet) -> Result<(), Failure> {
                        shutdown and the migration path; it applied only the other settings";
         return Err(Failure::new(Exit::Conflict, message).remedy("upgrade the controllers"));
     }
-    session.output.result(&status.to_json(), || status_sheet(&status))
+    session.output.result(&status_json(&status), || status_sheet(&status))
 }
 
 /// A line as soon as something has been tried; the whole as one JSON object.
@@ -295,8 +297,7 @@ async fn validate(session: &Session<'_>) -> Result<(), Failure> {
         }
     }
     let bad = findings.iter().filter(|finding| finding.verdict == "failed").count();
-    let all: Vec<_> = findings.iter().map(ToJson::to_json).collect();
-    let all = json!({ "ok": bad == 0, "findings": all });
+    let all = json!({ "ok": bad == 0, "findings": findings.to_json() });
     let shown = shown.and_then(|()| session.output.result(&all, String::new));
     match bad {
         0 => shown,
@@ -330,5 +331,5 @@ async fn find(
 async fn status(session: &Session<'_>) -> Result<(), Failure> {
     let status = cluster_status(&session.cluster()?).await?;
     auto_refresh(session, Some(&status)).await;
-    session.output.result(&status.to_json(), || status_sheet(&status))
+    session.output.result(&status_json(&status), || status_sheet(&status))
 }

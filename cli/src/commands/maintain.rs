@@ -135,18 +135,10 @@ fn downtime_ms(plan: &v1::MaintenancePlan) -> u64 {
 }
 
 fn plan_json(plan: &v1::MaintenancePlan) -> Value {
-    let host = |it: &v1::MaintenanceHost| {
-        json!({
-            "node": it.node, "leader": it.leader, "stays_drained": it.stays_drained, "vms": it.vms,
-            "migration_ms": it.migration_ms, "downtime_ms": it.downtime_ms, "command_ms": it.command_ms,
-            "obstacles": it.obstacles,
-        })
-    };
-    json!({
-        "command": plan.command, "reboot": plan.reboot, "step_timeout_s": plan.step_timeout_s,
-        "hosts": plan.hosts.iter().map(host).collect::<Vec<_>>(), "warnings": plan.warnings,
-        "duration_ms": duration_ms(plan), "downtime_ms": downtime_ms(plan),
-    })
+    let mut json = plan.to_json();
+    json["duration_ms"] = json!(duration_ms(plan));
+    json["downtime_ms"] = json!(downtime_ms(plan));
+    json
 }
 
 fn plan_text(plan: &v1::MaintenancePlan) -> String {

@@ -9,7 +9,7 @@ use super::{Session, check_tasks, task};
 use crate::args::RotateCaArgs;
 use crate::client::{Authority, Cluster};
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{Sheet, escape};
+use crate::output::{Sheet, ToJson, escape};
 use crate::watch::{before, has_ended};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -146,11 +146,8 @@ fn explain(phase: &str) -> &str {
 
 fn show(session: &Session<'_>, status: &v1::CaStatus) -> Result<(), Failure> {
     let task_id = Some(status.task_id).filter(|id| *id != 0);
-    let json = json!({
-        "fingerprint": status.fingerprint, "certificate": status.certificate, "phase": status.phase,
-        "task_id": task_id, "old_fingerprint": status.old_fingerprint, "waiting_for": status.waiting_for,
-        "old_administrators": status.old_administrators, "old_sites": status.old_sites,
-    });
+    let mut json = status.to_json();
+    json["task_id"] = json!(task_id);
     let mut sheet = Sheet::new();
     sheet
         .add("CA fingerprint", &status.fingerprint)

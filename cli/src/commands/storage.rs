@@ -10,7 +10,7 @@ use super::{Session, work};
 use crate::args::StorageCommand;
 use crate::client::{Cluster, Storages};
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{Sheet, Table, escape};
+use crate::output::{Sheet, Table, ToJson, escape};
 
 pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -84,7 +84,7 @@ fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> 
             format!("{passed}/{} ok", storage.checks.len()),
         ]);
     }
-    session.output.table(&storages.iter().map(to_json).collect(), &table, "no storages")?;
+    session.output.table(&storages.iter().map(storage_json).collect(), &table, "no storages")?;
     for storage in storages {
         warn_if_low(session, storage);
         for v1::StorageCheck { node, problem } in &storage.checks {
@@ -99,7 +99,7 @@ fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> 
 }
 
 fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
-    session.output.result(&to_json(storage), || {
+    session.output.result(&storage_json(storage), || {
         let mut sheet = Sheet::new();
         sheet
             .add("Name", &storage.name)
@@ -134,14 +134,13 @@ fn measured(storage: &v1::Storage, bytes: u64) -> String {
     if storage.total_bytes == 0 { "-".to_owned() } else { describe(bytes) }
 }
 
-fn to_json(storage: &v1::Storage) -> Value {
-    let check = |check: &v1::StorageCheck| {
-        let problem = Some(&check.problem).filter(|problem| !problem.is_empty());
-        json!({ "node": check.node, "problem": problem })
-    };
-    json!({
-        "name": storage.name, "path": storage.path, "total_bytes": storage.total_bytes,
-        "free_bytes": storage.free_bytes, "provisioned_bytes": storage.provisioned_bytes,
-        "low_on_space": storage.low_on_space, "checks": storage.checks.iter().map(check).collect::<Value>(),
-    })
+/// Unlike in the REST API, a check that has passed has null as its problem.
+fn storage_json(storage: &v1::Storage) -> Value {
+    let mut json = storage.to_json();
+    for check in json["checks"].as_array_mut().into_iter().flatten() {
+        if check["problem"] == "" {
+            check["problem"] = Value::Null;
+        }
+    }
+    json
 }

@@ -47,8 +47,8 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         Follower::of_task(session, cluster, id).last(left).await?
     };
     let (result, text) = describe_result(&last);
-    let shown =
-        session.output.result(&json!({ "task": last.task.to_json(), "result": result }), || text);
+    let json = json!({ "task": last.task.as_ref().map(ToJson::to_json), "result": result });
+    let shown = session.output.result(&json, || text);
     let notes = last
         .work
         .iter()
@@ -76,7 +76,7 @@ fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
     let Some(work) = &last.work else { return (Value::Null, done) };
     let text = work.move_notes.iter().fold(done, |text, note| format!("{text}\n{}", escape(note)));
     let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
-    (bellwether_schema::to_json(work), text)
+    (work.to_json(), text)
 }
 
 fn check_result(last: &v1::TaskProgress) -> Result<(), Failure> {

@@ -1,9 +1,8 @@
 //! Renders suspensions of failover and plans of the load balancer.
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
-use super::{Table, ToJson, coarse, escape, local};
+use super::{Table, coarse, escape, local};
 
 /// The most suspensions that a banner lists.
 const LINES_MAX: usize = 10;
@@ -59,58 +58,4 @@ fn verdict(plan: &v1::BalancePlan) -> Option<String> {
         ),
         (false, false) => format!("Afterwards the nodes still differ by more than {threshold}."),
     })
-}
-
-impl ToJson for v1::FailoverSuspension {
-    fn to_json(&self) -> Value {
-        let Self { vm, since_ms, until_ms, requested_by } = self;
-        json!({ "vm": vm, "since_ms": since_ms, "until_ms": until_ms, "requested_by": requested_by })
-    }
-}
-
-impl ToJson for v1::FailoverSuspensions {
-    fn to_json(&self) -> Value {
-        let Self { suspensions, changed, unreachable_nodes } = self;
-        json!({
-            "suspensions": suspensions.to_json(), "changed": changed,
-            "unreachable_nodes": unreachable_nodes,
-        })
-    }
-}
-
-impl ToJson for v1::BalancePlan {
-    fn to_json(&self) -> Value {
-        let Self { nodes, moves, threshold_percent, balanced, obstacle } = self;
-        json!({
-            "nodes": nodes.to_json(), "moves": moves.to_json(),
-            "threshold_percent": threshold_percent, "balanced": balanced, "obstacle": obstacle,
-        })
-    }
-}
-
-impl ToJson for v1::NodeBalance {
-    fn to_json(&self) -> Value {
-        let Self {
-            node,
-            excluded,
-            cpu_percent,
-            cpu_percent_after,
-            memory_percent,
-            memory_percent_after,
-        } = self;
-        json!({
-            "node": node, "excluded": excluded,
-            "cpu_percent": cpu_percent, "cpu_percent_after": cpu_percent_after,
-            "memory_percent": memory_percent, "memory_percent_after": memory_percent_after,
-        })
-    }
-}
-
-impl ToJson for v1::BalanceMove {
-    fn to_json(&self) -> Value {
-        let Self { vm, source, destination, reason, task } = self;
-        json!({
-            "vm": vm, "source": source, "destination": destination, "reason": reason, "task": task,
-        })
-    }
 }

@@ -1,10 +1,9 @@
 //! The lines of `bell cluster status` about configuration backups and a recovery.
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
 use super::table::Sheet;
-use super::{ToJson, coarse, now_ms};
+use super::{coarse, now_ms};
 
 /// How long the status shows what a recovery has found.
 const SHOWN_MS: u64 = 7 * 24 * 3_600_000;
@@ -27,15 +26,4 @@ pub fn add(sheet: &mut Sheet, status: &v1::ClusterRecoveryStatus) {
         (true, error, _) => format!("failed: {error}"),
     };
     sheet.add("Backup", backup);
-}
-
-impl ToJson for v1::ClusterRecoveryStatus {
-    fn to_json(&self) -> Value {
-        json!({
-            "has_key": self.has_key, "backup_at_ms": self.backup_at_ms,
-            "backup_error": self.backup_error, "recovering": self.recovering,
-            "recovered_at_ms": self.recovered_at_ms, "summary": self.summary,
-            "awaited_nodes": self.awaited_nodes,
-        })
-    }
 }

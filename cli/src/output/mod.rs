@@ -33,7 +33,7 @@ use bellwether_types::text::shorten;
 use serde_json::Value;
 
 pub use bellwether_types::text::escape;
-pub use json::ToJson;
+pub use json::{ToJson, status_json};
 pub use machine::{checkpoints, ip_addresses, violation, vm, vms};
 pub use measures::{copied, disk_progress};
 pub use plan::migration_plan;

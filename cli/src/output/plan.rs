@@ -1,9 +1,7 @@
-//! Formats the plan of `bell vm migrate --dry-run` as text and as JSON.
+//! Formats the plan of `bell vm migrate --dry-run` as text.
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
-use super::ToJson;
 use super::table::{Sheet, or_dash};
 use super::time::{duration_us, local};
 
@@ -71,52 +69,12 @@ fn storage(effort: &v1::MigrationEffort) -> String {
     }
 }
 
-impl ToJson for v1::MigrationPlan {
-    fn to_json(&self) -> Value {
-        let Self { vm, source, destination, why, refusals, effort } = self;
-        json!({
-            "vm": vm, "source": source, "destination": destination, "why": why,
-            "refusals": refusals, "effort": effort.to_json(),
-        })
-    }
-}
-
-impl ToJson for v1::MigrationEffort {
-    fn to_json(&self) -> Value {
-        let Self {
-            converges,
-            rounds,
-            bytes,
-            duration_ms,
-            outage_us,
-            bandwidth_bytes_per_s,
-            dirtying,
-            slowed_percent,
-            sampled,
-            bandwidth_assumed,
-        } = self;
-        json!({
-            "converges": converges, "rounds": rounds, "bytes": bytes, "duration_ms": duration_ms,
-            "outage_us": outage_us, "bandwidth_bytes_per_s": bandwidth_bytes_per_s,
-            "dirtying": dirtying.to_json(), "slowed_percent": slowed_percent,
-            "sampled": sampled.to_json(), "bandwidth_assumed": bandwidth_assumed,
-        })
-    }
-}
-
-impl ToJson for v1::DirtyRate {
-    fn to_json(&self) -> Value {
-        let Self { bytes_per_s, working_set_bytes, in_use_bytes } = self;
-        json!({
-            "bytes_per_s": bytes_per_s, "working_set_bytes": working_set_bytes,
-            "in_use_bytes": in_use_bytes,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
+    use crate::output::ToJson;
 
     #[test]
     fn a_plan_says_where_how_long_and_what_speaks_against_it() {

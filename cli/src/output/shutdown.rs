@@ -1,18 +1,8 @@
 //! Shows a cluster shutdown or start in the cluster's status.
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
-use super::{ToJson, coarse, now_ms};
-
-impl ToJson for v1::ShutdownStatus {
-    fn to_json(&self) -> Value {
-        let Self { phase, task, by, since_ms, vms, vms_left } = self;
-        json!({
-            "phase": phase, "task": task, "by": by, "since_ms": since_ms, "vms": vms, "vms_left": vms_left,
-        })
-    }
-}
+use super::{coarse, now_ms};
 
 pub(super) fn describe(status: &v1::ShutdownStatus) -> String {
     let v1::ShutdownStatus { phase, task, by, since_ms, vms, vms_left } = status;

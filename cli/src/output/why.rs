@@ -1,13 +1,12 @@
-//! Formats the results of `bell what-if` and `bell explain` as text and as JSON.
+//! Formats the results of `bell what-if` and `bell explain` as text.
 
 use std::collections::BTreeMap;
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
+use super::escape;
 use super::table::{Sheet, Table, event_line, memory, or_dash};
 use super::time::{coarse, duration_us, local};
-use super::{ToJson, escape};
 
 /// The maximum number of VMs listed under one heading in text output.
 const LISTED_VMS_MAX: usize = 50;
@@ -189,110 +188,6 @@ pub fn task_explanation(told: &v1::TaskExplanation) -> String {
         "Task {}: {} of VM {}, requested by {}, {}{error}\n{lines}",
         task.id, task.kind, task.vm_name, task.requested_by, task.outcome
     )
-}
-
-impl ToJson for v1::Forecast {
-    fn to_json(&self) -> Value {
-        let Self { moves, stuck, nodes, events, ends_ms, finished, refused, quorum } = self;
-        json!({
-            "moves": moves.to_json(), "stuck": stuck.to_json(), "nodes": nodes.to_json(),
-            "events": events.to_json(), "ends_ms": ends_ms, "finished": finished,
-            "refused": refused, "quorum": quorum.to_json(),
-        })
-    }
-}
-
-impl ToJson for v1::ForecastQuorum {
-    fn to_json(&self) -> Value {
-        let Self { kept, left, voters } = self;
-        json!({ "kept": kept, "left": left, "voters": voters })
-    }
-}
-
-impl ToJson for v1::ForecastMove {
-    fn to_json(&self) -> Value {
-        let Self { vm, kind, from, to, at_ms, outage_ms, why } = self;
-        json!({
-            "vm": vm, "kind": kind, "from": from, "to": to, "at_ms": at_ms,
-            "outage_ms": outage_ms, "why": why,
-        })
-    }
-}
-
-impl ToJson for v1::ForecastStuck {
-    fn to_json(&self) -> Value {
-        let Self { vm, reason, before } = self;
-        json!({ "vm": vm, "reason": reason, "before": before })
-    }
-}
-
-impl ToJson for v1::ForecastNode {
-    fn to_json(&self) -> Value {
-        let Self {
-            name,
-            phase,
-            memory_free_before_mib,
-            memory_free_after_mib,
-            vcpus_free_before,
-            vcpus_free_after,
-            vms_before,
-            vms_after,
-        } = self;
-        json!({
-            "name": name, "phase": phase, "memory_free_before_mib": memory_free_before_mib,
-            "memory_free_after_mib": memory_free_after_mib,
-            "vcpus_free_before": vcpus_free_before, "vcpus_free_after": vcpus_free_after,
-            "vms_before": vms_before, "vms_after": vms_after,
-        })
-    }
-}
-
-impl ToJson for v1::VmExplanation {
-    fn to_json(&self) -> Value {
-        let Self { vm, node, placed, pending, next, nodes, dirtying } = self;
-        json!({
-            "vm": vm, "node": node, "placed": placed.to_json(), "pending": pending,
-            "next": next, "nodes": nodes.to_json(), "dirtying": dirtying.to_json(),
-        })
-    }
-}
-
-impl ToJson for v1::Dirtying {
-    fn to_json(&self) -> Value {
-        let Self { bytes_per_s, bandwidth_bytes_per_s, at_ms } = self;
-        json!({
-            "bytes_per_s": bytes_per_s, "bandwidth_bytes_per_s": bandwidth_bytes_per_s,
-            "at_ms": at_ms,
-        })
-    }
-}
-
-impl ToJson for v1::Placement {
-    fn to_json(&self) -> Value {
-        let Self { node, at_ms, task, kind, requested_by, why } = self;
-        json!({
-            "node": node, "at_ms": at_ms, "task": task, "kind": kind,
-            "requested_by": requested_by, "why": why,
-        })
-    }
-}
-
-impl ToJson for v1::NodeVerdict {
-    fn to_json(&self) -> Value {
-        let Self { node, could_take_it, reason, memory_free_mib, vcpus_free, dirty_percent } = self;
-        json!({
-            "node": node, "could_take_it": could_take_it, "reason": reason,
-            "memory_free_mib": memory_free_mib, "vcpus_free": vcpus_free,
-            "dirty_percent": dirty_percent,
-        })
-    }
-}
-
-impl ToJson for v1::TaskExplanation {
-    fn to_json(&self) -> Value {
-        let Self { task, events } = self;
-        json!({ "task": task.to_json(), "events": events.to_json() })
-    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
-//! Networks and firewall rules as tables and JSON.
+//! Networks and firewall rules as tables.
 
 use bellwether_proto::v1;
-use serde_json::{Value, json};
 
-use crate::output::{Sheet, Table, ToJson};
+use crate::output::{Sheet, Table};
 
 pub fn table(networks: &[v1::Network]) -> Table {
     let mut table = Table::new(&["NAME", "KIND", "SUBNET OR BRIDGE", "GATEWAY", "NICS", "STATUS"]);
@@ -92,46 +91,6 @@ pub fn nic_rules(nics: &[v1::NicNetwork], networks: &[v1::Network]) -> Table {
         }
     }
     table
-}
-
-impl ToJson for v1::Network {
-    fn to_json(&self) -> Value {
-        let Self {
-            name,
-            kind,
-            bridge,
-            vlan,
-            subnet,
-            gateway_address,
-            gateway_node,
-            range,
-            mtu,
-            forwards,
-            firewall,
-            members,
-            problems,
-        } = self;
-        json!({
-            "name": name, "kind": kind, "bridge": bridge, "vlan": vlan, "subnet": subnet,
-            "gateway_address": gateway_address, "gateway_node": gateway_node, "range": range,
-            "mtu": mtu, "forwards": forwards.to_json(), "firewall": firewall,
-            "members": members.to_json(), "problems": problems,
-        })
-    }
-}
-
-impl ToJson for v1::NetworkMember {
-    fn to_json(&self) -> Value {
-        let Self { vm, mac, address } = self;
-        json!({ "vm": vm, "mac": mac, "address": address })
-    }
-}
-
-impl ToJson for v1::PortForward {
-    fn to_json(&self) -> Value {
-        let Self { protocol, port, vm, to_port } = self;
-        json!({ "protocol": protocol, "port": port, "vm": vm, "to_port": to_port })
-    }
 }
 
 #[cfg(test)]
