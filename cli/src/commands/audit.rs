@@ -6,7 +6,8 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use bellwether_proto::v1;
-use bellwether_types::audit::{Entry, hex};
+use bellwether_types::audit::Entry;
+use bellwether_types::hex;
 use serde_json::{Value, json};
 
 use self::chain::Chain;
@@ -159,7 +160,7 @@ async fn verify(session: &Session<'_>, file: Option<&Path>) -> Result<(), Failur
     let Some((last, hash)) = chain.head else {
         return Err(Failure::new(Exit::Refused, "there are no audit entries to verify"));
     };
-    let (first, hash) = (chain.first_seq, hex(&hash));
+    let (first, hash) = (chain.first_seq, hex::encode(&hash));
     let json = json!({"first_seq": first, "head_seq": last, "head_hash": hash});
     session
         .output

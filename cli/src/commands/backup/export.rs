@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::sync_dir;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use serde_json::{Value, json};
@@ -229,8 +230,7 @@ impl Staging {
             partial.persist_noclobber(&path).map_err(|it| unwritable(&path, &it.error))?;
             self.renamed.push(path);
         }
-        let synced = File::open(&self.directory).and_then(|directory| directory.sync_all());
-        synced.map_err(|error| unwritable(&self.directory, &error))?;
+        sync_dir(&self.directory).map_err(|error| unwritable(&self.directory, &error))?;
         self.renamed.clear();
         self.created_directories.clear();
         Ok(())

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bellwether_input::{FILE_BYTES_MAX, decode, read_text};
 use bellwether_proto::v1;
+use bellwether_types::hex;
 use bellwether_types::text::{excerpt, shell_word};
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde_json::json;
@@ -51,7 +52,7 @@ fn write_key(path: &Path) -> io::Result<()> {
         return Err(io::Error::other("the kernel returned too few random bytes"));
     }
     let mut partial = create_partial(path)?;
-    writeln!(partial, "{}", random.map(|byte| format!("{byte:02x}")).concat())?;
+    writeln!(partial, "{}", hex::encode(&random))?;
     partial.as_file().sync_all()?;
     publish(partial, path).map(drop)
 }

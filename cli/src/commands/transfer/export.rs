@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use bellwether_broker::fs::{parent, sync_parent};
 use bellwether_import::{Devices, Export, Format, Image, Job, Machine};
 use bellwether_proto::v1;
 use bellwether_types::size::describe;
@@ -171,22 +172,18 @@ fn write(job: &Job, file: &File, frame: &v1::DataFrame) -> Result<(), bellwether
     written.map_err(job.unwritable())
 }
 
-fn directory_of(target: &Path) -> &Path {
-    target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// A file beside the target, which is removed unless it is published.
 pub fn create_partial(target: &Path) -> io::Result<NamedTempFile> {
     if target.symlink_metadata().is_ok() {
         return Err(ErrorKind::AlreadyExists.into());
     }
-    tempfile::Builder::new().prefix("bell-").suffix(".exporting").tempfile_in(directory_of(target))
+    tempfile::Builder::new().prefix("bell-").suffix(".exporting").tempfile_in(parent(target))
 }
 
 /// Renames the file without replacing another, and returns its size.
 pub fn publish(partial: NamedTempFile, target: &Path) -> io::Result<u64> {
     let file = partial.persist_noclobber(target)?;
-    File::open(directory_of(target))?.sync_all()?;
+    sync_parent(target)?;
     Ok(file.metadata()?.len())
 }
 
