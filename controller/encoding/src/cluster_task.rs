@@ -4,12 +4,13 @@ use bellwether_core::access::auth::{Permission, Rights};
 use bellwether_core::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
 use bellwether_core::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
 
+use crate::pb::copy_change::{Begin, End, Kind};
 use crate::{Convert, DecodeError, pb};
 
-enumeration!(ClusterTaskKind { Maintain, ClusterShutdown, ClusterStart, Work, RotateCa });
+enumeration!(ClusterTaskKind { Maintain, ClusterShutdown, ClusterStart, RotateCa } as { Work: Copy });
 message!(ClusterTask => ClusterTask {
-    id, kind, subject, by, step, log, outcome, created_at, ended_at, pool, work, is_cancelled,
-});
+    id, kind, subject, by, step, log, outcome, created_at, ended_at, pool, is_cancelled,
+} as { work: copy });
 enumeration!(Operation {
     Copy,
     Create,
@@ -34,16 +35,40 @@ enumeration!(Operation {
 oneof!(Target => WorkTarget in work_target {
     Vm(id), NewVm(name), Volume(path), Checkpoint(name), Repository(id), Backup(id), Replication(id), Plan(name), Test(name),
 });
-message!(Work => Work {
+message!(Work => Copying {
     key, permission, cancelled_by, operation, targets, is_automatic, request, steps, is_committed, result,
 });
 message!(StoredRequest => StoredRequest { message, rights });
 message!(Rights => Rights { cluster, pools });
 message!(WorkStep => WorkStep { name, value, targets, is_final });
-oneof!(WorkChange => WorkChange in work_change {
-    Begin { subject, by, pool, work },
-    End { task, outcome, is_cancelled, is_reported, result },
-});
+required!(WorkChange => pb::CopyChange);
+
+impl Convert<pb::CopyChange> for WorkChange {
+    fn to_wire(&self) -> pb::CopyChange {
+        let kind = match self.clone() {
+            Self::Begin { subject, by, pool, work } => {
+                Kind::Begin(Begin { subject, by, pool, copy: work.to_wire() })
+            }
+            Self::End { task, outcome, is_cancelled, is_reported, result } => {
+                let (task, outcome) = (task.to_wire(), outcome.to_wire());
+                Kind::End(End { task, outcome, is_cancelled, result, is_reported })
+            }
+        };
+        pb::CopyChange { kind: Some(kind) }
+    }
+
+    fn from_wire(wire: pb::CopyChange) -> Result<Self, DecodeError> {
+        match wire.kind.ok_or(DecodeError::Invalid("CopyChange"))? {
+            Kind::Begin(Begin { subject, by, pool, copy }) => {
+                Ok(Self::Begin { subject, by, pool, work: Convert::from_wire(copy)? })
+            }
+            Kind::End(End { task, outcome, is_cancelled, result, is_reported }) => {
+                let (task, outcome) = (Convert::from_wire(task)?, Convert::from_wire(outcome)?);
+                Ok(Self::End { task, outcome, is_cancelled, is_reported, result })
+            }
+        }
+    }
+}
 
 impl Convert<String> for Permission {
     fn to_wire(&self) -> String {

@@ -34,16 +34,24 @@ macro_rules! required {
 }
 
 /// A struct and a message whose fields have the same names. All fields of the struct must be listed.
+/// Here and below, `as { ours: released }` lists those that have kept a released name in the schema.
 macro_rules! message {
-    ($rust:ty => $wire:ident { $($field:ident),* $(,)? }) => {
+    ($rust:ty => $wire:ident { $($field:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {
             #[allow(clippy::needless_update, reason = "the message may have more fields")]
             fn to_wire(&self) -> pb::$wire {
-                pb::$wire { $($field: $crate::Convert::to_wire(&self.$field),)* ..Default::default() }
+                pb::$wire {
+                    $($field: $crate::Convert::to_wire(&self.$field),)*
+                    $($($released: $crate::Convert::to_wire(&self.$ours),)*)?
+                    ..Default::default()
+                }
             }
 
             fn from_wire(wire: pb::$wire) -> Result<Self, $crate::DecodeError> {
-                Ok(Self { $($field: $crate::Convert::from_wire(wire.$field)?),* })
+                Ok(Self {
+                    $($field: $crate::Convert::from_wire(wire.$field)?,)*
+                    $($($ours: $crate::Convert::from_wire(wire.$released)?,)*)?
+                })
             }
         }
         required!($rust => pb::$wire);
@@ -72,17 +80,19 @@ macro_rules! pair {
 
 /// An enum without data and an `enum` whose values have the same names.
 macro_rules! enumeration {
-    ($rust:ident { $($variant:ident),* $(,)? }) => {
+    ($rust:ident { $($variant:ident),* $(,)? } $(as { $($ours:ident: $released:ident),* })?) => {
         impl $crate::Convert<i32> for $rust {
             fn to_wire(&self) -> i32 {
                 match self {
                     $(Self::$variant => pb::$rust::$variant.into(),)*
+                    $($(Self::$ours => pb::$rust::$released.into(),)*)?
                 }
             }
 
             fn from_wire(wire: i32) -> Result<Self, $crate::DecodeError> {
                 match pb::$rust::try_from(wire) {
                     $(Ok(pb::$rust::$variant) => Ok(Self::$variant),)*
+                    $($(Ok(pb::$rust::$released) => Ok(Self::$ours),)*)?
                     _ => Err($crate::DecodeError::Invalid(stringify!($rust))),
                 }
             }
@@ -95,7 +105,7 @@ macro_rules! enumeration {
 macro_rules! oneof {
     ($rust:ty => $wire:ident in $module:ident {
         $($variant:ident $(($value:ident))? $({ $($field:ident),* $(,)? })?),* $(,)?
-    } $(else { $($other:pat => $fallback:expr,)* })?) => {
+    } $(as { $($ours:ident: $released:ident),* })? $(else { $($other:pat => $fallback:expr,)* })?) => {
         impl $crate::Convert<pb::$wire> for $rust {
             #[allow(clippy::needless_update, reason = "a nested message may have more fields")]
             #[allow(clippy::useless_conversion, reason = "only some messages are boxed")]
@@ -104,6 +114,7 @@ macro_rules! oneof {
                     $(Self::$variant $(($value))? $({ $($field),* })? => pb::$module::Kind::$variant(
                         oneof!(@payload $module $variant $(($value))? $({ $($field),* })?)
                     ),)*
+                    $($(Self::$ours(it) => pb::$module::Kind::$released($crate::Convert::to_wire(it)),)*)?
                     $($($other => $fallback,)*)?
                 };
                 pb::$wire { kind: Some(kind) }
@@ -115,6 +126,7 @@ macro_rules! oneof {
                         $(({ let $value = _data; $crate::Convert::from_wire($value)? }))?
                         $({ $($field: $crate::Convert::from_wire(_data.$field)?),* })?
                     ),)*
+                    $($(Some(pb::$module::Kind::$released(it)) => $crate::Convert::from_wire(it).map(Self::$ours),)*)?
                     _ => Err($crate::DecodeError::Invalid(stringify!($wire))),
                 }
             }

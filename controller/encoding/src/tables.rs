@@ -322,9 +322,8 @@ oneof!(Change => Change in change {
     Readiness(change),
     Shutdown(change),
     CancelTask { task, by },
-    Work(change),
     WorkStep { task, step, change },
-});
+} as { Work: Copy });
 oneof!(TopologyChange => TopologyChange in topology_change {
     Label { host, site, rack },
     Reserve { kind, patch },

@@ -136,7 +136,7 @@ pub async fn prune(
     let pinned = pinned(controller, name);
     if pinned.contains(&job.delete_id) {
         return Err(Status::failed_precondition(format!(
-            "cannot delete backup {}: it is being restored or read; wait for that, and see `bell backup status`",
+            "cannot delete backup {}: it is being restored or read; wait for that, and see `bell task list`",
             job.delete_id
         )));
     }

@@ -59,7 +59,7 @@ impl AdminApi {
                 Ok(view(&self.scope, &state, path, it))
             }
             Some(_) => Err(Status::failed_precondition(format!(
-                "the {word} {name} is still being created"
+                "the {word} {name} is still being created; `bell task list` shows its task, and `bell task cancel` frees the name"
             ))),
             None => Err(Status::not_found(format!(
                 "there is no {word} `{name}`; see `bell {word} list`"

@@ -4,10 +4,12 @@ use std::sync::{Arc, Mutex};
 
 use bellwether_core::State;
 use bellwether_core::tasks::exclusion::{Obstacle, Rule};
-use bellwether_core::tasks::work::{Target, Work};
+use bellwether_core::tasks::work::{Operation, Target, Work};
 use bellwether_proto::v1;
+use tonic::Status;
 
 use super::Task;
+use super::task::refused;
 use crate::base::controller::Controller;
 use crate::base::lock;
 
@@ -44,6 +46,22 @@ impl Running {
     pub fn obstacle(&self, state: &State, work: &Work, rule: Rule) -> Option<Obstacle> {
         let local = Vec::from_iter(lock(&self.tasks).iter().map(|task| task.outline()));
         state.obstacle((work, rule), &local)
+    }
+
+    /// Refuses a request that is no task wherever the table of exclusions refuses `operation`.
+    pub fn check_free(
+        controller: &Controller,
+        operation: Operation,
+        target: Target,
+    ) -> Result<(), Status> {
+        let work = Work { operation, targets: [target].into(), ..Work::default() };
+        let obstacle = Self::of(controller).obstacle(&controller.state(), &work, Rule::Refused);
+        obstacle.map_or(Ok(()), |it| Err(refused(&it)))
+    }
+
+    /// Refuses the name of a VM that a task is to create.
+    pub fn check_name_free(controller: &Controller, name: &str) -> Result<(), Status> {
+        Self::check_free(controller, Operation::Create, Target::NewVm(name.into()))
     }
 
     /// Adds what a running task is doing now.

@@ -554,7 +554,7 @@ impl Drop for Attended {
     }
 }
 
-fn refused(Obstacle { task, text, .. }: &Obstacle) -> Status {
+pub(super) fn refused(Obstacle { task, text, .. }: &Obstacle) -> Status {
     Status::failed_precondition(match task.0 {
         0 => format!("{text}; wait for that"),
         id => format!(

@@ -86,7 +86,11 @@ impl AdminApi {
             subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),
             pool: clone.profile.pool.clone(),
             // The leader deletes the checkpoint if the task ends without doing so.
-            targets: vec![Target::Vm(source.id), Target::Checkpoint(name.clone())],
+            targets: vec![
+                Target::Vm(source.id),
+                Target::NewVm(clone.spec.name.clone()),
+                Target::Checkpoint(name.clone()),
+            ],
             request: request.encode_to_vec(),
         })
         .await?;
@@ -187,7 +191,9 @@ impl AdminApi {
                 by = task.cancellation() => {
                     let error = task.give_up(&by);
                     // The leader deletes a checkpoint that was complete first.
-                    let _refused_then = commit(&self.controller, Change::CancelTask { task: taking, by }).await;
+                    if commit(&self.controller, Change::CancelTask { task: taking, by }).await.is_ok() {
+                        let _cancelled = await_vm_task(task, taking, "cancelling the checkpoint").await;
+                    }
                     return Err(error);
                 }
             }

@@ -108,7 +108,7 @@ impl AdminApi {
 
 fn busy(vm: &str, task: TaskId) -> Status {
     Status::failed_precondition(format!(
-        "VM {vm} is busy with task {task}; wait for it with `bell task show {task}`"
+        "VM {vm} is busy with task {task}; wait for it with `bell task wait {task}`"
     ))
 }
 

@@ -11,7 +11,7 @@ use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
-use bellwether_core::tasks::work::Target;
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::profile::{DiskCheckpoint, ProfileChange};
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
@@ -25,7 +25,7 @@ use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::follow_copy;
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
 pub const REVERT: Job = job!(Revert, AdminApi::revert);
@@ -152,6 +152,8 @@ impl AdminApi {
         v1::CheckpointRequest { vm, name, .. }: v1::CheckpointRequest,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&vm)?;
+        // A revert may be reading it.
+        Running::check_free(&self.controller, Operation::DiskCheckpoint, Target::Vm(vm.id))?;
         self.change_profile(&vm, ProfileChange::DeleteCheckpoint { name }).await?;
         self.vm_reply(&vm, 0)
     }

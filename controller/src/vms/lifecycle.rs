@@ -3,6 +3,7 @@
 use bellwether_core::command::Change;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::hardware::drives::lacks_nvram;
 use bellwether_core::vm::hardware::needs::unmet;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
@@ -19,6 +20,7 @@ use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::Running;
 use crate::tasks::Step;
 
 impl AdminApi {
@@ -53,6 +55,7 @@ impl AdminApi {
         if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
+        Running::check_name_free(&self.controller, name)?;
         match lacks_nvram(&vm.spec) {
             true => self.create_with_nvram(vm).await?,
             false => self.commit_creation(vm).await?,
@@ -231,6 +234,8 @@ impl AdminApi {
         by: String,
     ) -> Result<v1::DeleteVmReply, Status> {
         let id = self.find_vm(&vm)?.id;
+        // Like a revert, it takes away what a copy is reading.
+        Running::check_free(&self.controller, Operation::Revert, Target::Vm(id))?;
         let request = TaskRequest { vm: id, kind: TaskKind::Delete, node: None, by };
         commit(&self.controller, Change::BeginTask(request)).await?;
         let mut states = self.controller.raft.watch_state();

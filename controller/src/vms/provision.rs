@@ -7,6 +7,7 @@ use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
+use bellwether_core::tasks::work;
 use bellwether_core::vm::hardware::drives::{disk_on, is_hard_disk};
 use bellwether_core::vm::profile::Profile;
 use bellwether_proto::v1;
@@ -25,7 +26,7 @@ use crate::base::files::CALL_TIMEOUT;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
-use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const CREATE: Job = job!(Create, AdminApi::create_with_disks);
 
@@ -121,7 +122,10 @@ impl AdminApi {
         if new_disks.iter().any(|disk| !disk.image.is_empty()) {
             let (subject, pool) =
                 (format!("creation of VM {}", vm.spec.name), vm.profile.pool.clone());
-            task.begin(Begin { subject, pool, request: stored, ..Begin::default() }).await?;
+            let targets = vec![work::Target::NewVm(vm.spec.name.clone())];
+            task.begin(Begin { subject, pool, targets, request: stored }).await?;
+        } else {
+            Running::check_name_free(&self.controller, &vm.spec.name)?;
         }
         let mut new = NewVolumes::of_task(task);
         let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };

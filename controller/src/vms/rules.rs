@@ -16,6 +16,7 @@ use tonic::Status;
 use crate::base::commit::{commit, refusal};
 use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::Running;
 
 impl AdminApi {
     /// For a running VM, a task hotplugs disks and NICs immediately.
@@ -44,6 +45,9 @@ impl AdminApi {
         let mut hardware = self.hardware_changes(&vm, request.hardware.unwrap_or_default())?;
         self.check_allowed(&vm, patch.clone(), affinity.as_ref(), &hardware)?;
         let name = Some(request.name).filter(|name| !name.is_empty());
+        if let Some(name) = &name {
+            Running::check_name_free(&self.controller, name)?;
+        }
         let mut _requested = None;
         if !hardware.is_empty() {
             let spec = vm.spec_with(&hardware).map_err(refusal)?;

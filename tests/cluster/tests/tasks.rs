@@ -56,6 +56,7 @@ async fn through_kills(
             pid = held => pid?,
         };
         killed.insert(pid);
+        ensure!(killed.len() <= 25, "`bell {line}` repeats its steps");
         inodes(site)
             .into_iter()
             .for_each(|(path, inode)| _ = complete.entry(path).or_insert(inode));
@@ -115,7 +116,15 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
     has_both_disks(&site, "twin", &contents).await?;
     ensure!(disks_of(&site, "twin").await?.iter().all(|disk| disk.starts_with(&fast)));
     let disks = site.bell("disk list").await?;
-    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 6), "disks are left over: {disks}");
+
+    let hold = site.cluster.failpoints()?.hold("copy.begun")?;
+    let revert =
+        site.bell("vm checkpoint restore web clean --yes --detach").await?["task_id"].clone();
+    let in_the_way = format!("vm web is busy with task {revert}");
+    site.refused("vm checkpoint delete web clean --yes", &in_the_way).await?;
+    hold.let_go();
+    site.bell(&format!("task wait {revert}")).await?;
     site.finish().await
 }
 
@@ -161,6 +170,7 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
 {
     let (site, contents) = site_with_vm(1).await?;
     site.bell("vm checkpoint create web --name clean").await?;
+    site.bell("vm clone web other").await?;
     let hold = site.cluster.failpoints()?.hold("copy.begun")?;
     // Dropping it kills `bell`.
     drop(reach(&hold, site.spawn("vm clone web twin")).await?);
@@ -169,17 +179,21 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     let in_the_way = format!("vm web is busy with task {} (clone of vm web as twin)", task["id"]);
     site.refused("vm checkpoint restore web clean --yes", &in_the_way).await?;
     a_released_client_cancels_by_disconnecting(&site).await?;
-    let doomed = site.bell("vm clone web doomed --detach").await?["task_id"].clone();
+    site.refused("vm delete web --delete-disks --yes", &in_the_way).await?;
     let kernel = site.cluster.guest("any")?.kernel;
-    site.bell(&format!("vm create doomed --memory 64M --no-nic --kernel {}", kernel.display()))
-        .await?;
+    let create = format!("vm create twin --memory 64M --no-nic --kernel {}", kernel.display());
+    for taking_the_name in ["vm clone other twin", "vm set other --name twin", &create] {
+        site.refused(taking_the_name, &format!("vm twin is busy with task {}", task["id"])).await?;
+    }
+    let doomed = site.bell("vm clone other doomed --detach").await?["task_id"].clone();
+    site.bell("vm start other").await?;
     hold.let_go();
 
     let awaited = site.bell(&format!("task wait {}", task["id"])).await?;
     ensure!(awaited["result"]["vm_id"] == site.cluster.admin().vm("twin").await?.id, "{awaited}");
     has_both_disks(&site, "twin", &contents).await?;
-    site.refused(&format!("task wait {doomed}"), "already exists").await?;
-    site.event(&["clone of VM web as doomed failed"]).await?;
+    site.refused(&format!("task wait {doomed}"), "vm other was started").await?;
+    site.event(&["clone of VM other as doomed failed"]).await?;
     let disks = site.bell("disk list").await?;
     ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
     site.finish().await

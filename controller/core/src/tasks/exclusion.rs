@@ -28,7 +28,7 @@ const REPLACES_DISKS: &[Operation] =
 const DELETES_BACKUPS: &[Operation] = &[Operation::Prune, Operation::DeleteBackup];
 
 /// New work, running work, and the rule. Pairs that are not listed run side by side. A failover is in no row, because
-/// nothing may hold it up.
+/// nothing may hold it up. Work that is to create a VM excludes all other work with that name.
 const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (READS_DISKS, REPLACES_DISKS, Rule::Refused),
     (REPLACES_DISKS, READS_DISKS, Rule::Refused),
@@ -72,9 +72,12 @@ impl State {
             let other = task.work.as_ref().filter(|it| it.key != work.key)?;
             // From then on a restore only watches its VM.
             let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
-            let shared =
-                work.targets.intersection(&other.targets).find(|it| is_exclusive(work, it));
-            let shared = shared.filter(|_| !is_over && applies(Running::Work(other.operation)))?;
+            let excludes = |target: &&Target| match target {
+                Target::NewVm(_) => wanted == Rule::Refused,
+                _ => is_exclusive(work, target) && applies(Running::Work(other.operation)),
+            };
+            let shared = work.targets.intersection(&other.targets).find(excludes);
+            let shared = shared.filter(|_| !is_over)?;
             let number =
                 if task.id.0 == 0 { "other work".into() } else { format!("task {}", task.id) };
             let text =
@@ -118,7 +121,7 @@ impl State {
 /// Any number of backups and restores can use one repository or one backup.
 fn is_exclusive(work: &Work, target: &Target) -> bool {
     match target {
-        Target::Vm(_) | Target::NewVm(_) | Target::Replication(_) | Target::Plan(_) => true,
+        Target::Vm(_) | Target::Replication(_) | Target::Plan(_) => true,
         Target::Repository(_) => DELETES_BACKUPS.contains(&work.operation),
         _ => false,
     }

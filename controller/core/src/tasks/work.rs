@@ -95,7 +95,7 @@ impl Operation {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Target {
     Vm(VmId),
-    /// The name of a VM that a restore is to create.
+    /// The name of a VM that it is to create.
     NewVm(String),
     /// The path of a volume that is being created.
     Volume(String),

@@ -238,19 +238,24 @@ impl<'a> Run<'a> {
 
     /// Keeps what is measured so far for the next leader.
     pub async fn keep_report(&mut self) -> Result<(), Status> {
+        // A resumed run passes through its earlier stages again.
+        if self.kept_report(self.kept).is_some_and(|last| last.vms == self.report.vms) {
+            return Ok(());
+        }
         self.kept += 1;
         self.task.note(Step::new(format!("report {}", self.kept), &self.report)).await
     }
 
+    fn kept_report(&self, number: usize) -> Option<v1::RecoveryReport> {
+        self.task.recall(&format!("report {number}"))
+    }
+
     /// Takes over what the last leader has measured. What has failed there is tried again.
     fn recall_report(&mut self) {
-        let mut last = None;
-        while let Some(report) =
-            self.task.recall::<v1::RecoveryReport>(&format!("report {}", self.kept + 1))
-        {
-            (self.kept, last) = (self.kept + 1, Some(report));
+        while self.kept_report(self.kept + 1).is_some() {
+            self.kept += 1;
         }
-        let Some(last) = last else { return };
+        let Some(last) = self.kept_report(self.kept) else { return };
         for entry in self.report.vms.iter_mut().filter(|it| it.error.is_empty()) {
             if let Some(known) = last.vms.iter().find(|it| it.vm == entry.vm && it.error.is_empty())
             {
