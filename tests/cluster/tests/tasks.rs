@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::backup::{SOON, Site, files_below, reach};
 use bellwether_cluster_tests::dr::{EAST, Pair, WEST};
+use bellwether_cluster_tests::wan::Shape;
 use bellwether_cluster_tests::{Options, wait_for};
 use bellwether_proto::v1;
 use bellwether_proto::v1::machines_client::MachinesClient;
@@ -116,15 +117,7 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
     has_both_disks(&site, "twin", &contents).await?;
     ensure!(disks_of(&site, "twin").await?.iter().all(|disk| disk.starts_with(&fast)));
     let disks = site.bell("disk list").await?;
-    ensure!(disks.as_array().is_some_and(|it| it.len() == 6), "disks are left over: {disks}");
-
-    let hold = site.cluster.failpoints()?.hold("copy.begun")?;
-    let revert =
-        site.bell("vm checkpoint restore web clean --yes --detach").await?["task_id"].clone();
-    let in_the_way = format!("vm web is busy with task {revert}");
-    site.refused("vm checkpoint delete web clean --yes", &in_the_way).await?;
-    hold.let_go();
-    site.bell(&format!("task wait {revert}")).await?;
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
     site.finish().await
 }
 
@@ -144,7 +137,8 @@ async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
 
 #[tokio::test]
 async fn recoveries_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
-    let mut pair = Pair::small().await?;
+    // A site whose only controller is killed has been down, and holds its VMs until the other site answers.
+    let mut pair = Pair::start([Options::patient(3), Options::patient(1)], Shape::NEAR).await?;
     let web = pair.protected("web").await?;
     pair.apply_plan(WEST, "name = \"shop\"\n[[tier]]\nname = \"all\"\nvms = [\"web\"]\n").await?;
     let (tested, _) =
@@ -195,7 +189,15 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     site.refused(&format!("task wait {doomed}"), "vm other was started").await?;
     site.event(&["clone of VM other as doomed failed"]).await?;
     let disks = site.bell("disk list").await?;
-    ensure!(disks.as_array().is_some_and(|it| it.len() == 4), "disks are left over: {disks}");
+    ensure!(disks.as_array().is_some_and(|it| it.len() == 6), "disks are left over: {disks}");
+
+    let hold = site.cluster.failpoints()?.hold("copy.begun")?;
+    let revert =
+        site.bell("vm checkpoint restore web clean --yes --detach").await?["task_id"].clone();
+    let in_the_way = format!("vm web is busy with task {revert}");
+    site.refused("vm checkpoint delete web clean --yes", &in_the_way).await?;
+    hold.let_go();
+    site.bell(&format!("task wait {revert}")).await?;
     site.finish().await
 }
 

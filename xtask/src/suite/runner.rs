@@ -46,6 +46,7 @@ const SLOW_TESTS: &str = "\
     | test(backup::backups_stay_incremental_whatever_happens_to_the_vm) \
     | test(firmware::a_qcow2_image_boots_as_a_disk_that_is_only_read) \
     | test(the_quick_comparison_finds_what_the_complete_one_finds) \
+    | test(tasks::recoveries_survive_the_loss_of_their_leader_at_every_step) \
     | test(torture::half_a_minute_of_torture)";
 
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
