@@ -413,7 +413,7 @@ impl State {
 pub(crate) fn busy(vm: &str, id: TaskId, task: Option<&Task>) -> Rejection {
     let kind = task.map_or("a task", |task| task.kind.as_str());
     Rejection::conflict(format!(
-        "VM {vm} is busy with task {id} ({kind}); wait for it with `bell task wait {id}`"
+        "VM {vm} is busy with task {id} ({kind}); wait for it with `bell task show {id}`"
     ))
 }
 
