@@ -9,7 +9,8 @@ use bellwether_core::fencing::watchdog::LeaderTiming;
 use bellwether_core::reconcile::{Stray, strays};
 use bellwether_raft::Stopped;
 use bellwether_types::TaskId;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -46,40 +47,47 @@ const JOBS: &[&tasks::Job] = &[
     &dr::service::recovery::SWITCHOVER,
 ];
 
-type Loop = fn(Arc<Controller>) -> BoxFuture<'static, ()>;
+/// A loop that never ends, and its name in metrics and findings.
+type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
+
+/// These run already while a recovery of the cluster is being finished.
+const FIRST_LOOPS: &[Loop] = &[
+    ("voters", |it| Box::pin(voters::keep(it))),
+    // It is done when the lost controllers can no longer return.
+    ("lost-controllers", |it| Box::pin(recovery::shut_out::tell_lost(it).then(|()| pending()))),
+];
 
 /// What runs beside the planning rounds for as long as the leadership lasts.
 const LOOPS: &[Loop] = &[
-    |it| Box::pin(recovery::survey_late_nodes(it)),
-    |it| Box::pin(recovery::keep_backups(it)),
-    |it| Box::pin(upgrade::keep(it)),
-    |it| Box::pin(reachability::watch(it)),
-    |it| Box::pin(guests::keep(it)),
-    |it| Box::pin(network::nodes::keep(it)),
-    |it| Box::pin(owner_probe::keep(it)),
-    |it| Box::pin(storage::clean_up::clean_up(it)),
-    |it| Box::pin(vms::clone::clean_up(it)),
-    |it| Box::pin(monitor::space::watch_space(it)),
-    |it| Box::pin(backup::policies::keep(it)),
-    |it| Box::pin(backup::policies::correct_last_backups(it)),
-    |it| Box::pin(backup::health::probe_regularly(it)),
-    |it| Box::pin(backup::restore::feeds::keep(it)),
-    |it| Box::pin(dr::keep(it)),
-    |it| Box::pin(identity::keep(it)),
-    |it| Box::pin(monitor::keep(it)),
-    |it| Box::pin(notify::keep(it)),
-    |it| Box::pin(certificates::renewal::keep(it)),
-    |it| Box::pin(certificates::watch(it)),
-    |it| Box::pin(tasks::supervisor::keep(it, JOBS)),
+    ("late-nodes", |it| Box::pin(recovery::survey_late_nodes(it))),
+    ("configuration-backups", |it| Box::pin(recovery::keep_backups(it))),
+    ("upgrade", |it| Box::pin(upgrade::keep(it))),
+    ("controller-reachability", |it| Box::pin(reachability::watch(it))),
+    ("guests", |it| Box::pin(guests::keep(it))),
+    ("networks", |it| Box::pin(network::nodes::keep(it))),
+    ("ownership-probes", |it| Box::pin(owner_probe::keep(it))),
+    ("volume-clean-up", |it| Box::pin(storage::clean_up::clean_up(it))),
+    ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
+    ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
+    ("backup-policies", |it| Box::pin(backup::policies::keep(it))),
+    ("last-backups", |it| Box::pin(backup::policies::correct_last_backups(it))),
+    ("repository-probes", |it| Box::pin(backup::health::probe_regularly(it))),
+    ("instant-restores", |it| Box::pin(backup::restore::feeds::keep(it))),
+    ("disaster-recovery", |it| Box::pin(dr::keep(it))),
+    ("expiry", |it| Box::pin(identity::keep(it))),
+    ("monitoring", |it| Box::pin(monitor::keep(it))),
+    ("notifications", |it| Box::pin(notify::keep(it))),
+    ("certificate-renewal", |it| Box::pin(certificates::renewal::keep(it))),
+    ("certificate-warnings", |it| Box::pin(certificates::watch(it))),
+    ("tasks", |it| Box::pin(tasks::supervisor::keep(it, JOBS))),
 ];
 
 /// Leads whenever this controller is the leader.
 pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
     let mut status = controller.raft.watch_status();
     loop {
-        match status.wait_for(|status| status.is_leader()).await {
-            Ok(_) => {}
-            Err(Stopped) => return Ok(()),
+        if let Err(Stopped) = status.wait_for(|status| status.is_leader()).await {
+            return Ok(());
         }
         // After this the state here is as new as whatever was acknowledged before this term.
         match controller.raft.confirm_leadership().await {
@@ -145,20 +153,15 @@ impl Leader {
     async fn lead(mut self) {
         let mut states = self.controller.raft.watch_state();
         let mut reports = self.controller.watch_reports();
-        let mut status = self.controller.raft.watch_status();
+        let (mut status, term) = (self.controller.raft.watch_status(), self.leadership.term);
+        let mut deposed = std::pin::pin!(status.wait_for(|it| !it.is_leader() || it.term != term));
         let mut tick = tokio::time::interval(TICK);
-        let members = voters::keep(Arc::clone(&self.controller));
-        let mut background = JoinSet::new();
-        background.spawn(members);
-        background.spawn(recovery::shut_out::tell_lost(Arc::clone(&self.controller)));
+        let _first_loops = self.start_loops(FIRST_LOOPS);
         tokio::select! {
             () = recovery::finish(&self.controller) => {}
-            _ = status.wait_for(|it| !it.is_leader() || it.term != self.leadership.term) => return,
+            _ = &mut deposed => return,
         }
-        for run in LOOPS {
-            background.spawn(run(Arc::clone(&self.controller)));
-        }
-        let term = self.leadership.term;
+        let _loops = self.start_loops(LOOPS);
         while self.leadership.still_leads() {
             let next_round = Instant::now() + pace::between_rounds(&self.controller.state());
             states.mark_unchanged();
@@ -176,12 +179,8 @@ impl Leader {
             tokio::select! {
                 _ = states.changed() => {}
                 _ = reports.changed() => {}
-                _ = status.wait_for(|it| !it.is_leader() || it.term != term) => return,
+                _ = &mut deposed => return,
                 _ = tick.tick() => {}
-                Some(Err(error)) = background.join_next() => {
-                    tracing::error!(%error, "one of the leader's loops has panicked; starting all again");
-                    return;
-                }
                 Some(done) = self.executors.join_next() => self.ended(done),
             }
             pace::wait_until(next_round).await;
@@ -189,6 +188,20 @@ impl Leader {
                 self.ended(done);
             }
         }
+    }
+
+    /// Dropping the result ends them.
+    fn start_loops(&self, loops: &[Loop]) -> JoinSet<()> {
+        let supervised = |&(name, run): &Loop| {
+            let leadership = self.leadership.clone();
+            async move {
+                let controller = &leadership.controller;
+                let (start, is_needed) =
+                    (|| run(Arc::clone(controller)), || leadership.still_leads());
+                controller.part::<tasks::Loops>().supervise(name, start, is_needed).await;
+            }
+        };
+        loops.iter().map(supervised).collect()
     }
 
     fn maintain(&mut self) {

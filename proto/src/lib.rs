@@ -4,10 +4,12 @@
 
 mod audit;
 mod convert;
+mod progress;
 mod rpc;
 pub mod rules;
 
 pub use convert::{ConvertError, cpu_model, restart_policy};
+pub use progress::ProgressReply;
 
 /// The metadata in which a recovered controller names the term of its recovery, to members that may not know of it.
 pub const RECOVERY_TERM_KEY: &str = "bellwether-recovery-term";

@@ -19,7 +19,7 @@ use clap::Args;
                         bell demo --stop /tmp/bw-1a2b3c4d")]
 pub struct DemoArgs {
     /// Show disaster recovery instead: two sites, replication, a test, a switchover, a failover and a failback
-    #[arg(long, conflicts_with_all = ["keep", "stop"])]
+    #[arg(long, conflicts_with = "stop")]
     pub dr: bool,
     /// Leave the cluster running at the end, and print how to connect to it
     #[arg(long)]

@@ -19,14 +19,10 @@ pub async fn run(session: &Session<'_>, command: TaskCommand) -> Result<(), Fail
     let cluster = session.cluster()?;
     match command {
         TaskCommand::List { all } => {
-            let reply = cluster
-                .ask("list the tasks", &Subject::Cluster, async |mut client| {
-                    client.list_tasks(v1::ListTasksRequest { all }).await
-                })
-                .await?;
+            let tasks = list(&cluster, all).await?;
             let empty = "no tasks are running; `bell task list --all` includes finished tasks";
-            let table = tasks_table(&reply.tasks, now_ms());
-            session.output.table(&reply.tasks.to_json(), &table, empty)
+            let table = tasks_table(&tasks, now_ms());
+            session.output.table(&tasks.to_json(), &table, empty)
         }
         TaskCommand::Show { id } => {
             let task = get(&cluster, id).await?;
@@ -128,6 +124,13 @@ fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
 /// Older controllers, which set no `operation` either, mark a cancelled task only by the beginning of its error.
 pub(super) fn was_cancelled(task: &v1::Task) -> bool {
     task.cancelled || (task.operation.is_empty() && task.error.starts_with("cancelled by "))
+}
+
+pub(super) async fn list(cluster: &Cluster, all: bool) -> Result<Vec<v1::Task>, Failure> {
+    let reply = cluster.ask("list the tasks", &Subject::Cluster, async |mut client| {
+        client.list_tasks(v1::ListTasksRequest { all }).await
+    });
+    Ok(reply.await?.tasks)
 }
 
 pub(super) async fn get(cluster: &Cluster, id: u64) -> Result<v1::Task, Failure> {

@@ -19,7 +19,7 @@ fn renderings(text: &str) -> Vec<String> {
     let log = vec![v1::TaskLine { at_ms: 0, text: text() }];
     let failed = v1::Task { error: text(), log, ..Default::default() };
     vec![
-        vm(&machine, &[]),
+        vm(&machine, &[], &[]),
         vms(&[machine]).render(None),
         node(&v1::Node { reason: text(), ..Default::default() }),
         event_line(&event),
@@ -50,7 +50,7 @@ fn a_guest_cannot_shift_a_column_or_forge_a_line() {
     };
     let addresses = vec![forged, "10.0.0.7".into()];
     let machine = v1::Vm { addresses, guest: Some(guest), ..Default::default() };
-    let sheet = vm(&machine, &[]);
+    let sheet = vm(&machine, &[], &[]);
     assert_eq!(sheet.matches(r"x State FAKE\n\u001b[2J").count(), 4, "{sheet}");
     assert!(sheet.lines().all(|line| line.len() < 300), "{sheet}");
     let table = vms(&[machine]).render(None);

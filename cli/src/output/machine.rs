@@ -74,8 +74,9 @@ fn note(vm: &v1::Vm) -> String {
     }
 }
 
-/// Of `nodes` only the names are taken, for nodes that the VM names by their numbers.
-pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
+/// Of `nodes` only the names are taken, for nodes that the VM names by their numbers. Of `tasks` it shows
+/// the long work on this VM.
+pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
     let spec = vm.spec.clone().unwrap_or_default();
     let owners = names(&spec.possible_owners, nodes);
     let mut sheet = Sheet::new();
@@ -90,8 +91,11 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node]) -> String {
         .add("Desired", vm.desired.clone())
         .add("Pending", vm.pending.clone())
         .add("Node", or_dash(&vm.node))
-        .add("Task", if vm.task == 0 { String::new() } else { vm.task.to_string() })
-        .add("Address", ip_addresses(vm).map(|it| it.to_string()).collect::<Vec<_>>().join(", "));
+        .add("Task", if vm.task == 0 { String::new() } else { vm.task.to_string() });
+    for task in tasks.iter().filter(|it| it.vm_id == vm.id && !it.operation.is_empty()) {
+        sheet.add("Task", format!("{} ({})", task.id, task.subject));
+    }
+    sheet.add("Address", ip_addresses(vm).map(|it| it.to_string()).collect::<Vec<_>>().join(", "));
     if let Some(suspension) = &vm.failover_suspension {
         let until = super::availability::until(suspension, now_ms());
         sheet.add("Failover", format!("SUSPENDED {until}"));

@@ -225,19 +225,24 @@ fn quarantine(node: &v1::Node) -> String {
 }
 
 pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
-    let mut table =
-        Table::new(&["ID", "KIND", "VM", "STEP", "OUTCOME", "STARTED", "DURATION", "ERROR"]);
+    let has_subjects = tasks.iter().any(|task| !task.subject.is_empty());
+    let mut columns = vec!["ID", "KIND", "VM", "STEP", "OUTCOME", "STARTED", "DURATION"];
+    columns.extend(has_subjects.then_some("SUBJECT"));
+    columns.push("ERROR");
+    let mut table = Table::new(&columns);
     for task in tasks {
-        table.row(vec![
+        let mut row = vec![
             task.id.to_string(),
             task.kind.clone(),
-            or_dash(if task.subject.is_empty() { &task.vm_name } else { &task.subject }),
+            or_dash(&task.vm_name),
             activity(task).unwrap_or_else(|| task.step.clone()),
             task.outcome.clone(),
             ago(task.created_at_ms, now_ms),
             took(task, now_ms),
-            task.error.clone(),
-        ]);
+        ];
+        row.extend(has_subjects.then(|| or_dash(&task.subject)));
+        row.push(task.error.clone());
+        table.row(row);
     }
     table
 }

@@ -31,6 +31,8 @@ enumeration!(Operation {
     SiteFailover,
     RecoveryTest,
     RecoveryPlan,
+    DeleteCheckpoint,
+    DeletePlan,
 });
 oneof!(Target => WorkTarget in work_target {
     Vm(id), NewVm(name), Volume(path), Checkpoint(name), Repository(id), Backup(id), Replication(id), Plan(name), Test(name),
@@ -49,6 +51,7 @@ impl Convert<pb::CopyChange> for WorkChange {
             Self::Begin { subject, by, pool, work } => {
                 Kind::Begin(Begin { subject, by, pool, copy: work.to_wire() })
             }
+            Self::Resume { task } => Kind::Resume(task.to_wire()),
             Self::End { task, outcome, is_cancelled, is_reported, result } => {
                 let (task, outcome) = (task.to_wire(), outcome.to_wire());
                 Kind::End(End { task, outcome, is_cancelled, result, is_reported })
@@ -62,6 +65,7 @@ impl Convert<pb::CopyChange> for WorkChange {
             Kind::Begin(Begin { subject, by, pool, copy }) => {
                 Ok(Self::Begin { subject, by, pool, work: Convert::from_wire(copy)? })
             }
+            Kind::Resume(task) => Ok(Self::Resume { task: Convert::from_wire(task)? }),
             Kind::End(End { task, outcome, is_cancelled, result, is_reported }) => {
                 let (task, outcome) = (Convert::from_wire(task)?, Convert::from_wire(outcome)?);
                 Ok(Self::End { task, outcome, is_cancelled, is_reported, result })

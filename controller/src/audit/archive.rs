@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 
 const FILE_BYTES_MAX: u64 = 8 << 20;
 const FILES_MAX: usize = 128;
@@ -39,9 +40,13 @@ struct Tail {
 pub async fn keep(controller: &Controller) -> anyhow::Result<()> {
     let archive = Archive::new(&controller.data_dir);
     let mut tail: Option<Tail> = None;
+    let mut changes = Changes::of(controller);
+    let is_written = |tail: &Option<Tail>| {
+        controller.state().audit.log.head().0 <= tail.as_ref().map_or(0, |tail| tail.seq)
+    };
     loop {
-        sleep(WRITE_INTERVAL).await;
-        if controller.state().audit.log.head().0 <= tail.as_ref().map_or(0, |tail| tail.seq) {
+        changes.rest(is_written(&tail), WRITE_INTERVAL).await;
+        if is_written(&tail) {
             continue;
         }
         let (log, files, known) =

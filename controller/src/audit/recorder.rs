@@ -12,7 +12,7 @@ use bellwether_core::{Outcome, version};
 use bellwether_member::not_started;
 use bellwether_types::audit::Entry;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::refusals::Refusals;
@@ -20,6 +20,8 @@ use crate::base::controller::Controller;
 
 /// How long an entry that nobody waits for may stay in the queue.
 const LINGER: Duration = Duration::from_millis(250);
+/// How late a window of refusals may end.
+const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUEUE_MAX: usize = 16_384;
 /// So many of the largest entries and replies fit into one Raft message.
 const BATCH_MAX: usize = 128;
@@ -31,6 +33,8 @@ const ATTEMPTS_MAX: usize = 3;
 pub struct Recorder {
     queue: Mutex<Queue>,
     urgent: Notify,
+    /// For an entry that nobody waits for.
+    queued: Notify,
 }
 
 #[derive(Default)]
@@ -120,7 +124,9 @@ pub async fn commit(
 
 /// Queues an entry or a change of a key, without waiting.
 pub fn defer(controller: &Controller, entry: Option<Entry>, key: Option<KeyChange>) {
-    controller.part::<Recorder>().queue().push(Item { entry, key, waiter: None });
+    let recorder = controller.part::<Recorder>();
+    recorder.queue().push(Item { entry, key, waiter: None });
+    recorder.queued.notify_one();
 }
 
 /// Queues a refusal, or only counts it. Returns whether it was queued.
@@ -132,6 +138,7 @@ pub fn refusal(controller: &Controller, entry: Entry) -> bool {
     let entries = Vec::from_iter(queue.refusals.note(entry));
     let is_queued = !entries.is_empty();
     queue.push_all(entries);
+    controller.part::<Recorder>().queued.notify_one();
     is_queued
 }
 
@@ -147,12 +154,14 @@ pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Sta
 
 pub(super) async fn keep(controller: &Controller) -> Infallible {
     let recorder = &controller.part::<Recorder>();
-    let mut tick = tokio::time::interval(LINGER);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let lingered = async {
+            let _queued_or_due = timeout(WINDOW_CHECK_INTERVAL, recorder.queued.notified()).await;
+            sleep(LINGER).await;
+        };
         tokio::select! {
             () = recorder.urgent.notified() => {}
-            _ = tick.tick() => {}
+            () = lingered => {}
         }
         loop {
             {

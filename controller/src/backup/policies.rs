@@ -23,6 +23,7 @@ use super::{repository, schedule};
 use crate::backup;
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::Task;
 
@@ -39,6 +40,7 @@ type Key = (String, PolicyJob);
 pub async fn keep(controller: Arc<Controller>) {
     let (mut runs, slots) = (JoinSet::new(), Arc::new(Semaphore::new(JOBS_MAX)));
     let mut under_way = BTreeMap::<Key, AbortHandle>::new();
+    let mut changes = Changes::of(&controller);
     loop {
         while runs.try_join_next().is_some() {}
         under_way.retain(|_, run| !run.is_finished());
@@ -50,7 +52,8 @@ pub async fn keep(controller: Arc<Controller>) {
                 under_way.insert((policy, job), runs.spawn(run.execute(job)));
             }
         }
-        sleep(INTERVAL).await;
+        let is_idle = controller.state().backups.policies.is_empty();
+        changes.rest(is_idle, INTERVAL).await;
     }
 }
 
@@ -227,16 +230,18 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
 }
 
 pub async fn correct_last_backups(controller: Arc<Controller>) {
+    let mut changes = Changes::of(&controller);
     loop {
         let mut delay = INTERVAL;
         let names = Vec::from_iter(controller.state().backups.repositories.keys().cloned());
+        let is_idle = names.is_empty();
         for name in names {
             if let Err(status) = repository::correct_last(&controller, &name).await {
                 tracing::warn!(repository = name, error = status.message(), "cannot list backups");
                 delay = CORRECTION_RETRY_DELAY;
             }
         }
-        sleep(delay).await;
+        changes.rest(is_idle, delay).await;
     }
 }
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_core::State;
 use bellwether_core::backup::{BackupChange, Correction, LastBackup, Retention};
 use bellwether_core::tasks::cluster_task::ClusterTask;
-use bellwether_core::tasks::work::Operation;
-use bellwether_core::tasks::work::Target;
+use bellwether_core::tasks::exclusion::with_remedy;
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
-use bellwether_types::VmId;
+use bellwether_types::{TaskId, VmId};
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
 
@@ -135,10 +135,12 @@ pub async fn prune(
     let turn = take_turn(controller, name, progress).await;
     let pinned = pinned(controller, name);
     if pinned.contains(&job.delete_id) {
-        return Err(Status::failed_precondition(format!(
-            "cannot delete backup {}: it is being restored or read; wait for that, and see `bell task list`",
-            job.delete_id
-        )));
+        let (state, id) = (controller.state(), &job.delete_id);
+        let task =
+            state.tasks_using(Target::Backup(id.clone())).next().map_or(TaskId(0), |it| it.id);
+        let by = if task.0 == 0 { String::new() } else { format!(" by task {task}") };
+        let text = format!("cannot delete backup {id}: it is being restored or read{by}");
+        return Err(Status::failed_precondition(with_remedy(&text, task)));
     }
     // As they are now, because this may have waited for its turn.
     let damaged = Access::to(controller, name)?.repository.damaged.into_iter().collect();

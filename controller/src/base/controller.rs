@@ -55,7 +55,7 @@ pub struct Controller {
     volatile_changes: watch::Sender<u64>,
     observed: Mutex<Observed>,
     /// Commands that wait for the leader, so that no renewal waits for their commit.
-    capability_news: Mutex<BTreeMap<NodeId, Change>>,
+    capability_news: watch::Sender<BTreeMap<NodeId, Change>>,
     /// How far the pre-copies are that this leader follows.
     progress: watch::Sender<BTreeMap<TaskId, Measures>>,
     /// Counts reports, so that whoever waits for one wakes up.
@@ -103,7 +103,7 @@ impl Controller {
             volatile_changes: watch::Sender::new(0),
             version_turn: tokio::sync::Mutex::default(),
             observed: Mutex::default(),
-            capability_news: Mutex::default(),
+            capability_news: watch::Sender::default(),
             progress: watch::Sender::default(),
             reports: watch::Sender::new(0),
         }
@@ -202,12 +202,16 @@ impl Controller {
     }
 
     pub fn note_capability_news(&self, node: NodeId, change: Change) {
-        self.capability_news.lock().unwrap_or_else(PoisonError::into_inner).insert(node, change);
+        self.capability_news.send_modify(|news| drop(news.insert(node, change)));
     }
 
     pub fn take_capability_news(&self) -> Vec<Change> {
-        let mut news = self.capability_news.lock().unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut *news).into_values().collect()
+        self.capability_news.send_replace(BTreeMap::new()).into_values().collect()
+    }
+
+    pub async fn await_capability_news(&self) {
+        let mut news = self.capability_news.subscribe();
+        let _never_closed = news.wait_for(|news| !news.is_empty()).await.map(drop);
     }
 
     /// The cluster versions that the controllers support, by their answers: the last ones, or those `since` then.

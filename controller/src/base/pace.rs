@@ -1,4 +1,4 @@
-//! Limits how often the leader looks at everything when changes come in bursts.
+//! Limits how often the leader looks at everything: when changes come in bursts, and when there are none.
 //!
 //! A planning round examines every node and every active task, and every waiting executor examines its task. Doing
 //! that at each commit and each report would cost the product of the two. A small cluster never waits.
@@ -6,6 +6,11 @@
 use std::time::Duration;
 
 use bellwether_core::State;
+use bellwether_raft::StateView;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::controller::Controller;
 
 /// Far more than examining one node or task takes.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(50);
@@ -39,6 +44,33 @@ fn pause(items: usize) -> Duration {
 pub async fn wait_until(time: tokio::time::Instant) {
     if time > tokio::time::Instant::now() {
         tokio::time::sleep_until(time).await;
+    }
+}
+
+/// Lets a loop over the state sleep until that changes, or until its next deadline.
+pub struct Changes(watch::Receiver<StateView>);
+
+impl Changes {
+    /// The first call counts the present state as a change.
+    pub fn of(controller: &Controller) -> Self {
+        let mut states = controller.raft.watch_state();
+        states.mark_changed();
+        Self(states)
+    }
+
+    /// Waits until the state has changed since the last call, for at most `limit`. Then it rests for `pause`, so that a
+    /// burst of commits causes one round.
+    pub async fn wait(&mut self, limit: Duration, pause: Duration) {
+        if !limit.is_zero() {
+            let _changed_or_due = timeout(limit, self.0.changed()).await;
+        }
+        sleep(pause).await;
+        self.0.mark_unchanged();
+    }
+
+    /// Rests for `pause`. A loop that `is_idle` first waits for a change of the state, however long that takes.
+    pub async fn rest(&mut self, is_idle: bool, pause: Duration) {
+        self.wait(if is_idle { Duration::MAX } else { Duration::ZERO }, pause).await;
     }
 }
 

@@ -288,14 +288,21 @@ pub fn state_by_report(
 pub fn any_task(state: &State, any: AnyTask<'_>) -> v1::Task {
     match any {
         AnyTask::Vm(it) => task(state, it),
-        AnyTask::Cluster(it) => cluster_task(it),
+        AnyTask::Cluster(it) => cluster_task(state, it),
     }
 }
 
-pub fn cluster_task(task: &ClusterTask) -> v1::Task {
+fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
     let (outcome, error) = outcome(task.outcome.as_ref());
+    let mut vms = task.work.iter().flat_map(|work| work.vms());
+    let only_vm = vms.next().filter(|_| vms.next().is_none());
+    // The users of the task's pool must not learn the name that it has in another one.
+    let is_seen = |vm: &&Vm| task.pool.is_empty() || task.pool == vm.profile.pool;
+    let vm = only_vm.and_then(|id| state.vms.get(&id)).filter(is_seen);
     v1::Task {
         id: task.id.0,
+        vm_id: only_vm.map(|id| id.to_string()).unwrap_or_default(),
+        vm_name: vm.map(|vm| vm.spec.name.clone()).unwrap_or_default(),
         kind: task.kind_name().into(),
         operation: task.work.as_ref().map(|it| it.operation.as_str().into()).unwrap_or_default(),
         cancelled: task.was_cancelled(),

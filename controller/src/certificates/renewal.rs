@@ -3,7 +3,7 @@
 //! A member keeps its key: the leader reads its certificate, and sends one for the same key. Only members of the
 //! state are asked, so a removed one is never renewed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +18,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
 use bellwether_types::{ClusterId, MemberRole, NodeId};
 use futures::{StreamExt, stream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -27,6 +27,7 @@ use crate::base::commit::confirm;
 use crate::base::controller::Controller;
 use crate::base::leadership::controller_node;
 use crate::base::links::Use;
+use crate::base::pace::Changes;
 use crate::base::view;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,8 +40,9 @@ const ASKED_MAX: usize = 32;
 
 pub async fn keep(controller: Arc<Controller>) {
     let mut schedule = Schedule::default();
+    let mut changes = Changes::of(&controller);
     loop {
-        sleep(POLL_INTERVAL).await;
+        changes.wait(schedule.idle_time(), POLL_INTERVAL).await;
         if controller.state().is_recovering() {
             continue;
         }
@@ -78,6 +80,12 @@ struct Schedule {
 }
 
 impl Schedule {
+    /// For how long no member is due unless the state changes. A rotation is followed closely.
+    fn idle_time(&self) -> Duration {
+        let next = self.next.values().min().filter(|_| self.stage.is_none());
+        next.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
+    }
+
     fn due(&mut self, state: &State) -> Vec<MemberId> {
         let controllers: Vec<_> = state.controllers.values().map(view::member).collect();
         if (stage(state), &controllers) != (self.stage, &self.controllers) {
@@ -86,6 +94,8 @@ impl Schedule {
         let (rotation, now) = (state.authorities.rotation.as_ref(), Instant::now());
         let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
         let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
+        let members = BTreeSet::from_iter(members);
+        self.next.retain(|member, _| members.contains(member));
         let is_due = |member: &MemberId| {
             // The commit of its confirmation may have failed.
             let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
@@ -93,7 +103,7 @@ impl Schedule {
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
         };
         // Any phase can last for long, so members that have confirmed it are still checked.
-        members.filter(is_due).collect()
+        members.into_iter().filter(is_due).collect()
     }
 
     /// Returns the members that have what they should.

@@ -20,9 +20,12 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::storage::probe::within;
 
 const PERIOD: Duration = Duration::from_millis(250);
+/// A retry, or a change of a mount, makes a probe due without a commit.
+const IDLE_MAX: Duration = Duration::from_secs(3);
 /// Between two probes of one node and storage. A new leader waits as long before it repeats a probe that has a
 /// result, because it may have failovers to do.
 const RETRY_INTERVAL_MS: u64 = 30_000;
@@ -51,12 +54,13 @@ struct Tried {
 pub async fn keep(controller: Arc<Controller>) {
     let since = controller.clock.now_ms();
     let mut tried = BTreeMap::new();
+    let mut changes = Changes::of(&controller);
     loop {
         let now = controller.clock.now_ms();
         let repeats = now >= since.saturating_add(RETRY_INTERVAL_MS);
         let next = due(&controller.state(), &controller.observed(), &tried, repeats, now);
         let Some(subject) = next else {
-            tokio::time::sleep(PERIOD).await;
+            changes.wait(IDLE_MAX, PERIOD).await;
             continue;
         };
         let found = run(&controller, &subject).await;

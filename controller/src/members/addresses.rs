@@ -16,7 +16,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
 use bellwether_raft::{ControllerNode, RaftStatus};
 use futures::future::join_all;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::base::controller::Controller;
 use crate::dr::link;
@@ -25,17 +25,22 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn keep(controller: Arc<Controller>) -> anyhow::Result<()> {
-    let mut tick = interval(INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The same instants, so that both wake the process only once.
+    let start = Instant::now();
+    let [mut announcements, mut records] = [(); 2].map(|()| {
+        let mut tick = interval_at(start, INTERVAL);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        tick
+    });
     let announcing = async {
         loop {
-            tick.tick().await;
+            announcements.tick().await;
             announce(&controller).await;
         }
     };
     let recording = async {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            records.tick().await;
             if let Err(error) = record(&controller).await {
                 tracing::debug!(%error, "cannot record a controller's address");
             }

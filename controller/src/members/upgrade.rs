@@ -20,6 +20,9 @@ pub async fn keep(controller: Arc<Controller>) {
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut ready_since: Option<Instant> = None;
     loop {
+        if controller.state().version >= version::LATEST {
+            controller.await_capability_news().await;
+        }
         tick.tick().await;
         for change in controller.take_capability_news() {
             commit(&controller, change).await;

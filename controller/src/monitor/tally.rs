@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use crate::base::controller::Controller;
 use crate::base::lock;
+use crate::base::pace::Changes;
 use crate::monitor::Usage;
 
 /// The state keeps 500 ended tasks, and fewer than that end in this time.
@@ -89,8 +90,9 @@ impl Tally {
 }
 
 pub async fn keep(controller: &Controller) {
+    let mut changes = Changes::of(controller);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        changes.rest(true, INTERVAL).await;
         lock(&controller.part::<Usage>().tally).update(&controller.state());
     }
 }

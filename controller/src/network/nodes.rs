@@ -21,6 +21,7 @@ use crate::base::agents::within;
 use crate::base::controller::Controller;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
+use crate::base::pace::Changes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node checks its networks once in this many leases, 30 s by default. A check runs about ten programs.
@@ -67,8 +68,9 @@ impl NetworkCache {
         (Arc::clone(&computed.desired), computed.at)
     }
 
-    fn refresh(&self, view: &StateView) {
-        self.desired(view, Freshness::Current);
+    /// Returns whether the nodes have anything to set up.
+    fn refresh(&self, view: &StateView) -> bool {
+        !self.desired(view, Freshness::Current).0.nodes.is_empty()
     }
 
     /// Makes the next [`configure`] of each node ask it.
@@ -80,11 +82,11 @@ impl NetworkCache {
 pub async fn keep(controller: Arc<Controller>) {
     controller.part::<NetworkCache>().forget_sent();
     let mut jobs = BackgroundJobs::default();
+    let mut changes = Changes::of(&controller);
     loop {
         let nodes: Vec<NodeId> = managers(&controller.state()).map(|node| node.id).collect();
-        if !nodes.is_empty() {
-            controller.part::<NetworkCache>().refresh(&controller.raft.view());
-        }
+        let is_in_use =
+            !nodes.is_empty() && controller.part::<NetworkCache>().refresh(&controller.raft.view());
         jobs.run(nodes, |node| {
             let controller = Arc::clone(&controller);
             async move {
@@ -94,7 +96,9 @@ pub async fn keep(controller: Arc<Controller>) {
                 }
             }
         });
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // Without networks, only a call that has failed needs another round.
+        let limit = if is_in_use { Duration::ZERO } else { lease(&controller) };
+        changes.wait(limit, POLL_INTERVAL).await;
     }
 }
 

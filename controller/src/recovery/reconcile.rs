@@ -15,6 +15,7 @@ use super::survey;
 use crate::base::agents::{storage, within};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::base::view;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,6 +53,7 @@ pub async fn finish(controller: &Controller) {
 
 /// Surveys each node that was away during the recovery, when it is back. Runs for as long as the leadership.
 pub async fn survey_late_nodes(controller: Arc<Controller>) {
+    let mut changes = Changes::of(&controller);
     loop {
         let is_due = !nodes_to_survey(&controller.state()).is_empty();
         if is_due {
@@ -61,7 +63,7 @@ pub async fn survey_late_nodes(controller: Arc<Controller>) {
             tracing::warn!(reason = status.message(), "cannot compare a node with the state yet");
             sleep(RETRY_DELAY).await;
         }
-        sleep(POLL_INTERVAL).await;
+        changes.rest(!is_due, POLL_INTERVAL).await;
     }
 }
 

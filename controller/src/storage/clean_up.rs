@@ -7,13 +7,15 @@ use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::tasks::work::Target;
 
 use crate::base::controller::Controller;
-use crate::base::files::{self};
+use crate::base::files;
+use crate::base::pace::Changes;
 
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// After a failure, such as a storage that no node reaches.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 pub async fn clean_up(controller: Arc<Controller>) {
+    let mut changes = Changes::of(&controller);
     loop {
         let mut delay = CLEANUP_INTERVAL;
         for (path, state) in abandoned_volumes(&controller) {
@@ -26,7 +28,10 @@ pub async fn clean_up(controller: Arc<Controller>) {
                 delay = CLEANUP_RETRY_DELAY;
             }
         }
-        tokio::time::sleep(delay).await;
+        // A request can drop a volume without a commit.
+        let is_idle =
+            controller.state().catalog.volumes.values().all(|it| it.state == VolumeState::Ready);
+        changes.rest(is_idle, delay).await;
     }
 }
 

@@ -60,6 +60,14 @@ pub fn for_vm(volume: Volume, vm: &Vm, bytes: u64) -> Volume {
     Volume { pool: vm.profile.pool.clone(), bytes: bytes - bytes % SECTOR_BYTES, ..volume }
 }
 
+/// The step that copies a disk. It has the name that the user knows: a managed disk's own, or else the file's.
+pub fn copying(controller: &Controller, disk: &str) -> String {
+    match controller.state().volume_at(Path::new(disk)) {
+        Some(volume) => format!("copying {} {}", volume.kind.as_str(), volume.name),
+        None => format!("copying {}", Path::new(disk).file_name().unwrap_or_default().display()),
+    }
+}
+
 /// Eight random hexadecimal digits.
 pub fn random_suffix() -> String {
     format!("{:08x}", Uuid::new_v4().as_fields().0)

@@ -172,6 +172,13 @@ impl AdminApi {
     async fn take_attempts(&self, task: &Task, path: &str, bytes: u64) -> Result<(), Status> {
         let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
         let can_wait = task.keeps_running() && can_resume(&self.controller.state());
+        if task.is_resumed && can_wait {
+            let stored = async {
+                let (worker, file) = self.worker_for(path, None).await?;
+                stored_bytes(&Target { file, worker }).await
+            };
+            task.progress.report("", stored.await.unwrap_or(0), bytes);
+        }
         loop {
             if newer.is_none() {
                 task.progress.update(|it| it.step = "waiting for the client".into());

@@ -58,8 +58,9 @@ impl AdminApi {
             Some((path, it)) if it.state == VolumeState::Ready => {
                 Ok(view(&self.scope, &state, path, it))
             }
-            Some(_) => Err(Status::failed_precondition(format!(
-                "the {word} {name} is still being created; `bell task list` shows its task, and `bell task cancel` frees the name"
+            Some((path, _)) => Err(Status::failed_precondition(format!(
+                "the {word} {name} {}",
+                state.being_created(path)
             ))),
             None => Err(Status::not_found(format!(
                 "there is no {word} `{name}`; see `bell {word} list`"

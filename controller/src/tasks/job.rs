@@ -132,9 +132,10 @@ impl AdminApi {
             Ok(Some((message, (client, is_last))))
         });
         let api = self.clone();
-        Ok(Box::pin(
-            stream::iter([Ok(first)]).chain(rest.map_err(move |status| api.censor(status))),
-        ))
+        let finish = move |next: Result<v1::TaskProgress, Status>| {
+            next.map(|it| api.with_present_names(it)).map_err(|status| api.censor(status))
+        };
+        Ok(Box::pin(stream::iter([Ok(first)]).chain(rest.map(finish))))
     }
 }
 

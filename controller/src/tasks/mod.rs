@@ -9,16 +9,22 @@
 //! A job is one function that checks its request, begins its task, and works. It must be safe to run again from the
 //! start: what may happen only once is a step.
 
+mod admission;
+mod attend;
 mod cancel;
 mod job;
+mod loops;
 mod progress;
 mod running;
 pub mod service;
 pub mod supervisor;
 mod task;
 
+pub use admission::Begin;
+pub use bellwether_proto::ProgressReply as Reply;
 pub use job::Job;
 pub(crate) use job::job;
-pub use progress::{Progress, Reply, Report};
+pub use loops::{LoopHealth, Loops};
+pub use progress::{Progress, Report};
 pub use running::Running;
-pub use task::{Begin, Step, Task};
+pub use task::{Step, Task};

@@ -87,27 +87,3 @@ impl Report {
         message
     }
 }
-
-/// The message that a request for long work streams.
-pub trait Reply: Send + 'static {
-    /// As the result of the work.
-    fn into_result(self) -> v1::TaskProgress;
-    fn from_message(message: v1::TaskProgress) -> Self;
-}
-
-macro_rules! replies {
-    ($($reply:ident in $field:ident),*) => {$(
-        impl Reply for v1::$reply {
-            fn into_result(self) -> v1::TaskProgress {
-                // It names no task: REST would answer 202, as if the work were still under way.
-                v1::TaskProgress { $field: Some(Self { done: true, task: 0, ..self }), ..Default::default() }
-            }
-
-            fn from_message(message: v1::TaskProgress) -> Self {
-                message.$field.unwrap_or_default()
-            }
-        }
-    )*};
-}
-
-replies!(WorkProgress in work, BackupProgress in backup, RecoveryProgress in recovery);

@@ -11,7 +11,7 @@ use bellwether_core::tasks::task::Measures;
 use bellwether_proto::v1;
 use bellwether_proto::v1::tasks_server::Tasks;
 use bellwether_raft::StateView;
-use bellwether_types::TaskId;
+use bellwether_types::{TaskId, VmId};
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::watch;
@@ -124,10 +124,33 @@ impl AdminApi {
         let task = state.cluster_tasks.get(&id)?;
         let work = task.work.as_ref()?;
         if task.outcome.is_some() {
-            return Some((true, v1::TaskProgress::decode(work.result.as_slice()).ok()?));
+            let result = v1::TaskProgress::decode(work.result.as_slice()).ok()?;
+            return Some((true, self.with_present_names(result)));
         }
         let running = Running::of(&self.controller).find(|it| it.key == work.key)?;
         Some((false, running.progress.latest().message(work.operation, false)))
+    }
+
+    /// A result with the names that its VMs and its volume have now, if the caller still sees them.
+    pub(super) fn with_present_names(&self, mut result: v1::TaskProgress) -> v1::TaskProgress {
+        let state = self.controller.state();
+        let rename = |id: &str, name: &mut String| {
+            let vm = id.parse::<VmId>().ok().and_then(|id| state.vms.get(&id));
+            if let Some(vm) = vm.filter(|vm| self.scope.sees(&vm.profile.pool)) {
+                name.clone_from(&vm.spec.name);
+            }
+        };
+        if let Some(it) = &mut result.backup {
+            rename(&it.vm_id, &mut it.vm_name);
+            it.backups.iter_mut().for_each(|it| rename(&it.vm_id, &mut it.vm_name));
+        }
+        if let Some(it) = result.work.as_mut().and_then(|it| it.volume.as_mut())
+            && let Some(now) = state.catalog.volumes.get(&it.path)
+            && self.scope.sees_volume(&state, now)
+        {
+            it.name.clone_from(&now.name);
+        }
+        result
     }
 
     pub async fn list_events(

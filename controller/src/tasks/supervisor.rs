@@ -51,8 +51,12 @@ pub async fn keep(controller: Arc<Controller>, jobs: &'static [&'static Job]) {
 async fn await_nodes(controller: &Controller) {
     let is_unheard =
         |node: &Node| node.is_online() && !controller.observed().nodes.contains_key(&node.id);
+    let (mut states, mut reports) = (controller.raft.watch_state(), controller.watch_reports());
     while controller.state().nodes.values().any(is_unheard) {
-        sleep(PAUSE).await;
+        tokio::select! {
+            changed = states.changed() => if changed.is_err() { return },
+            _ = reports.changed() => {}
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! One piece of long work on this leader: its beginning, its steps, its cancellation and its end.
+//! One piece of long work on this leader: its record, its steps and its cancellation.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -6,43 +6,34 @@ use std::time::Duration;
 
 use bellwether_core::command::Change;
 use bellwether_core::tasks::cancel::cancelled_by;
-use bellwether_core::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
-use bellwether_core::tasks::exclusion::{Obstacle, Rule};
-use bellwether_core::tasks::task::Measures;
-use bellwether_core::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
-use bellwether_core::{Outcome, State, version};
+use bellwether_core::tasks::cluster_task::ClusterTask;
+use bellwether_core::tasks::work::{Operation, StoredRequest, Target, Work, WorkStep};
+use bellwether_core::{Outcome, State};
 use bellwether_failpoint as failpoint;
-use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
-use futures::future::BoxFuture;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::{Progress, Reply, Running};
-use crate::base::commit::{commit, until};
+use super::attend::Ended;
+use super::{Progress, Reply};
+use crate::base::commit::commit;
 use crate::base::controller::Controller;
-use crate::base::leadership::while_leading;
 use crate::base::lock;
 use crate::base::parts::Parts;
 use crate::scope::handler::AdminApi;
 
 /// The step whose value is the result of the work.
 pub(super) const RESULT: &str = "result";
-const RESULT_BYTES_MAX: usize = 64 << 10;
 const DISCONNECTED: &str = "its client, which disconnected";
-/// How long new work waits for work in its way that is already ending.
-const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A node keeps the files of the last leader's calls locked until it notices that the leader is gone.
 const LAST_WRITER_WAIT_MAX: Duration = Duration::from_secs(45);
 /// After this, what a user has asked for may no longer be what they want.
 const RECENT_MS_MAX: u64 = 10 * 60_000;
 /// The bits of a version 7 UUID that are random.
 const RANDOM_BITS: u128 = (1 << 62) - 1;
-
-type Ended = Result<v1::TaskProgress, Status>;
 
 pub struct Task {
     pub controller: Arc<Controller>,
@@ -53,33 +44,21 @@ pub struct Task {
     pub is_resumed: bool,
     pub by: String,
     /// Whether it is to outlive its client and its leader.
-    keeps_running: bool,
+    pub(super) keeps_running: bool,
     key: Uuid,
     /// As in the replicated state, which at cluster version 2 has less of it, or nothing.
-    record: Mutex<Record>,
+    pub(super) record: Mutex<Record>,
     /// Who has cancelled it without a commit.
-    stopped_by: watch::Sender<Option<String>>,
+    pub(super) stopped_by: watch::Sender<Option<String>>,
     has_given_up: AtomicBool,
-    is_reported: AtomicBool,
-    ended: watch::Sender<Option<Ended>>,
+    pub(super) is_reported: AtomicBool,
+    pub(super) ended: watch::Sender<Option<Ended>>,
 }
 
-struct Record {
-    id: TaskId,
-    subject: String,
-    work: Work,
-}
-
-/// What a task is about.
-#[derive(Default)]
-pub struct Begin {
-    /// A noun phrase, such as "clone of VM a as b".
+pub(super) struct Record {
+    pub id: TaskId,
     pub subject: String,
-    /// The pool whose users may see it; empty for none.
-    pub pool: String,
-    pub targets: Vec<Target>,
-    /// The encoded request for the next leader, with IDs in place of names.
-    pub request: Vec<u8>,
+    pub work: Work,
 }
 
 /// Something that work does only once, whichever leader runs it.
@@ -172,18 +151,6 @@ impl Task {
         read(&lock(&self.record).work)
     }
 
-    /// What the table of exclusions needs of it.
-    pub(super) fn outline(&self) -> ClusterTask {
-        let Record { id, subject, work } = &*lock(&self.record);
-        let Work { operation, is_committed, .. } = *work;
-        let (key, targets) = (work.key.clone(), work.targets.clone());
-        let work = Some(Work { key, operation, targets, is_committed, ..Work::default() });
-        ClusterTask {
-            work,
-            ..ClusterTask::new(*id, ClusterTaskKind::Work, subject.clone(), String::new(), 0)
-        }
-    }
-
     /// The ID of a VM that it creates, which is the same on every leader. `seed` tells several VMs apart.
     pub fn new_vm_id(&self, seed: u128) -> VmId {
         VmId::from_uuid(Uuid::from_u128(self.key.as_u128() ^ (seed & RANDOM_BITS)))
@@ -192,85 +159,6 @@ impl Task {
     /// Eight random hexadecimal digits, which are the same on every leader.
     pub fn suffix(&self) -> String {
         format!("{:08x}", self.key.as_u128() as u32)
-    }
-
-    /// Makes the work a task, unless other work excludes it. It does nothing for resumed work.
-    pub async fn begin(&self, begin: Begin) -> Result<(), Status> {
-        self.begin_with_step(begin, String::new()).await
-    }
-
-    /// The same, with the step that the first report names.
-    pub async fn begin_with_step(
-        &self,
-        Begin { subject, pool, targets, request }: Begin,
-        step: String,
-    ) -> Result<(), Status> {
-        if self.is_resumed {
-            return Ok(());
-        }
-        let mut work = Work { targets: targets.into_iter().collect(), ..self.read(Work::clone) };
-        work.request.iter_mut().for_each(|stored| stored.message.clone_from(&request));
-        if let Err(obstacle) = self.admit(&subject, &work) {
-            self.await_ending(&obstacle).await;
-            self.admit(&subject, &work).map_err(|it| refused(&it))?;
-        }
-        work.request.take_if(|_| !self.keeps_running);
-        let recorded = match self.controller.state().version {
-            version::TASKS.. => Some(work),
-            _ => work.operation.is_copy().then(|| work.for_version_2()),
-        };
-        if let Some(work) = recorded {
-            let begin = WorkChange::Begin { subject, by: self.by.clone(), pool, work };
-            let Outcome::Task(id) = commit(&self.controller, Change::Work(begin)).await? else {
-                return Err(Status::internal("no task was begun"));
-            };
-            lock(&self.record).id = id;
-        }
-        let id = self.id();
-        self.progress.update(|it| (it.task, it.step) = (Some(id.0), step));
-        failpoint::hold("task.begun").await;
-        Ok(())
-    }
-
-    /// Whether other work excludes it now.
-    pub fn would_be_refused(&self, begin: &Begin) -> bool {
-        let work =
-            Work { targets: begin.targets.iter().cloned().collect(), ..self.read(Work::clone) };
-        Running::of(&self.controller)
-            .obstacle(&self.controller.state(), &work, Rule::Refused)
-            .is_some()
-    }
-
-    fn admit(&self, subject: &str, work: &Work) -> Result<(), Obstacle> {
-        let running = Running::of(&self.controller);
-        let _turn = lock(&running.admission);
-        if let Some(obstacle) = running.obstacle(&self.controller.state(), work, Rule::Refused) {
-            return Err(obstacle);
-        }
-        *lock(&self.record) = Record { id: TaskId(0), subject: subject.into(), work: work.clone() };
-        Ok(())
-    }
-
-    /// Lets a command be repeated at once after it was interrupted.
-    async fn await_ending(&self, Obstacle { task, key, .. }: &Obstacle) {
-        let is_over =
-            |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended()).then_some(());
-        let ended = async {
-            match Running::of(&self.controller).find(|work| work.key == *key) {
-                Some(other) if other.canceller(&self.controller.state()).is_some() => {
-                    drop(other.ended().await)
-                }
-                Some(_) => {}
-                None => drop(until(&self.controller, is_over).await),
-            }
-        };
-        let _refused_then = timeout(ENDING_WAIT_MAX, ended).await;
-    }
-
-    /// What the table of exclusions has this work wait for now.
-    pub fn awaited(&self) -> Option<Obstacle> {
-        let work = self.outline().work?;
-        Running::of(&self.controller).obstacle(&self.controller.state(), &work, Rule::Waits)
     }
 
     /// The value of a step that was taken.
@@ -334,13 +222,14 @@ impl Task {
     }
 
     /// Whether the replicated state has all of it, and not only what cluster version 2 knows.
-    fn is_recorded(&self) -> bool {
+    pub(super) fn is_recorded(&self) -> bool {
         let (state, id) = (self.controller.state(), self.id());
         let work = state.cluster_tasks.get(&id).and_then(|task| task.work.as_ref());
         work.is_some_and(|work| work.operation != Operation::Copy)
     }
 
-    fn canceller(&self, state: &State) -> Option<String> {
+    /// Who has cancelled it, unless that was too late.
+    pub fn canceller(&self, state: &State) -> Option<String> {
         let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
         let stopped = self.stopped_by.borrow().clone();
         asked().or(stopped).filter(|_| !self.read(|work| work.is_committed))
@@ -380,7 +269,12 @@ impl Task {
         Status::failed_precondition(cancelled_by(who))
     }
 
-    /// The same for work that needs its client, and has lost it.
+    /// Whether it has heeded a cancellation.
+    pub fn has_given_up(&self) -> bool {
+        self.has_given_up.load(Ordering::Relaxed)
+    }
+
+    /// The same as [`Self::give_up`] for work that needs its client, and has lost it.
     pub fn disconnected(&self) -> Status {
         self.give_up(DISCONNECTED)
     }
@@ -413,7 +307,7 @@ impl Task {
                     if self.is_resumed
                         && status.code() == Code::FailedPrecondition
                         && Instant::now() < deadline
-                        && !self.has_given_up.load(Ordering::Relaxed) =>
+                        && !self.has_given_up() =>
                 {
                     sleep(Duration::from_secs(1)).await
                 }
@@ -422,12 +316,17 @@ impl Task {
         }
     }
 
+    /// When the leader before this one began it.
+    pub fn first_begun_ms(&self) -> Option<u64> {
+        let begun_ms =
+            self.controller.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
+        begun_ms.filter(|_| self.is_resumed)
+    }
+
     /// Keeps a resumed task from moving VMs between sites long after it was asked to, such as after an outage.
     pub fn check_recent(&self) -> Result<(), Status> {
         let now_ms = self.controller.clock.now_ms();
-        let begun_ms =
-            self.controller.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
-        match begun_ms.filter(|at| self.is_resumed && now_ms.abs_diff(*at) > RECENT_MS_MAX) {
+        match self.first_begun_ms().filter(|at| now_ms.abs_diff(*at) > RECENT_MS_MAX) {
             None => Ok(()),
             Some(_) => Err(Status::aborted(
                 "the leader changed, and the request is too old to move more VMs unattended; see `bell replication \
@@ -439,167 +338,5 @@ impl Task {
     /// The work has raised its own event about its failure.
     pub fn mark_reported(&self) {
         self.is_reported.store(true, Ordering::Relaxed);
-    }
-
-    pub async fn ended(&self) -> Ended {
-        let mut ended = self.ended.subscribe();
-        let result = ended.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        result.unwrap_or_else(|| Err(Status::internal("the task has no result")))
-    }
-
-    /// Carries out `work` while this controller leads, and records its result. It counts as running from this call on.
-    pub fn run<'a>(self: &Arc<Self>, work: BoxFuture<'a, Ended>) -> BoxFuture<'a, Ended> {
-        Running::of(&self.controller).add(self);
-        let attended = Attended(Arc::clone(self));
-        Box::pin(async move {
-            let task = &attended.0;
-            let attended =
-                while_leading(&task.controller, async { Ok(task.attend(work).await) }).await;
-            // Without the leadership, the task is the next leader's.
-            if let Ok(result) = &attended {
-                let ended = async {
-                    task.end(result).await;
-                    Ok(())
-                };
-                let _else_ended_by_the_next_leader = while_leading(&task.controller, ended).await;
-            }
-            let result = attended.and_then(|result| result);
-            task.ended.send_replace(Some(result.clone()));
-            result
-        })
-    }
-
-    /// Begins and runs work within the caller's own future.
-    pub async fn run_inline<R: Reply>(
-        self: &Arc<Self>,
-        begin: Begin,
-        work: impl Future<Output = Result<R, Status>> + Send,
-    ) -> Result<R, Status> {
-        let ended = self.run(Box::pin(async {
-            self.begin(begin).await?;
-            work.await.map(R::into_result)
-        }));
-        ended.await.map(R::from_message)
-    }
-
-    async fn attend(&self, work: BoxFuture<'_, Ended>) -> Ended {
-        if let Some(result) = self.recall(RESULT) {
-            return Ok(result);
-        }
-        let (mut reports, mut work) = (self.progress.watch(), work);
-        let mut stops = self.stopped_by.subscribe();
-        stops.mark_changed();
-        loop {
-            tokio::select! {
-                result = &mut work => return result,
-                _ = reports.changed() => self.publish_progress(),
-                // Work that has not begun has nothing to clean up that the leader would not find.
-                _ = stops.changed() => if stops.borrow().is_some() && !self.has_begun() {
-                    return Err(self.disconnected());
-                },
-            }
-        }
-    }
-
-    fn publish_progress(&self) {
-        let (id, report) = (self.id(), self.progress.latest());
-        let measures =
-            [("disk_bytes".into(), report.bytes), ("disk_total_bytes".into(), report.total_bytes)];
-        if id.0 != 0 {
-            self.controller.note_progress(id, Measures::from(measures));
-        }
-    }
-
-    async fn end(&self, result: &Ended) {
-        let task = self.id();
-        if task.0 == 0 {
-            return;
-        }
-        let (outcome, stored) = match result {
-            Ok(message) => {
-                let report = message.recovery.as_ref().and_then(|it| it.report.as_ref());
-                let error = report.map(|it| it.error.clone()).filter(|it| !it.is_empty());
-                (error.map_or(Ok(()), Err), shortened(message.clone()))
-            }
-            Err(status) => {
-                let error_code = status.code() as u32;
-                (
-                    Err(status.message().to_owned()),
-                    v1::TaskProgress { error_code, ..Default::default() },
-                )
-            }
-        };
-        let is_recorded = self.is_recorded();
-        let is_cancelled =
-            is_recorded && outcome.is_err() && self.has_given_up.load(Ordering::Relaxed);
-        let is_reported = is_recorded && self.is_reported.load(Ordering::Relaxed);
-        let result = if is_recorded { stored.encode_to_vec() } else { Vec::new() };
-        let end = WorkChange::End { task, outcome, is_cancelled, is_reported, result };
-        if let Err(status) = commit(&self.controller, Change::Work(end)).await {
-            tracing::warn!(task = task.0, error = status.message(), "cannot end a task");
-        }
-    }
-}
-
-/// While this exists, the supervisor leaves the task alone.
-struct Attended(Arc<Task>);
-
-impl Drop for Attended {
-    fn drop(&mut self) {
-        let task = &self.0;
-        Running::of(&task.controller).remove(task);
-        task.controller.forget_progress(task.id());
-        let interrupted = || Err(Status::aborted("the work was interrupted"));
-        task.ended.send_modify(|ended| _ = ended.get_or_insert_with(interrupted));
-    }
-}
-
-pub(super) fn refused(Obstacle { task, text, .. }: &Obstacle) -> Status {
-    Status::failed_precondition(match task.0 {
-        0 => format!("{text}; wait for that"),
-        id => format!(
-            "{text}; wait for that with `bell task wait {id}`, or run `bell task cancel {id}`"
-        ),
-    })
-}
-
-/// A result that is small enough for the replicated state. The counts stay, and damage is never left out altogether.
-fn shortened(mut message: v1::TaskProgress) -> v1::TaskProgress {
-    while message.encoded_len() > RESULT_BYTES_MAX {
-        let report = message.recovery.as_mut().and_then(|it| it.report.as_mut());
-        let is_shorter = match (&mut message.backup, report) {
-            (Some(it), _) => {
-                halve(&mut it.backups) || halve(&mut it.damaged) || halve(&mut it.notes)
-            }
-            (_, Some(it)) => halve(&mut it.notes) || halve(&mut it.vms),
-            _ => false,
-        };
-        if !is_shorter {
-            break;
-        }
-    }
-    message
-}
-
-fn halve<T>(items: &mut Vec<T>) -> bool {
-    let before = items.len();
-    items.truncate(before.div_ceil(2));
-    items.len() < before
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stored_result_is_bounded_and_keeps_its_counts_and_some_damage() {
-        let backups = vec![v1::Backup { id: "x".repeat(500), ..Default::default() }; 1_000];
-        let damaged = vec![v1::BackupDamage { id: "x".repeat(500), ..Default::default() }; 1_000];
-        let all =
-            v1::BackupProgress { backups, damaged, backup_count: 1_000, ..Default::default() };
-        let stored = shortened(all.into_result());
-        assert!(stored.encoded_len() <= RESULT_BYTES_MAX);
-        let stored = v1::BackupProgress::from_message(stored);
-        assert!(stored.backup_count == 1_000 && stored.damaged.len() > 100);
     }
 }

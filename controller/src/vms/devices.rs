@@ -6,8 +6,8 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{Outcome, Place, Vm};
 use bellwether_proto::v1;
+use bellwether_types::LinkState;
 use bellwether_types::vm::DiskBus;
-use bellwether_types::{LinkState, TaskId};
 use tonic::Status;
 
 use super::lifecycle::possible_node;
@@ -54,7 +54,9 @@ impl AdminApi {
         vm.check_not_restoring("resize a disk of").map_err(refusal)?;
         match (&vm.place, vm.task) {
             // A destination that has opened the disk already would not fit the guest.
-            (Place::Runner(_), Some(task)) => return Err(busy(&vm.spec.name, task)),
+            (Place::Runner(_), Some(task)) => {
+                return Err(refusal(self.controller.state().busy(&vm.spec.name, task)));
+            }
             (Place::Runner(_), None) => {
                 self.grow(&disk, self.adjust(&vm, Some(disk.clone()))).await?
             }
@@ -81,7 +83,7 @@ impl AdminApi {
                 let node = possible_node(&self.controller, &vm.spec).ok_or_else(no_node)?;
                 agents::accept_saved_disk(&self.controller, &node, file, path).await
             }
-            (_, Some(task)) => return Err(busy(name, task)),
+            (_, Some(task)) => return Err(refusal(self.controller.state().busy(name, task))),
             (Place::Runner(_), None) => agents::reopen_disk(&self.controller, &vm, path).await,
             // A guest that boots takes whatever file is there.
             (Place::Stopped | Place::Revoked(_), None) => Ok(()),
@@ -104,12 +106,6 @@ impl AdminApi {
             false => status,
         })
     }
-}
-
-fn busy(vm: &str, task: TaskId) -> Status {
-    Status::failed_precondition(format!(
-        "VM {vm} is busy with task {task}; wait for it with `bell task wait {task}`"
-    ))
 }
 
 impl AdminApi {

@@ -4,7 +4,6 @@
 //! the VM from starting, the copies are renamed over the disks, and a second commit ends the revert.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use bellwether_core::Vm;
@@ -23,8 +22,7 @@ use crate::base::commit::{confirm, refusal};
 use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
-use crate::storage::new_volumes::follow_copy;
-use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::new_volumes::{self, NewVolumes, copying, follow_copy};
 use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
 pub const DISK_CHECKPOINT: Job = job!(DiskCheckpoint, AdminApi::copy_to_checkpoint);
@@ -65,8 +63,9 @@ impl AdminApi {
             let copies = Amounts::disk(self.controller.state().writable_bytes(&vm));
             self.controller.state().check_quota(&vm.profile.pool, copies).map_err(refusal)?;
         }
-        task.begin(about(format!("checkpoint {name} of VM {}", vm.spec.name), &vm, request))
-            .await?;
+        let mut begin = about(format!("checkpoint {name} of VM {}", vm.spec.name), &vm, request);
+        begin.targets.push(Target::Checkpoint(name.clone()));
+        task.begin(begin).await?;
         let mut new = NewVolumes::of_task(task);
         let taken = async {
             let copies = self.copy_disks(&mut new, &vm).await?;
@@ -100,7 +99,7 @@ impl AdminApi {
             let bytes = self.controller.state().volume_at(&disk.path).map_or(0, |it| it.bytes);
             let target =
                 new.add(&path, new_volumes::for_vm(volume, vm, bytes), Some(&vm.spec)).await?;
-            let copy = new.fill(target, (&path, 0), &copying(&path)).await?;
+            let copy = new.fill(target, (&path, 0), &copying(&self.controller, &path)).await?;
             copies.insert(path, copy);
         }
         Ok(copies)
@@ -126,6 +125,9 @@ impl AdminApi {
             request,
         ))
         .await?;
+        // The checkpoint could be deleted until the task had begun.
+        let vm = self.find_vm(&vm.id.to_string())?;
+        self.controller.state().check_revertible(&vm, &name).map_err(refusal)?;
         let (copies, mut staged) = (self.controller.state().revert_copies(&vm, &name), Vec::new());
         for (disk, source) in copies {
             let (worker, file) = self.worker_for(&disk, Some(&vm.spec)).await?;
@@ -152,8 +154,9 @@ impl AdminApi {
         v1::CheckpointRequest { vm, name, .. }: v1::CheckpointRequest,
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(&vm)?;
-        // A revert may be reading it.
-        Running::check_free(&self.controller, Operation::DiskCheckpoint, Target::Vm(vm.id))?;
+        let _reserved =
+            Running::reserve(&self.controller, Operation::DeleteCheckpoint, Target::Vm(vm.id))
+                .await?;
         self.change_profile(&vm, ProfileChange::DeleteCheckpoint { name }).await?;
         self.vm_reply(&vm, 0)
     }
@@ -200,7 +203,8 @@ impl Staged {
             let (file, source) = (Some(self.file.clone()), self.source.clone());
             let request = v1::CreateFileRequest { file, source, ..Default::default() };
             let started = self.worker.client.clone().create_file(request).await;
-            follow_copy(Some(task), &copying(&self.disk), &self.worker, started).await
+            follow_copy(Some(task), &copying(&task.controller, &self.disk), &self.worker, started)
+                .await
         };
         task.despite_last_leader(copy).await.map(drop)
     }
@@ -218,10 +222,6 @@ impl Staged {
 fn about(subject: String, vm: &Vm, request: v1::CheckpointRequest) -> Begin {
     let request = v1::CheckpointRequest { vm: vm.id.to_string(), ..request }.encode_to_vec();
     Begin { subject, pool: vm.profile.pool.clone(), targets: vec![Target::Vm(vm.id)], request }
-}
-
-fn copying(disk: &str) -> String {
-    format!("copying {}", Path::new(disk).file_name().unwrap_or_default().display())
 }
 
 fn done(vm: &Vm) -> v1::WorkProgress {

@@ -188,8 +188,7 @@ impl AdminApi {
         for from in &plan.sources {
             let target =
                 self.add_target(new, plan, (from, &format!("{from} at epoch {}", epoch.0))).await?;
-            let step =
-                format!("copying {}", Path::new(from).file_name().unwrap_or_default().display());
+            let step = new_volumes::copying(&self.controller, from);
             let to = new.fill(target, (from, 0), &step).await?;
             let bytes = new.finished.get(&to).copied().unwrap_or_default();
             let disk = Relocation { from: from.clone(), to };

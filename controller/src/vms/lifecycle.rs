@@ -55,7 +55,7 @@ impl AdminApi {
         if self.controller.state().find_vm(name).is_some_and(|vm| vm.spec.name == *name) {
             return Err(Status::already_exists(format!("there is a VM named {name} already")));
         }
-        Running::check_name_free(&self.controller, name)?;
+        let _name = Running::reserve_name(&self.controller, name).await?;
         match lacks_nvram(&vm.spec) {
             true => self.create_with_nvram(vm).await?,
             false => self.commit_creation(vm).await?,
@@ -235,9 +235,11 @@ impl AdminApi {
     ) -> Result<v1::DeleteVmReply, Status> {
         let id = self.find_vm(&vm)?.id;
         // Like a revert, it takes away what a copy is reading.
-        Running::check_free(&self.controller, Operation::Revert, Target::Vm(id))?;
+        let reserved =
+            Running::reserve(&self.controller, Operation::Revert, Target::Vm(id)).await?;
         let request = TaskRequest { vm: id, kind: TaskKind::Delete, node: None, by };
         commit(&self.controller, Change::BeginTask(request)).await?;
+        drop(reserved);
         let mut states = self.controller.raft.watch_state();
         let gone = states.wait_for(|view| !view.state.vms.contains_key(&id));
         match tokio::time::timeout(std::time::Duration::from_secs(10), gone).await {

@@ -119,14 +119,15 @@ impl AdminApi {
         if !task.is_resumed {
             self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
         }
-        if new_disks.iter().any(|disk| !disk.image.is_empty()) {
+        let _name = if new_disks.iter().any(|disk| !disk.image.is_empty()) {
             let (subject, pool) =
                 (format!("creation of VM {}", vm.spec.name), vm.profile.pool.clone());
             let targets = vec![work::Target::NewVm(vm.spec.name.clone())];
             task.begin(Begin { subject, pool, targets, request: stored }).await?;
+            None
         } else {
-            Running::check_name_free(&self.controller, &vm.spec.name)?;
-        }
+            Some(Running::reserve_name(&self.controller, &vm.spec.name).await?)
+        };
         let mut new = NewVolumes::of_task(task);
         let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
         let created = async {

@@ -15,6 +15,7 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::base::{agents, lock};
 use crate::network::nodes;
 
@@ -67,13 +68,15 @@ impl HungTests {
 
 pub async fn keep(controller: &Controller) {
     let mut last: Option<(u64, Instant)> = None;
+    let mut changes = Changes::of(controller);
     loop {
         let revision = controller.revision();
         if last.is_none_or(|(known, at)| known != revision || at.elapsed() >= IDLE_INTERVAL) {
             last = Some((revision, Instant::now()));
             visit_all_paced(controller).await;
         }
-        sleep(INTERVAL).await;
+        let limit = if controller.state().vms.is_empty() { IDLE_INTERVAL } else { Duration::ZERO };
+        changes.wait(limit, INTERVAL).await;
     }
 }
 

@@ -45,9 +45,10 @@ impl AdminApi {
         let mut hardware = self.hardware_changes(&vm, request.hardware.unwrap_or_default())?;
         self.check_allowed(&vm, patch.clone(), affinity.as_ref(), &hardware)?;
         let name = Some(request.name).filter(|name| !name.is_empty());
-        if let Some(name) = &name {
-            Running::check_name_free(&self.controller, name)?;
-        }
+        let _name = match &name {
+            Some(name) => Some(Running::reserve_name(&self.controller, name).await?),
+            None => None,
+        };
         let mut _requested = None;
         if !hardware.is_empty() {
             let spec = vm.spec_with(&hardware).map_err(refusal)?;

@@ -23,6 +23,7 @@ use self::certificate::Certificates;
 use self::local::LocalAnswers;
 use crate::base::controller::Controller;
 use crate::base::links::Use;
+use crate::base::pace::Changes;
 
 pub use bellwether_gateway::Api;
 
@@ -105,14 +106,21 @@ async fn start(
 }
 
 async fn keep_reported(controller: &Controller, url: &watch::Sender<Option<String>>) {
+    let (mut changes, mut urls) = (Changes::of(controller), url.subscribe());
     loop {
-        sleep(REPORT_INTERVAL).await;
-        let url = url.borrow().clone();
-        let Some(url) = url.filter(|url| needs_report(controller, url)) else { continue };
+        let url = urls.borrow_and_update().clone();
+        let Some(url) = url.filter(|url| needs_report(controller, url)) else {
+            tokio::select! {
+                () = changes.rest(true, REPORT_INTERVAL) => {}
+                _ = urls.changed() => {}
+            }
+            continue;
+        };
         if let Err(error) = report(controller, url).await {
             tracing::debug!(%error, "cannot report the web port's URL");
             sleep(RETRY_INTERVAL).await;
         }
+        sleep(REPORT_INTERVAL).await;
     }
 }
 

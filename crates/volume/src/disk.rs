@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bellwether_broker::fs;
+use bellwether_broker::fs::{self, parent};
 use bellwether_claim::identity::Naming;
 use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_tracking::{grow_at_rest, restoring};
@@ -15,7 +15,7 @@ use bellwether_types::size::describe;
 use crate::error::{Context, Result, VolumeError, if_found};
 use crate::part::{part_path, remove_sidecar};
 use crate::space::writing_to;
-use crate::target::{Target, parent, sync_parent};
+use crate::target::{Target, sync_parent};
 
 /// A VMM that is exiting, or a cancelled call, releases its lock within this time.
 const LOCK_WAIT: Duration = Duration::from_secs(1);

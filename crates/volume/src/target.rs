@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use bellwether_broker::fs;
+use bellwether_broker::fs::{self, parent};
 use bellwether_types::text::excerpt;
 
 use crate::error::{Context, Result, VolumeError};
@@ -68,12 +68,7 @@ fn is_below(path: &Path, storage: &Path) -> bool {
         .is_ok_and(|rest| rest.file_name().is_some() && rest.components().all(is_name))
 }
 
-pub(crate) fn parent(path: &Path) -> &Path {
-    path.parent().unwrap_or(path)
-}
-
-/// Makes the creation, renaming or removal of `path` durable.
+/// [`fs::sync_parent`], with an error that names the directory.
 pub fn sync_parent(path: &Path) -> Result<()> {
-    let directory = parent(path);
-    fs::sync_dir(directory).context("flush", directory)
+    fs::sync_parent(path).context("flush", parent(path))
 }

@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::parent;
 use bellwether_claim::identity::refresh_name;
 
 use self::plan::{Entry, Kind, LOST_AND_FOUND, Plan};
@@ -16,7 +17,7 @@ use crate::error::{Context, Result, VolumeError, if_found};
 use crate::part::{FILE_MODE, Part};
 use crate::source::Source;
 use crate::space::{require_space, writing_to};
-use crate::target::{DIRECTORY_MODE, Target, parent, sync_parent};
+use crate::target::{DIRECTORY_MODE, Target, sync_parent};
 use crate::writer::Writer;
 use crate::{Progress, Report};
 

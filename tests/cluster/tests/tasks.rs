@@ -102,6 +102,8 @@ async fn copies_survive_the_loss_of_their_leader_at_every_step() -> Result<()> {
     let (_, kills) = through_kills(&mut site, "vm clone web twin", false).await?;
     ensure!(kills == 4, "the beginning, two disks and the commit are {kills} steps");
     has_both_disks(&site, "twin", &contents).await?;
+    let clone = site.bell("task list --all").await?.to_string();
+    ensure!(clone.contains("clone of VM web as twin is resumed by a new leader"), "{clone}");
 
     through_kills(&mut site, "vm checkpoint create web --name clean", false).await?;
     for disk in disks_of(&site, "web").await? {
@@ -130,6 +132,11 @@ async fn backups_and_restores_pass_from_leader_to_leader() -> Result<()> {
         through_kills(&mut site, "backup restore web --latest --as copy", false).await?;
     ensure!(restored["vm_name"] == "copy", "{restored}");
     has_both_disks(&site, "copy", &contents).await?;
+    site.bell("vm set copy --name renamed").await?;
+    let tasks = site.bell("task list --all").await?;
+    let restore = tasks.as_array().and_then(|it| it.last()).context("no task")?;
+    let awaited = site.bell(&format!("task wait {}", restore["id"])).await?;
+    ensure!(awaited["result"]["vm_name"] == "renamed", "{awaited}");
     let (verified, _) = through_kills(&mut site, "backup verify", false).await?;
     ensure!(verified["backup_count"] == 1, "{verified}");
     site.finish().await
@@ -146,7 +153,10 @@ async fn recoveries_survive_the_loss_of_their_leader_at_every_step() -> Result<(
     ensure!(tested["number"] == 1 && tested["vms"][0]["rto_ms"] != 0, "{tested}");
     pair.tests_end(WEST).await?;
 
-    through_kills(&mut pair.sites[EAST], "dr switchover web", true).await?;
+    let (report, _) = through_kills(&mut pair.sites[EAST], "dr switchover web", true).await?;
+    let tasks = pair.sites[EAST].bell("task list --all").await?;
+    let task = tasks.as_array().and_then(|it| it.iter().find(|it| it["kind"] == "switchover"));
+    ensure!(report["begun_ms"] == task.context("no task")?["created_at_ms"], "{report}");
     pair.runs_at(WEST, &web).await?;
     pair.caught_up(EAST, "web").await?;
     ensure!(web.watch.record().boots() == 1, "the guest has rebooted");
@@ -165,11 +175,17 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     let (site, contents) = site_with_vm(1).await?;
     site.bell("vm checkpoint create web --name clean").await?;
     site.bell("vm clone web other").await?;
+    a_request_keeps_its_target_until_it_commits(&site).await?;
     let hold = site.cluster.failpoints()?.hold("copy.begun")?;
     // Dropping it kills `bell`.
     drop(reach(&hold, site.spawn("vm clone web twin")).await?);
     let task = site.bell("task list").await?[0].clone();
     ensure!(task["operation"] == "clone" && task["activity"] == "copying to disk twin-0", "{task}");
+    ensure!(task["vm_name"] == "web" && task["vm_id"] == site.cluster.admin().vm("web").await?.id);
+    let shown = site.spawn("vm show web").answer().await?.out;
+    ensure!(shown.contains(&format!("{} (clone of VM web as twin)", task["id"])), "{shown}");
+    let being_created = format!("twin-0 is still being created by task {}", task["id"]);
+    site.refused("disk delete twin-0 --yes", &being_created).await?;
     let in_the_way = format!("vm web is busy with task {} (clone of vm web as twin)", task["id"]);
     site.refused("vm checkpoint restore web clean --yes", &in_the_way).await?;
     a_released_client_cancels_by_disconnecting(&site).await?;
@@ -194,11 +210,29 @@ async fn tasks_outlive_clients_that_ask_for_it_exclude_each_other_and_report_fai
     let hold = site.cluster.failpoints()?.hold("copy.begun")?;
     let revert =
         site.bell("vm checkpoint restore web clean --yes --detach").await?["task_id"].clone();
+    hold.wait_reached(SOON).await?;
+    let task = site.bell(&format!("task show {revert}")).await?;
+    ensure!(task["activity"] == "copying disk web-0", "{task}");
     let in_the_way = format!("vm web is busy with task {revert}");
     site.refused("vm checkpoint delete web clean --yes", &in_the_way).await?;
     hold.let_go();
     site.bell(&format!("task wait {revert}")).await?;
     site.finish().await
+}
+
+async fn a_request_keeps_its_target_until_it_commits(site: &Site) -> Result<()> {
+    site.bell("vm clone web spare").await?;
+    for (request, task, in_the_way) in [
+        ("vm set spare --name taken", "vm clone web taken", "vm taken is busy"),
+        ("vm delete taken --delete-disks --yes", "vm clone taken late", "vm taken is busy"),
+    ] {
+        let hold = site.cluster.failpoints()?.hold("request.reserved")?;
+        let request = reach(&hold, site.spawn_json(request)).await?;
+        site.refused(task, in_the_way).await?;
+        hold.let_go();
+        request.json().await?;
+    }
+    Ok(())
 }
 
 async fn a_released_client_cancels_by_disconnecting(site: &Site) -> Result<()> {

@@ -32,7 +32,7 @@ async fn what_a_failover_relies_on_is_tried_and_faults_are_named() -> Result<()>
             ensure!(verdict_of(&found, node, check)? == verdict, "{node} {check}: {found}");
         }
     }
-    for check in ["certificate", "mac", "disk", "placement"] {
+    for check in ["leader", "certificate", "mac", "disk", "placement"] {
         ensure!(verdict_of(&found, "", check)? == "ok", "{found}");
     }
     for directory in ["claims", "state"] {

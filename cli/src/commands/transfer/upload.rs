@@ -317,10 +317,10 @@ async fn attempt(
             std::iter::once(v1::UploadFrame { header: Some(first), data: None }).chain(data);
         client.upload(tokio_stream::iter(first).chain(ReceiverStream::new(receiver))).await
     });
-    let raw = Arc::clone(raw);
+    let (raw, offset) = (Arc::clone(raw), header.offset);
     let early = tokio::select! {
         biased;
-        sent = local.run(move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
+        sent = local.resume(offset, move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
         reply = &mut call => Some(reply),
     };
     let reply = match early {

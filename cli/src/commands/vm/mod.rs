@@ -18,7 +18,7 @@ pub(super) use self::configure::create_disk_for;
 pub(super) use self::create::{provision, send_provision};
 use self::power::Verb;
 pub(super) use self::resolve::create_request;
-use super::{Session, check_tasks, checkpoint, log, network, node, transfer};
+use super::{Session, check_tasks, checkpoint, log, network, node, task, transfer};
 use crate::args::{VmCommand, VmSelection};
 use crate::client::{Client, Cluster};
 use crate::console;
@@ -143,7 +143,11 @@ async fn show(session: &Session<'_>, cluster: &Cluster, vm: &v1::Vm) -> Result<(
         true => node::all(cluster).await.unwrap_or_default(),
         false => Vec::new(),
     };
-    session.output.result(&vm.to_json(), || vm_sheet(vm, &nodes))
+    let tasks = match session.output.is_json() {
+        true => Vec::new(),
+        false => task::list(cluster, false).await.unwrap_or_default(),
+    };
+    session.output.result(&vm.to_json(), || vm_sheet(vm, &nodes, &tasks))
 }
 
 /// The task of a reply, if it has one.

@@ -6,7 +6,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use bellwether_proto::v1;
+use bellwether_proto::{ProgressReply as Reply, v1};
 use serde_json::json;
 use tokio::time::timeout;
 use tokio_stream::{Stream, StreamExt};
@@ -27,24 +27,8 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub type Updates = Pin<Box<dyn Stream<Item = Result<v1::TaskProgress, Status>>>>;
 
-/// The message that a request for long work streams.
-pub trait Reply: Sized + 'static {
-    fn into_update(self) -> v1::TaskProgress;
-    fn from_update(update: v1::TaskProgress) -> Option<Self>;
-}
-
-macro_rules! replies {
-    ($($reply:ident in $field:ident),*) => {$(
-        impl Reply for v1::$reply {
-            fn into_update(self) -> v1::TaskProgress {
-                v1::TaskProgress { $field: Some(self), ..Default::default() }
-            }
-
-            fn from_update(update: v1::TaskProgress) -> Option<Self> {
-                update.$field
-            }
-        }
-
+macro_rules! positions {
+    ($($reply:ident),*) => {$(
         impl<'a> From<&'a v1::$reply> for Position<'a> {
             fn from(reply: &'a v1::$reply) -> Self {
                 let v1::$reply { task, ref step, bytes, total_bytes, done, .. } = *reply;
@@ -54,7 +38,7 @@ macro_rules! replies {
     )*};
 }
 
-replies!(WorkProgress in work, BackupProgress in backup, RecoveryProgress in recovery);
+positions!(WorkProgress, BackupProgress, RecoveryProgress);
 
 pub fn updates<R: Reply>(replies: impl Stream<Item = Result<R, Status>> + 'static) -> Updates {
     Box::pin(replies.map(|reply| reply.map(R::into_update)))
@@ -157,7 +141,11 @@ impl<'a> Follower<'a> {
     /// The last reply of the request, or the failure of the work.
     pub async fn result<R: Reply>(&mut self, on_interrupt: OnInterrupt) -> Result<R, Failure> {
         let last = self.last(on_interrupt).await?;
-        result_of(last).map_err(|status| self.failure(&status))
+        let exit = last.task.as_ref().and_then(exit_if_cancelled);
+        result_of(last).map_err(|status| {
+            let failure = self.failure(&status);
+            Failure { exit: exit.unwrap_or(failure.exit), ..failure }
+        })
     }
 
     /// Shows the progress, and returns the last update. It may be that of a task that has failed.
@@ -288,6 +276,12 @@ impl<'a> Follower<'a> {
     }
 }
 
+/// The exit code of a command whose task someone else has cancelled. Copies and backups keep their released one.
+fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
+    let is_released = matches!(task.kind.as_str(), "copy" | "backup");
+    task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })
+}
+
 /// The reply in an update, or the error that the request's stream would have had.
 pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
     let code = i32::try_from(update.error_code).map_or(Code::Unknown, Code::from_i32);
@@ -342,6 +336,16 @@ mod tests {
         assert_eq!((status.code(), status.message()), (Code::NotFound, "why"));
         assert_eq!(error(ended("failed", Code::Ok)).code(), Code::Aborted);
         assert_eq!(error(ended("done", Code::Ok)).code(), Code::Unknown);
+    }
+
+    #[test]
+    fn a_cancelled_task_exits_with_1_unless_a_release_had_another_code() {
+        let exit = |kind: &str, cancelled| {
+            exit_if_cancelled(&v1::Task { kind: kind.into(), cancelled, ..Default::default() })
+        };
+        assert_eq!(exit("verify", true), Some(Exit::Refused));
+        assert_eq!(exit("copy", true), Some(Exit::Conflict));
+        assert_eq!(exit("verify", false), None);
     }
 
     #[test]

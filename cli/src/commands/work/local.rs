@@ -37,12 +37,21 @@ impl<'a> Local<'a> {
         &mut self,
         work: impl FnOnce(&Job) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Failure> {
+        self.resume(0, work).await
+    }
+
+    /// The same for a job whose first `done_bytes` an earlier one has dealt with.
+    pub async fn resume<T: Send + 'static>(
+        &mut self,
+        done_bytes: u64,
+        work: impl FnOnce(&Job) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Failure> {
         let meter = Arc::new(Mutex::new(Some(Meter::new(self.output))));
         let running = Running(Arc::clone(&meter));
         let job = self.scratch.job(move |step, bytes, total_bytes| {
             let mut meter = meter.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(meter) = meter.as_mut() else { return ControlFlow::Break(()) };
-            meter.show(step, bytes, total_bytes);
+            meter.show(step, bytes.max(done_bytes), total_bytes);
             ControlFlow::Continue(())
         });
         let (sender, mut outcome) = oneshot::channel();

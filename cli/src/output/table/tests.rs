@@ -173,8 +173,18 @@ fn tasks_are_dated_from_now() {
 }
 
 #[test]
+fn the_subject_of_a_task_has_its_own_column() {
+    let clone = v1::Task { subject: "clone of VM web-1".into(), ..moved() };
+    let table = tasks(&[clone], 90_000).render(None);
+    assert_eq!(
+        lines(&table)[1],
+        "12  migrate  web-1  resumed  done     30 s ago  1 s       clone of VM web-1"
+    );
+}
+
+#[test]
 fn a_sheet_leaves_out_what_is_empty() {
-    let text = vm(&vm_of("web-1", "running", "n1"), &[]);
+    let text = vm(&vm_of("web-1", "running", "n1"), &[], &[]);
     assert!(text.contains("State        running\n"), "{text}");
     assert!(text.contains("Owners       all nodes\n"), "{text}");
     assert!(!text.contains("Pending") && !text.contains("State file"), "{text}");
@@ -187,7 +197,7 @@ fn what_waits_for_a_stop_and_where_a_nic_is_are_shown() {
     web.next_changes = vec!["512 MiB of memory".into(), "2 vCPUs".into()];
     let nic = v1::Nic { bridge: "br0".into(), isolated: true, ..Default::default() };
     web.spec.as_mut().unwrap().nics = vec![nic];
-    let text = vm(&web, &[]);
+    let text = vm(&web, &[], &[]);
     for line in [
         "NIC              br0 (02:de:ad:be:ef:00, isolated)",
         "After next stop  512 MiB of memory",

@@ -3,8 +3,12 @@
 //! A change of a VM's state, such as a start or a stop, never waits for such work. The work fails or starts again
 //! instead, because it commits its result only if the VM's disks have not changed.
 
+use bellwether_types::{TaskId, VmId};
+
 use super::cluster_task::ClusterTask;
 use super::work::{Operation, Target, Work};
+use crate::TaskKind;
+use crate::command::Rejection;
 use crate::state::State;
 
 /// What new work does about running work.
@@ -26,18 +30,22 @@ const READS_DISKS: &[Operation] =
 const REPLACES_DISKS: &[Operation] =
     &[Operation::Revert, Operation::MoveDisk, Operation::RestoreBackup];
 const DELETES_BACKUPS: &[Operation] = &[Operation::Prune, Operation::DeleteBackup];
+const USES_PLAN: &[Operation] = &[Operation::RecoveryPlan, Operation::DeletePlan];
 
 /// New work, running work, and the rule. Pairs that are not listed run side by side. A failover is in no row, because
-/// nothing may hold it up. Work that is to create a VM excludes all other work with that name.
+/// nothing may hold it up. Work that is to create a VM or a checkpoint excludes all other work with that name.
 const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (READS_DISKS, REPLACES_DISKS, Rule::Refused),
     (REPLACES_DISKS, READS_DISKS, Rule::Refused),
     (REPLACES_DISKS, REPLACES_DISKS, Rule::Refused),
+    (READS_DISKS, &[Operation::Switchover], Rule::Refused),
     (REPLACES_DISKS, &[Operation::Switchover], Rule::Refused),
+    (&[Operation::DeleteCheckpoint], REPLACES_DISKS, Rule::Refused),
+    (REPLACES_DISKS, &[Operation::DeleteCheckpoint], Rule::Refused),
     (&[Operation::Backup], &[Operation::Backup], Rule::Refused),
     (&[Operation::Backup, Operation::Switchover], REPLACES_DISKS, Rule::Waits),
     (&[Operation::Switchover], &[Operation::Switchover], Rule::Refused),
-    (&[Operation::RecoveryPlan], &[Operation::RecoveryPlan], Rule::Refused),
+    (USES_PLAN, USES_PLAN, Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];
 /// These wait for the task of one of their VMs. That task refuses the rest, as it refuses another change of the VM.
@@ -53,11 +61,29 @@ fn rule(new: Operation, running: Running) -> Option<Rule> {
 /// A task that is in the way.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Obstacle {
-    pub task: bellwether_types::TaskId,
+    pub task: TaskId,
     /// The key of its work; empty for the task of a VM.
     pub key: String,
     /// Such as "VM web is busy with task 7 (migrate)".
     pub text: String,
+}
+
+/// `what` is in use by a task, whose number is 0 if the replicated state does not have it.
+fn busy_with(what: &str, task: TaskId, subject: &str) -> String {
+    match task.0 {
+        0 => format!("{what} is busy with other work ({subject})"),
+        id => format!("{what} is busy with task {id} ({subject})"),
+    }
+}
+
+/// Adds to a refusal what the user can do about the task in the way.
+pub fn with_remedy(text: &str, task: TaskId) -> String {
+    match task.0 {
+        0 => format!("{text}; wait for that"),
+        id => format!(
+            "{text}; wait for that with `bell task wait {id}`, or run `bell task cancel {id}`"
+        ),
+    }
 }
 
 impl State {
@@ -74,20 +100,17 @@ impl State {
             let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
             let excludes = |target: &&Target| match target {
                 Target::NewVm(_) => wanted == Rule::Refused,
+                Target::Checkpoint(_) => wanted == Rule::Refused && work.vms().eq(other.vms()),
                 _ => is_exclusive(work, target) && applies(Running::Work(other.operation)),
             };
             let shared = work.targets.intersection(&other.targets).find(excludes);
             let shared = shared.filter(|_| !is_over)?;
-            let number =
-                if task.id.0 == 0 { "other work".into() } else { format!("task {}", task.id) };
-            let text =
-                format!("{} is busy with {number} ({})", self.target_name(shared), task.subject);
+            let text = busy_with(&self.target_name(shared), task.id, &task.subject);
             Some(Obstacle { task: task.id, key: other.key.clone(), text })
         };
         let of_vm = |id| {
             let task = self.tasks.get(&self.vms.get(&id)?.task?)?;
-            let (name, kind) = (self.vm_name(id), task.kind.as_str());
-            let text = format!("VM {name} is busy with task {} ({kind})", task.id);
+            let text = self.busy_text(&self.vm_name(id), task.id);
             // A start can wait for capacity for days, and touches no disk meanwhile.
             let is_idle = work.operation == Operation::Backup && self.waits_while_off(id);
             (!is_idle).then_some(Obstacle { task: task.id, key: String::new(), text })
@@ -96,7 +119,58 @@ impl State {
         self.active_cluster_tasks().chain(local).find_map(of_work).or_else(|| vms.find_map(of_vm))
     }
 
-    fn waits_while_off(&self, id: bellwether_types::VmId) -> bool {
+    /// Refuses work whose VM is being deleted, or whose name was taken, since its request was checked.
+    pub fn check_targets(&self, work: &Work) -> Result<(), Rejection> {
+        let uses_disks =
+            [READS_DISKS, REPLACES_DISKS].iter().any(|it| it.contains(&work.operation));
+        work.targets.iter().try_for_each(|target| match target {
+            Target::NewVm(name) => self.check_name_free(name),
+            Target::Vm(id) if uses_disks => {
+                let deleted = || Rejection::not_found("the VM has just been deleted");
+                let vm = self.vms.get(id).ok_or_else(deleted)?;
+                match vm.task.and_then(|id| self.tasks.get(&id)) {
+                    Some(task) if task.kind == TaskKind::Delete => {
+                        Err(self.busy(&vm.spec.name, task.id))
+                    }
+                    _ => Ok(()),
+                }
+            }
+            _ => Ok(()),
+        })
+    }
+
+    /// Says that a VM is busy with one of its own tasks.
+    pub fn busy_text(&self, vm: &str, task: TaskId) -> String {
+        let (task, subject) = self.task_to_name(task);
+        busy_with(&format!("VM {vm}"), task, subject)
+    }
+
+    /// The same as a refusal.
+    pub fn busy(&self, vm: &str, task: TaskId) -> Rejection {
+        let (text, (id, _)) = (self.busy_text(vm, task), self.task_to_name(task));
+        Rejection::conflict(format!("{text}; wait for it with `bell task show {id}`"))
+    }
+
+    /// The task of a VM as its user knows it: a switchover, and not the save that is a part of it.
+    fn task_to_name(&self, id: TaskId) -> (TaskId, &str) {
+        let Some(task) = self.tasks.get(&id) else { return (id, "a task") };
+        let is_outer = |outer: &&ClusterTask| {
+            task.is_for_switchover()
+                && outer.work.as_ref().is_some_and(|it| it.operation == Operation::Switchover)
+        };
+        let outer = self.tasks_using(Target::Vm(task.vm)).find(is_outer);
+        outer.map_or((id, task.kind.as_str()), |outer| (outer.id, outer.subject.as_str()))
+    }
+
+    /// Completes a sentence about a volume that is not complete yet.
+    pub fn being_created(&self, path: &str) -> String {
+        let task =
+            self.tasks_using(Target::Volume(path.into())).next().map_or(TaskId(0), |it| it.id);
+        let by = if task.0 == 0 { String::new() } else { format!(" by task {task}") };
+        with_remedy(&format!("is still being created{by}"), task)
+    }
+
+    fn waits_while_off(&self, id: VmId) -> bool {
         use crate::{Place, Step};
         self.vms.get(&id).is_some_and(|vm| {
             let step = vm.task.and_then(|id| self.tasks.get(&id)).map(|task| &task.step);
@@ -109,6 +183,7 @@ impl State {
         match target {
             Target::Vm(id) => format!("VM {}", self.vm_name(*id)),
             Target::NewVm(name) => format!("VM {name}"),
+            Target::Checkpoint(name) => format!("checkpoint {name}"),
             Target::Replication(id) => {
                 self.dr.replications.get(id).map_or_else(|| id.clone(), |it| it.name.clone())
             }

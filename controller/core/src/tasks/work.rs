@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::{TaskId, VmId};
 
+use super::cluster_task::ClusterTask;
 use crate::access::auth::Rights;
 use crate::state::State;
 
@@ -41,6 +42,9 @@ pub enum Operation {
     SiteFailover,
     RecoveryTest,
     RecoveryPlan,
+    /// These two take one commit, and are never tasks. They exist for the table of exclusions.
+    DeleteCheckpoint,
+    DeletePlan,
 }
 
 impl Operation {
@@ -65,6 +69,8 @@ impl Operation {
             Self::SiteFailover => "site-failover",
             Self::RecoveryTest => "recovery-test",
             Self::RecoveryPlan => "recovery-plan",
+            Self::DeleteCheckpoint => "delete-checkpoint",
+            Self::DeletePlan => "delete-plan",
         }
     }
 
@@ -99,7 +105,7 @@ pub enum Target {
     NewVm(String),
     /// The path of a volume that is being created.
     Volume(String),
-    /// The name of a checkpoint that a clone is read from.
+    /// The name of a checkpoint that it takes of its VM.
     Checkpoint(String),
     /// By the ID of the repository.
     Repository(String),
@@ -167,6 +173,10 @@ pub enum WorkChange {
         pool: String,
         work: Work,
     },
+    /// A new leader runs it again.
+    Resume {
+        task: TaskId,
+    },
     /// The last three are for cluster version 3. A failure raises an event, unless it `is_reported` already.
     End {
         task: TaskId,
@@ -198,6 +208,7 @@ impl WorkChange {
     pub fn is_known_to_version_2(&self) -> bool {
         match self {
             Self::Begin { work, .. } => *work == work.for_version_2(),
+            Self::Resume { .. } => false,
             Self::End { is_cancelled, is_reported, result, .. } => {
                 !is_cancelled && !is_reported && result.is_empty()
             }
@@ -209,5 +220,11 @@ impl State {
     /// The work that has not ended.
     pub fn running_work(&self) -> impl Iterator<Item = &Work> {
         self.active_cluster_tasks().filter_map(|task| task.work.as_ref())
+    }
+
+    /// The running tasks that have this target.
+    pub fn tasks_using(&self, target: Target) -> impl Iterator<Item = &ClusterTask> {
+        let uses = move |work: &Work| work.targets.contains(&target);
+        self.active_cluster_tasks().filter(move |task| task.work.as_ref().is_some_and(&uses))
     }
 }

@@ -8,6 +8,7 @@ use super::scenarios::running;
 use crate::command::Change;
 use crate::state::Level;
 use crate::tasks::exclusion::Rule;
+use crate::tasks::task::{FOR_SWITCHOVER, TaskRequest};
 use crate::tasks::work::{Operation, StoredRequest, Target, Work, WorkChange, WorkStep};
 use crate::{Outcome, TaskKind, version};
 
@@ -120,6 +121,49 @@ fn the_table_names_the_task_in_the_way_and_nothing_holds_up_a_failover() {
     for rule in [Rule::Refused, Rule::Waits] {
         assert_eq!(obstacle(&model, Operation::SiteFailover, vm, rule), None);
     }
+}
+
+#[test]
+fn a_switchover_excludes_copies_and_is_named_in_place_of_its_save() {
+    let (mut model, vm) = cluster();
+    let switchover = begin(&mut model, work(Operation::Switchover, vm));
+    let refusal = model.state.obstacle((&work(Operation::Clone, vm), Rule::Refused), []);
+    assert_eq!(refusal.map(|it| it.task), Some(switchover));
+    let by = format!("ann{FOR_SWITCHOVER}");
+    model.apply(Change::BeginTask(TaskRequest { vm, kind: TaskKind::Save, node: None, by }));
+    let Outcome::Rejected(refusal) = model.begin(vm, TaskKind::Migrate) else { panic!("accepted") };
+    assert!(refusal.text.contains(&format!("task {switchover} (the work)")), "{refusal:?}");
+}
+
+#[test]
+fn a_checkpoint_name_is_taken_only_within_its_vm_and_a_running_plan_stays() {
+    let (mut model, vm) = cluster();
+    let checkpoint = |key: &str, vm, name: &str| Work {
+        key: key.into(),
+        targets: [Target::Vm(vm), Target::Checkpoint(name.into())].into(),
+        ..work(Operation::DiskCheckpoint, vm)
+    };
+    let plan =
+        |operation| Work { targets: [Target::Plan("p".into())].into(), ..work(operation, vm) };
+    let first = begin(&mut model, checkpoint("first", vm, "a"));
+    let run = begin(&mut model, plan(Operation::RecoveryPlan));
+    let in_the_way = |work| model.state.obstacle((&work, Rule::Refused), []).map(|it| it.task);
+    assert_eq!(in_the_way(checkpoint("second", vm, "a")), Some(first));
+    assert_eq!(in_the_way(checkpoint("second", vm, "b")), None);
+    assert_eq!(in_the_way(checkpoint("second", VmId::from_uuid(Default::default()), "a")), None);
+    assert_eq!(in_the_way(plan(Operation::DeletePlan)), Some(run));
+}
+
+#[test]
+fn work_does_not_begin_once_its_name_is_taken_or_its_vm_is_gone() {
+    let (model, vm) = cluster();
+    let clone = |vm, name: &str| {
+        let targets = [Target::Vm(vm), Target::NewVm(name.into())].into();
+        model.state.check_targets(&Work { targets, ..work(Operation::Clone, vm) })
+    };
+    assert!(clone(vm, "twin").is_ok());
+    assert!(clone(vm, &model.state.vm_name(vm)).is_err());
+    assert!(clone(VmId::from_uuid(Default::default()), "twin").is_err());
 }
 
 #[test]

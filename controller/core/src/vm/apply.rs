@@ -126,7 +126,7 @@ impl State {
             return Err(Rejection::conflict(format!("VM {name} is not running")));
         }
         if let Some(task) = vm.task {
-            return Err(busy(&name, task, self.tasks.get(&task)));
+            return Err(self.busy(&name, task));
         }
         if vm.paused == paused {
             return Ok(Outcome::Unchanged);
@@ -149,7 +149,7 @@ impl State {
         let name = vm.spec.name.clone();
         // Who prepares it elsewhere meanwhile has read the old state.
         if let Some(task) = vm.task {
-            return Err(busy(&name, task, self.tasks.get(&task)));
+            return Err(self.busy(&name, task));
         }
         let place = hardware::addresses(vm).iter().position(|it| *it == mac);
         let Some(nic) = place.and_then(|place| vm.spec.nics.get_mut(place)) else {
@@ -299,11 +299,11 @@ impl State {
         let lost = matches!(vm.place, Place::Revoked(_)) && request.kind == TaskKind::Stop;
         let gives_way = |task: &&mut Task| ends_it && (task.is_waiting() || lost);
         let Some(task) = self.tasks.get_mut(&id).filter(gives_way) else {
-            return Err(busy(&name, id, self.tasks.get(&id)));
+            return Err(self.busy(&name, id));
         };
         // A delete of a VM that runs would be refused afterwards, so it calls nothing off.
         if request.kind == TaskKind::Delete && vm.place.runner().is_some() {
-            return Err(busy(&name, id, self.tasks.get(&id)));
+            return Err(self.busy(&name, id));
         }
         if let (Place::Revoked(old), TaskKind::Delete) = (&vm.place, request.kind) {
             return Err(Rejection::conflict(format!(
@@ -408,13 +408,6 @@ impl State {
         self.event(at, level, About::task(request.vm, id), text);
         id
     }
-}
-
-pub(crate) fn busy(vm: &str, id: TaskId, task: Option<&Task>) -> Rejection {
-    let kind = task.map_or("a task", |task| task.kind.as_str());
-    Rejection::conflict(format!(
-        "VM {vm} is busy with task {id} ({kind}); wait for it with `bell task show {id}`"
-    ))
 }
 
 /// Where a task of this kind begins, given where the VM is.

@@ -27,6 +27,7 @@ use tokio::time::sleep;
 
 use super::service::reported;
 use crate::base::controller::Controller;
+use crate::base::pace::Changes;
 use crate::scope::handler::AdminApi;
 use crate::tasks::{Reply, Running, Task};
 
@@ -110,6 +111,7 @@ fn is_running(controller: &Controller, plan: &str) -> bool {
 /// Removes the tests that are over, closes interrupted runs, and begins drills. Runs while this controller leads.
 pub async fn keep(controller: Arc<Controller>) {
     let (mut tasks, mut under_way) = (JoinSet::new(), BTreeMap::<Target, AbortHandle>::new());
+    let mut changes = Changes::of(&controller);
     loop {
         while tasks.try_join_next().is_some() {}
         under_way.retain(|_, task| !task.is_finished());
@@ -119,7 +121,12 @@ pub async fn keep(controller: Arc<Controller>) {
                 .or_insert_with(|| tasks.spawn(attend(Arc::clone(&controller), subject, why)));
         }
         let is_tidy = reports::tidy(&controller).await;
-        sleep(if is_tidy { INTERVAL } else { RETRY_DELAY }).await;
+        let is_idle = {
+            let dr = &controller.state().dr;
+            let is_reported = dr.reports.iter().all(|it| it.has_ended);
+            is_reported && dr.tests.is_empty() && dr.plans.is_empty() && dr.replications.is_empty()
+        };
+        changes.rest(is_idle, if is_tidy { INTERVAL } else { RETRY_DELAY }).await;
     }
 }
 

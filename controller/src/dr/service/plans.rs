@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bellwether_core::State;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::dr::{DrChange, Plan, Test};
+use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
 use bellwether_proto::v1::recovery_plans_server::RecoveryPlans;
 use prost::Message;
@@ -16,7 +17,7 @@ use crate::dr;
 use crate::dr::plans::{self, Mode, definition};
 use crate::scope::Scope;
 use crate::scope::handler::{AdminApi, serve_scoped};
-use crate::tasks::{self, Task, job};
+use crate::tasks::{self, Running, Task, job};
 
 pub const TEST: tasks::Job = job!(RecoveryTest, AdminApi::test_recovery);
 pub const PLAN: tasks::Job = job!(RecoveryPlan, AdminApi::run_plan);
@@ -110,6 +111,8 @@ impl AdminApi {
         v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
     ) -> Result<v1::Done, Status> {
         definition::find(&self.controller.state(), &name)?;
+        let plan = Target::Plan(name.clone());
+        let _reserved = Running::reserve(&self.controller, Operation::DeletePlan, plan).await?;
         dr::change(&self.controller, DrChange::DeletePlan { name }).await?;
         Ok(v1::Done {})
     }

@@ -48,11 +48,17 @@ impl AdminApi {
             check_destination(&self.controller.state(), &replication, &request, comes_here)?;
         }
         task.begin(about("switchover", &replication, request.encode_to_vec())).await?;
-        let report = match comes_here {
-            true => incoming::switchover_here(task, &replication, request.cold).await,
-            false => outgoing::switchover(task, &replication, request.cold).await,
+        let mut report = match comes_here {
+            true => incoming::switchover_here(task, &replication, request.cold).await?,
+            false => outgoing::switchover(task, &replication, request.cold).await?,
         };
-        report.map(reported)
+        // The report covers only the last attempt.
+        if let Some(begun_ms) = task.first_begun_ms() {
+            (report.begun_ms, report.ended_ms) = (begun_ms, self.controller.clock.now_ms());
+            let rto_ms = report.ended_ms.saturating_sub(begun_ms);
+            report.vms.iter_mut().for_each(|vm| vm.rto_ms = rto_ms);
+        }
+        Ok(reported(report))
     }
 
     async fn failover(&self, request: v1::FailoverRequest) -> Result<Reports, Status> {

@@ -8,6 +8,7 @@ use super::page::Page;
 use crate::base::controller::Controller;
 use crate::base::lock;
 use crate::monitor::Usage;
+use crate::tasks::Loops;
 
 pub fn controllers(page: &mut Page, controller: &Controller) {
     let (state, voters) = (controller.state(), controller.observed().voters.clone());
@@ -22,6 +23,18 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
         "1 if this voter answers the leader.",
         |it| voters.0.get(&it.id).copied(),
     );
+    let loops = controller.part::<Loops>().health();
+    page.table(&loops, |(name, _)| vec![("loop", (*name).to_owned())])
+        .gauge(
+            "leader_loop_up",
+            "1 if this background loop of the leader is running.",
+            |(_, it)| it.is_running,
+        )
+        .counter(
+            "leader_loop_failures",
+            "How often it has ended and had to be restarted.",
+            |(_, it)| it.failures,
+        );
     let expiring = lock(&controller.part::<Usage>().expiring).len() as u64;
     page.gauge(
         "certificates_expiring",

@@ -3,11 +3,11 @@
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 
+use bellwether_broker::fs::parent;
 use rustix::io::Errno;
 
 use crate::error::{Context, Result, VolumeError, if_found};
 use crate::source::Source;
-use crate::target::parent;
 use crate::{Progress, Report};
 
 /// It belongs to the file system, not to the storage.

@@ -20,7 +20,8 @@ const RPO: Duration = Duration::from_secs(5);
 const EAST: usize = 0;
 const WEST: usize = 1;
 
-pub async fn all(report: &mut Report) -> Result<()> {
+/// Returns the two sites. If they are to be kept, they no longer need the link, which ends with this process.
+pub async fn all(report: &mut Report, keep: bool) -> Result<[Cluster; 2]> {
     let mut demo = Demo::create(report).await?;
     demo.replicate(report).await?;
     demo.test(report).await?;
@@ -32,7 +33,16 @@ pub async fn all(report: &mut Report) -> Result<()> {
     watch.check()?;
     report.check("the guest found no corruption and never ran at both sites at once", true)?;
     drop((watch, wan));
-    sites.into_iter().try_for_each(Cluster::finish)
+    if keep {
+        report.step("Connect the sites directly, without the slow link");
+        for (site, other) in [(&sites[EAST], &sites[WEST]), (&sites[WEST], &sites[EAST])] {
+            let address = other.nodes()[0].join_port().to_string();
+            site.bell().text(&["site", "set", other.name(), "--address", &address]).await?;
+        }
+        sites::caught_up(&sites[WEST], VM, TIMEOUT).await?;
+        report.check("replication continues", true)?;
+    }
+    Ok(sites)
 }
 
 struct Demo {

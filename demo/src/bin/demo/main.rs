@@ -18,6 +18,11 @@ use clap::Parser;
 
 use report::Report;
 
+/// What to try on a cluster that is kept.
+const COMMANDS: &[&str] =
+    &["cluster status", "node list", "vm list", "vm console web-1", "event list --follow"];
+const DR_COMMANDS: &[&str] = &["vm list", "replication status", "dr switchover web-1"];
+
 /// Run, live-migrate and fail over a real VM on a three-node cluster on this machine.
 ///
 /// Starts three nodes, each with a controller and an agent, on loopback addresses and in a directory below /tmp. It
@@ -37,7 +42,7 @@ struct Cli {
     #[arg(long)]
     keep: bool,
     /// Show disaster recovery instead: replication to a second cluster, a test, switchovers, a failover and a failback
-    #[arg(long, conflicts_with_all = ["keep", "stop"])]
+    #[arg(long, conflicts_with = "stop")]
     dr: bool,
     /// Stop the cluster that --keep left in this directory, and remove its files
     #[arg(long, value_name = "DIR", conflicts_with = "keep")]
@@ -90,35 +95,40 @@ async fn run(cli: &Cli) -> ExitCode {
 /// With --keep it gives what a person needs to know about the cluster that is left.
 async fn demonstrate(cli: &Cli, report: &mut Report) -> Result<Option<String>> {
     kvm::check(Path::new("/dev/kvm"))?;
-    if cli.dr {
-        dr::all(report).await?;
-        report.check("all processes are stopped and all files are removed", true)?;
-        return Ok(None);
-    }
-    report.step("Start three nodes, each with a controller and an agent, connected by mutual TLS");
-    let cluster = Cluster::start(Options { manage_networks: false, ..Options::default() }).await?;
-    report.say(&format!("cluster directory: {}", cluster.root().display()));
-    let cluster = steps::all(cluster, report).await?;
+    let (clusters, commands) = match cli.dr {
+        true => (Vec::from(dr::all(report, cli.keep).await?), DR_COMMANDS),
+        false => (vec![one_cluster(report).await?], COMMANDS),
+    };
     if cli.keep {
-        return keep(cluster).await.map(Some);
+        let mut text = String::new();
+        for cluster in &clusters {
+            text += &prepare_for_use(cluster, commands).await?;
+        }
+        clusters.into_iter().for_each(|cluster| drop(cluster.keep()));
+        return Ok(Some(text));
     }
-    cluster.finish()?;
+    clusters.into_iter().try_for_each(Cluster::finish)?;
     report.check("all processes are stopped and all files are removed", true)?;
     Ok(None)
 }
 
-async fn keep(cluster: Cluster) -> Result<String> {
+async fn one_cluster(report: &mut Report) -> Result<Cluster> {
+    report.step("Start three nodes, each with a controller and an agent, connected by mutual TLS");
+    let cluster = Cluster::start(Options { manage_networks: false, ..Options::default() }).await?;
+    report.say(&format!("cluster directory: {}", cluster.root().display()));
+    steps::all(cluster, report).await
+}
+
+/// Adds a user and an image, and returns the instructions.
+async fn prepare_for_use(cluster: &Cluster, commands: &[&str]) -> Result<String> {
     let password = cluster.user("admin", "admin").await?;
     cluster.boot_image("test-guest").await?;
     let (console, ca) = (cluster.nodes()[0].web_url(), cluster.ca_file());
     let words = cluster.bell().words();
-    let bell = cluster.binaries().bell.clone();
-    let root = cluster.keep();
-    let commands =
-        ["cluster status", "node list", "vm list", "vm console web-1", "event list --follow"];
-    let lines: String = commands.map(|command| format!("  {words} {command}\n")).concat();
+    let (name, bell, root) = (cluster.name(), &cluster.binaries().bell, cluster.root());
+    let lines = Vec::from_iter(commands.iter().map(|it| format!("  {words} {it}\n"))).concat();
     Ok(format!(
-        "\nThe cluster is still running. Open its web console:\n\n  \
+        "\nThe cluster {name} is still running. Open its web console:\n\n  \
          address   {console}\n  user      admin\n  password  {password}\n\n\
          The browser warns of the certificate unless it trusts {}. Or try:\n\n{lines}\n\
          To stop it and remove its files:\n\n  {} demo --stop {}\n",

@@ -12,7 +12,6 @@ use crate::command::{Outcome, Rejection};
 use crate::dr::{Prepared, Role};
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::tasks::task::{Step, Task};
-use crate::vm::apply::busy;
 
 impl Update<'_> {
     pub(super) fn begin_switchover(&mut self, attempt: u64, by: &str) -> Updated {
@@ -170,7 +169,7 @@ impl State {
             task.gives_way() || (task.kind.is_save() && matches!(task.step, Step::Release(_)))
         };
         match vm.task.and_then(|id| self.tasks.get(&id)) {
-            Some(task) if !is_harmless(task) => Err(busy(name, task.id, Some(task))),
+            Some(task) if !is_harmless(task) => Err(self.busy(name, task.id)),
             _ => Ok(()),
         }
     }
@@ -187,7 +186,7 @@ impl State {
         };
         // A save or shutdown that ends later would leave the VM off.
         if let Some(task) = record.task {
-            return Err(busy(&record.spec.name, task, self.tasks.get(&task)));
+            return Err(self.busy(&self.vm_name(vm), task));
         }
         replication.to_resume.remove(&vm);
         if matches!(record.place, Place::Stopped | Place::Sealed { .. }) {

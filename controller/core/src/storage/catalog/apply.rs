@@ -142,8 +142,10 @@ impl State {
         if let Some(name) = self.dr.replications.values().next().map(|it| &it.name) {
             return refuse(format!("{name} is replicated; run `bell replication disable {name}`"));
         }
-        if self.catalog.volumes.values().any(|volume| volume.state == VolumeState::Creating) {
-            return refuse("a disk or image is being created; wait for that".into());
+        let mut volumes = self.catalog.volumes.iter();
+        if let Some((path, it)) = volumes.find(|(_, it)| it.state == VolumeState::Creating) {
+            let (kind, name) = (it.kind.as_str(), &it.name);
+            return refuse(format!("the {kind} {name} {}", self.being_created(path)));
         }
         for vm in self.vms.values() {
             let name = &vm.spec.name;
@@ -197,8 +199,15 @@ impl State {
         let (kind, name) = (volume.kind.as_str(), &volume.name);
         check_name(kind, name)?;
         check_size(volume.bytes)?;
-        let is_taken = volume.kind.is_named() && self.find_volume(volume.kind, name).is_some();
-        if is_taken { Err(exists(volume)) } else { Ok(()) }
+        match self.find_volume(volume.kind, name).filter(|_| volume.kind.is_named()) {
+            Some((path, other)) if other.state == VolumeState::Creating => {
+                let text =
+                    format!("the {kind} {name} already exists, and {}", self.being_created(path));
+                Err(Rejection::new(RejectionKind::AlreadyExists, text))
+            }
+            Some(_) => Err(exists(volume)),
+            None => Ok(()),
+        }
     }
 
     fn add_volume(&mut self, at: u64, path: String, volume: Volume) -> Applied {
@@ -310,8 +319,8 @@ impl State {
         let disks = spec.disks.iter().map(|disk| (disk.path.as_path(), disk.read_only));
         for (path, read_only) in disks.chain(boot_files(spec).map(|path| (path, true))) {
             let Some(volume) = self.volume_at(path) else { continue };
-            let why = match (volume.state, volume.kind) {
-                (VolumeState::Creating, _) => "is still being created",
+            let why: &str = match (volume.state, volume.kind) {
+                (VolumeState::Creating, _) => &self.being_created(&path.to_string_lossy()),
                 (VolumeState::Deleting, _) => "was deleted",
                 (_, VolumeKind::Disk) => continue,
                 (_, VolumeKind::Nvram) if nvram == Some(path) => continue,

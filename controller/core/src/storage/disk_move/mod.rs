@@ -190,7 +190,7 @@ impl State {
         keep_source: bool,
     ) -> Result<(), Rejection> {
         if let Some(task) = vm.task {
-            return Err(crate::vm::apply::busy(&vm.spec.name, task, self.tasks.get(&task)));
+            return Err(self.busy(&vm.spec.name, task));
         }
         vm.check_not_moving()?;
         self.check_disks_can_change(vm)?;

@@ -104,6 +104,13 @@ impl State {
                 self.announce(at, id, Level::Info, |it| format!("begins, requested by {}", it.by));
                 Ok(Outcome::Task(id))
             }
+            WorkChange::Resume { task } => {
+                if self.active_work(task).is_none() {
+                    return Ok(Outcome::Unchanged);
+                }
+                self.announce(at, task, Level::Info, |_| "is resumed by a new leader".into());
+                Ok(Outcome::Done)
+            }
             WorkChange::End { task, outcome, is_cancelled, is_reported, result } => {
                 let Some(work) = self.active_work(task) else { return Ok(Outcome::Unchanged) };
                 work.result = result;

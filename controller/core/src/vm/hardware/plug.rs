@@ -15,7 +15,6 @@ use crate::command::{Outcome, Rejection};
 use crate::saga::transition::{Next, Transition};
 use crate::state::{State, Vm};
 use crate::tasks::task::{Step, StepEvent, Task, TaskKind, TaskRequest};
-use crate::vm::apply::busy;
 use crate::vm::hardware;
 
 impl State {
@@ -33,7 +32,7 @@ impl State {
             return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
         };
         if let Some(task) = vm.task.filter(|_| vm.place.runner().is_some()) {
-            return Err(busy(&vm.spec.name, task, self.tasks.get(&task)));
+            return Err(self.busy(&vm.spec.name, task));
         }
         let news = vm.news(&hardware);
         let changed = self.reconfigure(at, request.vm, name, patch, news)?;

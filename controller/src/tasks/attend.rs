@@ -1,0 +1,179 @@
+//! Carries out a task while this controller leads, and records its end.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bellwether_core::command::Change;
+use bellwether_core::tasks::task::Measures;
+use bellwether_core::tasks::work::WorkChange;
+use bellwether_proto::v1;
+use futures::future::BoxFuture;
+use prost::Message;
+use tonic::Status;
+
+use super::task::RESULT;
+use super::{Begin, Reply, Running, Task};
+use crate::base::commit::commit;
+use crate::base::leadership::while_leading;
+
+const RESULT_BYTES_MAX: usize = 64 << 10;
+
+pub(super) type Ended = Result<v1::TaskProgress, Status>;
+
+impl Task {
+    pub async fn ended(&self) -> Ended {
+        let mut ended = self.ended.subscribe();
+        let result = ended.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        result.unwrap_or_else(|| Err(Status::internal("the task has no result")))
+    }
+
+    /// Carries out `work` while this controller leads, and records its result. It counts as running from this call on.
+    pub fn run<'a>(self: &Arc<Self>, work: BoxFuture<'a, Ended>) -> BoxFuture<'a, Ended> {
+        Running::of(&self.controller).add(self);
+        let attended = Attended(Arc::clone(self));
+        Box::pin(async move {
+            let task = &attended.0;
+            let attended =
+                while_leading(&task.controller, async { Ok(task.attend(work).await) }).await;
+            // Without the leadership, the task is the next leader's.
+            if let Ok(result) = &attended {
+                let ended = async {
+                    task.end(result).await;
+                    Ok(())
+                };
+                let _else_ended_by_the_next_leader = while_leading(&task.controller, ended).await;
+            }
+            let result = attended.and_then(|result| result);
+            task.ended.send_replace(Some(result.clone()));
+            result
+        })
+    }
+
+    /// Begins and runs work within the caller's own future.
+    pub async fn run_inline<R: Reply>(
+        self: &Arc<Self>,
+        begin: Begin,
+        work: impl Future<Output = Result<R, Status>> + Send,
+    ) -> Result<R, Status> {
+        let ended = self.run(Box::pin(async {
+            self.begin(begin).await?;
+            work.await.map(R::into_result)
+        }));
+        ended.await.map(R::from_message)
+    }
+
+    async fn attend(&self, work: BoxFuture<'_, Ended>) -> Ended {
+        if self.is_resumed {
+            let resume = Change::Work(WorkChange::Resume { task: self.id() });
+            let _only_a_line_in_its_log = commit(&self.controller, resume).await;
+        }
+        if let Some(result) = self.recall(RESULT) {
+            return Ok(result);
+        }
+        let (mut reports, mut work) = (self.progress.watch(), work);
+        let mut stops = self.stopped_by.subscribe();
+        stops.mark_changed();
+        loop {
+            tokio::select! {
+                result = &mut work => return result,
+                _ = reports.changed() => self.publish_progress(),
+                // Work that has not begun has nothing to clean up that the leader would not find.
+                _ = stops.changed() => if stops.borrow().is_some() && !self.has_begun() {
+                    return Err(self.disconnected());
+                },
+            }
+        }
+    }
+
+    fn publish_progress(&self) {
+        let (id, report) = (self.id(), self.progress.latest());
+        let measures =
+            [("disk_bytes".into(), report.bytes), ("disk_total_bytes".into(), report.total_bytes)];
+        if id.0 != 0 {
+            self.controller.note_progress(id, Measures::from(measures));
+        }
+    }
+
+    async fn end(&self, result: &Ended) {
+        let task = self.id();
+        if task.0 == 0 {
+            return;
+        }
+        let (outcome, stored) = match result {
+            Ok(message) => {
+                let report = message.recovery.as_ref().and_then(|it| it.report.as_ref());
+                let error = report.map(|it| it.error.clone()).filter(|it| !it.is_empty());
+                (error.map_or(Ok(()), Err), shortened(message.clone()))
+            }
+            Err(status) => {
+                let error_code = status.code() as u32;
+                (
+                    Err(status.message().to_owned()),
+                    v1::TaskProgress { error_code, ..Default::default() },
+                )
+            }
+        };
+        let is_recorded = self.is_recorded();
+        let is_cancelled = is_recorded && outcome.is_err() && self.has_given_up();
+        let is_reported = is_recorded && self.is_reported.load(Ordering::Relaxed);
+        let result = if is_recorded { stored.encode_to_vec() } else { Vec::new() };
+        let end = WorkChange::End { task, outcome, is_cancelled, is_reported, result };
+        if let Err(status) = commit(&self.controller, Change::Work(end)).await {
+            tracing::warn!(task = task.0, error = status.message(), "cannot end a task");
+        }
+    }
+}
+
+/// While this exists, the supervisor leaves the task alone.
+struct Attended(Arc<Task>);
+
+impl Drop for Attended {
+    fn drop(&mut self) {
+        let task = &self.0;
+        Running::of(&task.controller).remove(task);
+        task.controller.forget_progress(task.id());
+        let interrupted = || Err(Status::aborted("the work was interrupted"));
+        task.ended.send_modify(|ended| _ = ended.get_or_insert_with(interrupted));
+    }
+}
+
+/// A result that is small enough for the replicated state. The counts stay, and damage is never left out altogether.
+fn shortened(mut message: v1::TaskProgress) -> v1::TaskProgress {
+    while message.encoded_len() > RESULT_BYTES_MAX {
+        let report = message.recovery.as_mut().and_then(|it| it.report.as_mut());
+        let is_shorter = match (&mut message.backup, report) {
+            (Some(it), _) => {
+                halve(&mut it.backups) || halve(&mut it.damaged) || halve(&mut it.notes)
+            }
+            (_, Some(it)) => halve(&mut it.notes) || halve(&mut it.vms),
+            _ => false,
+        };
+        if !is_shorter {
+            break;
+        }
+    }
+    message
+}
+
+fn halve<T>(items: &mut Vec<T>) -> bool {
+    let before = items.len();
+    items.truncate(before.div_ceil(2));
+    items.len() < before
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_result_is_bounded_and_keeps_its_counts_and_some_damage() {
+        let backups = vec![v1::Backup { id: "x".repeat(500), ..Default::default() }; 1_000];
+        let damaged = vec![v1::BackupDamage { id: "x".repeat(500), ..Default::default() }; 1_000];
+        let all =
+            v1::BackupProgress { backups, damaged, backup_count: 1_000, ..Default::default() };
+        let stored = shortened(all.into_result());
+        assert!(stored.encoded_len() <= RESULT_BYTES_MAX);
+        let stored = v1::BackupProgress::from_message(stored);
+        assert!(stored.backup_count == 1_000 && stored.damaged.len() > 100);
+    }
+}
