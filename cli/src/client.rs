@@ -275,13 +275,24 @@ struct Attempts<'a> {
     reasons: Vec<(SocketAddr, String)>,
     /// How many of them will be able to serve soon.
     answering: usize,
+    /// See [`Failure::is_untrusted`].
+    is_untrusted: bool,
 }
 
 impl<'a> Attempts<'a> {
     fn new(cluster: &'a Cluster, kind: Kind, what: &'a str, subject: &'a Subject) -> Self {
         let until = cluster.deadline.unwrap_or(Instant::now() + ANSWER_TIMEOUT);
         let endpoints = &cluster.endpoints;
-        Self { endpoints, kind, what, subject, until, reasons: Vec::new(), answering: 0 }
+        Self {
+            endpoints,
+            kind,
+            what,
+            subject,
+            until,
+            reasons: Vec::new(),
+            answering: 0,
+            is_untrusted: false,
+        }
     }
 
     /// The controller to ask, and until when it may take.
@@ -290,7 +301,10 @@ impl<'a> Attempts<'a> {
         if self.reasons.len() == all || (self.answering > 0 && !self.has_time()) {
             if self.answering == 0 {
                 let describe = if Instant::now() < self.until { unreachable } else { out_of_time };
-                return Err(describe(what, &self.reasons));
+                return Err(Failure {
+                    is_untrusted: self.is_untrusted,
+                    ..describe(what, &self.reasons)
+                });
             }
             // An election ends that.
             sleep(RETRY_INTERVAL).await;
@@ -308,6 +322,8 @@ impl<'a> Attempts<'a> {
         endpoint: SocketAddr,
         status: Option<Status>,
     ) -> Result<(), Failure> {
+        let failure = status.as_ref().map(CallFailure::of);
+        self.is_untrusted |= matches!(failure, Some(CallFailure::ServerRefused(_)));
         let next = match status {
             Some(status) => after(self.kind, self.what, self.subject, &status),
             None => after_timeout(self.kind, self.what),

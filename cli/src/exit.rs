@@ -47,11 +47,19 @@ pub struct Failure {
     /// Further lines, printed indented under the message.
     pub details: Vec<String>,
     pub remedy: Option<String>,
+    /// The TLS handshake with a controller has failed, usually because its certificate was refused.
+    pub is_untrusted: bool,
 }
 
 impl Failure {
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into(), details: Vec::new(), remedy: None }
+        Self {
+            exit,
+            message: message.into(),
+            details: Vec::new(),
+            remedy: None,
+            is_untrusted: false,
+        }
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
@@ -126,6 +134,7 @@ impl Failure {
                 exit,
                 message: format!("cannot {what}: {said}"),
                 details: Vec::new(),
+                is_untrusted: false,
                 // Refusals about backups and recovery often end with their own remedy.
                 remedy: remedy(status.code(), subject).filter(|_| {
                     !matches!(subject, Subject::Backup | Subject::Recovery)

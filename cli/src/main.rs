@@ -15,6 +15,7 @@ mod commands;
 mod console;
 mod contexts;
 mod exit;
+mod legacy;
 mod output;
 mod parse;
 mod spec_file;

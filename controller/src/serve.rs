@@ -275,7 +275,7 @@ fn refuse_removed(controller: Arc<Controller>) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let id = caller(&request)?.id;
         match controller.was_removed(MemberRole::Controller, id) {
-            true => Err(Status::permission_denied(shut_out::REFUSAL)),
+            true => Err(shut_out::refusal()),
             false => {
                 shut_out::hear(&controller, &request);
                 Ok(request)

@@ -206,8 +206,8 @@ impl Admin {
     }
 }
 
-/// Whether asking again, or asking another controller, can help.
+/// Whether asking again, or asking another controller, can help. Only a failed connection has a source.
 fn is_passing(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
-        || (status.code() == Code::Unknown && status.message().contains("transport"))
+        || (status.code() == Code::Unknown && std::error::Error::source(status).is_some())
 }

@@ -27,7 +27,7 @@ use std::{io, thread};
 
 use bellwether_claim::{CEPH_SESSION_TIMEOUT, Claim, ClaimError, server_lease};
 use bellwether_schedule::be_prompt;
-use bellwether_types::FencingMethod;
+use bellwether_types::{FencingMethod, VmmReason};
 
 use self::luns::LunWatch;
 use self::promise::Promise;
@@ -289,9 +289,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The reason of a guest that is paused for its claim. The agent reports the VM as failed if it says "for good".
+/// The reason of a guest that is paused for its claim. The agent reports the VM as failed if the loss is final.
 pub fn claim_lost(error: &impl std::fmt::Display, is_final: bool) -> String {
-    format!("claim-lost: {}{error}", if is_final { "for good: " } else { "" })
+    let reason = if is_final { VmmReason::ClaimLostPermanently } else { VmmReason::ClaimLost };
+    reason.with(error)
 }
 
 #[cfg(test)]

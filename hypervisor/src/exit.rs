@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use bellwether_broker::fs;
+use bellwether_types::VmmReason;
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
@@ -37,12 +38,12 @@ pub struct ExitRecord {
 
 /// The process's exit status for a reason.
 pub fn code_of(reason: &str) -> u8 {
-    match reason {
-        "guest-shutdown" | "stopped" | "signal" => CODE_OK,
-        "guest-reset" => CODE_RESET,
-        "triple-fault" => CODE_TRIPLE_FAULT,
-        "guest-panic" => CODE_PANIC,
-        "guest-watchdog" => CODE_WATCHDOG,
+    match VmmReason::of(reason) {
+        VmmReason::GuestShutdown | VmmReason::Stopped | VmmReason::Signal => CODE_OK,
+        VmmReason::GuestReset => CODE_RESET,
+        VmmReason::TripleFault => CODE_TRIPLE_FAULT,
+        VmmReason::GuestPanic => CODE_PANIC,
+        VmmReason::GuestWatchdog => CODE_WATCHDOG,
         _ => CODE_INTERNAL,
     }
 }
@@ -64,7 +65,7 @@ pub fn install(path: &Path) {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         default_hook(info);
-        record(&format!("internal-error: {info}"));
+        record(&VmmReason::InternalError.with(info));
         std::process::abort();
     }));
 }

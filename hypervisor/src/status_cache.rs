@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_memory::LazyRestore;
 use bellwether_statefile::{Identity, SealedFile};
-use bellwether_types::{FencingMethod, Handover, PausePromise, StateFileRef};
+use bellwether_types::{FencingMethod, Handover, PausePromise, StateFileRef, VmmReason};
 use tokio::sync::Notify;
 
 use crate::claim_watch::claim_lost;
@@ -87,22 +87,23 @@ impl View {
         } else if held(Hold::Claim) {
             self.claim_fault.clone()
         } else if held(Hold::Superseded) {
-            "superseded".into()
+            VmmReason::Superseded.code().into()
         } else if held(Hold::Lease) {
-            "lease".into()
+            VmmReason::Lease.code().into()
         } else if held(Hold::Promise) {
-            "storage-silent: neither the controllers nor the shared storage are responding".into()
+            VmmReason::StorageSilent
+                .with("neither the controllers nor the shared storage are responding")
         } else if held(Hold::DiskError) {
             let why = self.machine.as_ref().map(|machine| machine.disk_faults.reason());
-            format!("disk-error: {}", why.unwrap_or_default())
+            VmmReason::DiskError.with(why.unwrap_or_default())
         } else if held(Hold::LunPaths) {
-            "lun-paths: draining disk requests before registering a LUN path".into()
+            VmmReason::LunPaths.with("draining disk requests before registering a LUN path")
         } else if held(Hold::Unlocked) {
             self.claim_fault.clone()
         } else if held(Hold::Administrator) {
-            "administrator".into()
+            VmmReason::Administrator.code().into()
         } else if !self.disk_warning.is_empty() {
-            return ("running", format!("disk-file: {}", self.disk_warning));
+            return ("running", VmmReason::DiskFile.with(&self.disk_warning));
         } else {
             // A save in progress is still running: it ends in sealed or as if nothing had been.
             return ("running", String::new());

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use bellwether_claim::DiskLock;
 use bellwether_image::{Qcow2, is_cd};
+use bellwether_proto::v1;
 use bellwether_types::text::shell_word;
 use bellwether_types::vm::{DiskBus, DiskSpec, Firmware, NVRAM_BYTES, NicSpec, VmSpec};
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
@@ -26,20 +27,32 @@ pub fn problems(
     storage_root: &Path,
     cluster: ClusterId,
     own: &OwnFiles,
-) -> Vec<String> {
+) -> Vec<v1::InspectProblem> {
     let mut problems = own.problems(spec, storage_root);
     if !problems.is_empty() {
         // The other checks open the files, and their messages would tell something about them.
         return problems;
     }
-    problems.extend(storage::require_dirs(storage_root, cluster).err().map(|it| it.to_string()));
-    problems.extend(kernel_problem(spec).err());
-    problems.extend(initrd_problem(spec).err());
-    for disk in &spec.disks {
-        problems.extend(disk_problem(spec, disk).err());
+    let of_storage = storage::require_dirs(storage_root, cluster).map_err(|it| it.to_string());
+    let of_disks = spec.disks.iter().map(|it| (Some(it.path.as_path()), disk_problem(spec, it)));
+    let checks = [
+        (None, of_storage),
+        (spec.kernel.as_deref(), kernel_problem(spec)),
+        (spec.initrd.as_deref(), initrd_problem(spec)),
+    ];
+    for (path, checked) in checks.into_iter().chain(of_disks) {
+        problems.extend(checked.err().map(|text| file_problem(path, text)));
     }
-    problems.extend(spec.nics.iter().filter_map(|nic| bridge_problem(spec, nic)));
+    for text in spec.nics.iter().filter_map(|nic| bridge_problem(spec, nic)) {
+        problems.push(v1::InspectProblem { text, path: String::new(), is_about_nic: true });
+    }
     problems
+}
+
+/// A problem with one of the VM's files, or without `path` with the node.
+pub fn file_problem(path: Option<&Path>, text: String) -> v1::InspectProblem {
+    let path = path.map(|it| it.display().to_string()).unwrap_or_default();
+    v1::InspectProblem { text, path, is_about_nic: false }
 }
 
 /// Whether this host can start any VMM.

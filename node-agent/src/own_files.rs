@@ -9,10 +9,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bellwether_member::{MEMBER_FILE, STORAGE_MARK};
+use bellwether_proto::v1;
 use bellwether_types::BIOS_PATHS;
 use bellwether_types::vm::VmSpec;
 use rustix::fs::{major, minor};
 
+use crate::inspect::file_problem;
 use crate::{heartbeat, storage};
 
 const KEYS: &str = "a member's keys and databases";
@@ -35,14 +37,17 @@ type Place = (PathBuf, &'static str);
 
 impl OwnFiles {
     /// A sentence for each file of the VM that belongs to the cluster. It may wait for the storage.
-    pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<String> {
+    pub fn problems(&self, spec: &VmSpec, storage: &Path) -> Vec<v1::InspectProblem> {
         let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
         let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
             .chain(firmware.map(|path| ("firmware", path)))
             .chain(spec.initrd.iter().map(|path| ("initrd", path.as_path())))
             .chain(spec.disks.iter().map(|disk| ("disk", disk.path.as_path())));
-        let problems = files.filter_map(|(role, path)| self.check(role, path, storage).err());
-        problems.map(|problem| format!("VM {}: {problem}", spec.name)).collect()
+        let problems = files.filter_map(|(role, path)| {
+            let problem = self.check(role, path, storage).err()?;
+            Some(file_problem(Some(path), format!("VM {}: {problem}", spec.name)))
+        });
+        problems.collect()
     }
 
     /// Refuses one file, which the VM would use as `role`. It may wait for the storage.

@@ -120,23 +120,29 @@ impl Agent for AgentService {
              mounts on this node",
             INSPECT_MAX.as_secs()
         );
+        let timed_out = vec![inspect::file_problem(None, timed_out)];
+        let reply = |details: Vec<v1::InspectProblem>| {
+            let problems = details.iter().map(|it| it.text.clone()).collect();
+            Response::new(v1::InspectReply { problems, details })
+        };
         let turn = match is_readiness_test.then(|| readiness::TESTS.begin(&spec, INSPECT_MAX)) {
-            Some(None) => return Ok(Response::new(v1::InspectReply { problems: vec![timed_out] })),
+            Some(None) => return Ok(reply(timed_out)),
             turn => turn,
         };
         let vmm = is_readiness_test.then(|| self.registry.node().launcher.vmm.clone());
         let look = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             let of_host = vmm.and_then(|vmm| inspect::host_problem(&vmm).err());
+            let of_host = of_host.map(|text| inspect::file_problem(None, text));
             Vec::from_iter(
                 of_host.into_iter().chain(inspect::problems(&spec, &root, cluster, &own)),
             )
         });
         let problems = match tokio::time::timeout(INSPECT_MAX, look).await {
             Ok(problems) => problems.map_err(|error| Status::internal(error.to_string()))?,
-            Err(_) => vec![timed_out],
+            Err(_) => timed_out,
         };
-        Ok(Response::new(v1::InspectReply { problems }))
+        Ok(reply(problems))
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answered<v1::PrepareReply> {

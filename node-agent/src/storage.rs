@@ -48,6 +48,13 @@ pub enum StorageError {
     Claim(#[from] bellwether_claim::ClaimError),
 }
 
+impl StorageError {
+    pub fn is_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
+    }
+}
+
 /// The directory of the sealed state files.
 pub fn state_dir(storage: &Path) -> PathBuf {
     storage.join("state")

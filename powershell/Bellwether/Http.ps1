@@ -112,7 +112,11 @@ function Send-Request($Connection, [string] $Server, [hashtable] $Call) {
             return Read-EventStream $response $Call.OnMessage
         }
         $text = Wait-Result $response.Content.ReadAsStringAsync()
-        if (-not $response.IsSuccessStatusCode) { throw (ConvertFrom-ErrorBody $text $response.StatusCode) }
+        if (-not $response.IsSuccessStatusCode) {
+            $failure = ConvertFrom-ErrorBody $text $response.StatusCode
+            $failure.Data['RetryAfter'] = $response.Headers.Contains('Retry-After')
+            throw $failure
+        }
         if ($text) { try { ConvertFrom-Json $text @script:JsonOptions } catch { throw (ConvertFrom-ErrorBody '' $response.StatusCode) } }
     }
     catch [HttpRequestException], [IO.IOException], [OperationCanceledException], [TimeoutException] {
@@ -140,9 +144,8 @@ function Invoke-Api {
     for ($attempt = 1; ; $attempt++) {
         try { return Send-Request $Connection $Connection.Servers[$Connection.Current] $call }
         catch [BellwetherException] { $failure = $_.Exception }
-        # After a lost reply, `aborted` says that the first attempt is still running.
         $passing = $failure.Code -in 'unreachable', 'untrusted', 'no_quorum', 'unavailable', 'rate_limited', 'outcome_unknown'
-        if (-not $passing -and -not ($unknown -and $failure.Code -eq 'aborted' -and $failure.Message -match 'idempotency')) { throw $failure }
+        if (-not $passing -and -not ($unknown -and (Test-StillRunning $failure))) { throw $failure }
         # A throttled login must not be repeated, and a stream cannot be resumed.
         if ($failure.Code -eq 'rate_limited' -and -not $Connection.Token) { throw $failure }
         if ($call.IsStreaming -or ($failure.Code -eq 'outcome_unknown' -and $OnMessage)) { throw $failure }

@@ -52,7 +52,7 @@ function Send-Work([string] $Activity, [string] $Path, [hashtable] $Body, [bool]
     try { Invoke-Api POST $Path ($Body + @{ keep_running = $true; detach = $Detach }) -OnMessage $onProgress }
     catch [BellwetherException] {
         # The REST API of release 0.2 refuses fields that it does not know.
-        if ($_.Exception.Message -notmatch '`(keep_running|detach)` is not a field') { throw }
+        if (-not (Test-DetachUnknown $_.Exception)) { throw }
         Invoke-Api POST $Path $Body -OnMessage $onProgress
     }
     finally { Write-Progress -Activity $Activity -Completed }

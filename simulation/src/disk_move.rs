@@ -102,7 +102,7 @@ pub fn count(world: &World, after: &State, change: &Change) {
     let how = match event {
         StepEvent::RunnerLost { .. } => "runner lost in",
         StepEvent::GuestEnded => "VMM ended in",
-        StepEvent::DiskSettled if task.by != "admin" => "resumed in",
+        StepEvent::DiskSettled if task.by != "admin".into() => "resumed in",
         StepEvent::DiskSettled => "done in",
         _ => return,
     };

@@ -51,7 +51,7 @@ pub async fn run(session: &Session<'_>, args: MaintainArgs) -> Result<(), Failur
         _ = tokio::signal::ctrl_c() => Err(stopped_waiting("stopped waiting", id)),
     }?;
     super::check_tasks(std::slice::from_ref(&task)).map_err(|failure| {
-        if super::task::was_cancelled(&task) { failure } else { failure.remedy(RESUME) }
+        if crate::legacy::was_cancelled(&task) { failure } else { failure.remedy(RESUME) }
     })?;
     json["tasks"] = json!([task.to_json()]);
     session.output.result(&json, || format!("maintenance is done (task {id})"))

@@ -9,6 +9,7 @@ use super::{Session, backup, check_tasks, vm};
 use crate::args::TaskCommand;
 use crate::client::Cluster;
 use crate::exit::{Exit, Failure, Subject};
+use crate::legacy::was_cancelled;
 use crate::output::{
     Progress, ToJson, escape, now_ms, recovery, task as task_sheet, task_title,
     tasks as tasks_table,
@@ -119,11 +120,6 @@ fn check_in_time(task: &v1::Task) -> Result<(), Failure> {
     };
     let remedy = format!("see its result with `bell task show {id}`");
     Err(Failure::new(Exit::Conflict, message).remedy(remedy))
-}
-
-/// Older controllers, which set no `operation` either, mark a cancelled task only by the beginning of its error.
-pub(super) fn was_cancelled(task: &v1::Task) -> bool {
-    task.cancelled || (task.operation.is_empty() && task.error.starts_with("cancelled by "))
 }
 
 pub(super) async fn list(cluster: &Cluster, all: bool) -> Result<Vec<v1::Task>, Failure> {

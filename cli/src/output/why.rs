@@ -10,8 +10,6 @@ use super::time::{coarse, duration_us, local};
 
 /// The maximum number of VMs listed under one heading in text output.
 const LISTED_VMS_MAX: usize = 50;
-/// How the reason begins for a VM that cannot leave a drained node.
-const KEEPS_RUNNING: &str = "keeps running on ";
 
 pub fn forecast(told: &v1::Forecast) -> String {
     if !told.refused.is_empty() {
@@ -21,7 +19,7 @@ pub fn forecast(told: &v1::Forecast) -> String {
         .stuck
         .iter()
         .filter(|one| !one.before)
-        .partition(|one| one.reason.starts_with(KEEPS_RUNNING));
+        .partition(|one| crate::legacy::keeps_running(one));
     let mut parts = vec![summary(told, down.len(), staying.len())];
     parts.extend(told.quorum.as_ref().map(quorum));
     if !told.moves.is_empty() {
@@ -207,8 +205,17 @@ mod tests {
                 why: String::new(),
             }],
             stuck: vec![
-                v1::ForecastStuck { vm: "db".into(), reason: "no room".into(), before: false },
-                v1::ForecastStuck { vm: "old".into(), reason: "waits".into(), before: true },
+                v1::ForecastStuck {
+                    vm: "db".into(),
+                    reason: "no room".into(),
+                    ..Default::default()
+                },
+                v1::ForecastStuck {
+                    vm: "old".into(),
+                    reason: "waits".into(),
+                    before: true,
+                    keeps_running: None,
+                },
             ],
             nodes: vec![v1::ForecastNode {
                 name: "n1".into(),
@@ -240,8 +247,11 @@ mod tests {
     #[test]
     fn a_vm_that_cannot_leave_a_drained_node_is_listed_and_not_called_down() {
         let reason = "keeps running on n2: n1 is not among the VM's possible owners";
-        let stuck =
-            vec![v1::ForecastStuck { vm: "db".into(), reason: reason.into(), before: false }];
+        let stuck = vec![v1::ForecastStuck {
+            vm: "db".into(),
+            reason: reason.into(),
+            ..Default::default()
+        }];
         let text = forecast(&v1::Forecast { stuck, finished: true, ..Default::default() });
         let listed = format!("Cannot be migrated:\n  db: {reason}");
         for said in ["Would not run: 0 VMs", "would not finish: 1 VM cannot", listed.as_str()] {

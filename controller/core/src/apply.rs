@@ -260,6 +260,7 @@ impl State {
             node: about.node.map(str::to_owned),
             task: about.task,
             text: text.into(),
+            summary: None,
             pool: vm.map(|vm| vm.profile.pool.clone()).unwrap_or_default(),
         };
         self.next_event += 1;

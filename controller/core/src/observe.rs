@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState};
+use bellwether_types::{Balloon, BootId, Epoch, NodeId, VmId, VmState, VmmReason};
 
 use crate::fencing::eviction::Evictions;
 use crate::fencing::power::{Holders, PowerSwitch};
@@ -229,8 +229,9 @@ fn is_asked_otherwise(seen: &VmReport, vm: &Vm) -> bool {
 
 /// Why a guest is held, if that is news. What its administrator or its lease does, is none.
 fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
+    let expected = [VmmReason::None, VmmReason::Administrator, VmmReason::Lease];
     let now = match seen.state {
-        VmState::Paused if !matches!(seen.reason.as_str(), "" | "administrator" | "lease") => {
+        VmState::Paused if !expected.contains(&VmmReason::of(&seen.reason)) => {
             Some(seen.reason.clone())
         }
         VmState::Running | VmState::Paused => None,

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use bellwether_core::Actor;
 use bellwether_core::command::Change;
 use bellwether_types::network::{Cidr, FirewallRule};
-use bellwether_types::{Epoch, Features, Id, Mac, NodeId, TaskId};
+use bellwether_types::{Epoch, Features, Id, Mac, NodeId, TaskId, VmmReason};
 use uuid::Uuid;
 
 use crate::{DecodeError, pb};
@@ -178,6 +179,8 @@ scalars! {
     Ipv4Addr => u32: |it| it.to_bits(), |it| Some(it.into());
     Cidr => String: ToString::to_string, |it| it.parse().ok();
     FirewallRule => String: ToString::to_string, |it| it.parse().ok();
+    Actor => String: ToString::to_string, |it| Some(it.as_str().into());
+    VmmReason => String: |it| it.code().into(), |it| Some(VmmReason::of(&it));
     Features => Vec<u32>: |it| it.0.clone(), |it| Some(Features(it));
 }
 

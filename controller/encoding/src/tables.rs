@@ -11,7 +11,7 @@ use bellwether_core::fencing::storage_access::{AccessNews, StorageAccess};
 use bellwether_core::fencing::watchdog::{NodeWatchdog, Promise};
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::placement::topology::{DomainKind, Labels, Topology, TopologyChange};
-use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token};
+use bellwether_core::state::{Cluster, Dirtying, Event, Level, Placed, Token, Wait};
 use bellwether_core::storage::catalog::{
     Catalog, CatalogChange, CopiedAt, Storage, Volume, VolumeKind, VolumeState,
 };
@@ -225,13 +225,14 @@ message!(Node => Node {
 enumeration!(Desired { Stopped, Running, Saved });
 message!(Runner => Runner { node, epoch, boot_id });
 oneof!(Place => Place in place { Stopped, Runner(runner), Sealed { file, sealer }, Revoked(runner) });
-message!(Placed => Placed { node, at, task, kind, by, why });
+message!(Placed => Placed { node, at, task, kind, by, why, is_named });
+oneof!(Wait => Wait in wait { Paused(reason), Suspension, Destination, Other });
 message!(Taken => Taken { at, file, bytes, spec, shown, needs, disk_bytes });
 message!(Checkpoint => Checkpoint { name, task, by, taken, is_coming_back });
 message!(Vm => Vm {
     id, spec, desired, paused, epoch, place, task, last_proof, pending, failures, retry_at, changed_at,
     rules, restarts, halted, placed, arbiter, dirtying, changes, shown, to_show, checkpoints, untouched,
-    to_place, needs, profile,
+    to_place, needs, profile, wait,
 });
 message!(Attempt => Attempt { node, epoch });
 enumeration!(Then { Retry, Fail, Done });
@@ -260,10 +261,10 @@ oneof!(Step => Step in step {
 });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
-    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via,
+    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via, exit, results,
 });
 enumeration!(Level { Info, Warn, Error });
-message!(Event => Event { seq, at, level, vm, node, task, text, pool, vm_id });
+message!(Event => Event { seq, at, level, vm, node, task, text, pool, vm_id, summary });
 
 // command.proto
 

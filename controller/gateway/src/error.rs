@@ -1,7 +1,7 @@
 //! Errors as `{"error": {"code", "message", "remedy"}}`.
 
 use bellwether_member::{CallFailure, reason_of};
-use bellwether_schema::{CODE_HEADER, ErrorCode, JsonError};
+use bellwether_schema::{CODE_HEADER, ErrorCode, JsonError, REMEDY_HEADER, split_remedy};
 use http::header::{ALLOW, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde_json::json;
@@ -16,12 +16,14 @@ pub struct ApiError {
     pub code: ErrorCode,
     /// The cause, and optionally a semicolon and the remedy.
     text: String,
+    /// The remedy, if the error gives it apart from its text.
+    remedy: Option<String>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl ApiError {
     pub fn new(code: ErrorCode, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), headers: Vec::new() }
+        Self { code, text: text.into(), remedy: None, headers: Vec::new() }
     }
 
     pub fn invalid(text: impl Into<String>) -> Self {
@@ -52,15 +54,20 @@ impl ApiError {
             "" => status.code().description(),
             text => text,
         };
+        let error =
+            Self { remedy: metadata(REMEDY_HEADER).map(str::to_owned), ..Self::new(code, text) };
         match metadata("retry-after") {
-            Some(seconds) => Self::new(code, text).with_header(RETRY_AFTER, seconds),
-            None => Self::new(code, text),
+            Some(seconds) => error.with_header(RETRY_AFTER, seconds),
+            None => error,
         }
     }
 
     pub fn json(&self) -> String {
-        let (message, remedy) =
-            self.text.split_once("; ").unwrap_or((&self.text, self.code.remedy()));
+        let (message, remedy) = match self.remedy.as_deref() {
+            None => split_remedy(&self.text),
+            remedy => (self.text.as_str(), remedy),
+        };
+        let remedy = remedy.unwrap_or(self.code.remedy());
         json!({"error": {"code": self.code.name(), "message": message, "remedy": remedy}})
             .to_string()
     }
@@ -127,5 +134,30 @@ fn code_of(status: &Status) -> ErrorCode {
         Code::DataLoss => ErrorCode::DataLoss,
         Code::Internal | Code::Ok => ErrorCode::Internal,
         Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => ErrorCode::OutcomeUnknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quoted_value_or_a_second_problem_is_not_taken_for_the_remedy() {
+        let mut listed = Status::invalid_argument("no kernel; no disk");
+        listed.metadata_mut().insert(REMEDY_HEADER, MetadataValue::from_static("fix both"));
+        for (status, message, remedy) in [
+            (listed, "no kernel; no disk", "fix both"),
+            (
+                Status::not_found("there is no VM `a; b`"),
+                "there is no VM `a; b`",
+                ErrorCode::NotFound.remedy(),
+            ),
+            (Status::aborted("`a; b` is busy; run `c`"), "`a; b` is busy", "run `c`"),
+        ] {
+            let json: serde_json::Value =
+                serde_json::from_str(&ApiError::of(&status, true).json()).unwrap();
+            assert_eq!(json["error"]["message"], message);
+            assert_eq!(json["error"]["remedy"], remedy);
+        }
     }
 }

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::controller::Controller;
+use super::legacy;
 use super::links::Use;
 
 /// A survey names every VM of the cluster.
@@ -32,7 +33,20 @@ pub async fn inspect(
     node: &Node,
     spec: &VmSpec,
 ) -> Result<Vec<String>, Status> {
-    ask_inspect(controller, node, spec, false).await
+    Ok(ask_inspect(controller, node, spec, false).await?.problems)
+}
+
+/// The same, with what each problem is about.
+pub async fn inspect_in_detail(
+    controller: &Controller,
+    node: &Node,
+    spec: &VmSpec,
+) -> Result<Vec<v1::InspectProblem>, Status> {
+    let v1::InspectReply { problems, details } = ask_inspect(controller, node, spec, false).await?;
+    if details.is_empty() {
+        return Ok(problems.into_iter().map(|text| legacy::inspect_problem(spec, text)).collect());
+    }
+    Ok(details)
 }
 
 /// Asks a node what would keep it from starting a VM in a failover.
@@ -41,7 +55,7 @@ pub async fn test_start(
     node: &Node,
     spec: &VmSpec,
 ) -> Result<Vec<String>, Status> {
-    ask_inspect(controller, node, spec, true).await
+    Ok(ask_inspect(controller, node, spec, true).await?.problems)
 }
 
 async fn ask_inspect(
@@ -49,11 +63,11 @@ async fn ask_inspect(
     node: &Node,
     spec: &VmSpec,
     is_readiness_test: bool,
-) -> Result<Vec<String>, Status> {
+) -> Result<v1::InspectReply, Status> {
     let storage = storage(&controller.state());
     let request = v1::InspectRequest { spec: Some(spec.into()), storage, is_readiness_test };
     let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
-    Ok(agent.inspect(within(SHORT, request)).await?.into_inner().problems)
+    Ok(agent.inspect(within(SHORT, request)).await?.into_inner())
 }
 
 /// Asks a node which of the paths name the same file.
@@ -229,17 +243,25 @@ pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status
     let mut nodes: Vec<Node> =
         controller.state().nodes.values().filter(|node| node.is_online()).cloned().collect();
     nodes.sort_by_key(|node| node.storage_refusal().is_some());
-    let mut reason = "no node is online".to_owned();
+    let mut failure = Status::failed_precondition("no node is online");
     for node in nodes {
         match work(recovery_client(controller, &node)?).await {
             Ok(reply) => return Ok(reply.into_inner()),
             Err(status) if status.code() == tonic::Code::Unimplemented => {
-                reason = format!("the agent of {} is too old; upgrade it", node.name);
+                let text = format!("the agent of {} is too old; upgrade it", node.name);
+                failure = Status::failed_precondition(text);
             }
-            Err(status) => reason = format!("{}: {}", node.name, status.message()),
+            Err(status) => {
+                let is_full = status.code() == Code::ResourceExhausted;
+                let code = if is_full { status.code() } else { Code::FailedPrecondition };
+                failure = Status::new(
+                    code,
+                    format!("{}: {}", node.name, bellwether_member::reason_of(&status)),
+                );
+            }
         }
     }
-    Err(Status::failed_precondition(reason))
+    Err(failure)
 }
 
 pub fn recovery_client(

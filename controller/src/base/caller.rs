@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use bellwether_core::Actor;
 use bellwether_core::access::auth::Rights;
-use bellwether_core::reconcile::BY_CLUSTER;
 use tonic::Status;
 
 /// The proof of identity that came with a request.
@@ -79,13 +79,14 @@ impl Caller {
         caller.ok_or_else(|| Status::internal("the request has not been authorised"))
     }
 
-    /// The argument `by` of a handler; see `serve!`. It is never [`BY_CLUSTER`], whose tasks are exempt from checks.
+    /// The argument `by` of a handler; see `serve!`. It is always read as [`Actor::User`].
     pub fn by(&self) -> String {
-        if self.name == BY_CLUSTER {
-            format!("{}:{}", self.kind.as_str(), self.name)
-        } else {
-            self.name.clone()
-        }
+        Actor::user(self.kind.as_str(), &self.name).into()
+    }
+
+    /// The name of the API token, if the caller has used one.
+    pub fn token_name(&self) -> Option<&str> {
+        self.name.strip_prefix("token:").filter(|_| self.kind == CallerKind::Token)
     }
 
     /// The argument `caller` of a handler.
@@ -105,7 +106,7 @@ mod tests {
             Caller { name: name.into(), kind, rights: Arc::default(), credential, address }.by()
         };
         assert_eq!(by("ann", CallerKind::Local), "ann");
-        assert_eq!(by(BY_CLUSTER, CallerKind::Local), "local:cluster");
-        assert_eq!(by(BY_CLUSTER, CallerKind::Certificate), "certificate:cluster");
+        assert_eq!(by("cluster", CallerKind::Local), "local:cluster");
+        assert_eq!(by("cluster", CallerKind::Certificate), "certificate:cluster");
     }
 }

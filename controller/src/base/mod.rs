@@ -9,6 +9,7 @@ pub mod files;
 pub mod inventory;
 pub mod jobs;
 pub mod leadership;
+pub mod legacy;
 pub mod links;
 pub mod pace;
 pub mod parts;

@@ -54,6 +54,8 @@ const ASKED_MAX: usize = 64;
 /// A member whose certificate expires soon or has expired.
 pub struct Expiring {
     pub name: String,
+    pub problem: String,
+    /// The problem and its remedy.
     pub text: String,
 }
 
@@ -118,7 +120,8 @@ fn judge(
         }
     };
     let remedy = "see `bellwether-controller renew --help`, or `bell cluster rotate-ca --help` if the CA expires too";
-    Some(Expiring { name, text: format!("the {whose}'s certificate {what}: {remedy}") })
+    let problem = format!("the {whose}'s certificate {what}");
+    Some(Expiring { name, text: format!("{problem}: {remedy}"), problem })
 }
 
 /// Puts them into the leader's log, once a day.
@@ -126,7 +129,7 @@ pub async fn watch(controller: Arc<Controller>) {
     let mut days = tokio::time::interval(DAY);
     loop {
         days.tick().await;
-        for Expiring { name, text } in expiring(&controller).await {
+        for Expiring { name, text, .. } in expiring(&controller).await {
             tracing::warn!(name, "{text}");
         }
     }

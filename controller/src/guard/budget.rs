@@ -92,7 +92,7 @@ pub fn note_failure(call: &Call) {
 /// A user's tokens share the user's budgets, because a new token would otherwise bring new ones.
 fn account(call: &Call) -> String {
     let (state, caller) = (call.controller.state(), &call.caller);
-    let token = caller.name.strip_prefix("token:").and_then(|name| state.auth.token_named(name));
+    let token = caller.token_name().and_then(|name| state.auth.token_named(name));
     match token.and_then(|(_, token)| token.owner.as_ref()) {
         Some(owner) => format!("{} {owner}", CallerKind::Local.as_str()),
         None => format!("{} {}", caller.kind.as_str(), caller.name),

@@ -104,9 +104,11 @@ pub fn look_up(call: &Call, headers: &HeaderMap) -> Result<Lookup, Status> {
             "this idempotency key was used for a different request; use a new key for each request",
         )),
         None | Some(Key { answer: KeyAnswer::Unknown, .. }) if running.contains(&id) => {
-            Err(Status::aborted(
+            let mut status = Status::aborted(
                 "the request with this idempotency key is still running; repeat it later",
-            ))
+            );
+            status.metadata_mut().insert("retry-after", 1_u16.into());
+            Err(status)
         }
         Some(key) => Ok(Lookup::Replay(replay(key.answer))),
         None => {

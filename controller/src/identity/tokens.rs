@@ -63,7 +63,7 @@ fn may_manage(caller: &Caller, token: &ApiToken) -> bool {
             CallerKind::Local | CallerKind::Ldap | CallerKind::Oidc => {
                 token.owner.as_ref() == Some(&caller.name)
             }
-            CallerKind::Token => caller.name.strip_prefix("token:") == Some(token.name.as_str()),
+            CallerKind::Token => caller.token_name() == Some(token.name.as_str()),
             CallerKind::Anonymous | CallerKind::Certificate => false,
         }
 }

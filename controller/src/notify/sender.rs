@@ -202,6 +202,7 @@ mod tests {
             node: None,
             task: None,
             text: text(),
+            summary: None,
             pool: text(),
         };
         state.events.push_back(event);

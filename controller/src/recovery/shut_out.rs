@@ -12,14 +12,28 @@ use bellwether_proto::{RECOVERY_TERM_KEY, recovery_term};
 use bellwether_raft::ControllerNode;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Request};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status};
 
 use crate::base::controller::Controller;
+use crate::base::legacy;
 
-/// What a controller answers to the Raft calls of one that was removed.
-pub const REFUSAL: &str = "the calling controller was removed from the cluster";
+/// Metadata that marks [`refusal`].
+const REMOVED_HEADER: &str = "bellwether-removed";
 const INTERVAL: Duration = Duration::from_secs(1);
 const DAY_MS: u64 = 86_400_000;
+
+/// What a controller answers to the Raft calls of one that was removed.
+pub fn refusal() -> Status {
+    let mut status = Status::permission_denied(legacy::REMOVED);
+    status.metadata_mut().insert(REMOVED_HEADER, MetadataValue::from_static("true"));
+    status
+}
+
+fn is_refusal(status: &Status) -> bool {
+    status.code() == Code::PermissionDenied
+        && (status.metadata().contains_key(REMOVED_HEADER) || status.message() == legacy::REMOVED)
+}
 
 fn marker(data_dir: &Path) -> PathBuf {
     data_dir.join("raft.removed")
@@ -50,7 +64,7 @@ pub async fn watch(controller: &Controller) {
             .map(|(_, peer)| timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())))
             .collect();
         let mut refusals = join_all(calls).await.into_iter().flatten().filter_map(Result::err);
-        if refusals.any(|it| it.code() == Code::PermissionDenied && it.message() == REFUSAL) {
+        if refusals.any(|it| is_refusal(&it)) {
             return mark(&controller.data_dir);
         }
         if is_marked(&controller.data_dir) {

@@ -3,7 +3,7 @@
 use bellwether_core::StepEvent;
 use bellwether_core::saga::answer::{self, Failure, Kind};
 use bellwether_core::tasks::task::Retry;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use super::orders::Result;
 use crate::base::agents::kind;
@@ -26,22 +26,25 @@ pub fn failure(status: Status) -> Failure {
     answer::failure(kind, error)
 }
 
-/// The text of a refusal by somebody who does not know the order.
-const UNIMPLEMENTED: &str = "the node runs an older release that does not support this command";
+/// The failure of a command that the agent or the VMM does not know.
+pub fn unimplemented() -> Failure {
+    refused("the node runs an older release that does not support this command".into())
+}
 
-/// The same, and tells an order that the other side does not know.
+/// Like [`failure`], for a command that older releases do not know.
 pub fn unless_unknown_rpc(status: Status) -> Failure {
     match status.code() {
-        Code::Unimplemented => refused(UNIMPLEMENTED.into()),
+        Code::Unimplemented => unimplemented(),
         _ => failure(status),
     }
 }
 
-/// For an order that a task can do without: none if [`unless_unknown_rpc`] has found it unknown.
-pub fn if_implemented<T>(outcome: Result<T>) -> Result<Option<T>> {
-    match outcome {
-        Err(Failure::Refused { error, .. }) if error == UNIMPLEMENTED => Ok(None),
-        outcome => outcome.map(Some),
+/// The reply to a command that a task can do without; `None` if the other side does not know it.
+pub fn if_implemented<T>(reply: std::result::Result<Response<T>, Status>) -> Result<Option<T>> {
+    match reply {
+        Ok(reply) => Ok(Some(reply.into_inner())),
+        Err(status) if status.code() == Code::Unimplemented => Ok(None),
+        Err(status) => Err(failure(status)),
     }
 }
 

@@ -9,22 +9,13 @@ use std::path::Path;
 
 use bellwether_core::State;
 use bellwether_core::access::auth::Permission;
+use bellwether_core::legacy::{precedes_vm, precedes_vm_list, without_placement};
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_proto::v1;
 use tonic::{Code, Status};
 
 use super::{Scope, paths};
 
-/// What follows one of these phrases describes the nodes and their load.
-const PLACEMENT_DETAILS: [&str; 2] =
-    ["no node is eligible", "the cluster reserves failover capacity"];
-/// Only the explanation of why a node was chosen has this.
-const CHOICE: &str = " vCPUs free.";
-/// A word is taken for the name of a VM only after one of these, since a VM can be named like any word.
-const BEFORE_VM: [&str; 5] = ["VM ", LIST_OF_VMS, "vm start ", "vm show ", "vm discard "];
-const LIST_OF_VMS: &str = "dependency of ";
-/// An event with this phrase goes on to a cause, which can describe controllers, repositories and other sites.
-const NOT_READY: &str = " is not ready to ";
 const HIDDEN: &str = "(hidden)";
 
 impl Scope {
@@ -37,8 +28,9 @@ impl Scope {
             vm.values.clear();
             vm.guest.iter_mut().for_each(|guest| guest.values.clear());
             vm.spec.iter_mut().chain(&mut vm.next_spec).for_each(|spec| spec.oem_strings.clear());
-            for checkpoint in &mut vm.checkpoints {
-                checkpoint.restore_changes.retain(|line| !line.starts_with("OEM strings"));
+            for shown in vm.checkpoints.iter_mut().filter(|it| !it.disks_only) {
+                shown.restore_changes =
+                    public_changes(state, &vm.id, &shown.name).unwrap_or_default();
             }
         }
         if !self.sees("") {
@@ -123,7 +115,8 @@ impl Censor<'_> {
     }
 
     pub fn event(&self, event: v1::Event) -> v1::Event {
-        let text = if self.scope.sees("") { &event.text } else { without_cause(&event.text) };
+        let stored = self.state.find_event(event.seq).filter(|_| !self.scope.sees(""));
+        let text = stored.and_then(|it| it.summary.as_ref()).unwrap_or(&event.text);
         let text = self.text(text, &event.vm);
         let node = if self.scope.sees_nodes() { event.node } else { String::new() };
         v1::Event { text, node, ..event }
@@ -144,8 +137,8 @@ impl Censor<'_> {
             let len = from_word.find(|it| !is_in_name(it)).unwrap_or(from_word.len());
             let (word, after) = from_word.split_at(len);
             shown.push_str(gap);
-            is_in_list = (is_in_list && gap == ", ") || shown.ends_with(LIST_OF_VMS);
-            let is_hidden = match is_in_list || BEFORE_VM.iter().any(|it| shown.ends_with(it)) {
+            is_in_list = (is_in_list && gap == ", ") || precedes_vm_list(&shown);
+            let is_hidden = match is_in_list || precedes_vm(&shown) {
                 true => word != subject && self.scope.hides_vm(self.state, word),
                 false => self.hides_node(word),
             };
@@ -162,16 +155,9 @@ impl Censor<'_> {
     }
 }
 
-fn without_cause(event: &str) -> &str {
-    event.split_once(": ").filter(|(what, _)| what.contains(NOT_READY)).map_or(event, |it| it.0)
-}
-
-fn without_placement(text: &str) -> &str {
-    let ends =
-        PLACEMENT_DETAILS.iter().filter_map(|phrase| Some(text.find(phrase)? + phrase.len()));
-    match ends.min() {
-        Some(end) => &text[..end],
-        None if text.contains(CHOICE) => "a node with enough free capacity was found",
-        None => text,
-    }
+/// What restoring a checkpoint would change, without secrets.
+fn public_changes(state: &State, vm: &str, checkpoint: &str) -> Option<Vec<String>> {
+    let vm = state.find_vm(vm)?;
+    let taken = vm.checkpoints.iter().find(|it| it.name == checkpoint)?.taken.as_ref()?;
+    Some(state.public_revert_changes(vm, taken))
 }

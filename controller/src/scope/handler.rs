@@ -65,7 +65,7 @@ impl AdminApi {
     }
 
     pub fn new(controller: Arc<Controller>) -> Self {
-        let by = bellwether_core::reconcile::BY_CLUSTER.into();
+        let by = bellwether_core::Actor::Cluster.into();
         Self { controller, scope: Scope::unlimited(), by, is_automatic: false }
     }
 

@@ -1,8 +1,10 @@
 //! The rules for an operator of the pool `dev`, beside a VM of the pool `dev-eu`.
 
 use bellwether_core::access::auth::BuiltInRole;
+use bellwether_core::command::Change;
 use bellwether_core::network::Network;
 use bellwether_core::placement::planner::{NoNode, Reason};
+use bellwether_core::readiness::{Protection, ReadinessChange};
 use bellwether_core::state::Index;
 use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::vm::profile::{self, Profile};
@@ -282,9 +284,17 @@ fn texts_and_errors_name_disks_and_show_no_host_path() {
 #[test]
 fn a_user_of_a_pool_is_not_told_why_a_vm_is_not_ready() {
     let text = "VM web is not ready to be restored from a backup: repository nas is unreachable";
-    let event = v1::Event { text: text.into(), vm: "web".into(), ..Default::default() };
-    let shown = |scope: Scope| scope.censoring(&cluster()).event(event.clone()).text;
-    assert_eq!(shown(Scope::unlimited()), text);
+    let mut state = cluster();
+    let lost = vec![(state.find_vm("web").unwrap().id, "repository nas is unreachable".into())];
+    let (protection, regained, ended) = (Protection::Backup, Vec::new(), Vec::new());
+    let change = Change::Readiness(ReadinessChange::Announce { protection, lost, regained, ended });
+    state.apply(bellwether_core::Command { at: 0, change });
+    let event = crate::base::view::event(state.events.back().unwrap());
+    let shown = |scope: &Scope, event| scope.censoring(&state).event(event).text;
+    assert_eq!(shown(&Scope::unlimited(), event.clone()), text);
     let of_pool = operator(Some("dev"), Permission::VmView);
-    assert_eq!(shown(of_pool), "VM web is not ready to be restored from a backup");
+    assert_eq!(shown(&of_pool, event), "VM web is not ready to be restored from a backup");
+
+    let alike = "disk own is not ready to use: it is being copied";
+    assert_eq!(shown(&of_pool, v1::Event { text: alike.into(), ..Default::default() }), alike);
 }

@@ -3,7 +3,7 @@
 use bellwether_core::storage::disk_move::Relocation;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
@@ -17,7 +17,7 @@ pub async fn begin(
 ) -> Result<Option<String>, Status> {
     let Err(status) = record(controller, vm, disk, false).await else { return Ok(None) };
     let (from, why) = (&disk.from, status.message());
-    if why.contains("No space left") || why.contains("quota exceeded") {
+    if status.code() == Code::ResourceExhausted || bellwether_member::reports_full_storage(why) {
         return Ok(Some(format!(
             "the default storage is too full to record the move of disk {from}, so a recovery from an older \
              configuration would use that file; run `bell cluster backup` afterwards"

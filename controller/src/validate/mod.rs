@@ -144,7 +144,7 @@ impl Validation {
             let text = "no certificate of a reachable controller or agent expires soon".to_owned();
             self.report("", "certificate", Ok(text)).await;
         }
-        for Expiring { name, text } in expiring {
+        for Expiring { name, text, .. } in expiring {
             self.report(&name, "certificate", failed(&text)).await;
         }
     }

@@ -10,7 +10,7 @@ use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::vm::definition::{Definition, Purpose};
 use bellwether_core::vm::hardware::in_words;
-use bellwether_core::{Checkpoint, State};
+use bellwether_core::{Actor, Checkpoint, State};
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
@@ -34,8 +34,6 @@ use crate::tasks::{Begin, Job, Step, Task, job};
 
 pub const CLONE: Job = job!(Clone, AdminApi::make_clone);
 
-/// Who requests the checkpoint from which a running VM is cloned.
-const BY_CLONE: &str = "a clone";
 const CHECKPOINT_STEP: &str = "checkpoint";
 
 /// Where the contents of the source's disks are read.
@@ -170,7 +168,7 @@ impl AdminApi {
                 vm: vm.id,
                 kind: TaskKind::Checkpoint,
                 node: None,
-                by: BY_CLONE.into(),
+                by: Actor::Clone.into(),
             };
             task.commit(
                 Step::new(CHECKPOINT_STEP, &()),
@@ -275,7 +273,7 @@ fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {
         |name: &str| Running::of(controller).uses(&state, &Target::Checkpoint(name.into()));
     let abandoned = |vm: &Vm| {
         let mut of_clones =
-            vm.checkpoints.iter().filter(|it| it.by == BY_CLONE && !it.is_coming_back);
+            vm.checkpoints.iter().filter(|it| it.by == Actor::Clone && !it.is_coming_back);
         Some(delete_checkpoint(vm, &of_clones.find(|it| !is_used(&it.name))?.name))
     };
     state.vms.values().filter(|vm| vm.task.is_none()).filter_map(abandoned).collect()
@@ -291,7 +289,7 @@ async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status
 
 fn delete_checkpoint(vm: &Vm, name: &str) -> Change {
     let kind = TaskKind::DeleteCheckpoint;
-    let request = TaskRequest { vm: vm.id, kind, node: None, by: BY_CLONE.into() };
+    let request = TaskRequest { vm: vm.id, kind, node: None, by: Actor::Clone.into() };
     Change::BeginCheckpoint { request, name: name.into() }
 }
 

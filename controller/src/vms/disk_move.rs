@@ -193,6 +193,7 @@ impl AdminApi {
             let bytes = new.finished.get(&to).copied().unwrap_or_default();
             let disk = Relocation { from: from.clone(), to };
             done.move_notes.extend(move_records::begin(&self.controller, vm, &disk).await?);
+            let was_managed = self.controller.state().catalog.volumes.contains_key(from);
             let copied =
                 DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
             task.commit(Step::new(moved_step(from), &*done), Change::DiskMove(copied)).await?;
@@ -200,9 +201,7 @@ impl AdminApi {
             // As the commit has raised it.
             epoch = epoch.next();
             let state = self.controller.state();
-            let moved = format!("disk {from} of VM ");
-            let event = state.events.iter().rfind(|event| event.text.starts_with(&moved));
-            done.move_notes.extend(event.map(|event| event.text.clone()));
+            done.move_notes.push(state.describe_disk_move(&state.vm_name(vm), &disk, was_managed));
         }
         Ok(())
     }

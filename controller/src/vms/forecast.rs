@@ -151,7 +151,7 @@ fn placement(state: &State, vm: &Vm) -> Option<v1::Placement> {
         at_ms: placed.at,
         task: placed.task.0,
         kind: placed.kind.as_str().into(),
-        requested_by: placed.by.clone(),
+        requested_by: placed.by.to_string(),
         why: placed.why.clone(),
     })
 }
@@ -171,6 +171,7 @@ fn to_message(state: &State, told: Forecast, quorum: Option<Quorum>) -> v1::Fore
         vm: one.vm,
         reason: one.reason,
         before: one.before,
+        keeps_running: Some(one.keeps_running),
     });
     let nodes = told.nodes.into_iter().map(|node| v1::ForecastNode {
         name: node.name,

@@ -18,6 +18,8 @@ use bellwether_pki::refusal_by_peer;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, ConnectError, Status};
 
+use crate::legacy;
+
 /// The metadata by which a controller vouches that it has not begun to do what was asked.
 const OUTCOME: &str = "bellwether-outcome";
 const NOT_STARTED: &str = "not-started";
@@ -59,7 +61,12 @@ impl CallFailure {
         // A status that came over the wire has no source; one that was made here has.
         let Some(cause) = status.source() else { return Self::of_answer(status) };
         let unconnected = chain(cause).any(|error| error.is::<ConnectError>());
-        let innermost = || chain(cause).last().map(describe).unwrap_or_default();
+        let innermost = || {
+            chain(cause)
+                .last()
+                .map(|it| legacy::without_tls_terms(it.to_string()))
+                .unwrap_or_default()
+        };
         match (unconnected, refusal_by_peer(cause)) {
             (true, Some(reason)) => Self::ServerRefused(reason),
             (true, None) => Self::NotConnected(innermost()),
@@ -79,29 +86,13 @@ impl CallFailure {
 
 /// Why a call has failed, without the terms of HTTP/2.
 pub fn reason_of(status: &Status) -> String {
-    const LOST: &str = "the connection was closed unexpectedly";
-    const TRANSPORT_ERRORS: [&str; 3] =
-        ["h2 protocol error", "error reading a body from connection", "transport error"];
     match CallFailure::of(status) {
         CallFailure::NotConnected(reason)
         | CallFailure::ServerRefused(reason)
         | CallFailure::ClientRefused(reason)
         | CallFailure::NotStarted(reason) => reason,
-        CallFailure::Lost(_) => LOST.into(),
-        // A controller that relays a call passes on the error of its own connection.
-        CallFailure::Answered => {
-            let message = status.message();
-            let start = TRANSPORT_ERRORS.iter().filter_map(|it| message.find(it)).min();
-            start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
-        }
-    }
-}
-
-/// When a peer's process ends, rustls reports a missing `close_notify` and refers to its manual.
-fn describe(error: &(dyn Error + 'static)) -> String {
-    match error.to_string() {
-        text if text.contains("close_notify") => "the connection was closed unexpectedly".into(),
-        text => text,
+        CallFailure::Lost(_) => legacy::LOST.into(),
+        CallFailure::Answered => legacy::without_transport_terms(status),
     }
 }
 

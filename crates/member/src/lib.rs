@@ -23,6 +23,7 @@ mod files;
 mod host_token;
 mod init;
 mod join;
+mod legacy;
 mod live;
 mod restore;
 mod runtime;
@@ -43,6 +44,7 @@ pub use init::{
     make_admin,
 };
 pub use join::{JoinOptions, OtherRole, join, join_host};
+pub use legacy::reports_full_storage;
 pub use live::{AddressNews, IdentityService, LiveIdentity};
 pub use restore::restore_controller;
 pub use runtime::start_runtime;

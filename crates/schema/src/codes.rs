@@ -58,3 +58,14 @@ impl ErrorCode {
         Self::ALL.iter().copied().find(|code| code.name() == name)
     }
 }
+
+/// Splits an error without a [`crate::REMEDY_HEADER`], which has the form `CAUSE` or `CAUSE; REMEDY`. A semicolon
+/// between backticks belongs to a quoted value.
+pub fn split_remedy(text: &str) -> (&str, Option<&str>) {
+    let is_quoted =
+        |at: usize| text[..at].matches('`').count() % 2 == 1 && text[at..].contains('`');
+    match text.match_indices("; ").find(|(at, _)| !is_quoted(*at)) {
+        Some((at, separator)) => (&text[..at], Some(&text[at + separator.len()..])),
+        None => (text, None),
+    }
+}

@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 use prost_reflect::DescriptorPool;
 pub use prost_reflect::{self, DynamicMessage, MessageDescriptor, MethodDescriptor};
 
-pub use codes::ErrorCode;
+pub use codes::{ErrorCode, split_remedy};
 pub use decode::{JsonError, from_json, set_from_text};
 pub use encode::{FieldJson, Json, dynamic_to_json, hide_url_password, redacted, to_json};
 pub use etag::etag_of_bytes;
@@ -27,6 +27,9 @@ pub use operation::{Operation, PAGE_SIZE_MAX, field_at, operation, operations, v
 pub const API_PREFIX: &str = "/api/v1";
 /// Metadata of a gRPC error that overrides its REST code, such as `etag_mismatch` or `rate_limited`.
 pub const CODE_HEADER: &str = "bellwether-code";
+/// Metadata of a gRPC error that gives its remedy. The whole message is then the cause. It is not censored, so it must
+/// be a fixed text.
+pub const REMEDY_HEADER: &str = "bellwether-remedy";
 /// Metadata of a reply that was stored for an earlier request with the same idempotency key.
 pub const REPLAYED_HEADER: &str = "idempotency-replayed";
 

@@ -24,6 +24,7 @@ pub mod spec;
 pub mod states;
 pub mod text;
 pub mod vm;
+pub mod vmm_reason;
 pub mod watchdog;
 
 pub use cpu::{CpuModel, Features, Processor};
@@ -40,4 +41,5 @@ pub use rules::{
 };
 pub use spec::{BIOS_PATHS, DISKS_MAX, NICS_MAX, RestartPolicy, SpecError, VmOptions, VmSpec};
 pub use states::{Arbiter, Balloon, FenceProof, Handover, NodePhase, StateFileRef, VmState};
+pub use vmm_reason::VmmReason;
 pub use watchdog::{WatchdogBound, WatchdogTiming, WatchdogTimingError};

@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use bellwether_memory::{Ahead, LazyEvent};
 use bellwether_schedule::{at_leisure, be_prompt};
+use bellwether_types::VmmReason;
 use consume::Consumption;
 use sample::Sample;
 use tokio::sync::Notify;
@@ -182,7 +183,7 @@ impl Driver {
     pub fn run(mut self, commands: &Receiver<Command>) -> String {
         be_prompt();
         let ended = commands.iter().find_map(|command| self.serve(command));
-        let reason = ended.unwrap_or_else(|| self.stop("stopped"));
+        let reason = ended.unwrap_or_else(|| self.stop(VmmReason::Stopped.code()));
         // After the locks are released, so that it adds nothing to the downtime of a migration.
         if let Some(log) = self.console_log.take() {
             log.finish(LAST_OUTPUT_TIMEOUT);
@@ -249,7 +250,7 @@ impl Driver {
             Command::Ended(end) => return Some(self.guest_ended(&end)),
             Command::Signal => return Some(self.stop("signal")),
             Command::Stop(reply) => {
-                let reason = self.stop("stopped");
+                let reason = self.stop(VmmReason::Stopped.code());
                 reply.send(Ok(reason.clone()));
                 return Some(reason);
             }
@@ -347,7 +348,7 @@ impl Driver {
                     error,
                     "restored memory cannot be read; the guest is paused"
                 );
-                self.status_cache.update(|view| view.reason = format!("io-error: {error}"));
+                self.status_cache.update(|view| view.reason = VmmReason::IoError.with(&error));
             }
         }
     }
@@ -377,12 +378,12 @@ impl Driver {
 
     fn guest_ended(&mut self, end: &GuestEnd) -> String {
         let reason = match end {
-            GuestEnd::Shutdown => "guest-shutdown".to_owned(),
-            GuestEnd::Reset => "guest-reset".to_owned(),
-            GuestEnd::TripleFault => "triple-fault".to_owned(),
-            GuestEnd::Panic => "guest-panic".to_owned(),
-            GuestEnd::Watchdog => "guest-watchdog".to_owned(),
-            GuestEnd::Internal(what) => format!("internal-error: {what}"),
+            GuestEnd::Shutdown => VmmReason::GuestShutdown.code().to_owned(),
+            GuestEnd::Reset => VmmReason::GuestReset.code().to_owned(),
+            GuestEnd::TripleFault => VmmReason::TripleFault.code().to_owned(),
+            GuestEnd::Panic => VmmReason::GuestPanic.code().to_owned(),
+            GuestEnd::Watchdog => VmmReason::GuestWatchdog.code().to_owned(),
+            GuestEnd::Internal(what) => VmmReason::InternalError.with(what),
         };
         self.stop(&reason)
     }

@@ -335,8 +335,7 @@ impl Host for VmHost {
 fn save_failure(vm: &str, error: CallError) -> Failure {
     let CallError::Refused(status) = error else { return error.into() };
     let status = wire::status_in(&status);
-    let full =
-        status.message.contains("No space left") || status.message.contains("quota exceeded");
+    let full = bellwether_member::reports_full_storage(&status.message);
     let code = match status.code {
         _ if full => Code::ResourceExhausted,
         Code::ResourceExhausted | Code::FailedPrecondition | Code::InvalidArgument => status.code,

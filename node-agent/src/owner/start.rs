@@ -45,7 +45,8 @@ impl<'a> Start<'a> {
             moves::confirm(&storage, vm, spec.disks.iter().map(|disk| disk.path.as_path()))?;
             let limits = jail::limits(&spec, &storage, cpu);
             let notice = notice::read_shared(&storage);
-            Ok((own.problems(&spec, &storage), spec, after_hotplug, limits, notice))
+            let problems = own.problems(&spec, &storage).into_iter().map(|it| it.text);
+            Ok((Vec::from_iter(problems), spec, after_hotplug, limits, notice))
         };
         let (problems, spec, after_hotplug, limits, notice) =
             on_storage(&prepare.storage, look).await?;

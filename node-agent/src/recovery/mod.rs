@@ -112,7 +112,11 @@ impl HostRecovery for RecoveryService {
             true => moves::confirm(&root, vm, [Path::new(&disk.to)]),
             false => moves::begin(&root, vm, &disk),
         };
-        self.on_storage(storage, move |root| record(root).map(|()| v1::Done {})).await
+        let recorded = self.on_storage(storage, move |root| match record(root) {
+            Err(error) if error.is_full() => Ok(Err(Status::resource_exhausted(error.to_string()))),
+            recorded => recorded.map(Ok),
+        });
+        recorded.await?.into_inner().map(|()| Response::new(v1::Done {}))
     }
 }
 

@@ -76,7 +76,7 @@ impl Agent for Host {
         if self.dark.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
-        Ok(Response::new(v1::InspectReply { problems: Vec::new() }))
+        Ok(Response::new(v1::InspectReply::default()))
     }
 
     async fn prepare(&self, request: Request<v1::PrepareRequest>) -> Answered<v1::PrepareReply> {

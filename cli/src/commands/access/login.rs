@@ -97,7 +97,7 @@ fn earlier_login(
 }
 
 fn explain_connection(failure: Failure) -> Failure {
-    match failure.details.iter().any(|line| line.contains("certificate was refused")) {
+    match failure.is_untrusted {
         true => failure.remedy(
             "use an address that the server's certificate names; if its CA has changed, give --ca or --fingerprint",
         ),

@@ -8,6 +8,7 @@ mod secret;
 mod user;
 
 use bellwether_proto::v1;
+use bellwether_schema::split_remedy;
 use tonic::{Response, Status};
 
 pub use self::credentials::{certificate, token};
@@ -40,7 +41,7 @@ async fn change<S: Service, T>(
     cluster.change(what, &Subject::Cluster, call).await.map_err(|failure| match failure.exit {
         Exit::Unknown => failure.remedy("check `bell audit list` before you retry"),
         // These refusals end with their own remedy, and the general ones are about VMs.
-        _ if failure.message.contains("; ") => Failure { remedy: None, ..failure },
+        _ if split_remedy(&failure.message).1.is_some() => Failure { remedy: None, ..failure },
         _ => failure,
     })
 }

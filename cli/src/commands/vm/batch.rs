@@ -84,6 +84,7 @@ pub fn report(session: &Session<'_>, reports: Vec<Report>) -> Result<(), Failure
     };
     Err(Failure {
         exit,
+        is_untrusted: false,
         message: format!(
             "the command did not succeed for {} of {} VMs:",
             failed.len(),

@@ -35,8 +35,7 @@ pub async fn run(
 
 /// One line for each disk.
 fn summary(vm: &v1::Vm, task: Option<&v1::Task>, notes: &[String]) -> String {
-    let log = task.iter().flat_map(|task| &task.log).map(|line| &line.text);
-    let lines = log.filter(|text| text.starts_with("disk /")).chain(notes);
+    let lines = task.into_iter().flat_map(crate::legacy::moved_disks).chain(notes);
     match Vec::from_iter(lines.map(|line| escape(line))).join("\n") {
         none if none.is_empty() => format!("VM {} has no disks", name_of(vm)),
         text => text,

@@ -17,6 +17,7 @@ use crate::client::Cluster;
 use crate::command_line::cluster_options;
 use crate::commands::{Session, task};
 use crate::exit::{Exit, Failure, Subject};
+use crate::legacy::was_cancelled;
 use crate::output::disk_progress;
 use crate::watch::{Rpc, Watcher, has_ended};
 
@@ -248,7 +249,7 @@ impl<'a> Follower<'a> {
         };
         self.session.signals.note_interrupt();
         let ended = async {
-            if task::was_cancelled(&cancel_task(cluster, id).await?) {
+            if was_cancelled(&cancel_task(cluster, id).await?) {
                 return Err(stopped);
             }
             self.session.output.note(&format!("task {id} ended before it could be cancelled"));
@@ -292,7 +293,7 @@ pub fn result_of<R: Reply>(mut update: v1::TaskProgress) -> Result<R, Status> {
         (Code::Ok, None) if task.outcome == "done" => {
             Err(Status::unknown(format!("task {} is done, but its result was lost", task.id)))
         }
-        (Code::Ok, None) if task::was_cancelled(&task) => {
+        (Code::Ok, None) if was_cancelled(&task) => {
             Err(Status::failed_precondition(task.error))
         }
         (Code::Ok, None) => Err(Status::aborted(task.error)),

@@ -5,8 +5,8 @@ use bellwether_types::{VmId, VmPatch};
 
 use super::{DrChange, Replication, Role};
 use crate::command::Change;
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Place, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
 use crate::vm::checkpoint::Checkpoint;
 use crate::vm::profile::ProfileChange;
@@ -108,7 +108,7 @@ fn resume(state: &State, replication: &Replication) -> Option<Change> {
 }
 
 fn request(vm: &Vm, kind: TaskKind) -> TaskRequest {
-    TaskRequest { vm: vm.id, kind, node: None, by: BY_CLUSTER.into() }
+    TaskRequest { vm: vm.id, kind, node: None, by: Actor::Cluster.into() }
 }
 
 /// The next command that stops a VM or discards its memory; none while a task has to advance first.

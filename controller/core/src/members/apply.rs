@@ -423,7 +423,7 @@ impl State {
         }
         let stays = format!("stays on {}, which is draining: {why}", leaves.name);
         let text = format!("VM {} {stays}", vm.spec.name);
-        vm.pending = Some(stays);
+        vm.set_pending(self.version, crate::state::Wait::Other, stays);
         self.event(at, Level::Warn, About::vm(id), text);
         Ok(Outcome::Done)
     }

@@ -10,6 +10,7 @@
 
 use bellwether_types::NodeId;
 
+use crate::Actor;
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection};
 use crate::state::{Level, State};
@@ -62,8 +63,8 @@ impl State {
         // What led to this quarantine must not lead to the next one.
         node.losses.clear();
         let name = node.name.clone();
-        let text = match by {
-            crate::reconcile::BY_CLUSTER => format!("the quarantine of {name} has expired"),
+        let text = match Actor::from(by) {
+            Actor::Cluster => format!("the quarantine of {name} has expired"),
             person => format!("{person} ended the quarantine of {name}"),
         };
         self.event(at, Level::Info, About::node(&name), text);

@@ -8,8 +8,8 @@ use bellwether_types::{ClusterPatch, NodeId, RestartLimit, TaskId, VmId, VmPatch
 use super::planner;
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection};
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Level, Place, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
 use crate::version;
 use crate::vm::hardware::{self, HardwareChange, drives, in_words};
@@ -218,7 +218,7 @@ impl State {
     /// What forbids a task that could begin otherwise.
     pub(crate) fn check_begin(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
-        let by_person = request.by != BY_CLUSTER;
+        let by_person = request.actor() != Actor::Cluster;
         let ends_move = [TaskKind::Stop, TaskKind::Settle, TaskKind::Failover, TaskKind::MoveDisk];
         if !ends_move.contains(&request.kind) {
             vm.check_not_moving()?;
@@ -239,8 +239,9 @@ impl State {
                 match waiting.is_empty() {
                     true => Ok(()),
                     false => Err(Rejection::conflict(format!(
-                        "cannot delete VM {}: it is a start dependency of {}; remove the dependency with `bell vm set`",
+                        "cannot delete VM {}: it is a start {}{}; remove the dependency with `bell vm set`",
                         vm.spec.name,
+                        crate::legacy::DEPENDENCY_OF,
                         waiting.join(", ")
                     ))),
                 }
@@ -285,7 +286,7 @@ pub fn ruled(vm: &Vm, patch: VmPatch) -> Vm {
 /// A person's start is a new beginning for a VM that the cluster has given up.
 pub(crate) fn person_takes_over(vm: &mut Vm, request: &TaskRequest) {
     let starts = matches!(request.kind, TaskKind::Start | TaskKind::Restore);
-    if starts && request.by != BY_CLUSTER {
+    if starts && request.actor() != Actor::Cluster {
         vm.halted = None;
         vm.restarts.clear();
     }

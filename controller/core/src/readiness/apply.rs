@@ -31,7 +31,7 @@ impl State {
 
     fn announce_lost(&mut self, at: u64, protection: Protection, mut lost: Vec<(VmId, String)>) {
         lost.retain(|(vm, _)| self.readiness.announced.insert((*vm, protection)));
-        let one = format!("is not ready to {}: ", protection.action());
+        let one = format!("is not ready to {}", protection.action());
         let many = format!("are not ready to {}; `bell protection` says why", protection.action());
         self.announce_vms(at, Level::Warn, lost, &one, &many);
     }
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Raises one event for each VM, or one for all those of a pool if they are many. `one` and `many` follow the
-    /// names, and each VM's own text follows `one`.
+    /// names, and a VM's own text, if it has one, is the cause.
     fn announce_vms(
         &mut self,
         at: u64,
@@ -79,9 +79,12 @@ impl State {
         }
         for (pool, vms) in pools {
             if vms.len() <= SINGLE_EVENTS_MAX {
-                for (vm, text) in vms {
-                    let text = format!("VM {} {one}{text}", self.vm_name(vm));
-                    self.event(at, level, About::vm(vm), text);
+                for (vm, cause) in vms {
+                    self.event(at, level, About::vm(vm), format!("VM {} {one}", self.vm_name(vm)));
+                    if let Some(event) = self.events.back_mut().filter(|_| !cause.is_empty()) {
+                        event.summary = Some(event.text.clone());
+                        event.text = format!("{}: {cause}", event.text);
+                    }
                 }
                 continue;
             }

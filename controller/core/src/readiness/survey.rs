@@ -298,7 +298,7 @@ fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -> Op
         return Some(crate::maintenance::shutdown::SHUT_DOWN.into());
     }
     if state.failover_suspended(vm.id, now) {
-        return Some(crate::fencing::ha::WAITING.into());
+        return Some(crate::legacy::SUSPENDED.into());
     }
     if let Some(quorum) = host.quorum_without.filter(|it| !it.is_kept()) {
         let remedy = if quorum.left + 1 < quorum.voters {

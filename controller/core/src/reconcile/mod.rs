@@ -14,13 +14,14 @@ use crate::fencing::storage_access;
 use crate::observe::{Observed, Seen};
 use crate::saga::transition::{is_due, is_from_another_clock};
 use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{Step, TaskKind, TaskRequest};
 
 pub(crate) use moves::why_not_enforced;
 pub(crate) use moves::{too_fast, why_it_stays};
 
 /// The name under which the cluster itself asks for tasks.
-pub const BY_CLUSTER: &str = "cluster";
+pub const BY_CLUSTER: Actor = Actor::Cluster;
 
 /// How long a report may take to catch up with a commit, milliseconds: a VM is taken for gone only
 /// if a report that came in this long after its last change does not show it alive.
@@ -83,7 +84,7 @@ impl Need {
 }
 
 fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
-    let request = TaskRequest { vm: vm.id, kind: need.kind, node, by: BY_CLUSTER.into() };
+    let request = TaskRequest { vm: vm.id, kind: need.kind, node, by: Actor::Cluster.into() };
     Change::Begin { request, because: need.because }
 }
 
@@ -100,7 +101,7 @@ fn served(state: &State, node: &Node, now: u64) -> Option<Change> {
     let until = node.quarantined_until?;
     // Another leader's clock may have written it: longer than the longest is over, too.
     let over = until <= now || until - now > state.settings.quarantine_s * 1_000;
-    over.then(|| Change::LiftQuarantine { node: node.id, by: BY_CLUSTER.into() })
+    over.then(|| Change::LiftQuarantine { node: node.id, by: Actor::Cluster.into() })
 }
 
 /// Whether a node is still as silent as when a plan wanted to call it unknown.

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::vm::VmSpec;
-use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState};
+use bellwether_types::{Epoch, StateFileRef, TaskId, VmId, VmState, VmmReason};
 
 use super::hardware::{actual_spec, moved_spec, open_move};
 use super::survey::{ClaimSeen, Claimed, Incarnation, Survey};
@@ -152,7 +152,7 @@ impl<'a> Evidence<'a> {
             place,
             desired,
             paused: vmm.is_some_and(|(_, it)| {
-                it.state == VmState::Paused && it.reason.contains("administrator")
+                it.state == VmState::Paused && VmmReason::of(&it.reason) == VmmReason::Administrator
             }),
             arbiter: vmm.and_then(|(_, it)| it.arbiter).unwrap_or(vm.arbiter),
             spec,

@@ -5,9 +5,10 @@ use bellwether_types::FenceProof;
 use super::steps::is_by_guest;
 use super::transition::{Next, Transition};
 use crate::placement::planner;
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Place, Placed};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind};
+use crate::version::FACTS;
 
 impl Transition<'_> {
     pub(crate) fn choose(&mut self, event: StepEvent) -> Next {
@@ -44,7 +45,9 @@ impl Transition<'_> {
                 }
                 self.say(&why);
                 let (task, kind, by) = (self.task.id, self.task.kind, self.task.by.clone());
-                self.vm.to_place = Some(Placed { node, at: self.at, task, kind, by, why });
+                let is_named = (self.state.version >= FACTS).then_some(self.task.wanted.is_some());
+                self.vm.to_place =
+                    Some(Placed { node, at: self.at, task, kind, by, is_named, why });
                 self.choose(StepEvent::Chosen { node })
             }
             StepEvent::NoNode { reason } => self.no_node(reason),
@@ -85,7 +88,7 @@ impl Transition<'_> {
                 }
             };
         }
-        match self.task.by == BY_CLUSTER {
+        match self.task.by == Actor::Cluster {
             true => Next::Later(reason),
             // A person whom no node served gets the reason of the last one.
             false if self.task.failures > 0 => {

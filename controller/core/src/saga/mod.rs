@@ -102,9 +102,9 @@ use crate::fencing::power;
 use crate::fencing::watchdog::{self, ProofEstimate};
 use crate::observe::{Observed, Seen};
 use crate::placement::planner;
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
 use crate::storage::disk_move::{self, MoveVerb, Relocation};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{Attempt, Retry, Step, StepEvent, Task, TaskKind, Then};
 
 pub use self::proof_only::proof_only_spec;
@@ -632,7 +632,7 @@ pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, 
 /// What an abandoned attempt means for the task. What the cluster began by itself it tries for
 /// ever; a person gets an answer.
 pub(crate) fn after_failure(task: &Task, vm: &Vm, retry: Retry) -> Then {
-    let patient = task.by == BY_CLUSTER;
+    let patient = task.by == Actor::Cluster;
     let named = task.wanted.is_some();
     match vm.place {
         Place::Runner(_) => Then::Fail,

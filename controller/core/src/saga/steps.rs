@@ -1,13 +1,13 @@
 //! The transitions of the sagas, as drawn in [`crate::saga`].
 
-use bellwether_types::{FenceProof, NodeId, RestartPolicy, StateFileRef};
+use bellwether_types::{FenceProof, NodeId, RestartPolicy, StateFileRef, VmmReason};
 
 use super::transition::{Next, Transition, backoff_ms};
-use crate::fencing::ha::STRANDED;
 use crate::placement::rules::may_restart;
 use crate::saga;
-use crate::state::{Desired, Place, Runner};
+use crate::state::{Desired, Place, Runner, Wait};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, Then};
+use crate::version::FACTS;
 
 /// A VM that ran this long before it ended is not one that keeps failing.
 const RAN_WELL_MS: u64 = 300_000;
@@ -15,7 +15,7 @@ const RAN_WELL_MS: u64 = 300_000;
 impl Transition<'_> {
     pub(crate) fn take(&mut self, event: StepEvent) -> Next {
         // Any event that counts ends that wait.
-        self.vm.pending.take_if(|reason| reason.starts_with(STRANDED));
+        self.vm.end_wait(&Wait::Destination);
         if let StepEvent::RunnerLost { node } = event {
             return self.runner_lost(node);
         }
@@ -339,6 +339,7 @@ impl Transition<'_> {
         self.vm.place = Place::Stopped;
         self.vm.paused = false;
         self.vm.last_proof = Some(proof);
+        self.task.exit = (self.state.version >= FACTS).then(|| VmmReason::of(&reason));
         match self.task.kind {
             TaskKind::Settle => self.after_its_end(&reason),
             _ => self.vm.desired = Desired::Stopped,
@@ -380,5 +381,5 @@ fn may_meet_locks(proof: Option<&FenceProof>) -> bool {
 
 /// Whether a VMM has ended because its guest shut itself down: nobody wants that VM back.
 pub(crate) fn is_by_guest(reason: &str) -> bool {
-    reason.starts_with("guest-shutdown")
+    VmmReason::of(reason) == VmmReason::GuestShutdown
 }

@@ -2,9 +2,9 @@
 //! ([`crate::fencing::ha`]).
 
 use super::{Action, ask_living, asks_claim_first};
-use crate::fencing::ha::{STRANDED, WAITING};
+use crate::legacy::{STRANDED, SUSPENDED};
 use crate::observe::Observed;
-use crate::state::{Desired, Runner, State, Vm};
+use crate::state::{Desired, Place, Runner, State, Vm, Wait};
 use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
 
 /// The failover's next action, or `None` if no suspension is in its way.
@@ -24,7 +24,7 @@ pub(super) fn hold(
     if !has_rebooted && is_back && !asks_claim_first(state, observed, task, vm, old) {
         return Some(ask_living(state, observed, task, vm, old));
     }
-    Some(wait_because(vm, WAITING.into()))
+    Some(wait_because(vm, SUSPENDED.into()))
 }
 
 /// Whether a migration has made its destination the runner, and that is unreachable and is not failed over.
@@ -33,6 +33,17 @@ pub(crate) fn is_stranded(state: &State, task: &Task) -> bool {
     task.kind == TaskKind::Migrate
         && matches!(task.step, Step::Resume { .. } | Step::Activate { .. })
         && runner.is_some_and(|runner| state.awaits_runner(task.vm, runner))
+}
+
+/// What a VM waits for while its task cannot continue.
+pub(super) fn wait_of(state: &State, task: &Task, vm: &Vm) -> Wait {
+    match &vm.place {
+        Place::Revoked(old) if task.step == Step::Choose && state.holds_failover(vm.id, old) => {
+            Wait::Suspension
+        }
+        _ if is_stranded(state, task) => Wait::Destination,
+        _ => Wait::Other,
+    }
 }
 
 /// Waits for an unreachable runner. The guest of a stranded migration may be paused meanwhile, so that says why.

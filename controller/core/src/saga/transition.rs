@@ -110,7 +110,8 @@ impl State {
                 news =
                     (vm.pending.as_ref() != Some(&reason)).then(|| (Level::Warn, reason.clone()));
                 task.say(at, &reason);
-                vm.pending = Some(reason);
+                let wait = super::suspended::wait_of(self, &task, &vm);
+                vm.set_pending(self.version, wait, reason);
             }
             Next::Done(text) => {
                 news = Some((Level::Info, text.clone()));

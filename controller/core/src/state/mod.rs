@@ -3,6 +3,7 @@
 
 mod dirtying;
 mod index;
+mod pending;
 mod rule_index;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,6 +35,7 @@ use crate::placement::topology::Topology;
 use crate::readiness::Readiness;
 use crate::recovery::Recovery;
 use crate::storage::catalog::Catalog;
+use crate::tasks::actor::Actor;
 use crate::tasks::cluster_task::ClusterTask;
 use crate::tasks::task::{Task, TaskKind};
 use crate::vm::checkpoint::Checkpoint;
@@ -43,6 +45,7 @@ use crate::vm::profile::Profile;
 pub use dirtying::{ALL, Dirtying};
 pub use index::{Index, NodeLoad};
 pub(crate) use index::{Members, Run, nodes_of};
+pub use pending::Wait;
 
 /// How many events are kept.
 pub const EVENTS_MAX: usize = 2_000;
@@ -343,6 +346,8 @@ pub struct Vm {
     pub last_proof: Option<FenceProof>,
     /// Why it is not running although it should.
     pub pending: Option<String>,
+    /// What `pending` is about, from cluster version 3 on. It means nothing while that is `None`.
+    pub wait: Option<Wait>,
     /// Failed starts and crashes since it last ran well.
     pub failures: u32,
     /// No automatic start before this time.
@@ -384,8 +389,9 @@ pub struct Placed {
     pub at: u64,
     pub task: TaskId,
     pub kind: TaskKind,
-    /// Who requested the task: an operator, or the cluster itself.
-    pub by: String,
+    pub by: Actor,
+    /// Whether the request named the node. Set from cluster version 3 on.
+    pub is_named: Option<bool>,
     /// What spoke for this node, and against the others.
     pub why: String,
 }
@@ -393,23 +399,14 @@ pub struct Placed {
 impl Placed {
     /// Whether an operator decided where the VM runs: by naming the node, or by migrating the VM off another one.
     /// A start or restore without a node leaves the choice to the planner.
-    ///
-    /// The task records the named node too, but old tasks are dropped from the state, whereas `why` stays.
     pub(crate) fn is_operators_choice(&self) -> bool {
-        let named_node = || self.why.contains(crate::placement::planner::NOT_WANTED);
-        self.by != crate::reconcile::BY_CLUSTER && (self.kind == TaskKind::Migrate || named_node())
+        let named_node =
+            || self.is_named.unwrap_or_else(|| crate::legacy::was_node_named(&self.why));
+        self.by != Actor::Cluster && (self.kind == TaskKind::Migrate || named_node())
     }
 }
 
-/// How `Vm::pending` begins while the VMM holds a guest that is to run.
-pub(crate) const HELD: &str = "paused: ";
-
 impl Vm {
-    /// Why its VMM holds the guest, as far as that was said.
-    pub(crate) fn held_for(&self) -> Option<&str> {
-        self.pending.as_deref()?.strip_prefix(HELD)
-    }
-
     /// A VM that has never run.
     pub fn new(id: VmId, spec: VmSpec, rules: VmRules, at: u64) -> Self {
         Self {
@@ -421,6 +418,7 @@ impl Vm {
             task: None,
             last_proof: None,
             pending: None,
+            wait: None,
             failures: 0,
             retry_at: 0,
             changed_at: at,
@@ -509,11 +507,19 @@ pub struct Event {
     pub node: Option<String>,
     pub task: Option<TaskId>,
     pub text: String,
+    /// The beginning of `text`, if the rest can describe controllers, repositories or other sites. The users of a
+    /// pool see only this.
+    pub summary: Option<String>,
     /// The pool that its VM or disk was in; empty for none.
     pub pool: String,
 }
 
 impl State {
+    /// An event by its sequence number, unless it has been dropped.
+    pub fn find_event(&self, seq: u64) -> Option<&Event> {
+        self.events.get(self.events.binary_search_by_key(&seq, |it| it.seq).ok()?)
+    }
+
     /// A VM by its name or id.
     pub fn find_vm(&self, name_or_id: &str) -> Option<&Vm> {
         let id = name_or_id.parse().ok().or_else(|| self.index.named(name_or_id));

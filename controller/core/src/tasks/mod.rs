@@ -1,5 +1,6 @@
 //! The records of long work, and their cancellation.
 
+pub mod actor;
 pub mod cancel;
 pub mod cluster_task;
 pub mod exclusion;

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::{Epoch, FenceProof, NodeId, StateFileRef, TaskId, VmId};
+use bellwether_types::{Epoch, FenceProof, NodeId, StateFileRef, TaskId, VmId, VmmReason};
 
+use super::actor::Actor;
 use crate::saga::direct::Via;
 use crate::state::Runner;
 use crate::vm::hardware::Plugged;
@@ -86,7 +87,14 @@ pub struct TaskRequest {
     pub kind: TaskKind,
     /// The node that the administrator named.
     pub node: Option<NodeId>,
+    /// An [`Actor`] as it is stored.
     pub by: String,
+}
+
+impl TaskRequest {
+    pub fn actor(&self) -> Actor {
+        self.by.as_str().into()
+    }
 }
 
 /// One try to bring a VM up: a node and the epoch made for this try alone.
@@ -369,7 +377,7 @@ pub struct Task {
     pub kind: TaskKind,
     pub vm: VmId,
     pub vm_name: String,
-    pub by: String,
+    pub by: Actor,
     pub step: Step,
     /// Raised with every step, so that a result of an earlier step cannot be taken for this one's.
     pub step_no: u32,
@@ -395,17 +403,26 @@ pub struct Task {
     pub is_cancelled: bool,
     /// The path of a migration: the one to try, and after the seal the one that was used.
     pub via: Via,
+    /// Why the VMM that it has released exited. Set from cluster version 3 on; see [`Task::exit_reason`].
+    pub exit: Option<VmmReason>,
+    /// A sentence for each disk that it has moved. Set from cluster version 3 on.
+    pub results: Vec<String>,
 }
 
 /// How many lines a task's log keeps; a task that is retried for ever must not grow for ever.
 const LOG_MAX: usize = 64;
 
-/// How [`Task::by`] ends for the tasks of a switchover, so that any leader knows them.
-pub const FOR_SWITCHOVER: &str = " for a switchover";
+/// How [`TaskRequest::by`] ends for an [`Actor::Switchover`].
+pub const FOR_SWITCHOVER: &str = crate::legacy::FOR_SWITCHOVER;
 
 impl Task {
     pub fn is_for_switchover(&self) -> bool {
-        self.by.ends_with(FOR_SWITCHOVER)
+        matches!(self.by, Actor::Switchover(_))
+    }
+
+    /// Why the VMM exited, for a task that has stopped its VM.
+    pub fn exit_reason(&self) -> Option<VmmReason> {
+        self.exit.or_else(|| crate::legacy::exit_reason(&self.log.last()?.1))
     }
 
     /// Whether it waits for a node or a proof, with nothing under way anywhere.

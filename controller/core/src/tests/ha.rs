@@ -7,9 +7,10 @@ use super::model::{Fate, Model};
 use super::scenarios::until;
 use crate::command::Change;
 use crate::fencing::eviction::{CephChange, CephClient, CephReport};
-use crate::fencing::ha::{DURATION_MS_MAX, HaChange, WAITING};
+use crate::fencing::ha::{DURATION_MS_MAX, HaChange};
 use crate::fencing::power::{PowerSwitch, to_switch_off};
 use crate::fencing::storage_access::AccessNews;
+use crate::legacy::SUSPENDED;
 use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::saga::{given_up, is_overtaken};
 use crate::{Outcome, Place, TaskKind, Timing, version};
@@ -103,8 +104,11 @@ fn a_guest_resumes_at_the_source_if_its_lost_destination_was_not_told_to_run() {
 
 #[test]
 fn a_migration_says_why_it_waits_for_a_destination_that_may_run_the_guest() {
-    for returns in [true, false] {
+    let versions = [version::MAINTENANCE, version::FACTS];
+    for (returns, cluster_version) in versions.into_iter().flat_map(|it| [(true, it), (false, it)])
+    {
         let (mut model, vm, _) = cluster(Arbiter::Storage);
+        model.state.version = cluster_version;
         let (task, node) = lose_destination(&mut model, vm, true);
         model.settle(200);
         let why = model.state.vms[&vm].pending.clone().unwrap();
@@ -137,7 +141,7 @@ fn a_failover_under_way_powers_nothing_off_and_ends_when_the_runner_returns() {
     suspend(&mut model, None, 10 * MINUTE_MS);
     model.settle(200);
     assert!(to_switch(&model).is_empty());
-    assert_eq!(model.state.vms[&vm].pending.as_deref(), Some(WAITING));
+    assert_eq!(model.state.vms[&vm].pending.as_deref(), Some(SUSPENDED));
     connect(&mut model, node, true);
     model.settle(10);
     assert_eq!((model.state.vms[&vm].runs_on(), model.state.vms[&vm].task), (Some(node), None));
@@ -216,5 +220,5 @@ fn a_forecast_names_the_vms_that_would_not_fail_over() {
     let down = Scenario::NodesDown([node].into());
     let told = forecast(&model.state, &Timing::default(), &Pace::default(), down, model.now);
     let stuck = Vec::from_iter(told.stuck.iter().map(|it| (it.reason.as_str(), it.before)));
-    assert_eq!((told.moves.len(), stuck), (0, vec![(WAITING, false)]));
+    assert_eq!((told.moves.len(), stuck), (0, vec![(SUSPENDED, false)]));
 }

@@ -14,6 +14,7 @@ mod discard;
 mod disk_move;
 mod dr;
 mod eviction;
+mod facts;
 mod fence;
 mod forecast;
 mod ha;

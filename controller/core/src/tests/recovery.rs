@@ -130,6 +130,21 @@ fn a_vm_is_adopted_where_it_runs_with_the_hardware_that_it_has() {
 }
 
 #[test]
+fn only_an_administrators_pause_is_adopted_as_one() {
+    for (reason, is_paused) in
+        [("administrator", true), ("disk-error: /home/administrator/web.raw: no space", false)]
+    {
+        let mut case = Case::new();
+        let (vm, runner) = (case.vm, case.recorded.clone());
+        case.runs(vm, &runner, None);
+        let vmm = case.node(&runner).incarnations.get_mut(&vm).unwrap();
+        (vmm.state, vmm.reason) = (VmState::Paused, reason.into());
+        case.settle();
+        assert_eq!(case.model.state.vms[&vm].paused, is_paused, "{reason}");
+    }
+}
+
+#[test]
 fn a_vm_that_was_stopped_or_deleted_since_is_not_started() {
     let mut case = Case::new();
     let (vm, recorded) = (case.vm, case.recorded.clone());

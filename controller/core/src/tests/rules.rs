@@ -69,7 +69,7 @@ fn a_vm_runs_on_the_best_of_its_preferred_owners_and_says_why() {
     let vm = started(&mut model, "web", prefers(&[3, 2], Failback::Never));
     assert_eq!(node_of(&model, vm), 3);
     let placed = model.state.vms[&vm].placed.clone().unwrap();
-    assert_eq!((placed.node, placed.by.as_str()), (NodeId(3), "admin"));
+    assert_eq!((placed.node, placed.by.to_string()), (NodeId(3), "admin".to_owned()));
     assert!(placed.why.contains("preferred owner number 1"), "{}", placed.why);
     model.power_off(NodeId(3));
     model.settle(20);

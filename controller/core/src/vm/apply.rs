@@ -2,12 +2,13 @@
 
 use bellwether_types::capability::PAUSED_START;
 use bellwether_types::vm::{DiskSpec, VmSpec};
-use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId};
+use bellwether_types::{Arbiter, LinkState, Mac, NodeId, TaskId, VmId, VmmReason};
 
 use super::hardware::{self, drives, needs};
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection, RejectionKind};
-use crate::state::{Desired, HELD, Level, Place, Runner, State, Vm};
+use crate::state::{Desired, Level, Place, Runner, State, Vm, Wait};
+use crate::legacy::PAUSED;
 use crate::tasks::task::{Measures, Step, Task, TaskKind, TaskRequest};
 
 /// Why a task cannot begin, or that nothing is to be done.
@@ -181,15 +182,21 @@ impl State {
         }
         let name = &vm.spec.name;
         let (level, text) = match &why {
-            // Whatever else holds a guest lets go of it by itself.
-            Some(why) if why.contains("-error: ") => {
+            // Every other pause ends by itself.
+            Some(why) if matches!(VmmReason::of(why), VmmReason::IoError | VmmReason::DiskError) => {
                 let remedy = format!("fix the cause, then run `bell vm resume {name}`");
-                (Level::Warn, format!("VM {name} is {HELD}{why}; {remedy}"))
+                (Level::Warn, format!("VM {name} is {PAUSED}{why}; {remedy}"))
             }
-            Some(why) => (Level::Warn, format!("VM {name} is {HELD}{why}")),
+            Some(why) => (Level::Warn, format!("VM {name} is {PAUSED}{why}")),
             None => (Level::Info, format!("VM {name} is running again")),
         };
-        vm.pending = why.map(|why| format!("{HELD}{why}"));
+        match why {
+            Some(why) => {
+                let pending = format!("{PAUSED}{why}");
+                vm.set_pending(self.version, Wait::Paused(why), pending);
+            }
+            None => vm.pending = None,
+        }
         self.event(at, level, About::vm(id), text);
         Ok(Outcome::Done)
     }
@@ -380,7 +387,7 @@ impl State {
             kind: request.kind,
             vm: request.vm,
             vm_name,
-            by: request.by,
+            by: request.actor(),
             step,
             step_no: 1,
             retry_at: 0,
@@ -399,6 +406,8 @@ impl State {
             pool,
             is_cancelled: false,
             via,
+            exit: None,
+            results: Vec::new(),
         };
         task.say(at, &text);
         self.tasks.insert(id, task);

@@ -86,7 +86,7 @@ impl Definition {
             id, spec, rules, arbiter, changes, profile,
             // Where and how it runs.
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
-            changed_at: _, restarts: _, halted: _, placed: _, to_place: _, dirtying: _,
+            changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _,
             // These belong to its memory and its checkpoints.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;

@@ -101,22 +101,23 @@ impl AdminApi {
         let node = possible_node(&self.controller, &restore.vm.spec).ok_or_else(no_worker)?;
         let spec = restore.vm.spec.clone();
         restore.forget_paths();
-        let problems = agents::inspect(&self.controller, &node, &restore.vm.spec).await;
+        let problems = agents::inspect_in_detail(&self.controller, &node, &restore.vm.spec).await;
         let mut problems = problems.map_err(|status| {
             Status::failed_precondition(format!("{}: {}", node.name, status.message()))
         })?;
         let (state, asked) = (self.controller.state(), paths(&mut restore.vm.spec));
         for (file, path) in restore.files.iter_mut().zip(asked) {
-            let (quoted, before) = (format!("`{}`", path.display()), problems.len());
-            problems.retain(|problem| !problem.contains(&quoted));
+            let before = problems.len();
+            problems.retain(|problem| Path::new(&problem.path) != path.as_path());
             file.is_reused &= problems.len() == before && is_shareable(&state, &spec, path);
         }
         restore.forget_paths();
         if problems.is_empty() {
             return Ok(());
         }
-        let is_about_a_nic = |it: &String| it.contains("bridge") || it.contains("tap device");
-        if !restore.is_replacing && problems.iter().any(is_about_a_nic) {
+        let is_about_nic = problems.iter().any(|it| it.is_about_nic);
+        let mut problems = Vec::from_iter(problems.into_iter().map(|it| it.text));
+        if !restore.is_replacing && is_about_nic {
             problems.push(format!("or {WITHOUT_NICS}"));
         }
         Err(Status::failed_precondition(problems.join("; ")))
@@ -135,8 +136,10 @@ impl AdminApi {
         let (Some(cd), Some(recorded)) = (spec.disk_on(DiskBus::Cdrom), &record.cdrom) else {
             return;
         };
-        let quoted = format!("`{}`", cd.path.display());
-        if self.problems_of(spec).await.iter().any(|problem| problem.contains(&quoted)) {
+        let Some(node) = possible_node(&self.controller, spec) else { return };
+        // A node that cannot be asked says nothing about the CD.
+        let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
+        if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
             take_cd(spec);
             restore.notes.push(record::missing_cd(&spec.name, recorded));
         }

@@ -1,7 +1,7 @@
 //! Decides from the cluster's state where an open console continues, or why it ends.
 
 use bellwether_core::{Node, Place, Runner, State, Step, Task, TaskKind, Vm};
-use bellwether_types::VmId;
+use bellwether_types::{VmId, VmmReason};
 
 pub enum Next {
     Connect(Runner, Box<Node>),
@@ -61,12 +61,11 @@ fn why_stopped(state: &State, vm: &Vm) -> String {
         Some((Shutdown, _)) => "was shut down",
         Some((Save | SavePacked, _)) => "was saved",
         Some((Failover, _)) => "lost its node",
-        // The task's last line has the VMM's exit reason.
-        Some((Settle, task)) => match task.log.last().map_or("", |(_, line)| line) {
-            line if line.contains("(guest-shutdown") => "was powered off by its guest",
-            line if line.contains("(guest-reset") => "was reset by its guest",
-            line if line.contains("(guest-panic") => "has stopped with a guest panic",
-            line if line.contains("(guest-watchdog") => "was stopped by its watchdog",
+        Some((Settle, task)) => match task.exit_reason() {
+            Some(VmmReason::GuestShutdown) => "was powered off by its guest",
+            Some(VmmReason::GuestReset) => "was reset by its guest",
+            Some(VmmReason::GuestPanic) => "has stopped with a guest panic",
+            Some(VmmReason::GuestWatchdog) => "was stopped by its watchdog",
             _ => "has crashed",
         },
         _ => "was stopped",

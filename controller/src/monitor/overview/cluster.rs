@@ -165,8 +165,7 @@ pub fn certificates(controller: &Arc<Controller>) -> Vec<Attention> {
     let remedy = "Renew it; see `bellwether-controller renew --help`.";
     let expiring = lock(&controller.part::<Usage>().expiring);
     let items = expiring.iter().map(|member| {
-        let problem = member.text.split_once(": ").map_or(member.text.as_str(), |(it, _)| it);
-        let text = format!("On {}, {problem}.", member.name);
+        let text = format!("On {}, {}.", member.name, member.problem);
         item(Warn, "cluster", &member.name, text, remedy.into())
     });
     items.collect()

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::{Orders, Result};
 use crate::base::agents::{SHORT, within};
-use crate::sagas::answers::{if_implemented, unless_unknown_rpc};
+use crate::sagas::answers::{if_implemented, unimplemented};
 
 /// Short, because the VMM holds the disk's requests from the end of its copy until it is asked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ pub async fn give(
     let ask = |verb, bytes_per_s| order(orders, runner, disk, verb, bytes_per_s);
     match verb {
         MoveVerb::Copy { bytes_per_s } => loop {
-            let reply = ask(Verb::Copy, bytes_per_s).await?;
+            let reply = ask(Verb::Copy, bytes_per_s).await?.ok_or_else(unimplemented)?;
             if reply.ready {
                 return Ok(StepEvent::DiskCopied { bytes: reply.total_bytes });
             }
@@ -38,11 +38,11 @@ pub async fn give(
             orders.report(progress, measures);
             sleep(POLL_INTERVAL).await;
         },
-        MoveVerb::Switch => ask(Verb::Switch, 0).await.map(|_| StepEvent::DiskSettled),
-        // A VMM that does not know the call has nothing to abort.
-        MoveVerb::Abort => {
-            if_implemented(ask(Verb::Abort, 0).await).map(|_| StepEvent::DiskSettled)
+        MoveVerb::Switch => {
+            ask(Verb::Switch, 0).await?.map(|_| StepEvent::DiskSettled).ok_or_else(unimplemented)
         }
+        // A VMM that does not know the call has nothing to abort.
+        MoveVerb::Abort => ask(Verb::Abort, 0).await.map(|_| StepEvent::DiskSettled),
     }
 }
 
@@ -52,12 +52,12 @@ async fn order(
     disk: &Relocation,
     verb: Verb,
     bytes_per_s: u64,
-) -> Result<v1::MirrorDiskReply> {
+) -> Result<Option<v1::MirrorDiskReply>> {
     let Relocation { from, to } = disk.clone();
     let request = v1::MirrorVmDiskRequest {
         order: orders.order(runner.node, runner.epoch)?,
         mirror: Some(v1::MirrorDiskRequest { verb: verb.into(), from, to, bytes_per_s }),
     };
     let reply = orders.agent(runner.node)?.mirror_vm_disk(within(SHORT, request)).await;
-    Ok(reply.map_err(unless_unknown_rpc)?.into_inner())
+    if_implemented(reply)
 }

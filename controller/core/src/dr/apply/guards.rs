@@ -4,8 +4,8 @@ use bellwether_types::{Arbiter, VmId};
 
 use crate::command::Rejection;
 use crate::dr::{Replication, Role, cannot_run};
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Place, State};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
 use crate::vm::hardware::HardwareChange;
 
@@ -30,7 +30,7 @@ impl State {
         match request.kind {
             TaskKind::Start | TaskKind::Restore => {
                 // The cluster's own start waits for the bar to lift, and the VM shows the reason meanwhile.
-                let may_wait = request.by == BY_CLUSTER
+                let may_wait = request.actor() == Actor::Cluster
                     && (vm.desired == Desired::Running || replication.may_run(vm.id));
                 match self.barred_in(vm, Some(request.kind)).filter(|_| !may_wait) {
                     Some(why) => Err(Rejection::conflict(cannot_run(name, &why))),

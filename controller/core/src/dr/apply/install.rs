@@ -9,9 +9,9 @@ use super::{Update, Updated, info};
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection, RejectionKind};
 use crate::dr::{Encoded, Install, Memory, Replication, Role};
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Level, Place, State, Vm};
 use crate::storage::catalog::{Volume, VolumeState, check_name};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
 use crate::version;
 use crate::vm::checkpoint::Checkpoint;
@@ -111,7 +111,7 @@ impl State {
             return Ok(Outcome::Done);
         }
         // The guest of a switchover is paused, so this does not wait for the reconciler.
-        let request = TaskRequest { vm: vm_id, kind, node: None, by: BY_CLUSTER.into() };
+        let request = TaskRequest { vm: vm_id, kind, node: None, by: Actor::Cluster.into() };
         let because = format!("it has arrived from site {site}");
         Ok(self.begin_task(at, request, Some(because)).unwrap_or(Outcome::Done))
     }

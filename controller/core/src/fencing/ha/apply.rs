@@ -2,10 +2,10 @@
 
 use bellwether_types::VmId;
 
-use super::{DURATION_MS_MAX, DURATION_MS_MIN, HaChange, Suspension, VMS_MAX, WAITING};
+use super::{DURATION_MS_MAX, DURATION_MS_MIN, HaChange, Suspension, VMS_MAX};
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection};
-use crate::state::{Level, State};
+use crate::state::{Level, State, Wait};
 use crate::vm::profile::apply::no_vm;
 
 impl State {
@@ -60,7 +60,7 @@ impl State {
         let busy = self.active_tasks().map(|task| task.vm);
         for id in busy.filter(|id| self.ha.covering(*id).is_none()).collect::<Vec<_>>() {
             if let Some(vm) = self.vms.get_mut(&id) {
-                vm.pending.take_if(|reason| reason == WAITING);
+                vm.end_wait(&Wait::Suspension);
             }
         }
         if vm.is_none_or(|id| self.vms.contains_key(&id)) {

@@ -40,11 +40,6 @@ pub const DURATION_MS_MAX: u64 = 24 * 3_600_000;
 /// The most VMs that can have a suspension of their own.
 pub const VMS_MAX: usize = 1_000;
 
-/// Why a failover that has begun does not continue.
-pub(crate) const WAITING: &str = "failover is suspended; `bell cluster status` shows until when";
-/// How the reason begins for which a migration waits for its unreachable destination.
-pub(crate) const STRANDED: &str = "the migration cannot finish or be undone: ";
-
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Suspension {
     pub since: u64,

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection};
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Level, Place, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cluster_task::ClusterTaskKind;
 use crate::tasks::task::{TaskKind, TaskRequest};
@@ -68,7 +68,7 @@ impl State {
         outcome: Outcome,
     ) -> Outcome {
         let TaskRequest { vm, kind, by, .. } = request;
-        let applies = |it: &&mut Parked| it.returns && is_operators_stop(*kind, by);
+        let applies = |it: &&mut Parked| it.returns && is_operators_stop(*kind, &request.actor());
         let Some(parked) = self.shutdown.parked.get_mut(vm).filter(applies) else { return outcome };
         parked.returns = false;
         let (name, kind) = (self.vm_name(*vm), kind.noun());
@@ -204,7 +204,7 @@ impl State {
                 _ if self.is_shut_down() => "the cluster is shutting down".into(),
                 _ => "the cluster is starting".into(),
             };
-            let request = TaskRequest { vm: id, kind, node: None, by: BY_CLUSTER.into() };
+            let request = TaskRequest { vm: id, kind, node: None, by: Actor::Cluster.into() };
             // After any other refusal the next round tries the next stage.
             if let Err(refusal) = self.begin_task(at, request, Some(because))
                 && parked.stage == ParkStage::Starting
@@ -323,9 +323,9 @@ impl State {
 }
 
 /// Whether a task means that an operator does not want its VM to run.
-fn is_operators_stop(kind: TaskKind, by: &str) -> bool {
+fn is_operators_stop(kind: TaskKind, by: &Actor) -> bool {
     let stops = matches!(kind, TaskKind::Shutdown | TaskKind::Stop | TaskKind::Discard);
-    (stops || kind.is_save()) && by != BY_CLUSTER
+    (stops || kind.is_save()) && *by != Actor::Cluster
 }
 
 fn checked(timeout_ms: u64) -> Result<u64, Rejection> {

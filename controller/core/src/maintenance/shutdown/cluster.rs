@@ -9,8 +9,9 @@ use super::{
     ClusterShutdown, PARALLEL, ParkStage, Parked, ShutdownChange, ShutdownPhase, has_passed,
 };
 use crate::command::Change;
-use crate::reconcile::{BY_CLUSTER, is_lost};
+use crate::reconcile::is_lost;
 use crate::state::{Desired, Liveness, Place, Runner, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::cancel::yields_to_shutdown;
 use crate::tasks::task::Task;
 
@@ -52,7 +53,7 @@ pub(super) fn plan(state: &State, shutdown: &ClusterShutdown, now: u64) -> Vec<C
             Verdict::Wait => {}
             Verdict::Busy => *busy.entry(parked.node).or_default() += 1,
             Verdict::Cancel(task) => {
-                changes.push(Change::CancelTask { task, by: BY_CLUSTER.into() })
+                changes.push(Change::CancelTask { task, by: Actor::Cluster.into() })
             }
             Verdict::Enter(stage) if stage.is_final() => changes.push(step(parked.vm, stage)),
             Verdict::Enter(stage) => ready.push((parked, stage)),

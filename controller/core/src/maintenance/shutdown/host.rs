@@ -8,8 +8,9 @@ use super::{
 use crate::command::Change;
 use crate::members::voters::controller_on;
 use crate::placement::policy::HostShutdown;
-use crate::reconcile::{BY_CLUSTER, why_it_stays};
+use crate::reconcile::why_it_stays;
 use crate::state::{Desired, Node, Place, State, Vm};
+use crate::tasks::actor::Actor;
 use crate::tasks::cancel::{can_interrupt, yields_to_shutdown};
 use crate::tasks::task::{Task, TaskKind};
 
@@ -94,14 +95,14 @@ pub(super) fn cancellations(state: &State, now: u64) -> Vec<Change> {
     let late = vms.filter_map(|(mark, vm)| {
         state.tasks.get(&vm.task?).filter(|task| is_too_slow(state, mark, task, vm, now))
     });
-    late.map(|task| Change::CancelTask { task: task.id, by: BY_CLUSTER.into() }).collect()
+    late.map(|task| Change::CancelTask { task: task.id, by: Actor::Cluster.into() }).collect()
 }
 
 fn is_too_slow(state: &State, mark: &Leaving, task: &Task, vm: &Vm, now: u64) -> bool {
     match task.kind {
         TaskKind::MoveDisk => yields_to_shutdown(task, vm),
         // A shutdown of the guest follows, unless it is paused or the save began too late for that.
-        TaskKind::Save if task.by == BY_CLUSTER && state.shutdown.cluster.is_none() => {
+        TaskKind::Save if task.by == Actor::Cluster && state.shutdown.cluster.is_none() => {
             mark.is_too_late_to_save(now)
                 && !mark.is_too_late_to_save(task.created_at)
                 && !vm.paused

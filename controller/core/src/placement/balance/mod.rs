@@ -17,8 +17,8 @@ use bellwether_types::{NodeId, VmId};
 use self::search::Search;
 use crate::command::Change;
 use crate::config::Timing;
-use crate::reconcile::BY_CLUSTER;
 use crate::state::State;
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
 
 pub use self::loads::{Loads, SMOOTHING_MS, Usage};
@@ -110,7 +110,7 @@ impl Move {
     /// The task is the cluster's own even if an operator asked, because the operator did not choose the node.
     pub fn begin(&self, asked_by: Option<&str>) -> Change {
         let (vm, node) = (self.vm, Some(self.to));
-        let request = TaskRequest { vm, kind: TaskKind::Migrate, node, by: BY_CLUSTER.into() };
+        let request = TaskRequest { vm, kind: TaskKind::Migrate, node, by: Actor::Cluster.into() };
         let asked = asked_by.map(|by| format!(" requested by {by}")).unwrap_or_default();
         Change::Begin { request, because: format!("load balancing{asked}: {}", self.why) }
     }

@@ -75,6 +75,8 @@ pub struct Stuck {
     pub reason: String,
     /// It does not run today either.
     pub before: bool,
+    /// It cannot leave the drained node, and keeps running there.
+    pub keeps_running: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -125,7 +127,12 @@ pub fn without_quorum(state: &State, lost: &BTreeSet<NodeId>) -> Forecast {
             false if vm.arbiter == Arbiter::Lease => "its lease is not renewed without quorum",
             false => return None,
         };
-        Some(Stuck { vm: vm.spec.name.clone(), reason: reason.into(), before: false })
+        Some(Stuck {
+            vm: vm.spec.name.clone(),
+            reason: reason.into(),
+            before: false,
+            keeps_running: false,
+        })
     };
     let mut stuck: Vec<Stuck> = state.vms.values().filter_map(stops).collect();
     stuck.sort_by(|a, b| a.vm.cmp(&b.vm));
@@ -148,8 +155,8 @@ fn node_after(before: &State, after: &State, id: NodeId) -> Option<NodeAfter> {
     })
 }
 
-/// The VMs that still run on a drained node in the end, each with what keeps it there. Clients tell them
-/// from VMs that do not run by the first words of the reason.
+/// The VMs that still run on a drained node in the end, each with what keeps it there. Released clients
+/// recognise them by the first words of the reason.
 fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
     let running = after.vms_of(node).filter(|vm| after.is_up(vm.id));
     let mut staying: Vec<Stuck> = running
@@ -157,7 +164,7 @@ fn staying(after: &State, node: NodeId, now: u64) -> Vec<Stuck> {
             let why = reconcile::why_it_stays(after, vm, now);
             let why = why.as_deref().unwrap_or("its migration does not finish");
             let reason = format!("keeps running on {}: {why}", after.node_name(node));
-            Stuck { vm: vm.spec.name.clone(), reason, before: false }
+            Stuck { vm: vm.spec.name.clone(), reason, before: false, keeps_running: true }
         })
         .collect();
     staying.sort_by(|a, b| a.vm.cmp(&b.vm));
@@ -172,7 +179,7 @@ fn stuck(before: &State, after: &State) -> Vec<Stuck> {
         let vm = state.vms.get(&id);
         vm.is_some_and(|vm| matches!(vm.place, Place::Runner(_)) && !is_held(state, vm))
     };
-    let held = |vm: &Vm| is_held(after, vm).then(|| crate::fencing::ha::WAITING.to_owned());
+    let held = |vm: &Vm| is_held(after, vm).then(|| crate::legacy::SUSPENDED.to_owned());
     let wanted = after.vms.values().filter(|vm| {
         vm.desired == Desired::Running && !runs(after, vm.id)
             || vm.task.is_some() && !after.is_up(vm.id)
@@ -185,6 +192,7 @@ fn stuck(before: &State, after: &State) -> Vec<Stuck> {
                 format!("its task is stuck at `{}`", step.unwrap_or("the beginning"))
             }),
             before: before.vms.contains_key(&vm.id) && !runs(before, vm.id),
+            keeps_running: false,
         })
         .collect();
     stuck.sort_by(|a, b| (a.before, &a.vm).cmp(&(b.before, &b.vm)));

@@ -37,7 +37,6 @@ use crate::state::{Members, Node, NodeLoad, Place, State, Vm, nodes_of};
 use crate::tasks::task::{Task, TaskKind};
 use crate::vm::hardware::needs::{reserved_mib, unmet};
 
-pub(crate) use self::reason::NOT_WANTED;
 pub use self::reason::{Choice, NoNode, Reason};
 pub use self::reserve::admit;
 pub(crate) use self::reserve::keeps_reserve;

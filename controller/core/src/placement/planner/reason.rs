@@ -5,13 +5,10 @@ use std::fmt;
 use bellwether_types::NodeId;
 
 use super::{Crowding, Free};
+use crate::legacy::{NO_ELIGIBLE_NODE, NOT_WANTED, VCPUS_FREE};
 use crate::placement::topology::Labels;
 use crate::text::list_some;
 use crate::vm::hardware::needs::Need;
-
-/// How a decision describes every other node when an operator named one. Stored decisions contain this text, and
-/// failback recognises them by it (`Placed::is_operators_choice`), so it must not change.
-pub(crate) const NOT_WANTED: &str = "another node was asked for";
 
 /// Why a node was not chosen.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -134,7 +131,7 @@ impl NoNode {
             }
             false => "",
         };
-        format!("no node is eligible: {list}{remedy}")
+        format!("{NO_ELIGIBLE_NODE}: {list}{remedy}")
     }
 }
 
@@ -173,7 +170,7 @@ impl fmt::Display for Choice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (memory, vcpus) = self.total;
         write!(f, "{} had {} of {memory} MiB", self.name, self.free.memory_mib)?;
-        write!(f, " and {} of {vcpus} vCPUs free.", self.free.vcpus)?;
+        write!(f, " and {} of {vcpus}{VCPUS_FREE}", self.free.vcpus)?;
         if let dirty @ 100.. = self.free.dirty_permyriad {
             write!(f, " Its guests' dirty rate was {} % of the storage bandwidth.", dirty / 100)?;
         }

@@ -73,7 +73,8 @@ impl fmt::Display for Reserve {
         };
         write!(
             f,
-            "the cluster reserves failover capacity for the loss of {loss} (`bell cluster set --reserve-{option}`)"
+            "{} for the loss of {loss} (`bell cluster set --reserve-{option}`)",
+            crate::legacy::RESERVES_CAPACITY
         )
     }
 }

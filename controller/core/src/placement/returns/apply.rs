@@ -6,8 +6,8 @@ use super::{NotReturned, Origin};
 use crate::apply::{About, Applied};
 use crate::command::Outcome;
 use crate::placement::apply::count_failure;
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Level, State};
+use crate::tasks::actor::Actor;
 use crate::tasks::task::{Task, TaskKind};
 use crate::version;
 
@@ -38,8 +38,7 @@ impl State {
     /// A VM whose hard affinity group has already left keeps migrating, so that the group ends up on one node.
     fn cancel_drain(&mut self, at: u64, node: NodeId) {
         let drains = |task: &&Task| {
-            (task.kind, task.source, task.by.as_str())
-                == (TaskKind::Migrate, Some(node), BY_CLUSTER)
+            (task.kind, task.source, &task.by) == (TaskKind::Migrate, Some(node), &Actor::Cluster)
                 && !self.placement.followers.contains_key(&task.vm)
         };
         let tasks: Vec<_> = self.active_tasks().filter(drains).map(|it| (it.id, it.vm)).collect();
@@ -60,13 +59,13 @@ impl State {
         if let Some(task) = vm.task.and_then(|task| self.tasks.get(&task)) {
             let leaves = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
             let is_cordoned = |node: &NodeId| self.nodes.get(node).is_some_and(|it| it.cordoned);
-            let drained = task.source.filter(|_| leaves && task.by == BY_CLUSTER);
+            let drained = task.source.filter(|_| leaves && task.by == Actor::Cluster);
             if let Some(node) = drained.filter(is_cordoned) {
                 self.add_origin(id, node);
             }
             return;
         }
-        if migration.is_some_and(|task| task.by != BY_CLUSTER && task.outcome == Some(Ok(()))) {
+        if migration.is_some_and(|task| task.by != Actor::Cluster && task.outcome == Some(Ok(()))) {
             // The others would return and take it with them.
             let group: Vec<VmId> = self.bound_to(vm).iter().map(|other| other.id).collect();
             return self.forget_origins(|other, _| other == id || group.contains(&other));
@@ -77,7 +76,7 @@ impl State {
             self.placement.progress_at = at;
             return self.keep_origins(id, index);
         }
-        let Some(task) = migration.filter(|task| task.by == BY_CLUSTER) else { return };
+        let Some(task) = migration.filter(|task| task.by == Actor::Cluster) else { return };
         if let Some(origin) = origins.iter_mut().find(|origin| Some(origin.node) == task.wanted)
             && let Some(why) = count_failure(task, &mut origin.failures)
         {

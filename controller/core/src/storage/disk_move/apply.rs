@@ -9,11 +9,11 @@ use super::{DiskMove, DiskMoveChange, Relocation};
 use crate::access::pools::Amounts;
 use crate::apply::{About, Applied};
 use crate::command::{Outcome, Rejection};
-use crate::reconcile::BY_CLUSTER;
 use crate::saga::transition::Next;
 use crate::state::{Level, Place, State, Vm};
 use crate::storage::catalog::apply::check_size;
 use crate::storage::catalog::{CopiedAt, VolumeKind, VolumeState};
+use crate::tasks::actor::Actor;
 use crate::tasks::cancel::apply::{FAILING, already, refused};
 use crate::tasks::task::{Retry, Step, StepEvent, Task, TaskKind, TaskRequest};
 use crate::vm::profile::apply::no_vm;
@@ -106,15 +106,22 @@ impl State {
     /// Deletes the source of a disk that nobody can write any more, if that is allowed. Returns what was done.
     fn release_source(&mut self, vm: &str, disk: &Relocation, keep_source: bool) -> String {
         let is_used = self.users_of(&disk.from).next().is_some();
+        let kind = self.catalog.volumes.get(&disk.from).map(|source| source.kind);
+        let is_kept = is_used || kind.is_none_or(|kind| keep_source && kind.is_named());
+        if !is_kept {
+            self.edit_volume(&disk.from, |it| it.state = VolumeState::Deleting);
+        }
+        self.describe_disk_move(vm, disk, kind.is_some())
+    }
+
+    /// Describes a completed move. `was_managed` is about its source, whose record may be gone by now.
+    pub fn describe_disk_move(&self, vm: &str, disk: &Relocation, was_managed: bool) -> String {
         let fate = match self.catalog.volumes.get(&disk.from) {
-            None => "the source is not a managed disk, and was left in place".to_owned(),
-            Some(source) if (keep_source && source.kind.is_named()) || is_used => {
+            Some(source) if source.state != VolumeState::Deleting => {
                 format!("the source was kept as disk {}", source.name)
             }
-            Some(_) => {
-                self.edit_volume(&disk.from, |it| it.state = VolumeState::Deleting);
-                "the source was deleted".to_owned()
-            }
+            _ if was_managed => "the source was deleted".to_owned(),
+            _ => "the source is not a managed disk, and was left in place".to_owned(),
         };
         let storage = self.storage_of(Path::new(&disk.to));
         format!("disk {} of VM {vm} was moved to storage {storage}; {fate}", disk.from)
@@ -191,6 +198,9 @@ impl State {
         let mut text = format!("the move of disk {} was aborted", disk.from);
         if std::mem::take(&mut moving.is_switched) {
             text = self.release_source(&task.vm_name, disk, moving.keep_source);
+            if self.version >= crate::version::FACTS {
+                task.results.push(text.clone());
+            }
             moving.disks.remove(0);
             if moving.disks.is_empty() {
                 return Next::Done(text);
@@ -201,7 +211,7 @@ impl State {
         let Some(failure) = &moving.failure else { return Next::Step(Step::CopyDisk) };
         let left = std::mem::take(&mut moving.disks);
         self.discard_targets(&left);
-        if task.by == BY_CLUSTER {
+        if task.by == Actor::Cluster {
             return Next::Done(text);
         }
         let left = Vec::from_iter(left.into_iter().map(|disk| disk.from)).join(", ");

@@ -15,8 +15,8 @@ pub(crate) mod apply;
 use bellwether_types::TaskId;
 
 use super::task::{Step, Task, TaskKind, Then};
-use crate::reconcile::BY_CLUSTER;
 use crate::state::{Desired, Place, State, Vm};
+use crate::tasks::actor::Actor;
 
 /// For how long the cluster does not migrate a VM by itself after an operator has cancelled its migration. A longer
 /// pause would be taken for a time from another leader's clock.
@@ -112,7 +112,7 @@ impl State {
     /// What an operator should know after cancelling this task; empty if there is nothing.
     pub fn cancel_note(&self, id: TaskId) -> String {
         let migration = self.tasks.get(&id).filter(|task| task.kind == TaskKind::Migrate);
-        let Some(task) = migration.filter(|task| task.by == BY_CLUSTER) else {
+        let Some(task) = migration.filter(|task| task.by == Actor::Cluster) else {
             return String::new();
         };
         let (vm, seconds) = (&task.vm_name, MIGRATION_PAUSE_MS / 1_000);

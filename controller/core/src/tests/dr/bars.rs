@@ -129,7 +129,7 @@ fn a_kept_vm_can_neither_start_nor_change() {
     assert_refused(a.begin(vm, TaskKind::Delete), "`bell replication disable web` at this site");
     switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
     assert_refused(a.begin(vm, TaskKind::Start), "bell dr switchover web");
-    let request = |kind| TaskRequest { vm, kind, node: None, by: reconcile::BY_CLUSTER.into() };
+    let request = |kind| TaskRequest { vm, kind, node: None, by: crate::Actor::Cluster.into() };
     assert_refused(a.apply(Change::BeginTask(request(TaskKind::Start))), "site b owns web");
     let revert =
         Change::BeginCheckpoint { request: request(TaskKind::Restore), name: "any".into() };

@@ -37,7 +37,7 @@ impl State {
     }
 
     fn take_checkpoint(&mut self, at: u64, request: TaskRequest, name: String) -> Applied {
-        let (vm, by) = (request.vm, request.by.clone());
+        let (vm, by) = (request.vm, request.actor());
         let name = if name.is_empty() { format!("checkpoint-{}", self.next_task) } else { name };
         if let Some(refusal) = refuse_name(&name) {
             return Err(Rejection::invalid(refusal));

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{Processor, StateFileRef, TaskId};
 
+use crate::Actor;
 use crate::state::Vm;
 use crate::storage::catalog::Finished;
 
@@ -36,7 +37,7 @@ pub struct Checkpoint {
     pub name: String,
     /// The task that takes it. Its files have this number.
     pub task: TaskId,
-    pub by: String,
+    pub by: Actor,
     /// None until all its files are complete.
     pub taken: Option<Taken>,
     /// The VM's disks are to become what they were then, and may be half of it.

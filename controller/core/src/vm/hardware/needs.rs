@@ -110,8 +110,9 @@ impl State {
         let why = |node: &Node| Some(format!("{} ({})", node.name, unmet(spec, true, node)?));
         match self.known_owners(spec).map(why).collect::<Option<Vec<_>>>() {
             Some(all) if !all.is_empty() => Err(Rejection::conflict(format!(
-                "cannot run VM {}: no node is eligible: {}",
+                "cannot run VM {}: {}: {}",
                 spec.name,
+                crate::legacy::NO_ELIGIBLE_NODE,
                 list_some(all.iter().take(NAMED_MAX).cloned(), all.len(), ", ")
             ))),
             _ => Ok(()),

@@ -17,6 +17,13 @@ impl State {
         let then = Vm { spec: vm.spec_of(&checkpoint.spec), ..now.clone() };
         [settings(&now.spec, &then.spec), disks(&now.spec, &then.spec), nics(&now, &then)].concat()
     }
+
+    /// The same without the OEM strings, which can hold secrets.
+    pub fn public_revert_changes(&self, vm: &Vm, checkpoint: &Taken) -> Vec<String> {
+        let mut checkpoint = checkpoint.clone();
+        checkpoint.spec.options.oem_strings = changed(vm, &vm.changes).spec.options.oem_strings;
+        self.revert_changes(vm, &checkpoint)
+    }
 }
 
 fn settings(now: &VmSpec, then: &VmSpec) -> Vec<String> {
@@ -151,5 +158,10 @@ mod tests {
             "NIC 02:00:5e:10:00:01 is removed",
         ];
         assert_eq!(model.state.revert_changes(&model.state.vms[&id], &taken), expected);
+
+        change(&mut model, vec![HardwareChange::OemStrings(vec!["secret".into()])]);
+        let vm = &model.state.vms[&id];
+        assert!(model.state.revert_changes(vm, &taken).concat().contains("secret"));
+        assert_eq!(model.state.public_revert_changes(vm, &taken), expected);
     }
 }

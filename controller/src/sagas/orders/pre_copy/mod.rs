@@ -292,7 +292,9 @@ fn request(about: v1::PreCopyProgress, pieces: Vec<MemoryPiece>) -> v1::LoadPiec
 impl Orders {
     /// Whether the attempt can load ahead; an older agent cannot.
     async fn can_load_ahead(&self, attempt: Attempt) -> Result<bool> {
-        let reply = self.load_ahead(attempt, v1::LoadPiecesRequest::default()).await;
+        let order = self.order(attempt.node, attempt.epoch)?;
+        let request = v1::LoadPiecesRequest { order, ..Default::default() };
+        let reply = self.agent(attempt.node)?.load_ahead(within(PREFETCH_TIMEOUT, request)).await;
         Ok(if_implemented(reply)?.is_some())
     }
 
@@ -342,15 +344,14 @@ impl Orders {
     ) -> Result<Option<Streaming<v1::PreCopyProgress>>> {
         // Without a deadline: it would be one of the whole stream.
         let mut agent = self.agent(source.node)?;
-        let reply = agent.pre_copy(Request::new(request)).await.map_err(unless_unknown_rpc);
-        if_implemented(reply.map(tonic::Response::into_inner))
+        if_implemented(agent.pre_copy(Request::new(request)).await)
     }
 
     /// Tells the source how many pieces the destination has read. One of an older release does not wait for that.
     async fn acknowledge(&self, source: &Runner, pieces: u64) -> Result<()> {
         let order = self.order(source.node, source.epoch)?;
         let request = within(SHORT, v1::AcknowledgePiecesRequest { order, pieces });
-        let reply = self.agent(source.node)?.acknowledge(request).await.map_err(unless_unknown_rpc);
+        let reply = self.agent(source.node)?.acknowledge(request).await;
         if_implemented(reply).map(drop)
     }
 }

@@ -6,7 +6,7 @@ use bellwether_core::tasks::task::Measures;
 use bellwether_proto::v1;
 
 use super::{Orders, PreCopy, Result, SHORT, Tail, within};
-use crate::sagas::answers::{if_implemented, unless_unknown_rpc};
+use crate::sagas::answers::if_implemented;
 
 impl PreCopy<'_> {
     /// Follows until the guest may be paused. If either side is too old, the memory goes through storage.
@@ -40,6 +40,6 @@ impl Orders {
             network: network.map(|it| it.to_string()).unwrap_or_default(),
         };
         let reply = self.agent(attempt.node)?.receive(within(SHORT, request)).await;
-        if_implemented(reply.map(tonic::Response::into_inner).map_err(unless_unknown_rpc))
+        if_implemented(reply)
     }
 }

@@ -1,0 +1,39 @@
+//! Facts that older controllers give only as text. Each function prefers the field that newer ones set.
+
+use bellwether_proto::v1;
+
+/// Older controllers, which set no `operation` either, mark a cancelled task only by the beginning of its error.
+pub fn was_cancelled(task: &v1::Task) -> bool {
+    task.cancelled || (task.operation.is_empty() && task.error.starts_with("cancelled by "))
+}
+
+/// A sentence for each disk that a task has moved.
+pub fn moved_disks(task: &v1::Task) -> Vec<&String> {
+    if !task.results.is_empty() {
+        return task.results.iter().collect();
+    }
+    task.log.iter().map(|line| &line.text).filter(|text| text.starts_with("disk /")).collect()
+}
+
+/// Whether a VM of a forecast cannot leave the drained node, and keeps running there.
+pub fn keeps_running(vm: &v1::ForecastStuck) -> bool {
+    vm.keeps_running.unwrap_or_else(|| vm.reason.starts_with("keeps running on "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_overrules_text_that_looks_like_the_fact() {
+        let reason = "keeps running on n1".to_owned();
+        let older = v1::ForecastStuck { reason, ..Default::default() };
+        assert!(keeps_running(&older));
+        assert!(!keeps_running(&v1::ForecastStuck { keeps_running: Some(false), ..older }));
+
+        let log = vec![v1::TaskLine { at_ms: 0, text: "disk /a is slow".into() }];
+        let older = v1::Task { log, ..Default::default() };
+        assert_eq!(moved_disks(&older), ["disk /a is slow"]);
+        assert_eq!(moved_disks(&v1::Task { results: vec!["moved".into()], ..older }), ["moved"]);
+    }
+}

@@ -1,0 +1,41 @@
+//! What a VM waits for while it does not run as it should.
+
+use super::Vm;
+use crate::{legacy, version};
+
+/// The fact that [`Vm::pending`] describes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Wait {
+    /// Its VMM has paused the guest, and reports this reason.
+    Paused(String),
+    /// Its failover has begun, and waits for the end of a suspension.
+    Suspension,
+    /// Its migration waits for an unreachable destination, which is not failed over.
+    Destination,
+    Other,
+}
+
+impl Vm {
+    pub(crate) fn set_pending(&mut self, cluster_version: u32, wait: Wait, text: String) {
+        self.pending = Some(text);
+        self.wait = (cluster_version >= version::FACTS).then_some(wait);
+    }
+
+    /// Clears [`Vm::pending`] if the VM waits for this.
+    pub(crate) fn end_wait(&mut self, ended: &Wait) {
+        self.pending.take_if(|text| match &self.wait {
+            Some(wait) => wait == ended,
+            None => legacy::wait(text) == *ended,
+        });
+    }
+
+    /// The recorded reason for which its VMM has paused the guest.
+    pub(crate) fn held_for(&self) -> Option<&str> {
+        let text = self.pending.as_deref()?;
+        match &self.wait {
+            Some(Wait::Paused(reason)) => Some(reason),
+            Some(_) => None,
+            None => legacy::pause_reason(text),
+        }
+    }
+}

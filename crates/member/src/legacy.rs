@@ -1,0 +1,47 @@
+//! Reads the errors of peers that give a fact only as text. Nothing else in this crate reads a message.
+
+use tonic::{Code, Status};
+
+pub(crate) const LOST: &str = "the connection was closed unexpectedly";
+
+/// Whether an error says that a storage is full, although its code is not `RESOURCE_EXHAUSTED`. Linux's numbers are
+/// those of `ENOSPC` and `EDQUOT`.
+pub fn reports_full_storage(message: &str) -> bool {
+    let phrases = ["(os error 28)", "(os error 122)", "No space left: the last "];
+    phrases.iter().any(|it| message.contains(it))
+}
+
+/// The message of a peer's answer. A peer that relays a call can pass on tonic's error for its own connection, which
+/// is put into plain words.
+pub(crate) fn without_transport_terms(status: &Status) -> String {
+    const TERMS: [&str; 3] =
+        ["h2 protocol error", "error reading a body from connection", "transport error"];
+    let message = status.message();
+    // These repeat the caller's own words, and never come from a broken connection.
+    let is_echo = matches!(
+        status.code(),
+        Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
+    );
+    let start = TERMS.iter().filter_map(|it| message.find(it)).min().filter(|_| !is_echo);
+    start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
+}
+
+/// When a peer's process ends, rustls reports a missing `close_notify` and refers to its manual. HTTP/2 keeps only
+/// the text of that error.
+pub(crate) fn without_tls_terms(text: String) -> String {
+    if text.contains("close_notify") { LOST.into() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reason_of;
+
+    #[test]
+    fn a_name_that_looks_like_an_error_is_not_taken_for_one() {
+        let unknown = Status::not_found("there is no VM `transport error`");
+        assert_eq!(reason_of(&unknown), unknown.message());
+        assert!(!reports_full_storage("open `/No space left`: Permission denied (os error 13)"));
+        assert!(reports_full_storage(&std::io::Error::from_raw_os_error(122).to_string()));
+    }
+}
