@@ -4,7 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::rc::Rc;
-use std::task::Poll;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures::future::{Either, select};
 
@@ -132,6 +133,39 @@ impl<T> Queue<T> {
     pub async fn pop(&self) -> T {
         let items = Rc::clone(&self.items);
         self.signal.until(move || items.borrow_mut().pop_front()).await
+    }
+}
+
+/// The kernel gives its tasks no wakers. This does, for the product's code that waits with them.
+pub struct Wakers {
+    kernel: Kernel,
+    woken: Arc<Mutex<Vec<TaskNo>>>,
+}
+
+struct Wakeup(TaskNo, Arc<Mutex<Vec<TaskNo>>>);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).push(self.0);
+    }
+}
+
+impl Wakers {
+    pub fn new(kernel: &Kernel) -> Self {
+        Self { kernel: kernel.clone(), woken: Arc::default() }
+    }
+
+    /// Both the future that waits and the one that wakes it have to run in this.
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
+        let waker = Waker::from(Arc::new(Wakeup(self.kernel.current(), Arc::clone(&self.woken))));
+        let mut work = Box::pin(work);
+        let polled = std::future::poll_fn(|_| {
+            let polled = work.as_mut().poll(&mut Context::from_waker(&waker));
+            let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+            woken.drain(..).for_each(|task| self.kernel.wake(task));
+            polled
+        });
+        polled.await
     }
 }
 

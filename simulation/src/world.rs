@@ -19,7 +19,7 @@ use crate::rng::Rng;
 use crate::run::Line;
 use crate::scenario::Cluster;
 use crate::storage::Storage;
-use crate::sync::Signal;
+use crate::sync::{Signal, Wakers};
 
 /// What an agent keeps in its runtime directory, whose life is the boot's.
 #[derive(Clone, Debug, Default)]
@@ -66,6 +66,7 @@ pub struct Facts {
 /// The world of one run.
 pub struct World {
     pub kernel: Kernel,
+    pub wakers: Wakers,
     pub net: Net,
     pub storage: Storage,
     pub oracle: RefCell<Oracle>,
@@ -128,6 +129,7 @@ impl World {
         let oracle = RefCell::new(Oracle::new(&kernel, &storage));
         let world = Self {
             vmm_ended: Signal::new(&kernel),
+            wakers: Wakers::new(&kernel),
             net,
             storage,
             oracle,

@@ -1,7 +1,12 @@
 //! Commits changes, waits for them, and turns refusals into the statuses of the API.
 
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_controller_steps::{Cause, Log};
 use bellwether_core::command::Change;
-use bellwether_core::{Outcome, Rejection, RejectionKind, version};
+use bellwether_core::{Outcome, Rejection, RejectionKind, State, version};
 use bellwether_member::not_started;
 use bellwether_raft::{ConfirmedLeadership, ProposeError};
 use tonic::Status;
@@ -65,13 +70,75 @@ pub fn not_proposed(controller: &Controller, error: &ProposeError) -> Status {
 /// Waits until `test` finds something in the replicated state.
 pub async fn until<T>(
     controller: &Controller,
-    mut test: impl FnMut(&bellwether_core::State) -> Option<T>,
+    mut test: impl FnMut(&State) -> Option<T>,
 ) -> Result<T, Status> {
     let mut states = controller.raft.watch_state();
     loop {
         if let Some(found) = test(&controller.state()) {
             return Ok(found);
         }
-        states.changed().await.map_err(|_| Status::aborted("this controller is stopping"))?;
+        states.changed().await.map_err(|_| stopping())?;
+    }
+}
+
+fn stopping() -> Status {
+    Status::aborted("this controller is stopping")
+}
+
+/// The controller as the steps of disaster recovery and of long work see it.
+#[derive(Clone)]
+pub struct Leading(pub Arc<Controller>);
+
+impl Leading {
+    pub fn of(controller: &Arc<Controller>) -> Self {
+        Self(Arc::clone(controller))
+    }
+}
+
+impl Log for Leading {
+    type Error = Status;
+
+    fn error(cause: Cause, text: String) -> Status {
+        match cause {
+            Cause::Aborted => Status::aborted(text),
+            Cause::Refused => Status::failed_precondition(text),
+            Cause::NotStarted => not_started(text),
+            Cause::Invalid => Status::invalid_argument(text),
+            Cause::TimedOut => Status::deadline_exceeded(text),
+        }
+    }
+
+    fn rejected(rejection: Rejection) -> Status {
+        refusal(rejection)
+    }
+
+    fn text(error: &Status) -> &str {
+        error.message()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.clock.now_ms()
+    }
+
+    async fn sleep(&self, duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        self.0.state()
+    }
+
+    fn changed(&self) -> impl Future<Output = Result<(), Status>> + use<> {
+        let mut states = self.0.raft.watch_state();
+        states.mark_unchanged();
+        async move { states.changed().await.map_err(|_| stopping()) }
+    }
+
+    async fn propose(&self, change: Change) -> Result<Outcome, Status> {
+        self.0.propose(change).await.map_err(|error| not_proposed(&self.0, &error))
+    }
+
+    async fn failpoint(&self, name: &'static str) {
+        bellwether_failpoint::hold(name).await;
     }
 }

@@ -1,4 +1,5 @@
-//! The leader's part in disaster recovery (ADR 0043).
+//! The leader's part in disaster recovery (ADR 0043). The order of its decisions and commits is in
+//! [`bellwether_controller_steps::dr`], which the simulator runs too.
 //!
 //! | module | job |
 //! |---|---|
@@ -7,6 +8,7 @@
 //! | [`incoming`] | receives points, and takes over or gives up the VMs |
 //! | [`plans`] | tests, recovery plans and drills |
 //! | `readiness` | whether the VMs would start at the other site |
+//! | `site` | gives those steps their I/O |
 
 mod duties;
 pub mod incoming;
@@ -16,7 +18,9 @@ pub mod outgoing;
 pub mod plans;
 mod readiness;
 pub mod service;
+mod site;
 
+pub use bellwether_controller_steps::dr::Problems;
 use bellwether_core::Outcome;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication};
@@ -26,22 +30,11 @@ use tonic::Status;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::tasks::Task;
-pub use duties::{Problems, keep};
+pub use duties::keep;
 pub use readiness::{failover_readiness, refresh_readiness};
 
 pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Status> {
     commit(controller, Change::Dr(change)).await
-}
-
-/// Records that a committed point has the VMs that were joining when its stream was `opened`.
-pub async fn note_joined(controller: &Controller, opened: &Replication) -> Result<(), Status> {
-    let has_joined =
-        |now: &Replication| opened.joining.iter().all(|vm| now.joined().any(|it| it == *vm));
-    if opened.joining.is_empty() || has_joined(&find(controller, &opened.id)?) {
-        return Ok(());
-    }
-    let (id, generation, vms) = (opened.id.clone(), opened.generation, opened.joining.clone());
-    change(controller, DrChange::Joined { id, generation, vms }).await.map(drop)
 }
 
 /// A replication by its ID, or by a name as in `ReplicationRequest`.
@@ -70,8 +63,4 @@ fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::Recovery
         notes,
         ..Default::default()
     }
-}
-
-fn overtaken(name: &str) -> Status {
-    Status::failed_precondition(format!("a failover has overtaken the switchover of {name}"))
 }

@@ -55,7 +55,7 @@ pub async fn run(this: This) {
                     this.process,
                 );
                 crate::readiness::start(&this.world, &leader.leadership, this.process);
-                crate::sites::begin(&this.world, &leader.leadership, this.process).await;
+                crate::sites::begin(&this.world, &leader.leadership).await;
                 leader.lead().await;
                 leader.end();
                 this.world.hit("raft", "deposed");

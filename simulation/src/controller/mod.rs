@@ -4,6 +4,7 @@
 
 mod evictions;
 mod lead;
+mod leading;
 mod maintenance;
 mod orders;
 mod switches;
@@ -27,6 +28,7 @@ use crate::world::Shared;
 use crate::{crashes, faults, rotation};
 
 pub use lead::Leadership;
+pub use leading::Leading;
 
 /// How long a request waits for an election to end.
 const ELECTION_WAIT_MAX: Nanos = 5 * SECOND;

@@ -30,6 +30,7 @@ pub struct Orders {
     term: u64,
     task: TaskId,
     via: Via,
+    is_for_switchover: bool,
     vm_id: VmId,
     vm: Option<Vm>,
 }
@@ -86,6 +87,10 @@ impl Agents for Orders {
         if copied.gave_up {
             let error = "the guest changes its memory faster than the storage takes it".into();
             return Err(Failure::Refused { error, retry: Retry::OtherNode });
+        }
+        if self.is_for_switchover {
+            let released = crate::sites::mirror(&self.controller.world, self.term, self.vm_id);
+            released.await.map_err(|error| Failure::Refused { error, retry: Retry::OtherNode })?;
         }
         Ok((measures, None))
     }
@@ -185,6 +190,7 @@ impl Orders {
             term: *term,
             task: task.id,
             via: task.via,
+            is_for_switchover: task.is_for_switchover(),
             vm_id: task.vm,
             vm,
         }

@@ -2,8 +2,7 @@
 
 use std::rc::Rc;
 
-use bellwether_core::dr::witness::Grants;
-use bellwether_core::dr::{DrChange, Role};
+use bellwether_core::dr::DrChange;
 
 use super::pair::{PEER_LINK, Pair};
 use crate::kernel::MS;
@@ -117,19 +116,16 @@ pub fn happen(pair: &Rc<Pair>, index: usize, event: Event) {
                 faults::inject(world, &Fault::Power { node, for_ms });
             }
         }
-        (Event::ElectionAtWitness, _) => pair.witness.borrow_mut().grants = Grants::new(now / MS),
+        (Event::ElectionAtWitness, _) => {
+            pair.witness.elections.set(pair.witness.elections.get() + 1)
+        }
         (Event::Switchover { is_cold }, Some(lead)) => {
             lead.spawn(async move |lead| lead.switch_over(is_cold).await);
         }
         (Event::AddVm, Some(lead)) => lead.spawn(async |lead| lead.add_vm().await),
-        (Event::Failover, Some(lead)) => lead.spawn(async |lead| {
-            let own = lead.own()?;
-            matches!(own.role, Role::Replica | Role::Surrendered { .. }).then_some(())?;
-            lead.pair.forced.borrow_mut().insert(own.next_generation());
-            lead.fail_over(&own, "admin").await
-        }),
+        (Event::Failover, Some(lead)) => lead.spawn(async |lead| lead.force_failover().await),
         (Event::Confirm, Some(lead)) => lead.spawn(async |lead| {
-            lead.pair.has_confirmed.set(true);
+            lead.part.pair.has_confirmed.set(true);
             lead.commit(DrChange::Confirm { id: super::ID.into(), by: "admin".into() }).await
         }),
         (_, None) => {}

@@ -3,25 +3,25 @@
 //! Each site is an ordinary [`World`] with its own scheduler. The two advance in turn by [`STEP`], and no message
 //! between them is faster than that, so neither can see the other's future.
 
-mod automatic;
-mod duties;
+mod calls;
+mod data;
 mod events;
 mod lead;
 mod oracle;
 mod pair;
+mod witness;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bellwether_core::command::Change;
-use bellwether_core::dr::witness::Grants;
 use bellwether_core::dr::{self, Automatic, DrChange, ReplicaVm};
-use bellwether_core::{State, version};
+use bellwether_core::version;
 use bellwether_types::{ClusterId, VmId, WatchdogTiming};
-pub(crate) use lead::{begin, withhold_grants};
+pub(crate) use lead::{begin, mirror, withhold_grants};
 use oracle::Oracle;
 pub(crate) use pair::Pair;
-use pair::{Files, Site, Witness};
+use pair::{Files, Site};
 
 use crate::admin::{self, Told};
 use crate::coverage::Coverage;
@@ -77,7 +77,7 @@ pub fn run(seed: u64) -> Run {
     sites[0].files.set(Files { generation: 1, are_live: true, point: None });
     let pair = Rc::new(Pair {
         sites,
-        witness: RefCell::new(Witness { state: State::default(), grants: Grants::new(0) }),
+        witness: <_>::default(),
         cut_until: <_>::default(),
         trouble_permille: Cell::new(0),
         rng: RefCell::new(Rng::of(seed, "link")),
@@ -166,23 +166,15 @@ fn replicate(pair: &Pair, has_witness: bool) -> Result<VmId, String> {
     let vm = pair.sites[0].world.find_vm(&name).ok_or("sites: the VM was not created")?;
     for (index, peer) in [(1, 0), (0, 1)] {
         let site = paired(ids[index], NAMES[index]);
-        pair.witness.borrow_mut().state.dr.sites.insert(site.id, site);
+        pair.witness.state.borrow_mut().dr.sites.insert(site.id, site);
         for other in [peer, 2] {
             let site = paired(ids[other], NAMES[other]);
             commit(pair, index, DrChange::Pair { site, invitation: None })?;
         }
-        let create = DrChange::Create {
-            id: ID.into(),
-            name: name.clone(),
-            peer: ids[peer],
-            is_home: index == 0,
-            vms: [(vm, ReplicaVm { name: name.clone(), ..<_>::default() })].into(),
-            settings: <_>::default(),
-            seed_repository: String::new(),
-        };
-        commit(pair, index, create)?;
     }
-    commit(pair, 0, DrChange::Announced { id: ID.into() })?;
+    let vms = [(vm, ReplicaVm { name: name.clone(), ..<_>::default() })].into();
+    commit(pair, 0, calls::create(ids[1], true, name, vms))?;
+    wait(pair, || pair.sites[1].files.get().point.is_some())?;
     let fence_ms = WatchdogTiming::default().wait_ms;
     let automatic = has_witness.then_some(Automatic { witness: ids[2], fence_ms });
     // The owner gets its first lease meanwhile.

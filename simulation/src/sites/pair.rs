@@ -4,14 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bellwether_core::command::Change;
-use bellwether_core::dr::witness::{Grants, LEASE_MS, Verdict};
-use bellwether_core::dr::{DrChange, Encoded, Replication, Vote};
-use bellwether_core::{Command, Place, State, Vm};
+use bellwether_core::dr::{Encoded, Replication};
+use bellwether_core::{Place, Vm};
 use bellwether_types::VmId;
 
 use super::lead::Lead;
-use super::{GROUP, ID, STEP};
+use super::witness::Witness;
+use super::{GROUP, STEP};
 use crate::kernel::{MS, Nanos, ProcId, SECOND};
 use crate::rng::Rng;
 use crate::storage::{DiskRecord, StateFile};
@@ -23,7 +22,7 @@ pub const PEER_LINK: usize = 2;
 
 pub struct Pair {
     pub sites: [Site; 2],
-    pub witness: RefCell<Witness>,
+    pub witness: Witness,
     pub cut_until: [Cell<Nanos>; 3],
     /// The share of messages that are lost, of those that are late, and of those that are sent twice.
     pub trouble_permille: Cell<u32>,
@@ -42,7 +41,12 @@ pub struct Site {
     /// All hosts have lost power, and no leader has committed `Doubt` since.
     pub was_down: Cell<bool>,
     pub files: Cell<Files>,
+    /// The last point that began to arrive.
+    begun: Cell<Sent>,
 }
+
+/// A point's generation, the term of its sender, and its index. Streams deliver points in this order.
+pub type Sent = (u64, u64, usize);
 
 /// Like the product's replica, the files remember their generation, so that a deposed leader cannot change them.
 #[derive(Clone, Copy, Default)]
@@ -63,6 +67,12 @@ pub struct PointVm {
     pub runs: bool,
     pub top: u64,
     pub memory: Option<StateFile>,
+}
+
+impl AsRef<Vm> for PointVm {
+    fn as_ref(&self) -> &Vm {
+        &self.vm
+    }
 }
 
 pub fn encode(point: usize) -> Encoded {
@@ -90,7 +100,8 @@ impl Pair {
 
 impl Site {
     pub fn new(world: Shared) -> Self {
-        Self { world, leads: RefCell::default(), was_down: Cell::default(), files: Cell::default() }
+        let (leads, was_down, files, begun) = Default::default();
+        Self { world, leads, was_down, files, begun }
     }
 
     /// The newest leader, which may be dead or deposed.
@@ -119,16 +130,18 @@ impl Site {
         PointVm { vm, runs, top, memory }
     }
 
-    /// Returns whether the replica now has this point or a newer one.
-    pub fn receive(&self, generation: u64, point: usize) -> bool {
+    /// Returns false for a point that is repeated or overtaken.
+    pub fn begin_point(&self, sent: Sent) -> bool {
+        self.begun.replace(self.begun.get().max(sent)) < sent
+    }
+
+    /// Returns whether the replica now has this point.
+    pub fn receive(&self, sent @ (generation, _, point): Sent) -> bool {
         let files = self.files.get();
-        let is_taken = !files.are_live && generation >= files.generation;
+        let is_taken =
+            !files.are_live && generation >= files.generation && self.begun.get() == sent;
         if is_taken {
-            self.files.set(Files {
-                generation,
-                are_live: false,
-                point: files.point.max(Some(point)),
-            });
+            self.files.set(Files { generation, are_live: false, point: Some(point) });
         }
         is_taken
     }
@@ -154,25 +167,5 @@ impl Site {
         if files.are_live && files.generation < generation {
             self.files.set(Files { generation, are_live: false, point: None });
         }
-    }
-}
-
-/// The third site: one replicated state without a log, and its leader's timer.
-pub struct Witness {
-    pub state: State,
-    pub grants: Grants,
-}
-
-impl Witness {
-    /// Answers a claim with the generation of the vote, and a lease.
-    pub fn answer(&mut self, claim: &Vote, is_takeover: bool, now: u64) -> (u64, u64) {
-        let mut verdict = self.grants.judge(self.state.dr.votes.get(ID), claim, is_takeover, now);
-        if verdict == Verdict::Commit {
-            let change = Change::Dr(DrChange::Vote { id: ID.into(), vote: claim.clone() });
-            self.state.apply(Command { at: now, change });
-            verdict = self.grants.judge(self.state.dr.votes.get(ID), claim, is_takeover, now);
-        }
-        let voted = self.state.dr.votes.get(ID).map_or(0, |vote| vote.generation);
-        (voted, if verdict == Verdict::Grant { LEASE_MS } else { 0 })
     }
 }

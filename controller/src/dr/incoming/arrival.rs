@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::dr::{DrChange, ReplicaFile, Replication, Role};
+use bellwether_controller_steps::dr as steps;
+use bellwether_core::dr::{Prepared, ReplicaFile, Replication, Role};
 use bellwether_core::placement::planner::{Planner, Wish};
 use bellwether_core::storage::catalog::DEFAULT_STORAGE;
 use bellwether_core::{Desired, Place, State, TaskKind, Vm};
-use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::DiskBus;
@@ -19,10 +19,10 @@ use tonic::Status;
 use super::described::{self, Described};
 use super::local::{ADDRESS_VALUE, Arrival, arrival_plan};
 use super::{files, points};
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
-use crate::dr::overtaken;
 use crate::dr::unmeasured_switchover;
-use crate::dr::{Problems, change, find, link};
+use crate::dr::{Problems, find, link};
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
@@ -161,26 +161,8 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Accepts or refuses a surrender, permanently.
-pub async fn take_ownership(
-    controller: &Arc<Controller>,
-    replication: &Replication,
-    generation: u64,
-    attempt: u64,
-) -> Result<v1::ReplicationView, Status> {
-    if generation > replication.generation {
-        return Err(Status::aborted("the other site has not learned of this generation yet"));
-    }
-    if generation == replication.generation {
-        let objection = objection(&controller.state(), replication, attempt);
-        answer(controller, replication, attempt, objection).await?;
-        failpoint::hold("dr.arrival.accepted").await;
-    }
-    Ok(link::view(&find(controller, &replication.id)?))
-}
-
-fn objection(state: &State, replication: &Replication, attempt: u64) -> Option<String> {
-    let prepared = replication.prepared.as_ref().filter(|it| it.attempt == attempt)?;
+/// Why this site could not run the VMs of a final point.
+pub fn objection(state: &State, replication: &Replication, prepared: &Prepared) -> Option<String> {
     let checked = points::decode(&prepared.point).and_then(|point| {
         let cold = point.vms.iter().all(|vm| vm.memory.is_none());
         check_vms(state, replication, &point.vms, cold)
@@ -188,33 +170,17 @@ fn objection(state: &State, replication: &Replication, attempt: u64) -> Option<S
     checked.err().map(|status| status.message().to_owned())
 }
 
-/// Commits `Accept`. After a refusal it deletes the state files that came with the attempt.
-pub(super) async fn answer(
-    controller: &Controller,
-    replication: &Replication,
-    attempt: u64,
-    objection: Option<String>,
-) -> Result<(), Status> {
-    let (id, generation) = (replication.id.clone(), replication.generation);
-    change(controller, DrChange::Accept { id, generation, attempt, objection }).await?;
-    let prepared = replication.prepared.as_ref().filter(|it| it.attempt == attempt);
-    let now = find(controller, &replication.id)?;
-    let is_refused = now.generation == generation && has_refused(&now, attempt);
-    if let Some(prepared) = prepared.filter(|_| is_refused) {
-        let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
-        let file = |it: v1::StateFile| ReplicaFile {
-            storage: DEFAULT_STORAGE.into(),
-            path: it.path,
-            bytes: 0,
-        };
-        let unused = memory.map(file).collect();
-        files::discard(controller, unused).await;
-    }
+/// Deletes the state files that came with a final point.
+pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Result<(), Status> {
+    let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
+    let file = |it: v1::StateFile| ReplicaFile {
+        storage: DEFAULT_STORAGE.into(),
+        path: it.path,
+        bytes: 0,
+    };
+    let unused = memory.map(file).collect();
+    files::discard(controller, unused).await;
     Ok(())
-}
-
-pub(super) fn has_refused(replication: &Replication, attempt: u64) -> bool {
-    replication.refused.as_ref().is_some_and(|(last, _)| *last >= attempt)
 }
 
 /// Waits until the VMs of this generation exist here, and those that are to run have started.
@@ -335,7 +301,7 @@ pub async fn switchover_here(
             let now = find(controller, id)?;
             if task.is_resumed && now.owns() {
                 if now.by_attempt == 0 {
-                    return Err(overtaken(&now.name));
+                    return Err(steps::overtaken::<Leading>(&now.name));
                 }
                 follow(controller, id, now.generation, progress).await?;
                 return Ok(unmeasured_switchover(task, &now));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use bellwether_controller_steps::dr::other_vms;
 use bellwether_core::State;
 use bellwether_core::storage::catalog::{DEFAULT_STORAGE, VOLUME_BYTES_MAX, VolumeKind};
 use bellwether_core::vm::hardware::drives::is_cd;
@@ -15,6 +16,7 @@ use prost::Message;
 use tonic::Status;
 
 use crate::backup::record::{self, INITRD, KERNEL, disk_file};
+use crate::base::commit::Leading;
 
 /// The largest consistency group.
 const VMS_MAX: usize = 32;
@@ -148,14 +150,8 @@ pub fn from_peer(
     let ids = BTreeSet::from_iter(all.iter().map(|vm| vm.id));
     match ids.len() == all.len() && expected.is_none_or(|expected| expected == ids) {
         true => Ok(all),
-        false => Err(other_vms()),
+        false => Err(other_vms::<Leading>()),
     }
-}
-
-pub fn other_vms() -> Status {
-    Status::invalid_argument(
-        "these are not the VMs of the replication; disable it, and enable it again",
-    )
 }
 
 fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use bellwether_controller_steps::dr::{self as steps, Choice, FailoverSource};
 use bellwether_core::State;
 use bellwether_core::command::Change;
-use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_core::dr::{DrChange, Replication};
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
 use tonic::Status;
@@ -13,8 +14,9 @@ use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
 use super::points::{point, vm_of};
 use super::quarantine::{self, Quarantines};
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
-use crate::dr::{Problems, change, find, link};
+use crate::dr::{change, find, link};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
 
@@ -76,72 +78,44 @@ async fn prepare(
 ) -> Result<(v1::RecoveryReport, Option<DrChange>), Status> {
     let begun_ms = controller.clock.now_ms();
     let replication = &until_left(controller, id, progress).await?.without_joining();
-    let Replication { id, name, .. } = replication;
     let choice = request.point.clone().unwrap_or_default();
     let is_chosen = choice.number != 0 || choice.at_ms != 0 || choice.frozen;
     let mut told = v1::RecoveryReport { mode: "failover".into(), begun_ms, ..<_>::default() };
     told.vms = own_vms(&controller.state(), replication);
-    // Its point could not be restored, so another one may be chosen.
-    let is_stuck = matches!(replication.role, Role::Arriving { point: None, .. })
-        && controller.part::<Problems>().of(id).is_some();
-    let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
-    let number = match &replication.role {
-        role if *role == Role::Replica || is_stuck => {
-            progress.step("reading the recovery point");
-            let mut chosen = point(controller, replication, &choice).await?;
-            // The newest point may be unreadable, which must not prevent a failover to an older one.
-            if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
-                quarantines = quarantine::later(&chosen, &newest);
-            }
-            told.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
-            if !is_by_id {
-                quarantines.clear();
-            }
-            quarantine::add(&mut chosen, &quarantines);
-            preview(&controller.state(), replication, &chosen, &mut told)?;
-            // Without a choice, a point that is committed meanwhile is even better.
-            Some(chosen.summary.filter(|_| is_chosen).map_or(0, |summary| summary.number))
+    let read_point = async {
+        progress.step("reading the recovery point");
+        let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
+        let mut chosen = point(controller, replication, &choice).await?;
+        // The newest point may be unreadable, which must not prevent a failover to an older one.
+        if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
+            quarantines = quarantine::later(&chosen, &newest);
         }
-        Role::Surrendered { .. } if !is_chosen => {
-            told.notes.push(
-                "this site was switching over, and keeps its disks; what the other site may have written since is lost"
-                    .into(),
-            );
-            Some(0)
+        told.notes.extend(quarantine_notes(replication, &quarantines, is_by_id, request)?);
+        if !is_by_id {
+            quarantines.clear();
         }
-        _ if replication.owns() => {
-            told.notes.push(format!("this site already owns {name}; nothing was changed"));
-            None
-        }
-        _ => {
-            return Err(Status::failed_precondition(format!(
-                "this site holds no recovery points of {name}; see `bell replication status {name}`"
-            )));
-        }
+        quarantine::add(&mut chosen, &quarantines);
+        preview(&controller.state(), replication, &chosen, &mut told)?;
+        Ok((chosen.summary.map_or(0, |summary| summary.number), quarantines))
     };
-    if number.is_some() {
+    let asked = Choice { has_point: is_chosen, start: !request.no_start, by };
+    let failover =
+        steps::plan_failover(&Leading::of(controller), replication, asked, read_point).await?;
+    told.notes.extend(match failover.source {
+        FailoverSource::Point => None,
+        FailoverSource::OwnDisks => Some(
+            "this site was switching over, and keeps its disks; what the other site may have written since is lost"
+                .into(),
+        ),
+        FailoverSource::None => {
+            Some(format!("this site already owns {}; nothing was changed", replication.name))
+        }
+    });
+    if failover.change.is_some() {
         told.notes.extend(warnings(controller, replication, is_chosen));
     }
-    let generation = replication.generation;
-    told.number = match number {
-        Some(_) if !is_stuck => replication.next_generation(),
-        _ if matches!(replication.role, Role::Arriving { .. }) => generation,
-        _ => 0,
-    };
-    let (id, start, by) = (id.clone(), !request.no_start, by.to_owned());
-    let vms = replication.vms.keys().copied().filter(|_| is_chosen && is_by_id).collect();
-    Ok((
-        told,
-        number.map(|number| DrChange::Failover {
-            id,
-            generation,
-            number,
-            start,
-            by,
-            quarantines,
-            vms,
-        }),
-    ))
+    told.number = failover.awaited;
+    Ok((told, failover.change))
 }
 
 /// Cluster version 2 cannot keep a later quarantine, so there the VM must not start.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bellwether_core::State;
-use bellwether_core::dr::{DrChange, Install, Memory, ReplicaFile, Replication, Role};
+use bellwether_core::dr::{DrChange, Encoded, Install, Memory, ReplicaFile, Replication, Role};
 use bellwether_core::storage::catalog::{Volume, VolumeKind, VolumeState, check_name};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
@@ -20,24 +20,21 @@ use crate::base::controller::Controller;
 use crate::dr::change;
 use crate::dr::incoming::Incoming;
 
-/// Reverts the replica to the point of a failover.
+/// Reverts the replica to the point of a failover. Returns that point, and the tokens of its files.
 pub async fn promote(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<(), Status> {
-    let Role::Arriving { number, .. } = replication.role else { return Ok(()) };
-    let (id, generation) = (replication.id.clone(), replication.generation);
-    controller.part::<Incoming>().end_stream(&id);
+    number: u64,
+) -> Result<(Encoded, BTreeMap<String, String>), Status> {
+    controller.part::<Incoming>().end_stream(&replication.id);
     let job = |replica| Job::Promote(v1::PromoteJob { replica, number });
     let point = points::restored(replication, run(controller, replication, job).await?)?;
-    failpoint::hold("dr.arrival.promoted").await;
     let tokens = point.vms.iter().flat_map(|vm| {
         let tracked = vm.files.iter().filter(|file| !file.token.is_empty());
         tracked.map(move |file| (format!("{}/{}", vm.vm_id, file.name), file.token.clone()))
     });
     let base_tokens = tokens.collect();
-    let promoted = DrChange::Promoted { id, generation, point: points::encode(point), base_tokens };
-    change(controller, promoted).await.map(drop)
+    Ok((points::encode(point), base_tokens))
 }
 
 /// Creates a VM that arrives, or updates the one that this site has kept.

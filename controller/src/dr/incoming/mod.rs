@@ -21,7 +21,7 @@ mod stream;
 mod tests;
 
 pub use arrival::{
-    await_arrival, cannot_keep_changes, check_arrival, switchover_here, take_ownership,
+    await_arrival, cannot_keep_changes, check_arrival, discard_memory, objection, switchover_here,
 };
 use bellwether_core::dr::Replication;
 use bellwether_proto::v1;

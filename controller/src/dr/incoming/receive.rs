@@ -5,9 +5,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bellwether_controller_steps::dr as steps;
 use bellwether_core::State;
-use bellwether_core::dr::{DrChange, Prepared, ReplicaVm, Replication};
-use bellwether_failpoint as failpoint;
+use bellwether_core::dr::{DrChange, Encoded, ReplicaVm, Replication};
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::VmId;
@@ -17,11 +17,12 @@ use tonic::{Code, Status};
 use super::described::{self, Described, EPOCH_MAX};
 use super::files::{self, Layout, Origins};
 use super::reception::Newest;
-use super::{arrival, points, reported};
+use super::{points, reported};
 use crate::backup::record;
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
-use crate::dr::{change, find, note_joined};
+use crate::dr::{change, find};
 
 /// A state file holds the memory, and the pages that each round of a pre-copy has written again.
 const STATE_FILE_FACTOR: u64 = 6;
@@ -80,12 +81,10 @@ impl<'a> Receiving<'a> {
                     .part::<Incoming>()
                     .note_fingerprint(id, self.begun.load(Ordering::Relaxed));
                 controller.part::<crate::dr::Problems>().clear(id);
-                // Before the owner hears of the point.
-                note_joined(self.controller, self.replication).await?;
                 let (number, attempt) = (point.number, point.attempt);
-                if attempt != 0 {
-                    self.prepare(point).await?;
-                }
+                let encode = || self.checked(point);
+                steps::commit_point(&Leading::of(controller), self.replication, attempt, encode)
+                    .await?;
                 Ok(Some(Kind::Committed(v1::ReplicaPoint { number, attempt, ..<_>::default() })))
             }
             kind @ (Kind::Hashes(_) | Kind::Mark(_)) => Ok(Some(kind)),
@@ -93,15 +92,11 @@ impl<'a> Receiving<'a> {
         }
     }
 
-    async fn prepare(&self, point: v1::ReplicaPoint) -> Result<(), Status> {
-        let (id, generation) = (self.replication.id.clone(), self.replication.generation);
-        // A refusal deletes the point's state files, so their paths are checked before they are recorded.
-        let now = find(self.controller, &id)?;
+    /// A refusal deletes the state files of a final point, so their paths are checked before they are recorded.
+    fn checked(&self, point: v1::ReplicaPoint) -> Result<Encoded, Status> {
+        let now = find(self.controller, &self.replication.id)?;
         point.vms.iter().try_for_each(|vm| reported::check(&self.controller.state(), &now, vm))?;
-        let prepared = Prepared { attempt: point.attempt, point: points::encode(point) };
-        change(self.controller, DrChange::Prepare { id, generation, prepared }).await?;
-        failpoint::hold("dr.arrival.prepared").await;
-        Ok(())
+        Ok(points::encode(point))
     }
 }
 
@@ -157,15 +152,9 @@ impl<'a> Inbound<'a> {
         let Receiving { controller, replication: opened, .. } = *self.stream;
         self.begun_ms = self.stream.now_ms();
         let described = described::from_peer(&controller.state(), &vms, None)?;
-        self.check_members(&described).await?;
-        let replication = find(controller, &opened.id)?;
-        // This point overwrites the final one of that attempt, whose memory must then never resume.
-        if let Some(prepared) = replication.prepared.as_ref().filter(|it| it.attempt != attempt)
-            && !arrival::has_refused(&replication, prepared.attempt)
-        {
-            let why = "the owner has continued to replicate".to_owned();
-            arrival::answer(controller, &replication, prepared.attempt, Some(why)).await?;
-        }
+        let members = BTreeSet::from_iter(described.iter().map(|vm| vm.id));
+        let replication =
+            steps::admit_point(&Leading::of(controller), opened, &members, attempt).await?;
         let first = files::take_first_origins(&mut vms, &described);
         let mut before = match self.origins.replace(files::origins(&described)) {
             Some(before) => before,
@@ -193,20 +182,6 @@ impl<'a> Inbound<'a> {
         }
         self.stream.begun.store(fingerprint(&vms), Ordering::Relaxed);
         Ok(v1::ReplicaPoint { vms, attempt, ..<_>::default() })
-    }
-
-    /// A point has all VMs of the replication. One that the owner has withdrawn while it was joining is dropped here too.
-    async fn check_members(&self, described: &[Described]) -> Result<(), Status> {
-        let Receiving { controller, replication, .. } = *self.stream;
-        let sent = BTreeSet::from_iter(described.iter().map(|vm| vm.id));
-        let vms = &replication.joining - &sent;
-        if !vms.is_empty() {
-            let (id, generation) = (replication.id.clone(), replication.generation);
-            let why = "the owner does not replicate it".into();
-            change(controller, DrChange::Withdraw { id, generation, vms, why }).await?;
-            return Err(Status::aborted("the replica's VMs have changed"));
-        }
-        if sent.iter().eq(replication.vms.keys()) { Ok(()) } else { Err(described::other_vms()) }
     }
 
     /// Deletes the retired files that no point needs any more.

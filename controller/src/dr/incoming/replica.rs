@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bellwether_controller_steps::dr as steps;
 use bellwether_core::dr::{DrChange, ReplicaFile, ReplicaVm, Replication, Role, Settings};
 use bellwether_core::storage::catalog::{DEFAULT_STORAGE, check_name};
 use bellwether_core::{State, Vm};
@@ -21,10 +22,10 @@ use super::reception::Newest;
 use super::{described, run};
 use crate::backup::mover::{Access, Job, Mover};
 use crate::backup::{Activity, record, repository};
-use crate::base::commit::refusal;
+use crate::base::commit::{Leading, refusal};
 use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
-use crate::dr::{change, find, outgoing};
+use crate::dr::{change, outgoing};
 
 /// Serves `SiteLink.CreateReplica`. It refuses what would otherwise be found only in a disaster.
 pub async fn create(
@@ -103,29 +104,23 @@ fn new_members(
     Ok(vms)
 }
 
-/// Serves `SiteLink.ExtendReplica`. The owner takes a refusal to mean that this site will never start the VMs, so all
-/// that could hide a failover with them is ABORTED instead.
+/// Serves `SiteLink.ExtendReplica`.
 pub async fn extend(
-    controller: &Controller,
+    controller: &Arc<Controller>,
     replication: &Replication,
     generation: u64,
     mut sent: Vec<v1::ReplicaVm>,
 ) -> Result<(), Status> {
-    let is_replica = |it: &Replication| (&it.role, it.generation) == (&Role::Replica, generation);
-    let moved = || Status::aborted("it does not hold the replica of this generation");
-    if !is_replica(replication) {
-        return Err(moved());
-    }
     let Replication { id, peer, is_home, .. } = replication;
     let known = Vec::from_iter(replication.vms.keys().map(ToString::to_string));
     sent.retain(|vm| !known.contains(&vm.vm_id));
-    if sent.is_empty() {
-        return Ok(());
-    }
-    let vms =
-        new_members(&Layout { state: &controller.state(), id, peer: *peer }, *is_home, &sent)?;
-    let added = change(controller, DrChange::AddVms { id: id.clone(), generation, vms }).await;
-    if is_replica(&find(controller, id)?) { added.map(drop) } else { Err(moved()) }
+    let members = || {
+        if sent.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        new_members(&Layout { state: &controller.state(), id, peer: *peer }, *is_home, &sent)
+    };
+    steps::add_members(&Leading::of(controller), replication, generation, members).await
 }
 
 /// Only a backup that the other site has made counts, or it could read any VM of the repository.
@@ -163,7 +158,7 @@ pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Re
             }
         }
     }
-    change(controller, DrChange::Seeded { id: replication.id.clone() }).await.map(drop)
+    Ok(())
 }
 
 async fn restore(
@@ -184,10 +179,13 @@ async fn restore(
     Mover::anywhere(controller, access, job).await?.drain(drop).await.map(drop)
 }
 
-/// Makes the disks of the stopped VMs a replica of the other site's generation.
-pub async fn demote(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
+/// Makes the disks of the stopped VMs a replica of the other site's generation, and returns its files.
+pub async fn demote(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
     let Role::Leaving { unreplicated, base_tokens } = replication.role.clone() else {
-        return Ok(());
+        return Err(Status::aborted("no VMs are leaving"));
     };
     let (point, vms) = as_replica(&controller.state(), replication)?;
     let (point, now_ms) = (Some(point), controller.clock.now_ms());
@@ -195,9 +193,8 @@ pub async fn demote(controller: &Arc<Controller>, replication: &Replication) -> 
         |replica| Job::Demote(v1::DemoteJob { replica, point, unreplicated, base_tokens, now_ms });
     run(controller, replication, job).await?;
     failpoint::hold("dr.leaving.demoted").await;
-    let (id, generation) = (replication.id.clone(), replication.generation);
-    controller.part::<Incoming>().note_newest(&id, Newest::Unknown);
-    change(controller, DrChange::Left { id, generation, vms }).await.map(drop)
+    controller.part::<Incoming>().note_newest(&replication.id, Newest::Unknown);
+    Ok(vms)
 }
 
 /// The kept VMs as a point, and the records of all. A VM that never arrived here keeps the files that it has.
@@ -264,7 +261,7 @@ pub async fn remove_files(
     let job = |replica| Job::RemoveReplica(v1::RemoveReplicaJob { replica, files, number: 0 });
     run(controller, replication, job).await?;
     controller.part::<Incoming>().remove(&id);
-    change(controller, DrChange::Removed { id }).await.map(drop)
+    Ok(())
 }
 
 pub(super) fn spare_files(state: &State, replication: &Replication) -> Vec<v1::FileRef> {

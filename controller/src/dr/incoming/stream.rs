@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::dr::{DrChange, Replication, Role, Settings};
+use bellwether_controller_steps::dr as steps;
+use bellwether_core::dr::{DrChange, Replication, Settings};
 use bellwether_core::storage::catalog::check_name;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
@@ -19,7 +20,7 @@ use tonic::{Code, Status, Streaming};
 use super::receive::{Inbound, Receiving};
 use super::start;
 use crate::backup::mover::{Input, Job, Mover, Output};
-use crate::base::commit::{refusal, until};
+use crate::base::commit::{Leading, refusal, until};
 use crate::base::controller::Controller;
 use crate::base::leadership::while_leading;
 use crate::base::rpc::BoxStream;
@@ -65,20 +66,8 @@ pub(super) fn check_open(
 ) -> Result<Replication, Status> {
     let unknown = || Status::not_found(format!("there is no replication {}", excerpt(&open.id)));
     let replication = replication.ok_or_else(unknown)?;
-    let (ours, theirs) = (replication.generation, open.generation);
-    let not_yet = |why: &str| Err(Status::aborted(format!("the recovery site {why}")));
-    match replication.role {
-        _ if theirs < ours => Err(Status::failed_precondition(format!(
-            "generation {theirs} has ended, and the other site has generation {ours}"
-        ))),
-        _ if theirs > ours => not_yet("has not learned of the new owner yet"),
-        Role::Leaving { .. } => not_yet("is still stopping its VMs and making them a replica"),
-        Role::Replica if !replication.seed_repository.is_empty() => {
-            not_yet("is still restoring the backups from which the first copy starts")
-        }
-        Role::Replica => Ok(replication),
-        _ => Err(Status::failed_precondition("the other site does not hold a replica")),
-    }
+    steps::check_stream::<Leading>(&replication, open.generation)?;
+    Ok(replication)
 }
 
 /// Adopts the owner's name and settings.
@@ -108,14 +97,8 @@ async fn serve(
     displaced: oneshot::Receiver<()>,
 ) -> Result<(), Status> {
     let id = &replication.id;
-    let outdated = until(&controller, |state| {
-        let is_same = |now: &Replication| {
-            now.role == Role::Replica
-                && now.generation == replication.generation
-                && now.vms.keys().eq(replication.vms.keys())
-        };
-        (!state.dr.replications.get(id).is_some_and(is_same)).then_some(())
-    });
+    let outdated =
+        until(&controller, |state| steps::is_outdated(state, &replication).then_some(()));
     let relayed = while_leading(&controller, relay(&controller, &replication, input, &answers));
     let result = tokio::select! {
         biased;

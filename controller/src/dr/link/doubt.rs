@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::dr::{DrChange, Replication};
+use bellwether_controller_steps::dr as steps;
 use bellwether_proto::v1;
 use bellwether_proto::v1::presence_client::PresenceClient;
 use futures::future::join_all;
@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 
 use super::{every_second, lock};
 use crate::base::clock::boot_ms;
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
-use crate::dr::change;
 use crate::dr::link::Links;
 
 /// A site without a working leader for this long counts as down.
@@ -71,11 +71,6 @@ impl v1::presence_server::Presence for PresenceService {
     }
 }
 
-pub(super) fn is_sure(replication: &Replication) -> bool {
-    let may_resume = matches!(replication.role, bellwether_core::dr::Role::Surrendered { .. });
-    (replication.owns() || may_resume && replication.is_announced) && !replication.is_unconfirmed
-}
-
 /// Another controller has sent entries or a heartbeat as the leader.
 pub fn note_heartbeat(controller: &Controller) {
     lock(&controller.part::<Links>().presence).heard_at = Some(boot_ms());
@@ -116,7 +111,7 @@ async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
 }
 
 /// Commits `Doubt` if the site was down. Returns whether the leader may plan.
-pub async fn doubt_if_down(controller: &Controller) -> bool {
+pub async fn doubt_if_down(controller: &Arc<Controller>) -> bool {
     let (presence, now) = (&controller.part::<Links>().presence, boot_ms());
     if is_recent(lock(presence).up_at, now) {
         return true;
@@ -125,8 +120,7 @@ pub async fn doubt_if_down(controller: &Controller) -> bool {
     if controller.raft.confirm_leadership().await.is_err() {
         return false;
     }
-    let is_needed = controller.state().dr.replications.values().any(is_sure);
-    if is_needed && change(controller, DrChange::Doubt).await.is_err() {
+    if !steps::doubt(&Leading::of(controller)).await {
         return false;
     }
     lock(presence).note_up(now);

@@ -1,8 +1,8 @@
-//! The owner's part in automatic failover: it holds a site lease, and grants VM leases only while that lasts. The
-//! rules are in [`bellwether_core::dr::witness`].
+//! Runs the owner's part in automatic failover, and sets the failover mode at both sites.
 
 use std::sync::Arc;
 
+use bellwether_controller_steps::dr::{self as steps, Answer, Claim};
 use bellwether_core::dr::{Automatic, DrChange, Replication, Role};
 use bellwether_core::fencing::watchdog;
 use bellwether_proto::v1;
@@ -10,109 +10,46 @@ use bellwether_types::{Arbiter, ClusterId, Epoch, VmId};
 use tonic::{Code, Status};
 
 use super::connection::{answer, client};
-use super::{every_second, timers};
-use crate::base::commit::refusal;
+use super::every_second;
+use crate::base::commit::{Leading, refusal};
 use crate::base::controller::Controller;
 use crate::dr::link::Links;
 use crate::dr::{change, find};
 
 const FENCE_MS_MAX: u64 = 3_600_000;
 
-/// Takes a lease for one generation of a replication, from a request that was made at `asked_at`.
-pub(super) fn extend(
-    controller: &Controller,
-    term: u64,
-    (id, generation): (&str, u64),
-    asked_at: u64,
-    lease_ms: u64,
-) {
-    if let Ok(mut timers) = timers(controller, term) {
-        timers.leases.entry(id.to_owned()).or_default().extend(generation, asked_at, lease_ms);
-    }
-}
-
-fn lasts(controller: &Controller, term: u64, replication: &Replication) -> bool {
-    timers(controller, term).is_ok_and(|timers| {
-        let lease = timers.leases.get(&replication.id);
-        lease.is_some_and(|lease| lease.lasts(replication.generation, controller.clock.now_ms()))
-    })
-}
-
 /// Removes the grants of VMs whose site lease has ended, so that their VMMs pause them.
-pub fn withhold_grants(controller: &Controller, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
-    let state = controller.state();
-    grants.retain(|(vm, _)| {
-        state.replication_of(*vm).is_none_or(|replication| {
-            replication.automatic.is_none()
-                || replication.role == (Role::Removing { keeps_vms: true })
-                || lasts(controller, term, replication)
-        })
-    });
-}
-
-pub(super) fn claim(
-    replication: &Replication,
-    generation: u64,
-    takeover: bool,
-) -> v1::WitnessClaim {
-    let of = Some(v1::Generation { id: replication.id.clone(), generation });
-    v1::WitnessClaim { of, peer: replication.peer.to_string(), takeover }
+pub fn withhold_grants(controller: &Arc<Controller>, term: u64, grants: &mut Vec<(VmId, Epoch)>) {
+    steps::withhold_grants(&Leading::of(controller), term, grants);
 }
 
 /// Returns one answer for each claim.
-pub(super) async fn ask(
+pub async fn ask_witness(
     controller: &Arc<Controller>,
     witness: ClusterId,
-    claims: Vec<v1::WitnessClaim>,
-) -> Result<Vec<v1::WitnessAnswer>, Status> {
+    claims: Vec<Claim>,
+) -> Result<Vec<Answer>, Status> {
+    let wire = |Claim { id, generation, peer, is_takeover }| v1::WitnessClaim {
+        of: Some(v1::Generation { id, generation }),
+        peer: peer.to_string(),
+        takeover: is_takeover,
+    };
     let (mut client, count) = (client(controller, witness).await?, claims.len());
-    let reply = answer(controller, witness, client.witness(v1::WitnessRequest { claims })).await?;
-    match reply.answers.len() == count {
-        true => Ok(reply.answers),
-        false => Err(Status::internal("the witness has not answered every claim")),
+    let request = v1::WitnessRequest { claims: claims.into_iter().map(wire).collect() };
+    let reply = answer(controller, witness, client.witness(request)).await?;
+    if reply.answers.len() != count {
+        return Err(Status::internal("the witness has not answered every claim"));
     }
-}
-
-/// The replications that have this witness and fit `test`.
-pub(super) fn witnessed(
-    controller: &Controller,
-    witness: ClusterId,
-    test: impl Fn(&Replication) -> bool,
-) -> Vec<Replication> {
-    let state = controller.state();
-    let all = state.dr.replications.values();
-    all.filter(|it| it.automatic.is_some_and(|mode| mode.witness == witness) && test(it))
-        .cloned()
-        .collect()
+    let read = |v1::WitnessAnswer { generation, lease_ms }| Answer { generation, lease_ms };
+    Ok(reply.answers.into_iter().map(read).collect())
 }
 
 /// Renews the leases from one witness.
 pub(super) async fn keep(controller: Arc<Controller>, term: u64, witness: ClusterId) {
-    let mut tick = every_second();
+    let (site, mut tick) = (Leading(controller), every_second());
     loop {
         tick.tick().await;
-        // A surrender may yet be refused.
-        let owned = witnessed(&controller, witness, |it| {
-            it.owns() || matches!(it.role, Role::Surrendered { .. })
-        });
-        if owned.is_empty() {
-            continue;
-        }
-        let claims = owned.iter().map(|it| claim(it, it.generation, false)).collect();
-        let asked_at = controller.clock.now_ms();
-        let Ok(answers) = ask(&controller, witness, claims).await else { continue };
-        for (own, answer) in owned.iter().zip(answers) {
-            // A higher generation is only a vote. This site keeps the VMs until the other has really taken them.
-            if answer.generation != own.generation || answer.lease_ms == 0 {
-                continue;
-            }
-            extend(&controller, term, (&own.id, own.generation), asked_at, answer.lease_ms);
-            if own.is_unconfirmed {
-                let by = format!("the witness {}", controller.state().site_name(witness));
-                let confirm = DrChange::Confirm { id: own.id.clone(), by };
-                let _repeated_next_time = change(&controller, confirm).await;
-            }
-        }
+        steps::renew_leases(&site, term, witness).await;
     }
 }
 
@@ -158,7 +95,7 @@ pub async fn set_witness(
     let witness = controller.state().find_site(site_name).map_err(refusal)?.id;
     check_vms_and_witness(controller, &own, witness)?;
     let automatic = Some(Automatic { witness, fence_ms: fence_ms(controller)? });
-    let answers = ask(controller, witness, vec![claim(&own, 0, false)]).await?;
+    let answers = ask_witness(controller, witness, vec![Claim::of(&own, 0)]).await?;
     if answers.iter().any(|answer| answer.generation > own.generation) {
         return Err(Status::failed_precondition(format!(
             "{site_name} has already voted for a failover of {}; switch it over, or choose another witness",
@@ -166,7 +103,7 @@ pub async fn set_witness(
         )));
     }
     // Without a lease, the commit would pause the VMs.
-    if !lasts(controller, controller.raft.status().term, &own) {
+    if !steps::has_lease(&Leading::of(controller), controller.raft.status().term, &own) {
         let peer = controller.state().site_name(own.peer);
         let text = format!("site {peer} has not answered recently; check the link, and retry");
         return Err(Status::failed_precondition(text));
@@ -174,10 +111,12 @@ pub async fn set_witness(
     commit_mode(controller, &own, automatic).await?;
     let status = match tell_peer(controller, &own, automatic).await {
         // The witness votes only against an owner that has claimed its generation, so that cannot wait for a renewal.
-        Ok(()) => match ask(controller, witness, vec![claim(&own, own.generation, false)]).await {
-            Ok(_) => return Ok(()),
-            Err(status) => status,
-        },
+        Ok(()) => {
+            match ask_witness(controller, witness, vec![Claim::of(&own, own.generation)]).await {
+                Ok(_) => return Ok(()),
+                Err(status) => status,
+            }
+        }
         Err(status) if status.code() == Code::FailedPrecondition && own.automatic.is_none() => {
             commit_mode(controller, &own, None).await?;
             return Err(status);

@@ -23,19 +23,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::State;
-use bellwether_core::dr::witness::{Grants, SiteLease, Standby};
-use bellwether_core::dr::{ReplicationId, Site};
-use bellwether_member::not_started;
+use bellwether_core::dr::Site;
 use bellwether_types::ClusterId;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
-use tonic::Status;
 
 use crate::base::controller::Controller;
 
 pub use connection::{MESSAGE_LEN_MAX, admit, bulk, client, contact, failed, note_call};
 pub use doubt::{PresenceService, doubt_if_down, has_working_leader, note_heartbeat, watch_quorum};
-pub use lease::{accept_witness, set_witness, withhold_grants};
+pub use lease::{accept_witness, ask_witness, set_witness, withhold_grants};
 pub use sync::{answer_sync, is_release_0_2, peer_view, probe, view};
 pub use witness::answer_claims;
 
@@ -46,32 +43,11 @@ const GENERATION_MAX: u64 = 1 << 62;
 #[derive(Default)]
 pub struct Links {
     peers: Mutex<BTreeMap<ClusterId, Arc<connection::Peer>>>,
-    timers: Mutex<Timers>,
     presence: Mutex<doubt::Presence>,
     /// Written while the failover mode changes, and read while an automatic failover is being committed.
-    mode: tokio::sync::RwLock<()>,
+    pub(super) mode: Arc<tokio::sync::RwLock<()>>,
     /// Held by `set_witness`, whose two commits must not interleave with those of another.
     mode_turn: tokio::sync::Mutex<()>,
-}
-
-/// The times of automatic failover. They hold for one leadership only.
-#[derive(Default)]
-struct Timers {
-    term: u64,
-    since: u64,
-    leases: BTreeMap<ReplicationId, SiteLease>,
-    /// With the generation that each is about.
-    standbys: BTreeMap<ReplicationId, (u64, Standby)>,
-    grants: BTreeMap<ReplicationId, Grants>,
-}
-
-/// The timers of the leadership of `term`, which a quorum must have confirmed.
-fn timers(controller: &Controller, term: u64) -> Result<MutexGuard<'_, Timers>, Status> {
-    let mut timers = lock(&controller.part::<Links>().timers);
-    if term > timers.term {
-        *timers = Timers { term, since: controller.clock.now_ms(), ..Timers::default() };
-    }
-    if term == timers.term { Ok(timers) } else { Err(not_started("the leader has just changed")) }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,21 +1,20 @@
-//! Exchanges views of the shared replications with each site, and commits what is new in them.
+//! Exchanges views of the shared replications with each site, and follows its addresses and its CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bellwether_controller_steps::dr::{self as steps, Report, Reports, shared};
+use bellwether_core::State;
 use bellwether_core::command::Change;
-use bellwether_core::dr::{
-    DrChange, PeerView, Replication, ReplicationId, Role, SiteEdit, VMS_MAX,
-};
-use bellwether_core::{Node, State};
+use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, SiteEdit, VMS_MAX};
 use bellwether_pki::{CaPin, check_site_addresses};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
-use futures::future::join_all;
 use tonic::Status;
 
 use super::connection::{answer, client, note_contact};
-use super::{GENERATION_MAX, every_second, excerpt, lease, pairing, standby};
+use super::{GENERATION_MAX, every_second, excerpt, pairing};
+use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
@@ -55,8 +54,13 @@ pub fn peer_view(view: v1::ReplicationView) -> PeerView {
     }
 }
 
-fn shared(state: &State, site: ClusterId) -> impl Iterator<Item = &Replication> {
-    state.dr.replications.values().filter(move |replication| replication.peer == site)
+fn reports(view: &v1::SiteView) -> Reports {
+    let report = |it: &v1::ReplicationView| Report {
+        view: peer_view(it.clone()),
+        is_paused: it.paused,
+        promise_ms: it.promise_ms,
+    };
+    view.replications.iter().map(|it| (it.id.clone(), report(it))).collect()
 }
 
 fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
@@ -70,19 +74,13 @@ fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
 }
 
 pub(super) async fn keep(controller: Arc<Controller>, term: u64, site: ClusterId) {
-    // Once for each outage, so that an operator's confirmation stands.
-    let mut has_doubted = false;
+    let (log, mut has_doubted) = (Leading::of(&controller), false);
     let mut tick = every_second();
     loop {
         tick.tick().await;
         let result = exchange(&controller, term, site).await;
         note_contact(&controller, site, result.as_ref().copied());
-        if result.is_ok() || controller.state().nodes.values().any(Node::is_online) {
-            has_doubted = false;
-        } else if !has_doubted {
-            let is_sure = shared(&controller.state(), site).any(super::doubt::is_sure);
-            has_doubted = !is_sure || change(&controller, DrChange::Doubt).await.is_ok();
-        }
+        steps::doubt_if_cut_off(&log, site, result.is_ok(), &mut has_doubted).await;
     }
 }
 
@@ -104,27 +102,17 @@ pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Re
 /// Returns the round trip in microseconds.
 async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Status> {
     let mut client = client(controller, site).await?;
-    let (request, doubted) = {
-        let state = controller.state();
-        let doubted = shared(&state, site).filter(|replication| replication.is_unconfirmed);
-        let doubted: BTreeSet<_> = doubted.map(|replication| replication.id.clone()).collect();
-        (site_view(&state, site), doubted)
+    let call = async {
+        let request = site_view(&controller.state(), site);
+        let (asked, asked_us) = (announced(&controller.state(), site), controller.clock.now_us());
+        let reply = answer(controller, site, client.sync(request)).await?;
+        let round_trip_us = controller.clock.now_us() - asked_us;
+        note_readiness(controller, site, &asked, &reply);
+        Ok((reports(&reply), (reply, round_trip_us)))
     };
-    let asked = announced(&controller.state(), site);
-    let (asked_at, asked_us) = (controller.clock.now_ms(), controller.clock.now_us());
-    let reply = answer(controller, site, client.sync(request)).await?;
-    let round_trip_us = controller.clock.now_us() - asked_us;
-    for view in &reply.replications {
-        let state = controller.state();
-        if let Some(own) = state.dr.replications.get(&view.id)
-            && (own.peer, own.generation) == (site, view.generation)
-        {
-            lease::extend(controller, term, (&own.id, own.generation), asked_at, view.promise_ms);
-        }
-    }
-    note_readiness(controller, site, &asked, &reply);
-    let changes = news(&controller.state(), site, &reply, Some(&doubted));
-    commit_all(controller, changes).await;
+    let (reply, round_trip_us) =
+        steps::exchange(&Leading::of(controller), (term, site), call).await?;
+    follow_addresses(controller, site, &reply).await;
     follow_rotation(controller, site, &reply).await;
     Ok(round_trip_us)
 }
@@ -154,18 +142,19 @@ fn note_readiness(
 
 /// Answers `Sync`, after a quorum has confirmed the leadership of `term`.
 pub async fn answer_sync(
-    controller: &Controller,
+    controller: &Arc<Controller>,
     term: u64,
     site: ClusterId,
     request: &v1::SiteView,
 ) -> Result<v1::SiteView, Status> {
-    let changes = news(&controller.state(), site, request, None);
-    commit_all(controller, changes).await;
+    let leading = Leading::of(controller);
+    steps::answer_sync(&leading, site, &reports(request)).await;
+    follow_addresses(controller, site, request).await;
     follow_rotation(controller, site, request).await;
     let state = controller.state();
     let mut reply = site_view(&state, site);
     for (view, replication) in reply.replications.iter_mut().zip(shared(&state, site)) {
-        view.promise_ms = standby::promise(controller, term, replication)?;
+        view.promise_ms = steps::promise(&leading, term, replication)?;
         view.failover =
             Some(readiness::to_wire(&controller.part::<Incoming>().readiness(replication)));
     }
@@ -184,69 +173,18 @@ async fn follow_rotation(controller: &Controller, site: ClusterId, said: &v1::Si
     }
 }
 
-/// The next exchange repeats what fails.
-async fn commit_all(controller: &Controller, changes: Vec<DrChange>) {
-    let commits: Vec<_> = changes.into_iter().map(|news| change(controller, news)).collect();
-    for status in join_all(commits).await.into_iter().filter_map(Result::err) {
-        tracing::debug!(problem = status.message(), "cannot commit what a site has reported");
-    }
-}
-
-/// The commands that a site's view calls for. For a reply, `doubted` has what was unconfirmed before the request.
-fn news(
-    state: &State,
-    site: ClusterId,
-    said: &v1::SiteView,
-    doubted: Option<&BTreeSet<ReplicationId>>,
-) -> Vec<DrChange> {
-    let mut changes = Vec::new();
-    if let Some(known) = state.dr.sites.get(&site)
-        && !known.has_fixed_addresses
-        && known.addresses != said.addresses
-        && check_site_addresses(&said.addresses).is_ok()
-    {
-        let addresses = Some((said.addresses.clone(), false));
-        changes.push(DrChange::EditSite { site, edit: SiteEdit { addresses, ..<_>::default() } });
-    }
-    let views: BTreeMap<_, _> = said.replications.iter().map(|view| (&view.id, view)).collect();
-    for own in shared(state, site) {
-        let (id, said) = (own.id.clone(), views.get(&own.id).copied());
-        let view = match said {
-            Some(view) => peer_view(view.clone()),
-            // It may have failed over and then ended the replication, so only an operator can confirm.
-            None if own.is_announced => continue,
-            None => PeerView::default(),
-        };
-        let is_fresh = doubted.is_some_and(|doubted| doubted.contains(&id));
-        if is_news(own, &view, is_fresh) {
-            changes.push(DrChange::Learn { id, view, is_fresh });
-        } else if let Some(said) = said.filter(|_| doubted.is_some())
-            && own.role == Role::Replica
-            && said.generation == own.generation
-            && said.paused != own.is_paused
-        {
-            let (generation, name, settings) = (own.generation, own.name.clone(), own.settings);
-            let is_paused = said.paused;
-            changes.push(DrChange::Configure { id, generation, name, settings, is_paused });
+/// Takes the addresses that a site reports, unless an operator has chosen others.
+async fn follow_addresses(controller: &Controller, site: ClusterId, view: &v1::SiteView) {
+    let is_new = controller
+        .state()
+        .dr
+        .sites
+        .get(&site)
+        .is_some_and(|known| !known.has_fixed_addresses && known.addresses != view.addresses);
+    if is_new && check_site_addresses(&view.addresses).is_ok() {
+        let edit = SiteEdit { addresses: Some((view.addresses.clone(), false)), ..<_>::default() };
+        if let Err(status) = change(controller, DrChange::EditSite { site, edit }).await {
+            tracing::debug!(problem = status.message(), "cannot record a site's addresses");
         }
-    }
-    changes
-}
-
-fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
-    let is_peers = (view.generation % 2 == 1) != own.is_home;
-    let is_refused = matches!(own.role, Role::Surrendered { .. })
-        && view.generation == own.generation
-        && view.refused_attempt >= own.attempt;
-    match own.role {
-        Role::Removing { .. } => false,
-        _ if view.generation > own.generation => is_peers,
-        // The new owner knows them only once it has restored its point.
-        Role::Leaving { unreplicated: true, ref base_tokens }
-            if view.generation == own.generation =>
-        {
-            base_tokens.is_empty() && !view.base_tokens.is_empty()
-        }
-        _ => is_refused || (is_fresh && own.is_unconfirmed),
     }
 }

@@ -74,7 +74,13 @@ pub async fn enable(
         figures.demand = Demand { written_bytes_per_s, link_bytes_per_s: written_bytes_per_s };
     }
     let mut notes = Vec::from_iter(outdated_nodes(&controller.state()));
-    match create_replica(controller, &replication, described).await {
+    let announced = match create_replica(controller, &replication, described).await {
+        Ok(Ok(())) => {
+            change(controller, DrChange::Announced { id: id.clone() }).await.map(|_| Ok(()))
+        }
+        other => other,
+    };
+    match announced {
         Ok(Ok(())) => {}
         Ok(Err(refused)) => {
             remove(controller, &replication).await?;
@@ -232,7 +238,6 @@ async fn create_replica(
         let failure = link::failed(controller, replication.peer, &status);
         return if is_refusal(&status) { Ok(Err(failure)) } else { Err(failure) };
     }
-    change(controller, DrChange::Announced { id: replication.id.clone() }).await?;
     Ok(Ok(()))
 }
 

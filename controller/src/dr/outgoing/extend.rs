@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use super::enable::{describe_files, is_refusal, records};
 use super::sender::Subject;
-use super::{CALL_TIMEOUT, Flow, describe, generation, settings};
+use super::{CALL_TIMEOUT, describe, generation, settings};
 use crate::base::agents::within;
 use crate::base::commit::until;
 use crate::base::controller::Controller;
@@ -68,19 +68,18 @@ pub async fn add_vms(
     Ok(reply)
 }
 
-/// Has the replica take the joining VMs, or withdraws them and returns false if it refuses. Only the replication's
-/// duty calls this, so a refusal cannot overtake an acceptance.
+/// Offers the replica the joining VMs. Returns why it refuses them, if it does.
 pub async fn offer_members(
     controller: &Arc<Controller>,
     group: &Replication,
-    flow: &Flow,
-) -> Result<bool, Status> {
+) -> Result<Option<String>, Status> {
+    let flow = controller.part::<Outgoing>().flow(group);
     let mut client = link::client(controller, group.peer).await?;
     let vms = describe_files(controller, group, &group.joining).await?;
     let request = v1::ExtendReplicaRequest { of: Some(generation(group)), vms };
     let Err(status) = client.extend_replica(within(CALL_TIMEOUT, request)).await else {
         flow.extension.send_replace(Some(Ok(())));
-        return Ok(true);
+        return Ok(None);
     };
     let failure = link::failed(controller, group.peer, &status);
     if !is_refusal(&status) && status.code() != Code::Unimplemented {
@@ -88,6 +87,5 @@ pub async fn offer_members(
     }
     let why = failure.message().to_owned();
     flow.extension.send_replace(Some(Err(Status::failed_precondition(why.clone()))));
-    let (id, generation, vms) = (group.id.clone(), group.generation, group.joining.clone());
-    change(controller, DrChange::Withdraw { id, generation, vms, why }).await.map(|_| false)
+    Ok(Some(why))
 }

@@ -1,15 +1,11 @@
-//! The work of a switchover on each VM: it saves or shuts down the VM, and sends its state file.
-//!
-//! This belongs to the stream, because a receiver keeps a state file only for as long as its stream lasts, and because
-//! a switchover that has stopped the VMs continues without its client.
+//! Sends the state file of each VM of a switchover.
 
-use bellwether_core::command::Change;
+use bellwether_controller_steps::dr as steps;
+use bellwether_core::Vm;
 use bellwether_core::storage::catalog::DEFAULT_STORAGE;
-use bellwether_core::tasks::task::TaskRequest;
-use bellwether_core::{Outcome, Place, State, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
-use bellwether_types::{PreCopy, StateFileRef, TaskId, VmId};
+use bellwether_types::VmId;
 use futures::TryStreamExt;
 use futures::future::try_join3;
 use futures::stream::FuturesUnordered;
@@ -19,10 +15,9 @@ use tonic::Status;
 use super::sender::{Subject, confused, next_frame, subjects};
 use super::status::capacity;
 use super::stream::{Stream, input};
-use super::switch::{Stage, Switch};
-use super::switching;
+use super::switch::{Switch, next_pieces};
 use crate::backup::mover::{Job, Mover};
-use crate::base::commit::{commit, refusal, until};
+use crate::base::commit::{Leading, refusal};
 use crate::dr::jobs;
 
 /// A pre-copy is taken to be at least this fast, in case the link was measured during a stall.
@@ -31,9 +26,8 @@ const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;
 /// Waits for a switchover, and returns once all its VMs are stopped and their memory is sent.
 pub async fn run(stream: &Stream) -> Result<(), Status> {
     let (controller, replication) = (&stream.controller, &stream.replication);
-    let attempt = until(controller, |state| switching(state, &replication.id)).await?;
-    let Some(switch) = stream.flow.switch(attempt) else { return Ok(()) };
-    switch.reached(Stage::Copying).await;
+    let site = Leading::of(controller);
+    let Some(switch) = steps::await_copying(&site, replication).await? else { return Ok(()) };
     let subjects = subjects(&controller.state(), replication.vms.keys());
     let subjects = subjects.map_err(Status::aborted)?;
     let capacity = capacity(controller, replication).map_or(0, |it| it.bytes_per_s);
@@ -45,7 +39,8 @@ pub async fn run(stream: &Stream) -> Result<(), Status> {
     for subject in &subjects {
         let share = (subject.vm.spec.memory_mib, all_mib);
         let rate = pre_copy_rate(capacity, disks_bytes_per_s, share);
-        members.push(hand_over(stream, &switch, subject, rate));
+        let memory = send_memory(stream, &switch, subject, rate);
+        members.push(steps::hand_over(&site, &switch, &subject.vm, memory));
     }
     members.try_collect().await
 }
@@ -59,86 +54,23 @@ fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64
     }
 }
 
-async fn hand_over(
+async fn send_memory(
     stream: &Stream,
     switch: &Switch,
     subject: &Subject,
-    pre_copy_bytes_per_s: u64,
+    bytes_per_s: u64,
 ) -> Result<(), Status> {
-    let vm = &subject.vm;
-    if switch.cold && subject.is_running() {
-        stop_with_the_others(stream, switch, vm, TaskKind::Shutdown).await?;
-    } else if !switch.cold && vm.place != Place::Stopped {
-        let state_key = jobs::state_key(&stream.controller)?;
-        let storage = stream.controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
-        let storage = storage.path.display().to_string();
-        let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key, storage });
-        let mut mover = subject.start(&stream.controller, job).await?;
-        switch.update(vm.id, |member| member.memory_bytes = vm.spec.memory_mib << 20);
-        let sealing = seal(stream, switch, vm, pre_copy_bytes_per_s);
-        let feeding = feed(switch, vm.id, mover.sender());
-        try_join3(sealing, feeding, relay(stream, switch, vm, &mut mover)).await?;
-    }
-    switch.update(vm.id, |it| (it.is_ready, it.is_stopped, it.is_sent) = (true, true, true));
-    Ok(())
-}
-
-/// Brings the VM's memory into a sealed file, unless it is saved already.
-async fn seal(stream: &Stream, switch: &Switch, vm: &Vm, bytes_per_s: u64) -> Result<(), Status> {
-    let file = match &vm.place {
-        Place::Sealed { file, .. } => Some(file.clone()),
-        // Its save pauses it at once, so all of its memory is sent during the downtime.
-        _ if vm.rules.pre_copy == PreCopy::Never => {
-            stop_with_the_others(stream, switch, vm, TaskKind::Save).await?
-        }
-        _ => {
-            switch.update(vm.id, |member| member.pre_copy_bytes_per_s = Some(bytes_per_s));
-            stop(stream, switch, vm, TaskKind::Save).await?
-        }
-    };
-    let stopped = || Status::aborted(format!("VM {} has stopped by itself", vm.spec.name));
-    let file = file.ok_or_else(stopped)?;
-    switch.update(vm.id, |member| (member.file, member.is_stopped) = (Some(file), true));
-    Ok(())
-}
-
-async fn stop_with_the_others(
-    stream: &Stream,
-    switch: &Switch,
-    vm: &Vm,
-    kind: TaskKind,
-) -> Result<Option<StateFileRef>, Status> {
-    switch.update(vm.id, |member| member.is_ready = true);
-    switch.reached(Stage::Stopping).await;
-    stop(stream, switch, vm, kind).await
-}
-
-/// Begins a task, and waits until the guest has stopped, but not until its VMM is released. Returns its memory.
-async fn stop(
-    stream: &Stream,
-    switch: &Switch,
-    vm: &Vm,
-    kind: TaskKind,
-) -> Result<Option<StateFileRef>, Status> {
-    let request = TaskRequest { vm: vm.id, kind, node: None, by: switch.by.clone() };
-    let failed = |why: String| {
-        Status::aborted(format!("the {} of VM {} failed: {why}", kind.as_str(), vm.spec.name))
-    };
-    let Outcome::Task(task) = commit(&stream.controller, Change::BeginTask(request)).await? else {
-        return Err(failed("the VM is not running any more".into()));
-    };
-    until(&stream.controller, |state| stopped(state, task)).await?.map_err(failed)
-}
-
-fn stopped(state: &State, task: TaskId) -> Option<Result<Option<StateFileRef>, String>> {
-    let task = state.tasks.get(&task)?;
-    match (&task.outcome, &state.vms.get(&task.vm)?.place) {
-        (Some(Err(why)), _) => Some(Err(why.clone())),
-        (_, Place::Sealed { file, .. }) => Some(Ok(Some(file.clone()))),
-        (_, Place::Stopped) => Some(Ok(None)),
-        (Some(Ok(())), _) => Some(Err("the VM is running again".into())),
-        (None, _) => None,
-    }
+    let (site, vm) = (Leading::of(&stream.controller), &subject.vm);
+    let state_key = jobs::state_key(&stream.controller)?;
+    let storage = stream.controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
+    let storage = storage.path.display().to_string();
+    let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key, storage });
+    let mut mover = subject.start(&stream.controller, job).await?;
+    switch.update(vm.id, |it| {
+        (it.memory.total_bytes, it.memory.bytes_per_s) = (vm.spec.memory_mib << 20, bytes_per_s);
+    });
+    let (sealing, feeding) = (steps::seal(&site, switch, vm), feed(switch, vm.id, mover.sender()));
+    try_join3(sealing, feeding, relay(stream, switch, vm, &mut mover)).await.map(drop)
 }
 
 /// Tells the mover what to send: all pieces, and then the rest of the sealed file.
@@ -148,7 +80,7 @@ async fn feed(
     mover: mpsc::Sender<v1::MoverInput>,
 ) -> Result<(), Status> {
     let frame = |kind| v1::MoverInput { kind: Some(input(kind)) };
-    while let Some(pieces) = switch.next_pieces(vm).await {
+    while let Some(pieces) = next_pieces(switch, vm).await {
         let _explained_by_the_output = mover.send(frame(Kind::Pieces(pieces))).await;
     }
     let file = switch.until(|shared| shared.members.get(&vm)?.file.clone()).await;
@@ -161,7 +93,7 @@ async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> 
     loop {
         match next_frame(mover, &vm.spec.name).await? {
             Kind::Memory(range) => {
-                switch.update(vm.id, |member| member.sent_bytes += range.data.len() as u64);
+                switch.update(vm.id, |it| it.memory.sent_bytes += range.data.len() as u64);
                 stream.send(Kind::Memory(range)).await?;
             }
             // Nobody waits for a mark once the VMs are being stopped, and its flush would add to the downtime.

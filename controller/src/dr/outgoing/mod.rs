@@ -7,7 +7,7 @@
 //! | [`stream`] | one `Replicate` stream, with its bandwidth limits |
 //! | [`points`], [`sender`] | when and how a point is taken, and the data mover of one VM |
 //! | [`switchover`](mod@switchover) | a switchover as its client sees it |
-//! | [`switch`], [`handover`] | the state of a switchover, and its work on each VM |
+//! | [`switch`], [`handover`] | the memory of a switchover's VMs, and how it is sent |
 //! | [`figures`], [`status`] | measurements, and what an operator is told of them |
 
 mod enable;
@@ -25,25 +25,25 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bellwether_controller_steps::dr::LastSwitch;
 use bellwether_core::State;
-use bellwether_core::dr::{DrChange, Replication, ReplicationId, Role, Settings};
+use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Settings};
 use bellwether_core::readiness::Status as Readiness;
-use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use figures::{Figures, Line};
-use switch::Switch;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
-use super::{change, find, link};
+use super::{change, link};
 use crate::base::agents::within;
-use crate::base::commit::until;
 use crate::base::controller::Controller;
 
 pub use enable::{announce, await_removal, enable};
+pub use extend::offer_members;
 pub use status::{describe, watch_rpo};
-pub use switch::Mirror;
+pub use stream::run as stream;
+pub use switch::{Mirror, Pieces};
 pub use switchover::switchover;
 
 /// For a call that the other site answers after one commit.
@@ -63,8 +63,7 @@ struct Flow {
     figures: Mutex<Figures>,
     /// Asks for a point before it is due.
     wake: Notify,
-    /// The last switchover that this leader has begun.
-    switch: Mutex<Option<Arc<Switch>>>,
+    switch: Arc<LastSwitch<Pieces>>,
     extension: watch::Sender<extend::Answer>,
 }
 
@@ -90,6 +89,10 @@ impl Outgoing {
         self.flow(replication).figures().readiness = readiness;
     }
 
+    pub(super) fn last_switch(&self, replication: &Replication) -> Arc<LastSwitch<Pieces>> {
+        Arc::clone(&self.flow(replication).switch)
+    }
+
     fn flow(&self, replication: &Replication) -> Arc<Flow> {
         let mut flows = lock(&self.flows);
         let flow = flows.entry(replication.id.clone()).or_default();
@@ -113,121 +116,37 @@ impl Flow {
     fn figures(&self) -> MutexGuard<'_, Figures> {
         lock(&self.figures)
     }
-
-    fn switch(&self, attempt: u64) -> Option<Arc<Switch>> {
-        lock(&self.switch).clone().filter(|switch| switch.attempt == attempt)
-    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The attempt of the switchover that a replication is copying for.
-fn switching(state: &State, id: &str) -> Option<u64> {
-    let replication = state.dr.replications.get(id)?;
-    matches!(replication.role, Role::Switching { .. }).then_some(replication.attempt)
-}
-
 fn generation(replication: &Replication) -> v1::Generation {
     v1::Generation { id: replication.id.clone(), generation: replication.generation }
 }
 
-/// Sends points until something fails, or until a switchover has surrendered the VMs.
-pub async fn send(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
-    let (id, flow) = (replication.id.as_str(), controller.part::<Outgoing>().flow(replication));
-    loop {
-        let current = find(controller, id)?;
-        if !current.joining.is_empty()
-            && !extend::offer_members(controller, &current, &flow).await?
-        {
-            continue;
-        }
-        let sent = tokio::select! {
-            biased;
-            why = abandoned(controller, id, &flow) => {
-                abort(controller, id, &flow, &why?).await?;
-                continue;
-            }
-            changed = until(controller, |state| is_reconfigured(state, &current).then_some(())) => {
-                changed?;
-                continue;
-            }
-            sent = stream::run(controller, &current, &flow) => sent,
-        };
-        let surrendered = match sent {
-            Ok(surrender) => {
-                failpoint::hold("dr.switchover.final_sent").await;
-                change(controller, surrender).await.map(drop)
-            }
-            Err(status) => Err(status),
-        };
-        if let Err(status) = &surrendered {
-            abort(controller, id, &flow, status.message()).await?;
-        }
-        return surrendered;
-    }
-}
-
-/// Whether the stream has to be opened again. That would lose the memory that a switchover has sent, so it waits.
-fn is_reconfigured(state: &State, opened: &Replication) -> bool {
-    let differs = |now: &Replication| {
-        now.settings != opened.settings
-            || now.name != opened.name
-            || !now.vms.keys().eq(opened.vms.keys())
-    };
-    switching(state, &opened.id).is_none()
-        && state.dr.replications.get(&opened.id).is_some_and(differs)
-}
-
-/// Waits until the state has a switchover that nobody continues, and returns why.
-async fn abandoned(controller: &Controller, id: &str, flow: &Flow) -> Result<String, Status> {
-    let attempt = until(controller, |state| switching(state, id)).await?;
-    Ok(match flow.switch(attempt) {
-        Some(switch) => switch.failure().await,
-        None => "the leader changed during the switchover".into(),
-    })
-}
-
-/// Aborts the switchover under way, if there is one. The replication's next duties resume its VMs.
-async fn abort(controller: &Controller, id: &str, flow: &Flow, why: &str) -> Result<(), Status> {
-    let Some(attempt) = switching(&controller.state(), id) else { return Ok(()) };
-    if let Some(switch) = flow.switch(attempt) {
-        switch.fail(why);
-    }
-    let abort = DrChange::AbortSwitchover { id: id.into(), attempt, why: why.into() };
-    change(controller, abort).await.map(drop)
-}
-
-/// Tells the other site of the surrender, and commits its answer.
-pub async fn offer(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
-    failpoint::hold("dr.switchover.surrendered").await;
+/// Tells the other site of the surrender, and returns its answer.
+pub async fn offer(
+    controller: &Arc<Controller>,
+    replication: &Replication,
+) -> Result<PeerView, Status> {
     let (peer, attempt) = (replication.peer, replication.attempt);
     let request = v1::TakeOwnershipRequest { of: Some(generation(replication)), attempt };
     let mut client = link::client(controller, peer).await?;
     let reply = client.take_ownership(within(CALL_TIMEOUT, request)).await;
     let reply = reply.map_err(|status| link::failed(controller, peer, &status))?;
-    let view = link::peer_view(reply.into_inner());
-    if view.generation == replication.generation
-        && view.refused_attempt >= attempt
-        && let Some(switch) = controller.part::<Outgoing>().flow(replication).switch(attempt)
-    {
-        let site = controller.state().site_name(peer);
-        switch.fail(&format!("site {site} refused it: {}", view.refusal));
-    }
-    let id = replication.id.clone();
-    change(controller, DrChange::Learn { id, view, is_fresh: false }).await.map(drop)
+    Ok(link::peer_view(reply.into_inner()))
 }
 
-/// Has the other site delete the replica, and then removes the replication here.
+/// Has the other site delete the replica.
 pub async fn drop_replica(
     controller: &Arc<Controller>,
     replication: &Replication,
 ) -> Result<(), Status> {
     let mut client = link::client(controller, replication.peer).await?;
     let reply = client.drop_replica(within(CALL_TIMEOUT, generation(replication))).await;
-    reply.map_err(|status| link::failed(controller, replication.peer, &status))?;
-    remove(controller, replication).await
+    reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
 }
 
 /// Removes this site's part of a replication, without telling the other site.

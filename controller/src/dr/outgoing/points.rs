@@ -6,18 +6,14 @@
 //!    \--------+----------------------------------------------/
 //! ```
 
-use std::collections::BTreeMap;
-use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_controller_steps::dr as steps;
 use bellwether_core::dr::DrChange;
-use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_proto::v1::BackupStage;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_replica::wire::unpack_blocks;
-use bellwether_types::VmId;
 use futures::future::try_join_all;
 use tokio::time::timeout;
 use tonic::Status;
@@ -27,8 +23,8 @@ use super::lock;
 use super::sender::{Sender, Subject, describe_memory, subjects};
 use super::stream::Stream;
 use super::switch::Switch;
-use crate::base::commit::until;
-use crate::dr::{Problems, jobs, note_joined};
+use crate::base::commit::{Leading, until};
+use crate::dr::{Problems, jobs};
 
 /// During a switchover points follow each other at once, unless they take even less time than this.
 const SWITCHING_INTERVAL_MS: u64 = 50;
@@ -50,30 +46,21 @@ struct Points<'a> {
 
 /// Takes points until a switchover has sent its final one, and returns the surrender to commit.
 pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, Status> {
-    let mut points = Points { stream, senders: Vec::new(), base, asked_ms: 0, committed_ms: None };
-    loop {
-        let subjects = points.await_turn().await?;
-        let is_committed = points.take(&subjects, None).await?;
-        let now_ms = stream.now_ms();
-        if let Some(switch) = points.copying()
-            && is_committed
-            && switch.may_stop(now_ms, now_ms - points.asked_ms)
-        {
-            return points.finish(&switch).await;
-        }
-    }
+    let points = Points { stream, senders: Vec::new(), base, asked_ms: 0, committed_ms: None };
+    steps::send_points(&Leading::of(&stream.controller), &stream.replication, points).await
 }
 
-impl Points<'_> {
-    fn copying(&self) -> Option<Arc<Switch>> {
-        lock(&self.stream.flow.switch).clone().filter(|switch| switch.is_copying())
+impl steps::Points<Leading> for Points<'_> {
+    type Subject = Subject;
+
+    fn subjects(&self) -> Result<Vec<Subject>, String> {
+        subjects(&self.stream.controller.state(), self.stream.replication.vms.keys())
     }
 
-    /// Waits until a point is due and possible.
     async fn await_turn(&mut self) -> Result<Vec<Subject>, Status> {
         let stream = self.stream;
         let (flow, replication) = (&stream.flow, &stream.replication);
-        let due_ms = match self.copying() {
+        let due_ms = match flow.switch.copying() {
             Some(_) => self.asked_ms + SWITCHING_INTERVAL_MS,
             None => flow.figures().cut_due_ms(&replication.settings, self.asked_ms),
         };
@@ -94,30 +81,25 @@ impl Points<'_> {
         }
     }
 
-    /// Has the VMs stopped, and sends their final point.
-    async fn finish(&mut self, switch: &Switch) -> Result<DrChange, Status> {
+    async fn send(
+        &mut self,
+        subjects: &[Subject],
+        ending: Option<&Switch>,
+    ) -> Result<bool, Status> {
         let stream = self.stream;
-        failpoint::hold("dr.switchover.copied").await;
-        if !switch.stop(stream.now_ms()) {
-            // It has just failed, which ends the stream.
-            return pending().await;
+        let sent = Box::pin(self.take(subjects, ending));
+        match ending {
+            Some(_) => stream.unless_stalled(FINAL_STALL_S_MAX, sent).await,
+            None => sent.await,
         }
-        switch.all_stopped().await;
-        failpoint::hold("dr.switchover.sealed").await;
-        let subjects = subjects(&stream.controller.state(), stream.replication.vms.keys());
-        let subjects = subjects.map_err(Status::aborted)?;
-        let changed = || Status::aborted("a VM was started or changed during the switchover");
-        if !subjects.iter().all(|subject| switch.has_stopped(&subject.vm)) {
-            return Err(changed());
-        }
-        if !stream.unless_stalled(FINAL_STALL_S_MAX, self.take(&subjects, Some(switch))).await? {
-            return Err(changed());
-        }
-        let epochs: BTreeMap<VmId, _> = subjects.iter().map(|it| (it.vm.id, it.vm.epoch)).collect();
-        let (id, attempt) = (stream.replication.id.clone(), switch.attempt);
-        Ok(DrChange::Surrender { id, attempt, epochs })
     }
 
+    fn asked_ms(&self) -> u64 {
+        self.asked_ms
+    }
+}
+
+impl Points<'_> {
     /// Sends one point, which is the final one of `ending`. False if a VM changed, and nothing was sent.
     async fn take(
         &mut self,
@@ -164,7 +146,6 @@ impl Points<'_> {
         stream.commit(stream.now_ms() - self.asked_ms, ending.is_some()).await?;
         self.note_demand(changed_bytes, link_bytes);
         self.note_commit(vms, comparisons);
-        note_joined(&stream.controller, &stream.replication).await?;
         Ok(true)
     }
 
@@ -246,7 +227,9 @@ impl Points<'_> {
 
     /// A point has what the guests wrote since the one before. A switchover adds memory to the link's bytes.
     fn note_demand(&self, changed_bytes: u64, link_bytes_before: u64) {
-        let Some(previous_ms) = self.committed_ms.filter(|_| self.copying().is_none()) else {
+        let Some(previous_ms) =
+            self.committed_ms.filter(|_| self.stream.flow.switch.copying().is_none())
+        else {
             return;
         };
         let (mut figures, elapsed_ms) = (self.stream.flow.figures(), self.asked_ms - previous_ms);

@@ -82,6 +82,12 @@ pub fn describe_memory(vm: &Vm, described: &mut v1::ReplicaVm) {
     }
 }
 
+impl AsRef<Vm> for Subject {
+    fn as_ref(&self) -> &Vm {
+        &self.vm
+    }
+}
+
 impl Subject {
     pub fn of(state: &State, id: VmId) -> Result<Self, String> {
         let vm = state.vms.get(&id).ok_or_else(|| format!("VM {id} was deleted"))?;

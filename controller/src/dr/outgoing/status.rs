@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_controller_steps::dr::stranded;
 use bellwether_core::dr::{DrChange, Replication, ReplicationId, Role};
 use bellwether_proto::v1;
 use bellwether_types::size;
@@ -50,14 +51,6 @@ fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
             capacity.cause
         )
     })
-}
-
-/// What an operator must know while a surrender is unanswered.
-pub fn stranded(name: &str, site: &str) -> String {
-    format!(
-        "{name} was offered to site {site}, which has not answered. Unless that site has taken it, it runs at \
-         neither site until the link returns, or until `bell dr failover {name}` is run at one of them"
-    )
 }
 
 /// Why a replication makes no progress.

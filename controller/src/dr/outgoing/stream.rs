@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::figures::Line;
-use super::{Flow, handover, lock, points, wire_settings};
+use super::{Flow, handover, lock, points, switch, wire_settings};
 use crate::backup::mover::Input;
 use crate::base::controller::Controller;
 use crate::dr::link;
@@ -49,14 +49,13 @@ pub struct Stream {
 pub async fn run(
     controller: &Arc<Controller>,
     replication: &Replication,
-    flow: &Arc<Flow>,
 ) -> Result<DrChange, Status> {
     let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
     let opened_ms = controller.clock.now_ms();
     let stream = Stream {
         controller: Arc::clone(controller),
         replication: replication.clone(),
-        flow: Arc::clone(flow),
+        flow: controller.part::<Outgoing>().flow(replication),
         opened_ms,
         routes: Mutex::default(),
         line: controller.part::<Outgoing>().line(replication.peer),
@@ -136,8 +135,12 @@ impl Stream {
                     let _explained_by_the_output = route.send(v1::MoverInput { kind }).await;
                 }
                 Some(Kind::Mark(mark)) => {
-                    let switch = lock(&self.flow.switch).clone().ok_or_else(|| self.confused())?;
-                    switch.mark(mark.vm_id.parse().map_err(|_| self.confused())?, mark.count);
+                    let switch = self.flow.switch.get().ok_or_else(|| self.confused())?;
+                    switch::mark(
+                        &switch,
+                        mark.vm_id.parse().map_err(|_| self.confused())?,
+                        mark.count,
+                    );
                 }
                 Some(Kind::Committed(_)) => {
                     let awaited = lock(&self.awaited).take();

@@ -1,42 +1,33 @@
-//! A switchover as its task sees it: the checks, the beginning, and the result. The stream does the work between.
+//! A switchover as its task sees it: the checks before it, its progress, and its report.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::dr::{DrChange, Replication, Role};
-use bellwether_core::{Place, State};
+use bellwether_controller_steps::dr::{self as steps, Stage, Switched, stranded, switching};
+use bellwether_core::State;
+use bellwether_core::dr::{Replication, Role};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::sender::describe_memory;
-use super::status::{problem, stranded};
-use super::switch::{Shared, Stage, Switch};
-use super::{CALL_TIMEOUT, Flow, generation, lock, switching};
+use super::status::problem;
+use super::switch::{Shared, Switch};
+use super::{CALL_TIMEOUT, generation};
 use crate::base::agents::{is_unknown, within};
-use crate::base::commit::until;
+use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
 use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
-use crate::dr::overtaken;
 use crate::dr::unmeasured_switchover;
-use crate::dr::{change, find, link};
+use crate::dr::{find, link};
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the client waits for a task to end, or for the link to return.
 const HINDRANCE_MAX: Duration = Duration::from_secs(15);
-const SETTLE_WAIT_MAX: Duration = Duration::from_secs(60);
-
-struct CancelOnDrop(Arc<Switch>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
-}
 
 /// Moves the VMs to the other site. If the task is cancelled before they are being stopped, the switchover is aborted.
 pub async fn switchover(
@@ -63,24 +54,15 @@ pub async fn switchover(
     progress.step(format!("checking that site {site} can run the VMs"));
     task.unless_cancelled(check_arrival(controller, &replication, vms.clone(), cold)).await?;
 
-    let (flow, attempt) =
-        (controller.part::<Outgoing>().flow(&replication), replication.attempt + 1);
+    let attempt = replication.attempt + 1;
     let switch = Arc::new(Switch::new(attempt, cold, by, replication.vms.keys().copied()));
-    register(&flow, &switch, &replication.name)?;
-    let _cancel = CancelOnDrop(Arc::clone(&switch));
-    let id = replication.id.clone();
-    change(controller, DrChange::BeginSwitchover { id, attempt, by: by.into() }).await?;
-    failpoint::hold("dr.switchover.begun").await;
-    switch.begin();
-    flow.wake.notify_one();
-
-    let mut answer = std::pin::pin!(await_answer(controller, &replication, &switch, progress));
-    let generation = tokio::select! {
-        answer = &mut answer => answer?,
-        who = task.cancellation() => match switch.cancel() {
-            true => answer.await.map_err(|_| task.give_up(&who))?,
-            false => answer.await?,
-        },
+    let watcher = watch(controller, &replication, &switch, progress);
+    let leading = Leading::of(controller);
+    let switched =
+        steps::switch_over(&leading, (&replication, &switch), watcher, task.cancellation());
+    let generation = match switched.await? {
+        Switched::Taken(generation) => generation,
+        Switched::Cancelled(who) => return Err(task.give_up(&who)),
     };
     failpoint::hold("dr.switchover.learned").await;
     await_running(controller, &replication, generation, progress).await?;
@@ -104,21 +86,10 @@ async fn finish_for_last_leader(
 ) -> Result<Option<v1::RecoveryReport>, Status> {
     let controller = &task.controller;
     task.progress.step("waiting for the outcome of the last leader's attempt");
-    let is_settled = |state: &State| {
-        let role = state.dr.replications.get(id).map(|now| &now.role);
-        (!matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))).then_some(())
-    };
-    let _refused_by_the_next_attempt =
-        timeout(SETTLE_WAIT_MAX, until(controller, is_settled)).await;
-    let now = find(controller, id)?;
-    match now.role {
-        _ if now.generation == generation => Ok(None),
-        Role::Leaving { unreplicated: false, .. } | Role::Replica => {
-            await_running(controller, &now, now.generation, &task.progress).await?;
-            Ok(Some(unmeasured_switchover(task, &now)))
-        }
-        _ => Err(overtaken(&now.name)),
-    }
+    let moved = steps::await_last_attempt(&Leading::of(controller), id, generation).await?;
+    let Some(now) = moved else { return Ok(None) };
+    await_running(controller, &now, now.generation, &task.progress).await?;
+    Ok(Some(unmeasured_switchover(task, &now)))
 }
 
 async fn await_running(
@@ -136,48 +107,6 @@ async fn await_running(
             status.message()
         ))
     })
-}
-
-/// Why a switchover cannot begin unless an operator acts.
-fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<String> {
-    let (name, site) = (&replication.name, state.site_name(replication.peer));
-    match replication.role {
-        Role::Owner | Role::Arriving { .. } => {}
-        Role::Switching { .. } => return Some(under_way(name)),
-        Role::Surrendered { .. } => return Some(stranded(name, &site)),
-        Role::Replica | Role::Leaving { .. } => return Some(format!("site {site} owns {name}")),
-        Role::Disabling | Role::Removing { .. } => {
-            return Some(format!("the replication of {name} is being disabled"));
-        }
-    }
-    if replication.is_paused {
-        return Some(format!(
-            "the replication of {name} is paused; resume it with `bell replication resume {name}`"
-        ));
-    }
-    replication.vms.keys().filter_map(|id| state.vms.get(id)).find_map(|vm| {
-        let name = &vm.spec.name;
-        match vm.place {
-            Place::Runner(_) if vm.paused => {
-                Some(format!("VM {name} is paused; resume it first with `bell vm resume {name}`"))
-            }
-            Place::Sealed { .. } if cold => Some(format!(
-                "VM {name} is saved, and a cold switchover would lose its memory; leave out --cold, or run \
-                 `bell vm discard {name}` first"
-            )),
-            _ if cold => None,
-            _ => vm.changes.iter().find(|change| !change.is_portable()).map(|change| {
-                format!(
-                    "VM {name} has a pending change that cannot follow it ({change}); cancel that, or switch over \
-                     with --cold, which applies it"
-                )
-            }),
-        }
-    })
-}
-
-fn under_way(name: &str) -> String {
-    format!("a switchover of {name} is already under way")
 }
 
 /// Why a switchover cannot begin yet, although that may pass by itself.
@@ -198,7 +127,7 @@ async fn await_point(
     let (asked_ms, mut unhindered) = (controller.clock.now_ms(), Instant::now());
     loop {
         let replication = find(controller, id)?;
-        if let Some(why) = refusal(&controller.state(), &replication, cold) {
+        if let Some(why) = steps::refusal(&controller.state(), &replication, cold) {
             return Err(Status::failed_precondition(why));
         }
         let flow = controller.part::<Outgoing>().flow(&replication);
@@ -255,25 +184,14 @@ async fn check_arrival(
     reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
 }
 
-/// Makes a switchover known before it is committed, or the stream would take it for one of an earlier leader.
-fn register(flow: &Flow, switch: &Arc<Switch>, name: &str) -> Result<(), Status> {
-    let mut last = lock(&flow.switch);
-    let is_ahead =
-        |last: &Arc<Switch>| last.attempt >= switch.attempt && last.read(Shared::failure).is_none();
-    if last.as_ref().is_some_and(is_ahead) {
-        return Err(Status::failed_precondition(under_way(name)));
-    }
-    *last = Some(Arc::clone(switch));
-    Ok(())
-}
-
-/// Waits until the other site has taken the VMs, and returns its generation.
-async fn await_answer(
+/// Reports the progress of a switchover that has begun. It returns only if the surrender stays unanswered.
+async fn watch(
     controller: &Arc<Controller>,
     replication: &Replication,
     switch: &Switch,
     progress: &Progress,
-) -> Result<u64, Status> {
+) -> Status {
+    controller.part::<Outgoing>().flow(replication).wake.notify_one();
     let (id, name) = (&replication.id, &replication.name);
     let site = controller.state().site_name(replication.peer);
     let is_past = |state: &State| (switching(state, id) != Some(switch.attempt)).then_some(());
@@ -281,31 +199,17 @@ async fn await_answer(
         switch.read(|shared| report_copy(shared, switch.cold, progress));
     }
     progress.step(format!("handing over to site {site}"));
-    let is_answered = |state: &State| {
-        let role = state.dr.replications.get(id).map(|now| &now.role);
-        (!matches!(role, Some(Role::Surrendered { .. }))).then_some(())
-    };
     let surrendered = Instant::now();
-    while timeout(REPORT_INTERVAL, until(controller, is_answered)).await.is_err() {
+    loop {
+        sleep(REPORT_INTERVAL).await;
         if let Some(why) = problem(controller, replication) {
             let text = format!("{why}; {}", stranded(name, &site));
             if surrendered.elapsed() >= HINDRANCE_MAX {
-                return Err(Status::deadline_exceeded(text));
+                return Status::deadline_exceeded(text);
             }
             progress.step(text);
         }
     }
-    let now = find(controller, id)?;
-    let why = match now.role {
-        Role::Leaving { unreplicated: false, .. } | Role::Replica => return Ok(now.generation),
-        Role::Surrendered { .. } => return Err(Status::deadline_exceeded(stranded(name, &site))),
-        _ if now.generation != replication.generation => return Err(overtaken(name)),
-        _ => switch.read(Shared::failure),
-    };
-    let why = why.unwrap_or_else(|| format!("site {site} refused it, and the events say why"));
-    Err(Status::failed_precondition(format!(
-        "the switchover of {name} failed: {why}; what was running continues at this site"
-    )))
 }
 
 fn report_copy(shared: &Shared, cold: bool, progress: &Progress) {
@@ -318,8 +222,8 @@ fn report_copy(shared: &Shared, cold: bool, progress: &Progress) {
         _ if cold => "sending the changes of the disks",
         _ => "copying memory",
     };
-    let total_bytes = members().map(|it| it.memory_bytes.max(it.sent_bytes)).sum();
-    progress.report(step, members().map(|it| it.sent_bytes).sum(), total_bytes);
+    let total_bytes = members().map(|it| it.memory.total_bytes.max(it.memory.sent_bytes)).sum();
+    progress.report(step, members().map(|it| it.memory.sent_bytes).sum(), total_bytes);
 }
 
 /// Waits until the other site reports the VMs running. That may change its leader meanwhile.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bellwether_controller_steps::dr as steps;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::dr::{DrChange, Replication, Role};
 use bellwether_member::not_started;
@@ -14,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::recovery::about;
 use super::reported;
-use crate::base::commit::confirm;
+use crate::base::commit::{Leading, confirm};
 use crate::base::controller::Controller;
 use crate::base::leadership::while_leading;
 use crate::base::rpc::BoxStream;
@@ -179,9 +180,9 @@ impl SiteLink for SiteLinkApi {
         let Call { site, message, .. } = self.accept(request).await?;
         // A repetition names a generation that has passed.
         let (replication, generation) = self.shared(site, message.of.as_ref())?;
-        incoming::take_ownership(&self.controller, &replication, generation, message.attempt)
-            .await
-            .map(Response::new)
+        let site = Leading::of(&self.controller);
+        let now = steps::take_ownership(&site, &replication, generation, message.attempt).await?;
+        Ok(Response::new(link::view(&now)))
     }
 
     async fn await_arrival(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {

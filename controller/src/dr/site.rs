@@ -1,0 +1,110 @@
+//! The I/O of the steps of disaster recovery: gRPC calls to other sites, and jobs of the data mover.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bellwether_controller_steps::dr::{Answer, Claim, LastSwitch, Problems, Site, Timers};
+use bellwether_core::dr::{DrChange, Encoded, PeerView, Prepared, ReplicaVm, Replication};
+use bellwether_proto::v1;
+use bellwether_types::{ClusterId, VmId};
+use tokio::sync::OwnedRwLockReadGuard;
+use tonic::Status;
+
+use super::link::Links;
+use super::outgoing::{Outgoing, Pieces};
+use super::{incoming, link, outgoing};
+use crate::base::commit::Leading;
+use crate::tasks::Progress;
+
+impl Site for Leading {
+    type Memory = Pieces;
+    type ModeGuard = OwnedRwLockReadGuard<()>;
+
+    fn problems(&self) -> &Problems {
+        self.0.part()
+    }
+
+    fn timers(&self) -> &Timers {
+        self.0.part()
+    }
+
+    fn last_switch(&self, own: &Replication) -> Arc<LastSwitch<Pieces>> {
+        self.0.part::<Outgoing>().last_switch(own)
+    }
+
+    async fn create_replica(&self, own: &Replication) -> Result<(), Status> {
+        outgoing::announce(&self.0, own).await
+    }
+
+    async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Status> {
+        outgoing::offer_members(&self.0, own).await
+    }
+
+    async fn drop_replica(&self, own: &Replication) -> Result<(), Status> {
+        outgoing::drop_replica(&self.0, own).await
+    }
+
+    async fn stream(&self, own: &Replication) -> Result<DrChange, Status> {
+        outgoing::stream(&self.0, own).await
+    }
+
+    async fn offer(&self, own: &Replication) -> Result<PeerView, Status> {
+        outgoing::offer(&self.0, own).await
+    }
+
+    async fn ask_witness(
+        &self,
+        witness: ClusterId,
+        claims: Vec<Claim>,
+    ) -> Result<Vec<Answer>, Status> {
+        link::ask_witness(&self.0, witness, claims).await
+    }
+
+    async fn seed(&self, own: &Replication) -> Result<(), Status> {
+        incoming::seed(&self.0, own).await
+    }
+
+    /// A new leader has received no point yet, and has to look at the journal.
+    async fn has_point(&self, own: &Replication) -> bool {
+        incoming::status(&self.0, &own.id).has_point
+            || incoming::point(&self.0, own, &v1::PointChoice::default()).await.is_ok()
+    }
+
+    async fn promote(
+        &self,
+        own: &Replication,
+        number: u64,
+    ) -> Result<(Encoded, BTreeMap<String, String>), Status> {
+        incoming::promote(&self.0, own, number).await
+    }
+
+    async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Status> {
+        incoming::install(&self.0, own, vm).await
+    }
+
+    async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+        incoming::demote(&self.0, own).await
+    }
+
+    async fn remove_files(&self, own: &Replication) -> Result<(), Status> {
+        incoming::remove_files(&self.0, own).await
+    }
+
+    fn objection(&self, own: &Replication, prepared: &Prepared) -> Option<String> {
+        incoming::objection(&self.0.state(), own, prepared)
+    }
+
+    async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Status> {
+        incoming::discard_memory(&self.0, prepared).await
+    }
+
+    async fn keep_mode(&self) -> OwnedRwLockReadGuard<()> {
+        Arc::clone(&self.0.part::<Links>().mode).read_owned().await
+    }
+
+    async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Status> {
+        let point = Some(v1::PointChoice { name: own.id.clone(), ..<_>::default() });
+        let request = v1::FailoverRequest { point, ..<_>::default() };
+        incoming::failover(&self.0, own, &request, (by, None), &Progress::default()).await.map(drop)
+    }
+}

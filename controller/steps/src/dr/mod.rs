@@ -1,0 +1,116 @@
+//! The decisions and commits of disaster recovery, in their order (ADR 0043). Calls to other sites, data movers and
+//! files are behind [`Site`].
+//!
+//! | module | job |
+//! |---|---|
+//! | `duties` | carries out the duty of a replication |
+//! | `sync` | commits what is new in the other site's view |
+//! | `sending` | the owner's points, and the surrender that ends them |
+//! | `switch`, `switchover` | the state of a switchover, and its beginning and result |
+//! | `replica` | takes points, answers a surrender, and fails over |
+//! | `automatic` | site leases, and the parts of owner, replica and witness in automatic failover |
+
+mod automatic;
+mod duties;
+mod replica;
+mod sending;
+mod switch;
+mod switchover;
+mod sync;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use automatic::{
+    Answer, CLAIMS_MAX, Claim, Timers, answer_claim, has_lease, poll_witness, promise,
+    renew_leases, review_replicas, take_over, withhold_grants,
+};
+use bellwether_core::Outcome;
+use bellwether_core::command::Change;
+use bellwether_core::dr::{DrChange, Encoded, PeerView, Prepared, ReplicaVm, Replication};
+use bellwether_types::{ClusterId, VmId};
+pub use duties::{Problems, follow};
+pub use replica::{
+    Choice, Failover, FailoverSource, add_members, admit_point, check_stream, commit_point,
+    is_outdated, other_vms, plan_failover, take_ownership,
+};
+pub use sending::{Points, await_copying, hand_over, seal, send_points};
+pub use switch::{LastSwitch, Member, READY_MS_MAX, Shared, Stage, Switch, switching};
+pub use switchover::{
+    Switched, await_last_attempt, join_pre_copy, overtaken, refusal, stranded, switch_over,
+};
+pub use sync::{Report, Reports, answer_sync, doubt, doubt_if_cut_off, exchange, shared};
+
+use crate::log::{Log, commit};
+
+/// The leader of one site.
+pub trait Site: Log {
+    /// What a switchover keeps of each VM's memory while that is sent.
+    type Memory: Default;
+    /// Keeps the failover mode from changing while it exists.
+    type ModeGuard;
+
+    fn problems(&self) -> &Problems;
+    fn timers(&self) -> &Timers;
+    fn last_switch(&self, own: &Replication) -> Arc<LastSwitch<Self::Memory>>;
+
+    // Calls to the other site, and to the witness.
+
+    async fn create_replica(&self, own: &Replication) -> Result<(), Self::Error>;
+    /// Offers the VMs that are joining. Returns why the replica refuses them, if it does.
+    async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Self::Error>;
+    async fn drop_replica(&self, own: &Replication) -> Result<(), Self::Error>;
+    /// Opens a stream. It runs [`send_points`], and after [`await_copying`] a [`hand_over`] for each VM.
+    async fn stream(&self, own: &Replication) -> Result<DrChange, Self::Error>;
+    /// Tells the other site of the surrender, and returns its answer.
+    async fn offer(&self, own: &Replication) -> Result<PeerView, Self::Error>;
+    /// Returns one answer for each claim.
+    async fn ask_witness(
+        &self,
+        witness: ClusterId,
+        claims: Vec<Claim>,
+    ) -> Result<Vec<Answer>, Self::Error>;
+
+    // The replica's files.
+
+    async fn seed(&self, own: &Replication) -> Result<(), Self::Error>;
+    async fn has_point(&self, own: &Replication) -> bool;
+    /// Reverts the files to a point, or to the newest for 0. Returns that point, and the tokens of its files.
+    async fn promote(
+        &self,
+        own: &Replication,
+        number: u64,
+    ) -> Result<(Encoded, BTreeMap<String, String>), Self::Error>;
+    /// Commits `Install`. That ends the duty, so whatever has to follow it must not be dropped with this call.
+    async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Self::Error>;
+    /// Makes the disks of the stopped VMs a replica, and returns its files.
+    async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Self::Error>;
+    async fn remove_files(&self, own: &Replication) -> Result<(), Self::Error>;
+    /// Why this site could not run the VMs of a final point.
+    fn objection(&self, own: &Replication, prepared: &Prepared) -> Option<String>;
+    /// Deletes the state files that came with a final point.
+    async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Self::Error>;
+
+    async fn keep_mode(&self) -> Self::ModeGuard;
+    /// Commits what [`plan_failover`] returns for the newest point.
+    async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Self::Error>;
+}
+
+async fn change<L: Log>(log: &L, change: DrChange) -> Result<Outcome, L::Error> {
+    commit(log, Change::Dr(change)).await
+}
+
+pub fn find<L: Log>(log: &L, id: &str) -> Result<Replication, L::Error> {
+    log.state().find_replication(id).cloned().map_err(L::rejected)
+}
+
+/// Records that a committed point has the VMs that were joining when its stream was `opened`.
+async fn note_joined<L: Log>(log: &L, opened: &Replication) -> Result<(), L::Error> {
+    let has_joined =
+        |now: &Replication| opened.joining.iter().all(|vm| now.joined().any(|it| it == *vm));
+    if opened.joining.is_empty() || has_joined(&find(log, &opened.id)?) {
+        return Ok(());
+    }
+    let (id, generation, vms) = (opened.id.clone(), opened.generation, opened.joining.clone());
+    change(log, DrChange::Joined { id, generation, vms }).await.map(drop)
+}

@@ -1,0 +1,222 @@
+//! The replica's side: it takes points and new VMs, answers a surrender, and fails over.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_core::State;
+use bellwether_core::dr::{DrChange, Encoded, Prepared, ReplicaVm, Replication, Role};
+use bellwether_core::version::BY_ID;
+use bellwether_core::vm::profile::Quarantine;
+use bellwether_types::VmId;
+
+use super::{Site, change, find, note_joined};
+use crate::log::Cause::{Aborted, Invalid, Refused};
+use crate::log::Log;
+
+/// Whether this site takes a stream from the owner of generation `theirs`.
+pub fn check_stream<L: Log>(own: &Replication, theirs: u64) -> Result<(), L::Error> {
+    let ours = own.generation;
+    let not_yet = |why: &str| Err(Aborted.of::<L>(format!("the recovery site {why}")));
+    match own.role {
+        _ if theirs < ours => Err(Refused.of::<L>(format!(
+            "generation {theirs} has ended, and the other site has generation {ours}"
+        ))),
+        _ if theirs > ours => not_yet("has not learned of the new owner yet"),
+        Role::Leaving { .. } => not_yet("is still stopping its VMs and making them a replica"),
+        Role::Replica if !own.seed_repository.is_empty() => {
+            not_yet("is still restoring the backups from which the first copy starts")
+        }
+        Role::Replica => Ok(()),
+        _ => Err(Refused.of::<L>("the other site does not hold a replica")),
+    }
+}
+
+fn is_replica(own: &Replication, generation: u64) -> bool {
+    own.role == Role::Replica && own.generation == generation
+}
+
+/// Whether a stream has to end, because the replica's role or VMs have changed since it was `opened`.
+pub fn is_outdated(state: &State, opened: &Replication) -> bool {
+    let is_same = |now: &Replication| {
+        is_replica(now, opened.generation) && now.vms.keys().eq(opened.vms.keys())
+    };
+    !state.dr.replications.get(&opened.id).is_some_and(is_same)
+}
+
+pub fn other_vms<L: Log>() -> L::Error {
+    Invalid.of::<L>("these are not the VMs of the replication; disable it, and enable it again")
+}
+
+/// Comes before a point of the VMs `sent` is written. `attempt` is 0 unless it is the final point of a switchover.
+/// Returns the replication as it is now.
+pub async fn admit_point<S: Site>(
+    site: &S,
+    opened: &Replication,
+    sent: &BTreeSet<VmId>,
+    attempt: u64,
+) -> Result<Replication, S::Error> {
+    // A VM that the owner has withdrawn while it was joining is dropped here too.
+    let vms = &opened.joining - sent;
+    if !vms.is_empty() {
+        let (id, generation) = (opened.id.clone(), opened.generation);
+        let why = "the owner does not replicate it".into();
+        change(site, DrChange::Withdraw { id, generation, vms, why }).await?;
+        return Err(Aborted.of::<S>("the replica's VMs have changed"));
+    }
+    if !sent.iter().eq(opened.vms.keys()) {
+        return Err(other_vms::<S>());
+    }
+    let own = find(site, &opened.id)?;
+    // This point overwrites the final one of that attempt, whose memory must then never resume.
+    let overwritten = own.prepared.as_ref().map(|it| it.attempt);
+    if let Some(last) = overwritten.filter(|last| *last != attempt && !has_refused(&own, *last)) {
+        answer(site, &own, last, Some("the owner has continued to replicate".into())).await?;
+    }
+    Ok(own)
+}
+
+/// Comes after a point is durable, and before the owner hears of it. `encode` is called for a final point.
+pub async fn commit_point<L: Log>(
+    log: &L,
+    opened: &Replication,
+    attempt: u64,
+    encode: impl FnOnce() -> Result<Encoded, L::Error>,
+) -> Result<(), L::Error> {
+    note_joined(log, opened).await?;
+    if attempt != 0 {
+        let (id, generation) = (opened.id.clone(), opened.generation);
+        let prepared = Prepared { attempt, point: encode()? };
+        change(log, DrChange::Prepare { id, generation, prepared }).await?;
+        log.failpoint("dr.arrival.prepared").await;
+    }
+    Ok(())
+}
+
+/// Adds the VMs that `new_members` returns. The owner takes a refusal to mean that this site will never start them, so
+/// whatever could hide a failover with them is [`Aborted`] instead.
+pub async fn add_members<L: Log>(
+    log: &L,
+    own: &Replication,
+    generation: u64,
+    new_members: impl FnOnce() -> Result<BTreeMap<VmId, ReplicaVm>, L::Error>,
+) -> Result<(), L::Error> {
+    let moved = || Aborted.of::<L>("it does not hold the replica of this generation");
+    if !is_replica(own, generation) {
+        return Err(moved());
+    }
+    let vms = new_members()?;
+    if vms.is_empty() {
+        return Ok(());
+    }
+    let added = change(log, DrChange::AddVms { id: own.id.clone(), generation, vms }).await;
+    if is_replica(&find(log, &own.id)?, generation) { added.map(drop) } else { Err(moved()) }
+}
+
+/// Accepts or refuses a surrender, permanently. The view of the returned replication is the answer.
+pub async fn take_ownership<S: Site>(
+    site: &S,
+    own: &Replication,
+    generation: u64,
+    attempt: u64,
+) -> Result<Replication, S::Error> {
+    if generation > own.generation {
+        return Err(Aborted.of::<S>("the other site has not learned of this generation yet"));
+    }
+    if generation == own.generation {
+        let objection = prepared(own, attempt).and_then(|it| site.objection(own, it));
+        answer(site, own, attempt, objection).await?;
+        site.failpoint("dr.arrival.accepted").await;
+    }
+    find(site, &own.id)
+}
+
+fn prepared(own: &Replication, attempt: u64) -> Option<&Prepared> {
+    own.prepared.as_ref().filter(|it| it.attempt == attempt)
+}
+
+fn has_refused(own: &Replication, attempt: u64) -> bool {
+    own.refused.as_ref().is_some_and(|(last, _)| *last >= attempt)
+}
+
+/// Commits `Accept`. After a refusal it deletes the state files that came with the attempt.
+async fn answer<S: Site>(
+    site: &S,
+    own: &Replication,
+    attempt: u64,
+    objection: Option<String>,
+) -> Result<(), S::Error> {
+    let (id, generation) = (own.id.clone(), own.generation);
+    change(site, DrChange::Accept { id, generation, attempt, objection }).await?;
+    let now = find(site, &own.id)?;
+    let is_refused = now.generation == generation && has_refused(&now, attempt);
+    match prepared(own, attempt).filter(|_| is_refused) {
+        Some(prepared) => site.discard_memory(prepared).await,
+        None => Ok(()),
+    }
+}
+
+/// What is asked of a failover.
+#[derive(Clone, Copy)]
+pub struct Choice<'a> {
+    /// It names a point, instead of taking the newest.
+    pub has_point: bool,
+    pub start: bool,
+    pub by: &'a str,
+}
+
+/// Where the disks of a failover come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FailoverSource {
+    Point,
+    /// This site has surrendered them, and takes them back.
+    OwnDisks,
+    /// This site is the owner already.
+    None,
+}
+
+pub struct Failover {
+    pub source: FailoverSource,
+    pub change: Option<DrChange>,
+    /// The generation whose arrival is to be awaited, or 0.
+    pub awaited: u64,
+}
+
+/// Decides on a failover of a replication that is not `Leaving`. `read_point` is run if it needs a point, and returns
+/// the number of that, and the quarantines that began after it.
+pub async fn plan_failover<S: Site>(
+    site: &S,
+    own: &Replication,
+    choice: Choice<'_>,
+    read_point: impl Future<Output = Result<(u64, BTreeMap<VmId, Quarantine>), S::Error>>,
+) -> Result<Failover, S::Error> {
+    let Replication { id, name, generation, .. } = own;
+    let arrives = matches!(own.role, Role::Arriving { .. });
+    // Its point could not be restored, so another one may be chosen.
+    let is_stuck =
+        matches!(own.role, Role::Arriving { point: None, .. }) && site.problems().of(id).is_some();
+    let (source, (number, quarantines)) = match &own.role {
+        role if *role == Role::Replica || is_stuck => (FailoverSource::Point, read_point.await?),
+        Role::Surrendered { .. } if !choice.has_point => (FailoverSource::OwnDisks, <_>::default()),
+        _ if own.owns() => {
+            let awaited = if arrives { *generation } else { 0 };
+            return Ok(Failover { source: FailoverSource::None, change: None, awaited });
+        }
+        _ => {
+            return Err(Refused.of::<S>(format!(
+                "this site holds no recovery points of {name}; see `bell replication status {name}`"
+            )));
+        }
+    };
+    let names_vms = choice.has_point && site.state().version >= BY_ID;
+    let change = DrChange::Failover {
+        id: id.clone(),
+        generation: *generation,
+        // Without a choice, a point that is committed meanwhile is even better.
+        number: if choice.has_point { number } else { 0 },
+        start: choice.start,
+        by: choice.by.into(),
+        quarantines,
+        vms: own.vms.keys().copied().filter(|_| names_vms).collect(),
+    };
+    let awaited = if is_stuck { *generation } else { own.next_generation() };
+    Ok(Failover { source, change: Some(change), awaited })
+}

@@ -1,0 +1,214 @@
+//! The state of one switchover, which its task, its stream and the executors of its `Save` tasks share.
+//!
+//! ```text
+//!   Beginning --> Copying --> Stopping --> the final point, and the surrender
+//!       \------------+-----------+-------> Failed
+//! ```
+//!
+//! It is only in the leader's memory. A leader that finds a switchover in the replicated state without it aborts that.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use bellwether_core::dr::Role;
+use bellwether_core::{Place, State, Vm};
+use bellwether_types::{StateFileRef, VmId};
+
+use crate::watch::{Watch, lock};
+
+/// A point that took longer has let many new changes collect, which would be sent during the downtime.
+const POINT_MS_MAX: u64 = 500;
+/// How long VMs that are ready wait for such a point.
+pub const READY_MS_MAX: u64 = 30_000;
+
+/// The attempt of the switchover that a replication is copying for.
+pub fn switching(state: &State, id: &str) -> Option<u64> {
+    let replication = state.dr.replications.get(id)?;
+    matches!(replication.role, Role::Switching { .. }).then_some(replication.attempt)
+}
+
+/// `M` is [`Site::Memory`](super::Site::Memory).
+pub struct Switch<M> {
+    pub attempt: u64,
+    pub cold: bool,
+    pub by: String,
+    shared: Watch<Shared<M>>,
+}
+
+#[derive(Default)]
+pub struct Shared<M> {
+    pub stage: Stage,
+    pub members: BTreeMap<VmId, Member<M>>,
+    /// Since when all VMs could be stopped, and when that was requested.
+    ready_ms: Option<u64>,
+    pub stopped_ms: u64,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub enum Stage {
+    #[default]
+    Beginning,
+    Copying,
+    Stopping,
+    Failed(String),
+}
+
+/// One VM.
+#[derive(Default)]
+pub struct Member<M> {
+    pub memory: M,
+    /// From when its pre-copy is wanted until an executor has started it.
+    pub wants_pre_copy: bool,
+    /// More copying would not shorten its downtime.
+    pub is_ready: bool,
+    pub is_stopped: bool,
+    pub file: Option<StateFileRef>,
+    /// All of its memory has been sent, if it has any.
+    pub is_sent: bool,
+}
+
+impl<M: Default> Switch<M> {
+    pub fn new(attempt: u64, cold: bool, by: &str, vms: impl Iterator<Item = VmId>) -> Self {
+        let members = vms.map(|id| (id, Member::default())).collect();
+        let shared = Watch::new(Shared { members, ..Shared::default() });
+        Self { attempt, cold, by: by.into(), shared }
+    }
+}
+
+impl<M> Switch<M> {
+    pub fn read<T>(&self, read: impl FnOnce(&Shared<M>) -> T) -> T {
+        self.shared.read(read)
+    }
+
+    pub async fn until<T>(&self, test: impl FnMut(&Shared<M>) -> Option<T>) -> T {
+        self.shared.until(test).await
+    }
+
+    pub fn update<T>(&self, vm: VmId, change: impl FnOnce(&mut Member<M>) -> T) -> Option<T> {
+        self.shared.update(|shared| shared.members.get_mut(&vm).map(change))
+    }
+
+    /// Enters a stage if the present one is among `from`.
+    fn enter(&self, from: &[Stage], to: Stage) -> bool {
+        self.shared.update(|it| from.contains(&it.stage).then(|| it.stage = to).is_some())
+    }
+
+    pub fn begin(&self) {
+        self.enter(&[Stage::Beginning], Stage::Copying);
+    }
+
+    /// Lets the VMs be sealed or shut down. False if the switchover has failed.
+    pub fn stop(&self, now_ms: u64) -> bool {
+        self.shared.update(|shared| shared.stopped_ms = now_ms);
+        self.enter(&[Stage::Copying], Stage::Stopping)
+    }
+
+    /// Only the first reason is kept.
+    pub(super) fn fail(&self, why: &str) {
+        self.enter(&[Stage::Beginning, Stage::Copying, Stage::Stopping], Stage::Failed(why.into()));
+    }
+
+    /// Does nothing, and returns false, once the VMs are being stopped.
+    pub fn cancel(&self) -> bool {
+        let why = "it was cancelled by its client";
+        self.enter(&[Stage::Beginning, Stage::Copying], Stage::Failed(why.into()))
+    }
+
+    pub fn is_copying(&self) -> bool {
+        self.read(|shared| shared.stage == Stage::Copying)
+    }
+
+    pub(super) async fn reached(&self, stage: Stage) {
+        self.until(|shared| (shared.stage == stage).then_some(())).await;
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        self.read(Shared::failure)
+    }
+
+    pub(super) async fn failed(&self) -> String {
+        self.until(|shared| shared.failure()).await
+    }
+
+    /// Whether this is the moment to stop the VMs, after a point that took `point_ms`.
+    pub fn may_stop(&self, now_ms: u64, point_ms: u64) -> bool {
+        self.shared.update(|shared| {
+            if !shared.members.values().all(|member| member.is_ready) {
+                return false;
+            }
+            let waited_ms = now_ms - *shared.ready_ms.get_or_insert(now_ms);
+            point_ms <= POINT_MS_MAX || waited_ms >= READY_MS_MAX
+        })
+    }
+
+    pub(super) async fn all_stopped(&self) {
+        self.until(|shared| shared.members.values().all(|it| it.is_stopped).then_some(())).await;
+    }
+
+    pub async fn all_sent(&self) {
+        self.until(|shared| shared.members.values().all(|it| it.is_sent).then_some(())).await;
+    }
+
+    /// Whether a VM is as this switchover has left it: sealed in the file that is sent, or stopped if none is.
+    pub(super) fn has_stopped(&self, vm: &Vm) -> bool {
+        let sent = self.read(|shared| shared.members.get(&vm.id)?.file.clone());
+        match &vm.place {
+            Place::Stopped => sent.is_none(),
+            Place::Sealed { file, .. } => sent.as_ref() == Some(file),
+            Place::Runner(_) | Place::Revoked(_) => false,
+        }
+    }
+
+    /// It succeeds once, because pieces of two pre-copies must never be mixed.
+    pub fn take_pre_copy(&self, vm: VmId) -> bool {
+        self.update(vm, |member| std::mem::take(&mut member.wants_pre_copy)).unwrap_or(false)
+    }
+
+    /// Waits until the VMs may be sealed, or returns why the switchover has failed.
+    pub async fn released(&self) -> Result<(), String> {
+        let verdict = |shared: &Shared<M>| match &shared.stage {
+            Stage::Beginning | Stage::Copying => None,
+            Stage::Stopping => Some(Ok(())),
+            Stage::Failed(why) => Some(Err(why.clone())),
+        };
+        self.until(verdict).await
+    }
+}
+
+impl<M> Shared<M> {
+    fn failure(&self) -> Option<String> {
+        match &self.stage {
+            Stage::Failed(why) => Some(why.clone()),
+            _ => None,
+        }
+    }
+}
+
+/// The last switchover of a replication that this leader has begun.
+#[derive(Default)]
+pub struct LastSwitch<M>(Mutex<Option<Arc<Switch<M>>>>);
+
+impl<M> LastSwitch<M> {
+    pub fn get(&self) -> Option<Arc<Switch<M>>> {
+        lock(&self.0).clone()
+    }
+
+    pub fn copying(&self) -> Option<Arc<Switch<M>>> {
+        self.get().filter(|switch| switch.is_copying())
+    }
+
+    pub(super) fn of(&self, attempt: u64) -> Option<Arc<Switch<M>>> {
+        self.get().filter(|switch| switch.attempt == attempt)
+    }
+
+    /// Returns false if another switchover is under way.
+    pub(super) fn replace(&self, switch: &Arc<Switch<M>>) -> bool {
+        let mut last = lock(&self.0);
+        let is_ahead =
+            last.as_ref().is_some_and(|it| it.attempt >= switch.attempt && it.failure().is_none());
+        if !is_ahead {
+            *last = Some(Arc::clone(switch));
+        }
+        !is_ahead
+    }
+}

@@ -1,0 +1,175 @@
+//! The beginning and the result of a switchover at the owner. The stream does the work between.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::dr::{DrChange, Replication, Role};
+use bellwether_core::{Place, State};
+use bellwether_types::VmId;
+use futures::future::Either;
+
+use super::switch::{Switch, switching};
+use super::{Site, change, find};
+use crate::log::Cause::{Refused, TimedOut};
+use crate::log::{Log, first, until};
+
+const SETTLE_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// How a switchover ends that has not failed.
+pub enum Switched {
+    /// The other site owns the VMs, in this generation.
+    Taken(u64),
+    /// By whom.
+    Cancelled(String),
+}
+
+struct CancelOnDrop<'a, M>(&'a Switch<M>);
+
+impl<M> Drop for CancelOnDrop<'_, M> {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+/// Why a switchover cannot begin unless an operator acts.
+pub fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<String> {
+    let (name, site) = (&replication.name, state.site_name(replication.peer));
+    match replication.role {
+        Role::Owner | Role::Arriving { .. } => {}
+        Role::Switching { .. } => return Some(under_way(name)),
+        Role::Surrendered { .. } => return Some(stranded(name, &site)),
+        Role::Replica | Role::Leaving { .. } => return Some(format!("site {site} owns {name}")),
+        Role::Disabling | Role::Removing { .. } => {
+            return Some(format!("the replication of {name} is being disabled"));
+        }
+    }
+    if replication.is_paused {
+        return Some(format!(
+            "the replication of {name} is paused; resume it with `bell replication resume {name}`"
+        ));
+    }
+    replication.vms.keys().filter_map(|id| state.vms.get(id)).find_map(|vm| {
+        let name = &vm.spec.name;
+        match vm.place {
+            Place::Runner(_) if vm.paused => {
+                Some(format!("VM {name} is paused; resume it first with `bell vm resume {name}`"))
+            }
+            Place::Sealed { .. } if cold => Some(format!(
+                "VM {name} is saved, and a cold switchover would lose its memory; leave out --cold, or run \
+                 `bell vm discard {name}` first"
+            )),
+            _ if cold => None,
+            _ => vm.changes.iter().find(|change| !change.is_portable()).map(|change| {
+                format!(
+                    "VM {name} has a pending change that cannot follow it ({change}); cancel that, or switch over \
+                     with --cold, which applies it"
+                )
+            }),
+        }
+    })
+}
+
+fn under_way(name: &str) -> String {
+    format!("a switchover of {name} is already under way")
+}
+
+/// What an operator must know while a surrender is unanswered.
+pub fn stranded(name: &str, site: &str) -> String {
+    format!(
+        "{name} was offered to site {site}, which has not answered. Unless that site has taken it, it runs at \
+         neither site until the link returns, or until `bell dr failover {name}` is run at one of them"
+    )
+}
+
+pub fn overtaken<L: Log>(name: &str) -> L::Error {
+    Refused.of::<L>(format!("a failover has overtaken the switchover of {name}"))
+}
+
+/// Begins a switchover, and waits until the other site has taken the VMs.
+///
+/// `watcher` runs from the beginning on, and ends the wait if it returns. `cancellation` returns who has cancelled the
+/// switchover, which aborts it unless the VMs are being stopped.
+pub async fn switch_over<S: Site>(
+    site: &S,
+    (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
+    watcher: impl Future<Output = S::Error>,
+    cancellation: impl Future<Output = String>,
+) -> Result<Switched, S::Error> {
+    // Before the commit, or the stream would take it for the switchover of an earlier leader.
+    if !site.last_switch(own).replace(switch) {
+        return Err(Refused.of::<S>(under_way(&own.name)));
+    }
+    let _cancel = CancelOnDrop(switch);
+    let (id, attempt, by) = (own.id.clone(), switch.attempt, switch.by.clone());
+    change(site, DrChange::BeginSwitchover { id, attempt, by }).await?;
+    site.failpoint("dr.switchover.begun").await;
+    switch.begin();
+    let mut answer = Box::pin(async {
+        match first(watcher, await_answer(site, own, switch)).await {
+            Either::Left(error) => Err(error),
+            Either::Right(answer) => answer.map(Switched::Taken),
+        }
+    });
+    let ended = first(&mut answer, cancellation).await;
+    match ended {
+        Either::Left(answer) => answer,
+        Either::Right(who) if switch.cancel() => {
+            Ok(answer.await.unwrap_or(Switched::Cancelled(who)))
+        }
+        Either::Right(_) => answer.await,
+    }
+}
+
+/// Returns the generation in which the other site has taken the VMs.
+async fn await_answer<S: Site>(
+    site: &S,
+    own: &Replication,
+    switch: &Switch<S::Memory>,
+) -> Result<u64, S::Error> {
+    let (id, name, peer) = (&own.id, &own.name, site.state().site_name(own.peer));
+    until(site, |state| (switching(state, id) != Some(switch.attempt)).then_some(())).await?;
+    let is_answered = |state: &State| {
+        let role = state.dr.replications.get(id).map(|now| &now.role);
+        (!matches!(role, Some(Role::Surrendered { .. }))).then_some(())
+    };
+    until(site, is_answered).await?;
+    let now = find(site, id)?;
+    let why = match now.role {
+        Role::Leaving { unreplicated: false, .. } | Role::Replica => return Ok(now.generation),
+        Role::Surrendered { .. } => return Err(TimedOut.of::<S>(stranded(name, &peer))),
+        _ if now.generation != own.generation => return Err(overtaken::<S>(name)),
+        _ => switch.failure(),
+    };
+    let why = why.unwrap_or_else(|| format!("site {peer} refused it, and the events say why"));
+    Err(Refused.of::<S>(format!(
+        "the switchover of {name} failed: {why}; what was running continues at this site"
+    )))
+}
+
+/// Waits for what has become of the last leader's attempt to give `generation` away. Returns the replication if the
+/// VMs have moved, and `None` if the switchover has to begin again.
+pub async fn await_last_attempt<L: Log>(
+    log: &L,
+    id: &str,
+    generation: u64,
+) -> Result<Option<Replication>, L::Error> {
+    let is_settled = |state: &State| {
+        let role = state.dr.replications.get(id).map(|now| &now.role);
+        (!matches!(role, Some(Role::Switching { .. } | Role::Surrendered { .. }))).then_some(())
+    };
+    let _refused_by_the_next_attempt =
+        first(until(log, is_settled), log.sleep(SETTLE_WAIT_MAX)).await;
+    let now = find(log, id)?;
+    match now.role {
+        _ if now.generation == generation => Ok(None),
+        Role::Leaving { unreplicated: false, .. } | Role::Replica => Ok(Some(now)),
+        _ => Err(overtaken::<L>(&now.name)),
+    }
+}
+
+/// The switchover that wants the pre-copy of a VM, for the executor of its `Save` task. It succeeds once.
+pub fn join_pre_copy<S: Site>(site: &S, vm: VmId) -> Option<Arc<Switch<S::Memory>>> {
+    let state = site.state();
+    let own = state.replication_of(vm)?;
+    site.last_switch(own).of(switching(&state, &own.id)?).filter(|switch| switch.take_pre_copy(vm))
+}

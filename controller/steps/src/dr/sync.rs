@@ -1,0 +1,143 @@
+//! Commits what is new in another site's views of the shared replications, and doubts this site's after an outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Role};
+use bellwether_core::{Node, State};
+use bellwether_types::ClusterId;
+use futures::future::join_all;
+
+use super::automatic::extend_lease;
+use super::{Site, change};
+use crate::log::Log;
+
+/// What the other site says about one replication.
+#[derive(Clone, Debug)]
+pub struct Report {
+    pub view: PeerView,
+    pub is_paused: bool,
+    /// In a reply, for how long it will not fail over by itself.
+    pub promise_ms: u64,
+}
+
+pub type Reports = BTreeMap<ReplicationId, Report>;
+
+pub fn shared(state: &State, peer: ClusterId) -> impl Iterator<Item = &Replication> {
+    state.dr.replications.values().filter(move |replication| replication.peer == peer)
+}
+
+/// One exchange of views. `call` sends this site's once it is polled, and returns the reply and whatever else it has.
+pub async fn exchange<S: Site, T>(
+    site: &S,
+    (term, peer): (u64, ClusterId),
+    call: impl Future<Output = Result<(Reports, T), S::Error>>,
+) -> Result<T, S::Error> {
+    let doubted: BTreeSet<_> = shared(&site.state(), peer)
+        .filter(|it| it.is_unconfirmed)
+        .map(|it| it.id.clone())
+        .collect();
+    let asked_at = site.now_ms();
+    let (reports, rest) = call.await?;
+    let changes = {
+        let state = site.state();
+        for own in shared(&state, peer) {
+            let report = reports.get(&own.id).filter(|it| it.view.generation == own.generation);
+            if let Some(Report { promise_ms, .. }) = report {
+                extend_lease(site, term, (&own.id, own.generation), asked_at, *promise_ms);
+            }
+        }
+        news(&state, peer, &reports, Some(&doubted))
+    };
+    commit_all(site, changes).await;
+    Ok(rest)
+}
+
+/// Takes the views of a caller. The reply is made after this, with a [`promise`](super::promise) for each replication.
+pub async fn answer_sync<L: Log>(log: &L, peer: ClusterId, reports: &Reports) {
+    let changes = news(&log.state(), peer, reports, None);
+    commit_all(log, changes).await;
+}
+
+/// The next exchange repeats what fails.
+async fn commit_all<L: Log>(log: &L, changes: Vec<DrChange>) {
+    let commits: Vec<_> = changes.into_iter().map(|news| change(log, news)).collect();
+    for error in join_all(commits).await.into_iter().filter_map(Result::err) {
+        tracing::debug!(problem = L::text(&error), "cannot commit what a site has reported");
+    }
+}
+
+/// The commands that a site's views call for. For a reply, `doubted` has what was unconfirmed before the request.
+fn news(
+    state: &State,
+    peer: ClusterId,
+    reports: &Reports,
+    doubted: Option<&BTreeSet<ReplicationId>>,
+) -> Vec<DrChange> {
+    let mut changes = Vec::new();
+    for own in shared(state, peer) {
+        let (id, report) = (own.id.clone(), reports.get(&own.id));
+        let view = match report {
+            Some(report) => report.view.clone(),
+            // It may have failed over and then ended the replication, so only an operator can confirm.
+            None if own.is_announced => continue,
+            None => PeerView::default(),
+        };
+        let is_fresh = doubted.is_some_and(|doubted| doubted.contains(&id));
+        if is_news(own, &view, is_fresh) {
+            changes.push(DrChange::Learn { id, view, is_fresh });
+        } else if let Some(&Report { is_paused, .. }) = report.filter(|_| doubted.is_some())
+            && own.role == Role::Replica
+            && view.generation == own.generation
+            && is_paused != own.is_paused
+        {
+            let (generation, name, settings) = (own.generation, own.name.clone(), own.settings);
+            changes.push(DrChange::Configure { id, generation, name, settings, is_paused });
+        }
+    }
+    changes
+}
+
+fn is_news(own: &Replication, view: &PeerView, is_fresh: bool) -> bool {
+    let is_peers = (view.generation % 2 == 1) != own.is_home;
+    let is_refused = matches!(own.role, Role::Surrendered { .. })
+        && view.generation == own.generation
+        && view.refused_attempt >= own.attempt;
+    match own.role {
+        Role::Removing { .. } => false,
+        _ if view.generation > own.generation => is_peers,
+        // The new owner knows them only once it has restored its point.
+        Role::Leaving { unreplicated: true, ref base_tokens }
+            if view.generation == own.generation =>
+        {
+            base_tokens.is_empty() && !view.base_tokens.is_empty()
+        }
+        _ => is_refused || (is_fresh && own.is_unconfirmed),
+    }
+}
+
+fn is_sure(own: &Replication) -> bool {
+    let may_resume = matches!(own.role, Role::Surrendered { .. });
+    (own.owns() || may_resume && own.is_announced) && !own.is_unconfirmed
+}
+
+/// Commits `Doubt` after an outage, if any ownership is still confirmed. Returns false if that has to be repeated.
+pub async fn doubt<L: Log>(log: &L) -> bool {
+    let is_needed = log.state().dr.replications.values().any(is_sure);
+    !is_needed || change(log, DrChange::Doubt).await.is_ok()
+}
+
+/// Follows an exchange. A site with no node and no link counts as down, but only once for each outage, so that an
+/// operator's confirmation stands.
+pub async fn doubt_if_cut_off<L: Log>(
+    log: &L,
+    peer: ClusterId,
+    is_reachable: bool,
+    has_doubted: &mut bool,
+) {
+    if is_reachable || log.state().nodes.values().any(Node::is_online) {
+        *has_doubted = false;
+    } else if !*has_doubted {
+        let is_needed = shared(&log.state(), peer).any(is_sure);
+        *has_doubted = !is_needed || change(log, DrChange::Doubt).await.is_ok();
+    }
+}

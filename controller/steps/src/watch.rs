@@ -1,0 +1,46 @@
+//! A value that tasks share and wait on, in any async runtime.
+
+use std::future::poll_fn;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The closures run under a lock, so they must not use the same value again.
+#[derive(Default)]
+pub(crate) struct Watch<T>(Mutex<(T, Vec<Waker>)>);
+
+impl<T> Watch<T> {
+    pub fn new(value: T) -> Self {
+        Self(Mutex::new((value, Vec::new())))
+    }
+
+    pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+        read(&lock(&self.0).0)
+    }
+
+    pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+        let (result, waiting) = {
+            let (value, waiting) = &mut *lock(&self.0);
+            (change(value), std::mem::take(waiting))
+        };
+        waiting.into_iter().for_each(Waker::wake);
+        result
+    }
+
+    pub async fn until<R>(&self, mut test: impl FnMut(&T) -> Option<R>) -> R {
+        let found = poll_fn(|context| {
+            let (value, waiting) = &mut *lock(&self.0);
+            if let Some(found) = test(value) {
+                return Poll::Ready(found);
+            }
+            if !waiting.iter().any(|known| known.will_wake(context.waker())) {
+                waiting.push(context.waker().clone());
+            }
+            Poll::Pending
+        });
+        found.await
+    }
+}
