@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "screen.proto",
         "viewer.proto",
         "task.proto",
+        "transfer.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

@@ -51,6 +51,7 @@ pub type Shutdowns = v1::shutdowns_client::ShutdownsClient<Connection>;
 pub type Sites = v1::sites_client::SitesClient<Connection>;
 pub type Storages = v1::storages_client::StoragesClient<Connection>;
 pub type Tasks = v1::tasks_client::TasksClient<Connection>;
+pub type Transfers = v1::transfers_client::TransfersClient<Connection>;
 pub type Users = v1::users_client::UsersClient<Connection>;
 
 /// A channel to one controller, which adds the secret of a login to each request.
@@ -83,7 +84,7 @@ services!(ChannelTimes::default() => Availability, Tasks);
 services!(ChannelTimes::bulk() => ConfigurationBackups);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
-services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages);
+services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages, Transfers);
 
 /// How long an answer is awaited unless `--timeout` says otherwise: several election times.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);

@@ -23,19 +23,22 @@ use crate::sagas::leadership::Leadership;
 use crate::storage::checks;
 use crate::vms::{balloons, guests};
 use crate::{
-    backup, certificates, dr, identity, monitor, network, notify, recovery, storage, tasks, vms,
+    backup, certificates, dr, identity, monitor, network, notify, recovery, storage, tasks, transfer, vms,
 };
 
 /// The work that a new leader can resume.
 const JOBS: &[&tasks::Job] = &[
     &storage::storages::MOVE_STORAGE,
-    &storage::upload::UPLOAD,
     &storage::volumes::CREATE_DISK,
     &vms::clone::CLONE,
     &vms::disk_checkpoints::DISK_CHECKPOINT,
     &vms::disk_checkpoints::REVERT,
     &vms::disk_move::MOVE_DISK,
     &vms::provision::CREATE,
+    &vms::start::REBOOT,
+    &transfer::export::EXPORT,
+    &transfer::import::IMPORT,
+    &transfer::upload::UPLOAD,
     &backup::restore::RESTORE,
     &backup::service::create::BACKUP,
     &backup::service::repositories::DELETE,
@@ -67,6 +70,7 @@ const LOOPS: &[Loop] = &[
     ("networks", |it| Box::pin(network::nodes::keep(it))),
     ("ownership-probes", |it| Box::pin(owner_probe::keep(it))),
     ("volume-clean-up", |it| Box::pin(storage::clean_up::clean_up(it))),
+    ("export-expiry", |it| Box::pin(transfer::export::expire(it))),
     ("clone-clean-up", |it| Box::pin(vms::clone::clean_up(it))),
     ("storage-space", |it| Box::pin(monitor::space::watch_space(it))),
     ("backup-policies", |it| Box::pin(backup::policies::keep(it))),

@@ -32,6 +32,7 @@ mod scope;
 mod serve;
 mod storage;
 mod tasks;
+mod transfer;
 mod validate;
 mod vms;
 mod web;

@@ -141,7 +141,7 @@ fn services(
     let networks = HostNetworksServer::new(NetworksService::new(Arc::clone(node)))
         .max_decoding_message_size(NETWORK_CONFIG_BYTES_MAX);
     let host_files = FilesService::new(Arc::clone(node));
-    let backups = BackupsService::new(Arc::clone(node), host_files.clone(), config.proxy.clone());
+    let backups = BackupsService::new(Arc::clone(node), host_files.clone(), config);
     let commands = CommandsService::new(Arc::clone(node), config, data_dir);
     Routes::default()
         .add_service(guarded(AgentServer::new(AgentService::new(Arc::clone(registry)))))
@@ -167,6 +167,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::GUEST_SERVICES,
         capability::BACKUPS,
         capability::REPLICATION,
+        capability::IMPORTS,
         capability::IDENTITY,
         capability::HANDOVER_HOLD,
         capability::HOST_COMMANDS,

@@ -10,13 +10,15 @@ use std::io;
 use std::sync::Arc;
 
 use bellwether_proto::v1::host_backups_server::HostBackups;
-use bellwether_proto::v1::{self, mover_input, mover_job};
+use bellwether_proto::v1::mover_job::Kind;
+use bellwether_proto::v1::{self, mover_input};
 use bellwether_proxy::ProxySettings;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::relay::Mover;
+use crate::config::AgentConfig;
 use crate::files::FilesService;
 use crate::node::Node;
 use crate::own_files::OwnFiles;
@@ -38,6 +40,7 @@ pub struct BackupsService {
     node: Arc<Node>,
     files: FilesService,
     proxy: ProxySettings,
+    download_allow: Vec<String>,
     movers: Arc<Semaphore>,
     feeders: Arc<Semaphore>,
     replicators: Arc<Semaphore>,
@@ -59,11 +62,20 @@ impl HostBackups for BackupsService {
 }
 
 impl BackupsService {
-    pub fn new(node: Arc<Node>, files: FilesService, proxy: ProxySettings) -> Self {
+    pub fn new(node: Arc<Node>, files: FilesService, config: &AgentConfig) -> Self {
         launch::sweep(&node);
         let limit = |permits| Arc::new(Semaphore::new(permits));
         let (movers, feeders) = (limit(MOVERS_MAX), limit(FEEDERS_MAX));
-        Self { node, files, proxy, movers, feeders, replicators: limit(REPLICATORS_MAX) }
+        let (proxy, download_allow) = (config.proxy.clone(), config.download_allow.clone());
+        Self {
+            node,
+            files,
+            proxy,
+            download_allow,
+            movers,
+            feeders,
+            replicators: limit(REPLICATORS_MAX),
+        }
     }
 
     async fn serve(self, mut inputs: Streaming<v1::MoverInput>, outputs: Outputs) {
@@ -98,15 +110,26 @@ impl BackupsService {
         for storage in storages(&job) {
             self.files.require_mounted(storage).await?;
         }
-        if let Some(mover_job::Kind::Backup(backup)) = &job.kind {
-            let files = backup.sources.iter().filter_map(|source| source.file.as_ref());
-            let paths = files.map(|file| file.path.clone()).collect();
-            check_sources(&self.node.own_files, paths, &backup.storage).await?;
+        let (own, path) =
+            (&self.node.own_files, |it: &Option<v1::FileRef>| Some(it.as_ref()?.path.clone()));
+        match &mut job.kind {
+            Some(Kind::Backup(v1::BackupJob { sources, storage, .. })) => {
+                let paths = sources.iter().filter_map(|it| path(&it.file)).collect();
+                check_sources(own, paths, storage).await?;
+            }
+            Some(Kind::Export(v1::ExportJob { disks, storage, .. })) => {
+                let paths = disks.iter().filter_map(|it| path(&it.file)).collect();
+                check_sources(own, paths, storage).await?;
+            }
+            Some(Kind::Fetch(fetch)) => {
+                fetch.allowed_subnets.clone_from(&self.download_allow);
+            }
+            _ => {}
         }
         let runner = match &job.kind {
-            Some(mover_job::Kind::Backup(backup)) => backup.runner.clone(),
-            Some(mover_job::Kind::Feed(feed)) => feed.runner.clone(),
-            Some(mover_job::Kind::Send(send)) if send.runs_here => {
+            Some(Kind::Backup(backup)) => backup.runner.clone(),
+            Some(Kind::Feed(feed)) => feed.runner.clone(),
+            Some(Kind::Send(send)) if send.runs_here => {
                 Some(v1::RunnerRef { vm_id: send.vm_id.clone() })
             }
             _ => None,
@@ -132,7 +155,8 @@ impl BackupsService {
     async fn start(&self, mut job: v1::MoverJob) -> Result<Mover, Status> {
         let node = self.node.name.clone();
         let limit = match &job.kind {
-            Some(mover_job::Kind::Feed(_)) => &self.feeders,
+            Some(Kind::Feed(_)) => &self.feeders,
+            Some(Kind::Fetch(_) | Kind::Import(_) | Kind::Export(_)) => &self.movers,
             _ if job.location.is_none() => &self.replicators,
             _ => &self.movers,
         };
@@ -155,7 +179,7 @@ impl BackupsService {
     }
 }
 
-/// Refuses to back up or replicate the cluster's own files.
+/// Refuses to back up, export or replicate the cluster's own files.
 async fn check_sources(own: &OwnFiles, paths: Vec<String>, storage: &str) -> Result<(), Status> {
     let (own, storage) = (own.clone(), storage.to_owned());
     let checked = tokio::task::spawn_blocking(move || {
@@ -169,24 +193,34 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
     let of = |file: &Option<v1::FileRef>| file.as_ref()?.storage.clone();
     let of_replica = |replica: &Option<v1::ReplicaRef>| replica.as_ref()?.storage.clone();
     let mut storages: Vec<_> = match &job.kind {
-        Some(mover_job::Kind::Backup(backup)) => {
+        Some(Kind::Backup(backup)) => {
             let default = v1::StorageRef { path: backup.storage.clone(), marker: String::new() };
             backup.sources.iter().filter_map(|source| of(&source.file)).chain([default]).collect()
         }
-        Some(mover_job::Kind::Restore(restore)) => {
+        Some(Kind::Restore(restore)) => {
             restore.targets.iter().filter_map(|target| of(&target.file)).collect()
         }
-        Some(mover_job::Kind::CopyPoint(copy)) => {
+        Some(
+            Kind::Fetch(v1::FetchJob { target: file, .. })
+            | Kind::Import(v1::ImportJob { source: file, .. }),
+        ) => of(file).into_iter().collect(),
+        Some(Kind::Export(export)) => export
+            .disks
+            .iter()
+            .filter_map(|disk| of(&disk.file))
+            .chain(of(&export.target))
+            .collect(),
+        Some(Kind::CopyPoint(copy)) => {
             let targets = copy.targets.values().filter_map(|file| file.storage.clone());
             targets.chain(of_replica(&copy.replica)).collect()
         }
         Some(
-            mover_job::Kind::Send(v1::SendJob { replica, .. })
-            | mover_job::Kind::Receive(v1::ReceiveJob { replica, .. })
-            | mover_job::Kind::Points(v1::PointsJob { replica, .. })
-            | mover_job::Kind::Promote(v1::PromoteJob { replica, .. })
-            | mover_job::Kind::Demote(v1::DemoteJob { replica, .. })
-            | mover_job::Kind::RemoveReplica(v1::RemoveReplicaJob { replica, .. }),
+            Kind::Send(v1::SendJob { replica, .. })
+            | Kind::Receive(v1::ReceiveJob { replica, .. })
+            | Kind::Points(v1::PointsJob { replica, .. })
+            | Kind::Promote(v1::PromoteJob { replica, .. })
+            | Kind::Demote(v1::DemoteJob { replica, .. })
+            | Kind::RemoveReplica(v1::RemoveReplicaJob { replica, .. }),
         ) => of_replica(replica).into_iter().collect(),
         _ => Vec::new(),
     };

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bellwether_input::{SyntaxError, from_toml, read_text};
 use bellwether_proxy::ProxySettings;
 use bellwether_types::BootId;
+use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use serde::Deserialize;
 
@@ -63,8 +64,10 @@ pub struct AgentConfig {
     pub commands: BTreeMap<String, CommandConfig>,
     /// What `bell cluster maintain --reboot` runs. Default: `systemctl reboot`, for the packaged unit only.
     pub reboot_command: Option<Vec<String>>,
-    /// For backup repositories on S3.
+    /// For backup repositories on S3, and for imports from URLs.
     pub proxy: ProxySettings,
+    /// The loopback and link-local subnets from which the cluster may import files.
+    pub download_allow: Vec<String>,
 }
 
 impl Default for AgentConfig {
@@ -91,6 +94,7 @@ impl Default for AgentConfig {
             commands: BTreeMap::new(),
             reboot_command: None,
             proxy: ProxySettings::default(),
+            download_allow: Vec::new(),
         }
     }
 }
@@ -133,6 +137,9 @@ impl AgentConfig {
         let refuse = |setting, value: String, expected| {
             Err(ConfigError::Value { path: path.into(), setting, value, expected })
         };
+        if let Some(text) = self.download_allow.iter().find(|it| it.parse::<Cidr>().is_err()) {
+            return refuse("download_allow", excerpt(text), "list subnets such as 127.0.0.1/32");
+        }
         if self.vcpu_overcommit == 0 || self.vcpu_overcommit > 64 {
             return refuse(
                 "vcpu_overcommit",

@@ -104,7 +104,12 @@ fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
         9 => {
             let request =
                 TaskRequest { vm: vm?.id, kind: TaskKind::Delete, node: None, by: "admin".into() };
-            Some(("delete-vm", Change::BeginTask(request)))
+            // A VM with checkpoints refuses a plain deletion.
+            if vm?.profile.checkpoints.is_empty() {
+                return Some(("delete-vm", Change::BeginTask(request)));
+            }
+            let disks = vm?.spec.disks.iter().map(|it| it.path.display().to_string()).collect();
+            Some(("delete-vm", Change::Purge { request, disks }))
         }
         _ => checkpoint(rng, vm?, path?),
     }

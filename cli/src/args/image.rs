@@ -16,6 +16,8 @@ pub enum ImageCommand {
     /// uploaded, so no storage needs to be mounted here. Temporary files go to $TMPDIR or /var/tmp. Every format
     /// except raw needs qemu-img. A cancelled or failed import leaves nothing behind.
     ///
+    /// With --on-cluster a node does all that for a URL, as a task that you can leave running with --detach.
+    ///
     /// The upload resumes by itself after a lost connection. If the command is killed or gives up, repeat it within
     /// an hour with the same local file, and the upload continues where it stopped.
     ///
@@ -24,6 +26,7 @@ pub enum ImageCommand {
     #[command(after_help = "Examples:\n  \
         bell image import debian-12-genericcloud-amd64.qcow2 --name debian\n  \
         bell image import https://example.org/appliance.raw.xz --name appliance\n  \
+        bell image import https://example.org/debian.qcow2 --name debian --on-cluster --detach\n  \
         bell image import debian-12-amd64-netinst.iso --name debian-netinst\n  \
         bell image import patched.qcow2 --with base.qcow2 --name patched")]
     Import(ImageImportArgs),
@@ -52,6 +55,6 @@ pub struct ImageImportArgs {
     #[arg(long, value_name = "NAME")]
     pub storage: Option<String>,
     /// A backing file, data file or VMDK extent that the image may use; repeat for each
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "on_cluster")]
     pub with: Vec<PathBuf>,
 }

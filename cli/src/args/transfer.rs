@@ -15,29 +15,37 @@ use super::ImportHardwareArgs;
 /// out the cloud-init seed, a kernel file, the CD, UEFI variables, TPM state, checkpoints, saved memory, MAC addresses
 /// and placement rules.
 ///
-/// The disks are downloaded, so no storage needs to be mounted here. This needs qemu-img, and space for temporary
-/// files in $TMPDIR or /var/tmp. The file appears only when it is complete.
+/// A node writes the OVA on a storage, and this command then downloads and deletes it. The file appears only when it
+/// is complete. With --detach and without --to, the cluster keeps the OVA for a day, and --from downloads it.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  bell vm export web-1 --to web-1.ova")]
+#[command(after_help = "Examples:\n  bell vm export web-1 --to web-1.ova\n  \
+    bell vm export web-1 --detach\n  \
+    bell vm export web-1 --from web-1-5f0c3a1e --to web-1.ova")]
 pub struct ExportArgs {
     /// The VM's name or ID
     pub vm: String,
-    /// The OVA file to write, which must not exist yet
+    /// The OVA file to write, which must not exist yet; required without --detach
     #[arg(long, value_name = "FILE")]
-    pub to: PathBuf,
+    pub to: Option<PathBuf>,
+    /// The storage for the OVA and its temporary files [default: that of the VM's first disk]
+    #[arg(long, value_name = "NAME")]
+    pub storage: Option<String>,
+    /// Download this export, which `bell task wait` has named, instead of writing a new one
+    #[arg(long, value_name = "EXPORT", conflicts_with = "storage")]
+    pub from: Option<String>,
 }
 
 /// Create a VM from an OVA file or URL, or from an .ovf file beside its disks
 ///
-/// The VM gets the appliance's vCPUs, memory, NICs and disks, and is left stopped. The disks become the managed disks
+/// The VM gets the appliance's vCPUs, memory, NICs and disks, and is left stopped unless you give --start. The disks become the managed disks
 /// NAME-0, NAME-1 and so on. An ISO in its CD drive becomes the image NAME-cd, and is inserted. Names that are in
 /// use are skipped.
 ///
 /// The OVA's firmware, controllers, NIC types and operating system decide whether the VM gets UEFI, a display, a TPM,
 /// SATA disks and e1000 NICs. The command prints its choice, and the hardware options override it.
 ///
-/// This needs qemu-img, and space for temporary files in $TMPDIR or /var/tmp. If the import fails or is cancelled,
-/// the disks that it created are deleted.
+/// The OVA is uploaded, and a node converts it. With --detach, the command ends after the upload. An import that fails
+/// or is cancelled leaves nothing behind.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell vm import appliance.ova\n  \
     bell vm import export/db.ovf --configuration large --memory 16G\n  \
@@ -54,6 +62,9 @@ pub struct VmImportArgs {
     /// The network for its NICs [default: `default`, if it exists]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
+    /// Start the VM after importing it
+    #[arg(long)]
+    pub start: bool,
     #[command(flatten)]
     pub hardware: ImportHardwareArgs,
 }
@@ -67,4 +78,7 @@ pub struct FetchArgs {
     /// The checksum of the file as published, before decompression: sha256:HEX, sha512:HEX, or just HEX
     #[arg(long, value_name = "CHECKSUM", value_parser = <Checksum as FromStr>::from_str)]
     pub checksum: Option<Checksum>,
+    /// Have a node download the URL instead of this machine; needs the permission volume.fetch
+    #[arg(long)]
+    pub on_cluster: bool,
 }

@@ -8,7 +8,7 @@ use bellwether_import::{Companions, Location, fetch};
 use bellwether_proto::v1;
 
 use self::volume::Kind;
-use super::transfer::upload::{Destination, WHOLE};
+use super::transfer::upload::Destination;
 use super::work::Local;
 use super::{Session, work};
 use crate::args::{DisksCommand, ImportArgs, NewDiskArgs};
@@ -73,7 +73,7 @@ async fn upload(session: &Session<'_>, args: ImportArgs) -> Result<(), Failure> 
     let cluster = session.cluster()?;
     let destination =
         Destination::new(&cluster, Kind::Disk, storage, &from).read_with(Some(format), &with);
-    destination.check(std::slice::from_ref(&name)).await?;
+    destination.check(&name).await?;
     let mut local = Local::new(session, format!("import `{from}`"))?;
     let raw = local
         .run(move |job| {
@@ -86,6 +86,6 @@ async fn upload(session: &Session<'_>, args: ImportArgs) -> Result<(), Failure> 
         let smaller = bellwether_image::ImportError::Smaller { disk: raw.bytes(), asked: bytes };
         return Err(Failure::usage(format!("cannot create disk {name}: {smaller}")));
     }
-    let disk = destination.upload(&mut local, &name, WHOLE, raw, bytes).await?;
+    let disk = destination.upload(&mut local, &name, raw, bytes).await?;
     volume::report_new(session, Kind::Disk, &disk)
 }

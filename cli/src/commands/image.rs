@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
-use bellwether_import::{Companions, fetch, is_appliance};
+use bellwether_import::{Companions, Format, fetch, is_appliance};
 use bellwether_input::has_extension;
+use bellwether_proto::v1;
 
 use super::Session;
 use super::disk::volume::{self, Kind};
 use super::transfer::appliance::Plan;
-use super::transfer::upload::{Destination, WHOLE};
+use super::transfer::import_url;
+use super::transfer::upload::Destination;
 use super::work::Local;
 use crate::args::{FetchArgs, ImageCommand, ImageImportArgs};
 use crate::exit::Failure;
@@ -22,15 +24,29 @@ pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Fai
 }
 
 async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Failure> {
+    let ImageImportArgs { fetch: from, name, format, storage, with } = args;
+    if from.on_cluster {
+        let request = v1::ImportRequest {
+            kind: Kind::Image.word().into(),
+            name,
+            storage: storage.unwrap_or_default(),
+            // In the API, raw also turns decompression off.
+            format: format
+                .filter(|it| *it != Format::Raw)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+            ..Default::default()
+        };
+        let done = import_url(session, &session.cluster()?, &from, request).await?;
+        return volume::report_new(session, Kind::Image, &done.volume.unwrap_or_default());
+    }
     session.refuse_detached_transfer()?;
-    let ImageImportArgs { fetch: FetchArgs { source, checksum }, name, format, storage, with } =
-        args;
-    let cluster = session.cluster()?;
+    let (FetchArgs { source, checksum, .. }, cluster) = (from, session.cluster()?);
     let destination =
-        Destination::new(&cluster, Kind::Image, storage, &source).read_with(format, &with);
+        Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);
     // The name of an OVA is for a VM, and may be that of an image too.
     if !["ova", "ovf"].iter().any(|it| has_extension(Path::new(&source.file_name()), it)) {
-        destination.check(std::slice::from_ref(&name)).await?;
+        destination.check(&name).await?;
     }
     let mut local = Local::new(session, format!("import `{source}`"))?;
     let from = source.clone();
@@ -43,12 +59,11 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
         .await?;
     if is_vm {
         session.output.note("this is an appliance, so it becomes a VM rather than an image; `bell vm import` has the options for it");
-        let disks = destination.for_kind(Kind::Disk);
-        let plan = Plan::check(&cluster, disks, Some(name), None).await?;
-        return plan.import(session, &mut local, image, &Default::default()).await;
+        let plan = Plan::check(&cluster, Some(name), storage, Default::default()).await?;
+        return plan.import(session, local, &source, image).await;
     }
     let raw = local.run(move |job| image.to_raw(job, format, &companions)).await?;
     let bytes = raw.bytes();
-    let image = destination.upload(&mut local, &name, WHOLE, raw, bytes).await?;
+    let image = destination.upload(&mut local, &name, raw, bytes).await?;
     volume::report_new(session, Kind::Image, &image)
 }

@@ -112,9 +112,9 @@ impl Session<'_> {
         Err(Failure::usage(format!("cannot use --detach, because {why}")).remedy(remedy))
     }
 
-    /// The same for an import or export.
+    /// The same for an import that this machine converts.
     fn refuse_detached_transfer(&self) -> Result<(), Failure> {
-        let remedy = "omit --detach; to leave the command running, use nohup or tmux";
+        let remedy = "omit --detach, or give --on-cluster to import a URL";
         self.refuse_detach("the data passes through this machine", remedy)
     }
 

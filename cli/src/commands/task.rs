@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::disk::volume;
 use super::work::{Follower, OnInterrupt, unfinished};
-use super::{Session, backup, check_tasks, vm};
+use super::{Session, backup, check_tasks, transfer, vm};
 use crate::args::TaskCommand;
 use crate::client::Cluster;
 use crate::exit::{Exit, Failure, Subject};
@@ -43,6 +43,9 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         let left = OnInterrupt::Leave(unfinished(id, "stopped waiting", "continues"));
         Follower::of_task(session, cluster, id).last(left).await?
     };
+    // Such work has ended once it has begun the task of its VM.
+    let begun = last.work.iter().flat_map(|it| [it.start_task, it.move_task]).filter(|id| *id != 0);
+    let begun = wait_for_tasks(cluster, &Vec::from_iter(begun), &mut Progress::new(session.output)).await?;
     let (result, text) = describe_result(&last);
     let json = json!({ "task": last.task.as_ref().map(ToJson::to_json), "result": result });
     let shown = session.output.result(&json, || text);
@@ -52,7 +55,7 @@ async fn wait(session: &Session<'_>, cluster: &Cluster, id: u64) -> Result<(), F
         .flat_map(|it| &it.notes)
         .chain(last.backup.iter().flat_map(|it| &it.notes));
     notes.for_each(|note| session.output.warning(note));
-    check_result(&last).and(shown)
+    check_result(&last).and(check_tasks(&begun)).and(shown)
 }
 
 /// The result of a task that has ended, as JSON and as text. A failure is reported on standard error instead.
@@ -73,7 +76,9 @@ fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
     let Some(work) = &last.work else { return (Value::Null, done) };
     let text = work.move_notes.iter().fold(done, |text, note| format!("{text}\n{}", escape(note)));
     let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
-    (work.to_json(), text)
+    let export = work.volume.as_ref().filter(|it| it.kind == "export");
+    let command = export.map(|it| transfer::download_command(&work.vm_id, &it.name));
+    (work.to_json(), command.map_or(text.clone(), |it| format!("{text}\n  Download it within a day: {it}")))
 }
 
 fn check_result(last: &v1::TaskProgress) -> Result<(), Failure> {

@@ -50,6 +50,7 @@ impl State {
                 self.bind_vm_names();
             }
             self.delete_unused(volumes);
+            self.settle_purges(at);
             self.settle_pool(id, share);
             if !matches!(outcome, Outcome::Rejected(_)) {
                 self.settle_moves(at, id, task);
@@ -174,6 +175,7 @@ impl State {
             Change::Dr(change) => self.change_dr(at, change),
             Change::Recovery(change) => self.change_recovery(at, change),
             Change::Profile { vm, change } => self.change_profile(at, vm, change),
+            Change::Purge { request, disks } => self.begin_purge(at, request, disks),
             Change::Provision { id, spec, rules, arbiter, profile, volumes, copied } => {
                 let vm = Vm { arbiter, profile, ..Vm::new(id, spec, rules, at) };
                 self.provision(at, vm, &volumes, copied)

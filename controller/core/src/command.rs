@@ -223,6 +223,11 @@ pub enum Change {
         vm: VmId,
         change: ProfileChange,
     },
+    /// Begins the deletion of a VM with its checkpoints. The managed disks at these paths go with it, unless another VM uses them by then.
+    Purge {
+        request: TaskRequest,
+        disks: Vec<String>,
+    },
     /// `CreateVm` with a profile and the VM's new volumes, which may be copies of a stopped VM's disks.
     Provision {
         id: VmId,
@@ -287,6 +292,7 @@ impl Change {
             Self::CreateVm { id, .. } | Self::Provision { id, .. } => Some(*id),
             Self::BeginTask(request)
             | Self::Begin { request, .. }
+            | Self::Purge { request, .. }
             | Self::ReconfigureNow { request, .. }
             | Self::BeginCheckpoint { request, .. } => Some(request.vm),
             Self::Advance { task, .. } | Self::CancelTask { task, .. } => {

@@ -80,6 +80,7 @@ impl Change {
             Self::DiskMove(_) => MAINTENANCE,
             Self::Shutdown(_) => MAINTENANCE,
             Self::Work(change) if !change.is_known_to_version_2() => TASKS,
+            Self::Purge { .. } => TASKS,
             Self::WorkStep { change, .. } => {
                 change.as_ref().map_or(TASKS, |it| it.min_version().max(TASKS))
             }

@@ -154,9 +154,9 @@ oneof!(BackupChange => BackupChange in backup_change {
 
 // catalog.proto
 
-message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_network, quarantined });
+message!(Catalog => Catalog { storages, low_on_space, volumes, networks, last_network, quarantined, purged_by });
 message!(Storage => Storage { path, marker });
-enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram });
+enumeration!(VolumeKind { Disk, Image, Seed, Snapshot, Kernel, Nvram, Upload, Export });
 enumeration!(VolumeState { Creating, Ready, Deleting });
 message!(Volume => Volume { name, kind, storage, bytes, state, created_at, source, pool, peak_bytes });
 message!(CopiedAt => CopiedAt { vm, epoch });
@@ -305,6 +305,7 @@ oneof!(Change => Change in change {
     Topology(change),
     Catalog(change),
     Profile { vm, change },
+    Purge { request, disks },
     Provision { id, spec, rules, arbiter, profile, volumes, copied },
     Backup(change),
     Dr(change),

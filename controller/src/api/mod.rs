@@ -1,6 +1,8 @@
 //! The services of the API port and the join port.
 
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -22,6 +24,7 @@ use bellwether_proto::v1::site_link_server::SiteLinkServer;
 use bellwether_proto::v1::sites_server::SitesServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
 use bellwether_proto::v1::tasks_server::TasksServer;
+use bellwether_proto::v1::transfers_server::TransfersServer;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
@@ -55,6 +58,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(ShutdownsServer::new(api.clone()))
         .add_service(SitesServer::new(api.clone()))
         .add_service(TasksServer::new(api.clone()))
+        .add_service(TransfersServer::new(api.clone()))
         .add_service(StoragesServer::new(api));
     let routes = crate::audit::add_routes(routes, controller);
     let routes = crate::directory::add_routes(routes, controller);

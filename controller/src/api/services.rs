@@ -5,6 +5,7 @@ use bellwether_proto::v1::admin_server::Admin;
 use bellwether_proto::v1::machines_server::Machines;
 use bellwether_proto::v1::networks_server::Networks;
 use bellwether_proto::v1::storages_server::Storages;
+use bellwether_proto::v1::transfers_server::Transfers;
 use tonic::Streaming;
 
 use crate::base::rpc::BoxStream;
@@ -47,7 +48,7 @@ serve_scoped! {
         fn save_vm(v1::SaveVmRequest, by) -> v1::VmReply;
         fn restore_vm(v1::StartVmRequest, by) -> v1::VmReply;
         fn discard_vm(v1::VmRequest, by) -> v1::VmReply;
-        fn delete_vm(v1::VmRequest, by) -> v1::DeleteVmReply;
+        fn delete_vm(v1::VmRequest) -> v1::DeleteVmReply;
         fn take_checkpoint(v1::CheckpointRequest, by) -> v1::VmReply;
         fn restore_checkpoint(v1::CheckpointRequest, by) -> v1::VmReply;
         fn delete_checkpoint(v1::CheckpointRequest, by) -> v1::VmReply;
@@ -75,6 +76,9 @@ serve_scoped! {
 
         fn provision_vm(v1::ProvisionRequest) -> Work;
         fn clone_vm(v1::CloneRequest) -> Work;
+        fn reboot_vm(v1::RebootRequest) -> v1::VmReply;
+        fn purge_vm(v1::PurgeRequest) -> v1::PurgeReply;
+        fn get_vm_settings(v1::VmRequest) -> v1::VmSettings;
         fn find_vms(v1::FindVmsRequest) -> v1::FindVmsReply;
         fn edit_vm(v1::EditVmRequest) -> v1::VmReply;
         fn move_disk(v1::MoveDiskRequest) -> Work;
@@ -114,5 +118,18 @@ serve_scoped! {
         fn upload(Streaming<v1::UploadFrame>) -> v1::Volume;
         fn get_upload(v1::UploadRequest) -> v1::UploadStatus;
         fn download(v1::DownloadRequest) -> BoxStream<v1::DataFrame>;
+    }
+}
+
+serve_scoped! {
+    impl Transfers for AdminApi {
+        type ImportUrlStream = Work;
+        type ExportVmStream = Work;
+        type DownloadExportStream = BoxStream<v1::DataFrame>;
+
+        fn import_url(v1::ImportRequest) -> Work;
+        fn plan_import(v1::PlanImportRequest) -> v1::ImportPlan;
+        fn export_vm(v1::ExportRequest) -> Work;
+        fn download_export(v1::DownloadExportRequest) -> BoxStream<v1::DataFrame>;
     }
 }

@@ -221,14 +221,28 @@ pub fn nodes(state: &State) -> Vec<Node> {
 
 /// A node that runs movers, may run this VM, and sees the storages of its disks.
 pub async fn node_for(controller: &Controller, spec: &VmSpec) -> Result<Node, Status> {
+    let names: Vec<String> = {
+        let state = controller.state();
+        spec.disks.iter().map(|it| state.storage_of(&it.path).to_owned()).collect()
+    };
+    let owners = &spec.possible_owners;
+    let may_run = |node: &Node| owners.is_empty() || owners.contains(&node.id);
+    node_seeing(controller, &Vec::from_iter(names.iter().map(String::as_str)), may_run).await
+}
+
+/// A node that runs movers, is suitable, and sees these storages.
+pub async fn node_seeing(
+    controller: &Controller,
+    storages: &[&str],
+    is_suitable: impl Fn(&Node) -> bool,
+) -> Result<Node, Status> {
     let (mut candidates, storages) = {
         let state = controller.state();
-        let names = BTreeSet::from_iter(spec.disks.iter().map(|it| state.storage_of(&it.path)));
+        let names = BTreeSet::from_iter(storages);
         let storages: Result<Vec<_>, _> = names.iter().map(|name| state.storage(name)).collect();
         (nodes(&state), storages.map_err(refusal)?)
     };
-    let owners = &spec.possible_owners;
-    candidates.retain(|node| owners.is_empty() || owners.contains(&node.id));
+    candidates.retain(is_suitable);
     let mut failure = no_worker();
     'nodes: for node in candidates.into_iter().take(NODES_TRIED_MAX) {
         let worker = Worker::on(controller, &node)?;

@@ -30,6 +30,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
             Target::Vm
         }
         "StartVm" | "ShutdownVm" | "StopVm" | "PauseVm" | "ResumeVm" => Target::Vm,
+        "RebootVm" | "PurgeVm" | "GetVmSettings" | "ExportVm" => Target::Vm,
         "SaveVm" | "RestoreVm" | "DiscardVm" => Target::Vm,
         "TakeCheckpoint" | "RestoreCheckpoint" | "DeleteCheckpoint" => Target::Vm,
         "TakeDiskCheckpoint" | "RestoreDiskCheckpoint" | "DeleteDiskCheckpoint" => Target::Vm,
@@ -40,7 +41,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "ListProtection" => Target::Handler,
         "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,
         "CreateVm" | "ProvisionVm" | "CreateDisk" => Target::Handler,
-        "ResizeVolume" | "RenameDisk" | "DeleteVolume" => Target::Handler,
+        "ResizeVolume" | "RenameDisk" | "DeleteVolume" | "DownloadExport" => Target::Handler,
         _ => return None,
     })
 }

@@ -92,6 +92,13 @@ impl AdminApi {
         version::require(&self.controller.state(), &support, version::CATALOG).map_err(refusal)
     }
 
+    /// Answers like a leader of release 0.2 until the cluster has version 3, so that `bell` uses the older calls.
+    pub fn require_tasks(&self) -> Result<(), Status> {
+        let support = self.controller.support(None);
+        let required = version::require(&self.controller.state(), &support, version::TASKS);
+        required.map_err(|rejection| Status::unimplemented(rejection.text))
+    }
+
     pub async fn change_profile(&self, vm: &Vm, change: ProfileChange) -> Result<(), Status> {
         commit(&self.controller, Change::Profile { vm: vm.id, change }).await.map(drop)
     }

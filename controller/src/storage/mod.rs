@@ -2,10 +2,8 @@
 
 pub mod checks;
 pub mod clean_up;
-mod download;
 pub mod move_records;
 pub mod new_volumes;
 pub mod probe;
 pub mod storages;
-pub mod upload;
 pub mod volumes;

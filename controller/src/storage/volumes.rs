@@ -29,8 +29,8 @@ use crate::tasks::{Begin, Job, Task, job};
 pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
 
 pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
-    let kind = [VolumeKind::Disk, VolumeKind::Image].into_iter().find(|it| it.as_str() == word);
-    kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk or image"))
+    let kind = [VolumeKind::Disk, VolumeKind::Image, VolumeKind::Export].into_iter().find(|it| it.as_str() == word);
+    kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk, image or export"))
 }
 
 fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
@@ -47,6 +47,7 @@ fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume
         // It can name a VM of another pool, or a URL with credentials.
         source: if scope.sees("") { volume.source.clone() } else { String::new() },
         pool: volume.pool.clone(),
+        task: 0,
     }
 }
 
@@ -61,6 +62,9 @@ impl AdminApi {
             Some((path, _)) => Err(Status::failed_precondition(format!(
                 "the {word} {name} {}",
                 state.being_created(path)
+            ))),
+            None if kind == VolumeKind::Export => Err(Status::not_found(format!(
+                "there is no export `{}`; an export is kept for a day, so export the VM again", excerpt(name)
             ))),
             None => Err(Status::not_found(format!(
                 "there is no {word} `{name}`; see `bell {word} list`"
@@ -128,7 +132,7 @@ impl AdminApi {
     }
 
     /// A volume whose file is written, as it is once it is complete.
-    pub(super) fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
+    pub fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
         let state = self.controller.state();
         let deleted = || {
             Status::failed_precondition("the volume was deleted before it was complete; try again")

@@ -83,6 +83,7 @@ long_requests!(
     MoveStorageRequest
 );
 long_requests!(VerifyBackupsRequest, PruneBackupsRequest, BackupChoice, RestoreBackupRequest);
+long_requests!(ImportRequest, ExportRequest);
 long_requests!(SwitchoverRequest, FailoverRequest, RecoveryTestRequest, RunRecoveryPlanRequest);
 
 impl LongRequest for v1::CreateBackupRequest {

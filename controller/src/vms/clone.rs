@@ -10,19 +10,18 @@ use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::vm::definition::{Definition, Purpose};
 use bellwether_core::vm::hardware::in_words;
-use bellwether_core::{Actor, Checkpoint, State};
+use bellwether_core::{Actor, Checkpoint};
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
-use bellwether_types::TaskId;
 use bellwether_types::VmId;
 use prost::Message;
 use tonic::Status;
 
 use super::cloud_init;
 use super::provision::placeholder;
+use super::start::{await_vm_task, created};
 use crate::base::agents;
-use crate::base::commit::until;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
@@ -32,7 +31,7 @@ use crate::storage::volumes::at_rest;
 use crate::tasks::Running;
 use crate::tasks::{Begin, Job, Step, Task, job};
 
-pub const CLONE: Job = job!(Clone, AdminApi::make_clone);
+pub const CLONE: Job = job!(Clone, AdminApi::clone_and_start);
 
 const CHECKPOINT_STEP: &str = "checkpoint";
 
@@ -50,6 +49,14 @@ impl AdminApi {
         request: v1::CloneRequest,
     ) -> Result<BoxStream<v1::WorkProgress>, Status> {
         self.run_task(&CLONE, &request).await
+    }
+
+    async fn clone_and_start(
+        &self,
+        request: v1::CloneRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        self.create_and_start(task, request.start, Box::pin(self.make_clone(request, task))).await
     }
 
     async fn make_clone(
@@ -98,7 +105,7 @@ impl AdminApi {
             None => Source::Checkpoint(self.checkpoint_for_clone(&source, &name, task).await?),
         };
         let cloned = self
-            .copy_vm((&source, from), clone, &request, (task, Step::result(done.clone())))
+            .copy_vm((&source, from), clone, &request, (task, created(&done, request.start)))
             .await;
         if !is_off
             && let Ok(Outcome::Task(deletion)) =
@@ -118,6 +125,7 @@ impl AdminApi {
         request: &v1::CloneRequest,
     ) -> Result<(), Status> {
         let (state, pool) = (self.controller.state(), &clone.profile.pool);
+        self.scope.check_start(request.start, pool)?;
         self.scope.check_clone_source(source)?;
         self.scope.check_nics(&state, None, clone)?;
         self.scope.check_cloud_init(request.network.as_ref())?;
@@ -277,14 +285,6 @@ fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {
         Some(delete_checkpoint(vm, &of_clones.find(|it| !is_used(&it.name))?.name))
     };
     state.vms.values().filter(|vm| vm.task.is_none()).filter_map(abandoned).collect()
-}
-
-async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status> {
-    work.progress.step(step);
-    let outcome =
-        |state: &State| state.tasks.get(&id).map_or(Some(Ok(())), |it| it.outcome.clone());
-    let outcome = until(&work.controller, outcome).await?;
-    outcome.map_err(|error| Status::failed_precondition(format!("{step} failed: {error}")))
 }
 
 fn delete_checkpoint(vm: &Vm, name: &str) -> Change {

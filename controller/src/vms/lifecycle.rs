@@ -3,7 +3,6 @@
 use bellwether_core::command::Change;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::tasks::task::TaskRequest;
-use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::vm::hardware::drives::lacks_nvram;
 use bellwether_core::vm::hardware::needs::unmet;
 use bellwether_core::{Node, Outcome, Place, Runner, TaskKind, Vm};
@@ -193,13 +192,23 @@ impl AdminApi {
     ) -> Result<v1::VmReply, Status> {
         let vm = self.find_vm(vm)?;
         let node = self.named_node(node)?;
+        self.commit_task(&vm, self.task_change(kind, &vm, node, by).await?).await
+    }
+
+    /// The command that begins a task, after the checks that `apply` cannot make.
+    pub(super) async fn task_change(
+        &self,
+        kind: TaskKind,
+        vm: &Vm,
+        node: Option<NodeId>,
+        by: String,
+    ) -> Result<Change, Status> {
         match (kind, &vm.place) {
-            (TaskKind::Start, Place::Stopped) => self.check_no_saved_user(&vm).await?,
-            (TaskKind::Shutdown, Place::Runner(runner)) => self.check_disks_named(&vm, runner)?,
+            (TaskKind::Start, Place::Stopped) => self.check_no_saved_user(vm).await?,
+            (TaskKind::Shutdown, Place::Runner(runner)) => self.check_disks_named(vm, runner)?,
             _ => {}
         }
-        let request = TaskRequest { vm: vm.id, kind, node, by };
-        self.commit_task(&vm, Change::BeginTask(request)).await
+        Ok(Change::BeginTask(TaskRequest { vm: vm.id, kind, node, by }))
     }
 
     /// The node that a request names; none lets the planner choose.
@@ -224,28 +233,6 @@ impl AdminApi {
             Some(warning) => Err(Status::failed_precondition(format!(
                 "{warning}. To stop the VM and lose the data, use `bell vm stop {}`",
                 vm.spec.name
-            ))),
-        }
-    }
-
-    pub async fn delete_vm(
-        &self,
-        v1::VmRequest { vm }: v1::VmRequest,
-        by: String,
-    ) -> Result<v1::DeleteVmReply, Status> {
-        let id = self.find_vm(&vm)?.id;
-        // Like a revert, it takes away what a copy is reading.
-        let reserved =
-            Running::reserve(&self.controller, Operation::Revert, Target::Vm(id)).await?;
-        let request = TaskRequest { vm: id, kind: TaskKind::Delete, node: None, by };
-        commit(&self.controller, Change::BeginTask(request)).await?;
-        drop(reserved);
-        let mut states = self.controller.raft.watch_state();
-        let gone = states.wait_for(|view| !view.state.vms.contains_key(&id));
-        match tokio::time::timeout(std::time::Duration::from_secs(10), gone).await {
-            Ok(Ok(_)) => Ok(v1::DeleteVmReply {}),
-            _ => Err(Status::deadline_exceeded(format!(
-                "VM {vm} is still being deleted; see `bell task list`"
             ))),
         }
     }

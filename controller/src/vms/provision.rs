@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use super::cloud_init::{self, SeedFiles};
 use super::drives::plan_nvram;
+use super::start::created;
 use super::{hardware, profile};
 use crate::base::agents::within;
 use crate::base::commit::refusal;
@@ -40,7 +41,7 @@ pub fn new_id() -> VmId {
 }
 
 /// Gives each disk without a path a placeholder, and returns the positions of these disks in ascending order.
-fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<usize>, Status> {
+pub fn make_room(request: &mut v1::CreateVmRequest, new_disks: usize) -> Result<Vec<usize>, Status> {
     let disks = request.spec.iter_mut().flat_map(|spec| &mut spec.disks);
     let mut places = Vec::new();
     for (index, disk) in disks.enumerate().filter(|(_, disk)| disk.path.is_empty()) {
@@ -62,6 +63,12 @@ fn plan_seed(spec: &mut VmSpec) -> usize {
     let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
     spec.disks.push(DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) });
     place
+}
+
+/// The disks that the cluster adds to a new VM by itself, with their positions.
+pub struct Extras {
+    seed: Option<(usize, SeedFiles)>,
+    nvram: Option<usize>,
 }
 
 /// Writes these files to a new seed, and the others of the seed `copy_from`, which may be empty or the target itself.
@@ -92,12 +99,21 @@ impl AdminApi {
         request: v1::ProvisionRequest,
         task: &Arc<Task>,
     ) -> Result<v1::WorkProgress, Status> {
+        self.create_and_start(task, request.start, Box::pin(self.provision(request, task))).await
+    }
+
+    async fn provision(
+        &self,
+        request: v1::ProvisionRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
         self.require_catalog()?;
         let stored = request.encode_to_vec();
-        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit, .. } = request;
+        let v1::ProvisionRequest { vm, mut new_disks, mut cloud_init, edit, start, .. } = request;
         let mut request = vm.unwrap_or_default();
         let places = make_room(&mut request, new_disks.len())?;
         let mut vm = self.draft(task.new_vm_id(0), request, &places)?;
+        self.scope.check_start(start, &vm.profile.pool)?;
         let edit = profile::edit(edit.unwrap_or_default());
         self.scope.check_cpu(&vm.profile, &edit)?;
         vm.profile = vm.profile.edited(edit).map_err(refusal)?;
@@ -110,11 +126,7 @@ impl AdminApi {
         }
         self.scope.check_cloud_init(cloud_init.as_ref())?;
         let notes = cloud_init.as_mut().map(cloud_init::review).transpose()?.unwrap_or_default();
-        let seed = cloud_init
-            .map(|config| cloud_init::files(&self.controller.state(), &vm, &config))
-            .transpose()?;
-        let seed = seed.map(|files| (plan_seed(&mut vm.spec), files));
-        let nvram = plan_nvram(&mut vm.spec);
+        let extras = self.plan_extras(&mut vm, cloud_init)?;
         self.controller.state().check_new_vm(&vm).map_err(refusal)?;
         if !task.is_resumed {
             self.controller.state().check_quota(&vm.profile.pool, growth).map_err(refusal)?;
@@ -130,13 +142,19 @@ impl AdminApi {
         };
         let mut new = NewVolumes::of_task(task);
         let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
-        let created = async {
-            let disks = places.into_iter().zip(new_disks).collect();
-            self.write_volumes(&mut new, &mut vm, disks, (seed, nvram)).await?;
-            self.commit_provision(vm, &new, None, Step::result(done.clone())).await
+        let written = async {
+            for (place, mut disk) in places.into_iter().zip(new_disks) {
+                if disk.name.is_empty() {
+                    disk.name = self.free_disk_name(&vm.spec.name);
+                }
+                let path = self.write_disk(&mut new, (place, &disk), Some(&vm.spec)).await?;
+                vm.spec.disks[place].path = path.into();
+            }
+            self.write_extras(&mut new, &mut vm, extras).await?;
+            self.commit_provision(vm, &new, None, created(&done, start)).await
         };
-        let created = created.await;
-        new.settle(created).await.map(|()| done)
+        let written = written.await;
+        new.settle(written).await.map(|()| done)
     }
 
     /// The VM of a request, if the caller may create it. The disks at `new_places` are still to be created.
@@ -169,20 +187,19 @@ impl AdminApi {
         Ok(VmSpec::try_from(spec)?)
     }
 
-    async fn write_volumes(
+    /// Adds a seed for these settings, and the NVRAM disk if the VM needs one.
+    pub fn plan_extras(&self, vm: &mut Vm, cloud_init: Option<v1::CloudInit>) -> Result<Extras, Status> {
+        let files = cloud_init.map(|it| cloud_init::files(&self.controller.state(), vm, &it));
+        let seed = files.transpose()?.map(|files| (plan_seed(&mut vm.spec), files));
+        Ok(Extras { seed, nvram: plan_nvram(&mut vm.spec) })
+    }
+
+    pub async fn write_extras(
         &self,
         new: &mut NewVolumes,
         vm: &mut Vm,
-        disks: Vec<(usize, v1::NewDisk)>,
-        (seed, nvram): (Option<(usize, SeedFiles)>, Option<usize>),
+        Extras { seed, nvram }: Extras,
     ) -> Result<(), Status> {
-        for (place, mut disk) in disks {
-            if disk.name.is_empty() {
-                disk.name = self.free_disk_name(&vm.spec.name);
-            }
-            vm.spec.disks[place].path =
-                self.write_disk(new, (place, &disk), Some(&vm.spec)).await?.into();
-        }
         if let Some(place) = nvram {
             vm.spec.disks[place].path = self.write_nvram(new, vm).await?;
         }

@@ -13,7 +13,7 @@ use crate::server::CHANNELS_MAX;
 use crate::wire::{self, WireError};
 
 /// The protocol's version. After an upgrade, an agent that is still running starts the new VMM with its old jailer.
-/// Raise it when a child may send something new. A jailer must keep serving the children of earlier versions.
+/// Raise it when a VMM may send something new. A jailer must keep serving the children of earlier versions.
 const VERSION: u32 = 1;
 
 static CLIENT: OnceLock<Client> = OnceLock::new();

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 pub use self::companions::Companions;
 pub(crate) use self::companions::Package;
-use crate::job::read_at;
+use crate::job::{length, read_at};
 use crate::qemu::Qemu;
 use crate::{BYTES_MAX, Error, Format, Job};
 
@@ -78,6 +78,22 @@ impl Image {
             }
         };
         Source::raw(raw).map_err(|error| self.invalid(format!("is not a disk image: {error}")))
+    }
+
+    /// Whether it needs no conversion. A raw disk that ends before its partitions or its file system is refused.
+    pub fn is_raw(&self, job: &Job, format: Option<Format>) -> Result<bool, Error> {
+        let is_raw = Format::detect(self, format)? == Format::Raw;
+        if is_raw {
+            complete::check(job, self, Format::Raw, None).map(|()| true)
+        } else {
+            Ok(false)
+        }
+    }
+
+    /// The bytes of the file as they are.
+    pub fn into_bytes(self) -> Result<Source, Error> {
+        let bytes = length(&self.file).map_err(Error::during("reading the image"))?;
+        Ok(Source::Raw { file: self.file, bytes })
     }
 
     pub(crate) fn invalid(&self, reason: impl Into<String>) -> Error {

@@ -1,14 +1,19 @@
 //! Downloads a file over HTTP or HTTPS.
 
 use std::fs::File;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_proxy::ProxySettings;
+use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
+use ureq::config::Config;
 use ureq::http::header::{LOCATION, TRANSFER_ENCODING};
 use ureq::http::{StatusCode, Uri};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Proxy};
 
 use crate::{Error, Job};
@@ -18,12 +23,26 @@ const REDIRECTS_MAX: usize = 10;
 const STALL_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 const STEP: &str = "downloading";
 
-/// Returns the file, and whether the protocol has marked its end. Otherwise a broken connection looks like the end.
-pub(crate) fn download(job: &Job, url: &Uri) -> Result<(File, bool), Error> {
+/// How many addresses of a server are tried.
+const ADDRESSES_MAX: usize = 8;
+/// The metadata service of EC2, which is not link-local in IPv6.
+const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+
+/// Which servers a download may reach, and through which proxy.
+pub enum Reach {
+    /// For an operator's own machine: any server, through the proxy that the environment names.
+    Anywhere,
+    /// For a node, whose local services and metadata server must stay out of the callers' reach.
+    Remote { proxy: ProxySettings, allowed: Vec<Cidr> },
+}
+
+/// Writes into an empty file, and returns whether the protocol has marked the end. Otherwise a broken connection looks
+/// like the end.
+pub(crate) fn download(job: &Job, url: &Uri, reach: &Reach, file: &File) -> Result<bool, Error> {
     job.report(STEP, 0, 0)?;
     let mut url = url.clone();
     for _ in 0..=REDIRECTS_MAX {
-        let response = agent(&url).get(&url).call().map_err(failed)?;
+        let response = reach.agent(&url)?.get(&url).call().map_err(failed)?;
         let status = response.status();
         let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
         match location {
@@ -31,7 +50,7 @@ pub(crate) fn download(job: &Job, url: &Uri) -> Result<(File, bool), Error> {
             _ if status == StatusCode::OK => {
                 let is_delimited = response.body().content_length().is_some()
                     || response.headers().contains_key(TRANSFER_ENCODING);
-                return Ok((receive(job, response.into_body())?, is_delimited));
+                return receive(job, response.into_body(), file).map(|()| is_delimited);
             }
             _ => return Err(failed(format!("the server answered {status}"))),
         }
@@ -39,9 +58,10 @@ pub(crate) fn download(job: &Job, url: &Uri) -> Result<(File, bool), Error> {
     Err(failed(format!("the server redirected more than {REDIRECTS_MAX} times")))
 }
 
-fn receive(job: &Job, body: ureq::Body) -> Result<File, Error> {
+fn receive(job: &Job, body: ureq::Body, file: &File) -> Result<(), Error> {
     let total_bytes = body.content_length().unwrap_or(0);
-    job.store(STEP, job.meter(STEP, total_bytes, body.into_reader())).map_err(|error| match error {
+    let stored = job.store_in(file, STEP, job.meter(STEP, total_bytes, body.into_reader()));
+    stored.map_err(|error| match error {
         Error::Io { source, .. } => failed(format!("it is incomplete ({source})")),
         other => other,
     })
@@ -71,13 +91,69 @@ fn redirect(from: &Uri, location: &str) -> Result<Uri, Error> {
     }
 }
 
-fn agent(url: &Uri) -> Agent {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    // A proxy would connect to its own loopback interface.
-    let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+impl Reach {
+    /// The client for one request. Each redirect gets a new one, and so is checked like the first URL.
+    fn agent(&self, url: &Uri) -> Result<Agent, Error> {
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let Self::Remote { proxy, allowed } = self else {
+            // A proxy would connect to its own loopback interface.
+            let is_local =
+                host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+            return Ok(config(Proxy::try_from_env().filter(|_| !is_local)).new_agent());
+        };
+        let port =
+            url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
+        let resolved = (host, port).to_socket_addrs().map(Vec::from_iter);
+        let addresses = resolved.iter().flatten().map(|it| it.ip().to_canonical());
+        let is_allowed =
+            |address| allowed.iter().any(|it| bellwether_proxy::contains(*it, address));
+        if let Some(address) = addresses.into_iter().find(|it| is_local(*it) && !is_allowed(*it)) {
+            return Err(Error::LocalAddress(address));
+        }
+        // Behind a proxy, this host may be unable to resolve outside names.
+        if let Some(proxy) = proxy.for_destination(url) {
+            return Ok(config(Some(Proxy::new(proxy.secret_text()).map_err(failed)?)).new_agent());
+        }
+        let resolved = resolved.map_err(|error| failed(format!("{}: {error}", excerpt(host))))?;
+        Ok(Agent::with_parts(config(None), DefaultConnector::default(), Checked(resolved)))
+    }
+}
+
+/// Whether the address leads to this host itself, or to something that only its link can reach.
+fn is_local(address: IpAddr) -> bool {
+    match address {
+        // Linux takes 0.0.0.0 for this host.
+        IpAddr::V4(it) => it.is_loopback() || it.is_link_local() || it.octets()[0] == 0,
+        IpAddr::V6(it) => {
+            it.is_loopback()
+                || it.is_unicast_link_local()
+                || it.is_unspecified()
+                || it == EC2_METADATA
+        }
+    }
+}
+
+/// The addresses that were checked. A second lookup could return others.
+#[derive(Debug)]
+struct Checked(Vec<SocketAddr>);
+
+impl Resolver for Checked {
+    fn resolve(
+        &self,
+        _: &Uri,
+        _: &Config,
+        _: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let mut addresses = self.empty();
+        self.0.iter().take(ADDRESSES_MAX).for_each(|address| addresses.push(*address));
+        Ok(addresses)
+    }
+}
+
+fn config(proxy: Option<Proxy>) -> Config {
     Agent::config_builder()
         .tls_config(tls())
-        .proxy(Proxy::try_from_env().filter(|_| !is_local))
+        .proxy(proxy)
         .user_agent(concat!("bell/", env!("CARGO_PKG_VERSION")))
         .http_status_as_error(false)
         .max_redirects(0)
@@ -86,7 +162,6 @@ fn agent(url: &Uri) -> Agent {
         .timeout_per_read(STALL_TIMEOUT)
         .timeout_per_write(STALL_TIMEOUT)
         .build()
-        .new_agent()
 }
 
 /// Trusts the system's roots, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
@@ -103,6 +178,22 @@ fn tls() -> TlsConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_refuses_local_addresses_in_any_spelling_unless_they_are_allowed() {
+        let allowed = vec!["127.0.0.2/32".parse().unwrap()];
+        let reach = Reach::Remote { proxy: ProxySettings::default(), allowed };
+        // Making the client connects to nothing.
+        let is_refused = |host: &str| {
+            let agent = reach.agent(&format!("http://{host}/a").parse().unwrap());
+            matches!(agent, Err(Error::LocalAddress(_)))
+        };
+        let local = "localhost 127.0.0.1 127.1 2130706433 0.0.0.0 [::1] [::] [::ffff:127.0.0.1] 169.254.0.1 [fe80::1]";
+        local.split(' ').for_each(|host| assert!(is_refused(host), "{host}"));
+        for host in ["127.0.0.2", "192.0.2.1", "[2001:db8::1]"] {
+            assert!(!is_refused(host), "{host}");
+        }
+    }
 
     #[test]
     fn a_redirect_is_resolved_and_never_leaves_https() {

@@ -18,6 +18,8 @@ pub enum Error {
     Scratch { directory: PathBuf, source: io::Error },
     #[error("the download failed: {0}")]
     Download(String),
+    #[error("the URL leads to {0}, which is a loopback or link-local address")]
+    LocalAddress(std::net::IpAddr),
     #[error("the checksum of `{file}` is {actual}, but {expected} was expected")]
     Checksum { file: String, expected: String, actual: String },
     #[error("`{file}` is specified as {given}, but it {found}")]
@@ -60,6 +62,9 @@ impl Error {
             Self::NoQemuImg => "install it; on Debian, `apt-get install qemu-utils`".into(),
             Self::Download(_) => {
                 "check the URL and the proxy settings (https_proxy, no_proxy), and try again".into()
+            }
+            Self::LocalAddress(_) => {
+                "use another server, or add the address to `download_allow` in the node's agent.toml".into()
             }
             Self::Checksum { .. } => {
                 "download the file again, and check that the checksum is for this file as published"

@@ -2,16 +2,18 @@
 
 use std::ffi::OsString;
 use std::fmt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use bellwether_image::{LAYOUT_BYTES, described_bytes};
+use bellwether_image::{Foreign, LAYOUT_BYTES, described_bytes};
 use bellwether_types::text::excerpt;
 use ureq::http::Uri;
 
 use crate::download::download;
 use crate::format::signature;
+use crate::job::read_at;
 use crate::unpack::unpack;
-use crate::{Checksum, Error, Image, Job};
+use crate::{Checksum, Error, Image, Job, Reach};
 
 /// Where an image is.
 #[derive(Clone, Debug)]
@@ -60,25 +62,44 @@ impl fmt::Display for Location {
 
 /// Returns the decompressed file. The checksum is that of the file as published, before it is decompressed.
 pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<Image, Error> {
-    let Image { file, name, directory } = match from {
+    let image = match from {
         Location::File(path) => Image::open(path)?,
         Location::Url(url) => {
-            let (file, is_delimited) = download(job, url)?;
-            let image = Image::unnamed(file, from.file_name());
-            if !is_delimited && checksum.is_none() && !describes_its_size(&image)? {
-                return Err(Error::UnknownSize);
-            }
-            image
+            let file = job.file()?;
+            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &file)?;
+            Image::unnamed(file, from.file_name())
         }
     };
-    if let Some(checksum) = checksum {
-        checksum.verify(job, &name, &file)?;
-    }
-    Ok(Image { file: unpack(job, &name, file)?, name, directory })
+    image.verify(job, checksum)?;
+    image.unpacked(job)
 }
 
-/// Whether the file would be refused later if its end were missing.
-fn describes_its_size(image: &Image) -> Result<bool, Error> {
-    let start = image.read(0, LAYOUT_BYTES as u64)?;
-    Ok(signature(&image.file)?.is_some() || described_bytes(&start).is_some())
+/// Downloads into an empty file. It refuses a download whose end could be missing unnoticed.
+pub fn fetch_into(
+    job: &Job,
+    (url, reach): (&Uri, &Reach),
+    has_checksum: bool,
+    file: &File,
+) -> Result<(), Error> {
+    if download(job, url, reach, file)? || has_checksum || signature(file)?.is_some() {
+        return Ok(());
+    }
+    let start =
+        read_at(file, 0, LAYOUT_BYTES as u64).map_err(Error::during("reading the image"))?;
+    described_bytes(&start).map(drop).ok_or(Error::UnknownSize)
+}
+
+impl Image {
+    pub fn verify(&self, job: &Job, checksum: Option<&Checksum>) -> Result<(), Error> {
+        checksum.map_or(Ok(()), |checksum| checksum.verify(job, &self.name, &self.file))
+    }
+
+    pub fn is_compressed(&self) -> Result<bool, Error> {
+        Ok(matches!(signature(&self.file)?, Some(Foreign::Compressed { .. })))
+    }
+
+    /// Its contents if it is compressed, and otherwise itself.
+    pub fn unpacked(self, job: &Job) -> Result<Self, Error> {
+        Ok(Self { file: unpack(job, &self.name, self.file)?, ..self })
+    }
 }

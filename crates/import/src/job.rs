@@ -26,10 +26,9 @@ impl Scratch {
         made.map(Self).map_err(unwritable(&parent))
     }
 
-    /// A job whose files are in this directory. `report` gets the step, the bytes done and their total (0 if
-    /// unknown), and can cancel the job.
+    /// A job whose files are in this directory.
     pub fn job(&self, report: impl Fn(&str, u64, u64) -> ControlFlow<()> + Send + 'static) -> Job {
-        Job { directory: self.0.path().to_owned(), report: Box::new(report) }
+        Job::new(self.0.path(), report)
     }
 }
 
@@ -42,16 +41,22 @@ pub struct Job {
 }
 
 impl Job {
+    /// Only its owner may enter the directory. `report` gets the step, the bytes done and their total (0 if unknown),
+    /// and can cancel the job.
+    pub fn new(
+        directory: &Path,
+        report: impl Fn(&str, u64, u64) -> ControlFlow<()> + Send + 'static,
+    ) -> Self {
+        Self { directory: directory.to_owned(), report: Box::new(report) }
+    }
+
     pub fn report(&self, step: &str, bytes: u64, total_bytes: u64) -> Result<(), Error> {
         (self.report)(step, bytes, total_bytes).continue_value().ok_or(Error::Cancelled)
     }
 
     /// An empty temporary file.
     pub fn file(&self) -> Result<File, Error> {
-        let file = tempfile::tempfile_in(&self.directory).map_err(self.unwritable())?;
-        // An unprivileged `qemu-img` reopens it through its descriptor. Nobody else can enter the directory.
-        file.set_permissions(Permissions::from_mode(0o666)).map_err(self.unwritable())?;
-        Ok(file)
+        bellwether_broker::fs::temporary(&self.directory).map_err(self.unwritable())
     }
 
     /// For `map_err` after writing to a temporary file.
@@ -60,15 +65,24 @@ impl Job {
     }
 
     /// Copies a stream into a sparse temporary file.
-    pub(crate) fn store(&self, step: &str, mut from: impl Read) -> Result<File, Error> {
+    pub(crate) fn store(&self, step: &str, from: impl Read) -> Result<File, Error> {
         let file = self.file()?;
+        self.store_in(&file, step, from).map(|()| file)
+    }
+
+    /// The same into an empty file.
+    pub(crate) fn store_in(
+        &self,
+        file: &File,
+        step: &str,
+        mut from: impl Read,
+    ) -> Result<(), Error> {
         let (mut piece, mut offset) = (Vec::with_capacity(PIECE_BYTES), 0);
         while offset <= BYTES_MAX {
             piece.clear();
             let read = from.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece);
             if read.map_err(Error::during(step))? == 0 {
-                file.set_len(offset).map_err(self.unwritable())?;
-                return Ok(file);
+                return bellwether_broker::fs::set_len(file, offset).map_err(self.unwritable());
             }
             for run in nonzero_runs(&piece) {
                 let place = offset + run.start as u64;

@@ -1,4 +1,5 @@
-//! Imports disk images and OVAs, and exports OVAs. Nothing here contacts the cluster.
+//! Imports disk images and OVAs, and exports OVAs. `bell` runs this for local files, and a node's data mover in its
+//! jail. Nothing here contacts the cluster.
 //!
 //! ```text
 //! fetch (download, checksum, unpack) -> format -> chain -> qemu -> raw disk -> extents
@@ -24,12 +25,13 @@ mod unpack;
 pub use bellwether_image::Source;
 pub use chain::{Companions, Image};
 pub use checksum::Checksum;
+pub use download::Reach;
 pub use error::Error;
 pub use extents::for_each_extent;
-pub use fetch::{Location, fetch};
+pub use fetch::{Location, fetch, fetch_into};
 pub use format::Format;
 pub use job::{Job, Scratch};
-pub use ova::{Appliance, Configurations, Devices, Export, Machine, is_appliance};
+pub use ova::{Appliance, Configurations, Devices, Export, Machine, describe, is_appliance, pack};
 
 /// The largest disk or unpacked file: 64 TiB, the limit of VHDX.
 const BYTES_MAX: u64 = 64 << 40;

@@ -2,6 +2,7 @@
 //! one tar archive, an OVA, or in one directory.
 
 mod archive;
+mod description;
 mod export;
 mod hardware;
 mod items;
@@ -15,6 +16,8 @@ use bellwether_input::{has_extension, read_text};
 use bellwether_types::text::excerpt;
 use percent_encoding::percent_decode_str;
 
+use self::archive::Wanted;
+pub use self::description::describe;
 pub use self::export::Export;
 pub use self::hardware::Devices;
 pub use self::items::Configurations;
@@ -42,6 +45,33 @@ fn package_of(image: &Image) -> Result<Option<Package>, Error> {
     })
 }
 
+fn require_package(image: &Image) -> Result<Package, Error> {
+    let reason = "is not an OVA or an .ovf file; import a disk image with `bell image import`";
+    package_of(image)?.ok_or_else(|| image.invalid(reason))
+}
+
+fn parse(file: &Image, configuration: Option<&str>) -> Result<Descriptor, Error> {
+    ovf::parse(&text(file)?, configuration).map_err(|why| file.invalid(why))
+}
+
+/// The appliance as one file: an OVA as it is, or an archive of a descriptor and the files beside it.
+pub fn pack(job: &Job, image: Image, configuration: Option<&str>) -> Result<Source, Error> {
+    if matches!(require_package(&image)?, Package::Archive) {
+        return image.into_bytes();
+    }
+    let (hrefs, name) = (parse(&image, configuration)?.hrefs, image.name.clone());
+    let file = image.file.try_clone().map_err(Error::during("reading the appliance"))?;
+    // Opening it reports a missing or damaged file in terms of the directory.
+    Appliance::open(
+        job,
+        Image { file, name: name.clone(), directory: image.directory.clone() },
+        configuration,
+    )?;
+    let packed = job.file()?;
+    archive::write(job, &files_beside(image, &hrefs)?, &packed)?;
+    Image::unnamed(packed, name).into_bytes()
+}
+
 /// An unpacked and verified appliance.
 #[derive(Debug)]
 pub struct Appliance {
@@ -57,18 +87,11 @@ pub struct Appliance {
 impl Appliance {
     /// Without a configuration, the appliance's default one is used.
     pub fn open(job: &Job, image: Image, configuration: Option<&str>) -> Result<Self, Error> {
-        let Some(package) = package_of(&image)? else {
-            let reason =
-                "is not an OVA or an .ovf file; import a disk image with `bell image import`";
-            return Err(image.invalid(reason));
-        };
-        let parse = |file: &Image| {
-            let descriptor = ovf::parse(&text(file)?, configuration);
-            Ok::<_, Error>((file.name.clone(), descriptor.map_err(|why| file.invalid(why))?))
-        };
+        let package = require_package(&image)?;
+        let parse = |file: &Image| parse(file, configuration).map(|it| (file.name.clone(), it));
         let ((name, descriptor), files) = match package {
             Package::Archive => {
-                let files = archive::extract(job, &image)?;
+                let files = archive::extract(job, &image, Wanted::All)?;
                 (parse(only_descriptor(&image, &files)?)?, files)
             }
             Package::Directory => {

@@ -42,7 +42,14 @@ impl<'a> Qemu<'a> {
 
     /// Lets `qemu-img` inherit a file, and returns its path there.
     pub fn share(&mut self, file: &File, name: &str) -> Result<String, Error> {
-        let copy = file.try_clone().map_err(failed)?;
+        let copy = match File::open(descriptor_path(file)) {
+            // A jailed process cannot reopen a file that its jailer has opened for it.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                let step = format!("reading {name}");
+                self.job.store(&step, self.job.read(&step, file)?)?
+            }
+            _ => file.try_clone().map_err(failed)?,
+        };
         fcntl_setfd(&copy, FdFlags::empty()).map_err(failed)?;
         let path = descriptor_path(&copy);
         self.files.push((copy, name.to_owned()));

@@ -75,7 +75,7 @@ pub fn enter(confinement: &Confinement, profile: Profile) -> Result<Protection, 
     let is_seccomp_enforced = seccomp::install(profile)?;
     Ok(Protection {
         uid: confinement.uid,
-        has_host_network: profile.port().is_some(),
+        has_host_network: profile.has_network(),
         landlock_abi,
         is_seccomp_enforced,
         is_real_time_refused,

@@ -57,21 +57,24 @@ struct NetPortAttr {
 /// Restricts the calling thread. Returns the kernel's version of Landlock, or `None` if it has none.
 pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
     let Some(abi) = abi() else { return Ok(None) };
-    let ruleset = create_ruleset(abi)?;
+    let ruleset = create_ruleset(abi, profile)?;
     if profile == Profile::Swtpm {
         allow_swtpm(&ruleset)?;
         let truncate = if abi >= ABI_TRUNCATE { ACCESS_FS_TRUNCATE } else { 0 };
         let access = ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE | ACCESS_FS_MAKE_REG | truncate;
         allow_path(&ruleset, Path::new(swtpm::STATE_DIRECTORY), access)?;
     }
-    if let Some(port) = profile.port() {
+    if profile.has_network() {
         allow_path(&ruleset, Path::new("/"), ACCESS_FS_READ_FILE | ACCESS_FS_READ_DIR)?;
-        if abi >= ABI_TCP {
-            for port in [port, DNS_PORT].map(u64::from) {
-                let rule = NetPortAttr { allowed_access: ACCESS_NET_CONNECT_TCP, port };
-                add_rule(&ruleset, RULE_NET_PORT, &rule)?;
-            }
+    }
+    if let Some(port) = profile.port().filter(|_| abi >= ABI_TCP) {
+        for port in [port, DNS_PORT].map(u64::from) {
+            let rule = NetPortAttr { allowed_access: ACCESS_NET_CONNECT_TCP, port };
+            add_rule(&ruleset, RULE_NET_PORT, &rule)?;
         }
+    }
+    if profile == Profile::Converter {
+        allow_path(&ruleset, Path::new("/"), ACCESS_FS_EXECUTE)?;
     }
     enforce(&ruleset)?;
     Ok(Some(abi))
@@ -79,7 +82,7 @@ pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
 
 /// The rules for an swtpm outside the jail, which may write no file. `None` if the kernel has no Landlock.
 pub fn swtpm_ruleset() -> io::Result<Option<OwnedFd>> {
-    let ruleset = abi().map(create_ruleset).transpose()?;
+    let ruleset = abi().map(|abi| create_ruleset(abi, Profile::Swtpm)).transpose()?;
     ruleset.iter().try_for_each(allow_swtpm)?;
     Ok(ruleset)
 }
@@ -93,7 +96,7 @@ pub fn enforce(ruleset: &OwnedFd) -> io::Result<()> {
 
 fn allow_swtpm(ruleset: &OwnedFd) -> io::Result<()> {
     let access = ACCESS_FS_READ_FILE | ACCESS_FS_EXECUTE;
-    swtpm::files().try_for_each(|path| allow_path(ruleset, path, access))
+    Profile::Swtpm.programs().iter().try_for_each(|path| allow_path(ruleset, path, access))
 }
 
 fn allow_path(ruleset: &OwnedFd, path: &Path, allowed_access: u64) -> io::Result<()> {
@@ -108,8 +111,14 @@ fn abi() -> Option<u32> {
     u32::try_from(unsafe { libc::syscall(call, nothing, 0usize, CREATE_RULESET_VERSION) }).ok()
 }
 
-/// A rule set that denies everything that this version can deny.
-fn create_ruleset(abi: u32) -> io::Result<OwnedFd> {
+/// A rule set that denies everything that this version can deny, except what no rule can allow for the profile.
+fn create_ruleset(abi: u32, profile: Profile) -> io::Result<OwnedFd> {
+    let (open_files, open_network) = match profile {
+        // The files that `qemu-img` reopens lie outside the root.
+        Profile::Converter => (ACCESS_FS_READ_FILE | ACCESS_FS_WRITE_FILE | ACCESS_FS_TRUNCATE, 0),
+        Profile::Downloader => (0, ACCESS_NET_CONNECT_TCP),
+        Profile::Vmm | Profile::Mover { .. } | Profile::Swtpm => (0, 0),
+    };
     let file_rights = match abi {
         ..=1 => 13,
         2 => 14,
@@ -118,8 +127,9 @@ fn create_ruleset(abi: u32) -> io::Result<OwnedFd> {
     };
     let since = |first: u32, rights: u64| if abi >= first { rights } else { 0 };
     let attr = RulesetAttr {
-        handled_access_fs: (1u64 << file_rights) - 1,
-        handled_access_net: since(ABI_TCP, ACCESS_NET_BIND_TCP | ACCESS_NET_CONNECT_TCP),
+        handled_access_fs: ((1u64 << file_rights) - 1) & !open_files,
+        handled_access_net: since(ABI_TCP, ACCESS_NET_BIND_TCP | ACCESS_NET_CONNECT_TCP)
+            & !open_network,
         scoped: since(ABI_SCOPES, SCOPE_ABSTRACT_UNIX_SOCKET | SCOPE_SIGNAL),
     };
     let (call, size) = (libc::SYS_landlock_create_ruleset, size_of::<RulesetAttr>());

@@ -24,6 +24,7 @@ mod spawn;
 pub mod swtpm;
 
 use std::io;
+use std::path::{Path, PathBuf};
 
 pub use cgroup::{Cpu, Group, Groups, Limits, join_guests_group};
 pub use enter::{Protection, enter};
@@ -39,17 +40,41 @@ pub enum Profile {
         /// The TCP port of its server. With one, it stays in the host's network and can resolve names.
         network: Option<u16>,
     },
+    /// A mover that downloads a file. A server may redirect it to any TCP port.
+    Downloader,
+    /// A mover without a network that runs `qemu-img`, which reopens the mover's files through `/proc/self/fd`.
+    Converter,
     /// The program `swtpm` with its libraries, and a small directory in memory.
     Swtpm,
 }
 
 impl Profile {
     fn port(self) -> Option<u16> {
-        match self {
-            Self::Vmm | Self::Swtpm => None,
-            Self::Mover { network } => network,
-        }
+        if let Self::Mover { network } = self { network } else { None }
     }
+
+    fn has_network(self) -> bool {
+        self == Self::Downloader || self.port().is_some()
+    }
+
+    /// The programs that it may run, with their libraries.
+    fn programs(self) -> Vec<PathBuf> {
+        let names: &[&str] = match self {
+            Self::Swtpm => &["swtpm"],
+            Self::Converter => &["qemu-img", "prlimit"],
+            Self::Vmm | Self::Mover { .. } | Self::Downloader => return Vec::new(),
+        };
+        let libraries = LIBRARIES.into_iter().map(PathBuf::from).filter(|path| path.exists());
+        libraries.chain(names.iter().filter_map(|name| find_program(name))).collect()
+    }
+}
+
+const LIBRARIES: [&str; 6] =
+    ["/etc/ld.so.cache", "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib"];
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    let paths = ["/usr/bin", "/usr/local/bin"].map(|directory| Path::new(directory).join(name));
+    paths.into_iter().find(|path| path.is_file())
 }
 
 /// A step of [`enter()`] failed. The process is partly confined and must exit.

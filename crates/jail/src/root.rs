@@ -38,7 +38,7 @@ const NETWORK_FILES: [&str; 12] = [
 
 /// Moves the calling thread into new namespaces with a read-only root.
 pub fn isolate(profile: Profile) -> Result<(), JailError> {
-    let has_network = profile.port().is_some();
+    let has_network = profile.has_network();
     let mut namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS;
     namespaces.set(UnshareFlags::NEWNET, !has_network);
     // SAFETY: the flags do not include FILES, so all threads keep seeing the same descriptors.
@@ -48,26 +48,39 @@ pub fn isolate(profile: Profile) -> Result<(), JailError> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
         .map_err(during("make the mounts private"))?;
     mount("jail", STAGE, "tmpfs", INERT, c"mode=755,size=64k").map_err(during("mount a tmpfs"))?;
-    if has_network {
-        let mask = umask(Mode::WGRP | Mode::WOTH);
-        let added = add_network_files();
-        umask(mask);
-        added.map_err(during("bind the resolver's files and the CA certificates"))?;
-    }
-    if profile == Profile::Swtpm {
-        let mask = umask(Mode::WGRP | Mode::WOTH);
-        let added = add_swtpm_files();
-        umask(mask);
-        added.map_err(during("bind swtpm and its libraries"))?;
-    }
+    let mask = umask(Mode::WGRP | Mode::WOTH);
+    let filled = fill(profile);
+    umask(mask);
+    filled?;
     pivot().map_err(during("change the root directory"))
 }
 
-fn add_swtpm_files() -> io::Result<()> {
-    swtpm::files().try_for_each(|path| bind(path, READ_ONLY.difference(MountFlags::NOEXEC)))?;
+fn fill(profile: Profile) -> Result<(), JailError> {
+    if profile.has_network() {
+        add_network_files().map_err(during("bind the resolver's files and the CA certificates"))?;
+    }
+    let executable = READ_ONLY.difference(MountFlags::NOEXEC);
+    let bound = profile.programs().iter().try_for_each(|path| bind(path, executable));
+    bound.map_err(during("bind programs and their libraries"))?;
+    match profile {
+        Profile::Swtpm => add_swtpm_state().map_err(during("mount the directory of swtpm")),
+        Profile::Converter => add_process_files().map_err(during("mount /proc and /dev/null")),
+        Profile::Vmm | Profile::Mover { .. } | Profile::Downloader => Ok(()),
+    }
+}
+
+fn add_swtpm_state() -> io::Result<()> {
     let state = staged(Path::new(swtpm::STATE_DIRECTORY));
     fs::create_dir(&state)?;
     Ok(mount("state", &state, "tmpfs", INERT, c"mode=777,size=2m,nr_inodes=16")?)
+}
+
+/// This `/proc` has only the processes of the jail's PID namespace, and none of the kernel's files.
+fn add_process_files() -> io::Result<()> {
+    bind(Path::new("/dev/null"), READ_ONLY.difference(MountFlags::NODEV))?;
+    let processes = staged(Path::new("/proc"));
+    fs::create_dir(&processes)?;
+    Ok(mount("proc", &processes, "proc", INERT | MountFlags::RDONLY, c"subset=pid")?)
 }
 
 /// The old root ends up on top of the new one, and is then detached (`pivot_root(2)`, NOTES).

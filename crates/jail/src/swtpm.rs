@@ -12,7 +12,7 @@ use std::ffi::c_uint;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::{io, thread};
@@ -25,20 +25,12 @@ use rustix::thread::set_no_new_privs;
 
 use crate::{Profile, landlock, seccomp};
 
-const PROGRAMS: [&str; 2] = ["/usr/bin/swtpm", "/usr/local/bin/swtpm"];
-const LIBRARIES: [&str; 6] =
-    ["/etc/ld.so.cache", "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib"];
 /// In the jail, a small tmpfs.
 pub(crate) const STATE_DIRECTORY: &str = "/tmp";
 
 /// The installed program.
-pub fn find() -> Option<&'static Path> {
-    PROGRAMS.into_iter().map(Path::new).find(|path| path.is_file())
-}
-
-/// What swtpm may read and execute.
-pub(crate) fn files() -> impl Iterator<Item = &'static Path> {
-    LIBRARIES.into_iter().map(Path::new).filter(|path| path.exists()).chain(find())
+pub fn find() -> Option<PathBuf> {
+    crate::find_program("swtpm")
 }
 
 /// Starts swtpm for this VMM, and returns its control socket.

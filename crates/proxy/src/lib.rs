@@ -47,7 +47,8 @@ fn covers(exception: &str, host: &str) -> bool {
     host.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-fn contains(subnet: Cidr, address: IpAddr) -> bool {
+/// Whether the address is in the subnet.
+pub fn contains(subnet: Cidr, address: IpAddr) -> bool {
     let common_bits = match (subnet.address(), address) {
         (IpAddr::V4(base), IpAddr::V4(other)) => (base.to_bits() ^ other.to_bits()).leading_zeros(),
         (IpAddr::V6(base), IpAddr::V6(other)) => (base.to_bits() ^ other.to_bits()).leading_zeros(),

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod codes;
+mod constraints;
 mod decode;
 mod encode;
 mod etag;
@@ -17,6 +18,7 @@ use prost_reflect::DescriptorPool;
 pub use prost_reflect::{self, DynamicMessage, MessageDescriptor, MethodDescriptor};
 
 pub use codes::{ErrorCode, split_remedy};
+pub use constraints::{field_named, values};
 pub use decode::{JsonError, from_json, set_from_text};
 pub use encode::{FieldJson, Json, dynamic_to_json, hide_url_password, redacted, to_json};
 pub use etag::etag_of_bytes;

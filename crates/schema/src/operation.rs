@@ -8,7 +8,8 @@ use prost_reflect::{
     DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage,
 };
 
-use crate::{FieldJson, pool, set_from_text};
+use crate::constraints::is_required;
+use crate::{FieldJson, JsonError, from_json, pool, set_from_text};
 
 /// The largest and the default page of a list that the gateway pages.
 pub const PAGE_SIZE_MAX: usize = 10_000;
@@ -31,6 +32,8 @@ pub struct Operation {
     pub body: String,
     pub stream: String,
     pub resource: String,
+    pub requires: String,
+    pub ignores: String,
 }
 
 /// All operations, in the order of the `.proto` files.
@@ -72,6 +75,8 @@ impl Operation {
             body: api.body,
             stream: api.stream,
             resource: api.resource,
+            requires: api.requires,
+            ignores: api.ignores,
             method,
         })
     }
@@ -79,6 +84,11 @@ impl Operation {
     /// The name of the RPC, such as `StartVm`.
     pub fn name(&self) -> &str {
         self.method.name()
+    }
+
+    /// Whether its replies are the parts of a file.
+    pub fn is_download(&self) -> bool {
+        self.method.output().name() == "DataFrame"
     }
 
     /// The request fields that the path names.
@@ -113,6 +123,36 @@ impl Operation {
     /// Whether the fields outside the path come from a JSON body, and not from the query.
     pub fn has_request_body(&self) -> bool {
         !matches!(self.http_method.as_str(), "GET" | "DELETE")
+    }
+
+    /// Whether every request needs the field at this dotted path.
+    pub(crate) fn needs(&self, path: &str) -> bool {
+        let is_marked = field_at(&self.method.input(), path).is_some_and(|it| is_required(&it));
+        self.requires.split_whitespace().any(|it| it == path)
+            || (is_marked && path.rsplit_once('.').is_none_or(|(parent, _)| self.needs(parent)))
+    }
+
+    /// The read-only fields of the resource, which a JSON body may have.
+    pub(crate) fn ignored_fields(&self) -> Vec<String> {
+        let Some(read) = pool().get_message_by_name(&format!("bellwether.v1.{}", self.ignores))
+        else {
+            return Vec::new();
+        };
+        let request = self.method.input();
+        let names = read.fields().map(|field| field.name().to_owned());
+        names.filter(|name| request.get_field_by_name(name).is_none()).collect()
+    }
+
+    /// Reads a JSON body, without the read-only fields of the resource.
+    pub fn request_from_json(
+        &self,
+        mut json: serde_json::Value,
+    ) -> Result<DynamicMessage, JsonError> {
+        if let Some(object) = json.as_object_mut() {
+            let ignored = self.ignored_fields();
+            object.retain(|name, _| !ignored.contains(name));
+        }
+        from_json(self.method.input(), &json)
     }
 
     /// The field of the reply that is the HTTP body, unless the whole reply is.

@@ -1,4 +1,4 @@
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bellwether_proto::v1;
 use prost_reflect::Kind;
@@ -89,6 +89,10 @@ fn options_name_what_exists() {
         for path in resource.iter().flat_map(|(get, _)| get.path_fields()) {
             assert!(field_at(&request, path).is_some(), "{name} has no {path}");
         }
+        for path in op.requires.split_whitespace() {
+            assert!(field_at(&request, path).is_some(), "{name} has no {path}");
+        }
+        assert_eq!(op.ignores.is_empty(), op.ignored_fields().is_empty(), "{name}");
         for added in ["page_size", "page_token", "filter"] {
             assert!(op.paged_item().is_none() || field_at(&request, added).is_none(), "{name}");
         }
@@ -197,4 +201,96 @@ fn if_match_ignores_volatile_fields_only() {
     assert!(get.matches(&busier, &etag) && get.matches(&busier, &format!("\"x\", W/{etag}")));
     let edited = reply(json!({"description": "b"}));
     assert!(!get.matches(&edited, &etag) && !get.matches(&edited, "") && get.matches(&edited, "*"));
+}
+
+#[test]
+fn sets_have_distinct_words_and_refer_to_fields_that_exist() {
+    let is_word = |word: &String| !word.contains(|it: char| it.is_ascii_uppercase() || it == '\'');
+    for message in pool().all_messages() {
+        for field in message.fields() {
+            let words = values(&field);
+            let distinct: HashSet<_> = words.iter().filter(|word| is_word(word)).collect();
+            assert_eq!(distinct.len(), words.len(), "{}", field.full_name());
+        }
+    }
+}
+
+#[test]
+fn a_set_has_the_empty_string_and_null_only_where_they_occur() {
+    let document = openapi();
+    for (schema, field, expected) in [
+        ("Nic", "link", json!(["up", "down"])),
+        ("Nic", "model", json!(["", "virtio", "e1000"])),
+        ("NicInput", "link", json!(["up", "down", "", null])),
+        ("NicInput", "model", json!(["virtio", "e1000", "", null])),
+        ("SetClusterRequestInput", "migrate_via", json!(["storage", "network", null])),
+        ("CreateNetworkRequestInput", "kind", json!(["bridge", "nat", "isolated"])),
+        ("BootOrderInput", "devices/items", json!(["disk", "cdrom", "network"])),
+        ("GroupsInput", "groups/additionalProperties", json!(["soft", "hard"])),
+    ] {
+        let pointer = format!("/components/schemas/{schema}/properties/{field}/enum");
+        assert_eq!(document.pointer(&pointer), Some(&expected), "{pointer}");
+    }
+}
+
+#[test]
+fn a_body_requires_what_its_operation_needs_and_its_path_lacks() {
+    let document = openapi();
+    for (schema, expected) in [
+        ("CloneRequestInput", json!(["name"])),
+        ("PortForwardRequestInput", json!(["forward"])),
+        ("PortForwardInput", json!(["protocol", "port"])),
+        ("NodeRequestInput", Value::Null),
+        ("EditVmRequestInput", Value::Null),
+        ("FailoverRequestInput", Value::Null),
+        ("PointChoiceInput", Value::Null),
+    ] {
+        assert_eq!(document["components"]["schemas"][schema]["required"], expected, "{schema}");
+    }
+    let body = |path: &str| &document["paths"][format!("{API_PREFIX}{path}")]["post"]["requestBody"];
+    let schema = |path: &str| &body(path)["content"]["application/json"]["schema"];
+    assert_eq!(schema("/nodes/{node}/confirm-down")["required"], json!(["confirm"]));
+    assert_eq!(schema("/recovery-tests")["properties"]["point"]["required"], json!(["name"]));
+    assert_eq!(body("/vms")["required"], true);
+    assert_eq!(body("/nodes/{node}/drain").get("required"), None);
+}
+
+#[test]
+fn a_query_parameter_is_required_if_its_operation_needs_it() {
+    let document = openapi();
+    for (method, path, expected) in [
+        ("get", "/volumes", vec!["kind"]),
+        ("delete", "/grants", vec!["role"]),
+        ("post", "/upload", vec!["kind"]),
+        ("get", "/upload", vec![]),
+        ("delete", "/networks/{network}/forwards/{forward_protocol}/{forward_port}", vec![]),
+    ] {
+        let all = &document["paths"][format!("{API_PREFIX}{path}")][method]["parameters"];
+        let queries = all.as_array().unwrap().iter().filter(|it| it["in"] == "query");
+        let required = queries.filter(|it| it["required"] == true);
+        let names = Vec::from_iter(required.map(|it| it["name"].as_str().unwrap()));
+        assert_eq!(names, expected, "{method} {path}");
+    }
+}
+
+#[test]
+fn a_resource_that_was_read_can_be_sent_back() {
+    let user = v1::User { name: "ann".into(), disabled: true, totp: true, ..Default::default() };
+    let request = named("EditUser").request_from_json(to_json(&user)).unwrap();
+    assert_eq!(redacted(&request), json!({"name": "ann", "description": "", "disabled": true}));
+    assert!(named("EditUser").request_from_json(json!({"disable": true})).is_err());
+
+    for (rpc, read) in [
+        ("SetNode", to_json(&v1::Node::default())),
+        ("EditSite", to_json(&v1::Site::default())),
+        ("EditReplication", to_json(&v1::Replication::default())),
+        ("AddStorage", to_json(&v1::Storage::default())),
+        ("AddRepository", to_json(&v1::Repository::default())),
+        ("SetCluster", to_json(&v1::ClusterSettings::default())),
+        ("ProvisionVm", to_json(&v1::VmSettings::default())),
+    ] {
+        assert_eq!(named(rpc).request_from_json(read).err(), None, "{rpc}");
+    }
+    let properties = &openapi()["components"]["schemas"]["EditUserRequestInput"]["properties"];
+    assert!(properties["created_at_ms"].is_object());
 }

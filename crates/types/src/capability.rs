@@ -57,6 +57,8 @@ pub const GUEST_SERVICES: &str = "guest-services";
 pub const BACKUPS: &str = "backups";
 /// The data movers of the agent send and receive replicas.
 pub const REPLICATION: &str = "replication";
+/// The data movers of the agent download, convert and export images and OVAs.
+pub const IMPORTS: &str = "imports";
 /// The agent probes NFS storages for fencing by ownership, and shuts out failed runners.
 pub const OWNER_FENCING: &str = "owner-fencing";
 /// The agent takes new certificates and CAs while it runs: it serves `MemberIdentity`.

@@ -168,6 +168,8 @@ pub struct Handover {
 macro_rules! lowercase_names {
     ($type:ident { $($variant:ident => $name:literal),+ $(,)? }) => {
         impl $type {
+            /// The names of all variants.
+            pub const NAMES: &[&str] = &[$($name),+];
             /// The name that operators and scripts see.
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name),+ }

@@ -76,10 +76,14 @@ pub fn create_with(
     })
 }
 
-/// A copy that the caller changes before it gets its name. It is removed if it is dropped before that.
+/// A new file that the caller writes before it gets its name. It is removed if it is dropped before that.
 pub struct Draft(Part);
 
 impl Draft {
+    pub fn empty(target: &Target) -> Result<Self> {
+        writing_to(target.storage(), || Part::create(target).map(Self))
+    }
+
     /// The source is a file or a block device, and is not locked.
     pub fn copy_of(target: &Target, source: &Path, report: Report) -> Result<Self> {
         let source = open_source(source, target)?;

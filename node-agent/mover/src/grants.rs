@@ -62,6 +62,15 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             to.tracking(storage_of(&replica), &send.vm_id, Read);
             to.vmm(&job.vmm_socket, &NBD_EXTENSIONS);
         }
+        Kind::Fetch(fetch) => to.file(path_of(fetch.target.as_ref()), Write),
+        Kind::Import(import) => {
+            let files = import.source.iter().chain(import.disks.values()).chain(&import.cd);
+            files.for_each(|file| to.file(&file.path, Write));
+        }
+        Kind::Export(export) => {
+            export.disks.iter().for_each(|disk| to.file(path_of(disk.file.as_ref()), Read));
+            to.file(path_of(export.target.as_ref()), Write);
+        }
         _ => to.replica_job(kind),
     }
     grants

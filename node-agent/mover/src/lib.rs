@@ -1,4 +1,4 @@
-//! The data mover, which runs one job on a backup repository or a replica. See `mover.proto`.
+//! The data mover, which runs one job on a backup repository, a replica or an image. See `mover.proto`.
 //!
 //! The repository's calls block, perhaps for ever, so a job has a thread of its own. [`run`] stays responsive beside
 //! it: it reports the progress, and gives up on a cancelled job that does not end. Ending the process at any moment
@@ -11,6 +11,7 @@ mod catalog;
 mod failure;
 mod feed;
 pub mod grants;
+mod images;
 mod link;
 mod memory;
 pub mod pipe;
@@ -99,6 +100,9 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         | Kind::Demote(_)
         | Kind::CopyPoint(_)
         | Kind::RemoveReplica(_) => replica::run(kind, inputs, link),
+        Kind::Fetch(fetch) => images::fetch(fetch, settings::proxy_of(job), link),
+        Kind::Import(import) => images::import(import, link),
+        Kind::Export(export) => images::export(export, link),
         Kind::Open(open) if open.probe => catalog::probe(job, &open.expected_backups, link),
         Kind::Open(_) => {
             let (catalog, created) = open()?;

@@ -14,6 +14,7 @@ use crate::failure::{Result, cancelled, no_thread};
 
 pub type Inputs = mpsc::Receiver<v1::MoverInput>;
 
+#[derive(Clone)]
 pub struct Link {
     pub meter: Arc<Meter>,
     pub started: Instant,

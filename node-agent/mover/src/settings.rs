@@ -22,11 +22,16 @@ const MEMORY_BYTES: u64 = 4 << 30;
 /// An instant restore has the most threads: several for each of its concurrent reads.
 const TASKS_MAX: u32 = 1024;
 
-/// Gives a job the proxy that this host uses for its S3 server, if any.
+/// Gives a job the proxy that this host uses for its S3 server or its download, if any.
 pub fn choose_proxy(job: &mut v1::MoverJob, settings: &ProxySettings) {
     let location = job.location.as_ref();
     let server = location.and_then(|it| bellwether_backup::s3_endpoint(&it.s3_url, &it.s3_region));
-    let proxy = server.and_then(|server| settings.for_destination(&server));
+    let mut proxy = server.and_then(|server| settings.for_destination(&server));
+    // A redirect can lead to any server, so the mover decides.
+    if let Some(Kind::Fetch(fetch)) = &mut job.kind {
+        fetch.proxy_exceptions.clone_from(&settings.except);
+        proxy = settings.url.as_ref();
+    }
     job.proxy_url = proxy.map_or("", ProxyUrl::secret_text).to_owned();
 }
 
@@ -43,6 +48,12 @@ pub struct Settings {
     /// The TCP port of the S3 server, or of its proxy. Without it, a jailed mover has no network.
     #[arg(long)]
     pub port: Option<u16>,
+    /// It downloads a file, and may connect to any TCP port.
+    #[arg(long)]
+    pub downloads: bool,
+    /// It runs `qemu-img`.
+    #[arg(long)]
+    pub converts: bool,
     /// The time zone of a prune.
     #[arg(long)]
     pub time_zone: Option<String>,
@@ -59,11 +70,14 @@ impl Settings {
         };
         let server_port =
             job.location.as_ref().and_then(|it| bellwether_backup::s3_port(&it.s3_url));
+        let downloads = matches!(job.kind, Some(Kind::Fetch(_)));
+        let converts = matches!(job.kind, Some(Kind::Import(_) | Kind::Export(_)));
+        let is_upkeep =
+            matches!(job.kind, Some(Kind::Backup(_) | Kind::Prune(_) | Kind::Verify(_)));
         Self {
-            background: matches!(
-                job.kind,
-                Some(Kind::Backup(_) | Kind::Prune(_) | Kind::Verify(_))
-            ),
+            background: is_upkeep || downloads || converts,
+            downloads,
+            converts,
             port: proxy_of(job).map(|proxy| proxy.port()).or(server_port),
             time_zone,
             pid_namespace: host::pid_namespace(),
@@ -75,6 +89,8 @@ impl Settings {
         let arguments = [
             Some(crate::process::SUBCOMMAND.to_owned()),
             self.background.then(|| "--background".to_owned()),
+            self.downloads.then(|| "--downloads".to_owned()),
+            self.converts.then(|| "--converts".to_owned()),
             self.port.map(|port| format!("--port={port}")),
             self.time_zone.as_ref().map(|name| format!("--time-zone={name}")),
             self.pid_namespace.as_ref().map(|name| format!("--pid-namespace={name}")),
@@ -103,8 +119,12 @@ impl Settings {
         }
         let Some(confinement) = confinement else { return Ok(()) };
         host::preload(self.pid_namespace, self.time_zone);
-        let entered = bellwether_jail::enter(&confinement, Profile::Mover { network: self.port });
-        let protection = entered.map_err(io::Error::other)?;
+        let profile = match (self.converts, self.downloads) {
+            (true, _) => Profile::Converter,
+            (false, true) => Profile::Downloader,
+            (false, false) => Profile::Mover { network: self.port },
+        };
+        let protection = bellwether_jail::enter(&confinement, profile).map_err(io::Error::other)?;
         tracing::debug!(%protection, "the data mover has entered its jail");
         Ok(())
     }

@@ -35,6 +35,7 @@ pub struct Rest {
 pub struct Reply {
     pub status: u16,
     pub headers: HeaderMap,
+    pub bytes: Bytes,
     pub text: String,
     /// Null if the body is not JSON.
     pub json: Value,
@@ -72,24 +73,40 @@ impl Rest {
     }
 
     pub async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Result<Reply> {
+        let is_typed =
+            body.is_none() || self.headers.iter().any(|(name, _)| CONTENT_TYPE == name.as_str());
+        let client = if is_typed {
+            self.clone()
+        } else {
+            self.with_header("content-type", "application/json")
+        };
+        client
+            .send_bytes(method, path, body.map(|json| json.to_string()).unwrap_or_default().into())
+            .await
+    }
+
+    pub async fn send_bytes(&self, method: &str, path: &str, body: Vec<u8>) -> Result<Reply> {
         let mut request = Request::builder().method(method).uri(path);
         request = request.header(HOST, self.address.to_string());
-        if body.is_some() && !self.headers.iter().any(|(name, _)| CONTENT_TYPE == name.as_str()) {
-            request = request.header(CONTENT_TYPE, "application/json");
-        }
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        let body = body.map(|json| json.to_string()).unwrap_or_default();
         let request = request.body(Full::new(Bytes::from(body)))?;
         let exchange = async {
             let stream = self.connect(b"http/1.1").await?;
             let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
             tokio::spawn(connection);
             let (head, body) = sender.send_request(request).await?.into_parts();
-            let text = String::from_utf8_lossy(&body.collect().await?.to_bytes()).into_owned();
+            let bytes = body.collect().await?.to_bytes();
+            let text = String::from_utf8_lossy(&bytes).into_owned();
             let json = serde_json::from_str(&text).unwrap_or_default();
-            anyhow::Ok(Reply { status: head.status.as_u16(), headers: head.headers, text, json })
+            anyhow::Ok(Reply {
+                status: head.status.as_u16(),
+                headers: head.headers,
+                bytes,
+                text,
+                json,
+            })
         };
         let reply = tokio::time::timeout(ANSWER_TIMEOUT, exchange).await;
         reply.map_err(anyhow::Error::from).flatten().with_context(|| format!("{method} {path}"))

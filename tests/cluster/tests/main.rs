@@ -60,6 +60,7 @@ mod state_files;
 mod storage_full;
 mod tasks;
 mod torture;
+mod transfers;
 mod tutorial;
 mod upgrade;
 mod validate;

@@ -32,7 +32,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "viewer operator admin pool",
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
-        AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes",
+        AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes GetVmSettings",
     ),
     (
         "viewer operator admin",
@@ -45,20 +45,21 @@ const EXPECTED: &[(&str, &str)] = &[
         "CreateVm ProvisionVm CloneVm SetVm EditVm SetLink ResizeDisk StartVm ShutdownVm StopVm PauseVm ResumeVm
         SaveVm RestoreVm DiscardVm DeleteVm TakeCheckpoint RestoreCheckpoint DeleteCheckpoint TakeDiskCheckpoint
         RestoreDiskCheckpoint DeleteDiskCheckpoint Console GetConsoleLog CreateDisk ResizeVolume DeleteVolume
-        RenameDisk",
+        RenameDisk RebootVm PurgeVm",
     ),
     (
         "operator admin",
         "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
-        RunRecoveryPlan",
+        RunRecoveryPlan PlanImport",
     ),
     ("operator admin pool", "Vnc Screenshot SendKeys"),
     ("viewer operator admin", "PlanBalance"),
     ("operator admin", "SuspendFailover ResumeFailover Balance"),
     ("admin", "PlanMaintenance StartMaintenance"),
     ("admin", "CreateRecoveryKey BackUpConfiguration"),
-    ("admin pool", "Download"),
+    ("admin pool", "Download ExportVm DownloadExport"),
+    ("admin", "ImportUrl"),
     (
         "admin",
         "ListUsers GetUser CreateUser EditUser DeleteUser EndSessions SetRole DeleteRole ListGrants AddGrant

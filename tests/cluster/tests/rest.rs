@@ -87,7 +87,70 @@ async fn a_script_manages_a_vm() -> Result<()> {
     let download = rest.get(&format!("/api/v1/vms/db/disk-data?path={path}")).await?;
     ensure!(download.text == format!("{:\0<512}", contents.to_string()), "{download:?}");
     mistakes_in_files_are_reported(&rest).await?;
+    one_request_does_what_bell_does(&cluster, &rest).await?;
+    settings_are_read_as_they_are_written(&rest).await?;
     cluster.finish()
+}
+
+async fn one_request_does_what_bell_does(cluster: &Cluster, rest: &Rest) -> Result<()> {
+    let is_done = async |task: &Value| {
+        let task = body(rest.get(&format!("/api/v1/tasks/{task}/wait")).await?, 200)?;
+        ensure!(task["outcome"] == "done", "{task}");
+        cluster.admin().vm("app").await
+    };
+    let mut request = new_vm("app");
+    request["start"] = true.into();
+    let created = body(rest.post("/api/v1/provision", request).await?, 200)?;
+    let started = is_done(&created["start_task"]).await?;
+    let reset = body(rest.post("/api/v1/vms/app/reboot", json!({"hard": true})).await?, 202)?;
+    let again = is_done(&reset["task"]).await?;
+    ensure!(!again.node.is_empty() && again.epoch > started.epoch, "{again:?}");
+    refused(rest.post("/api/v1/vms/db/reboot", json!({})).await?, 409, "failed_precondition")?;
+
+    let disk = &again.managed_disks.keys().next().cloned().unwrap_or_default();
+    refused(rest.post("/api/v1/vms/app/purge", json!({})).await?, 409, "failed_precondition")?;
+    cluster.bell().json(&["vm", "stop", "app", "--yes"]).await?;
+    body(rest.post("/api/v1/vms/app/disk-checkpoints", json!({"name": "old"})).await?, 200)?;
+    ensure!(std::fs::exists(disk)?, "a refused deletion has removed the disk");
+    let purged = body(rest.post("/api/v1/vms/app/purge", json!({})).await?, 200)?;
+    ensure!(
+        purged == json!({"deleted_disks": ["app-0"], "kept_disks": []}) && !std::fs::exists(disk)?
+    );
+    refused(rest.get("/api/v1/vms/app").await?, 404, "not_found")
+}
+
+async fn settings_are_read_as_they_are_written(rest: &Rest) -> Result<()> {
+    let mut request = new_vm("kept");
+    request["vm"]["rules"] = json!({
+        "preferred_owners": {"nodes": ["n1"]},
+        "anti_affinity": {"groups": {"pair": "hard"}},
+        "start_after": {"vms": ["db"]},
+        "restart_limit": {"times": 3, "period_s": 60},
+    });
+    request["edit"] = json!({"set_tags": {"tier": "web"}, "description": "text"});
+    body(rest.post("/api/v1/provision", request.clone()).await?, 200)?;
+    let read = async || body(rest.get("/api/v1/vms/kept/settings").await?, 200);
+    let mut settings = read().await?;
+    for part in ["/vm/rules", "/edit"] {
+        for (name, value) in request.pointer(part).and_then(Value::as_object).into_iter().flatten()
+        {
+            ensure!(
+                settings.pointer(&format!("{part}/{name}")) == Some(value),
+                "{name}: {settings}"
+            );
+        }
+    }
+    let changes = json!({"changes": settings["vm"]["rules"]});
+    body(rest.send("PATCH", "/api/v1/vms/kept", Some(changes)).await?, 200)?;
+    body(
+        rest.send("PATCH", "/api/v1/vms/kept/profile", Some(settings["edit"].clone())).await?,
+        200,
+    )?;
+    ensure!(read().await? == settings, "writing the settings back has changed them");
+    body(rest.send("DELETE", "/api/v1/vms/kept", None).await?, 200)?;
+    body(rest.post("/api/v1/provision", settings.clone()).await?, 200)?;
+    ensure!(read().await? == settings.take(), "the VM that was made from them differs");
+    Ok(())
 }
 
 async fn mistakes_in_files_are_reported(rest: &Rest) -> Result<()> {

@@ -9,7 +9,7 @@ use super::{read, rust_files};
 use crate::source;
 
 /// Each module may use only those before it.
-const LAYERS: [&str; 26] = [
+const LAYERS: [&str; 27] = [
     "base",
     "config",
     "scope",
@@ -19,6 +19,7 @@ const LAYERS: [&str; 26] = [
     "vms",
     "consoles",
     "backup",
+    "transfer",
     "dr",
     "sagas",
     "fencing",

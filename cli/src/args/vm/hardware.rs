@@ -97,6 +97,27 @@ pub struct ImportHardwareArgs {
     pub nic_model: Option<NicModel>,
 }
 
+impl ImportHardwareArgs {
+    pub fn options(self) -> v1::ApplianceOptions {
+        let v1::HardwareChanges { firmware, display, boot_order, tpm, hyperv, .. } =
+            self.settings.changes();
+        v1::ApplianceOptions {
+            configuration: self.configuration.unwrap_or_default(),
+            vcpus: self.vcpus,
+            memory_mib: self.memory,
+            machine: self.machine.map(|it| it.to_string()).unwrap_or_default(),
+            firmware,
+            display,
+            boot_order,
+            tpm,
+            hyperv,
+            disk_bus: self.disk_bus.map(|it| it.to_string()).unwrap_or_default(),
+            nic_model: self.nic_model.map(|it| it.to_string()).unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+}
+
 /// `bell vm cdrom …`.
 #[derive(Subcommand, Debug)]
 pub enum CdromCommand {

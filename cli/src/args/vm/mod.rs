@@ -115,7 +115,7 @@ pub enum VmCommand {
     /// Shut a VM down and start it again
     ///
     /// Asks the guest to shut down, then starts the VM on the most suitable node, which may be a different one. To
-    /// reset a guest that hangs, give --stop.
+    /// reset a guest that hangs, give --stop. The reboot is one task, which completes even if this command ends.
     #[command(
         visible_alias = "restart",
         alias = "reset",

@@ -144,7 +144,9 @@ impl Step {
             Work::DeletePolicy => {
                 call!(on, Backups, delete_backup_policy, v1::BackupPolicyRequest { name });
             }
-            Work::CreateVm(draft) => drop(vm::provision(session, cluster, *draft, false).await?),
+            Work::CreateVm(draft) => {
+                drop(vm::provision(session, cluster, *draft, (false, false)).await?)
+            }
             Work::ChangeVm(change) => {
                 task = change.carry_out(session, cluster, &what, name, vm).await?
             }

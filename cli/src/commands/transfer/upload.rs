@@ -1,4 +1,4 @@
-//! Uploads a raw disk as a managed disk or image.
+//! Uploads a raw disk as a managed disk or image, or an OVA as a VM.
 //!
 //! The cluster keeps an interrupted upload for an hour, as a task. An upload with the same resume key continues it,
 //! whether this command retries or the operator repeats it.
@@ -35,19 +35,21 @@ const FRAMES_AHEAD: usize = 4;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPEAT: &str = "repeat the command within an hour to continue the upload of a local file; otherwise cancel \
                       its task, which `bell task list` shows";
-/// The part of a source that has only one.
-pub const WHOLE: &str = "";
 
-/// Where the volumes of an import go.
-#[derive(Clone)]
+/// What an upload becomes.
 pub struct Destination<'a> {
     cluster: &'a Cluster,
-    kind: Kind,
+    product: Product,
     storage: Option<String>,
     /// What is imported, for display.
     source: String,
     /// Changes whenever the contents may have.
     identity: u64,
+}
+
+enum Product {
+    Volume(Kind),
+    Vm(Box<v1::ApplianceOptions>),
 }
 
 /// The answer of `GetUpload`.
@@ -87,7 +89,14 @@ impl<'a> Destination<'a> {
             Location::File(path) => (from.file_name(), identity(path)),
             Location::Url(_) => (from.to_string(), rand::random()),
         };
-        Self { cluster, kind, storage, source, identity }
+        Self { cluster, product: Product::Volume(kind), storage, source, identity }
+    }
+
+    pub fn for_vm(cluster: &'a Cluster, options: v1::ApplianceOptions, storage: String, from: &Location) -> Self {
+        let file = Self::new(cluster, Kind::Disk, Some(storage).filter(|it| !it.is_empty()), from);
+        // With other options it is another import, which must not continue this one.
+        let identity = hash((file.identity, format!("{options:?}")));
+        Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
     /// Adds the options that also decide the contents.
@@ -97,58 +106,35 @@ impl<'a> Destination<'a> {
         Self { identity: hash((self.identity, format!("{format:?}"), companions)), ..self }
     }
 
-    /// The same destination for another kind of volume.
-    pub fn for_kind(&self, kind: Kind) -> Self {
-        Self { kind, ..self.clone() }
+    fn kind(&self) -> &'static str {
+        match self.product {
+            Product::Volume(kind) => kind.word(),
+            Product::Vm(_) => "vm",
+        }
     }
 
-    fn resume_key(&self, part: &str) -> String {
-        format!("{:016x}", hash((self.identity, &self.storage, part)))
+    fn resume_key(&self) -> String {
+        format!("{:016x}", hash((self.identity, &self.storage)))
     }
 
-    /// Checks, before the long work, that the storage exists and that each name is free or can be resumed.
-    pub async fn check(&self, names: &[String]) -> Result<(), Failure> {
+    /// Checks, before the long work, that the storage exists and that a volume's name is free or can be resumed.
+    pub async fn check(&self, name: &str) -> Result<(), Failure> {
         if let Some(name) = &self.storage {
             storage::get(self.cluster, name).await?;
         }
-        let (word, volumes) = (self.kind.word(), volume::all(self.cluster, self.kind).await?);
-        for volume in volumes.iter().filter(|it| it.state != "deleting" && names.contains(&it.name))
-        {
-            let remedy = match self.upload_of(volume).await? {
-                Some(upload) if upload.resume_key == self.resume_key(WHOLE) => continue,
-                Some(v1::UploadStatus { task, .. }) if task != 0 => {
-                    format!(
-                        "choose another --name, or cancel its unfinished upload with `bell task cancel {task}`"
-                    )
-                }
-                _ => format!("choose another --name; `bell {word} list` shows those in use"),
-            };
-            let message = format!("{word} {} already exists", volume.name);
-            return Err(Failure::new(Exit::Conflict, message).remedy(remedy));
-        }
-        Ok(())
-    }
-
-    /// One of these names for each part: that of its interrupted upload, or else the first that no volume has. A
-    /// renamed or deleted VM may have left some in use.
-    pub async fn choose_names(
-        &self,
-        names: impl Iterator<Item = String>,
-        parts: &[String],
-    ) -> Result<Vec<String>, Failure> {
-        let volumes = volume::all(self.cluster, self.kind).await?;
-        let names = Vec::from_iter(names.take(volumes.len() + parts.len()));
-        let mut interrupted = Vec::new();
-        for volume in volumes.iter().filter(|it| names.contains(&it.name)) {
-            interrupted
-                .extend(self.upload_of(volume).await?.map(|it| (it.resume_key, &volume.name)));
-        }
-        let mut free = names.iter().filter(|name| volumes.iter().all(|it| it.name != **name));
-        let name_of = |part: &String| {
-            let own = interrupted.iter().find(|(key, _)| *key == self.resume_key(part));
-            own.map(|(_, name)| *name).or_else(|| free.next()).cloned()
+        let Product::Volume(kind) = self.product else { return Ok(()) };
+        let (word, volumes) = (kind.word(), volume::all(self.cluster, kind).await?);
+        let Some(volume) = volumes.iter().find(|it| it.state != "deleting" && it.name == name) else {
+            return Ok(());
         };
-        Ok(parts.iter().filter_map(name_of).collect())
+        let remedy = match self.upload_of(volume).await? {
+            Some(upload) if upload.resume_key == self.resume_key() => return Ok(()),
+            Some(v1::UploadStatus { task, .. }) if task != 0 => {
+                format!("choose another --name, or cancel its unfinished upload with `bell task cancel {task}`")
+            }
+            _ => format!("choose another --name; `bell {word} list` shows those in use"),
+        };
+        Err(Failure::new(Exit::Conflict, format!("{word} {name} already exists")).remedy(remedy))
     }
 
     async fn upload_of(&self, volume: &v1::Volume) -> Result<Option<v1::UploadStatus>, Failure> {
@@ -161,7 +147,7 @@ impl<'a> Destination<'a> {
     /// Looks for the unfinished upload of this name, and also returns a client of the controller that has answered.
     /// `Cluster::change` would limit the whole upload to the time for one reply.
     async fn find(&self, cluster: &Cluster, name: &str) -> Result<(Storages, Found), Failure> {
-        let request = v1::UploadRequest { kind: self.kind.word().into(), name: name.to_owned() };
+        let request = v1::UploadRequest { kind: self.kind().into(), name: name.to_owned() };
         let call = async |mut client: Storages| {
             let found = match client.get_upload(request.clone()).await {
                 Ok(reply) => Found::Upload(reply.into_inner()),
@@ -181,27 +167,28 @@ impl<'a> Destination<'a> {
     }
 
     fn what(&self, name: &str) -> String {
-        format!("upload {} {name}", self.kind.word())
+        format!("upload {} {name}", self.kind())
     }
 
-    /// Creates a volume of `bytes` bytes that begins with `raw`, which is this `part` of the source.
+    /// Creates a volume of `bytes` bytes that begins with `raw`. For a VM, the result names the task that
+    /// converts it.
     pub async fn upload(
         &self,
         local: &mut Local<'_>,
         name: &str,
-        part: &str,
         raw: Source,
         bytes: u64,
     ) -> Result<v1::Volume, Failure> {
         let mut header = v1::UploadHeader {
-            kind: self.kind.word().into(),
+            kind: self.kind().into(),
             name: name.to_owned(),
             storage: self.storage.clone().unwrap_or_default(),
             bytes,
             source: self.source.clone(),
             format: "raw".into(),
-            resume_key: self.resume_key(part),
-            offset: 0,
+            resume_key: self.resume_key(),
+            vm: if let Product::Vm(options) = &self.product { Some(*options.clone()) } else { None },
+            ..Default::default()
         };
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
         let (can_resume, raw) = (!matches!(found, Found::Unsupported), Arc::new(raw));
@@ -270,10 +257,10 @@ impl<'a> Destination<'a> {
             let failed =
                 |status| stream_failure(&self.what(&header.name), &Subject::Cluster, &status);
             let done: v1::WorkProgress = result_of(last).map_err(failed)?;
-            return Ok(Next::Done(Box::new(done.volume.unwrap_or_default())));
+            return Ok(Next::Done(Box::new(done.volume.unwrap_or(v1::Volume { task, ..Default::default() }))));
         }
         // If the name is taken now, the upload may have completed. Otherwise it has left nothing, and begins again.
-        self.check(std::slice::from_ref(&header.name)).await.map_err(|_| failure)?;
+        self.check(&header.name).await.map_err(|_| failure)?;
         Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
     }
 

@@ -18,9 +18,6 @@ use crate::spec_file::{Draft, draft, seed_warning, static_network};
 pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Failure> {
     // An invalid specification is refused before the cluster is asked.
     let draft = draft(args)?;
-    if args.start && draft.new_disks().iter().any(|disk| !disk.image.is_empty()) {
-        refuse_detached_start(session, &draft.spec.name)?;
-    }
     let cluster = session.cluster()?;
     let name = draft.spec.name.clone();
     // The released call also works with old controllers, but those would ignore the hardware of a PC.
@@ -41,16 +38,8 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
-    let id = provision(session, &cluster, draft, session.global.detach && !args.start).await?;
-    conclude(session, &cluster, (&name, &id), args.start, &settings).await
-}
-
-fn refuse_detached_start(session: &Session<'_>, name: &str) -> Result<(), Failure> {
-    let remedy = format!(
-        "omit --start, and run `bell vm start {}` after `bell task wait`",
-        shell_word(name)
-    );
-    session.refuse_detach("this command starts the VM after its disks are copied", &remedy)
+    let done = provision(session, &cluster, draft, (args.start, session.global.detach)).await?;
+    conclude(session, &cluster, (&name, &done), args.start, &settings).await
 }
 
 /// A new VM gets the quarantine of its disks, or of the VM that it is cloned from.
@@ -62,13 +51,13 @@ fn warn_of_quarantine(session: &Session<'_>, reply: &v1::VmReply) {
     }
 }
 
-/// Creates a stopped VM with its managed disks, and returns its ID.
+/// Creates a VM with its managed disks.
 pub async fn provision(
     session: &Session<'_>,
     cluster: &Cluster,
     draft: Draft,
-    detach: bool,
-) -> Result<String, Failure> {
+    (start, detach): (bool, bool),
+) -> Result<v1::WorkProgress, Failure> {
     if let Some(warning) = draft.cloud_init.as_ref().and_then(seed_warning) {
         session.output.warning(&warning);
     }
@@ -77,19 +66,11 @@ pub async fn provision(
         new_disks: draft.new_disks(),
         cloud_init: draft.cloud_init,
         edit: draft.edit,
+        start,
         keep_running: true,
         detach,
     };
-    send_provision(session, cluster, &draft.spec.name, request).await
-}
-
-/// Sends the request, follows its progress, and returns the VM's ID.
-pub async fn send_provision(
-    session: &Session<'_>,
-    cluster: &Cluster,
-    name: &str,
-    request: v1::ProvisionRequest,
-) -> Result<String, Failure> {
+    let name = &draft.spec.name;
     let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name.to_owned()));
     let call = async |mut client: Machines| client.provision_vm(request.clone()).await;
     let provision = async {
@@ -101,14 +82,11 @@ pub async fn send_provision(
     let printed = request.cloud_init.as_ref().and_then(seed_warning);
     let notes = done.notes.iter().filter(|note| Some(*note) != printed.as_ref());
     notes.for_each(|note| session.output.warning(note));
-    Ok(done.vm_id)
+    Ok(done)
 }
 
 pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failure> {
     let network = static_network(&args.network)?;
-    if args.start {
-        refuse_detached_start(session, &args.name)?;
-    }
     let cluster = session.cluster()?;
     let (what, subject) = (format!("clone VM {}", args.vm), Subject::NewVm(args.name.clone()));
     let request = v1::CloneRequest {
@@ -116,6 +94,7 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
         name: args.name.clone(),
         storage: args.storage.unwrap_or_default(),
         network: Some(network.clone()),
+        start: args.start,
         keep_running: true,
         detach: session.global.detach,
     };
@@ -126,7 +105,7 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
     };
     let done = copy.await.map_err(|failure| name_lists(failure, "vm"))?;
     done.notes.iter().for_each(|note| session.output.warning(note));
-    conclude(session, &cluster, (&args.name, &done.vm_id), args.start, &network).await
+    conclude(session, &cluster, (&args.name, &done), args.start, &network).await
 }
 
 /// These requests name a storage as well as their source.
@@ -138,21 +117,21 @@ fn name_lists(failure: Failure, source: &str) -> Failure {
     }
 }
 
-/// Starts a new VM if that was asked for, and says how to reach it.
+/// Waits for the start of a new VM if that was asked for, and says how to reach it.
 async fn conclude(
     session: &Session<'_>,
     cluster: &Cluster,
-    (name, id): (&str, &str),
+    (name, done): (&str, &v1::WorkProgress),
     start: bool,
     settings: &v1::CloudInit,
 ) -> Result<(), Failure> {
     let concluded = async {
-        let reply = match start {
-            true => {
-                session.signals.check()?;
-                Verb::Start(None).send(cluster, name, id).await?
-            }
-            false => v1::VmReply { vm: Some(get(cluster, id).await?), task: 0 },
+        // A leader of release 0.2 starts nothing.
+        let reply = if start && done.start_task == 0 {
+            session.signals.check()?;
+            Verb::Start(None).send(cluster, name, &done.vm_id).await?
+        } else {
+            v1::VmReply { vm: Some(get(cluster, &done.vm_id).await?), task: done.start_task }
         };
         warn_of_quarantine(session, &reply);
         let text = |vm: &v1::Vm, task: Option<&v1::Task>| {

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::batch::{self, Report};
 use super::resolve::{delete_disk, managed_disks};
-use super::{act, finish, get, get_to, name_of, outcome_json};
+use super::{act, finish, get, get_to, if_implemented, name_of, outcome_json};
 use crate::args::{ConfirmArgs, ConfirmedSelection};
-use crate::client::{Client, Cluster};
+use crate::client::{Client, Cluster, Machines};
 use crate::command_line::cluster_options;
 use crate::commands::Session;
 use crate::exit::{Exit, Failure, Subject};
@@ -49,16 +49,18 @@ pub async fn delete(
             "let the VM run until `bell backup status` shows no restore, or add --delete-disks",
         ));
     }
-    let has_disks = vms.iter().any(|vm| !vm.managed_disks.is_empty());
+    let has_disks = vms.iter().any(|vm| !vm.managed_disks.is_empty() || !vm.checkpoints.is_empty());
     let doomed =
         if delete_disks && has_disks { unshared_disks(&cluster, &vms).await? } else { Vec::new() };
-    confirm(session, args, &vms, &doomed)?;
-    let mut deletions = Vec::new();
+    confirm(session, args, &vms, delete_disks.then_some(&doomed))?;
+    let (mut deletions, mut gone) = (Vec::new(), Vec::new());
     for vm in &vms {
-        deletions.push(delete_vm(&cluster, single.unwrap_or(name_of(vm)), &vm.id).await);
+        let name = single.unwrap_or(name_of(vm));
+        let failure = delete_vm(&cluster, (name, vm), delete_disks.then_some(&doomed), &mut gone).await.err();
+        let (name, is_deleted) = (name.to_owned(), failure.is_none());
+        deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
     // Only now: a disk that several of these VMs share is in use until the last one has gone.
-    let mut gone = Vec::new();
     for (vm, deletion) in vms.iter().zip(&mut deletions).filter(|(_, it)| it.is_deleted) {
         settle_disks(&cluster, vm, &doomed, &mut gone, deletion).await;
     }
@@ -74,28 +76,34 @@ pub async fn delete(
     }
 }
 
+/// Whether the VM or one of its checkpoints has the disk.
+fn uses(vm: &v1::Vm, disk: &v1::Volume) -> bool {
+    vm.managed_disks.contains_key(&disk.path) || disk.used_by.iter().any(|user| user == name_of(vm))
+}
+
 /// The managed disks that these VMs use, and no other VM does.
 async fn unshared_disks(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<v1::Volume>, Failure> {
     let is_selected = |user: &String| vms.iter().any(|vm| name_of(vm) == user);
     let is_unshared = |disk: &v1::Volume| {
-        vms.iter().any(|vm| vm.managed_disks.contains_key(&disk.path))
-            && disk.used_by.iter().all(is_selected)
+        vms.iter().any(|vm| uses(vm, disk)) && disk.used_by.iter().all(is_selected)
     };
     Ok(managed_disks(cluster).await?.into_iter().filter(is_unshared).collect())
 }
 
-/// Asks if saved state, TPM state or disks would be lost, or if tags chose the VMs, which the operator has then not
+/// Asks if saved state, TPM state, disks or checkpoints would be lost, or if tags chose the VMs, which the operator has then not
 /// seen.
 fn confirm(
     session: &Session<'_>,
     args: &ConfirmedSelection,
     vms: &[v1::Vm],
-    doomed: &[v1::Volume],
+    doomed: Option<&[v1::Volume]>,
 ) -> Result<(), Failure> {
+    let loses_checkpoints = doomed.is_some() && vms.iter().any(|vm| !vm.checkpoints.is_empty());
+    let doomed = doomed.unwrap_or_default();
     let is_saved = vms.iter().any(|vm| vm.state_file.is_some());
     let has_tpm = |vm: &v1::Vm| vm.spec.iter().flat_map(|spec| &spec.hardware).any(|it| it.tpm);
     let loses_tpm = vms.iter().any(has_tpm);
-    if !is_saved && !loses_tpm && doomed.is_empty() && args.vms.tags.is_empty() {
+    if !is_saved && !loses_tpm && !loses_checkpoints && doomed.is_empty() && args.vms.tags.is_empty() {
         return Ok(());
     }
     let mut command = format!("vm delete {}", batch::words(&args.vms));
@@ -114,8 +122,13 @@ fn confirm(
     if loses_tpm {
         question.push_str(" The TPM state will be lost, with any disk key that is sealed to it.");
     }
-    if !doomed.is_empty() {
+    if loses_checkpoints || !doomed.is_empty() {
         command.push_str(" --delete-disks");
+    }
+    if loses_checkpoints {
+        question.push_str(" All checkpoints will be deleted.");
+    }
+    if !doomed.is_empty() {
         question.push_str(&format!(
             " These disks and all their data will be deleted: {}.",
             Vec::from_iter(doomed.iter().map(|disk| disk.name.as_str())).join(", ")
@@ -129,21 +142,35 @@ fn resume_instead(vm: &str) -> String {
     format!("`bell vm restore {vm}` resumes the VM from its saved state")
 }
 
-/// By its ID, because the operator has confirmed this VM and not another that may have taken its name.
-async fn delete_vm(cluster: &Cluster, name: &str, id: &str) -> Deletion {
-    let call =
-        async |mut client: Client| client.delete_vm(v1::VmRequest { vm: id.to_owned() }).await;
-    let failure =
-        cluster.act(&format!("delete VM {name}"), &Subject::Vm(name.to_owned()), call).await.err();
-    Deletion {
-        name: name.to_owned(),
-        is_deleted: failure.is_none(),
-        failure,
-        ..Deletion::default()
+/// By its ID, because the operator has confirmed this VM and not another that may have taken its name. `gone` collects
+/// the paths of the disks that were deleted with any VM.
+async fn delete_vm(
+    cluster: &Cluster,
+    (name, vm): (&str, &v1::Vm),
+    doomed: Option<&[v1::Volume]>,
+    gone: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let (what, subject) = (format!("delete VM {name}"), Subject::Vm(name.to_owned()));
+    let own = || doomed.into_iter().flatten().filter(|disk| uses(vm, disk));
+    let only_disks = Vec::from_iter(own().map(|disk| disk.path.clone()));
+    if !only_disks.is_empty() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
+        let request = v1::PurgeRequest { vm: vm.id.clone(), only_disks };
+        let call =
+            async |mut client: Machines| if_implemented(client.purge_vm(request.clone()).await);
+        if let Some(reply) = cluster.change(&what, &subject, call).await? {
+            gone.extend(
+                own().filter(|it| reply.deleted_disks.contains(&it.name)).map(|it| it.path.clone()),
+            );
+            return Ok(());
+        }
     }
+    let call =
+        async |mut client: Client| client.delete_vm(v1::VmRequest { vm: vm.id.clone() }).await;
+    cluster.act(&what, &subject, call).await.map(drop)
 }
 
-/// Deletes or keeps each managed disk of a deleted VM. `gone` collects the paths of those deleted for any VM.
+/// Lists each managed disk of a deleted VM as deleted or kept. A cluster before version 3 has left it to this to delete
+/// them.
 async fn settle_disks(
     cluster: &Cluster,
     vm: &v1::Vm,
@@ -151,7 +178,9 @@ async fn settle_disks(
     gone: &mut Vec<String>,
     deletion: &mut Deletion,
 ) {
-    for (path, disk) in &vm.managed_disks {
+    let mut disks = vm.managed_disks.clone();
+    disks.extend(doomed.iter().filter(|it| uses(vm, it)).map(|it| (it.path.clone(), it.name.clone())));
+    for (path, disk) in &disks {
         if doomed.iter().any(|it| it.path == *path) && !gone.contains(path) {
             match delete_disk(cluster, disk, path).await {
                 Ok(()) => gone.push(path.clone()),

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Response, Status};
 
 pub(super) use self::configure::create_disk_for;
-pub(super) use self::create::{provision, send_provision};
+pub(super) use self::create::provision;
 use self::power::Verb;
 pub(super) use self::resolve::create_request;
 use super::{Session, check_tasks, checkpoint, log, network, node, task, transfer};

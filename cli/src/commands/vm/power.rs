@@ -4,23 +4,35 @@ use bellwether_proto::v1;
 use bellwether_types::text::shell_word;
 
 use super::batch::{self, Report};
-use super::{act, finish, get, name_of, number, outcome_json, summary, task_ids, wait_for};
+use super::{act, finish, get, if_implemented, name_of, number, outcome_json, summary, task_ids};
 use crate::args::{ConfirmedSelection, VmSelection};
-use crate::client::{Client, Cluster};
+use crate::client::{Client, Cluster, Machines};
 use crate::commands::{Session, check_tasks};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, migration_plan};
+use crate::watch::{Rpc, Watcher};
 
 /// One request, sent once. A node is the destination; without one, the cluster chooses.
 pub enum Verb {
     Start(Option<String>),
     Restore(Option<String>),
-    Migrate { to: Option<String>, via: Option<String> },
+    Migrate {
+        to: Option<String>,
+        via: Option<String>,
+    },
     Shutdown,
     Stop,
+    /// A cluster before version 3 only shuts the VM down, or stops it. So `Start` must follow, and such a cluster
+    /// refuses `detach`.
+    Reboot {
+        hard: bool,
+        detach: bool,
+    },
     Pause,
     Resume,
-    Save { compress: bool },
+    Save {
+        compress: bool,
+    },
 }
 
 impl Verb {
@@ -31,6 +43,7 @@ impl Verb {
             Self::Migrate { .. } => "migrate",
             Self::Shutdown => "shut down",
             Self::Stop => "stop",
+            Self::Reboot { .. } => "reboot",
             Self::Pause => "pause",
             Self::Resume => "resume",
             Self::Save { .. } => "save",
@@ -44,6 +57,17 @@ impl Verb {
         name: &str,
         key: &str,
     ) -> Result<v1::VmReply, Failure> {
+        if let Self::Reboot { hard, detach } = *self {
+            let request = v1::RebootRequest { vm: key.to_owned(), hard };
+            let call = async |mut it: Machines| {
+                let answer = it.reboot_vm(request.clone()).await;
+                if detach { answer.map(|reply| reply.map(Some)) } else { if_implemented(answer) }
+            };
+            let (what, subject) = (format!("reboot VM {name}"), Subject::Vm(name.to_owned()));
+            if let Some(reply) = cluster.change(&what, &subject, call).await? {
+                return Ok(reply);
+            }
+        }
         let node = |node: &Option<String>| node.clone().unwrap_or_default();
         let call = async |mut client: Client, vm: String| match self {
             Self::Start(on) => client.start_vm(v1::StartVmRequest { vm, node: node(on) }).await,
@@ -52,8 +76,12 @@ impl Verb {
                 let via = via.clone().unwrap_or_default();
                 client.migrate_vm(v1::MigrateVmRequest { vm, node: node(to), via }).await
             }
-            Self::Shutdown => client.shutdown_vm(v1::StopVmRequest { vm }).await,
-            Self::Stop => client.stop_vm(v1::StopVmRequest { vm }).await,
+            Self::Shutdown | Self::Reboot { hard: false, .. } => {
+                client.shutdown_vm(v1::StopVmRequest { vm }).await
+            }
+            Self::Stop | Self::Reboot { hard: true, .. } => {
+                client.stop_vm(v1::StopVmRequest { vm }).await
+            }
             Self::Pause => client.pause_vm(v1::VmRequest { vm }).await,
             Self::Resume => client.resume_vm(v1::VmRequest { vm }).await,
             Self::Save { compress } => {
@@ -61,6 +89,20 @@ impl Verb {
             }
         };
         act(cluster, self.word(), name, key.to_owned(), call).await
+    }
+
+    /// The same for the verb after the one that `earlier` has carried out. A reboot has started its VM already.
+    async fn send_after(
+        &self,
+        cluster: &Cluster,
+        (name, vm): (&str, &v1::Vm),
+        earlier: Option<&v1::Task>,
+    ) -> Result<v1::VmReply, Failure> {
+        let Some(reboot) = earlier.filter(|task| task.operation == "reboot") else {
+            return self.send(cluster, name, &vm.id).await;
+        };
+        let result = Watcher::new(cluster, reboot.id, Rpc::AwaitTask).last().await?;
+        Ok(v1::VmReply { vm: Some(vm.clone()), task: result.work.map_or(0, |it| it.start_task) })
     }
 }
 
@@ -101,7 +143,6 @@ fn confirm_stop(
     session.confirm(args.yes, command, &question, &instead)
 }
 
-/// The start is a request of its own: whoever ends this before it finds the VM off.
 pub async fn reboot(
     session: &Session<'_>,
     args: &ConfirmedSelection,
@@ -109,37 +150,33 @@ pub async fn reboot(
 ) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
     let words = batch::words(&args.vms);
-    if session.global.no_wait {
-        return Err(Failure::usage(format!(
-            "cannot reboot with {}: the VM must stop before it can start again",
-            session.global.no_wait_flag()
-        ))
-        .remedy(format!(
-            "run `bell vm shutdown {words}`, then `bell vm start {words}` once the VM has stopped"
-        )));
+    let detach = session.global.detach;
+    if session.global.no_wait && !detach {
+        return Err(Failure::usage("cannot reboot with --no-wait").remedy("give --detach instead"));
     }
     let command = format!("vm reboot {words} --stop");
     let confirm =
         |vms: &str| if stop { confirm_stop(session, args, vms, &command) } else { Ok(()) };
-    let off = if stop { Verb::Stop } else { Verb::Shutdown };
+    let verbs = [Verb::Reboot { hard: stop, detach }, Verb::Start(None)];
     let Some(vm) = args.vms.single() else {
         let vms = batch::select(cluster, "reboot", &args.vms).await?;
         confirm(&batch::describe(&vms))?;
-        return run_all(session, cluster, vms, &[off, Verb::Start(None)]).await;
+        return run_all(session, cluster, vms, if detach { &verbs[..1] } else { &verbs }).await;
     };
     confirm(&format!("VM {words}"))?;
-    let reply = off.send(cluster, vm, vm).await?;
+    let reply = verbs[0].send(cluster, vm, vm).await?;
+    if detach {
+        return finish(session, cluster, reply).await;
+    }
     let force = format!("if the guest hangs, `bell {command}` forces a reset");
     if !stop && reply.task != 0 && !session.output.is_json() {
         session.output.note(&format!("waiting for the guest to shut down; {force}"));
     }
-    wait_for(session, cluster, &reply).await.map_err(|failure| match failure.exit {
-        Exit::Refused if !stop => failure.remedy(force),
-        _ => failure,
-    })?;
+    let ended = session.wait(cluster, &task_ids(&reply)).await?.unwrap_or_default();
+    check_tasks(&ended).map_err(|failure| if stop { failure } else { failure.remedy(force) })?;
     // By its ID, because another VM may have taken the name during the shutdown.
-    let id = reply.vm.unwrap_or_default().id;
-    finish(session, cluster, Verb::Start(None).send(cluster, vm, &id).await?).await
+    let found = reply.vm.unwrap_or_default();
+    finish(session, cluster, verbs[1].send_after(cluster, (vm, &found), ended.first()).await?).await
 }
 
 /// How far one of several VMs has got.
@@ -180,10 +217,13 @@ async fn run_all(
 async fn send_all(cluster: &Cluster, verb: &Verb, members: &mut [Member]) {
     let mut is_reachable = true;
     for member in members.iter_mut().filter(|member| member.failure.is_none()) {
-        (member.task_ids, member.task) = (Vec::new(), None);
+        let earlier = member.task.take();
+        member.task_ids.clear();
         // Otherwise each further VM would wait for the same timeout.
         let reply = match is_reachable {
-            true => verb.send(cluster, name_of(&member.vm), &member.vm.id).await,
+            true => {
+                verb.send_after(cluster, (name_of(&member.vm), &member.vm), earlier.as_ref()).await
+            }
             false => {
                 Err(Failure::new(Exit::Unreachable, "not attempted: the cluster is unavailable"))
             }

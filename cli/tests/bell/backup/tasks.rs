@@ -73,11 +73,7 @@ fn detached_work_is_picked_up_by_task_wait() {
 fn commands_with_more_to_do_refuse_to_detach() {
     let (lab, _) = mock::serve();
     for line in [
-        "vm create a --image debian --start",
-        "vm clone a b --start",
         "vm disk add a image=debian",
-        "vm reboot a",
-        "vm import a.ova",
         "vm export a --to a.ova",
         "image import a.raw --name a",
         "apply -f a.toml",

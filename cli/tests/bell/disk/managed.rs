@@ -1,10 +1,8 @@
-//! Tests managed disks, images, storages and OVAs against a controller in memory.
+//! Tests managed disks, images and storages against a controller in memory.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
-
-use bellwether_proto::v1::{Disk, Nic, Vm, VmSpec, Volume};
 
 use super::image;
 use super::mock::{Shared, serve};
@@ -138,111 +136,4 @@ fn storages_show_their_problems_and_the_default_one_moves() {
     assert!(moved.stderr.contains("copying: 50 %"), "{moved:?}");
     let broken = site.expect("storage move default --to /broken", 6, "may or may not");
     assert!(!broken.stderr.contains("deleted"));
-}
-
-/// Adds the VM `web` with two disks and a seed. Its first disk begins like a qcow2 image, as a guest may make it.
-fn add_vm(site: &Site) {
-    let mut state = site.state.lock().unwrap();
-    let disks = [("root", &b"QFI\xfb"[..], 3 << 18), ("seed", b"s", 512), ("data", b"d", 1 << 20)];
-    let disks = disks.map(|(name, pattern, count)| {
-        let disk = Volume { kind: "disk".into(), name: name.into(), ..Default::default() };
-        Disk {
-            path: state.add(disk, pattern.repeat(count)).path,
-            format: "raw".into(),
-            ..Default::default()
-        }
-    });
-    let spec = VmSpec {
-        name: "web".into(),
-        vcpus: 3,
-        memory_mib: 768,
-        kernel: "/m/vmlinuz".into(),
-        disks: disks.into(),
-        nics: vec![Nic { bridge: "br<0>".into(), ..Default::default() }; 2],
-        ..Default::default()
-    };
-    state.vms.push(Vm {
-        id: "web".into(),
-        spec: Some(spec),
-        seed: "/m/seed".into(),
-        ..Default::default()
-    });
-}
-
-#[test]
-fn a_vm_survives_an_export_and_an_import() {
-    let site = Site::new();
-    add_vm(&site);
-    site.expect("vm export web --to web.ova", 0, "cannot hold the kernel file");
-    site.expect("vm export web --to web.ova", 4, "never overwritten");
-    site.expect("vm import web.ova", 4, "VM web already exists");
-    site.expect("vm import web.ova --name copy --network no", 3, "no network `no`");
-    site.state.lock().unwrap().full_at = "failed-1".into();
-    site.expect("vm import web.ova --name failed", 1, "is full");
-    assert_eq!(site.names(), ["data", "root", "seed"]);
-    site.expect("vm import web.ova --name copy", 0, "copy");
-    site.expect("image import web.ova --name other", 0, "becomes a VM");
-    for vm in ["copy", "other"] {
-        assert!(site.contents(&format!("{vm}-0")) == site.contents("root"));
-        assert!(site.contents(&format!("{vm}-1")) == site.contents("data"));
-    }
-    let copy = site.state.lock().unwrap().vms[1].clone();
-    let spec = copy.spec.unwrap();
-    assert_eq!((spec.vcpus, spec.memory_mib, copy.seed.as_str()), (3, 768, "/m/new-seed"));
-    assert_eq!(
-        spec.disks.iter().map(|it| &it.path).collect::<Vec<_>>(),
-        ["/m/copy-0", "/m/copy-1"]
-    );
-    assert_eq!(spec.nics.iter().map(|it| &it.bridge).collect::<Vec<_>>(), ["bwbr1", "bwbr1"]);
-
-    // A deleted VM has left its disks.
-    site.state.lock().unwrap().vms.remove(1);
-    site.expect("vm import web.ova --name copy", 0, "copy");
-    assert!(site.contents("copy-2") == site.contents("root"));
-    assert!(site.contents("copy-3") == site.contents("data"));
-}
-
-#[test]
-fn an_appliance_is_sized_before_its_upload_and_keeps_its_iso() {
-    let site = Site::new();
-    let item = |attributes: &str, kind: u8, field: &str, value: &str| {
-        format!(
-            "<Item {attributes}><ResourceType>{kind}</ResourceType><{field}>{value}</{field}></Item>"
-        )
-    };
-    let items = [
-        item("", 3, "VirtualQuantity", "8"),
-        item("", 4, "VirtualQuantity", "512"),
-        item("configuration='large'", 4, "VirtualQuantity", "65536"),
-        item("", 17, "HostResource", "ovf:/file/d"),
-        item("", 15, "HostResource", "ovf:/file/c"),
-    ];
-    let descriptor = format!(
-        "<Envelope><References><File id='d' href='d.raw'/><File id='c' href='c.iso'/></References>
-         <DeploymentOptionSection><Configuration id='large'/><Configuration id='small'/></DeploymentOptionSection>
-         <VirtualSystem id='app'><VirtualHardwareSection>{}</VirtualHardwareSection></VirtualSystem></Envelope>",
-        items.concat()
-    );
-    site.lab.file("app.ovf", descriptor);
-    site.lab.file("d.raw", [1; 512]);
-    let iso = [&[2; 32 << 10][..], b"\0BEA01", &[2; 2042]].concat();
-    site.lab.file("c.iso", &iso);
-    site.expect("vm import app.ovf", 1, "4096 MiB; give less with --memory");
-    site.expect("vm import app.ovf --configuration small", 1, "give fewer with --vcpus");
-    assert_eq!(site.state.lock().unwrap().uploaded_bytes, 0);
-    site.expect("vm import app.ovf --memory 1G --vcpus 2", 0, "the configuration `large`");
-    let spec = site.state.lock().unwrap().vms[0].spec.clone().unwrap();
-    let Disk { path, bus, read_only, .. } = &spec.disks[1];
-    assert_eq!((spec.vcpus, spec.memory_mib), (2, 1024));
-    assert_eq!((path.as_str(), bus.as_str(), *read_only), ("/m/app-cd", "cdrom", true));
-    assert_eq!(site.contents("app-cd"), iso);
-    let long = "a".repeat(63);
-    site.expect(&format!("vm import app.ovf --name {long} --memory 1G --vcpus 2"), 0, "");
-    let shortened = [format!("{}-0", &long[..61]), format!("{}-cd", &long[..60])];
-    assert!(shortened.iter().all(|name| site.names().contains(name)), "{:?}", site.names());
-    site.lab.file("c.iso", &iso[..iso.len() - 1]);
-    site.expect("vm import app.ovf --name bad --memory 1G --vcpus 2", 1, "c.iso");
-    let plain = "vm import app.ovf --name plain --configuration small --vcpus 1 --machine virt-1";
-    site.expect(plain, 0, "The ISO is left out");
-    assert!(site.names().len() == 5 && site.names().contains(&"plain-0".to_owned()));
 }

@@ -1,4 +1,4 @@
-//! A controller that keeps its volumes and VMs in memory, and serves only the calls of imports and exports.
+//! A controller that keeps its volumes in memory, and serves only the calls of disks and images.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,7 +19,6 @@ use crate::support::Lab;
 pub struct State {
     /// By name, with their contents.
     pub volumes: BTreeMap<String, (Volume, Vec<u8>)>,
-    pub vms: Vec<Vm>,
     /// The data in all uploads.
     pub uploaded_bytes: usize,
     /// The storage is full when the volume of this name is uploaded.
@@ -58,14 +57,8 @@ async fn route(
         "ListVolumes" => answer!(unary, list_volumes),
         "DeleteVolume" => answer!(unary, delete_volume),
         "ResizeVolume" => answer!(unary, resize_volume),
-        "ListNetworks" => answer!(unary, list_networks),
-        "ListNodes" => answer!(unary, list_nodes),
-        "GetVm" => answer!(unary, get_vm),
-        "CreateVm" => answer!(unary, create_vm),
-        "ProvisionVm" => answer!(server_streaming, provision_vm),
         "CreateDisk" => answer!(server_streaming, create_disk),
         "MoveDefaultStorage" => answer!(server_streaming, move_storage),
-        "Download" => answer!(server_streaming, download),
         "GetUpload" => answer!(unary, get_upload),
         "Upload" => {
             let handler = service_fn(move |request| upload(Arc::clone(&state), request));
@@ -173,49 +166,5 @@ impl State {
             .remove(&request.name)
             .map(|_| Done {})
             .ok_or(Status::not_found("no such volume"))
-    }
-
-    fn download(&self, request: DownloadRequest) -> Result<Stream<DataFrame>, Status> {
-        let (volume, contents) =
-            self.volumes.values().find(|it| it.0.path == request.path).unwrap();
-        let frame = |offset, data: &[u8], last| DataFrame {
-            offset,
-            data: data.to_vec(),
-            total_bytes: volume.bytes,
-            last,
-        };
-        let parts = (0..).step_by(1 << 20).zip(contents.chunks(1 << 20));
-        stream(parts.map(|(at, data)| frame(at, data, false)).chain([frame(0, &[], true)]))
-    }
-
-    fn list_networks(&self, _: ListNetworksRequest) -> Result<ListNetworksReply, Status> {
-        let network =
-            Network { name: "default".into(), bridge: "bwbr1".into(), ..Default::default() };
-        Ok(ListNetworksReply { networks: vec![network] })
-    }
-
-    fn list_nodes(&self, _: ListNodesRequest) -> Result<ListNodesReply, Status> {
-        let node = Node { boot_id: "b".into(), memory_mib: 4096, vcpus: 4, ..Default::default() };
-        Ok(ListNodesReply { nodes: vec![node] })
-    }
-
-    fn get_vm(&self, request: VmRequest) -> Result<VmReply, Status> {
-        let vm = self.vms.iter().find(|vm| vm.id == request.vm).cloned();
-        Ok(VmReply { vm: Some(vm.ok_or(Status::not_found("no such VM"))?), task: 0 })
-    }
-
-    fn provision_vm(&mut self, request: ProvisionRequest) -> Result<Stream<WorkProgress>, Status> {
-        self.create_vm(request.vm.unwrap())?;
-        let vm = self.vms.last_mut().unwrap();
-        vm.seed = request.cloud_init.map(|_| "/m/new-seed".into()).unwrap_or_default();
-        stream([WorkProgress { done: true, vm_id: vm.id.clone(), ..Default::default() }])
-    }
-
-    /// A VM's ID is its name.
-    fn create_vm(&mut self, request: CreateVmRequest) -> Result<VmReply, Status> {
-        let id = request.spec.as_ref().unwrap().name.clone();
-        let vm = Vm { id, spec: request.spec, state: "stopped".into(), ..Default::default() };
-        self.vms.push(vm.clone());
-        Ok(VmReply { vm: Some(vm), task: 0 })
     }
 }

@@ -54,6 +54,16 @@ impl MockMachines {
 
 #[tonic::async_trait]
 impl Machines for MockMachines {
+    // It stands for a cluster before version 3 in these three.
+    async fn reboot_vm(&self, _: Request<RebootRequest>) -> Answer<VmReply> {
+        Err(Status::unimplemented(""))
+    }
+    async fn purge_vm(&self, _: Request<PurgeRequest>) -> Answer<PurgeReply> {
+        Err(Status::unimplemented(""))
+    }
+    async fn get_vm_settings(&self, _: Request<VmRequest>) -> Answer<VmSettings> {
+        Err(Status::unimplemented(""))
+    }
     type ProvisionVmStream = Work;
     async fn provision_vm(&self, request: Request<ProvisionRequest>) -> Answer<Work> {
         let request = request.into_inner();

@@ -26,9 +26,9 @@ enum Running {
 }
 
 const READS_DISKS: &[Operation] =
-    &[Operation::Clone, Operation::DiskCheckpoint, Operation::Download];
+    &[Operation::Clone, Operation::DiskCheckpoint, Operation::Download, Operation::Export];
 const REPLACES_DISKS: &[Operation] =
-    &[Operation::Revert, Operation::MoveDisk, Operation::RestoreBackup];
+    &[Operation::Revert, Operation::MoveDisk, Operation::RestoreBackup, Operation::DeleteVm];
 const DELETES_BACKUPS: &[Operation] = &[Operation::Prune, Operation::DeleteBackup];
 const USES_PLAN: &[Operation] = &[Operation::RecoveryPlan, Operation::DeletePlan];
 
@@ -45,6 +45,9 @@ const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (&[Operation::Backup], &[Operation::Backup], Rule::Refused),
     (&[Operation::Backup, Operation::Switchover], REPLACES_DISKS, Rule::Waits),
     (&[Operation::Switchover], &[Operation::Switchover], Rule::Refused),
+    (&[Operation::Reboot], REPLACES_DISKS, Rule::Refused),
+    (&[Operation::Reboot], &[Operation::Switchover], Rule::Refused),
+    (&[Operation::Switchover], &[Operation::Reboot], Rule::Waits),
     (USES_PLAN, USES_PLAN, Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];

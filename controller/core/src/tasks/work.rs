@@ -42,9 +42,13 @@ pub enum Operation {
     SiteFailover,
     RecoveryTest,
     RecoveryPlan,
-    /// These two take one commit, and are never tasks. They exist for the table of exclusions.
+    Reboot,
+    Import,
+    Export,
+    /// These take one commit, and are never tasks. They exist for the table of exclusions.
     DeleteCheckpoint,
     DeletePlan,
+    DeleteVm,
 }
 
 impl Operation {
@@ -70,6 +74,10 @@ impl Operation {
             Self::RecoveryTest => "recovery-test",
             Self::RecoveryPlan => "recovery-plan",
             Self::DeleteCheckpoint => "delete-checkpoint",
+            Self::Reboot => "reboot",
+            Self::Import => "import",
+            Self::Export => "export",
+            Self::DeleteVm => "delete-vm",
             Self::DeletePlan => "delete-plan",
         }
     }

@@ -315,3 +315,30 @@ fn naming_an_existing_bridge_excludes_no_node() {
     model.settle(4);
     assert!(model.place(vm).runner().is_some() && model.state.vms[&vm].profile.uses_networks());
 }
+
+#[test]
+fn a_purge_deletes_a_vm_its_checkpoints_and_its_disks_in_one_commit_or_nothing() {
+    let mut model = Model::new(1);
+    let [disk, kept] = ["d", "k"].map(|name| add_volume(&mut model, VolumeKind::Disk, name));
+    let copy = add_volume(&mut model, VolumeKind::Snapshot, "c");
+    let (vm, _) = provision(&mut model, "web", &[&disk, &kept], None);
+    let copies = [(disk.clone(), copy.clone())].into();
+    let checkpoint = DiskCheckpoint { name: "before".into(), at: 0, by: "admin".into(), copies };
+    let (epoch, volumes) = (model.state.vms[&vm].epoch, Finished::from([(copy.clone(), 512)]));
+    model.apply(Change::Profile { vm, change: ProfileChange::AddCheckpoint { checkpoint, epoch, volumes } });
+    let request = TaskRequest { vm, kind: TaskKind::Delete, node: None, by: "admin".into() };
+    let purge = Change::Purge { request, disks: vec![disk.clone()] };
+    let states = |model: &Model| [&disk, &copy, &kept].map(|path| state_of(model, path));
+
+    model.begin(vm, TaskKind::Start);
+    model.settle(8);
+    assert_refused(model.apply(purge.clone()), "is running");
+    model.begin(vm, TaskKind::Stop);
+    model.settle(8);
+    assert_eq!(model.state.vms[&vm].profile.checkpoints.len(), 1);
+    assert!(matches!(model.apply(purge), Outcome::Task(_)));
+    assert_eq!(states(&model), [VolumeState::Ready; 3]);
+    model.settle(4);
+    assert!(model.state.vms.is_empty() && model.state.catalog.purged_by.is_empty());
+    assert_eq!(states(&model), [VolumeState::Deleting, VolumeState::Deleting, VolumeState::Ready]);
+}

@@ -1,6 +1,6 @@
 //! Builds a request message from the body, the query and the path.
 
-use bellwether_schema::{DynamicMessage, ErrorCode, Operation, field_at, from_json, set_from_text};
+use bellwether_schema::{DynamicMessage, ErrorCode, Operation, field_at, set_from_text};
 use http::header::CONTENT_TYPE;
 use tonic::body::Body;
 
@@ -67,7 +67,7 @@ pub fn parse(op: &Operation, json: &[u8]) -> Result<DynamicMessage, ApiError> {
     // Files that were saved on Windows may begin with a byte order mark.
     let json = serde_json::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json));
     let json = json.map_err(|error| ApiError::invalid(format!("the body is not JSON: {error}")))?;
-    Ok(from_json(op.method.input(), &json)?)
+    Ok(op.request_from_json(json)?)
 }
 
 /// The fields replace those of the message.

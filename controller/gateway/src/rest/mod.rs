@@ -4,7 +4,6 @@ mod events;
 mod input;
 mod output;
 mod page;
-mod raw_check;
 mod route;
 mod socket;
 mod transfer;
@@ -62,8 +61,8 @@ pub async fn answer(
     }
 
     let mut replies = call.send(request.encode_to_vec()).await?;
-    if !as_events && op.name() == "Download" {
-        return transfer::download(replies).await;
+    if !as_events && op.is_download() {
+        return transfer::download(op, replies).await;
     }
     if op.name() == "Screenshot" {
         return Ok(reply::full("image/png", ScreenshotReply::decode(replies.last().await?)?.png));

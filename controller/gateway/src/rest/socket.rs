@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bellwether_proto::v1::{VncInput, VncOutput};
+use bellwether_proto::v1::{UploadFrame, VncInput, VncOutput};
 use bellwether_schema::{DynamicMessage, ErrorCode, Operation};
 use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
@@ -32,7 +32,6 @@ use tonic::body::Body;
 use super::events::KEEP_ALIVE;
 use super::input::{self, Fields};
 use super::output::message_json;
-use super::raw_check::RawCheck;
 use crate::call::Call;
 use crate::error::ApiError;
 use crate::limits::Slot;
@@ -130,11 +129,14 @@ async fn pass_requests(
             first.map(|first| input::merge(first, fields)).transpose()?
         }
     };
-    let mut check = (op.name() == "Upload").then(RawCheck::default);
+    if op.name() == "Upload"
+        && let Some(first) = &mut next
+    {
+        let mut frame: UploadFrame = first.transcode_to()?;
+        frame.header.iter_mut().for_each(super::transfer::detect_by_default);
+        *first = DynamicMessage::decode(op.method.input(), frame.encode_to_vec().as_slice())?;
+    }
     while let Some(request) = next {
-        if let Some(check) = &mut check {
-            check.inspect(&request.transcode_to()?)?;
-        }
         // If the call takes no more, its replies say why.
         let _sent = requests.send(request.encode_to_vec().into()).await;
         next = read(op, input).await?;

@@ -18,7 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::raw_check::RawCheck;
 use super::{input, output};
 use crate::call::{Call, Replies};
 use crate::error::ApiError;
@@ -68,19 +67,28 @@ async fn relay(
             sent.and(reply)?
         }
     };
-    Ok(reply::full(reply::JSON, output::single(op, reply, false)?.json))
+    super::respond(op, head, output::single(op, reply, false)?).await
+}
+
+/// Over gRPC an empty format means raw, because released versions of `bell` send that for what they have converted.
+pub fn detect_by_default(header: &mut UploadHeader) {
+    if header.format.is_empty() {
+        header.format = "auto".into();
+    }
 }
 
 fn upload_header(head: &Head) -> Result<UploadHeader, ApiError> {
     let descriptor = pool().get_message_by_name(&UploadHeader::full_name());
     let header = DynamicMessage::new(descriptor.expect("storage.proto has it"));
     let mut header: UploadHeader = input::merge(header, &head.query())?.transcode_to()?;
+    detect_by_default(&mut header);
     if header.bytes == 0 {
+        let unit = if header.format == "raw" && header.checksum.is_empty() { SECTOR } else { 1 };
         let len = head.header(CONTENT_LENGTH).parse::<u64>().ok();
         let text =
             "the size of the upload is not known; send `Content-Length`, or `bytes` in the query";
         header.bytes = len
-            .and_then(|len| len.checked_add(header.offset)?.checked_next_multiple_of(SECTOR))
+            .and_then(|len| len.checked_add(header.offset)?.checked_next_multiple_of(unit))
             .ok_or_else(|| ApiError::invalid(text))?;
     }
     if header.offset > header.bytes {
@@ -96,18 +104,12 @@ async fn send_body(
     frames: mpsc::Sender<Bytes>,
 ) -> Result<(), ApiError> {
     let (mut offset, total_bytes) = (header.offset, header.bytes);
-    let mut check = RawCheck::default();
-    let mut encode = |header, data| {
-        let frame = UploadFrame { header, data };
-        check.inspect(&frame).map(|()| Bytes::from(frame.encode_to_vec()))
-    };
+    let encode = |header, data| Bytes::from(UploadFrame { header, data }.encode_to_vec());
     // If the call takes no more, its reply says why.
-    let _sent = frames.send(encode(Some(header), None)?).await;
+    let _sent = frames.send(encode(Some(header), None)).await;
     let mut rest = Bytes::new();
     loop {
-        // Frames end at the same places from any offset, so that the last sector is checked in one piece.
-        let len_max = FRAME_LEN - (offset % FRAME_LEN as u64) as usize;
-        let mut data = read_frame(body, &mut rest, len_max).await?;
+        let mut data = read_frame(body, &mut rest, FRAME_LEN).await?;
         let (len, last) = (data.len() as u64, data.is_empty());
         if len > total_bytes - offset {
             return Err(ApiError::new(ErrorCode::TooLarge, "the body is larger than `bytes`"));
@@ -117,7 +119,7 @@ async fn send_body(
             data.clear();
         }
         let _sent =
-            frames.send(encode(None, Some(DataFrame { offset, data, total_bytes, last }))?).await;
+            frames.send(encode(None, Some(DataFrame { offset, data, total_bytes, last }))).await;
         if last {
             return Ok(());
         }
@@ -143,7 +145,7 @@ async fn read_frame(body: &mut Body, rest: &mut Bytes, len: usize) -> Result<Vec
 }
 
 /// Sends the whole file, with zeros for its holes.
-pub async fn download(mut replies: Replies) -> Result<Response<Body>, ApiError> {
+pub async fn download(op: &Operation, mut replies: Replies) -> Result<Response<Body>, ApiError> {
     let frame = next_frame(&mut replies).await?;
     let total_bytes = frame.total_bytes;
     let parts = stream::try_unfold(Download { replies, frame, sent: 0 }, |mut download| async {
@@ -152,7 +154,8 @@ pub async fn download(mut replies: Replies) -> Result<Response<Body>, ApiError> 
     });
     let mut response = reply::streamed("application/octet-stream", parts);
     reply::set(&mut response, CONTENT_LENGTH, &total_bytes.to_string());
-    reply::set(&mut response, CONTENT_DISPOSITION, "attachment; filename=\"disk.raw\"");
+    let name = if op.name() == "Download" { "disk.raw" } else { "vm.ova" };
+    reply::set(&mut response, CONTENT_DISPOSITION, &format!("attachment; filename=\"{name}\""));
     Ok(response)
 }
 

@@ -60,18 +60,14 @@ async fn a_console_opens_by_itself_outlasts_silence_and_ends_with_its_error() {
 }
 
 #[tokio::test]
-async fn an_upload_over_a_socket_must_be_raw() {
-    let it = fixture(|_| replies(None::<v1::Volume>));
+async fn an_upload_over_a_socket_has_its_format_detected() {
+    let it = fixture(|frame| {
+        let header = v1::UploadFrame::decode(frame).unwrap().header;
+        replies(header.map(|it| v1::Volume { source: it.format, ..Default::default() }))
+    });
     let mut socket = open_socket(&it, "/api/v1/upload").await;
-    for frame in [
-        r#"{"header": {"bytes": 512}}"#,
-        r#"{"data": {"data": "514649fb00000003"}}"#,
-        r#"{"data": {"offset": 512, "last": true}}"#,
-    ] {
-        socket.send(Frame::text(frame)).await.unwrap();
-    }
-    let refused = receive(&mut socket).await.to_string();
-    assert!(refused.contains("begins like a qcow2 image"), "{refused}");
+    socket.send(Frame::text(r#"{"header": {"bytes": 512}}"#)).await.unwrap();
+    assert_eq!(receive(&mut socket).await["source"], "auto");
 }
 
 #[tokio::test]

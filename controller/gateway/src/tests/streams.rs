@@ -45,7 +45,8 @@ async fn a_raw_upload_becomes_frames_without_its_zeros() {
     });
     let body = [vec![0; 1 << 20], vec![7; 3]].concat();
     let length = [("content-length", "1048579")];
-    let answer = it.ask(request("POST /api/v1/upload?kind=image&name=i", &length, body)).await;
+    let answer =
+        it.ask(request("POST /api/v1/upload?kind=image&name=i&format=raw", &length, body)).await;
     assert_eq!(answer.json["name"], "i");
     let header = it.first_request::<v1::UploadFrame>().header.unwrap();
     assert_eq!((header.kind.as_str(), header.bytes), ("image", (1 << 20) + 512));
@@ -72,56 +73,16 @@ async fn the_body_of_a_resumed_upload_is_the_rest_of_the_file() {
     let (qcow2, length) = (b"QFI\xfb\0\0\0\x03!".to_vec(), [("content-length", "9")]);
     assert_eq!(it.ask(request(&line(MIB - 8), &length, qcow2.clone())).await.json["name"], "i");
     let header = it.first_request::<v1::UploadFrame>().header.unwrap();
-    assert_eq!((&*header.resume_key, header.offset, header.bytes), ("k", MIB - 8, MIB + 512));
+    assert_eq!((&*header.resume_key, header.offset, header.bytes), ("k", MIB - 8, MIB + 1));
+    assert_eq!(header.format, "auto");
     let frames =
         it.seen().messages.into_iter().filter_map(|it| v1::UploadFrame::decode(it).unwrap().data);
     let frames: Vec<_> = frames.map(|frame| (frame.offset, frame.data.len(), frame.last)).collect();
-    assert_eq!(frames, [(MIB - 8, 8, false), (MIB, 1, false), (MIB + 1, 0, true)]);
+    assert_eq!(frames, [(MIB - 8, 9, false), (MIB + 1, 0, true)]);
 
     for (offset, error) in [(504, (413, "too_large")), (513, (400, "invalid_argument"))] {
         let line = format!("{}&bytes=512", line(offset));
         assert_eq!(it.ask(request(&line, &[], qcow2.clone())).await.error(), error);
-    }
-
-    let mut vhd = vec![0; MIB as usize + 100];
-    let footer = &mut vhd[MIB as usize - 412..];
-    footer[..8].copy_from_slice(b"conectix");
-    footer[48..56].copy_from_slice(&(2 * MIB - 512).to_be_bytes());
-    footer[63] = 2;
-    let line = format!("{}&bytes={}", line(MIB - 100), 2 * MIB);
-    let refused = it.ask(request(&line, &[], vhd)).await;
-    assert!(refused.json.to_string().contains("VHD image"), "{}", refused.json);
-}
-
-#[tokio::test]
-async fn an_upload_that_is_not_a_complete_raw_disk_is_refused_unless_it_says_raw() {
-    const BYTES: usize = 2 << 20;
-    let disk_bytes = (BYTES as u64 - 512).to_be_bytes();
-    let vhd = [(BYTES - 512, &b"conectix"[..]), (BYTES - 464, &disk_bytes), (BYTES - 449, &[2])];
-    for (fields, said) in [
-        (&[(0, &b"QFI\xfb\0\0\0\x03"[..])][..], "qcow2 image"),
-        (&[(0, b"vm.ovf"), (257, b"ustar")], "bell vm import"),
-        (&[(64, b"\x7f\x10\xda\xbe\x01\0\x01\0")], "VDI image"),
-        (&[(0, b"\xbe\xba\xfe\xca")], "ESXi snapshot"),
-        (&vhd, "VHD image"),
-        (&[(450, b"\x83"), (460, &[1]), (510, b"\x55\xaa")], "incomplete"),
-    ] {
-        let it = fixture(|frame| {
-            let is_last = v1::UploadFrame::decode(frame).unwrap().data.is_some_and(|it| it.last);
-            replies(is_last.then(|| v1::Volume { name: "i".into(), ..Default::default() }))
-        });
-        let mut body = vec![0; BYTES];
-        for (at, bytes) in fields {
-            body[*at..][..bytes.len()].copy_from_slice(bytes);
-        }
-        let line = format!("POST /api/v1/upload?kind=image&name=i&bytes={BYTES}");
-        let refused = it.ask(request(&line, &[], body.clone())).await;
-        assert_eq!(refused.error(), (400, "invalid_argument"), "{said}");
-        assert!(refused.json.to_string().contains(said), "{}", refused.json);
-        let mut frames = it.seen().messages.into_iter().map(v1::UploadFrame::decode);
-        assert!(!frames.any(|frame| frame.unwrap().data.is_some_and(|data| data.last)));
-        let stored = it.ask(request(&format!("{line}&format=raw"), &[], body)).await;
-        assert_eq!(stored.json["name"], "i");
     }
 }
 

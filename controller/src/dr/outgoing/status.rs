@@ -104,6 +104,7 @@ fn describe_flow(controller: &Arc<Controller>, replication: &Replication) -> v1:
         problem: problem(controller, replication).unwrap_or_default(),
         witness: witness.unwrap_or_default(),
         is_home: replication.is_home,
+        paused: replication.is_paused,
         ..<_>::default()
     };
     match is_owner {

@@ -39,6 +39,12 @@ pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
     descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
 }
 
+/// An empty file without a name, whose space is freed when it is closed. A jailed data mover gets one in a directory
+/// where it may write a file.
+pub fn temporary(directory: impl AsRef<Path>) -> io::Result<File> {
+    descriptor(on_path(directory, OnPath::Temporary)?).map(File::from)
+}
+
 pub fn connect(path: impl AsRef<Path>) -> io::Result<UnixStream> {
     descriptor(on_path(path, OnPath::Connect)?).map(UnixStream::from)
 }

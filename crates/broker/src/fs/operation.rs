@@ -1,9 +1,9 @@
 //! The file operations themselves, as an unjailed process or a jailer runs them.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,8 @@ pub enum OnPath {
     FreshStat,
     RefreshName,
     Space,
+    /// Only a data mover sends this, and its jailer is always the same program.
+    Temporary,
 }
 
 /// An operation on an open file. A copy's source follows its destination.
@@ -62,6 +64,7 @@ impl OnPath {
         let found = |outcome| Ok((outcome, Vec::new()));
         match self {
             Self::Open(how) => return opened(how.options().open(path)?.into()),
+            Self::Temporary => return opened(temporary(path)?.into()),
             Self::Connect => return opened(UnixStream::connect(path)?.into()),
             Self::ReadDir => {
                 return found(Outcome::Entries(entries(path)?.collect::<Result<_, _>>()?));
@@ -127,6 +130,12 @@ pub(super) fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result
         Ok(Entry { name: entry.file_name(), is_dir: entry.file_type().is_ok_and(|it| it.is_dir()) })
     };
     Ok(fs::read_dir(path)?.map(entry))
+}
+
+/// The mode lets a program with another uid reopen the file through its descriptor. It has no name by then.
+fn temporary(directory: &Path) -> io::Result<File> {
+    let file = tempfile::tempfile_in(directory)?;
+    file.set_permissions(Permissions::from_mode(0o666)).map(|()| file)
 }
 
 fn stat(path: &Path, flags: AtFlags) -> io::Result<Outcome> {

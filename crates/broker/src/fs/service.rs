@@ -77,6 +77,13 @@ fn on_path(grants: &Grants, path: &Path, operation: &OnPath) -> Answer {
         OnPath::Open(how) => open(grants, path, *how),
         OnPath::Connect if grants.sockets.iter().any(|it| it == path) => operation.run(path),
         OnPath::Connect => Err(refused(format_args!("connecting to `{}`", path.display()))),
+        OnPath::Temporary => {
+            let is_here = |it: &FileGrant| it.writable && it.path.parent() == Some(path);
+            if grants.runner.is_some() || !grants.files.iter().any(is_here) {
+                return Err(refused(format_args!("a temporary file in `{}`", path.display())));
+            }
+            operation.run(path)
+        }
         OnPath::RemoveFile | OnPath::RemoveDir | OnPath::RemoveDirAll => {
             operation.run(&movable(grants, path)?.path)
         }

@@ -1,19 +1,31 @@
-//! Extracts the members of an OVA's tar archive.
+//! Reads and writes the tar archive of an OVA.
 
-use std::io::{self, ErrorKind, Read};
+use std::fs::File;
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
 
+use bellwether_input::has_extension;
 use bellwether_types::text::excerpt;
 use tar::EntryType;
 
 use super::MEMBERS_MAX;
+use crate::extents::PIECE_BYTES;
 use crate::job::length;
 use crate::{Error, Image, Job};
 
 /// The most bytes in an extended tar header.
 const EXTENSION_BYTES_MAX: u64 = 64 << 10;
 
-/// Copies each member into a temporary file. No name from the archive is ever used as a path.
-pub(super) fn extract(job: &Job, archive: &Image) -> Result<Vec<Image>, Error> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Wanted {
+    All,
+    /// Only the first `.ovf` file, which usually begins the archive.
+    Descriptor,
+}
+
+/// Copies members into temporary files. No name from the archive is ever used as a path.
+pub(super) fn extract(job: &Job, archive: &Image, wanted: Wanted) -> Result<Vec<Image>, Error> {
     let step = format!("extracting {}", archive.name);
     let failed = Error::during(&step);
     let mut tar = tar::Archive::new(job.read(&step, &archive.file)?);
@@ -43,6 +55,7 @@ pub(super) fn extract(job: &Job, archive: &Image) -> Result<Vec<Image>, Error> {
                     "whose size is only in a pax header; repack it with `tar -H gnu`",
                 ));
             }
+            _ if wanted == Wanted::Descriptor && !has_extension(Path::new(name), "ovf") => continue,
             _ => {}
         }
         let file = job.store(&step, &mut entry)?;
@@ -50,8 +63,38 @@ pub(super) fn extract(job: &Job, archive: &Image) -> Result<Vec<Image>, Error> {
             return Err(failed(ErrorKind::UnexpectedEof.into()));
         }
         members.push(Image::unnamed(file, name.to_owned()));
+        if wanted == Wanted::Descriptor {
+            break;
+        }
     }
     Ok(members)
+}
+
+/// Writes the members in this order into an empty file.
+pub(super) fn write<'a>(
+    job: &Job,
+    members: impl IntoIterator<Item = &'a Image>,
+    target: &File,
+) -> Result<(), Error> {
+    let mut tar = tar::Builder::new(BufWriter::with_capacity(PIECE_BYTES, target));
+    for Image { file, name, .. } in members {
+        let step = format!("writing {name}");
+        let (mut header, data) =
+            (header(file).map_err(Error::during(&step))?, job.read(&step, file)?);
+        tar.append_data(&mut header, name, data).map_err(Error::during(&step))?;
+    }
+    tar.into_inner().and_then(|mut writer| writer.flush()).map_err(Error::during("writing the OVA"))
+}
+
+fn header(file: &File) -> io::Result<tar::Header> {
+    let mut header = tar::Header::new_ustar();
+    header.set_size(length(file)?);
+    header.set_entry_type(EntryType::Regular);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_mtime(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()));
+    Ok(header)
 }
 
 /// What GNU and pax headers say about the member that follows them.

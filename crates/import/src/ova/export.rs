@@ -1,16 +1,13 @@
 //! Writes an OVA with streamOptimized VMDK disks, which VMware, VirtualBox and Proxmox import.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
-use std::time::UNIX_EPOCH;
 
 use bellwether_types::text::escape;
 use ring::digest::SHA256;
 
-use super::Machine;
 use super::hardware::NAMESPACE;
+use super::{Machine, archive};
 use crate::checksum::hex_digest;
-use crate::extents::PIECE_BYTES;
 use crate::job::length;
 use crate::qemu::Qemu;
 use crate::{Companions, Error, Format, Image, Job, Source};
@@ -63,7 +60,7 @@ impl Export {
         Ok(())
     }
 
-    /// Writes the descriptor, the manifest and the disks, in the order that the standard requires, and syncs.
+    /// Writes the descriptor, the manifest and the disks into an empty file, in the order that the standard requires.
     pub fn write(&self, job: &Job, target: &File) -> Result<(), Error> {
         let text = |extension, text: String| {
             let file = job.store(WRITING, text.as_bytes())?;
@@ -77,14 +74,7 @@ impl Export {
             lines += &format!("SHA256({name})= {hex}\n");
         }
         let manifest = text("mf", lines)?;
-        let mut tar = tar::Builder::new(BufWriter::with_capacity(PIECE_BYTES, target));
-        for member in [&descriptor, &manifest].into_iter().chain(disks()) {
-            let step = format!("writing {}", member.name);
-            let header = header(member).map_err(Error::during(&step))?;
-            tar.append(&header, job.read(&step, &member.file)?).map_err(Error::during(&step))?;
-        }
-        let flushed = tar.into_inner().and_then(|mut writer| writer.flush());
-        flushed.and_then(|()| target.sync_all()).map_err(Error::during(WRITING))
+        archive::write(job, [&descriptor, &manifest].into_iter().chain(disks()), target)
     }
 
     fn descriptor(&self) -> String {
@@ -183,17 +173,4 @@ fn xml(text: &str) -> String {
         .replace('<', "&lt;")
         .replace('>', "&gt;")
         .replace('"', "&quot;")
-}
-
-fn header(member: &Image) -> io::Result<tar::Header> {
-    let mut header = tar::Header::new_ustar();
-    header.set_path(&member.name)?;
-    header.set_size(length(&member.file)?);
-    header.set_entry_type(tar::EntryType::Regular);
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()));
-    header.set_cksum();
-    Ok(header)
 }

@@ -105,18 +105,33 @@ const VMM: &[i64] = &[
     libc::SYS_timerfd_settime,
 ];
 
-/// What the dynamic loader and swtpm need in addition to the common calls. swtpm adds a filter of its own.
-const SWTPM: &[i64] = &[
+/// What it takes to start a dynamically linked program.
+const LOADER: &[i64] = &[
     libc::SYS_access,
     libc::SYS_arch_prctl,
     libc::SYS_execve,
+    libc::SYS_openat,
+    libc::SYS_set_tid_address,
+];
+
+/// What `qemu-img`, `prlimit` and their parent need in addition. Signals stay within the PID namespace.
+const CONVERTER: &[i64] = &[
+    libc::SYS_dup2,
+    libc::SYS_kill,
+    libc::SYS_prlimit64,
+    libc::SYS_readlink,
+    libc::SYS_signalfd4,
+    libc::SYS_wait4,
+];
+
+/// What swtpm needs in addition to the common calls. It adds a filter of its own.
+const SWTPM: &[i64] = &[
     libc::SYS_exit,
     libc::SYS_exit_group,
     libc::SYS_futex,
     libc::SYS_getpid,
     libc::SYS_gettid,
     libc::SYS_msync,
-    libc::SYS_openat,
     libc::SYS_restart_syscall,
     libc::SYS_rseq,
     libc::SYS_rt_sigaction,
@@ -124,7 +139,6 @@ const SWTPM: &[i64] = &[
     libc::SYS_rt_sigreturn,
     libc::SYS_seccomp,
     libc::SYS_set_robust_list,
-    libc::SYS_set_tid_address,
     libc::SYS_umask,
 ];
 
@@ -156,22 +170,35 @@ pub fn calls(profile: Profile) -> AllowList {
     match profile {
         Profile::Vmm => list.always(VMM),
         Profile::Swtpm => add_swtpm(&mut list),
-        Profile::Mover { network } => {
+        Profile::Mover { .. } | Profile::Downloader | Profile::Converter => {
             list.always(&[libc::SYS_setpriority]);
             // Not for a VMM, whose jailer takes its locks.
             for command in [libc::F_OFD_GETLK, libc::F_OFD_SETLK] {
                 list.when(libc::SYS_fcntl, &[is(1, command)]);
             }
-            if network.is_some() {
-                add_network(&mut list);
-            }
         }
+    }
+    if profile.has_network() {
+        add_network(&mut list);
+    }
+    if profile == Profile::Converter {
+        add_converter(&mut list);
     }
     list
 }
 
+/// Child processes, but no namespaces. Only files are mapped as executable memory, and never for writing.
+fn add_converter(list: &mut AllowList) {
+    list.always(LOADER);
+    list.always(CONVERTER);
+    let as_vfork = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
+    list.when(libc::SYS_clone, &[is(0, as_vfork)]);
+    list.when(libc::SYS_mmap, &[masked(2, libc::PROT_WRITE, 0), masked(3, libc::MAP_ANONYMOUS, 0)]);
+}
+
 /// No threads, processes or sockets. Only files are mapped as executable memory, and never for writing.
 fn add_swtpm(list: &mut AllowList) {
+    list.always(LOADER);
     list.always(SWTPM);
     for call in [libc::SYS_mmap, libc::SYS_mprotect] {
         list.when(call, &[masked(2, libc::PROT_EXEC, 0)]);

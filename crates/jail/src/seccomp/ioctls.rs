@@ -74,7 +74,7 @@ const VMM: &[u16] = &[
 pub fn requests(profile: Profile) -> Vec<u16> {
     match profile {
         Profile::Vmm => [VMM, COMMON].concat(),
-        Profile::Mover { .. } => COMMON.to_vec(),
+        Profile::Mover { .. } | Profile::Downloader | Profile::Converter => COMMON.to_vec(),
         Profile::Swtpm => Vec::new(),
     }
 }

@@ -10,11 +10,12 @@ use prost_reflect::FileDescriptor;
 use serde_json::{Value, json};
 
 use crate::{API_PREFIX, Operation, operations};
-use schemas::{Schemas, Use};
+use schemas::{Schemas, Use, required_in_body};
 
-const INTRODUCTION: &str = "Every controller serves this API. Replies have all their fields. In a request every \
-    field is optional, and an unknown one is refused. Bytes are in hexadecimal. `x-permission` is the permission \
-    that an operation needs, and `x-pooled` says whether a grant on a pool is enough.";
+const INTRODUCTION: &str = "Every controller serves this API. Replies have all their fields. Later releases may add \
+    fields, and may add values to the sets (`enum`) of replies. A request needs the fields that are `required`, and \
+    they must not be null or empty. An unknown field is refused. Bytes are in hexadecimal. `x-permission` is the \
+    permission that an operation needs, and `x-pooled` says whether a grant on a pool is enough.";
 
 /// Builds the description.
 pub fn openapi() -> Value {
@@ -79,8 +80,7 @@ fn describe(op: &Operation, schemas: &mut Schemas) -> Value {
         described["security"] = json!([]);
     }
     if op.has_request_body() {
-        let schema = schemas.message(&op.method.input(), Use::Request);
-        described["requestBody"] = json!({"content": {"application/json": {"schema": schema}}});
+        described["requestBody"] = request_body(op, schemas);
     }
     if op.method.is_client_streaming() {
         described["x-websocket"] = json!({
@@ -93,14 +93,34 @@ fn describe(op: &Operation, schemas: &mut Schemas) -> Value {
     described
 }
 
+/// The message's schema is shared, so what only this operation needs is stated beside the reference.
+fn request_body(op: &Operation, schemas: &mut Schemas) -> Value {
+    let request = op.method.input();
+    let mut schema = schemas.message(&request, Use::Request);
+    for path in op.requires.split_whitespace() {
+        let mut names = path.split('.');
+        let name = names.next_back().unwrap_or_default();
+        let parent = names.fold(&mut schema, |outer, name| &mut outer["properties"][name]);
+        let mut required = parent["required"].as_array().cloned().unwrap_or_default();
+        required.push(name.into());
+        parent["required"] = required.into();
+    }
+    let mut body = json!({"content": {"application/json": {"schema": schema}}});
+    if !op.requires.is_empty() || !required_in_body(&request).is_empty() {
+        body["required"] = true.into();
+    }
+    body
+}
+
 fn raw_upload(op: &Operation, schemas: &mut Schemas) -> Value {
     let mut responses = responses::failures();
     responses["200"] = responses::json(schemas.message(&op.method.output(), Use::Reply));
+    responses["202"] = responses::accepted(&responses["200"]);
     json!({
         "operationId": "UploadRaw",
         "tags": [op.method.parent_service().name()],
-        "summary": "Uploads a new disk or image as the body of the request.",
-        "description": "The body is a raw disk; other formats are refused. Without `bytes`, its size is `offset` plus `Content-Length`, rounded up to 512.",
+        "summary": "Uploads a new disk, image or VM as the body of the request.",
+        "description": "A node converts the file unless `format` is `raw`. Without `bytes`, its size is `offset` plus `Content-Length`. A raw disk is padded to a multiple of 512.",
         "x-permission": op.permission,
         "x-pooled": op.pooled,
         "parameters": parameters::of_raw_upload(op, schemas),

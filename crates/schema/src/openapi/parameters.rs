@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::schemas::{Schemas, Use};
 use super::{comment, described, undotted};
+use crate::constraints::is_required;
 use crate::{Operation, PAGE_SIZE_MAX, field_at};
 
 /// The parameters that the gateway adds to those of the RPCs.
@@ -53,7 +54,7 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     if !op.has_request_body() {
         let fields = single_fields(&request, "").into_iter();
         let fields = fields.filter(|(name, _)| op.path_fields().all(|taken| taken != name));
-        all.extend(fields.map(|(name, field)| parameter(&name, "query", &field, schemas)));
+        all.extend(fields.map(|(name, field)| query(&name, &field, op.needs(&name), schemas)));
     }
     let paged = op.paged_item().is_some();
     let streams = op.method.is_server_streaming() || op.method.is_client_streaming();
@@ -75,7 +76,15 @@ pub fn of_raw_upload(op: &Operation, schemas: &mut Schemas) -> Vec<Value> {
     let fields = single_fields(&op.method.input(), "");
     let header =
         fields.iter().filter_map(|(name, field)| Some((name.strip_prefix("header.")?, field)));
-    header.map(|(name, field)| parameter(name, "query", field, schemas)).collect()
+    header.map(|(name, field)| query(name, field, is_required(field), schemas)).collect()
+}
+
+fn query(name: &str, field: &FieldDescriptor, is_needed: bool, schemas: &mut Schemas) -> Value {
+    let mut parameter = parameter(name, "query", field, schemas);
+    if is_needed {
+        parameter["required"] = true.into();
+    }
+    parameter
 }
 
 fn parameter(name: &str, place: &str, field: &FieldDescriptor, schemas: &mut Schemas) -> Value {

@@ -60,17 +60,22 @@ pub fn of(op: &Operation, schemas: &mut Schemas) -> Value {
         success["headers"] = json!({"ETag": header("For `If-None-Match` and `If-Match`.")});
         responses["304"] = json!({"description": "The ETag is unchanged."});
     }
-    if op.name() == "Download" {
+    if op.is_download() {
         success["content"]["application/octet-stream"] = json!({"schema": binary()});
     }
     if op.task_field().is_some() {
-        let mut accepted = success.clone();
-        accepted["description"] = "A task carries out the request.".into();
-        accepted["headers"] = json!({"Location": header("The path of the task.")});
-        responses["202"] = accepted;
+        responses["202"] = accepted(&success);
     }
     responses["200"] = success;
     responses
+}
+
+/// The same body, for a request that a task continues.
+pub fn accepted(success: &Value) -> Value {
+    let mut accepted = success.clone();
+    accepted["description"] = "A task carries out the request.".into();
+    accepted["headers"] = json!({"Location": header("The path of the task.")});
+    accepted
 }
 
 pub fn json(schema: Value) -> Value {

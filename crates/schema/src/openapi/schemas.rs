@@ -6,9 +6,10 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Value, json};
 
 use super::{comment, described};
-use crate::ErrorCode;
+use crate::constraints::is_required;
+use crate::{ErrorCode, field_at, operations, values};
 
-/// A reply has all its fields. A request may leave out any, so its schema is another one.
+/// A reply has all its fields. A request may leave out most, so its schema is another one.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Use {
     Reply,
@@ -56,6 +57,11 @@ impl Schemas {
             let mut property = self.field(&field, usage);
             if usage == Use::Request || field.supports_presence() {
                 property = nullable(property);
+                if let Some(Value::Array(words)) = property.get_mut("enum")
+                    && !is_required(&field)
+                {
+                    words.push(Value::Null);
+                }
             }
             let about = comment(&field.parent_file(), field.path());
             schema["properties"][field.name()] = described(property, about);
@@ -65,19 +71,27 @@ impl Schemas {
                 schema["required"] =
                     message.fields().map(|field| field.name().to_owned()).collect();
             }
-            Use::Request => schema["additionalProperties"] = false.into(),
+            Use::Request => constrain_request(&mut schema, message),
         }
         described(schema, comment(&message.parent_file(), message.path()))
     }
 
     pub fn field(&mut self, field: &FieldDescriptor, usage: Use) -> Value {
-        match field.kind() {
-            Kind::Message(entry) if field.is_map() => {
-                let values = self.single(&entry.map_entry_value_field().kind(), usage);
-                json!({"type": "object", "additionalProperties": values})
-            }
-            kind if field.is_list() => json!({"type": "array", "items": self.single(&kind, usage)}),
-            kind => self.single(&kind, usage),
+        let kind = match field.kind() {
+            Kind::Message(entry) if field.is_map() => entry.map_entry_value_field().kind(),
+            kind => kind,
+        };
+        let mut single = self.single(&kind, usage);
+        let words = words(field, usage);
+        if !words.is_empty() {
+            single["enum"] = words.into();
+        }
+        if field.is_map() {
+            json!({"type": "object", "additionalProperties": single})
+        } else if field.is_list() {
+            json!({"type": "array", "items": single})
+        } else {
+            single
         }
     }
 
@@ -122,6 +136,46 @@ impl Schemas {
 
 pub fn reference(name: &str) -> Value {
     json!({"$ref": format!("#/components/schemas/{name}")})
+}
+
+/// The words that a reply can have, or that a request accepts.
+fn words(field: &FieldDescriptor, usage: Use) -> Vec<String> {
+    let mut words = values(field);
+    if usage == Use::Request && !words.is_empty() {
+        words.retain(|word| !word.is_empty());
+        // In a plain string, the empty one is the same as none.
+        if !(is_required(field) || field.supports_presence() || field.is_list() || field.is_map()) {
+            words.push(String::new());
+        }
+    }
+    words
+}
+
+/// Says which fields a request must have, and which others it may have.
+fn constrain_request(schema: &mut Value, message: &MessageDescriptor) {
+    schema["additionalProperties"] = false.into();
+    let required = required_in_body(message);
+    if !required.is_empty() {
+        schema["required"] = required.into();
+    }
+    let takers = operations().iter().filter(|op| op.method.input() == *message);
+    for name in takers.flat_map(|op| op.ignored_fields()) {
+        schema["properties"][name] = json!({"description": "Read-only, and ignored here."});
+    }
+}
+
+/// The required fields of a message, without those that the path of any operation with a body fills.
+pub fn required_in_body(message: &MessageDescriptor) -> Vec<String> {
+    let is_from_path = |field: &FieldDescriptor| {
+        operations().iter().filter(|op| op.has_request_body()).any(|op| {
+            // `{point.name}` also fills `point`.
+            let parents = op.path_fields().filter_map(|path| Some(path.rsplit_once('.')?.0));
+            let mut paths = op.path_fields().chain(parents);
+            paths.any(|path| field_at(&op.method.input(), path).as_ref() == Some(field))
+        })
+    };
+    let required = message.fields().filter(|field| is_required(field) && !is_from_path(field));
+    required.map(|field| field.name().to_owned()).collect()
 }
 
 fn nullable(mut schema: Value) -> Value {

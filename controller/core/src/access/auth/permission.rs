@@ -54,6 +54,7 @@ permissions! {
     VmDelete "vm.delete" Operator Pool "Delete VMs",
     VmExport "vm.export" Admin Pool "Download the disks of VMs and the contents of backups",
     VolumeManage "volume.manage" Operator Pool "Create, grow, rename and delete managed disks; on the cluster, also images and uploads",
+    VolumeFetch "volume.fetch" Admin Cluster "Have a node download images and OVAs from URLs, which can name servers in the hosts' networks",
     HostPaths "host.paths" Admin Cluster "Give VMs any file, device, bridge or tap of a host, which amounts to full control",
     StorageManage "storage.manage" Admin Cluster "Add, move and remove storages",
     NetworkFirewall "network.firewall" Operator Cluster "Set firewall rules, and quarantine VMs",

@@ -166,15 +166,19 @@ impl Vm {
 }
 
 impl Volume {
-    /// What it takes from a quota. Seeds, kernels and NVRAM disks are too small to matter.
+    /// What it takes from a quota. Seeds, kernels and NVRAM disks are too small to matter, and uploads
+    /// and exports are temporary.
     pub fn share(&self) -> Amounts {
         match self.kind {
             VolumeKind::Disk | VolumeKind::Snapshot => {
                 Amounts::disk(self.bytes.max(self.peak_bytes))
             }
-            VolumeKind::Image | VolumeKind::Seed | VolumeKind::Kernel | VolumeKind::Nvram => {
-                Amounts::default()
-            }
+            VolumeKind::Image
+            | VolumeKind::Seed
+            | VolumeKind::Kernel
+            | VolumeKind::Nvram
+            | VolumeKind::Upload
+            | VolumeKind::Export => Amounts::default(),
         }
     }
 }

@@ -258,7 +258,7 @@ impl State {
         }
     }
 
-    fn delete_volume(&mut self, at: u64, path: &str) -> Applied {
+    pub(super) fn delete_volume(&mut self, at: u64, path: &str) -> Applied {
         let is_live = |it: &&Volume| it.state != VolumeState::Deleting;
         let Some(volume) = self.catalog.volumes.get(path).filter(is_live).cloned() else {
             return Ok(Outcome::Unchanged);

@@ -12,13 +12,14 @@
 //! working on.
 
 pub(crate) mod apply;
+mod purge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bellwether_types::network::FirewallRule;
 use bellwether_types::vm::{DiskBus, DiskSpec, VmSpec};
-use bellwether_types::{Epoch, NodeId, VmId};
+use bellwether_types::{Epoch, NodeId, TaskId, VmId};
 
 use crate::command::Rejection;
 use crate::network::{Network, PortForward};
@@ -46,6 +47,8 @@ pub struct Catalog {
     pub last_network: u32,
     /// By path, the disks that have left a quarantined VM. A VM that gets one is quarantined too.
     pub quarantined: BTreeMap<String, Quarantine>,
+    /// By path, the disks that are deleted in the commit in which this task deletes their VM.
+    pub purged_by: BTreeMap<String, TaskId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,6 +70,10 @@ pub enum VolumeKind {
     Kernel,
     /// A VM's UEFI variables and TPM state. It is deleted when no VM has it.
     Nvram,
+    /// A file that an import converts. It is never complete, so it is deleted when its task ends.
+    Upload,
+    /// An OVA that waits for its download.
+    Export,
 }
 
 impl VolumeKind {
@@ -78,6 +85,8 @@ impl VolumeKind {
             Self::Snapshot => "snapshot",
             Self::Kernel => "kernel",
             Self::Nvram => "nvram",
+            Self::Upload => "upload",
+            Self::Export => "export",
         }
     }
 
@@ -88,7 +97,7 @@ impl VolumeKind {
 
     /// Whether operators refer to such a volume by its name.
     pub const fn is_named(self) -> bool {
-        matches!(self, Self::Disk | Self::Image)
+        matches!(self, Self::Disk | Self::Image | Self::Export)
     }
 }
 

@@ -5,22 +5,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::storage::catalog::Volume;
+use bellwether_core::storage::catalog::{VOLUME_BYTES_MAX, Volume, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Work};
 use bellwether_member::not_started;
 use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::new_volumes::{self, NewVolumes, Target};
-use super::volumes::kind_of;
-use crate::base::agents::within;
-use crate::base::files::{CALL_TIMEOUT, Worker, can_resume};
+use super::import::{Product, SOURCE, SOURCE_CHARS_MAX, STORED};
+use super::movers::{can_convert, stored_bytes};
+use crate::base::files::{Worker, can_resume};
 use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes, Target};
 use crate::tasks::{Begin, Job, Reply, Running, Task, job};
 
 pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
@@ -28,7 +28,6 @@ pub const UPLOAD: Job = job!(Upload, AdminApi::receive);
 /// A client that sends nothing for this long has given up. Skipping a long run of zeros takes it a while.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(3_600);
-const SOURCE_CHARS_MAX: usize = 256;
 const KEY_BYTES_MAX: usize = 256;
 const ROLE: &str = "the upload";
 
@@ -50,6 +49,14 @@ impl Default for Attempts {
     }
 }
 
+/// Whether the file of an upload that is converted has arrived.
+#[derive(Default)]
+struct IsStored(watch::Sender<bool>);
+
+pub(super) fn note_stored(task: &Task) {
+    task.parts.get::<IsStored>().0.send_replace(true);
+}
+
 /// Why an attempt has ended without a complete file.
 enum Failure {
     ClientGone,
@@ -62,7 +69,12 @@ impl AdminApi {
         mut frames: Streaming<v1::UploadFrame>,
     ) -> Result<v1::Volume, Status> {
         self.require_catalog()?;
-        let header = checked(next(&mut frames).await.ok().and_then(|frame| frame.header))?;
+        let mut header = checked(next(&mut frames).await.ok().and_then(|frame| frame.header))?;
+        // Until its upgrade is complete, the cluster stores a file as it comes, like the release before.
+        if header.format == "auto" && !can_convert(&self.controller.state()) {
+            header.format = "raw".into();
+        }
+        header.detach |= Product::of(&header.kind)? == Product::Vm;
         let task = self.task_for(&header)?;
         let (interrupted, interruption) = oneshot::channel();
         let attempt = async {
@@ -70,9 +82,19 @@ impl AdminApi {
             let _never_closed = task.parts.get::<Attempts>().0.send(attempt).await;
             interruption.await
         };
+        let mut is_stored = task.parts.get::<IsStored>().0.subscribe();
+        let stored = async { is_stored.wait_for(|it| *it).await.map(drop) };
         tokio::select! {
-            Ok(status) = attempt => Err(status),
+            biased;
+            Ok(()) = stored, if header.detach => Ok(v1::Volume {
+                kind: VolumeKind::Upload.as_str().into(),
+                name: header.name.clone(),
+                state: "creating".into(),
+                task: task.id().0,
+                ..Default::default()
+            }),
             ended = task.ended() => Ok(v1::WorkProgress::from_message(ended?).volume.unwrap_or_default()),
+            Ok(status) = attempt => Err(status),
         }
     }
 
@@ -93,7 +115,7 @@ impl AdminApi {
             ))),
             None if header.offset != 0 => Err(no_upload(kind, name)),
             None => {
-                let task = Task::new(self, Operation::Upload, !resume_key.is_empty());
+                let task = Task::new(self, Operation::Upload, !resume_key.is_empty() || header.detach);
                 self.spawn_job(&UPLOAD, header.encode_to_vec(), &task);
                 Ok(task)
             }
@@ -127,8 +149,11 @@ impl AdminApi {
         let (task, header) =
             self.find_upload(&kind, &name)?.ok_or_else(|| no_upload(&kind, &name))?;
         let mut offset = 0;
-        let path = NewVolumes::recall(&task, ROLE).filter(|_| can_resume(&self.controller.state()));
-        if let Some(path) = path {
+        let path = NewVolumes::recall(&task, ROLE).or_else(|| NewVolumes::recall(&task, SOURCE));
+        let path = path.filter(|_| can_resume(&self.controller.state()));
+        if task.recall::<()>(STORED).is_some() {
+            offset = header.bytes;
+        } else if let Some(path) = path {
             let (worker, file) = self.worker_for(&path, None).await?;
             offset = stored_bytes(&Target { file, worker }).await?;
         }
@@ -145,9 +170,15 @@ impl AdminApi {
         header: v1::UploadHeader,
         task: &Arc<Task>,
     ) -> Result<v1::WorkProgress, Status> {
+        let is_raw = matches!(header.format.as_str(), "" | "raw") && header.checksum.is_empty();
+        let (Product::Volume(kind), true) = (Product::of(&header.kind)?, is_raw) else {
+            let v1::UploadHeader { kind, name, storage, format, checksum, vm, .. } = header.clone();
+            let format = if format.is_empty() { "raw".into() } else { format };
+            let request = v1::ImportRequest { kind, name, storage, format, checksum, vm, ..Default::default() };
+            return self.import(task, request, &header.source, Some(&header)).await;
+        };
         let source = shorten(&header.source, SOURCE_CHARS_MAX);
-        let volume =
-            new_volumes::volume(kind_of(&header.kind)?, &header.name, &header.storage, &source);
+        let volume = new_volumes::volume(kind, &header.name, &header.storage, &source);
         let volume = Volume { bytes: header.bytes, ..volume };
         if !task.is_resumed {
             self.controller
@@ -160,7 +191,7 @@ impl AdminApi {
         let mut new = NewVolumes::of_task(task);
         let uploaded = async {
             let path = new.add(ROLE, volume, None).await?.file.path;
-            task.unless_cancelled(self.take_attempts(task, &path, header.bytes)).await?;
+            self.take_attempts(task, &path, &header).await?;
             new.finished.insert(path.clone(), header.bytes);
             new.finish_one(self.as_finished(&new, &path)?).await
         };
@@ -168,10 +199,19 @@ impl AdminApi {
         new.settle(uploaded).await
     }
 
-    /// Returns when the file is complete. A new attempt ends the one before, whose client may be gone unnoticed.
-    async fn take_attempts(&self, task: &Task, path: &str, bytes: u64) -> Result<(), Status> {
+    /// Returns when the file is complete.
+    pub(super) async fn take_attempts(&self, task: &Task, path: &str, header: &v1::UploadHeader) -> Result<(), Status> {
+        let has_key = !header.resume_key.is_empty();
+        if task.is_resumed && !has_key {
+            return Err(Status::aborted("the leader changed during the upload; start it again"));
+        }
+        let can_wait = has_key && task.keeps_running() && can_resume(&self.controller.state());
+        task.unless_cancelled(self.relay_attempts(task, (path, header.bytes), can_wait)).await
+    }
+
+    /// A new attempt ends the one before, whose client may be gone unnoticed.
+    async fn relay_attempts(&self, task: &Task, (path, bytes): (&str, u64), can_wait: bool) -> Result<(), Status> {
         let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
-        let can_wait = task.keeps_running() && can_resume(&self.controller.state());
         if task.is_resumed && can_wait {
             let stored = async {
                 let (worker, file) = self.worker_for(path, None).await?;
@@ -239,13 +279,12 @@ fn has_data(task: &Task) -> bool {
 fn checked(header: Option<v1::UploadHeader>) -> Result<v1::UploadHeader, Status> {
     let problem = match header.filter(|header| header.bytes > 0) {
         None => "the upload has no header, or is empty",
-        Some(it) if !matches!(it.format.as_str(), "" | "raw") => {
-            "the cluster takes only raw disks; import other formats with `bell image import`"
-        }
+        Some(it) if it.bytes > VOLUME_BYTES_MAX => "an upload can have at most 64 TiB",
+        Some(it) if it.name.is_empty() => "the upload has no name",
         Some(it) if it.resume_key.len() > KEY_BYTES_MAX => {
             "a resume key can have at most 256 bytes"
         }
-        Some(it) => return kind_of(&it.kind).map(|_| it),
+        Some(it) => return Ok(it),
     };
     Err(Status::invalid_argument(problem))
 }
@@ -255,12 +294,6 @@ fn no_upload(kind: &str, name: &str) -> Status {
     Status::not_found(format!(
         "there is no upload of {kind} `{name}` to continue; start it from the beginning"
     ))
-}
-
-/// How much need not be sent again.
-async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
-    let reply = worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await;
-    Ok(reply.map_err(|status| worker.failed(&status))?.into_inner().bytes)
 }
 
 async fn next(frames: &mut Streaming<v1::UploadFrame>) -> Result<v1::UploadFrame, Failure> {

@@ -1,23 +1,25 @@
-//! Downloads of a VM's disks. The leader relays the frames from a node to the client.
+//! Downloads of a VM's disks and of exports. The leader relays the frames from a node to the client.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::State;
 use bellwether_core::access::auth::Permission;
-use bellwether_core::storage::catalog::CopiedAt;
+use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
 use bellwether_types::DiskFormat;
+use bellwether_types::vm::VmSpec;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::volumes::at_rest;
 use crate::base::commit::refusal;
 use crate::base::files::Worker;
 use crate::base::rpc::BoxStream;
 use crate::scope::handler::AdminApi;
+use crate::storage::volumes::at_rest;
 use crate::tasks::{Begin, Task};
 
 /// A client that reads nothing for this long has given up.
@@ -36,11 +38,39 @@ impl AdminApi {
         if disk.is_none_or(|disk| disk.format != DiskFormat::Raw) {
             return Err(Status::not_found(format!("VM {} has no raw disk {path}", vm.spec.name)));
         }
-        if self.controller.state().volume_at(Path::new(&path)).is_none() {
-            let action = "downloading a file that is not a managed disk";
-            self.scope.require(Permission::HostPaths, "", action)?;
+        self.check_may_read(&self.controller.state(), &path)?;
+        let subject = format!("download of a disk of VM {}", vm.spec.name);
+        let (pool, targets) = (vm.profile.pool, vec![Target::Vm(vm.id)]);
+        let begin = Begin { subject, pool, targets, ..Begin::default() };
+        self.send_file(&path, begin, Some((&vm.spec, copied))).await
+    }
+
+    pub async fn download_export(
+        &self,
+        v1::DownloadExportRequest { name }: v1::DownloadExportRequest,
+    ) -> Result<BoxStream<v1::DataFrame>, Status> {
+        let v1::Volume { path, pool, .. } = self.find_volume(VolumeKind::Export, &name)?;
+        self.scope.require(Permission::VmExport, &pool, "this request")?;
+        let subject = format!("download of export {name}");
+        self.send_file(&path, Begin { subject, pool, ..Begin::default() }, None).await
+    }
+
+    pub(super) fn check_may_read(&self, state: &State, path: &str) -> Result<(), Status> {
+        match state.volume_at(Path::new(path)) {
+            Some(_) => Ok(()),
+            None => self.scope.require(Permission::HostPaths, "", "reading a file that is not a managed disk"),
         }
-        let (worker, file) = self.worker_for(&path, Some(&vm.spec)).await?;
+    }
+
+    /// The download of a VM's disk fails if the VM is started meanwhile.
+    async fn send_file(
+        &self,
+        path: &str,
+        begin: Begin,
+        of_vm: Option<(&VmSpec, CopiedAt)>,
+    ) -> Result<BoxStream<v1::DataFrame>, Status> {
+        let (spec, copied) = of_vm.unzip();
+        let (worker, file) = self.worker_for(path, spec).await?;
         let source = worker
             .client
             .clone()
@@ -48,13 +78,6 @@ impl AdminApi {
             .await
             .map_err(|it| worker.failed(&it))?
             .into_inner();
-        let subject = format!("download of a disk of VM {}", vm.spec.name);
-        let begin = Begin {
-            subject,
-            pool: vm.profile.pool,
-            targets: vec![Target::Vm(vm.id)],
-            ..Begin::default()
-        };
         let (api, (client, frames)) = (self.clone(), mpsc::channel(4));
         // It ends with the client or the leadership at the latest.
         tokio::spawn(async move {
@@ -77,7 +100,7 @@ impl AdminApi {
 async fn relay(
     task: &Arc<Task>,
     (worker, mut source): (&Worker, Streaming<v1::DataFrame>),
-    copied: CopiedAt,
+    copied: Option<CopiedAt>,
     client: &Frames,
 ) -> Result<v1::DataFrame, Status> {
     loop {
@@ -87,7 +110,7 @@ async fn relay(
         };
         let frame =
             frame.ok_or_else(|| worker.failed(&Status::aborted("the download ended early")))?;
-        task.controller.state().check_unchanged(copied).map_err(refusal)?;
+        copied.map_or(Ok(()), |it| task.controller.state().check_unchanged(it)).map_err(refusal)?;
         if frame.last {
             return Ok(frame);
         }

@@ -1,0 +1,46 @@
+//! Deletes a VM, its checkpoints and its disks in one commit: the last one of the VM's deletion.
+
+use crate::apply::Applied;
+use crate::command::{Outcome, Rejection};
+use crate::state::State;
+use crate::tasks::task::{TaskKind, TaskRequest};
+
+impl State {
+    pub(crate) fn begin_purge(
+        &mut self,
+        at: u64,
+        request: TaskRequest,
+        disks: Vec<String>,
+    ) -> Applied {
+        if request.kind != TaskKind::Delete {
+            return Err(Rejection::invalid("only the deletion of a VM can delete its disks"));
+        }
+        // Checkpoints refuse a plain deletion. This one takes them along, so the check must not see them.
+        let (id, mut checkpoints) = (request.vm, (Vec::new(), Vec::new()));
+        let mut swap = |state: &mut Self| {
+            if let Some(vm) = state.vms.get_mut(&id) {
+                std::mem::swap(&mut vm.checkpoints, &mut checkpoints.0);
+                std::mem::swap(&mut vm.profile.checkpoints, &mut checkpoints.1);
+            }
+        };
+        swap(self);
+        let outcome = self.begin_task(at, request, None);
+        swap(self);
+        let outcome = outcome?;
+        if let Outcome::Task(task) = outcome {
+            self.catalog.purged_by.extend(disks.into_iter().map(|path| (path, task)));
+        }
+        Ok(outcome)
+    }
+
+    /// A disk that another VM has got meanwhile stays.
+    pub(crate) fn settle_purges(&mut self, at: u64) {
+        for (path, id) in std::mem::take(&mut self.catalog.purged_by) {
+            match self.tasks.get(&id).map(|task| &task.outcome) {
+                Some(None) => _ = self.catalog.purged_by.insert(path, id),
+                Some(Some(Ok(()))) => _ = self.delete_volume(at, &path),
+                Some(Some(Err(_))) | None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,319 @@
+//! Creates a VM from an OVA: what the appliance suggests, under the caller's options and within what the nodes have.
+
+use std::collections::BTreeMap;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::{Volume, VolumeKind};
+use bellwether_core::tasks::work;
+use bellwether_core::vm::hardware::drives::is_hard_disk;
+use bellwether_core::{RejectionKind, State, Vm};
+use bellwether_import::{Devices, Machine};
+use bellwether_proto::v1;
+use bellwether_types::capability::{HYPERV, TPM, UEFI};
+use bellwether_types::spec::NAME_LEN_MAX;
+use bellwether_types::text::{excerpt, shorten};
+use bellwether_types::vm::{DiskBus, Firmware, Hardware, MachineType, NicModel};
+use bellwether_types::{DISKS_MAX, NICS_MAX, VmId};
+use tonic::Status;
+
+use super::import::Import;
+use super::movers::{self, stored_bytes};
+use crate::backup::mover::Job;
+use crate::base::commit::refusal;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::{Running, Step};
+use crate::vms::provision::{Extras, make_room, new_id};
+use crate::vms::start::created;
+
+const DEFAULT_NETWORK: &str = "default";
+/// An appliance is untrusted, and its sentences end in the replicated state.
+const SENTENCES_MAX: usize = 32;
+const SENTENCE_CHARS_MAX: usize = 300;
+
+/// A VM that has passed the checks. Its first disks are the appliance's, and then comes its CD.
+struct Plan {
+    vm: Vm,
+    extras: Extras,
+    has_cd: bool,
+    notes: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl AdminApi {
+    pub async fn plan_import(&self, request: v1::PlanImportRequest) -> Result<v1::ImportPlan, Status> {
+        let v1::PlanImportRequest { appliance, name, mut storage, vm } = request;
+        let mut options = vm.unwrap_or_default();
+        self.require_conversions()?;
+        self.check_appliance_options(&name, &mut storage, &mut options)?;
+        let Some(appliance) = appliance else { return Ok(v1::ImportPlan::default()) };
+        let Plan { vm, notes, warnings, .. } = self.plan_vm(new_id(), &appliance, &name, &options)?;
+        let spec = v1::VmSpec { disks: Vec::new(), ..(&vm.spec).into() };
+        Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
+    }
+
+    /// Checks what does not depend on the appliance, and chooses the pool and the storage.
+    pub(super) fn check_appliance_options(
+        &self,
+        name: &str,
+        storage: &mut String,
+        options: &mut v1::ApplianceOptions,
+    ) -> Result<(), Status> {
+        {
+            let state = self.controller.state();
+            options.pool = self.scope.pool_for_new(&state, &options.pool)?;
+            let pool = options.pool.clone();
+            let mut disk = v1::NewDisk { storage: storage.clone(), pool, ..Default::default() };
+            self.scope.place_disk(&state, &mut disk)?;
+            state.storage(&disk.storage).map_err(refusal)?;
+            *storage = disk.storage;
+        }
+        self.scope.require(Permission::VmCreate, &options.pool, "importing a VM")?;
+        self.scope.check_start(options.start, &options.pool)?;
+        // The smallest appliance shows what is wrong with the name and the options.
+        let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
+        let smallest = v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
+        self.plan_vm(new_id(), &smallest, &name, options).map(drop)
+    }
+
+    fn plan_vm(
+        &self,
+        id: VmId,
+        appliance: &v1::Appliance,
+        name: &str,
+        options: &v1::ApplianceOptions,
+    ) -> Result<Plan, Status> {
+        let (disk_count, machine) = (appliance.disk_count as usize, Machine::from(appliance));
+        if disk_count > DISKS_MAX || machine.networks.len() > NICS_MAX {
+            let text = format!("a VM has at most {DISKS_MAX} disks and {NICS_MAX} NICs");
+            return Err(Status::invalid_argument(text));
+        }
+        let (mut notes, mut warnings) = (bounded(&appliance.notes), bounded(&appliance.warnings));
+        let (mut devices, network) = {
+            let state = self.controller.state();
+            (choose(&state, &machine.devices, options)?, find_network(&state, &options.network)?)
+        };
+        let has_cd = appliance.has_cd && options.machine != MachineType::Virt1.as_str();
+        if has_cd {
+            devices.hardware.machine = MachineType::Pc1;
+        }
+        let losses = [
+            (appliance.has_cd && !has_cd, "The ISO is left out: the machine type virt-1 has no CD drive"),
+            (
+                devices.hardware.tpm,
+                "An OVA holds no TPM state, so the TPM starts empty: a guest that has sealed its disk key needs its \
+                 recovery key",
+            ),
+            (
+                network.is_none() && !machine.networks.is_empty(),
+                "There is no network `default`, so the VM gets no NICs; add them with `bell vm nic add`",
+            ),
+        ];
+        warnings.extend(losses.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+        notes.push(describe(&devices));
+        // Without a new seed, the guest would keep its network configuration for the MAC addresses of the exported VM.
+        let cloud_init = machine.cloud_init.then(v1::CloudInit::default);
+        notes.extend(machine.cloud_init.then(|| {
+            "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP".into()
+        }));
+        let buses = std::iter::repeat_n(devices.disk_bus, disk_count).chain(has_cd.then_some(DiskBus::Cdrom));
+        let disk = |bus: DiskBus| v1::Disk {
+            bus: bus.to_string(),
+            read_only: bus == DiskBus::Cdrom,
+            ..Default::default()
+        };
+        let model = devices.nic_model.to_string();
+        let nic = network.map(|network| v1::Nic { network, model, ..Default::default() });
+        let spec = v1::VmSpec {
+            name: if name.is_empty() { vm_name(&machine.name) } else { name.to_owned() },
+            vcpus: options.vcpus.unwrap_or(machine.vcpus),
+            memory_mib: options.memory_mib.unwrap_or(machine.memory_mib),
+            disks: buses.map(disk).collect(),
+            nics: machine.networks.iter().filter_map(|_| nic.clone()).collect(),
+            hardware: Some((&devices.hardware).into()),
+            ..Default::default()
+        };
+        let (vm, extras) = self.check_vm(id, spec, &options.pool, cloud_init)?;
+        Ok(Plan { vm, extras, has_cd, notes, warnings })
+    }
+
+    fn check_vm(
+        &self,
+        id: VmId,
+        spec: v1::VmSpec,
+        pool: &str,
+        cloud_init: Option<v1::CloudInit>,
+    ) -> Result<(Vm, Extras), Status> {
+        let count = spec.disks.len();
+        let mut request = v1::CreateVmRequest { spec: Some(spec), pool: pool.into(), ..Default::default() };
+        let places = make_room(&mut request, count)?;
+        let mut vm = self.draft(id, request, &places)?;
+        let extras = self.plan_extras(&mut vm, cloud_init)?;
+        self.controller.state().check_new_vm(&vm).map_err(|mut rejection| {
+            if rejection.kind == RejectionKind::Invalid {
+                rejection.text += "; options such as --memory and --vcpus override the OVA";
+            }
+            refusal(rejection)
+        })?;
+        Ok((vm, extras))
+    }
+}
+
+impl Import<'_> {
+    /// `job` names the OVA, which is complete.
+    pub(super) async fn create_vm(
+        &self,
+        new: &mut NewVolumes,
+        job: v1::ImportJob,
+    ) -> Result<v1::WorkProgress, Status> {
+        let (api, task, options) = (self.api, self.task, self.request.vm.clone().unwrap_or_default());
+        let plan = |appliance: v1::Appliance| {
+            api.plan_vm(task.new_vm_id(0), &appliance, &self.request.name, &options)
+        };
+        let job = v1::ImportJob { is_appliance: true, configuration: options.configuration.clone(), ..job };
+        let first = plan(self.read(v1::ImportJob { only_describes: true, ..job.clone() }).await?)?;
+        let name = &first.vm.spec.name;
+        if self.request.name.is_empty() && task.recall::<()>("name").is_none() {
+            let _name = Running::reserve_name(&api.controller, name).await?;
+            task.note(Step::new("name", &()).using(work::Target::NewVm(name.clone()))).await?;
+        }
+        let mut targets = Vec::new();
+        let disks = first.vm.spec.disks.iter().filter(|it| is_hard_disk(it) && !it.read_only);
+        for index in 0..disks.count() {
+            let volume = self.volume(VolumeKind::Disk, &api.free_disk_name(name));
+            let volume = Volume { pool: options.pool.clone(), ..volume };
+            targets.push(new.add(&format!("disk {index}"), volume, None).await?);
+        }
+        let mut cd = None;
+        if first.has_cd {
+            let volume = self.volume(VolumeKind::Image, &free_cd_name(&api.controller.state(), name));
+            cd = Some(new.add("the CD", volume, None).await?);
+        }
+        let convert = || async {
+            let mut disks = BTreeMap::new();
+            for (index, target) in (0..).zip(&targets) {
+                if stored_bytes(target).await? == 0 {
+                    disks.insert(index, target.file.clone());
+                }
+            }
+            let cd = cd.as_ref().map(|it| it.file.clone());
+            self.read(v1::ImportJob { disks, cd, checksum: String::new(), ..job.clone() }).await
+        };
+        // Only now is it known whether the ISO is there. If not, the leader removes its volume.
+        let whole = task.despite_last_leader(convert).await?;
+        let whole = v1::Appliance { disk_count: targets.len() as u32, ..whole };
+        let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
+        for (disk, target) in vm.spec.disks.iter_mut().zip(targets.iter().chain(cd.iter().filter(|_| has_cd))) {
+            self.finish(new, target).await?;
+            disk.path = target.file.path.clone().into();
+        }
+        api.write_extras(new, &mut vm, extras).await?;
+        let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes: warnings, ..Default::default() };
+        api.commit_provision(vm, new, None, created(&done, options.start)).await.map(|()| done)
+    }
+
+    async fn read(&self, job: v1::ImportJob) -> Result<v1::Appliance, Status> {
+        let described = movers::run(self.task, &[&self.request.storage], Job::Import(job)).await?;
+        described.ok_or_else(|| Status::internal("the data mover has described no appliance"))
+    }
+}
+
+fn bounded(sentences: &[String]) -> Vec<String> {
+    sentences.iter().take(SENTENCES_MAX).map(|it| shorten(it, SENTENCE_CHARS_MAX)).collect()
+}
+
+/// The named network, which must exist, or else `default` if it does.
+fn find_network(state: &State, name: &str) -> Result<Option<String>, Status> {
+    let wanted = if name.is_empty() { DEFAULT_NETWORK } else { name };
+    match state.catalog.networks.contains_key(wanted) {
+        false if !name.is_empty() => Err(Status::not_found(format!(
+            "there is no network `{}`; see `bell network list`",
+            excerpt(name)
+        ))),
+        exists => Ok(exists.then(|| wanted.to_owned())),
+    }
+}
+
+fn free_cd_name(state: &State, vm: &str) -> String {
+    let others = (2..u32::MAX).map(|number| format!("{vm}-cd-{number}"));
+    let mut names = std::iter::once(format!("{vm}-cd")).chain(others);
+    names.find(|name| state.find_volume(VolumeKind::Image, name).is_none()).unwrap_or_default()
+}
+
+/// Makes a valid name of any text, such as `Ubuntu 24.04 (x64)`.
+fn vm_name(text: &str) -> String {
+    let words = text.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    words.collect::<Vec<_>>().join("-").chars().take(NAME_LEN_MAX).collect()
+}
+
+fn choose(state: &State, suggested: &Devices, options: &v1::ApplianceOptions) -> Result<Devices, Status> {
+    let has = |name: &str| state.nodes.values().any(|node| node.capabilities.contains(name));
+    choose_within(suggested, options, has)
+}
+
+/// `has` says whether any node has a capability.
+fn choose_within(
+    suggested: &Devices,
+    options: &v1::ApplianceOptions,
+    has: impl Fn(&str) -> bool,
+) -> Result<Devices, Status> {
+    let is_plain = options.machine == MachineType::Virt1.as_str();
+    let base = if is_plain { Devices::default() } else { suggested.clone() };
+    let (old, or) = (v1::Hardware::from(&base.hardware), |new: &str, old: String| {
+        if new.is_empty() { old } else { new.to_owned() }
+    });
+    let hardware = Hardware::try_from(v1::Hardware {
+        machine: or(&options.machine, old.machine),
+        firmware: or(&options.firmware, old.firmware),
+        display: or(&options.display, old.display),
+        tpm: options.tpm.unwrap_or(old.tpm),
+        // A guest runs without them.
+        hyperv: options.hyperv.unwrap_or(old.hyperv && has(HYPERV)),
+        boot_order: options.boot_order.clone().map_or(old.boot_order, |it| it.devices),
+    })?;
+    let invalid = Status::invalid_argument;
+    if hardware.firmware == Firmware::Uefi && !has(UEFI) {
+        return Err(invalid("the VM needs UEFI; install the package ovmf on the nodes, or give --firmware bios"));
+    }
+    if hardware.tpm && !has(TPM) {
+        return Err(invalid("the VM needs a TPM; install the package swtpm on the nodes, or give --tpm off"));
+    }
+    let disk_bus = DiskBus::from_word(&or(&options.disk_bus, base.disk_bus.to_string()));
+    let disk_bus = disk_bus.filter(|bus| matches!(bus, DiskBus::Virtio | DiskBus::Sata));
+    let nic_model = NicModel::from_word(&or(&options.nic_model, base.nic_model.to_string()));
+    let chosen = Devices {
+        hardware,
+        disk_bus: disk_bus.ok_or_else(|| invalid("the bus of the disks is virtio or sata"))?,
+        nic_model: nic_model.ok_or_else(|| invalid("the model of the NICs is virtio or e1000"))?,
+    };
+    Ok(if options.machine.is_empty() { chosen.with_machine_type() } else { chosen })
+}
+
+/// The choice as the options that would make it.
+fn describe(Devices { hardware, disk_bus, nic_model }: &Devices) -> String {
+    let Hardware { machine, firmware, display, tpm, hyperv, .. } = hardware;
+    let [tpm, hyperv] = [tpm, hyperv].map(|is_on| if *is_on { "on" } else { "off" });
+    format!(
+        "the VM gets --machine {machine} --firmware {firmware} --display {display} --tpm {tpm} --hyperv {hyperv} \
+         --disk-bus {disk_bus} --nic-model {nic_model}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_override_the_appliance_and_the_nodes_limit_it() {
+        let hardware = Hardware { firmware: Firmware::Uefi, hyperv: true, ..Hardware::default() };
+        let suggested = Devices { hardware, disk_bus: DiskBus::Sata, ..Devices::default() };
+        let with = |options: &v1::ApplianceOptions, only: &str| choose_within(&suggested, options, |it| it == only);
+        let none = v1::ApplianceOptions::default();
+        assert!(with(&none, TPM).unwrap_err().message().contains("ovmf"));
+        let chosen = with(&none, UEFI).unwrap();
+        assert!(chosen.hardware.is_pc() && !chosen.hardware.hyperv);
+        let plain = v1::ApplianceOptions { machine: "virt-1".into(), ..none.clone() };
+        assert_eq!(with(&plain, TPM).unwrap(), Devices::default());
+        assert!(with(&v1::ApplianceOptions { disk_bus: "cdrom".into(), ..none }, UEFI).is_err());
+    }
+}

@@ -1,0 +1,265 @@
+//! Writes a VM as an OVA on a storage, from where a client downloads it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_core::Vm;
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{CatalogChange, CopiedAt, Volume, VolumeKind, VolumeState};
+use bellwether_core::tasks::work::Target;
+use bellwether_proto::v1;
+use bellwether_types::Epoch;
+use bellwether_types::vm::DiskBus;
+use prost::Message;
+use tonic::Status;
+
+use super::movers::{self, stored_bytes};
+use crate::backup::mover;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::rpc::BoxStream;
+use crate::base::{agents, files};
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes};
+use crate::storage::volumes::at_rest;
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
+
+const KEPT_MS: u64 = 24 * 3_600_000;
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
+/// Exports count against no quota, so the users of a pool can keep only so many.
+const PER_POOL_MAX: usize = 8;
+
+impl AdminApi {
+    pub async fn export_vm(
+        &self,
+        request: v1::ExportRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&EXPORT, &request).await
+    }
+
+    async fn write_ova(
+        &self,
+        mut request: v1::ExportRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        self.require_conversions()?;
+        let vm = self.find_vm(&request.vm)?;
+        request.vm = vm.id.to_string();
+        at_rest(&vm)?;
+        let copied = CopiedAt { vm: vm.id, epoch: Epoch(task.once("epoch", vm.epoch.0).await?) };
+        self.controller.state().check_unchanged(copied).map_err(refusal)?;
+        let (mut job, storages, notes) = self.plan_export(&vm, &mut request.storage, task)?;
+        let (name, pool) = (&vm.spec.name, vm.profile.pool.clone());
+        let subject = format!("export of VM {name}");
+        let (targets, stored) = (vec![Target::Vm(vm.id)], request.encode_to_vec());
+        task.begin(Begin { subject, pool: pool.clone(), targets, request: stored }).await?;
+        let (own_name, source) = (format!("{name}-{}", task.suffix()), format!("VM {name}"));
+        let volume = new_volumes::volume(VolumeKind::Export, &own_name, &request.storage, &source);
+        let mut new = NewVolumes::of_task(task);
+        let written = async {
+            let target = new.add("the OVA", Volume { pool, ..volume }, None).await?;
+            job.target = Some(target.file.clone());
+            let storages = Vec::from_iter(storages.iter().map(String::as_str));
+            let write = || async {
+                if stored_bytes(&target).await? == 0 {
+                    movers::run(task, &storages, mover::Job::Export(job.clone())).await?;
+                }
+                stored_bytes(&target).await
+            };
+            let (bytes, path) = (task.despite_last_leader(write).await?, target.file.path.clone());
+            self.controller.state().check_unchanged(copied).map_err(refusal)?;
+            new.finished.insert(path.clone(), bytes);
+            let volume = Some(self.as_finished(&new, &path)?);
+            let done = v1::WorkProgress { volume, vm_id: request.vm, notes, ..Default::default() };
+            let finish = Change::Catalog(CatalogChange::FinishVolume { path, bytes });
+            new.commit(Step::result(done.clone()), finish).await.map(|_| done)
+        };
+        let written = written.await;
+        new.settle(written).await
+    }
+
+    /// Returns the job without its target, the storages that it uses, and the warnings. It chooses `storage`.
+    fn plan_export(
+        &self,
+        vm: &Vm,
+        storage: &mut String,
+        task: &Task,
+    ) -> Result<(v1::ExportJob, Vec<String>, Vec<String>), Status> {
+        let (state, pool) = (self.controller.state(), &vm.profile.pool);
+        let is_own = |it: &&Volume| it.kind == VolumeKind::Export && it.pool == *pool;
+        let kept = state.catalog.volumes.values().filter(is_own).count();
+        if self.scope.is_delegated() && !task.is_resumed && kept >= PER_POOL_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "pool {pool} has {PER_POOL_MAX} exports; download or delete one, or wait a day until they expire"
+            )));
+        }
+        let shown = self.describe(&state, vm);
+        let spec = shown.spec.clone().unwrap_or_default();
+        let (mut disks, mut storages) = (Vec::new(), Vec::new());
+        for v1::Disk { path, format, .. } in hard_disks(&shown, &spec) {
+            self.check_may_read(&state, path)?;
+            storages.push(state.storage_of(Path::new(path)).to_owned());
+            disks.push(v1::ExportedDisk { file: Some(files::file_ref(&state, path)), format: format.clone() });
+        }
+        if storage.is_empty() {
+            *storage = storages.first().cloned().unwrap_or_else(|| state.storage_of(Path::new("")).into());
+        } else if !task.is_resumed {
+            state.storage(storage).map_err(refusal)?;
+            self.scope.check_storage(&state, pool, storage)?;
+        }
+        storages.push(storage.clone());
+        let (appliance, storage) = (Some(appliance(&shown, &spec)), agents::storage(&state));
+        Ok((v1::ExportJob { appliance, disks, target: None, storage }, storages, losses(&shown, &spec)))
+    }
+}
+
+/// Deletes the exports that nobody has deleted within a day. Runs while this controller leads.
+pub async fn expire(controller: Arc<Controller>) {
+    loop {
+        let before_ms = controller.clock.now_ms().saturating_sub(KEPT_MS);
+        let is_expired = |it: &Volume| {
+            (it.kind, it.state) == (VolumeKind::Export, VolumeState::Ready) && it.created_at < before_ms
+        };
+        let paths: Vec<String> = (controller.state().catalog.volumes.iter())
+            .filter(|(_, it)| is_expired(it))
+            .map(|(path, _)| path.clone())
+            .collect();
+        for path in paths {
+            if let Err(status) = files::delete_volume(&controller, &path).await {
+                tracing::warn!(path, error = status.message(), "cannot delete an expired export");
+            }
+        }
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+    }
+}
+
+/// The disks without the seed, the CD and the NVRAM.
+fn hard_disks<'a>(vm: &'a v1::Vm, spec: &'a v1::VmSpec) -> impl Iterator<Item = &'a v1::Disk> {
+    let others = [DiskBus::Cdrom.as_str(), DiskBus::Nvram.as_str()];
+    spec.disks
+        .iter()
+        .filter(move |disk| disk.path != vm.seed && !others.contains(&disk.bus.as_str()))
+}
+
+/// A warning for each loss that the guest or its network would notice.
+fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
+    // All fields are named, so that a new one does not compile until it has been decided on (ADR 0053).
+    #[rustfmt::skip]
+    let v1::Vm {
+        state_file, quarantined, networks,
+        // Exported.
+        spec: _, seed: _,
+        // Settings of this cluster, which an OVA has no place for.
+        rules: _, arbiter: _, tags: _, description: _, values: _, heartbeat_restart_s: _, cpu_weight: _,
+        cpu_limit_percent: _, quarantine_allow: _, pool: _, next_spec: _, next_changes: _, cdrom_image: _,
+        // No settings.
+        id: _, desired: _, state: _, reason: _, epoch: _, node: _, task: _, fence_proof: _, pending: _, guest_agent: _,
+        checkpoints: _, balloon: _, addresses: _, guest: _, managed_disks: _, last_backup_ms: _,
+        last_backup_repository: _, restoring_backup: _, failover_suspension: _, violations: _,
+    } = vm;
+    let mut warnings = Vec::new();
+    let mut warn = |what: &str| warnings.push(format!("An OVA cannot hold {what}"));
+    if *quarantined || networks.iter().any(|nic| !nic.firewall.is_empty()) {
+        warn("a quarantine or firewall rules: the exported VM has none");
+    }
+    if spec.disks.iter().any(|disk| disk.bus == DiskBus::Nvram.as_str()) {
+        warn("UEFI variables or TPM state: the guest loses its boot entries and sealed keys");
+    }
+    if !spec.kernel.is_empty() {
+        warn(&format!(
+            "the kernel file {}: the exported VM boots only if a disk has a boot loader",
+            spec.kernel
+        ));
+    }
+    if state_file.is_some() {
+        warn("saved memory: the disks are as after a power loss");
+    }
+    warnings
+}
+
+fn appliance(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::Appliance {
+    #[rustfmt::skip]
+    let v1::VmSpec {
+        name, vcpus, memory_mib, nics, hardware, disks: _,
+        // An OVA has no place for these.
+        kernel: _, initrd: _, cmdline: _, possible_owners: _, priority: _, restart: _, cpu: _, oem_strings: _,
+        memory_target_mib: _,
+    } = spec;
+    let network = |nic: &v1::Nic| {
+        let named = vm.networks.iter().find(|it| it.mac == nic.mac).map(|it| &it.network);
+        let mut names = named.into_iter().chain([&nic.bridge, &nic.tap]);
+        names.find(|name| !name.is_empty()).cloned().unwrap_or_default()
+    };
+    v1::Appliance {
+        name: name.clone(),
+        vcpus: *vcpus,
+        memory_mib: *memory_mib,
+        networks: nics.iter().map(network).collect(),
+        hardware: hardware.clone(),
+        disk_bus: hard_disks(vm, spec).next().map(|it| it.bus.clone()).unwrap_or_default(),
+        nic_model: nics.first().map(|it| it.model.clone()).unwrap_or_default(),
+        cloud_init: !vm.seed.is_empty(),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_import::{Devices, Machine};
+    use bellwether_types::vm::{BootDevice, Display, Firmware, Hardware, MachineType, NicModel};
+
+    use super::*;
+
+    #[test]
+    fn an_ova_keeps_what_the_manual_says() {
+        let hardware = Hardware {
+            machine: MachineType::Pc1,
+            firmware: Firmware::Uefi,
+            display: Display::Vga,
+            tpm: true,
+            hyperv: true,
+            boot_order: vec![BootDevice::Network],
+        };
+        let disk = |path: &str, bus: &str| v1::Disk {
+            path: path.into(),
+            bus: bus.into(),
+            ..<_>::default()
+        };
+        let spec = v1::VmSpec {
+            name: "web".into(),
+            vcpus: 2,
+            memory_mib: 128,
+            kernel: "/kernel".into(),
+            disks: vec![
+                disk("/seed", ""),
+                disk("/cd", "cdrom"),
+                disk("/nvram", "nvram"),
+                disk("/root", "sata"),
+            ],
+            nics: vec![v1::Nic { bridge: "br0".into(), model: "e1000".into(), ..<_>::default() }],
+            hardware: Some((&hardware).into()),
+            ..<_>::default()
+        };
+        let vm = v1::Vm {
+            seed: "/seed".into(),
+            quarantined: true,
+            state_file: Some(<_>::default()),
+            networks: vec![v1::NicNetwork { network: "lan".into(), ..<_>::default() }],
+            ..<_>::default()
+        };
+        let devices = Devices { hardware, disk_bus: DiskBus::Sata, nic_model: NicModel::E1000 };
+        let (name, networks) = ("web".into(), vec!["lan".into()]);
+        assert_eq!(
+            Machine::from(&appliance(&vm, &spec)),
+            Machine { name, vcpus: 2, memory_mib: 128, networks, devices, cloud_init: true }
+        );
+        assert!(hard_disks(&vm, &spec).map(|disk| &disk.path).eq(["/root"]));
+        let warnings = losses(&vm, &spec).join("\n");
+        for lost in ["quarantine", "TPM state", "/kernel", "saved memory"] {
+            assert!(warnings.contains(lost), "{warnings}");
+        }
+    }
+}

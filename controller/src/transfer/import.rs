@@ -1,0 +1,224 @@
+//! Turns an upload or a download into a disk, an image or a VM.
+
+use std::sync::Arc;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::storage::catalog::{Volume, VolumeKind};
+use bellwether_core::tasks::work;
+use bellwether_import::{Checksum, Format, Location};
+use bellwether_proto::v1;
+use bellwether_types::text::{excerpt, shorten};
+use prost::Message;
+use tonic::Status;
+
+use super::movers::{self, stored_bytes};
+use crate::backup::mover;
+use crate::base::commit::refusal;
+use crate::base::rpc::BoxStream;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::{self, NewVolumes, Target};
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const IMPORT: Job = job!(Import, AdminApi::import_from_url);
+
+/// The role of the volume that holds the file as it came.
+pub(super) const SOURCE: &str = "the source";
+/// The step after which that file is complete.
+pub(super) const STORED: &str = "stored";
+pub(super) const SOURCE_CHARS_MAX: usize = 256;
+const URL_BYTES_MAX: usize = 8 << 10;
+const SECTOR_BYTES: u64 = 512;
+
+/// What an import creates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Product {
+    Volume(VolumeKind),
+    Vm,
+}
+
+impl Product {
+    pub fn of(kind: &str) -> Result<Self, Status> {
+        match kind {
+            "disk" => Ok(Self::Volume(VolumeKind::Disk)),
+            "image" => Ok(Self::Volume(VolumeKind::Image)),
+            "vm" => Ok(Self::Vm),
+            _ => Err(Status::invalid_argument("the kind of an import is disk, image or vm")),
+        }
+    }
+}
+
+/// One import whose request has been checked.
+pub(super) struct Import<'a> {
+    pub api: &'a AdminApi,
+    pub task: &'a Arc<Task>,
+    /// With its storage and its pool chosen.
+    pub request: v1::ImportRequest,
+    /// Where the file comes from, for display.
+    pub source: String,
+}
+
+impl AdminApi {
+    pub async fn import_url(
+        &self,
+        request: v1::ImportRequest,
+    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
+        self.run_task(&IMPORT, &request).await
+    }
+
+    async fn import_from_url(
+        &self,
+        request: v1::ImportRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        self.scope.require(Permission::VolumeManage, "", "an import")?;
+        let url = Location::parse(request.url.as_str().into()).ok();
+        let url = url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);
+        let url = url.ok_or_else(|| {
+            Status::invalid_argument("the URL is invalid; give an http or https URL of at most 8 KiB")
+        })?;
+        self.import(task, request, &url.to_string(), None).await
+    }
+
+    /// The job of an import. The file comes from the client of `upload`, or else from the request's URL.
+    pub(super) async fn import(
+        &self,
+        task: &Arc<Task>,
+        request: v1::ImportRequest,
+        source: &str,
+        upload: Option<&v1::UploadHeader>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let product = Product::of(&request.kind)?;
+        let start = product == Product::Vm && request.vm.as_ref().is_some_and(|it| it.start);
+        let create = async {
+            let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
+            let source = shorten(source, SOURCE_CHARS_MAX);
+            let mut import = Import { api: self, task, request, source };
+            import.check(product)?;
+            import.begin(product, upload.is_some(), stored).await?;
+            let mut new = NewVolumes::of_task(task);
+            let done = import.run(&mut new, product, upload).await;
+            new.settle(done).await
+        };
+        self.create_and_start(task, start, Box::pin(create)).await
+    }
+}
+
+impl Import<'_> {
+    /// Refuses what can be known to fail before the file is there.
+    fn check(&mut self, product: Product) -> Result<(), Status> {
+        let (api, request) = (self.api, &mut self.request);
+        api.require_conversions()?;
+        if request.format.is_empty() {
+            request.format = "auto".into();
+        } else if request.format != "auto" {
+            request.format.parse::<Format>().map_err(Status::invalid_argument)?;
+        }
+        if !request.checksum.is_empty() {
+            request.checksum.parse::<Checksum>().map_err(Status::invalid_argument)?;
+        }
+        match product {
+            Product::Vm => {
+                let options = request.vm.get_or_insert_default();
+                api.check_appliance_options(&request.name, &mut request.storage, options)
+            }
+            Product::Volume(_) if request.vm.is_some() => {
+                Err(Status::invalid_argument("`vm` is only for the kind vm"))
+            }
+            Product::Volume(kind) => {
+                let volume = new_volumes::volume(kind, &request.name, &request.storage, "");
+                let state = api.controller.state();
+                state.storage(&volume.storage).map_err(refusal)?;
+                if !self.task.is_resumed {
+                    state.check_new_volume(&volume).map_err(refusal)?;
+                }
+                request.storage = volume.storage;
+                Ok(())
+            }
+        }
+    }
+
+    async fn begin(&self, product: Product, is_upload: bool, request: Vec<u8>) -> Result<(), Status> {
+        let v1::ImportRequest { kind, name, vm, .. } = &self.request;
+        let noun = if product == Product::Vm { "VM" } else { kind };
+        let subject = match (is_upload, name.as_str()) {
+            (true, _) => format!("upload of {noun} {}", excerpt(name)),
+            (false, "") => format!("import of a VM from {}", self.source),
+            (false, _) => format!("import of {noun} {} from {}", excerpt(name), self.source),
+        };
+        let is_named_vm = product == Product::Vm && !name.is_empty();
+        let targets = Vec::from_iter(is_named_vm.then(|| work::Target::NewVm(name.clone())));
+        let pool = vm.as_ref().map(|it| it.pool.clone()).unwrap_or_default();
+        self.task.begin(Begin { subject, pool, targets, request }).await
+    }
+
+    async fn run(
+        &self,
+        new: &mut NewVolumes,
+        product: Product,
+        upload: Option<&v1::UploadHeader>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let v1::ImportRequest { name, storage, .. } = &self.request;
+        // The volume comes first, which reserves its name.
+        let target = match product {
+            Product::Volume(kind) => Some(new.add("the result", self.volume(kind, name), None).await?),
+            Product::Vm => None,
+        };
+        let staged = self.volume(VolumeKind::Upload, &self.task.suffix());
+        let source = new.add(SOURCE, staged, None).await?.file;
+        if self.task.recall::<()>(STORED).is_none() {
+            match upload {
+                Some(header) => self.api.take_attempts(self.task, &source.path, header).await?,
+                None => self.task.despite_last_leader(|| self.fetch(&source)).await?,
+            }
+            self.task.note(Step::new(STORED, &())).await?;
+        }
+        super::upload::note_stored(self.task);
+        let job = v1::ImportJob {
+            source: Some(source),
+            name: self.source.rsplit('/').next().filter(|it| !it.is_empty()).unwrap_or(name).into(),
+            format: self.request.format.clone(),
+            checksum: self.request.checksum.clone(),
+            ..Default::default()
+        };
+        let Some(target) = target else { return self.create_vm(new, job).await };
+        let job = v1::ImportJob { disks: [(0, target.file.clone())].into(), ..job };
+        let convert = || async {
+            if stored_bytes(&target).await? == 0 {
+                movers::run(self.task, &[storage], mover::Job::Import(job.clone())).await?;
+            }
+            Ok(())
+        };
+        self.task.despite_last_leader(convert).await?;
+        self.finish(new, &target).await?;
+        new.finish_one(self.api.as_finished(new, &target.file.path)?).await
+    }
+
+    pub fn volume(&self, kind: VolumeKind, name: &str) -> Volume {
+        new_volumes::volume(kind, name, &self.request.storage, &self.source)
+    }
+
+    async fn fetch(&self, target: &v1::FileRef) -> Result<(), Status> {
+        let job = v1::FetchJob {
+            url: self.request.url.clone(),
+            target: Some(target.clone()),
+            has_checksum: !self.request.checksum.is_empty(),
+            ..Default::default()
+        };
+        movers::run(self.task, &[&self.request.storage], mover::Job::Fetch(job)).await.map(drop)
+    }
+
+    /// Notes the size of a converted file. One that came raw is first padded to whole sectors.
+    pub async fn finish(&self, new: &mut NewVolumes, target: &Target) -> Result<(), Status> {
+        let (path, stored) = (target.file.path.clone(), stored_bytes(target).await?);
+        if stored == 0 {
+            return Err(Status::invalid_argument(format!("`{}` has an empty disk", self.source)));
+        }
+        let bytes = stored.next_multiple_of(SECTOR_BYTES);
+        bellwether_core::check_size(bytes).map_err(refusal)?;
+        if bytes != stored {
+            self.api.grow_file(&v1::DiskSize { path: path.clone(), bytes }, None).await?;
+        }
+        new.finished.insert(path, bytes);
+        Ok(())
+    }
+}

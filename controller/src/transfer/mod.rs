@@ -1,0 +1,16 @@
+//! Files that enter or leave the cluster: uploads, imports from URLs, OVAs and downloads (ADR 0056).
+//!
+//! ```text
+//!   client --> upload --+--> raw ------------------------------------> disk or image
+//!                       \--> volume `upload` --> ImportJob --+------> disk or image
+//!   server --> FetchJob ---------^                           \------> disks, ISO and VM
+//!
+//!   stopped VM --> ExportJob --> volume `export` --> download --> client
+//! ```
+
+mod appliance;
+mod download;
+pub mod export;
+pub mod import;
+mod movers;
+pub mod upload;

@@ -1,0 +1,55 @@
+//! Runs the data movers of imports and exports.
+
+use bellwether_core::{Node, State, version};
+use bellwether_proto::v1;
+use bellwether_types::capability::IMPORTS;
+use tonic::Status;
+
+use crate::backup::mover::{self, Job, Mover, Output};
+use crate::base::agents::within;
+use crate::base::commit::refusal;
+use crate::base::files::CALL_TIMEOUT;
+use crate::scope::handler::AdminApi;
+use crate::storage::new_volumes::Target;
+use crate::tasks::Task;
+
+fn can_import(node: &Node) -> bool {
+    node.capabilities.contains(IMPORTS)
+}
+
+/// False while the cluster is being upgraded from a release that converts nothing.
+pub fn can_convert(state: &State) -> bool {
+    state.version >= version::TASKS && state.nodes.values().any(can_import)
+}
+
+impl AdminApi {
+    pub(super) fn require_conversions(&self) -> Result<(), Status> {
+        let (support, state) = (self.controller.support(None), self.controller.state());
+        version::require(&state, &support, version::TASKS).map_err(refusal)?;
+        can_convert(&state).then_some(()).ok_or_else(crate::base::files::no_worker)
+    }
+}
+
+/// Runs a job on a node that sees these storages, and returns the appliance that it has described, if any.
+pub async fn run(task: &Task, storages: &[&str], job: Job) -> Result<Option<v1::Appliance>, Status> {
+    let work = async {
+        let node = mover::node_seeing(&task.controller, storages, can_import).await?;
+        let job = v1::MoverJob { kind: Some(job), ..Default::default() };
+        let (mut mover, mut described) = (Mover::start(&task.controller, &node, job).await?, None);
+        let each = |output| match output {
+            Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
+            Output::Appliance(appliance) => described = Some(appliance),
+            _ => {}
+        };
+        mover.drain(each).await?;
+        Ok(described)
+    };
+    task.unless_cancelled(work).await
+}
+
+/// How much of a file need not be written again. A mover's file is complete if this is not 0. The agent answers,
+/// because a mover reads untrusted data and is not believed.
+pub async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
+    let reply = worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await;
+    Ok(reply.map_err(|status| worker.failed(&status))?.into_inner().bytes)
+}

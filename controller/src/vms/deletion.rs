@@ -1,0 +1,75 @@
+//! Deletes a VM, alone or with its managed disks.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bellwether_core::command::Change;
+use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
+use bellwether_core::tasks::task::TaskRequest;
+use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_core::{State, TaskKind, Vm};
+use bellwether_proto::v1;
+use tokio::time::timeout;
+use tonic::Status;
+
+use crate::base::commit::{commit, until};
+use crate::base::files;
+use crate::scope::handler::AdminApi;
+use crate::tasks::Running;
+
+/// The deletion continues after this, as the task of its VM.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+impl AdminApi {
+    pub async fn delete_vm(&self, request: v1::VmRequest) -> Result<v1::DeleteVmReply, Status> {
+        self.delete(&self.find_vm(&request.vm)?, Change::BeginTask).await?;
+        Ok(v1::DeleteVmReply {})
+    }
+
+    pub async fn purge_vm(&self, request: v1::PurgeRequest) -> Result<v1::PurgeReply, Status> {
+        self.require_tasks()?;
+        let vm = self.find_vm(&request.vm)?;
+        let all = managed_disks(&self.controller.state(), &vm);
+        let mut disks = Vec::new();
+        for (path, name) in &all {
+            let is_shared = self.controller.state().users_of(path).any(|it| it.id != vm.id);
+            if !is_shared && (request.only_disks.is_empty() || request.only_disks.contains(path)) {
+                self.volume_to_change(VolumeKind::Disk, name)?;
+                disks.push(path.clone());
+            }
+        }
+        self.delete(&vm, |request| Change::Purge { request, disks }).await?;
+        let mut reply = v1::PurgeReply::default();
+        for (path, name) in all {
+            let state = self.controller.state().volume_at(Path::new(&path)).map(|it| it.state);
+            if state == Some(VolumeState::Ready) {
+                reply.kept_disks.push(name);
+            } else {
+                let _else_removed_by_the_leader = files::remove_file(&self.controller, &path).await;
+                reply.deleted_disks.push(name);
+            }
+        }
+        Ok(reply)
+    }
+
+    async fn delete(&self, vm: &Vm, change: impl FnOnce(TaskRequest) -> Change) -> Result<(), Status> {
+        let reserved = Running::reserve(&self.controller, Operation::DeleteVm, Target::Vm(vm.id)).await?;
+        let request = TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: self.by.clone() };
+        commit(&self.controller, change(request)).await?;
+        drop(reserved);
+        let gone = until(&self.controller, |state| (!state.vms.contains_key(&vm.id)).then_some(()));
+        timeout(WAIT_MAX, gone).await.ok().and_then(Result::ok).ok_or_else(|| {
+            let name = &vm.spec.name;
+            Status::deadline_exceeded(format!("VM {name} is still being deleted; see `bell task list`"))
+        })
+    }
+}
+
+/// The paths and names of the disks that the VM or one of its checkpoints has.
+fn managed_disks(state: &State, vm: &Vm) -> Vec<(String, String)> {
+    let named = |path: &Path| {
+        let volume = state.volume_at(path).filter(|it| it.kind == VolumeKind::Disk)?;
+        Some((path.display().to_string(), volume.name.clone()))
+    };
+    vm.referenced_files().into_iter().filter_map(named).collect()
+}

@@ -1,0 +1,111 @@
+//! Work that ends by starting a VM: a reboot, or the creation of a VM that is to run.
+
+use std::sync::Arc;
+
+use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_core::{Outcome, State, TaskKind};
+use bellwether_proto::v1;
+use bellwether_types::TaskId;
+use futures::future::BoxFuture;
+use prost::Message;
+use tonic::Status;
+
+use crate::base::commit::until;
+use crate::scope::handler::AdminApi;
+use crate::tasks::{Begin, Job, Step, Task, job};
+
+pub const REBOOT: Job = job!(Reboot, AdminApi::stop_and_start);
+
+const CREATED: &str = "created";
+
+/// The step that creates a VM. It is the last one unless the VM is to be started.
+pub fn created(done: &v1::WorkProgress, start: bool) -> Step {
+    if start { Step::new(CREATED, done).cannot_be_undone() } else { Step::result(done.clone()) }
+}
+
+/// Waits for the task of a VM, as the step of other work.
+pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status> {
+    work.progress.step(step);
+    let outcome =
+        |state: &State| state.tasks.get(&id).map_or(Some(Ok(())), |it| it.outcome.clone());
+    let outcome = until(&work.controller, outcome).await?;
+    outcome.map_err(|error| Status::failed_precondition(format!("{step} failed: {error}")))
+}
+
+impl AdminApi {
+    /// Runs `create`, which commits [`created`], unless an earlier leader has done that. Then it begins the start, which
+    /// can wait for capacity for days and so is a task of its own.
+    pub async fn create_and_start(
+        &self,
+        task: &Task,
+        start: bool,
+        create: BoxFuture<'_, Result<v1::WorkProgress, Status>>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let mut done: v1::WorkProgress = match task.recall(CREATED) {
+            Some(done) => done,
+            None => create.await?,
+        };
+        if start {
+            let begun = self.begin_once(task, TaskKind::Start, &done.vm_id).await;
+            done.start_task = begun.map_err(|status| {
+                let text = format!("the VM was created, but not started: {}", status.message());
+                Status::new(status.code(), text)
+            })?;
+        }
+        Ok(done)
+    }
+
+    /// Begins the task of a VM as a step of this work, and returns its number; 0 if there is nothing to do.
+    async fn begin_once(&self, work: &Task, kind: TaskKind, vm: &str) -> Result<u64, Status> {
+        let vm = self.find_vm(vm)?;
+        if work.recall::<()>(kind.as_str()).is_some() {
+            let state = self.controller.state();
+            let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
+            return Ok(later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map_or(0, |it| it.id.0));
+        }
+        let change = self.task_change(kind, &vm, None, work.by.clone()).await?;
+        let step = Step::new(kind.as_str(), &());
+        let step = if kind == TaskKind::Start { step.cannot_be_undone() } else { step };
+        Ok(if let Outcome::Task(id) = work.commit(step, change).await? { id.0 } else { 0 })
+    }
+
+    /// Answers once the VM has accepted its shutdown or stop.
+    pub async fn reboot_vm(&self, mut request: v1::RebootRequest) -> Result<v1::VmReply, Status> {
+        self.require_tasks()?;
+        let vm = self.find_vm(&request.vm)?;
+        request.vm = vm.id.to_string();
+        let task = Task::new(self, Operation::Reboot, true);
+        let mut reports = task.progress.watch();
+        self.spawn_job(&REBOOT, request.encode_to_vec(), &task);
+        tokio::select! {
+            _ = async { reports.wait_for(|it| !it.step.is_empty()).await.map(drop) } => {}
+            ended = task.ended() => drop(ended?),
+        }
+        self.vm_reply(&vm, task.id().0)
+    }
+
+    async fn stop_and_start(
+        &self,
+        request: v1::RebootRequest,
+        task: &Arc<Task>,
+    ) -> Result<v1::WorkProgress, Status> {
+        let vm = self.find_vm(&request.vm)?;
+        let (noun, off, step) = match request.hard {
+            true => ("reset", TaskKind::Stop, "powering off"),
+            false => ("reboot", TaskKind::Shutdown, "waiting for the guest to shut down"),
+        };
+        task.begin(Begin {
+            subject: format!("{noun} of VM {}", vm.spec.name),
+            pool: vm.profile.pool,
+            targets: vec![Target::Vm(vm.id)],
+            request: request.encode_to_vec(),
+        })
+        .await?;
+        // The caller is told of a refusal, so it needs no event.
+        let stop = self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
+        task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;
+        let start_task = self.begin_once(task, TaskKind::Start, &request.vm).await?;
+        await_vm_task(task, TaskId(start_task), "starting").await?;
+        Ok(v1::WorkProgress { vm_id: request.vm, start_task, ..Default::default() })
+    }
+}

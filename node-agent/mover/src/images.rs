@@ -1,0 +1,221 @@
+//! Downloads and converts disk images and OVAs. `bellwether-import` does the work, in temporary files on the storage.
+
+use std::cell::Cell;
+use std::io::ErrorKind;
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use bellwether_broker::fs::{self, Open, parent};
+use bellwether_import::{
+    Appliance, Checksum, Companions, Error, Export, Format, Image, Job, Location, Reach, Source,
+    describe, fetch_into, for_each_extent,
+};
+use bellwether_proto::v1::{self, mover_output};
+use bellwether_proxy::{ProxySettings, ProxyUrl};
+use bellwether_volume::{
+    self as volume, Context, Draft, Frame, Progress, Restored, Target, VolumeError,
+};
+use tonic::Status;
+
+use crate::failure::{Failure, Result, cancelled, pass};
+use crate::link::Link;
+use crate::restore::target;
+
+const SECTOR_BYTES: u64 = 512;
+/// An image can unpack to any size, and a full storage pauses its VMs. So a job leaves this much free, or a fiftieth of
+/// a small storage.
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+pub fn fetch(
+    fetch: &v1::FetchJob,
+    proxy: Option<ProxyUrl>,
+    link: &Link,
+) -> Result<v1::BackupProgress> {
+    let Ok(Location::Url(url)) = Location::parse(fetch.url.as_str().into()) else {
+        return Err(Status::invalid_argument("the job has no http or https URL").into());
+    };
+    let reach = Reach::Remote {
+        proxy: ProxySettings { url: proxy, except: fetch.proxy_exceptions.clone() },
+        allowed: fetch.allowed_subnets.iter().filter_map(|it| it.parse().ok()).collect(),
+    };
+    let target = target(fetch.target.as_ref())?;
+    let draft = Draft::empty(&target)?;
+    beside(&target, link, |job| {
+        fetch_into(job, (&url, &reach), fetch.has_checksum, draft.file())?;
+        Ok(draft.commit()?)
+    })
+}
+
+pub fn import(import: &v1::ImportJob, link: &Link) -> Result<v1::BackupProgress> {
+    let source = target(import.source.as_ref())?;
+    let file = fs::open(source.path(), Open::read()).context("open", source.path())?;
+    let image = Image::unnamed(file, import.name.clone());
+    let checksum: Option<Checksum> = parse_unless(&import.checksum, "")?;
+    beside(&source, link, |job| {
+        image.verify(job, checksum.as_ref())?;
+        if import.is_appliance {
+            return import_appliance(job, import, image.unpacked(job)?, link);
+        }
+        import_disk(
+            job,
+            (&source, image),
+            parse_unless(&import.format, "auto")?,
+            import.disks.get(&0),
+        )
+    })
+}
+
+fn import_disk(
+    job: &Job,
+    (source, image): (&Target, Image),
+    format: Option<Format>,
+    disk: Option<&v1::FileRef>,
+) -> Result<()> {
+    let disk = target(disk)?;
+    if format == Some(Format::Raw) || (!image.is_compressed()? && image.is_raw(job, format)?) {
+        disk.create_directories()?;
+        fs::rename(source.path(), disk.path()).context("rename", source.path())?;
+        return Ok(fs::sync_parent(disk.path()).context("flush", parent(disk.path()))?);
+    }
+    let image = image.unpacked(job)?;
+    let raw = if image.is_raw(job, format)? {
+        image.into_bytes()?
+    } else {
+        image.to_raw(job, format, &Companions::default())?
+    };
+    write(job, (&raw, raw.bytes()), disk)
+}
+
+fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link) -> Result<()> {
+    let configuration = Some(import.configuration.as_str()).filter(|it| !it.is_empty());
+    if import.only_describes {
+        return link.send(mover_output::Kind::Appliance(describe(job, &image, configuration)?));
+    }
+    let appliance = Appliance::open(job, image, configuration)?;
+    for (index, disk) in
+        (0..).take(appliance.disk_count()).filter_map(|it| import.disks.get_key_value(&it))
+    {
+        let (raw, bytes) = appliance.disk(job, *index as usize)?;
+        write(job, (&raw, bytes), target(Some(disk))?)?;
+    }
+    if let Some(cd) = &import.cd
+        && let Some(iso) = appliance.cd(job)?
+    {
+        write(job, (&iso, iso.bytes()), target(Some(cd))?)?;
+    }
+    link.send(mover_output::Kind::Appliance(appliance.description()))
+}
+
+/// Creates a file of at least `bytes` that begins with `raw`.
+fn write(job: &Job, (raw, bytes): (&Source, u64), target: Target) -> Result<()> {
+    pass("mover-importing")?;
+    let (file, mut written) =
+        (Restored::create(target, bytes.next_multiple_of(SECTOR_BYTES))?, Ok(()));
+    let _stopped_by_an_error = for_each_extent(job, "writing the disk", raw, |offset, data| {
+        written = file.write(offset, data);
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(written.and_then(|()| file.commit(&[]))?)
+}
+
+pub fn export(export: &v1::ExportJob, link: &Link) -> Result<v1::BackupProgress> {
+    let target = target(export.target.as_ref())?;
+    let draft = Draft::empty(&target)?;
+    beside(&target, link, |job| {
+        let mut ova = Export::new(job, (&export.appliance.clone().unwrap_or_default()).into())?;
+        for (number, v1::ExportedDisk { file, format }) in (1..).zip(&export.disks) {
+            let path = file.as_ref().map_or("", |it| &it.path);
+            let format = format.parse().map_err(Status::invalid_argument)?;
+            ova.add_disk(
+                job,
+                read_locked(job, Path::new(path), format!("disk {number}"))?,
+                format,
+            )?;
+        }
+        ova.write(job, draft.file())?;
+        Ok(draft.commit()?)
+    })
+}
+
+/// Copies a disk into a temporary file, under the lock that keeps VMs from writing it.
+fn read_locked(job: &Job, path: &Path, name: String) -> Result<Image> {
+    let (file, step) = (job.file()?, format!("reading {name}"));
+    let store = |Frame { offset, data, total_bytes, last }| {
+        let written =
+            if last { file.set_len(total_bytes) } else { file.write_all_at(&data, offset) };
+        written.context("write a temporary copy of", path)
+    };
+    let report = |Progress { bytes, total_bytes }| {
+        job.report(&step, bytes, total_bytes).map_err(|_| VolumeError::Cancelled)
+    };
+    volume::download(path, store, &report)?;
+    Ok(Image::unnamed(file, name))
+}
+
+/// Runs `work` with its temporary files in the directory of `file`, and stops it before the storage is full.
+fn beside(
+    file: &Target,
+    link: &Link,
+    work: impl FnOnce(&Job) -> Result<()>,
+) -> Result<v1::BackupProgress> {
+    let (directory, own_link) = (parent(file.path()).to_owned(), link.clone());
+    let (is_full, checked_at) = (Arc::new(OnceLock::new()), Cell::new(None::<Instant>));
+    let noted = Arc::clone(&is_full);
+    let job = Job::new(parent(file.path()), move |step, bytes, total_bytes| {
+        own_link.meter.begin(step.into(), total_bytes);
+        own_link.meter.advance(bytes);
+        if checked_at.get().is_none_or(|at| at.elapsed() >= SPACE_CHECK_INTERVAL) {
+            checked_at.set(Some(Instant::now()));
+            let reserve = |space: &volume::Space| RESERVE_BYTES_MAX.min(space.total_bytes / 50);
+            if volume::space(&directory).is_ok_and(|it| it.free_bytes < reserve(&it)) {
+                noted.get_or_init(|| ());
+            }
+        }
+        let proceeds = noted.get().is_none() && own_link.check().is_ok();
+        if proceeds { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    match work(&job) {
+        Err(_) if is_full.get().is_some() => Err(full()),
+        outcome => outcome.map(|()| v1::BackupProgress::default()),
+    }
+}
+
+fn full() -> Failure {
+    Failure(Status::resource_exhausted(
+        "the storage is nearly full, and a conversion needs space for up to three copies of a disk; free some \
+         space, or choose another storage",
+    ))
+}
+
+fn parse_unless<T: std::str::FromStr<Err = String>>(text: &str, none: &str) -> Result<Option<T>> {
+    Ok((text != none).then(|| text.parse()).transpose().map_err(Status::invalid_argument)?)
+}
+
+/// All but a full storage is INVALID_ARGUMENT, which the leader does not retry.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let remedy = match &error {
+            Error::Cancelled => return cancelled(),
+            Error::Io { source, .. } | Error::Scratch { source, .. }
+                if source.kind() == ErrorKind::StorageFull =>
+            {
+                return full();
+            }
+            Error::Scratch { .. } => Some("check the storage's mount on this node".into()),
+            Error::Download(_) => {
+                Some("check the URL, and `[proxy]` in this node's agent.toml".into())
+            }
+            Error::NoQemuImg => Some("install the package qemu-utils on the nodes".into()),
+            Error::Unlisted { .. } => {
+                Some("import it with `bell image import FILE --with FILE`".into())
+            }
+            _ => error.remedy(),
+        };
+        let remedy = remedy.map(|it| format!("; {it}")).unwrap_or_default();
+        Self(Status::invalid_argument(format!("{error}{remedy}")))
+    }
+}
