@@ -24,7 +24,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// What one save and the reading of its file have cost.
+/// The cost of one save and of reading its file back.
 #[derive(Clone, Copy, Default)]
 struct Cost {
     on_disk: u64,
@@ -70,7 +70,7 @@ fn median(costs: &[Cost], field: impl Fn(&Cost) -> f64) -> f64 {
     values[values.len() / 2]
 }
 
-/// Fills the memory with files, each from a new page on, until it is full or there are no more.
+/// Fills the memory with files, each starting on a page boundary, until it is full or no files remain.
 fn populate(ram: &GuestRam, content: &Path) -> Outcome<u64> {
     let end = ram.regions().first().map_or(0, |region| region.length);
     let (mut at, mut left) = (0, vec![content.to_path_buf()]);

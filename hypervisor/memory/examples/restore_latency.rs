@@ -51,7 +51,7 @@ fn make_file(directory: &Path, mib: u64) -> Outcome<SealedFile> {
     Ok(writer.seal()?)
 }
 
-/// Opens the file and starts the load; says how long that took.
+/// Opens the file and starts the load. Also returns the time that this took.
 fn start(
     sealed: &SealedFile,
     mib: u64,
@@ -66,7 +66,7 @@ fn start(
     Ok((ram, restore, started.elapsed()))
 }
 
-/// Touches random pages until the time is over or the load has ended; gives the latencies.
+/// Touches random pages until `most` have faulted or the load has ended. Returns the sorted latencies.
 fn touch(ram: &GuestRam, restore: &LazyRestore, most: usize) -> Outcome<Vec<Duration>> {
     let mut random = SmallRng::seed_from_u64(2);
     let mut latencies = Vec::new();

@@ -60,7 +60,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// Fills the memory; gives the bytes that are not zero.
+/// Fills the memory, and returns the number of bytes in non-zero blocks.
 fn populate(ram: &GuestRam, half: bool) -> Outcome<u64> {
     let mut random = SmallRng::seed_from_u64(1);
     let mut block = vec![0u8; 32 << 10];
@@ -79,7 +79,7 @@ fn populate(ram: &GuestRam, half: bool) -> Outcome<u64> {
     Ok(used)
 }
 
-/// Seconds that as many threads take to write as many bytes, in 1 MiB requests, durably.
+/// The baseline: the seconds that `threads` threads take to write and sync `bytes` in 1 MiB requests.
 fn plain_writer(directory: &Path, bytes: u64, threads: usize) -> Outcome<f64> {
     let path = directory.join("plain-writer.bench");
     let flags = rustix::fs::OFlags::DIRECT.bits() as i32;

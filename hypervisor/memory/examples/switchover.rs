@@ -28,7 +28,8 @@ use crate::no_guest::NoGuest;
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const REPEATS: u64 = 7;
-/// So many pages are in use, evenly spread: the tables are as long as of full memory, and it is written sooner.
+/// Number of pages in use. They are spread evenly, so the tables are as long as for full memory but the file is
+/// faster to write.
 const PAGES_IN_USE: u64 = 4096;
 const PARTS: [&str; 4] = ["residue", "seal", "open", "start"];
 
@@ -56,13 +57,13 @@ fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// What a guest writes while its memory is copied.
+/// How much the simulated guest writes during the pre-copy.
 #[derive(Clone, Copy, Debug)]
 struct Amounts {
     rounds: u64,
-    /// Those of each round.
+    /// Pages written per round.
     pages: u64,
-    /// Those of a last round that nobody loads before the seal.
+    /// Pages in the final round, which is not prefetched.
     late: u64,
 }
 
@@ -76,7 +77,7 @@ fn write(ram: &GuestRam, pages: u64, byte: u8) -> Outcome<()> {
     Ok(())
 }
 
-/// A pre-copy that is tailed; what the [`PARTS`] of its end take.
+/// Runs a pre-copy with prefetch, and returns the duration of each of its final [`PARTS`] in microseconds.
 fn measure(
     directory: &Path,
     ram: &Arc<GuestRam>,
@@ -120,7 +121,7 @@ fn measure(
     ahead.load(&pieces.lock().map_err(|_| "a thread has panicked")?, &|| false);
     writer.flush()?;
     let residue = next_round(rounds + 1, late)?;
-    // What a VM with four vCPUs has: 12 KiB for each, and small devices.
+    // The device state of a VM with four vCPUs: 12 KiB per vCPU, and some small devices.
     for section in 0..24 {
         let length = if section < 4 { 12 << 10 } else { 200 };
         writer.add_section(&format!("device.{section}"), 1, &vec![1; length])?;
@@ -128,7 +129,7 @@ fn measure(
     let begun = Instant::now();
     let sealed = writer.seal()?;
     let seal = begun.elapsed();
-    // Another host has nothing of it in its page cache.
+    // Evict the file, because a real destination would not have it in its page cache.
     let file = std::fs::File::open(&sealed.path)?;
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
     let Identity { vm_id, epoch, .. } = identity;

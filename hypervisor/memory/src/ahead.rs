@@ -35,10 +35,10 @@ use crate::wanted::{self, Wanted};
 use crate::workers::{self, Caller};
 
 const PAGE: usize = PAGE_SIZE as usize;
-/// Threads that load pieces: while some wait for the storage, others sum.
+/// Number of prefetch threads. While some wait for the storage, the others compute checksums.
 const THREADS: usize = 4;
 
-/// Memory cannot be loaded ahead.
+/// A prefetch error.
 #[derive(Debug, thiserror::Error)]
 pub enum AheadError {
     #[error("prefetch: {0}")]
@@ -51,15 +51,15 @@ pub enum AheadError {
     Ram(#[from] RamError),
 }
 
-/// What a call has loaded.
+/// The result of one call to [`Ahead::load`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AheadStats {
     pub bytes: u64,
-    /// Pieces that could not be read, or not as they were told; they are read after the seal.
+    /// Pieces that could not be read or did not match their announcement. They are read after the seal.
     pub left_out: u64,
 }
 
-/// Memory that is being loaded ahead of the seal.
+/// Guest memory that is being prefetched from an unsealed state file.
 #[derive(Debug)]
 pub struct Ahead {
     ram: Arc<GuestRam>,
@@ -69,28 +69,29 @@ pub struct Ahead {
     buffers: Pool<AlignedBuf>,
 }
 
-/// What is in memory. Pages are put there under its lock, so that the two always agree.
+/// The record of the prefetched pages. Pages are copied into memory under its lock, so the two always agree.
 #[derive(Debug)]
 pub(crate) struct Placed {
-    /// The entries of the chunks whose pages were put in their places; of the others, that of zeros.
+    /// The table entry of each prefetched chunk. The other chunks have the entry of an all-zero chunk.
     chunks: Arc<ChunkTable>,
-    /// Whether the last chunk or a later round was told: then no chunks follow, but for those that were written beside the last.
+    /// Whether the last chunk or a later round has been announced. After that, only chunks that were written
+    /// concurrently with the last one can still arrive.
     is_at_end: bool,
-    /// What there is to say of the chunks if the sealed file has just what was put in place. It is kept
-    /// up to date while the guest still runs, so that less is left to compare when it stands still.
+    /// The chunk states, assuming that the sealed file contains exactly what was prefetched. They are updated while
+    /// the guest still runs, which leaves less to compare during the downtime.
     states: States,
-    /// For each page the later round that was put over it.
+    /// For each page, the later round that overwrote it, or 0.
     rounds: SparsePages,
     segments: SegmentTable,
-    /// What these say of their pages, until the reader of the sealed file gets it.
+    /// The page index of `segments`, until it is passed to the reader of the sealed file.
     index: Option<Rounds>,
-    /// Rounds of which a segment could be put in place only in part.
+    /// Rounds with a segment that was only partly copied into memory.
     torn: HashSet<u32>,
 }
 
 impl Ahead {
-    /// Opens the unsealed file of exactly this save, for fresh memory with the same regions. The key is
-    /// for one that is encrypted.
+    /// Opens the unsealed state file with this identity. `ram` must be empty and have the same regions as the file.
+    /// `key` is needed if the file is encrypted.
     pub fn open(
         ram: Arc<GuestRam>,
         path: &Path,
@@ -118,7 +119,7 @@ impl Ahead {
         Ok(Self { ram, file, placed, huge, buffers: Pool::for_reads() })
     }
 
-    /// Whether it reads the file that is at this path now, of this save.
+    /// Whether the open file has this identity and is still the file at `path`.
     pub fn reads(&self, path: &Path, identity: Identity) -> bool {
         self.identity() == identity && self.file.path() == path && !self.file.is_replaced()
     }
@@ -127,11 +128,11 @@ impl Ahead {
         self.file.header().identity
     }
 
-    /// Loads pieces. One that cannot be read is left out, and read when the file is sealed; that is
-    /// no error, since nothing depends on it yet. `is_cancelled` ends it early.
+    /// Prefetches `pieces`. An unreadable piece is skipped and read after the seal; that is not an error, because
+    /// nothing depends on it yet. Returns early if `is_cancelled` returns true.
     pub fn load(&self, pieces: &[Piece], is_cancelled: &(dyn Fn() -> bool + Sync)) -> AheadStats {
         let mut stats = AheadStats::default();
-        // A later round goes over an earlier one, so the rounds come one after the other.
+        // Later rounds overwrite earlier ones, so the rounds are loaded one at a time.
         let round = |piece: &Piece| match piece {
             Piece::Chunks { .. } => 0,
             Piece::Segment(segment) => segment.round,
@@ -165,13 +166,13 @@ impl Ahead {
             }
             Ok(())
         };
-        // The calling thread is one whom others may wait for.
+        // The caller does none of the work, because other threads may be waiting for it.
         let threads = THREADS.min(pieces.len());
         let Ok(()) = workers::run::<Infallible>("ram-ahead", threads, Caller::Waits, work);
         done.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a piece is in memory already: whoever tells them begins anew after its own death.
+    /// Whether a piece is already in memory. The process that announces pieces starts over after a crash.
     fn has(&self, piece: &Piece) -> bool {
         let placed = self.placed();
         match piece {
@@ -191,7 +192,7 @@ impl Ahead {
         match piece {
             Piece::Chunks { first, entries } => {
                 self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
-                // It takes longer than the filling, and needs no lock: it changes no byte.
+                // This takes longer than copying the pages. It changes no contents, so it runs outside the lock.
                 if let Some(place) = self.file.layout().place(*first) {
                     self.huge.ensure_for(&self.ram, place, entries);
                 }
@@ -210,7 +211,7 @@ impl Ahead {
         }
     }
 
-    /// Puts the pages of a chunk in their places, but for those that a later round has.
+    /// Copies a chunk's pages into guest memory, except those that a later round has overwritten.
     fn place_chunk(
         &self,
         placed: &mut Placed,
@@ -228,7 +229,7 @@ impl Ahead {
         let newer = pages.enumerate().filter(|(_, page)| placed.rounds.get(*page) != 0);
         let newer = newer.fold(0u64, |all, (bit, _)| all | 1 << bit);
         let fixed = entry.present & place.full_bitmap() & !newer;
-        // Some of them are there even if this fails.
+        // Mark the pages as filled first, because a failed copy may still have written some of them.
         placed.states.change(chunk, |state| state.filled |= fixed);
         for (first, count) in chunk::runs(fixed) {
             let (from, to) = (first * PAGE, (first + count) * PAGE);
@@ -242,7 +243,7 @@ impl Ahead {
         Ok(())
     }
 
-    /// Puts the pages of a segment in their places, but for those that a later round has.
+    /// Copies a segment's pages into guest memory, except those that a later round has overwritten.
     fn place_segment(
         &self,
         placed: &mut Placed,
@@ -250,12 +251,12 @@ impl Ahead {
         data: &[u8],
     ) -> Result<(), RamError> {
         let mut data = data.chunks(PAGE);
-        // Until all its pages are there.
+        // The round counts as torn until all pages of the segment have been copied.
         let was_torn = !placed.torn.insert(segment.at.round);
         for version in &segment.pages {
             let bytes = if version.offset.is_some() { data.next() } else { Some(&ZEROS[..PAGE]) };
             let place = self.file.layout().page_place(version.page);
-            // Its round stays torn then.
+            // Returning here leaves the round marked as torn.
             let (Some(bytes), Some((region, offset))) = (bytes, place) else { return Ok(()) };
             if placed.rounds.get(version.page) < segment.at.round {
                 placed.rounds.set(version.page, segment.at.round);
@@ -267,7 +268,7 @@ impl Ahead {
             placed.torn.remove(&segment.at.round);
         }
         placed.segments.insert(segment.at);
-        // Of two that a writer told for the same pages the sealed table names one, which is read then.
+        // If two announced segments of a round overlap, the sealed table lists only one. It is read after the seal.
         if let Some(index) = &mut placed.index
             && let Err(error) = index.insert(segment)
         {
@@ -280,8 +281,8 @@ impl Ahead {
         self.placed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives away what is known of the file, for [`StateFile::open_knowing`]. Who opens a second file reads
-    /// the heads of its segments anew.
+    /// Takes the cached tables, for [`StateFile::open_knowing`]. The page index can be taken only once, so opening
+    /// a second file reads its segment headers again.
     pub fn take_index(&mut self) -> Known {
         let placed = self.placed.get_mut().unwrap_or_else(PoisonError::into_inner);
         let rounds = placed.index.take().unwrap_or_default();
@@ -292,21 +293,22 @@ impl Ahead {
         &self.ram
     }
 
-    /// What of the memory is right by the sealed file.
+    /// Determines which prefetched pages match the sealed file.
     pub(crate) fn compare(self, file: &StateFile) -> Compared {
         let mut placed = self.placed.into_inner().unwrap_or_else(PoisonError::into_inner);
         placed.compare(file);
         Compared { placed, buffers: self.buffers }
     }
 
-    /// Makes the memory fresh again.
+    /// Frees the prefetched pages, which leaves the memory empty.
     pub fn discard(self) -> Result<(), AheadError> {
         Ok(self.ram.clear()?)
     }
 }
 
 impl Placed {
-    /// Sums up the chunk table as soon as it may be whole. The guest still runs then.
+    /// Computes the chunk table's checksum as soon as the table may be complete, so that this happens before the
+    /// guest is paused.
     fn sum_up_after(&mut self, pieces: &[Piece]) {
         let count = self.chunks.len() as u64;
         self.is_at_end |= pieces.iter().any(|piece| match piece {
@@ -320,13 +322,14 @@ impl Placed {
         }
     }
 
-    /// The rounds of which something is in memory that is not in the sealed file, or not whole.
+    /// The rounds whose prefetched pages cannot be trusted: one of their segments is absent from the sealed file,
+    /// or was only partly copied.
     fn spoiled(&self, foreign: &BTreeSet<SegmentRef>) -> HashSet<u32> {
         foreign.iter().map(|at| at.round).chain(self.torn.iter().copied()).collect()
     }
 
-    /// Makes the states those by the sealed file. Where it has just what was put in place, they are; so what
-    /// this takes depends on what was not loaded ahead.
+    /// Updates the chunk states to match the sealed file. They are already correct wherever the file contains
+    /// exactly what was prefetched, so the cost depends on the amount that was not prefetched.
     fn compare(&mut self, file: &StateFile) {
         let Differences { foreign, late } = self.segments.differences(file.segments());
         let spoiled = self.spoiled(&foreign);
@@ -342,14 +345,14 @@ impl Placed {
         }
     }
 
-    /// Looks at all of a chunk, whatever was thought of it.
+    /// Recomputes the state of a whole chunk, regardless of its previous state.
     fn compare_chunk(&mut self, file: &StateFile, chunk: u64, spoiled: &HashSet<u32>) {
         let (Some(entry), Some(pages)) = (file.chunk(chunk), file.layout().pages(chunk)) else {
             return;
         };
         let good = if self.chunks[chunk as usize] == entry { entry.present } else { 0 };
         self.states.change(chunk, |state| (state.want, state.good) = (entry.present, good));
-        // Most chunks are in no later round, and memory is large.
+        // Most chunks have no page in a later round. Skipping them matters when memory is large.
         if file.is_in_rounds(chunk) || self.rounds.has_any(pages.clone()) {
             for page in pages {
                 self.judge(file.layout(), page, file.newest(page), spoiled);
@@ -357,7 +360,7 @@ impl Placed {
         }
     }
 
-    /// Looks at one page, of which the sealed file has this version in a later round.
+    /// Updates the state of one page. `newest` is its last version in the sealed file's later rounds, if any.
     fn judge(
         &mut self,
         layout: &Layout,
@@ -373,7 +376,7 @@ impl Placed {
     }
 }
 
-/// What loading ahead has achieved, chunk by chunk.
+/// The result of comparing the prefetched memory with the sealed file.
 pub(crate) struct Compared {
     placed: Placed,
     buffers: Pool<AlignedBuf>,
@@ -388,13 +391,14 @@ impl Compared {
         wanted::bytes(self.missing())
     }
 
-    /// Where there are chunks with pages that are missing.
+    /// The locations of the chunks that have missing pages.
     pub(crate) fn places_missing(&self, file: &StateFile) -> impl Iterator<Item = ChunkPlace> {
         self.missing().filter_map(|(chunk, _)| file.layout().place(chunk))
     }
 
-    /// Takes the pages that are missing out of memory, so that a guest would wait for them: stale ones, and those
-    /// that were never put there and are zeros in a huge page. False if one is still there, as zeros.
+    /// Punches holes for the missing pages, so that the guest faults on them. These are stale pages, and pages that
+    /// were never loaded but exist as zeros within a huge page. Returns false if a page could not be removed and
+    /// remains as zeros.
     pub(crate) fn take_out_missing(
         &self,
         ram: &GuestRam,
@@ -409,7 +413,7 @@ impl Compared {
         Ok(true)
     }
 
-    /// Clears the stale pages that are zero in the file. A few in a row are overwritten: to take them out would
+    /// Zeroes the stale pages that are zero in the file. Short runs are overwritten, because punching a hole would
     /// split their huge page.
     pub(crate) fn clear_zero(&self, ram: &GuestRam, file: &StateFile) -> Result<(), RamError> {
         for (region, from, length) in self.runs(file, |state| state.stale() & !state.want) {
@@ -421,7 +425,7 @@ impl Compared {
         Ok(())
     }
 
-    /// Where such pages lie in a row: region, offset and length in bytes.
+    /// The contiguous runs of the pages that `which` selects, as region, offset and length in bytes.
     fn runs(
         &self,
         file: &StateFile,
@@ -436,7 +440,7 @@ impl Compared {
         })
     }
 
-    /// Loads what is missing, on several threads, into memory that nobody uses yet.
+    /// Loads the missing pages on several threads. The memory must not be in use yet.
     pub(crate) fn load_missing(
         &self,
         ram: &GuestRam,
@@ -457,7 +461,7 @@ impl Compared {
         workers::run("ram-rest", THREADS.min(parts.len()), Caller::Works, work)
     }
 
-    /// The pages of each chunk that are still to come.
+    /// The pages of each chunk that remain to be loaded.
     pub(crate) fn wanted(self) -> Wanted {
         Wanted {
             chunks: self.missing().collect(),

@@ -22,10 +22,11 @@ use crate::ram::GuestRam;
 use crate::restore::{LoadError, UserfaultSource};
 use crate::userfault::Userfaultfd;
 
-/// Chunks are read together until they have so many pages: whoever waits for one waits for all.
+/// Chunks are batched into one read until they have this many pages. A thread that faults on one of them waits for
+/// the whole batch.
 const BATCH_PAGES: u32 = 256;
 
-/// So many stretches are held back at most: each is a mapping of its own until the load ends.
+/// The maximum number of ranges registered with userfaultfd. Each is a separate kernel mapping until the load ends.
 const STRETCHES_MAX: usize = 64;
 
 /// A part of a region of guest memory, in bytes from the region's start.
@@ -36,8 +37,8 @@ struct Held {
     to: u64,
 }
 
-/// Holds back the memory around these chunks, be it there or not: the rest is the guest's at once. Where that
-/// is not possible, it gives the source back.
+/// Unmaps the ranges that cover `chunks` and registers them for both missing and minor faults. The guest accesses
+/// all other memory without userfaultfd. If that is not possible, returns a source for the fallback to use.
 pub(crate) fn hold_back(
     ram: &GuestRam,
     chunks: impl Iterator<Item = ChunkPlace>,
@@ -60,14 +61,14 @@ pub(crate) fn hold_back(
     match stretches(chunks).into_iter().try_for_each(hold) {
         Ok(()) => Ok(userfaultfd),
         Err(reason) => {
-            // Dropping the descriptor takes back what was registered; nothing was touched yet.
+            // Dropping the descriptor undoes the registrations. Nothing has accessed the memory yet.
             tracing::warn!(reason, "cannot register prefetched pages with userfaultfd");
             Err(UserfaultSource::Open)
         }
     }
 }
 
-/// What lies between chunks that are near each other is held back with them, so that there are few stretches.
+/// Merges the chunks into ranges, including the gaps between nearby chunks, to stay within `STRETCHES_MAX`.
 fn stretches(chunks: impl Iterator<Item = ChunkPlace>) -> Vec<Held> {
     let held = |place: ChunkPlace| {
         let ChunkPlace { region, offset: from, length, .. } = place;
@@ -91,7 +92,7 @@ fn stretches(chunks: impl Iterator<Item = ChunkPlace>) -> Vec<Held> {
 }
 
 impl Loader {
-    /// Reads the wanted pages of chunks to where they belong.
+    /// Reads the wanted pages of `chunks` into guest memory.
     pub(crate) fn read_behind(
         &self,
         chunks: &[u64],
@@ -102,13 +103,13 @@ impl Loader {
         parts.iter().try_for_each(|part| part.load(&self.ram, &self.file, buffer))
     }
 
-    /// Whether these chunks leave room for another one in the same batch.
+    /// Whether the batch `chunks` can take another chunk.
     pub(crate) fn joins_behind(&self, chunks: &[u64]) -> bool {
         let pages = chunks.iter().map(|chunk| self.wanted.pages(*chunk).count_ones());
         pages.sum::<u32>() < BATCH_PAGES
     }
 
-    /// Whether a page that is in memory is the one of the file.
+    /// Whether a resident page matches the file.
     pub(crate) fn is_right(&self, chunk: u64, page: u64) -> bool {
         self.right_pages(chunk) >> page & 1 == 1
     }
@@ -117,10 +118,10 @@ impl Loader {
         if self.is_loaded(chunk) { u64::MAX } else { !self.wanted.pages(chunk) }
     }
 
-    /// Maps a page that is in memory, and those beside it that are as well.
+    /// Maps a resident page, together with the adjacent valid pages of its chunk.
     pub(crate) fn map_behind(&self, fd: &Userfaultfd, chunk: u64, page: u64) -> io::Result<()> {
         let page = page as usize;
-        // A page of zeros may or may not be in memory.
+        // Leave out zero pages, which may not be resident.
         let there = self.file.present(chunk).unwrap_or(0) & self.right_pages(chunk);
         let mut runs = chunk::runs(there);
         let run = runs.find(|(first, count)| (*first..first + count).contains(&page));
@@ -129,7 +130,7 @@ impl Loader {
         fd.map(start + first * PAGE_SIZE as usize, count * PAGE_SIZE as usize)
     }
 
-    /// Whoever waits for a page of a chunk asks again.
+    /// Wakes the threads that wait for a page of this chunk, so that they fault again.
     pub(crate) fn wake_behind(&self, chunk: u64) {
         let Sink::Behind(userfaultfd) = &self.sink else { return };
         let Some(place) = self.file.layout().place(chunk) else { return };
@@ -158,14 +159,14 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_are_held_back_together_and_regions_apart() {
+    fn adjacent_chunks_merge_only_within_a_region() {
         let all = stretches(places([(0, 2), (0, 3), (0, 9), (1, 0)].into_iter()));
         let held = |region, from, to| Held { region, from: from * CHUNK_SIZE, to: to * CHUNK_SIZE };
         assert_eq!(all, [held(0, 2, 4), held(0, 9, 10), held(1, 0, 1)]);
     }
 
     #[test]
-    fn scattered_chunks_make_few_stretches_that_have_them_all() {
+    fn scattered_chunks_are_covered_by_a_bounded_number_of_ranges() {
         let chunks = (0..3000).filter(|chunk| chunk * chunk % 7 == 2).map(|chunk| (0, chunk));
         let all = stretches(places(chunks.clone()));
         assert!(!all.is_empty() && all.len() <= STRETCHES_MAX, "{}", all.len());

@@ -10,32 +10,32 @@ use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
 use crate::dirty::DirtyWords;
 use crate::mapping::Mapping;
 
-/// Words that share a mark: 16 MiB of memory.
+/// Number of bitmap words per summary flag in `marks`. They cover 16 MiB of memory.
 const GROUP_WORDS: usize = 64;
 
-/// Notes the pages that the VMM itself writes. It always does: a write costs two locked instructions, little
-/// more than a test of a switch that no write slips past.
+/// Records the pages that the VMM itself writes. Tracking is always on: it costs two locked instructions per write,
+/// little more than a race-free check of an on/off flag would.
 ///
-/// Unlike vm-memory's `AtomicBitmap` it is emptied without a look at each word, which a guest would stand
-/// still for (ADR 0035). A writer sets bits and then their mark; a taker clears the mark and then the bits. So
-/// no bit is left behind without a mark.
+/// Unlike vm-memory's `AtomicBitmap`, it can be drained without scanning every word, which would add to the
+/// downtime (ADR 0035). A writer sets the bits and then their group's mark. `take` clears the mark and then the
+/// bits. So no set bit is left in an unmarked group.
 #[derive(Debug, Default)]
 pub struct DirtyBitmap {
     pages: u64,
     words: Vec<AtomicU64>,
     marks: Vec<AtomicBool>,
-    /// That of its region. vm-memory unmaps only what it has mapped itself, and the bit map is the one thing of ours
-    /// that lives as long as the region does.
+    /// Keeps the region's mapping alive. vm-memory unmaps only what it mapped itself, and this bitmap is our only
+    /// value that lives as long as the region.
     _mapping: Option<Mapping>,
 }
 
 impl DirtyBitmap {
-    /// For a region of `length` bytes in this mapping.
+    /// Creates the bitmap for a region of `length` bytes, and takes ownership of the region's mapping.
     pub(crate) fn keeping(mapping: Mapping, length: usize) -> Self {
         Self { _mapping: Some(mapping), ..Self::with_len(length) }
     }
 
-    /// Takes all that was written before the call; what is written meanwhile comes now or next time.
+    /// Returns and clears all bits set before the call. A concurrent write is reported by this call or the next.
     pub(crate) fn take(&self) -> DirtyWords {
         let mut taken = DirtyWords::new();
         let groups = self.marks.iter().zip(self.words.chunks(GROUP_WORDS));
@@ -49,7 +49,7 @@ impl DirtyBitmap {
     }
 }
 
-/// The words of a bit map that have these pages: the number of each, and its bits.
+/// Yields the index and bit mask of each bitmap word that covers `pages`.
 pub(crate) fn words_of(pages: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
     let words = if pages.is_empty() { 0..0 } else { pages.start / 64..pages.end.div_ceil(64) };
     words.map(move |word| {
@@ -110,7 +110,7 @@ mod tests {
     const PAGES: usize = 2 * 64 * GROUP_WORDS + 70;
 
     #[test]
-    fn no_write_is_lost_while_it_is_emptied() {
+    fn concurrent_take_loses_no_write() {
         let bitmap = DirtyBitmap::with_len(100 * PAGES * PAGE);
         let take = || bitmap.take().iter().map(|(_, word)| word.count_ones()).sum::<u32>();
         let mut taken = 0;
@@ -126,7 +126,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_notes_what_the_bitmap_of_vm_memory_notes(
+        fn matches_the_vm_memory_atomic_bitmap(
             writes in proptest::collection::vec(
                 (0..(PAGES + 99) * PAGE, prop_oneof![0..2usize, 0..200 * PAGE, Just(usize::MAX)]),
                 0..4,

@@ -10,13 +10,13 @@ use bellwether_statefile::PAGE_SIZE;
 use crate::StopSignal;
 use crate::ram::GuestRam;
 
-/// Words of the log that are cleared at once, 64 MiB of memory: vCPUs that fault wait meanwhile.
+/// Number of dirty log words cleared per call (64 MiB of memory). Faulting vCPUs block during the call.
 const CLEAR_WORDS: usize = 256;
 
-/// Those words of a region's bit map that are not zero, ascending: the number of each, and its bits.
+/// The non-zero words of a region's bitmap, as (index, bits) in ascending order.
 pub type DirtyWords = Vec<(usize, u64)>;
 
-/// Finds them in a whole bit map. Most are zero, and many are looked at with one instruction.
+/// Extracts the non-zero words of a bitmap. Most words are zero, so they are tested in groups, which vectorises.
 pub fn dirty_words(bitmap: &[u64]) -> DirtyWords {
     const WORDS_PER_GROUP: usize = 64;
     let has_any = |words: &[u64]| words.iter().fold(0, |all, word| all | word) != 0;
@@ -26,14 +26,14 @@ pub fn dirty_words(bitmap: &[u64]) -> DirtyWords {
     words.filter(|(_, word)| *word != 0).collect()
 }
 
-/// The log of the guest's own writes. Regions are those of the guest's memory, and each bit of a word
-/// is a page, the lowest one first.
+/// The dirty log of the guest's own writes. `region` is an index into the guest's memory regions. Each bit of a
+/// word is one page, starting at the least significant bit.
 pub trait DirtyLog: Sync {
-    /// The pages of a region that were written since they were last cleared. A log that cannot
-    /// clear by itself clears them all now.
+    /// Returns the pages of a region that were written since they were last cleared. A log that does not support
+    /// separate clearing also clears them all.
     fn collect(&self, region: usize) -> io::Result<DirtyWords>;
 
-    /// Begins to watch these pages anew. The words are those from the word `first` of the region on.
+    /// Clears these pages, so that their next write is logged. `words` starts at word `first` of the region.
     fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()>;
 }
 
@@ -46,12 +46,12 @@ pub struct PageSet {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RegionSet {
     pages: Range<u64>,
-    /// Only those that are not zero: a small set of a large memory is quick to go through.
+    /// Only the non-zero words, so that iterating over a small set is fast even if memory is large.
     words: BTreeMap<usize, u64>,
 }
 
 impl PageSet {
-    /// No page of this memory.
+    /// Creates an empty set for this memory.
     pub fn empty(ram: &GuestRam) -> Self {
         let mut first_page = 0;
         let regions = ram.regions().into_iter().map(|region| {
@@ -62,7 +62,7 @@ impl PageSet {
         Self { regions: regions.collect() }
     }
 
-    /// These pages of this memory.
+    /// Creates a set that contains `pages`.
     pub(crate) fn of(ram: &GuestRam, pages: &[u64]) -> Self {
         let mut set = Self::empty(ram);
         pages.iter().for_each(|page| set.insert(*page));
@@ -99,7 +99,7 @@ impl PageSet {
         }
     }
 
-    /// Has the log watch these pages anew, a stretch of memory at a time until `stop` is set.
+    /// Clears these pages in the dirty log, one range at a time. Returns early if `stop` is set.
     pub(crate) fn clear_in(&self, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<()> {
         for (region, set) in self.regions.iter().enumerate() {
             let mut from = 0;
@@ -125,7 +125,7 @@ impl RegionSet {
     }
 }
 
-/// The bits of a word, the lowest one first.
+/// The indices of a word's set bits, in ascending order.
 fn bits(mut word: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let bit = (word != 0).then(|| word.trailing_zeros())?;
@@ -134,9 +134,9 @@ fn bits(mut word: u64) -> impl Iterator<Item = u32> {
     })
 }
 
-/// Takes the pages that the guest and the VMM have written since they were last cleared. Those of
-/// the VMM are cleared by this, those of the guest are not, where the log has a choice: clear them
-/// right before they are copied.
+/// Adds the pages that the guest or the VMM has written since they were last cleared to `into`. This clears the
+/// VMM's bitmap. It does not clear the guest's log if that supports separate clearing: the caller must clear those
+/// pages just before it copies them.
 pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> io::Result<()> {
     for (region, set) in into.regions.iter_mut().enumerate() {
         set.add(ram.take_own_writes(region));
@@ -145,8 +145,8 @@ pub fn collect_dirty(ram: &GuestRam, log: &dyn DirtyLog, into: &mut PageSet) -> 
     Ok(())
 }
 
-/// Gives the pages that were written since they were last cleared, and clears them until `stop` is set.
-/// They are lost to any copy: the log must be the caller's own.
+/// Returns the dirty pages and clears them in the log, unless `stop` interrupts the clearing. A concurrent pre-copy
+/// would miss these pages, so the caller must be the log's only user.
 pub fn take_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<PageSet> {
     let mut dirty = PageSet::empty(ram);
     collect_dirty(ram, log, &mut dirty)?;
@@ -169,7 +169,7 @@ mod tests {
             .unwrap()
     }
 
-    /// A log that says that page 3 of each region was written, and notes what is cleared.
+    /// A fake log that reports page 3 of each region as dirty, and records the calls to `clear`.
     #[derive(Default)]
     struct Third(Mutex<Vec<(usize, usize, Vec<u64>)>>);
 

@@ -13,7 +13,7 @@ use crate::loader::{Claim, Loader};
 use crate::restore::LoadError;
 use crate::userfault::{Fault, Userfaultfd};
 
-/// Serves faults until the load is complete; after a failure, for ever (the process ends it).
+/// Serves page faults until the load is complete. After a failed load, it keeps serving until the process exits.
 pub(crate) fn serve(loader: &Loader) {
     let Some(userfaultfd) = loader.sink.userfaultfd() else { return };
     be_prompt();
@@ -26,14 +26,14 @@ pub(crate) fn serve(loader: &Loader) {
         }
         match userfaultfd.read_fault() {
             Ok(Some(fault)) => serve_one(loader, userfaultfd, fault, &mut buffer),
-            // Another thread was faster.
+            // Another thread has taken the fault.
             Ok(None) => {}
             Err(error) => return fail(loader, "reading page faults", error),
         }
     }
 }
 
-/// Waits for faults; false when the load has ended.
+/// Waits for a page fault. Returns false when the load has ended.
 fn wait(loader: &Loader, userfaultfd: &Userfaultfd) -> Result<bool, Errno> {
     let (faults, ended) = (userfaultfd.as_fd(), loader.ended.as_fd());
     let mut fds = [
@@ -81,13 +81,13 @@ fn serve_one(loader: &Loader, fd: &Userfaultfd, fault: Fault, buffer: &mut Align
             loader.faults_loaded.fetch_add(1, Ordering::Relaxed);
             loader.fault_micros_max.fetch_max(micros, Ordering::Relaxed);
         }
-        // The page came between the fault and its message.
+        // The page was loaded after the fault but before its event was read.
         Claim::Loaded => {
             if let Err(error) = fd.wake(page, PAGE_SIZE as usize) {
                 fail(loader, "UFFDIO_WAKE", error);
             }
         }
-        // Who loads it wakes its users; of a damaged chunk nobody is ever woken.
+        // The thread that loads the chunk wakes the waiters. Waiters on a corrupt chunk are never woken.
         Claim::Theirs | Claim::Failed => {}
     }
 }

@@ -14,17 +14,17 @@ use crate::bitmap;
 use crate::dirty::DirtyLog;
 use crate::ram::{GuestRam, RamError};
 
-/// So many pages are cleared in one go, 64 a word: faults of the guest wait for that.
+/// Number of dirty log words (64 pages each) cleared per call. The guest's page faults block during the call.
 const STEP_WORDS: usize = 64;
 
-/// Free pages of memory that is watched; a bit is a page.
+/// A bitmap of the pages that the guest has reported as free since dirty tracking began.
 #[derive(Debug)]
 pub struct FreePages {
     regions: Vec<Vec<AtomicU64>>,
 }
 
 impl FreePages {
-    /// Begins to watch all memory. The guest may be asked from now on.
+    /// Starts dirty tracking for all memory. Hints may be requested from the guest only after this call.
     pub fn watch(ram: &GuestRam, log: &dyn DirtyLog) -> io::Result<Self> {
         let mut regions = Vec::new();
         for (region, place) in ram.mapped().iter().enumerate() {
@@ -39,7 +39,7 @@ impl FreePages {
         Ok(Self { regions })
     }
 
-    /// Notes the whole pages of a range, as a guest names it.
+    /// Marks the whole pages within a guest-physical range as free.
     pub fn insert(&self, ram: &GuestRam, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = ram.whole_pages(address, length)? else { return Ok(()) };
         for (word, bits) in bitmap::words_of(range.start / PAGE_SIZE..range.end / PAGE_SIZE) {
@@ -50,7 +50,7 @@ impl FreePages {
         Ok(())
     }
 
-    /// The free ones of 64 pages of a region.
+    /// One word of a region's bitmap, which covers 64 pages.
     pub(crate) fn word(&self, region: usize, word: usize) -> u64 {
         self.word_at(region, word).map_or(0, |word| word.load(Ordering::Relaxed))
     }
@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    /// Which words were cleared.
+    /// A fake log that records which words were cleared.
     #[derive(Default)]
     struct Cleared(Mutex<Vec<(usize, usize, usize)>>);
 
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_pages_of_memory_that_is_watched_are_noted() {
+    fn only_whole_pages_within_guest_memory_are_marked_free() {
         let region = |start, pages| MemoryRegion { start, length: pages * PAGE_SIZE };
         let ram = GuestRam::with_regions(&[region(0, 70 * 64), region(1 << 32, 130)]).unwrap();
         let log = Cleared::default();

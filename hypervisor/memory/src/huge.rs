@@ -12,10 +12,11 @@ use crate::ram::{GuestRam, RamError};
 
 /// A transparent huge page of x86-64.
 pub(crate) const HUGE_PAGE: u64 = 2 << 20;
-/// A piece with so many pages is worth a huge one: seven eighths of the most that it can have. So memory that a
-/// guest has never touched or has given back costs the destination little, too.
+/// A piece gets a huge page only if it has this many pages: seven eighths of its maximum. So memory that the guest
+/// never touched or has released stays cheap on the destination too.
 const DENSE_PAGES: u64 = GROUP_CHUNKS * CHUNK_SIZE / PAGE_SIZE / 8 * 7;
-/// After so many refusals in a row the host is not asked again: before each it may have searched its memory for long.
+/// Stop requesting huge pages after this many consecutive failures. The kernel may search its memory for a long
+/// time before each failure.
 const REFUSALS_MAX: u32 = 16;
 const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
 
@@ -30,7 +31,7 @@ pub enum HugePageError {
     Ram(#[from] RamError),
 }
 
-/// Asks for one huge page, the way the destination of a migration does.
+/// Tests whether huge pages are available, by requesting one as the destination of a migration does.
 pub fn probe_huge_pages() -> Result<(), HugePageError> {
     if !are_enabled() {
         return Err(HugePageError::Disabled);
@@ -46,10 +47,10 @@ pub(crate) fn are_enabled() -> bool {
     *ARE_ENABLED
 }
 
-/// Which stretches of one guest's memory have been given a huge page, or were refused one.
+/// Tracks which 2 MiB ranges of a guest's memory have already had a huge page requested.
 #[derive(Debug)]
 pub(crate) struct HugePages {
-    /// One for each 2 MiB of the memfd; none on a host that is to have no huge pages.
+    /// One entry per 2 MiB of the memfd. Empty if the host has disabled huge pages.
     asked: Vec<Once>,
     refusals: AtomicU32,
 }
@@ -60,14 +61,15 @@ impl HugePages {
         Self { asked: (0..count).map(|_| Once::new()).collect(), refusals: AtomicU32::new(0) }
     }
 
-    /// Puts a huge page behind a piece that is about to be filled, from this chunk on, if it is worth one. Who
-    /// comes with the other half meanwhile waits, so that it is not copied twice.
+    /// Backs the piece that starts at chunk `first` with a huge page before it is filled, if the piece is dense
+    /// enough. A thread that brings the other half of the huge page meanwhile waits, so that its data is not copied
+    /// twice.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
         self.ensure(ram, (first.region, first.offset), pages);
     }
 
-    /// The same for so many pages of the MiB at this offset of a region.
+    /// Like `ensure_for`, for the MiB at `offset` in `region`, which has `pages` non-zero pages.
     pub(crate) fn ensure(&self, ram: &GuestRam, (region, offset): (usize, u64), pages: u64) {
         if pages < DENSE_PAGES || self.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX {
             return;

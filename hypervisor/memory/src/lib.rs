@@ -59,8 +59,8 @@ pub use save::{SaveError, SaveOptions, SaveStats, save_memory};
 pub use stream::{BatchError, BatchReceiver, BatchSender, BatchSink};
 pub use userfault::Userfaultfd;
 
-/// Does what needs the host's files or a capability, for a process that is about to lose both. After an error,
-/// restores load all memory before the guest starts.
+/// Performs the setup that needs the host's files or a capability. Call it before the process enters its jail. If
+/// it fails, restores load all memory before the guest starts.
 pub fn prepare_for_jail() -> std::io::Result<()> {
     huge::are_enabled();
     Userfaultfd::reserve()

@@ -37,20 +37,20 @@ const LOADED: u8 = 2;
 const FAILED: u8 = 3;
 const UNREAD: u8 = 4;
 
-/// The first and the longest pause before a read that the storage failed is repeated.
+/// The initial and maximum delay before a failed read is retried.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
-/// Where few pages are missing, a fill thread looks at so many chunks at a time.
+/// Number of chunks that a fill thread takes at a time when only a few pages are missing.
 const SPARSE_CHUNKS: u64 = 64;
 
 /// How pages get into guest memory.
 pub(crate) enum Sink {
-    /// The memory may be in use: pages appear whole or not at all.
+    /// The memory may be in use, so pages are installed atomically through userfaultfd.
     Userfault(Userfaultfd),
-    /// The same, with pages in memory that are right and others that are not; none is mapped before
-    /// somebody asks for it.
+    /// Like `Userfault`, but memory already holds prefetched pages, some of them stale. A page is mapped only in
+    /// response to a fault.
     Behind(Userfaultfd),
-    /// Nobody uses the memory yet.
+    /// The memory is not in use yet, so pages are written directly through the mapping.
     Mapping,
 }
 
@@ -63,15 +63,15 @@ impl Sink {
     }
 }
 
-/// What a fault thread has to know of a chunk.
+/// The result of an attempt to claim a chunk for loading.
 pub(crate) enum Claim {
-    /// It is the caller's to load.
+    /// The caller must load it.
     Ours,
-    /// Another thread loads it and will wake whoever waits.
+    /// Another thread is loading it, and will wake the waiters.
     Theirs,
-    /// Its pages are there.
+    /// It is already loaded.
     Loaded,
-    /// It is damaged or cannot be read; whoever waits for it goes on waiting.
+    /// It is corrupt or unreadable. Its waiters stay blocked.
     Failed,
 }
 
@@ -79,20 +79,20 @@ pub(crate) struct Loader {
     pub(crate) ram: Arc<GuestRam>,
     pub(crate) file: StateFile,
     pub(crate) sink: Sink,
-    /// Readable when the fault threads shall end.
+    /// An eventfd that becomes readable when the fault threads must exit.
     pub(crate) ended: OwnedFd,
     pub(crate) wanted: Wanted,
     /// The state of each chunk that is wanted.
     chunks: Vec<AtomicU8>,
-    /// What the fill goes through. It finds that out itself, when the guest no longer waits.
+    /// The chunk groups in fill order. The fill threads compute them, to keep that work out of the downtime.
     groups: OnceLock<Vec<Range<u64>>>,
-    /// The first of them that no fill thread has looked at.
+    /// The index of the next group for a fill thread to take.
     next: AtomicUsize,
     status: Mutex<Status>,
     changed: Condvar,
     on_event: Option<EventSink>,
     pace: Option<Pace>,
-    /// How long a read that the storage fails is repeated.
+    /// How long a failed read is retried.
     read_timeout: Duration,
     loaded_bytes: AtomicU64,
     pub(crate) faults_loaded: AtomicU64,
@@ -100,7 +100,7 @@ pub(crate) struct Loader {
     pub(crate) fault_micros_max: AtomicU64,
 }
 
-/// What a load may take, and who hears of it.
+/// The rate limit, read timeout and event callback of a load.
 pub(crate) struct LoadSettings {
     pub(crate) bytes_per_s: Option<u64>,
     pub(crate) read_timeout: Duration,
@@ -110,13 +110,13 @@ pub(crate) struct LoadSettings {
 struct Status {
     /// Chunks with pages that are not loaded yet.
     remaining: u64,
-    /// Faults that are being served; the fill stands back.
+    /// Number of faults being served. The fill threads yield while it is not zero.
     urgent: usize,
-    /// Who waits for one chunk.
+    /// Number of threads that wait in `need` for a specific chunk.
     needing: usize,
-    /// Somebody waits for all of it: no rate holds the fill back.
+    /// A caller needs all of the memory, so the rate limit no longer applies.
     is_hurried: bool,
-    /// Somebody makes the memory ordinary, which happens once.
+    /// A thread has started to unregister the memory from userfaultfd, which must happen only once.
     completing: bool,
     complete: bool,
     failed: Option<Arc<LoadError>>,
@@ -129,7 +129,7 @@ struct Pace {
 }
 
 impl Loader {
-    /// A load of these pages of each chunk; the others of the file are in memory.
+    /// Creates a loader for the `wanted` pages. The file's other pages must already be in memory.
     pub(crate) fn new(
         ram: Arc<GuestRam>,
         file: StateFile,
@@ -173,7 +173,7 @@ impl Loader {
         })
     }
 
-    /// Returns when a chunk is in memory, or with why it does not come.
+    /// Blocks until `chunk` is in memory, or returns the error that ended the load.
     pub(crate) fn need(&self, chunk: u64) -> Result<(), RestoreError> {
         if let Claim::Ours = self.claim(chunk) {
             let mut buffer = AlignedBuf::new(STRETCH_MAX);
@@ -219,7 +219,7 @@ impl Loader {
         self.changed.notify_all();
     }
 
-    /// Waits for the end of the load; `None` if it has not come in time.
+    /// Waits until the load completes or fails. Returns `None` on timeout.
     pub(crate) fn wait_done(&self, longest: Option<Duration>) -> Option<Result<(), RestoreError>> {
         let under_way = |status: &mut Status| !status.complete && status.failed.is_none();
         let status = match longest {
@@ -249,14 +249,14 @@ impl Loader {
         }
     }
 
-    /// Loads chunks that the caller has claimed, together: [`Self::joins`] says which. If one of them
-    /// is bad, the others are loaded all the same, each by itself. Returns the bytes that the guest
-    /// has got.
+    /// Loads chunks that the caller has claimed, as one batch; [`Self::joins`] decides which chunks may share one.
+    /// If the batch fails, each chunk is read separately, so that the good ones still load. Returns the number of
+    /// bytes loaded.
     pub(crate) fn load(&self, chunks: &[u64], buffer: &mut AlignedBuf) -> u64 {
         let Some(first) = chunks.first().copied() else { return 0 };
         match self.read(chunks, buffer) {
             Ok(()) => {
-                // What came behind the mapping is in its place, and not in the buffer.
+                // With `Sink::Behind` the pages are already in guest memory, so the buffer may be too short.
                 let bytes = buffer.as_slice().chunks(CHUNK_SIZE as usize).chain(repeat(&[][..]));
                 chunks.iter().zip(bytes).map(|(chunk, bytes)| self.place(*chunk, bytes)).sum()
             }
@@ -274,7 +274,7 @@ impl Loader {
         }
     }
 
-    /// Reads chunks into the buffer, or pages that nobody sees yet to where they belong.
+    /// Reads chunks into the buffer or, with `Sink::Behind`, into guest pages that are not mapped yet.
     fn read(&self, chunks: &[u64], buffer: &mut AlignedBuf) -> Result<(), LoadError> {
         match (&self.sink, chunks.first()) {
             (Sink::Behind(_), _) => self.read_behind(chunks, buffer),
@@ -283,7 +283,7 @@ impl Loader {
         }
     }
 
-    /// Storage that fails a read may answer the next one. Damage is not asked about twice.
+    /// Retries a read after a storage error, until the read timeout. A corrupt chunk is not retried.
     fn read_again(
         &self,
         chunk: u64,
@@ -304,15 +304,15 @@ impl Loader {
         Err(failure)
     }
 
-    /// Waits, for as long as nobody gives the load up.
+    /// Sleeps for up to `longest`. Returns true, without waiting further, if the load has failed.
     fn has_failed_within(&self, longest: Duration) -> bool {
         let under_way = |status: &mut Status| status.failed.is_none();
         let waited = self.changed.wait_timeout_while(self.status(), longest, under_way);
         waited.unwrap_or_else(PoisonError::into_inner).0.failed.is_some()
     }
 
-    /// Makes a load that failed for want of a read begin again; false if none has failed. `accepted`
-    /// runs before anything can fail anew.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. `accepted` runs
+    /// before a new failure can be reported.
     pub(crate) fn begin_again(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let mut status = self.status();
         let Some(error) = status.failed.clone() else { return Ok(false) };
@@ -331,7 +331,7 @@ impl Loader {
         Ok(true)
     }
 
-    /// Hands the pages of a checked chunk to the guest.
+    /// Makes the pages of a verified chunk available to the guest.
     fn place(&self, chunk: u64, bytes: &[u8]) -> u64 {
         let bytes = bytes.get(..CHUNK_SIZE as usize).unwrap_or(bytes);
         match self.place_pages(chunk, bytes) {
@@ -366,7 +366,7 @@ impl Loader {
             match &self.sink {
                 Sink::Userfault(fd) => fd.copy(host + place.offset as usize + from, pages()?)?,
                 Sink::Mapping => self.ram.fill(place.region, place.offset + from as u64, pages()?),
-                // They were put there when they were read.
+                // `read_behind` has already written the pages.
                 Sink::Behind(_) => {}
             }
         }
@@ -379,7 +379,7 @@ impl Loader {
         }
     }
 
-    /// Notes the first failure and reports it. The memory is not whole, and will not be by itself.
+    /// Records and reports the first failure. The memory then stays incomplete unless the load is retried.
     pub(crate) fn fail(&self, error: LoadError) {
         let event = LazyEvent::Failed { chunk: error.chunk(), error: error.to_string() };
         {
@@ -400,7 +400,7 @@ impl Loader {
         }
     }
 
-    /// Makes the fill stand back while the work is done.
+    /// Runs `work` while the fill threads yield.
     pub(crate) fn urgently(&self, work: impl FnOnce()) {
         self.status().urgent += 1;
         work();
@@ -411,7 +411,7 @@ impl Loader {
         }
     }
 
-    /// Takes the next chunks in a row of which pages are wanted.
+    /// Takes the next range of chunks with wanted pages.
     fn next_group(&self) -> Option<Range<u64>> {
         let step = if matches!(self.sink, Sink::Behind(_)) { SPARSE_CHUNKS } else { GROUP_CHUNKS };
         let groups = self.groups.get_or_init(|| self.wanted.hottest_first(&self.file, step));
@@ -422,12 +422,12 @@ impl Loader {
         self.state(chunk).is_none_or(|state| state.load(Ordering::Acquire) == LOADED)
     }
 
-    /// A chunk of which nothing is wanted has none.
+    /// The state of a chunk, or `None` if it has no wanted pages.
     fn state(&self, chunk: u64) -> Option<&AtomicU8> {
         self.chunks.get(self.wanted.position(chunk)?)
     }
 
-    /// Loads what is still to be loaded of a stretch.
+    /// Claims and loads the chunks of this range that no other thread has claimed.
     fn fill_group(&self, chunks: Range<u64>, buffer: &mut AlignedBuf) -> u64 {
         let (mut row, mut loaded) = (Vec::new(), 0);
         for chunk in chunks.filter(|chunk| matches!(self.claim(*chunk), Claim::Ours)) {
@@ -440,7 +440,7 @@ impl Loader {
         loaded + self.load(&row, buffer)
     }
 
-    /// Whether a chunk is read together with these.
+    /// Whether `chunk` can be read in the same batch as `row`.
     fn joins(&self, row: &[u64], chunk: u64) -> bool {
         let Some(last) = row.last() else { return true };
         let region = |chunk| self.file.layout().place(chunk).map(|place| place.region);
@@ -450,11 +450,12 @@ impl Loader {
         }
     }
 
-    /// Waits until no fault is urgent and the rate allows more; false when the fill shall end.
+    /// Waits until no fault is being served and the rate limit allows another read. Returns false if the fill must
+    /// stop.
     fn wait_turn(&self) -> bool {
         let mut status = self.status();
         loop {
-            // When fault threads have loaded the last chunk, there is no turn to wait for.
+            // The fault threads may have loaded the last chunk, which leaves nothing to fill.
             if status.failed.is_some() || status.remaining == 0 {
                 return false;
             }
@@ -463,7 +464,7 @@ impl Loader {
             if status.urgent == 0 && delay.is_zero() {
                 return true;
             }
-            // A fault in service ends with a notification; the rate, with time.
+            // The end of a fault notifies the condition variable. The rate limit needs a timeout.
             let longest = if delay.is_zero() { Duration::from_secs(1) } else { delay };
             status = self
                 .changed
@@ -483,21 +484,21 @@ impl Loader {
         }
     }
 
-    /// Waits until fault threads, too, have loaded what they took; then makes the memory ordinary.
+    /// Waits until the fault threads have also finished their chunks, then unregisters the memory from userfaultfd.
     fn complete(&self) {
         let under_way = |status: &mut Status| status.remaining > 0 && status.failed.is_none();
         let waited = self.changed.wait_while(self.status(), under_way);
         {
             let mut status = waited.unwrap_or_else(PoisonError::into_inner);
-            // After a load that began again there are two that wait for its end.
+            // After a retry, two threads wait here. Only one may complete the load.
             if status.failed.is_some() || status.completing {
                 return;
             }
             status.completing = true;
         }
         if let Err(source) = self.release() {
-            // The memory is all there and faults on zero pages are still served; but a state of
-            // which nobody knows is not one to go on with.
+            // All pages are loaded and faults on zero pages are still served, but the state of the registration is
+            // unknown, so it is not safe to continue.
             return self.fail(LoadError::Userfault { operation: "UFFDIO_UNREGISTER", source });
         }
         {
@@ -512,14 +513,14 @@ impl Loader {
         self.report(LazyEvent::Complete);
     }
 
-    /// Gives the memory back to the kernel and ends the fault threads.
+    /// Unregisters the memory from userfaultfd, and tells the fault threads to exit.
     fn release(&self) -> io::Result<()> {
         let Some(userfaultfd) = self.sink.userfaultfd() else { return Ok(()) };
         for region in self.ram.mapped() {
             let length = region.guest.length as usize;
             userfaultfd.unregister(region.host, length)?;
-            // The kernel wakes who waits before it takes the memory back: a fault under a lock of its
-            // own mapping alone may come in between, and would wait for ever (seen on Linux 6).
+            // The kernel wakes the waiters before it unregisters the range. A fault that holds only the per-VMA
+            // lock can arrive in between, and would block forever (seen on Linux 6).
             userfaultfd.wake(region.host, length)?;
         }
         rustix::io::write(&self.ended, &1u64.to_ne_bytes())?;
@@ -528,7 +529,7 @@ impl Loader {
 }
 
 impl Drop for Loader {
-    /// Closing the userfaultfd of an unfinished load would let whoever waits for a page read zeros.
+    /// Leaks the userfaultfd of an unfinished load. If it were closed, threads that wait for a page would read zeros.
     fn drop(&mut self) {
         if !self.status().complete {
             std::mem::forget(std::mem::replace(&mut self.sink, Sink::Mapping));
@@ -546,7 +547,7 @@ impl Pace {
     }
 }
 
-/// Loads everything, with so many threads, the calling one included.
+/// Loads all wanted pages on `threads` threads, including the calling one.
 pub(crate) fn fill_all(loader: &Loader, threads: usize) {
     let fill = || {
         loader.fill();

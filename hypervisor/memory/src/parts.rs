@@ -8,9 +8,9 @@ use crate::restore::LoadError;
 
 const PAGE: usize = PAGE_SIZE as usize;
 
-/// What one request reads.
+/// The data that one read request fetches.
 pub(crate) enum Part<'a> {
-    /// Pages of the chunk that no later round has.
+    /// The pages of a chunk that no later round has overwritten.
     Chunk {
         chunk: u64,
         pages: u64,
@@ -18,7 +18,7 @@ pub(crate) enum Part<'a> {
     Stretch(Stretch<'a>),
 }
 
-/// Cuts these pages of chunks, a bit each, into requests.
+/// Splits the given (chunk, page bitmap) pairs into read requests.
 pub(crate) fn cut(file: &StateFile, chunks: impl Iterator<Item = (u64, u64)>) -> Vec<Part<'_>> {
     let (mut rewritten, mut parts) = (Vec::new(), Vec::new());
     for (chunk, wanted) in chunks.filter(|(_, wanted)| *wanted != 0) {
@@ -39,8 +39,8 @@ pub(crate) fn cut(file: &StateFile, chunks: impl Iterator<Item = (u64, u64)>) ->
 }
 
 impl Part<'_> {
-    /// Reads the pages, checks them, and puts them into memory that nobody sees yet. The buffer has
-    /// room for [`STRETCH_MAX`](bellwether_statefile::STRETCH_MAX) bytes.
+    /// Reads and verifies the pages, and copies them into guest memory that the guest cannot access yet. `buffer`
+    /// must hold [`STRETCH_MAX`](bellwether_statefile::STRETCH_MAX) bytes.
     pub(crate) fn load(
         &self,
         ram: &GuestRam,

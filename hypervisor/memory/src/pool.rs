@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_statefile::{AlignedBuf, STRETCH_MAX};
 
-/// As many buffers as were ever in use at once.
+/// A pool that grows to the largest number of buffers that were in use at once.
 #[derive(Debug)]
 pub struct Pool<T> {
     free: Mutex<Vec<T>>,
@@ -13,7 +13,7 @@ pub struct Pool<T> {
 }
 
 impl<T> Pool<T> {
-    /// Lends one, with whatever its last user has left in it.
+    /// Runs `work` with a buffer from the pool. The buffer still has its previous contents.
     pub(crate) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
         let used = self.free().pop();
         let mut buffer = used.unwrap_or_else(self.make);
@@ -28,8 +28,8 @@ impl<T> Pool<T> {
 }
 
 impl Pool<AlignedBuf> {
-    /// Of buffers for the longest read. Each is touched before it is lent, and so before its user has claimed
-    /// a chunk for which others may wait.
+    /// Creates a pool of buffers that fit the longest read. A new buffer is touched before it is handed out, so
+    /// that its page fault happens before the caller claims a chunk that other threads may wait for.
     pub(crate) fn for_reads() -> Self {
         let make = || {
             let mut buffer = AlignedBuf::for_bulk(STRETCH_MAX);

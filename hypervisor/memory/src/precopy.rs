@@ -27,10 +27,10 @@ use crate::ram::{Content, GuestRam, RamError};
 use crate::rate_limit::StopSignal;
 use crate::workers::{self, Caller};
 
-/// Segments that are smaller than this are not worth a thread of their own: 1 MiB.
+/// The smallest segment that is worth a separate thread: 1 MiB.
 const SEGMENT_PAGES_MIN: usize = 256;
 
-/// A pre-copy of guest memory failed; the file is of no use.
+/// A pre-copy error. The state file is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum PreCopyError {
     #[error("pre-copy: guest memory is still being restored; retry when the restore is complete")]
@@ -49,10 +49,10 @@ pub enum PreCopyError {
     Send(io::Error),
 }
 
-/// A piece of the file that is complete, as a reader who tails it has to know it.
+/// A completely written part of the state file, as it is announced to a destination that prefetches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Piece {
-    /// Chunks in a row of one region.
+    /// Consecutive chunks of one region.
     Chunks {
         first: u64,
         entries: Vec<ChunkEntry>,
@@ -61,7 +61,7 @@ pub enum Piece {
 }
 
 impl Piece {
-    /// The memory that it is about.
+    /// The amount of guest memory that the piece covers.
     pub fn bytes(&self) -> u64 {
         let pages = match self {
             Self::Chunks { entries, .. } => entries.iter().map(ChunkEntry::page_count).sum(),
@@ -71,47 +71,48 @@ impl Piece {
     }
 }
 
-/// Hears of pieces, from several threads.
+/// A callback for each completed piece. Several threads call it.
 pub type PieceSink<'a> = &'a (dyn Fn(Piece) + Sync);
 
-/// Hears how many bytes a thread has just written, and returns when it may write more.
+/// A rate-limiting callback. It receives the bytes that a thread has just written, and blocks until the thread may
+/// write more.
 pub type Pace<'a> = &'a (dyn Fn(u64) + Sync);
 
-/// In which the segments of one file are made.
+/// The buffers in which a file's segments are assembled.
 pub type Buffers = Pool<SegmentBuffer>;
 
-/// How to copy.
+/// The context and settings for copying guest memory.
 pub struct Copier<'a> {
     pub ram: &'a GuestRam,
-    /// The log to clear before each copy; none where nobody writes any more.
+    /// The dirty log to clear before each copy. `None` once nothing writes to the memory.
     pub log: Option<&'a dyn DirtyLog>,
-    /// Threads, at least one.
+    /// Number of threads, at least one.
     pub threads: usize,
-    /// The same for all rounds of a file.
+    /// Shared by all rounds of a file.
     pub buffers: &'a Buffers,
     pub pace: Pace<'a>,
     /// Ends a round early.
     pub stop: &'a StopSignal,
-    /// Who tails the file, if somebody does.
+    /// Announces pieces to a destination that prefetches, if there is one.
     pub on_piece: Option<PieceSink<'a>>,
-    /// What round 0 leaves out, if the guest was asked.
+    /// The pages that round 0 skips, if free page hints were requested from the guest.
     pub free: Option<&'a FreePages>,
 }
 
-/// What a round has written.
+/// Statistics of one round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RoundStats {
-    /// The pages that it was about, those of zeros included.
+    /// Number of pages that the round covered, including zero pages.
     pub pages: u64,
     pub bytes: u64,
-    /// How long the threads worked, on average; waits for the pace do not count.
+    /// The average working time per thread, excluding waits for the rate limit.
     pub busy: Duration,
-    /// False if it was stopped before its end.
+    /// False if the round was stopped early.
     pub is_whole: bool,
 }
 
 impl<'a> Copier<'a> {
-    /// One thread that copies memory which nobody writes, as fast as it can.
+    /// Creates a single-threaded copier without a rate limit, for memory that nothing writes to.
     pub fn of_still(ram: &'a GuestRam, buffers: &'a Buffers, stop: &'a StopSignal) -> Self {
         Self {
             ram,
@@ -131,16 +132,16 @@ impl<'a> Copier<'a> {
             Content::Loading => return Err(PreCopyError::StillLoading),
             Content::Failed => return Err(PreCopyError::LoadFailed),
         }
-        // What the VMM wrote until now is in memory, and in the copy. What it wrote since the guest was asked may
-        // be in a page that is left out.
+        // Round 0 copies all of the VMM's earlier writes, so their dirty bits can be dropped. With free page hints
+        // they must be kept, because the VMM may have written to a page that is skipped.
         if self.free.is_none() {
             (0..self.ram.mapped().len()).for_each(|region| drop(self.ram.take_own_writes(region)));
         }
         Ok(())
     }
 
-    /// Clears the log of a stretch that round 0 is about to copy, and returns a bit for each page that is not free.
-    /// None if all are free, or were never touched.
+    /// Clears the dirty log for a range that round 0 is about to copy, and returns the bitmap of its pages that are
+    /// not free. Returns `None` if all pages are free or the range was never touched.
     pub(crate) fn watch_anew(
         &self,
         region: usize,
@@ -150,7 +151,7 @@ impl<'a> Copier<'a> {
         let first_word = (offset / CHUNK_SIZE) as usize;
         let free = |word| self.free.map_or(0, |free| free.word(region, word));
         let words = first_word..first_word + length.div_ceil(CHUNK_SIZE) as usize;
-        // Looked at once: a page that is called free from now on is copied.
+        // Read the hints only once. A page that is reported free after this point is still copied.
         let words: Vec<u64> = words.map(|word| !free(word)).collect();
         if words.iter().all(|word| *word == 0) {
             return Ok(None);
@@ -161,8 +162,8 @@ impl<'a> Copier<'a> {
         Ok((!self.ram.is_hole(region, offset, length)?).then_some(words))
     }
 
-    /// Writes all memory to its fixed places. Returns when it is written, not when it is durable. A
-    /// round 0 that was stopped is not whole, and the file is of no use.
+    /// Writes all memory at its fixed file offsets, without syncing. If round 0 is stopped early, `is_whole` is
+    /// false and the file is unusable.
     pub fn round_zero(&self, writer: &StateFileWriter) -> Result<RoundStats, PreCopyError> {
         self.begin_round_zero()?;
         if Layout::new(&self.ram.regions()).as_ref() != Ok(writer.layout()) {
@@ -184,7 +185,7 @@ impl<'a> Copier<'a> {
         let pages = pages.into_inner();
         Ok(RoundStats {
             pages,
-            // What counts beside what the guest changes is memory, however little of it is written.
+            // Count uncompressed bytes, because the result is compared with the guest's dirty rate.
             bytes: match writer.is_packed() {
                 true => pages * PAGE_SIZE,
                 false => writer.counts().bytes - before,
@@ -194,7 +195,7 @@ impl<'a> Copier<'a> {
         })
     }
 
-    /// Appends these pages as round `round`, and takes those out of the set that it came to.
+    /// Appends the pages of `set` as round `round`, and removes the written ones from `set`.
     pub fn round(
         &self,
         writer: &StateFileWriter,
@@ -222,8 +223,8 @@ impl<'a> Copier<'a> {
         Ok(RoundStats { pages: written.len() as u64, bytes, busy, is_whole: done == parts.len() })
     }
 
-    /// Takes items until none is left, the copy is stopped, or one fails. The work says how many
-    /// bytes it wrote; the pace holds back the next item.
+    /// Runs `work` on items until none is left, the copy is stopped, or one fails. `work` returns the bytes that it
+    /// wrote, and the rate limit delays the next item accordingly.
     fn take_each<T>(
         &self,
         progress: &Progress,
@@ -248,7 +249,7 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Gives the pages that were written; none for a group that is free or was never touched.
+    /// Returns the number of pages written, or `None` if the group is free or was never touched.
     fn copy_group(
         &self,
         writer: &StateFileWriter,
@@ -263,7 +264,7 @@ impl<'a> Copier<'a> {
         Ok(Some(writer.memory().write_copy(group.first_chunk, bytes)?))
     }
 
-    /// Copies those pages of a group that have a bit; the others are zero in the copy.
+    /// Copies the pages of a group whose bit is set in `words`. The other pages are zero in the copy.
     fn copy_pages(
         &self,
         group: &Group,
@@ -298,7 +299,7 @@ impl<'a> Copier<'a> {
         buffer: &mut SegmentBuffer,
     ) -> Result<u64, PreCopyError> {
         if let Some(log) = self.log {
-            // What was begun is done.
+            // A segment that has been started is always finished, so ignore the stop signal.
             let never = StopSignal::default();
             PageSet::of(self.ram, pages).clear_in(log, &never).map_err(PreCopyError::Log)?;
         }
@@ -319,7 +320,8 @@ impl<'a> Copier<'a> {
         Ok(pages.len() as u64 * PAGE_SIZE)
     }
 
-    /// Of a group that is skipped nobody is told, but for the last one: by it a reader knows that round 0 ends.
+    /// Announces a group. Skipped groups are not announced, except for the last group, which tells the reader that
+    /// round 0 is ending.
     fn tell_group(
         &self,
         writer: &StateFileWriter,
@@ -336,7 +338,7 @@ impl<'a> Copier<'a> {
         })
     }
 
-    /// Tells of a piece, once another host can read it.
+    /// Makes a piece readable from other hosts, then announces it.
     fn tell(
         &self,
         writer: &StateFileWriter,
@@ -350,10 +352,10 @@ impl<'a> Copier<'a> {
     }
 }
 
-/// How far the threads of a round have come.
+/// The progress of a round, shared by its threads.
 #[derive(Default)]
 struct Progress {
-    /// The first item that nobody has taken; more than there are in the end.
+    /// The index of the next item to take. It ends up beyond the last item.
     next: AtomicUsize,
     busy_ns: AtomicU64,
 }
@@ -369,7 +371,7 @@ impl Progress {
     }
 }
 
-/// A stretch of one region, at most [`GROUP_CHUNKS`] chunks, that starts with a chunk.
+/// A chunk-aligned range of at most [`GROUP_CHUNKS`] chunks within one region.
 struct Group {
     region: usize,
     offset: u64,
@@ -377,7 +379,7 @@ struct Group {
     first_chunk: u64,
 }
 
-/// All memory in stretches of 1 MiB.
+/// Splits all memory into groups of up to 1 MiB.
 fn groups(layout: &Layout) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for chunk in 0..layout.chunk_count() {

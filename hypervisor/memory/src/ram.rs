@@ -24,16 +24,16 @@ use crate::mapping::{self, Mapping};
 pub type GuestMemory = GuestMemoryMmap<DirtyBitmap>;
 type GuestRegion = GuestRegionMmap<DirtyBitmap>;
 
-/// Memory comes in steps of a large page.
+/// The memory size must be a multiple of the huge page size.
 pub const MEMORY_STEP: u64 = HUGE_PAGE;
 /// Up to this address guest memory is contiguous; device registers follow, up to 4 GiB.
 pub const RAM_BELOW_4G_MAX: u64 = 3 << 30;
-/// What does not fit below lies from here on.
+/// Memory that does not fit below `RAM_BELOW_4G_MAX` starts at this address.
 pub const RAM_ABOVE_4G_START: u64 = 4 << 30;
-/// The largest VM.
+/// The maximum memory size of a VM.
 const RAM_MAX: u64 = 1 << 40;
 
-/// Guest memory could not be made or looked at.
+/// An error in creating or accessing guest memory.
 #[derive(Debug, thiserror::Error)]
 pub enum RamError {
     #[error(
@@ -49,7 +49,7 @@ pub enum RamError {
     Map { start: u64, source: io::Error },
 }
 
-/// Whether the memory is all there. It is not while it is loaded on demand.
+/// Whether all of the memory is present. It is incomplete during an on-demand restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Content {
     Whole = 0,
@@ -57,7 +57,7 @@ pub(crate) enum Content {
     Failed = 2,
 }
 
-/// Those of madvise(2) that change nothing of what shared memory holds.
+/// The madvise(2) operations that leave the contents of shared memory unchanged.
 #[derive(Clone, Copy)]
 #[repr(i32)]
 enum Advice {
@@ -66,7 +66,7 @@ enum Advice {
     Collapse = libc::MADV_COLLAPSE,
 }
 
-/// The memory of one VM. Share it in an `Arc`; it is unmapped when the last owner lets go.
+/// The memory of one VM. Share it in an `Arc`. It is unmapped when the last reference is dropped.
 #[derive(Debug)]
 pub struct GuestRam {
     memfd: Arc<File>,
@@ -83,7 +83,7 @@ pub(crate) struct MappedRegion {
     pub(crate) host: usize,
 }
 
-/// The regions of a VM with this much memory: below the hole for device registers, then above it.
+/// The regions of a VM with `size` bytes of memory: one below the MMIO hole and, if needed, one above it.
 pub fn ram_regions(size: u64) -> Result<Vec<MemoryRegion>, RamError> {
     if size == 0 || !size.is_multiple_of(MEMORY_STEP) || size > RAM_MAX {
         return Err(RamError::BadSize { size });
@@ -97,12 +97,12 @@ pub fn ram_regions(size: u64) -> Result<Vec<MemoryRegion>, RamError> {
 }
 
 impl GuestRam {
-    /// Memory of this size, all zero, none of it allocated yet.
+    /// Creates `size` bytes of zeroed memory. No pages are allocated yet.
     pub fn new(size: u64) -> Result<Self, RamError> {
         Self::with_regions(&ram_regions(size)?)
     }
 
-    /// Memory in exactly these regions, such as a state file has them.
+    /// Creates memory with exactly these regions, for example those of a state file.
     pub fn with_regions(regions: &[MemoryRegion]) -> Result<Self, RamError> {
         let size = check_regions(regions)?;
         let memfd = Arc::new(create_memfd(size)?);
@@ -122,12 +122,12 @@ impl GuestRam {
         &self.memory
     }
 
-    /// The regions, in ascending order of guest address: what a state file is created with.
+    /// The regions in ascending order of guest address, as a state file records them.
     pub fn regions(&self) -> Vec<MemoryRegion> {
         self.regions.iter().map(|region| region.guest).collect()
     }
 
-    /// The bytes of all regions.
+    /// The total size in bytes.
     pub fn size(&self) -> u64 {
         self.regions.iter().map(|region| region.guest.length).sum()
     }
@@ -137,7 +137,7 @@ impl GuestRam {
         Some(self.regions.get(region)?.host)
     }
 
-    /// How much of the memory the host has had to provide so far.
+    /// The bytes that the host has allocated for this memory so far.
     pub fn resident_bytes(&self) -> Result<u64, RamError> {
         let metadata = self.memfd.metadata().map_err(self.io_error("examination"))?;
         Ok(metadata.blocks() * 512)
@@ -147,7 +147,7 @@ impl GuestRam {
         &self.regions
     }
 
-    /// Whether nobody can wait for a page of it that is still to be loaded.
+    /// Whether all pages are present, so that no access can block on a restore.
     pub fn is_whole(&self) -> bool {
         self.content() == Content::Whole
     }
@@ -164,7 +164,7 @@ impl GuestRam {
         self.content.store(content as u8, Ordering::Release);
     }
 
-    /// Makes memory that was being loaded fresh again.
+    /// Frees all pages of partly loaded memory, so that a new load can start.
     pub(crate) fn clear(&self) -> Result<(), RamError> {
         for (region, place) in self.regions.iter().enumerate() {
             self.punch(region, 0, place.guest.length)?;
@@ -173,14 +173,14 @@ impl GuestRam {
         Ok(())
     }
 
-    /// Takes whole memory into loading; false if a load is under way or has failed.
+    /// Marks the memory as loading. Returns false if a load is in progress or has failed.
     pub(crate) fn begin_loading(&self) -> bool {
         let (whole, loading) = (Content::Whole as u8, Content::Loading as u8);
         self.content.compare_exchange(whole, loading, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// The first offset in the memfd, from this one on, that is not in a hole; `None` when only a
-    /// hole is left. What was swapped out counts as data.
+    /// The first memfd offset at or after `from` that is not in a hole, or `None` if only a hole remains.
+    /// Swapped-out pages count as data.
     pub(crate) fn next_data(&self, from: u64) -> Result<Option<u64>, RamError> {
         match rustix::fs::seek(&*self.memfd, SeekFrom::Data(from)) {
             Ok(offset) => Ok(Some(offset)),
@@ -189,8 +189,8 @@ impl GuestRam {
         }
     }
 
-    /// Copies guest memory that may change meanwhile. It is read through the memfd: a hole is zero
-    /// and stays a hole, and no page of ours has to be mapped first.
+    /// Copies from guest memory, which may change concurrently. It reads through the memfd, so holes read as zero
+    /// without being allocated, and no page has to be mapped into this process.
     pub(crate) fn copy_out(
         &self,
         region: usize,
@@ -201,21 +201,20 @@ impl GuestRam {
         self.memfd.read_exact_at(bytes, at).map_err(self.io_error("copying"))
     }
 
-    /// The words of a region that say which pages the VMM itself has written; they are zero
-    /// afterwards.
+    /// Returns and clears the bitmap of the pages that the VMM itself has written in a region.
     pub(crate) fn take_own_writes(&self, region: usize) -> DirtyWords {
         let region = self.memory.iter().nth(region);
         region.map_or_else(Vec::new, |region| region.bitmap().take())
     }
 
-    /// Puts bytes into guest memory that nobody uses yet, through the memfd: no page of ours has to
-    /// be mapped for it.
+    /// Copies into guest memory that is not in use yet. It writes through the memfd, so no page has to be mapped
+    /// into this process.
     pub(crate) fn copy_in(&self, region: usize, offset: u64, bytes: &[u8]) -> Result<(), RamError> {
         let at = self.regions[region].file_offset + offset;
         self.memfd.write_all_at(bytes, at).map_err(self.io_error("filling"))
     }
 
-    /// Whether no page of a range of a region is in memory.
+    /// Whether no page in this range of a region is allocated.
     pub(crate) fn is_hole(
         &self,
         region: usize,
@@ -226,8 +225,8 @@ impl GuestRam {
         Ok(self.next_data(at)?.is_none_or(|data| data >= at + length))
     }
 
-    /// Takes pages out of memory; whoever touches them next finds zeros, or waits for them if the
-    /// memory is loaded on demand. Those of a huge page that the kernel cannot split stay, as zeros.
+    /// Punches a hole in the memory. The next access reads zeros or, during an on-demand restore, blocks until the
+    /// page is loaded. Pages of a huge page that the kernel cannot split stay allocated, and are zeroed.
     pub(crate) fn punch(&self, region: usize, offset: u64, length: u64) -> Result<(), RamError> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let at = self.regions[region].file_offset + offset;
@@ -235,16 +234,15 @@ impl GuestRam {
             .map_err(|error| self.io_error("freeing")(error.into()))
     }
 
-    /// Takes the pages of a range of a region out of this process' mapping, and leaves them in memory:
-    /// whoever touches one asks the kernel for it again.
+    /// Unmaps a range of a region from this process without freeing its pages. The next access causes a minor fault.
     pub(crate) fn unmap_pages(&self, region: usize, range: Range<u64>) -> Result<(), RamError> {
         self.advise(region, range, Advice::Unmap).map_err(self.io_error("unmapping"))
     }
 
-    /// Puts one huge page in the place of the small ones and the holes of 2 MiB of a region, from this offset on. What
-    /// was there stays; the holes are zeros then, for which nobody would wait. Fails before Linux 6.1.
+    /// Collapses the 2 MiB at `offset` in a region into one huge page. Existing data is preserved. Holes become
+    /// zero pages, so an access to them no longer faults to userfaultfd. Fails before Linux 6.1.
     pub(crate) fn make_huge(&self, region: usize, offset: u64) -> io::Result<()> {
-        // The kernel makes none out of nothing but holes.
+        // The kernel does not collapse a range that is entirely a hole, so populate one page first.
         self.advise(region, offset..offset + PAGE_SIZE, Advice::Populate)?;
         self.advise(region, offset..offset + HUGE_PAGE, Advice::Collapse)
     }
@@ -255,17 +253,16 @@ impl GuestRam {
         let Some(place) = place else { return Ok(()) };
         let start = std::ptr::with_exposed_provenance_mut(place.host + range.start as usize);
         let length = range.end.saturating_sub(range.start) as usize;
-        // SAFETY: the range is part of a shared mapping of the memfd that lives as long as self. Each advice leaves
-        // the memfd's content as it is, so no access to it finds anything else than before.
+        // SAFETY: the range is part of a shared mapping of the memfd that lives as long as self. No `Advice`
+        // changes the memfd's contents, so all accesses see the same data as before.
         match unsafe { libc::madvise(start, length, advice as libc::c_int) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         }
     }
 
-    /// Takes the whole pages of a range back from a guest that does not need them: whoever touches them
-    /// next finds zeros, and no file has them. While memory is loaded on demand nothing is taken, because
-    /// a hole then means what is still to come.
+    /// Frees the whole pages within a range that the guest has released. They read as zeros afterwards, and state
+    /// files omit them. Does nothing during an on-demand restore, when a hole means a page that is not loaded yet.
     pub fn give_back(&self, address: u64, length: u64) -> Result<(), RamError> {
         let Some((region, range)) = self.whole_pages(address, length)? else { return Ok(()) };
         match self.content() {
@@ -274,8 +271,8 @@ impl GuestRam {
         }
     }
 
-    /// The whole pages of a range, as a region and the offsets there; none if it has none, and an error if they
-    /// are not in one region.
+    /// The whole pages within a guest-physical range, as a region index and offsets in that region. Returns `None`
+    /// if there is no whole page, and an error if the pages are not within one region.
     pub(crate) fn whole_pages(
         &self,
         address: u64,
@@ -302,18 +299,18 @@ impl GuestRam {
     /// Guest memory as a slice.
     ///
     /// # Safety
-    /// Nobody may write to this memory while the slice lives: the vCPUs are stopped and the devices
-    /// drained. (A writer all the same would make the checksum wrong, which a restore finds out.)
+    /// Nothing may write to this memory while the slice lives: the vCPUs must be stopped and the devices drained.
+    /// (A write would make the checksum wrong, which a restore detects.)
     pub(crate) unsafe fn slice(&self, region: usize, offset: u64, length: u64) -> &[u8] {
         let place = &self.regions[region];
         assert!(offset.checked_add(length).is_some_and(|end| end <= place.guest.length));
         let start = std::ptr::with_exposed_provenance(place.host + offset as usize);
-        // SAFETY: the range lies in a mapping that lives as long as self (checked above); the
-        // caller keeps writers away.
+        // SAFETY: the range lies in a mapping that lives as long as self (checked above); the caller guarantees
+        // that there are no writers.
         unsafe { std::slice::from_raw_parts(start, length as usize) }
     }
 
-    /// Copies bytes into guest memory that nobody uses yet.
+    /// Copies into guest memory that is not in use yet, through the mapping.
     pub(crate) fn fill(&self, region: usize, offset: u64, bytes: &[u8]) {
         let place = &self.regions[region];
         let end = offset.checked_add(bytes.len() as u64);
@@ -334,7 +331,7 @@ fn bad_region(region: &MemoryRegion, why: &'static str) -> RamError {
     RamError::BadRegion { start: region.start, length: region.length, why }
 }
 
-/// Checks what mapping would not find out, and gives the total size.
+/// Checks the conditions that mapping the regions would not detect, and returns their total size.
 fn check_regions(regions: &[MemoryRegion]) -> Result<u64, RamError> {
     let (mut size, mut end) = (0u64, 0u64);
     for region in regions {
@@ -364,7 +361,7 @@ fn file_offsets(regions: &[MemoryRegion]) -> Vec<u64> {
     offsets
 }
 
-/// A memfd of fixed size: nobody who gets hold of it can make an access to it fail with SIGBUS.
+/// Creates a memfd with a sealed size, so that no holder of the descriptor can cause SIGBUS by truncating it.
 fn create_memfd(size: u64) -> Result<File, RamError> {
     let io_error = |operation| move |e: Errno| RamError::Io { operation, size, source: e.into() };
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -391,7 +388,8 @@ fn map_region(
         .with_file_offset(FileOffset::from_arc(memfd, file_offset))
         .with_mmap_prot(mapping::PROTECTION)
         .with_mmap_flags(mapping::FLAGS);
-    // SAFETY: so many bytes are mapped there as the builder was told, until the region drops its bit map.
+    // SAFETY: `length` bytes are mapped at `start`, as the builder was told. The region's bitmap owns the mapping,
+    // so it stays valid as long as the region.
     let region = unsafe { builder.with_raw_mmap_pointer(start) }.build();
     let mapping = region.map_err(|error| failed(io::Error::other(error)))?;
     GuestRegion::new(mapping, GuestAddress(guest.start))
@@ -437,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_pages_that_are_there_are_given_back() {
+    fn give_back_frees_only_whole_pages_within_guest_memory() {
         let ram = GuestRam::new(4 * GIB).unwrap();
         for page in 0..4u64 {
             ram.memory().write_obj(7u64, GuestAddress(4 * GIB + page * 4096)).unwrap();

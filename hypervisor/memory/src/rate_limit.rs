@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_types::rate::Bucket;
 
-/// Ends what several threads do, also while they wait.
+/// Tells several threads to stop, and interrupts their waits.
 #[derive(Debug, Default)]
 pub struct StopSignal {
     set: Mutex<bool>,
@@ -22,7 +22,7 @@ impl StopSignal {
         *self.lock()
     }
 
-    /// Waits at most this long; true if it was set.
+    /// Waits up to `longest` for the signal. Returns true if it is set.
     pub fn wait(&self, longest: Duration) -> bool {
         let waited = self.changed.wait_timeout_while(self.lock(), longest, |set| !*set);
         *waited.unwrap_or_else(PoisonError::into_inner).0
@@ -33,25 +33,24 @@ impl StopSignal {
     }
 }
 
-/// So many bytes a second, shared by several threads. What was not used is not saved up for longer
-/// than [`BURST`].
+/// A token bucket in bytes per second, shared by several threads. Unused tokens accumulate for at most [`BURST`].
 #[derive(Debug)]
 pub struct RateLimit {
     begun: Instant,
     bucket: Mutex<Bucket>,
 }
 
-/// How far behind its rate a stream may catch up.
+/// The bucket's capacity, as a duration at the full rate.
 const BURST: Duration = Duration::from_millis(20);
 
 impl RateLimit {
-    /// The rate, at least a byte a second; the clock starts now.
+    /// Creates a limiter with an empty bucket. A rate of 0 is treated as 1 byte per second.
     pub fn new(bytes_per_s: u64) -> Self {
         let bucket = Mutex::new(Bucket::empty(bytes_per_s.max(1), BURST, Duration::ZERO));
         Self { begun: Instant::now(), bucket }
     }
 
-    /// Takes leave for so many bytes, and waits until the rate allows them; false if stopped.
+    /// Reserves `bytes` and waits until the rate allows them. Returns false if `stop` is set.
     pub fn take(&self, bytes: u64, stop: &StopSignal) -> bool {
         let now = self.begun.elapsed();
         let wait = self.bucket.lock().unwrap_or_else(PoisonError::into_inner).reserve(now, bytes);
@@ -64,17 +63,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_kept_over_several_pieces() {
+    fn rate_is_enforced_across_requests() {
         let stop = StopSignal::default();
         let begun = Instant::now();
         let rate = RateLimit::new(10_000);
-        // The last piece waits for the ones before it, less what may be caught up.
+        // The last request waits for the five before it, minus the burst allowance.
         assert!((0..6).all(|_| rate.take(200, &stop)));
         assert!(begun.elapsed() >= Duration::from_millis(80), "{:?}", begun.elapsed());
     }
 
     #[test]
-    fn a_stop_ends_the_waiting() {
+    fn stop_signal_interrupts_the_wait() {
         let stop = StopSignal::default();
         let rate = RateLimit::new(1);
         assert!(rate.take(1 << 40, &stop));

@@ -47,12 +47,12 @@ use crate::wanted::Wanted;
 /// Where the userfaultfd comes from.
 #[derive(Debug, Default)]
 pub enum UserfaultSource {
-    /// Open it now; without it, load everything before the start.
+    /// Open one now. If that fails, load all memory before the guest starts.
     #[default]
     Open,
-    /// It was opened before, say before a jail was entered.
+    /// Use one that was opened earlier, for example before entering the jail.
     Given(Userfaultfd),
-    /// Load everything before the start.
+    /// Do not use userfaultfd: load all memory before the guest starts.
     Never,
 }
 
@@ -60,34 +60,34 @@ fn micros(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
 }
 
-/// What a load reports: `Complete` once, `Failed` once for each try. `Failed` means that the VM must
-/// stop, and must not go on before a retry is accepted.
+/// An event of a load. `Complete` is sent once, and `Failed` once per failed attempt. After `Failed` the VM must
+/// pause, and must not resume until a retry is accepted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LazyEvent {
     Complete,
     Failed { chunk: Option<u64>, error: String },
 }
 
-/// Who hears the event; called on a thread of the load. It must not block.
+/// The event callback. It runs on one of the load's threads, and must not block.
 pub type EventSink = Box<dyn Fn(LazyEvent) + Send + Sync>;
 
-/// How to load.
+/// Options of a restore.
 pub struct LazyOptions {
-    /// Threads that answer faults, at least one: more hide the latency of the storage when several
-    /// vCPUs wait.
+    /// Number of threads that serve faults, at least one. More threads hide the storage latency when several vCPUs
+    /// wait.
     pub fault_threads: usize,
-    /// Threads that load the rest, at least one.
+    /// Number of threads that load the rest in the background, at least one.
     pub fill_threads: usize,
-    /// The most that the fill threads read a second together while the guest runs; faults are not held back.
+    /// The combined rate limit of the fill threads while the guest runs. Faults are not limited.
     pub fill_bytes_per_s_max: Option<u64>,
     pub userfaultfd: UserfaultSource,
-    /// After loading ahead a residue of this size is loaded before the guest runs: it begins with just these
-    /// pages. They lie in a row in the file, and would be waited for one after the other.
+    /// If at most this much is missing after a prefetch, it is loaded before the guest runs. The guest touches
+    /// exactly these pages first. They are contiguous in the file, but on demand it would wait for them one by one.
     pub at_once_bytes_max: u64,
-    /// The same where the kernel cannot hold back pages that are in memory: reading them takes less than
-    /// taking the old ones out one by one.
+    /// The same limit for kernels without userfaultfd minor faults, where reading the pages is faster than removing
+    /// the stale ones individually.
     pub at_once_instead_bytes_max: u64,
-    /// How long a read that the storage fails is repeated before the load has failed.
+    /// How long a failed read is retried before the load fails.
     pub read_timeout: Duration,
     pub on_event: Option<EventSink>,
 }
@@ -107,18 +107,18 @@ impl Default for LazyOptions {
     }
 }
 
-/// How the memory comes.
+/// How the memory is restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RestoreMode {
-    /// Pages come when they are touched; the rest follows in the background.
+    /// Pages are loaded when they are touched, and the rest in the background.
     OnDemand,
-    /// All was loaded before the start, because userfaultfd is not to be had.
+    /// All memory was loaded before the start, because userfaultfd is unavailable.
     Eager { reason: String },
-    /// All was loaded before the start, most of it before the file was sealed.
+    /// All memory was loaded before the start, most of it by prefetch.
     Ahead,
 }
 
-/// Where a load stands.
+/// The state of a load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LoadPhase {
     Loading,
@@ -126,18 +126,18 @@ pub enum LoadPhase {
     Failed,
 }
 
-/// How far a load has come.
+/// The progress of a load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     pub phase: LoadPhase,
     pub loaded_bytes: u64,
-    /// The pages that are in the file; zero pages do not count.
+    /// The total size of the pages in the file, excluding zero pages.
     pub total_bytes: u64,
     /// Faults that read a chunk.
     pub faults_loaded: u64,
     /// Faults on pages that are zero.
     pub faults_zero: u64,
-    /// The longest time from a fault's message to its page.
+    /// The longest time from reading a fault event to providing the page.
     pub fault_micros_max: u64,
 }
 
@@ -155,12 +155,12 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// Whether the storage, and not the file, is at fault: then it may be read later.
+    /// Whether the error lies with the storage rather than the file's contents, so that a retry may succeed.
     pub fn may_pass(&self) -> bool {
         matches!(self, Self::Chunk(failure) if failure.may_pass())
     }
 
-    /// The chunk, if it is about one.
+    /// The affected chunk, if any.
     pub fn chunk(&self) -> Option<u64> {
         match self {
             Self::Chunk(failure) => Some(failure.chunk),
@@ -185,7 +185,7 @@ pub enum RestoreError {
     Ram(Arc<RamError>),
 }
 
-/// A load under way. Dropping it detaches: the load goes on.
+/// A restore in progress. Dropping it does not stop the load.
 pub struct LazyRestore {
     loader: Arc<Loader>,
     mode: RestoreMode,
@@ -196,7 +196,7 @@ impl LazyRestore {
     /// Starts to load the memory of a file into fresh guest memory with the same regions. The VM
     /// may run and devices may use the memory as soon as this returns.
     ///
-    /// On an error nothing may use the memory: drop it.
+    /// After an error the memory must not be used. Drop it.
     pub fn start(
         ram: Arc<GuestRam>,
         file: StateFile,
@@ -214,9 +214,9 @@ impl LazyRestore {
         Self::begin(ram, file, way, options, wanted)
     }
 
-    /// The same for memory into which the same file was loaded before its seal. What is missing comes
-    /// on demand, if the kernel can hold back the pages that are there; otherwise it is loaded before
-    /// this returns, if it is little.
+    /// Like [`Self::start`], for memory that was prefetched from the same file. A small remainder is loaded before
+    /// this returns, and a larger one on demand. The threshold is higher if the kernel lacks userfaultfd minor
+    /// faults.
     pub fn start_after(
         ahead: Ahead,
         file: StateFile,
@@ -295,7 +295,7 @@ impl LazyRestore {
         Ok(this)
     }
 
-    /// Whether pages come on demand or have all come.
+    /// Whether pages are loaded on demand or were all loaded before the start.
     pub fn mode(&self) -> &RestoreMode {
         &self.mode
     }
@@ -304,8 +304,8 @@ impl LazyRestore {
         self.loader.progress()
     }
 
-    /// Returns when the page of a guest address is here, or with why it does not come. For users whose
-    /// wait for a damaged page nobody could end, such as the kernel in the middle of a call.
+    /// Blocks until the page at a guest-physical address is loaded, or returns the load's error. Call it before an
+    /// access that would block uninterruptibly on a corrupt page, such as one by the kernel within a system call.
     pub fn wait_page(&self, address: u64) -> Result<(), RestoreError> {
         let regions = self.loader.ram.regions();
         let within = |start: u64, length| address.checked_sub(start).filter(|at| *at < length);
@@ -317,7 +317,7 @@ impl LazyRestore {
         chunk.map_or(Ok(()), |chunk| self.loader.need(chunk))
     }
 
-    /// Lifts the limit of the rate, for somebody who needs all of the memory.
+    /// Removes the rate limit, for a caller that needs all of the memory.
     pub fn hurry(&self) {
         self.loader.hurry();
     }
@@ -327,14 +327,13 @@ impl LazyRestore {
         self.loader.wait_done(None).unwrap_or(Ok(()))
     }
 
-    /// The same for at most this long; `None` if it is still loading then.
+    /// Like [`Self::wait_done`], with a timeout. Returns `None` if the load is still in progress.
     pub fn wait_done_for(&self, longest: Duration) -> Option<Result<(), RestoreError>> {
         self.loader.wait_done(Some(longest))
     }
 
-    /// Begins a load again that failed because the storage did not give a chunk; false if it has
-    /// not failed. `accepted` runs before anything can fail anew. An error says that the memory is
-    /// lost: a chunk is damaged.
+    /// Restarts a load that failed with a read error. Returns false if the load has not failed. `accepted` runs
+    /// before a new failure can be reported. An error means that a chunk is corrupt, so the memory is lost.
     pub fn retry(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
         let again = self.loader.begin_again(accepted)?;
         if again {
@@ -366,7 +365,7 @@ fn setup(operation: &'static str, source: io::Error) -> RestoreError {
     RestoreError::Setup { operation, source: Arc::new(source) }
 }
 
-/// Registers all memory with a userfaultfd, or says why it has to go without.
+/// Registers all memory with a userfaultfd, or falls back to an eager restore and records the reason.
 fn choose_sink(ram: &GuestRam, source: UserfaultSource) -> (Sink, RestoreMode) {
     let userfaultfd = match source {
         UserfaultSource::Open => Userfaultfd::open().map_err(|e| format!("userfaultfd: {e}")),
@@ -377,7 +376,7 @@ fn choose_sink(ram: &GuestRam, source: UserfaultSource) -> (Sink, RestoreMode) {
         let register =
             |r: &crate::ram::MappedRegion| userfaultfd.register(r.host, r.guest.length as usize);
         let outcome = ram.mapped().iter().try_for_each(register);
-        // Dropping the descriptor takes back what was registered; nothing was touched yet.
+        // Dropping the descriptor undoes the registrations. Nothing has accessed the memory yet.
         outcome.map(|()| userfaultfd).map_err(|e| format!("userfaultfd registration: {e}"))
     });
     match registered {

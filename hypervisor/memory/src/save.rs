@@ -14,34 +14,34 @@ use bellwether_statefile::{CHUNK_SIZE, GROUP_CHUNKS, Layout, StateFileError, Sta
 use crate::ram::{Content, GuestRam, MappedRegion, RamError};
 use crate::workers::{self, Caller};
 
-/// How to save.
+/// Options of a save.
 #[derive(Clone, Copy, Debug)]
 pub struct SaveOptions {
     /// Writer threads, at least one.
     pub threads: usize,
-    /// Bypass the page cache where the file system takes it.
+    /// Use direct I/O if the file system supports it.
     pub direct: bool,
 }
 
 impl Default for SaveOptions {
     fn default() -> Self {
-        // More threads than cores, even on small hosts: while some wait for the storage, others sum.
+        // Use four threads even on hosts with fewer cores: while some wait for the storage, others compute checksums.
         Self { threads: 4, direct: true }
     }
 }
 
-/// What a save has done.
+/// Statistics of a save.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SaveStats {
-    /// All guest memory.
+    /// The size of guest memory.
     pub memory_bytes: u64,
     /// The pages that are in the file.
     pub present_pages: u64,
-    /// What was written, gaps included.
+    /// The bytes written, including gaps.
     pub written_bytes: u64,
-    /// System calls that wrote.
+    /// Number of write system calls.
     pub requests: u64,
-    /// Whether the file system took O_DIRECT.
+    /// Whether the file system accepted O_DIRECT.
     pub direct: bool,
     pub elapsed: Duration,
 }
@@ -61,12 +61,10 @@ pub enum SaveError {
     Ram(#[from] RamError),
 }
 
-/// Writes all guest memory into the file; returns when it is written, not when it is durable (the
-/// seal sees to that).
+/// Writes all guest memory to the file. The data is not durable until the file is sealed.
 ///
-/// The VM must be stopped and its devices drained: no vCPU, no device thread and nobody else may
-/// write to guest memory meanwhile. Memory that changes all the same gets a wrong checksum, and
-/// the file will not restore.
+/// The VM must be stopped and its devices drained, so that nothing writes to guest memory during the call. A
+/// concurrent write causes a wrong checksum, and the file then cannot be restored.
 pub fn save_memory(
     ram: &GuestRam,
     writer: &mut StateFileWriter,
@@ -86,7 +84,7 @@ pub fn save_memory(
     }
     let before = writer.counts();
     let save = Save { ram, writer, position: Mutex::new(Some(0)), pages: AtomicU64::new(0) };
-    // The calling thread is one whom others may wait for.
+    // The caller does none of the work, because other threads may be waiting for it.
     workers::run("save", options.threads, Caller::Waits, || save.work())?;
     let present_pages = save.pages.into_inner();
     let counts = writer.counts();
@@ -103,13 +101,13 @@ pub fn save_memory(
 struct Save<'a> {
     ram: &'a GuestRam,
     writer: &'a StateFileWriter,
-    /// The offset in the memfd from which nobody has taken anything yet; `None` at the end, or
-    /// after an error, which stops all threads.
+    /// The memfd offset at which to look for the next group. `None` at the end or after an error, which stops all
+    /// threads.
     position: Mutex<Option<u64>>,
     pages: AtomicU64,
 }
 
-/// A stretch of one region, at most [`GROUP_CHUNKS`] chunks, that starts with a chunk.
+/// A chunk-aligned range of at most [`GROUP_CHUNKS`] chunks within one region.
 struct Group {
     region: usize,
     offset: u64,
@@ -135,7 +133,7 @@ impl Save<'_> {
         self.position.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Takes the next stretch that has data.
+    /// Takes the next group that contains data.
     fn next_group(&self) -> Result<Option<Group>, SaveError> {
         let mut position = self.lock();
         let Some(from) = *position else { return Ok(None) };
@@ -156,7 +154,7 @@ impl Save<'_> {
     }
 
     fn write(&self, group: &Group) -> Result<(), SaveError> {
-        // SAFETY: `save_memory` demands that nobody writes to guest memory meanwhile.
+        // SAFETY: `save_memory` requires that nothing writes to guest memory during the call.
         let memory = unsafe { self.ram.slice(group.region, group.offset, group.length) };
         let pages = self.writer.memory().write_group(group.first_chunk, memory)?;
         self.pages.fetch_add(pages, Ordering::Relaxed);

@@ -30,7 +30,7 @@ const HEAD_BYTES: usize = 16 + 2 * 8 * WORDS;
 
 type Words = [u64; WORDS];
 
-/// Where batches go.
+/// The output for batches, such as a network connection.
 pub trait BatchSink {
     fn send_batch(&mut self, head: &[u8], pages: &[u8]) -> io::Result<()>;
 }
@@ -49,7 +49,7 @@ impl Head {
         numbers.chain(self.data).chain(self.zero).flat_map(u64::to_le_bytes).collect()
     }
 
-    /// None unless all its pages are in this memory.
+    /// Returns `None` unless the batch is aligned and all of its pages are within `ram`.
     fn decode(bytes: &[u8; HEAD_BYTES], ram: &GuestRam) -> Option<Self> {
         let number = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);
         let head = Self {
@@ -64,7 +64,7 @@ impl Head {
     }
 }
 
-/// The pages of a batch that lie within the next `bytes` of its region.
+/// The bitmap of a batch's pages that exist, given that `bytes` remain in its region.
 fn all_pages(bytes: u64) -> Words {
     std::array::from_fn(|word| match bytes.saturating_sub(word as u64 * CHUNK_SIZE) / PAGE_SIZE {
         pages @ ..64 => (1 << pages) - 1,
@@ -72,7 +72,7 @@ fn all_pages(bytes: u64) -> Words {
     })
 }
 
-/// The runs of these pages: the offset of each from the start of the batch, and its length, in bytes.
+/// The contiguous runs of set pages, as (offset in the batch, length) in bytes.
 fn runs(words: Words) -> impl Iterator<Item = (u64, usize)> {
     (0..).step_by(CHUNK_SIZE as usize).zip(words).flat_map(|(chunk, word)| {
         chunk::runs(word).map(move |(first, count)| (chunk + (first * PAGE) as u64, count * PAGE))
@@ -83,7 +83,7 @@ fn count(words: Words) -> usize {
     words.iter().map(|word| word.count_ones() as usize).sum()
 }
 
-/// The source's side. The order of clearing and copying is that of [`Copier`].
+/// The source's side. Like [`Copier`], it clears a page in the dirty log before it copies the page.
 pub struct BatchSender<S> {
     pub sink: S,
     buffer: AlignedBuf,
@@ -113,7 +113,7 @@ impl<S: BatchSink> BatchSender<S> {
         Ok(RoundStats { is_whole: true, ..stats })
     }
 
-    /// Sends these pages, and takes those out of the set that it has come to.
+    /// Sends the pages of `set`, and removes the sent ones from `set`.
     pub fn round(
         &mut self,
         copier: &Copier<'_>,
@@ -208,7 +208,7 @@ impl BatchReceiver {
         Ok(Self { ram, huge, buffer })
     }
 
-    /// Reads one batch into memory, and returns the bytes of its pages.
+    /// Reads one batch into memory, and returns the size of its page data.
     pub fn receive(&mut self, from: &mut impl Read) -> Result<u64, BatchError> {
         let mut bytes = [0; HEAD_BYTES];
         from.read_exact(&mut bytes)?;
@@ -220,7 +220,7 @@ impl BatchReceiver {
             from.read_exact(pages)?;
             self.ram.copy_in(region, offset + start, pages)?;
         }
-        // They are overwritten, because a hole would split their huge page.
+        // Overwrite zero pages, because punching a hole would split their huge page.
         for (start, length) in runs(zero) {
             if !self.ram.is_hole(region, offset + start, length as u64)? {
                 let zeros = &mut self.buffer.as_mut_slice()[..length];
@@ -231,12 +231,12 @@ impl BatchReceiver {
         Ok((count(data) * PAGE) as u64)
     }
 
-    /// The last batch has arrived.
+    /// Marks the memory as complete. Call it after the last batch.
     pub fn finish(&self) {
         self.ram.set_content(Content::Whole);
     }
 
-    /// Makes the memory fresh again.
+    /// Frees the received pages, which leaves the memory empty.
     pub fn discard(self) -> Result<(), RamError> {
         self.ram.clear()
     }
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
     use crate::precopy::Buffers;
 
-    /// Neither region ends with a batch or a chunk.
+    /// Neither region's size is a multiple of the batch or chunk size.
     const PAGES: [u64; 2] = [300, 70];
 
     impl BatchSink for Vec<u8> {

@@ -13,28 +13,28 @@ use linux_raw_sys::ioctl;
 
 /// `_IO(0xAA, 0x00)` on `/dev/userfaultfd`: gives a userfaultfd; the argument is its flags.
 const USERFAULTFD_IOC_NEW: libc::c_ulong = 0xAA00;
-/// How often a page is offered again that the kernel cannot take at the moment.
+/// The maximum number of retries when the kernel temporarily rejects a page (EAGAIN or EINTR).
 const RETRIES_MAX: u32 = 10_000;
 const PAGE: usize = 4096;
-/// A restore takes one descriptor, and a second if its first registration fails. This is enough for two.
+/// A restore uses one descriptor, and a second if its first registration fails. This is enough for two restores.
 const RESERVED_MAX: usize = 4;
 
-/// Descriptors that were opened while the process had the right to.
+/// Descriptors that were opened before the process dropped its privileges.
 static RESERVED: Mutex<Vec<Userfaultfd>> = Mutex::new(Vec::new());
 
 /// An initialised userfaultfd that can serve missing pages of shared memory.
 #[derive(Debug)]
 pub struct Userfaultfd {
     fd: OwnedFd,
-    /// Whether it can also be asked for pages that are in memory, but not mapped yet.
+    /// Whether it also supports minor faults, on pages that are resident but not mapped.
     holds_back: bool,
 }
 
-/// What a user of guest memory waits for.
+/// A page fault on guest memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fault {
     pub(crate) address: usize,
-    /// The page is in memory, and only not mapped.
+    /// True for a minor fault: the page is resident but not mapped.
     pub(crate) is_in_memory: bool,
 }
 
@@ -45,7 +45,7 @@ impl AsFd for Userfaultfd {
 }
 
 impl Userfaultfd {
-    /// Opens and initialises one, or takes one that was reserved.
+    /// Returns a reserved descriptor, or opens and initialises a new one.
     pub fn open() -> io::Result<Self> {
         let reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner).pop();
         reserved.map_or_else(Self::open_new, Ok)
@@ -60,11 +60,11 @@ impl Userfaultfd {
     }
 
     fn open_new() -> io::Result<Self> {
-        // A kernel before 5.14 refuses a feature that it does not know, and the descriptor with it.
+        // Kernels before 5.14 lack minor faults and reject the whole handshake, so retry with a new descriptor.
         Self::with(true).or_else(|_| Self::with(false))
     }
 
-    /// One that serves only pages that are not in memory, as an old kernel gives it.
+    /// Opens a descriptor without minor fault support, as on an old kernel.
     pub fn open_plain() -> io::Result<Self> {
         Self::with(false)
     }
@@ -87,7 +87,7 @@ impl Userfaultfd {
         self.holds_back
     }
 
-    /// From now on a missing page in this range makes its user wait for us.
+    /// Registers a range, so that an access to a missing page blocks until we provide the page.
     ///
     /// The range must be guest memory mapped by [`crate::GuestRam`], whole pages.
     pub(crate) fn register(&self, start: usize, length: usize) -> io::Result<()> {
@@ -95,7 +95,7 @@ impl Userfaultfd {
         self.register_as(start, length, sys::UFFDIO_REGISTER_MODE_MISSING, needed)
     }
 
-    /// The same for every page that is not mapped, whether it is in memory or not.
+    /// Like `register`, but also for minor faults, so that an access to any unmapped page blocks.
     pub(crate) fn register_all(&self, start: usize, length: usize) -> io::Result<()> {
         let mode = sys::UFFDIO_REGISTER_MODE_MISSING | sys::UFFDIO_REGISTER_MODE_MINOR;
         let needed = 1u64 << sys::_UFFDIO_CONTINUE | 1 << sys::_UFFDIO_ZEROPAGE;
@@ -105,8 +105,8 @@ impl Userfaultfd {
     fn register_as(&self, start: usize, length: usize, mode: u32, needed: u64) -> io::Result<()> {
         let mut register =
             sys::uffdio_register { range: range(start, length), mode: u64::from(mode), ioctls: 0 };
-        // SAFETY: the ioctl reads and writes one uffdio_register; it changes no memory, only who
-        // answers for pages that are not mapped.
+        // SAFETY: the ioctl reads and writes one uffdio_register. It changes no memory, only how faults on unmapped
+        // pages are handled.
         unsafe { self.ioctl(ioctl::UFFDIO_REGISTER, &mut register) }?;
         if register.ioctls & needed == needed {
             return Ok(());
@@ -117,20 +117,20 @@ impl Userfaultfd {
         ))
     }
 
-    /// Missing pages of the range are the kernel's again; whoever waits is woken.
+    /// Returns fault handling for the range to the kernel, and wakes the waiting threads.
     pub(crate) fn unregister(&self, start: usize, length: usize) -> io::Result<()> {
         // SAFETY: the ioctl reads one uffdio_range and changes no memory.
         unsafe { self.ioctl(ioctl::UFFDIO_UNREGISTER, &mut range(start, length)) }
     }
 
-    /// Wakes whoever waits for a page of the range; a page still missing makes them wait again.
+    /// Wakes the threads that wait for a page in the range. They fault again if the page is still missing.
     pub(crate) fn wake(&self, start: usize, length: usize) -> io::Result<()> {
         // SAFETY: the ioctl reads one uffdio_range and changes no memory.
         unsafe { self.ioctl(ioctl::UFFDIO_WAKE, &mut range(start, length)) }
     }
 
-    /// Puts pages into the range and wakes their users. Pages that are there already stay as they
-    /// are. `start` is guest memory that is registered; the bytes are whole pages.
+    /// Copies `bytes` into the missing pages at `start` and wakes the waiting threads. Pages that are already
+    /// present are left unchanged. `start` must be registered guest memory, and `bytes` whole pages.
     pub(crate) fn copy(&self, start: usize, bytes: &[u8]) -> io::Result<()> {
         let (mut done, mut retries) = (0, 0);
         while done < bytes.len() {
@@ -142,16 +142,15 @@ impl Userfaultfd {
                 mode: 0,
                 copy: 0,
             };
-            // SAFETY: the ioctl reads and writes one uffdio_copy; the kernel reads `rest`, and
-            // fills only pages of registered guest memory that are missing, which nobody can have
-            // seen; it refuses any other address.
+            // SAFETY: the ioctl reads and writes one uffdio_copy. The kernel reads `rest`, and fills only missing
+            // pages of registered guest memory, which no thread can have observed. It rejects any other address.
             let outcome = unsafe { self.ioctl(ioctl::UFFDIO_COPY, &mut copy) };
             done += step(outcome, copy.copy, rest.len(), &mut retries)?;
         }
         Ok(())
     }
 
-    /// Maps pages that are in memory, all of them, and wakes their users.
+    /// Maps a range whose pages are all resident, and wakes the waiting threads.
     pub(crate) fn map(&self, start: usize, length: usize) -> io::Result<()> {
         let (mut done, mut retries) = (0, 0);
         while done < length {
@@ -164,7 +163,7 @@ impl Userfaultfd {
             // registered guest memory as they are, and changes none.
             let outcome = unsafe { self.ioctl(ioctl::UFFDIO_CONTINUE, &mut rest) };
             match outcome {
-                // The load has ended meanwhile, and the range is the kernel's again.
+                // The load has completed meanwhile, and the range is no longer registered.
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(()),
                 outcome => done += step(outcome, rest.mapped, length - done, &mut retries)?,
             }
@@ -172,7 +171,7 @@ impl Userfaultfd {
         self.wake(start, length)
     }
 
-    /// Fills a missing page with zeros and wakes its users.
+    /// Fills a missing page with zeros and wakes the waiting threads.
     pub(crate) fn zero_page(&self, start: usize) -> io::Result<()> {
         let mut retries = 0;
         loop {
@@ -181,7 +180,7 @@ impl Userfaultfd {
             // of registered guest memory that is missing.
             let outcome = unsafe { self.ioctl(ioctl::UFFDIO_ZEROPAGE, &mut zero) };
             match outcome {
-                // The page came meanwhile, or the load ended and the range is the kernel's again.
+                // EEXIST: the page has arrived meanwhile. ENOENT: the load has completed and unregistered the range.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST)) => {
                     return self.wake(start, PAGE);
                 }
@@ -195,8 +194,8 @@ impl Userfaultfd {
         }
     }
 
-    /// What somebody waits for, once; none if nobody does. One at a time, so that
-    /// several fault threads share what several vCPUs wait for.
+    /// Reads the next fault event, if there is one. It reads only one, so that the faults of several vCPUs are
+    /// spread over the fault threads.
     pub(crate) fn read_fault(&self) -> io::Result<Option<Fault>> {
         let mut buffer = [0u8; MESSAGE];
         let count = match rustix::io::read(&self.fd, &mut buffer) {
@@ -213,8 +212,8 @@ impl Userfaultfd {
     /// `argument` must be what the request takes, and the effect on memory must be sound.
     unsafe fn ioctl<T>(&self, request: u32, argument: &mut T) -> io::Result<()> {
         let request = libc::c_ulong::from(request);
-        // SAFETY: the descriptor is open, the argument is a valid, exclusive reference; the caller
-        // answers for its type and the effect.
+        // SAFETY: the descriptor is open, and the argument is a valid, exclusive reference. The caller is
+        // responsible for its type and for the request's effect.
         let outcome = unsafe { libc::ioctl(self.fd.as_raw_fd(), request, argument) };
         if outcome < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
@@ -237,8 +236,8 @@ fn range(start: usize, length: usize) -> sys::uffdio_range {
     sys::uffdio_range { start: start as u64, len: length as u64 }
 }
 
-/// The progress of a copy: what it did, one page if that was there already, or nothing if the
-/// kernel asks us to repeat it.
+/// Converts an ioctl's result to the number of bytes to advance: the amount done, one page if the page was already
+/// present, or 0 if the call must be retried.
 fn step(outcome: io::Result<()>, done: i64, length: usize, retries: &mut u32) -> io::Result<usize> {
     let Err(error) = outcome else { return Ok(length) };
     match error.raw_os_error() {
@@ -272,6 +271,6 @@ fn owned(fd: RawFd) -> io::Result<OwnedFd> {
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just given us this descriptor and nobody else knows it.
+    // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

@@ -8,19 +8,19 @@ use bellwether_statefile::{AlignedBuf, PAGE_SIZE, StateFile};
 use crate::ahead::Placed;
 use crate::pool::Pool;
 
-/// What is to be loaded.
+/// The pages that a restore must load.
 pub(crate) struct Wanted {
-    /// The chunks of which pages are wanted, ascending, each with a bit for these pages.
+    /// The chunks with pages to load, as (chunk, page bitmap) in ascending order.
     pub(crate) chunks: Vec<(u64, u64)>,
-    /// All that the file has, with what is in memory already.
+    /// The size of all non-zero pages in the file, including those already in memory.
     pub(crate) total_bytes: u64,
-    /// What the fill reads into: those that were used for loading ahead, if there are any.
+    /// Read buffers for the fill threads. After a prefetch, its buffers are reused.
     pub(crate) buffers: Pool<AlignedBuf>,
-    /// The books of loading ahead are large. They are freed with the load, when the guest runs.
+    /// The prefetch's bookkeeping. It is large, so it is freed with the load rather than during the downtime.
     pub(crate) _spent: Option<Placed>,
 }
 
-/// The bytes of pages of chunks, a bit each.
+/// The total size of the pages in these (chunk, page bitmap) pairs.
 pub(crate) fn bytes(chunks: impl Iterator<Item = (u64, u64)>) -> u64 {
     chunks.map(|(_, pages)| u64::from(pages.count_ones())).sum::<u64>() * PAGE_SIZE
 }
@@ -34,18 +34,18 @@ impl Wanted {
         Self { chunks, total_bytes, buffers: Pool::for_reads(), _spent: None }
     }
 
-    /// Which of the wanted chunks this one is.
+    /// The index of `chunk` in `chunks`.
     pub(crate) fn position(&self, chunk: u64) -> Option<usize> {
         self.chunks.binary_search_by_key(&chunk, |(chunk, _)| *chunk).ok()
     }
 
-    /// The pages that are wanted of a chunk, a bit each.
+    /// The bitmap of a chunk's wanted pages.
     pub(crate) fn pages(&self, chunk: u64) -> u64 {
         self.position(chunk).map_or(0, |position| self.chunks[position].1)
     }
 
-    /// The groups of at most so many chunks in a row of which pages are wanted. Those of the newest round come
-    /// first, because the guest goes on with what it wrote last; those of one round as they lie in memory.
+    /// Splits the wanted chunks into ranges of at most `group` chunks, in fill order. The newest round comes first,
+    /// because the guest resumes working on what it wrote last. Within a round, they are in address order.
     pub(crate) fn hottest_first(&self, file: &StateFile, group: u64) -> Vec<Range<u64>> {
         let with_round = |chunks: &[(u64, u64)]| {
             let round = chunks.iter().map(|(chunk, _)| file.last_round(*chunk)).max()?;

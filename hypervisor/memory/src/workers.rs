@@ -3,17 +3,17 @@
 use std::panic::resume_unwind;
 use std::thread;
 
-/// What the thread that asks for the work does meanwhile.
+/// The role of the calling thread.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// It is one of those that work.
+    /// It is one of the workers.
     Works,
-    /// It waits: others may need it at once. It works only if the host has no thread left.
+    /// It only waits, because other threads may need it promptly. It works only if no thread can be spawned.
     Waits,
 }
 
-/// Does the work on so many threads, and returns when all are done. The first error of any is the
-/// result. With fewer threads than asked for it takes longer, and nothing is left out.
+/// Runs `work` on `threads` threads, waits for all of them, and returns the first error. If fewer threads can be
+/// spawned, the work takes longer but is still completed.
 pub(crate) fn run<E: Send>(
     name: &str,
     threads: usize,
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_caller_works_or_waits() {
+    fn caller_is_a_worker_only_if_requested() {
         for (caller, is_among_them) in [(Caller::Works, true), (Caller::Waits, false)] {
             let (all, seen) = (Barrier::new(3), Mutex::new(HashSet::new()));
             let work = || {
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_any_thread_is_the_result() {
+    fn error_of_any_worker_is_returned() {
         let (all, asking) = (Barrier::new(2), thread::current().id());
         let fails_elsewhere = || {
             all.wait();

@@ -26,7 +26,7 @@ fn identity() -> Identity {
     Identity { vm_id: VmId::from_uuid(Uuid::from_u128(1)), epoch: Epoch(3), generation: 1 }
 }
 
-/// Three regions, the last chunk of two of them short.
+/// Three regions, two of which end in a partial chunk.
 fn ram() -> Arc<GuestRam> {
     let region = |start, length| MemoryRegion { start, length };
     let regions =
@@ -71,7 +71,7 @@ fn key() -> StateKey {
     StateKey::new([3; 32])
 }
 
-/// A pre-copy by hand.
+/// A pre-copy that the test drives round by round.
 struct Copying {
     _directory: TempDir,
     ram: Arc<GuestRam>,
@@ -85,7 +85,7 @@ struct Copying {
 }
 
 impl Copying {
-    /// As clusters write them; every other one as hosts without a key do.
+    /// Alternates between encrypted files, as in a cluster, and unencrypted ones, as on a host without a key.
     fn new(ram: Arc<GuestRam>) -> Self {
         Self::as_file(ram, COUNT.fetch_add(1, Ordering::Relaxed).is_multiple_of(2))
     }
@@ -139,7 +139,7 @@ impl Copying {
         self.copy(|copier, writer, set| copier.round(writer, round, set)).unwrap()
     }
 
-    /// Memory of a destination that tails the file.
+    /// Creates a destination's memory, and opens the file for prefetch.
     fn ahead(&self) -> (Arc<GuestRam>, Ahead) {
         let target = Arc::new(GuestRam::with_regions(&self.ram.regions()).unwrap());
         let ahead = Ahead::open(Arc::clone(&target), self.writer.path(), &identity(), Some(&key()))
@@ -147,12 +147,12 @@ impl Copying {
         (target, ahead)
     }
 
-    /// The pieces that came since this was asked last.
+    /// The pieces announced since the last call.
     fn take_pieces(&self) -> Vec<Piece> {
         std::mem::take(&mut self.pieces.lock().unwrap())
     }
 
-    /// Seals, restores into other memory, and gives what is there.
+    /// Seals the file, restores it into new memory, and returns that memory's contents.
     fn restored(self, lazy: LazyOptions) -> Vec<u8> {
         let target = Arc::new(GuestRam::with_regions(&self.ram.regions()).unwrap());
         self.restored_into(&Arc::clone(&target), Known::default(), |file| {
@@ -160,7 +160,7 @@ impl Copying {
         })
     }
 
-    /// The same into memory that was loaded ahead; also how it came.
+    /// Like `restored`, but into prefetched memory.
     fn restored_after(self, target: &GuestRam, ahead: Ahead) -> Vec<u8> {
         self.restored_by(target, ahead, LazyOptions::default())
     }
@@ -191,7 +191,7 @@ impl Copying {
 }
 
 #[test]
-fn the_restored_memory_is_the_stopped_memory_byte_for_byte() {
+fn restored_memory_equals_the_memory_at_the_pause() {
     for seed in 0..12 {
         let mut random = SmallRng::seed_from_u64(seed);
         let ram = ram();
@@ -213,7 +213,7 @@ fn the_restored_memory_is_the_stopped_memory_byte_for_byte() {
 }
 
 #[test]
-fn what_is_written_during_the_rounds_is_found() {
+fn writes_during_the_rounds_are_copied() {
     for seed in 100..104 {
         let ram = ram();
         scribble(&ram, &mut SmallRng::seed_from_u64(seed), 1500);
@@ -232,7 +232,7 @@ fn what_is_written_during_the_rounds_is_found() {
             }
             copying.round_zero();
             for _ in 0..6 {
-                // Each round has something to find.
+                // Wait for more writes, so that every round has dirty pages.
                 let before = written.load(Ordering::SeqCst);
                 while written.load(Ordering::SeqCst) < before + 100 {
                     thread::yield_now();
@@ -247,7 +247,7 @@ fn what_is_written_during_the_rounds_is_found() {
 }
 
 #[test]
-fn a_round_that_was_stopped_gives_back_what_it_did_not_write() {
+fn stopped_round_keeps_unwritten_pages_in_the_dirty_set() {
     let ram = ram();
     scribble(&ram, &mut SmallRng::seed_from_u64(7), 900);
     let mut copying = Copying::new(Arc::clone(&ram));
@@ -274,7 +274,7 @@ fn free_pages_are_left_out_unless_they_are_written_again() {
     let mut copying = Copying::new(Arc::clone(&ram));
     let free = FreePages::watch(&ram, &NoGuest).unwrap();
     let range = MIB / 2 + 3 * PAGE..3 * MIB + PAGE;
-    // Taken back before its hint is heard, before round 0, and after it.
+    // The guest reuses one page before its hint arrives, one before round 0, and one after round 0.
     let taken = [MIB, MIB + 9 * PAGE, 3 * MIB];
     fill(taken[0]);
     free.insert(&ram, range.start, range.end - range.start).unwrap();
@@ -299,7 +299,11 @@ fn untouched_memory_stays_untouched() {
     let stats = copying.round_zero();
     assert_eq!((stats.pages, stats.bytes), (1, PAGE));
     assert_eq!(ram.resident_bytes().unwrap(), PAGE, "a copy must not allocate holes");
-    assert_eq!(copying.pieces.lock().unwrap().len(), 2, "the page, and the end");
+    assert_eq!(
+        copying.pieces.lock().unwrap().len(),
+        2,
+        "one piece for the page, one for the last group"
+    );
     assert_eq!(copying.next_round().pages, 0);
 }
 
@@ -318,7 +322,7 @@ fn never() -> bool {
     false
 }
 
-/// What kernels of today, older ones, and hosts without userfaultfd give.
+/// Cycles through a host without userfaultfd, an old kernel and a current kernel.
 fn source(seed: u64) -> UserfaultSource {
     match seed % 3 {
         0 => UserfaultSource::Never,
@@ -327,7 +331,7 @@ fn source(seed: u64) -> UserfaultSource {
     }
 }
 
-/// Six seeds in a row give each of those with what is missing read before the start, and on demand.
+/// Six consecutive seeds combine each `source` with both eager and on-demand loading of the missing pages.
 fn way(seed: u64) -> LazyOptions {
     let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
     LazyOptions {
@@ -339,7 +343,7 @@ fn way(seed: u64) -> LazyOptions {
 }
 
 #[test]
-fn a_destination_that_tails_has_the_stopped_memory_byte_for_byte() {
+fn prefetched_memory_equals_the_memory_at_the_pause() {
     for seed in 200..218 {
         let mut random = SmallRng::seed_from_u64(seed);
         let ram = ram();
@@ -353,7 +357,7 @@ fn a_destination_that_tails_has_the_stopped_memory_byte_for_byte() {
             scribble(&ram, &mut random, count);
             copying.next_round();
             told.extend(copying.take_pieces());
-            // Some of the pieces, some of them twice, now and then an old one after a new one.
+            // Announce a random subset, with duplicates, and sometimes an old piece after a newer one.
             let heard: Vec<_> =
                 told.iter().filter(|_| random.random_range(0..3u32) != 0).cloned().collect();
             let stats = ahead.load(&heard, &never);
@@ -367,7 +371,7 @@ fn a_destination_that_tails_has_the_stopped_memory_byte_for_byte() {
 }
 
 #[test]
-fn what_was_told_wrongly_is_left_out() {
+fn prefetch_skips_wrongly_announced_pieces() {
     let ram = ram();
     scribble(&ram, &mut SmallRng::seed_from_u64(20), 900);
     let mut copying = Copying::new(Arc::clone(&ram));
@@ -390,9 +394,9 @@ fn what_was_told_wrongly_is_left_out() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// The end of this memory was never touched, and its pieces may overtake each other.
+/// The end of this memory was never touched, and its pieces may arrive out of order.
 #[test]
-fn the_chunk_table_is_summed_up_when_round_zero_is_read() {
+fn chunk_table_checksum_is_computed_once_round_zero_is_prefetched() {
     let ram = Arc::new(GuestRam::new(8 << 20).unwrap());
     for mib in [0, 1] {
         ram.memory().write_obj(1u8, GuestAddress(mib << 20)).unwrap();
@@ -408,10 +412,9 @@ fn the_chunk_table_is_summed_up_when_round_zero_is_read() {
     }
 }
 
-/// The worst that can be told: all of it is well-formed, and belongs to a file that is not the one
-/// that was sealed.
+/// The worst case: all announced pieces are well-formed, but belong to a different file than the sealed one.
 #[test]
-fn nothing_of_a_file_that_was_not_sealed_comes_through() {
+fn pages_prefetched_from_another_file_are_discarded() {
     for seed in 300..312 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (other, ram) = (ram(), ram());
@@ -431,9 +434,9 @@ fn nothing_of_a_file_that_was_not_sealed_comes_through() {
     }
 }
 
-/// Loaded before the start, and, where it is too much for that, on demand; or always on demand.
+/// Covers loading the remainder before the start and on demand, with and without minor fault support.
 #[test]
-fn what_is_missing_comes_and_stale_pages_do_not_stay() {
+fn missing_and_stale_pages_are_loaded() {
     for (at_once_bytes_max, at_once_instead_bytes_max) in
         [(u64::MAX, 0), (0, u64::MAX), (0, 32 << 20), (0, 0)]
     {
@@ -453,9 +456,9 @@ fn what_is_missing_comes_and_stale_pages_do_not_stay() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// A host that gives shared memory huge pages brings in 511 pages of zeros with one that is loaded ahead.
+/// If the host uses huge pages for shared memory, prefetching one page also allocates 511 zero pages.
 #[test]
-fn zeros_that_came_with_a_huge_page_are_not_taken_for_what_is_missing() {
+fn zeros_from_a_huge_page_do_not_hide_missing_pages() {
     let ram = ram();
     ram.memory().write_obj(7u8, GuestAddress(PAGE)).unwrap();
     let mut copying = Copying::new(Arc::clone(&ram));
@@ -480,7 +483,7 @@ fn huge_kib(ram: &GuestRam, region: usize) -> u64 {
     kib.trim_end_matches("kB").trim().parse().unwrap()
 }
 
-/// Linux 6.1 or newer, with transparent huge pages; and one that gives none unasked.
+/// True on Linux 6.1 or newer if transparent huge pages are enabled, but not automatically for shared memory.
 fn host_gives_huge_pages() -> bool {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let release = read("/proc/sys/kernel/osrelease");
@@ -490,7 +493,7 @@ fn host_gives_huge_pages() -> bool {
     version >= vec![6, 1] && !policy.contains("[never]") && shared.contains("[never]")
 }
 
-/// 4 MiB that are full, and 4 with a page in each, all loaded ahead.
+/// Prefetches 4 MiB of full memory, and 4 MiB with one page per MiB.
 fn dense_and_sparse() -> (Copying, Arc<GuestRam>, Ahead) {
     let ram = Arc::new(GuestRam::new(8 * MIB).unwrap());
     ram.memory().write_slice(&vec![7; 4 * MIB as usize], GuestAddress(0)).unwrap();
@@ -503,7 +506,7 @@ fn dense_and_sparse() -> (Copying, Arc<GuestRam>, Ahead) {
 }
 
 #[test]
-fn memory_that_is_full_comes_in_huge_pages_and_other_memory_takes_no_more() {
+fn only_dense_memory_gets_huge_pages() {
     let (copying, target, ahead) = dense_and_sparse();
     if host_gives_huge_pages() {
         assert_eq!(huge_kib(&target, 0), 4 << 10);
@@ -533,9 +536,9 @@ fn ram_above_the_firmware_gets_huge_pages_too() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// Asked to take a page out of a huge one that somebody else holds, the kernel clears it and leaves it there.
+/// If a huge page is pinned, punching a hole in it zeroes the page but does not remove it.
 #[test]
-fn a_stale_page_that_cannot_be_taken_out_does_not_become_zeros() {
+fn stale_page_in_a_pinned_huge_page_is_not_restored_as_zeros() {
     let (mut copying, target, ahead) = dense_and_sparse();
     let (_reader, pipe) = std::io::pipe().unwrap();
     let start = std::ptr::with_exposed_provenance_mut(target.host_address(0).unwrap());
@@ -549,10 +552,10 @@ fn a_stale_page_that_cannot_be_taken_out_does_not_become_zeros() {
     assert!(copying.restored_by(&target, ahead, as_an_old_kernel) == content(&ram));
 }
 
-/// A guest begins at once and writes while the rest is being read: nothing that it wrote is lost, and
-/// nothing that it has not written is old.
+/// The guest starts immediately, and writes while the rest is being loaded. None of its writes may be lost, and
+/// none of its reads may return stale data.
 #[test]
-fn what_a_guest_writes_while_the_rest_comes_stays() {
+fn guest_writes_during_the_remaining_load_are_kept() {
     let (copying, target, mut ahead) = half_stale();
     let ram = Arc::clone(&copying.ram);
     let known = ahead.take_index();
@@ -569,7 +572,7 @@ fn what_a_guest_writes_while_the_rest_comes_stays() {
             scope.spawn(move || {
                 let mut random = SmallRng::seed_from_u64(writer);
                 for _ in 0..3000 {
-                    // Each writer has pages of its own, so both memories get the same.
+                    // Each thread writes separate pages, so both memories end up equal regardless of timing.
                     let page = random.random_range(0..96 * MIB / PAGE / 3) * 3 + writer;
                     let at = GuestAddress(page * PAGE + random.random_range(0..PAGE / 8) * 8);
                     let expected: u64 = ram.memory().read_obj(at).unwrap();
@@ -586,7 +589,7 @@ fn what_a_guest_writes_while_the_rest_comes_stays() {
 }
 
 #[test]
-fn what_the_guest_wrote_last_is_loaded_first() {
+fn most_recently_written_pages_are_loaded_first() {
     let ram = Arc::new(GuestRam::new(8 * MIB).unwrap());
     let write = |mib| ram.memory().write_obj(7u8, GuestAddress(mib * MIB)).unwrap();
     (0..8).for_each(write);
@@ -598,7 +601,7 @@ fn what_the_guest_wrote_last_is_loaded_first() {
     }
     let target = Arc::new(GuestRam::new(8 * MIB).unwrap());
     copying.restored_into(&target, Known::default(), |file| {
-        // One group comes at once, and the next in an hour.
+        // At this rate, the first group loads immediately and the next after an hour.
         let slow =
             LazyOptions { fill_bytes_per_s_max: Some(1), fill_threads: 1, ..Default::default() };
         let restore = LazyRestore::start(Arc::clone(&target), file, slow)?;
@@ -615,7 +618,7 @@ fn what_the_guest_wrote_last_is_loaded_first() {
     });
 }
 
-/// Memory of which a destination has all, half of it in an old version.
+/// A destination that has prefetched all memory, half of which is now stale.
 fn half_stale() -> (Copying, Arc<GuestRam>, Ahead) {
     let ram = Arc::new(GuestRam::new(96 * MIB).unwrap());
     let mut random = SmallRng::seed_from_u64(30);
@@ -641,7 +644,7 @@ fn half_stale() -> (Copying, Arc<GuestRam>, Ahead) {
 }
 
 #[test]
-fn memory_that_was_loaded_ahead_can_be_made_fresh() {
+fn discarded_prefetch_leaves_memory_empty_and_reusable() {
     let ram = ram();
     scribble(&ram, &mut SmallRng::seed_from_u64(40), 900);
     let mut copying = Copying::new(Arc::clone(&ram));
@@ -657,8 +660,8 @@ fn memory_that_was_loaded_ahead_can_be_made_fresh() {
     assert!(copying.restored_after(&target, ahead) == content(&ram));
 }
 
-/// How long a guest waits for its memory when a destination has all but 8 MiB, and what encryption
-/// costs: the least of several tries, because other work only makes them longer.
+/// Measures how long a guest waits for its memory when all but 8 MiB is prefetched, and the cost of encryption. It
+/// reports the minimum of several attempts, because other load can only slow them down.
 /// `cargo nextest run -p bellwether-memory --run-ignored only --no-capture measure_residue`
 #[test]
 #[ignore = "a measurement"]

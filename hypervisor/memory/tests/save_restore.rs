@@ -33,7 +33,7 @@ fn region(start: u64, length: u64) -> MemoryRegion {
 /// The pages of guest memory that are not zero, by address.
 type Pages = BTreeMap<u64, Vec<u8>>;
 
-/// Fills a part of the memory: a dense stretch, sparse pages, and pages that are zero again.
+/// Fills part of the memory with a dense range, sparse pages, and pages that are allocated but zero.
 fn populate(ram: &GuestRam, seed: u64) -> Pages {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut pages = Pages::new();
@@ -45,7 +45,7 @@ fn populate(ram: &GuestRam, seed: u64) -> Pages {
                 continue;
             }
             let mut bytes = vec![0; PAGE as usize];
-            // Some pages are touched, and zero all the same.
+            // Some pages are written but contain only zeros.
             if random.random_range(0..8u32) != 0 {
                 random.fill_bytes(&mut bytes);
             }
@@ -111,17 +111,17 @@ fn round_trip(regions: &[MemoryRegion], seed: u64, options: &SaveOptions, lazy: 
 }
 
 #[test]
-fn memory_of_one_region_comes_back_on_demand() {
+fn one_region_is_restored_on_demand() {
     round_trip(&[region(0, 32 * MIB)], 1, &SaveOptions::default(), LazyOptions::default());
 }
 
 #[test]
-fn memory_of_several_regions_comes_back_on_demand() {
+fn several_regions_are_restored_on_demand() {
     round_trip(&several_regions(), 2, &SaveOptions::default(), LazyOptions::default());
 }
 
 #[test]
-fn one_thread_and_the_page_cache_do_as_well() {
+fn round_trip_works_with_one_thread_and_buffered_io() {
     let options = SaveOptions { threads: 1, direct: false };
     let lazy = LazyOptions { fault_threads: 1, fill_threads: 1, ..LazyOptions::default() };
     round_trip(&several_regions(), 3, &options, lazy);
@@ -173,7 +173,7 @@ fn threads_touch_pages_while_they_are_loaded() {
     }
 }
 
-/// Looks at pages in random order and finds each of them right.
+/// Reads pages in random order and checks their contents.
 fn touch(ram: &GuestRam, pages: &Pages, regions: &[MemoryRegion], seed: u64) {
     let mut random = SmallRng::seed_from_u64(seed);
     for _ in 0..3000 {
@@ -188,7 +188,7 @@ fn touch(ram: &GuestRam, pages: &Pages, regions: &[MemoryRegion], seed: u64) {
 }
 
 #[test]
-fn what_the_guest_writes_meanwhile_stays() {
+fn guest_writes_during_a_restore_are_kept() {
     let directory = tempfile::tempdir().unwrap();
     let regions = [region(0, 32 * MIB)];
     let ram = GuestRam::with_regions(&regions).unwrap();
@@ -233,7 +233,7 @@ fn damage(sealed: &SealedFile, address: u64) {
     file.write_all_at(&[!byte[0]], at).unwrap();
 }
 
-/// A file of dense memory with damage at 9 MiB and a bit.
+/// Saves memory, and corrupts the first non-zero page at or after 9 MiB in the file.
 fn damaged(directory: &Path) -> (SealedFile, Pages, Vec<MemoryRegion>) {
     let regions = vec![region(0, 64 * MIB)];
     let ram = GuestRam::with_regions(&regions).unwrap();
@@ -245,7 +245,7 @@ fn damaged(directory: &Path) -> (SealedFile, Pages, Vec<MemoryRegion>) {
 }
 
 #[test]
-fn damage_is_reported_and_its_reader_waits_for_ever() {
+fn corrupt_chunk_is_reported_and_blocks_its_reader() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, pages, regions) = damaged(directory.path());
     let bad = *pages.range(9 * MIB..).next().unwrap().0;
@@ -269,7 +269,7 @@ fn damage_is_reported_and_its_reader_waits_for_ever() {
     let error = restore.wait_done().unwrap_err().to_string();
     assert!(error.contains("chunk 36") && error.contains("bad checksum"), "{error}");
     assert_eq!(restore.progress().phase, LoadPhase::Failed);
-    // All other pages are served on and on, long after the reader has asked for the bad one.
+    // All other pages are still served while the reader is blocked on the corrupt one.
     for (address, expected) in pages.iter().filter(|(a, _)| **a / CHUNK_SIZE != 36) {
         assert!(&page_at(&target, *address) == expected);
     }
@@ -286,8 +286,7 @@ fn damage_is_reported_and_its_reader_waits_for_ever() {
     assert!(matches!(refused, Err(SaveError::LoadFailed)));
 }
 
-/// A file of dense memory that ends in the middle, as storage does that fails reads: the rest of
-/// it, to be put back.
+/// Saves memory, then truncates the file to simulate failing reads. Also returns the original bytes, for `mend`.
 fn cut(directory: &Path) -> (SealedFile, Pages, Vec<MemoryRegion>, StateFile, Vec<u8>) {
     let regions = vec![region(0, 32 * MIB)];
     let ram = GuestRam::with_regions(&regions).unwrap();
@@ -306,13 +305,13 @@ fn mend(sealed: &SealedFile, whole: &[u8]) {
 }
 
 #[test]
-fn a_read_that_fails_for_a_while_is_repeated() {
+fn transient_read_errors_are_retried() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, pages, regions, file, whole) = cut(directory.path());
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
     let options = LazyOptions { read_timeout: LONG, ..LazyOptions::default() };
     let restore = LazyRestore::start(Arc::clone(&target), file, options).unwrap();
-    // It reads on what is there, and asks for the rest again and again.
+    // The load reads the part that exists, and keeps retrying the rest.
     assert!(restore.wait_done_for(Duration::from_millis(100)).is_none());
     mend(&sealed, &whole);
     restore.wait_done().unwrap();
@@ -320,7 +319,7 @@ fn a_read_that_fails_for_a_while_is_repeated() {
 }
 
 #[test]
-fn a_load_that_was_given_up_begins_again_when_it_is_asked_to() {
+fn failed_load_can_be_retried() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, pages, regions, file, whole) = cut(directory.path());
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
@@ -332,13 +331,13 @@ fn a_load_that_was_given_up_begins_again_when_it_is_asked_to() {
     };
     let restore = LazyRestore::start(Arc::clone(&target), file, options).unwrap();
     assert!(matches!(told.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
-    // Somebody waits for a page that is not there: a retry serves him too.
+    // A thread blocks on a missing page. The retry must serve it too.
     let last = *pages.keys().last().unwrap();
     let reader = {
         let target = Arc::clone(&target);
         thread::spawn(move || page_at(&target, last))
     };
-    assert!(restore.retry(|| {}).unwrap(), "it may be tried, and fails again");
+    assert!(restore.retry(|| {}).unwrap(), "the retry must be accepted");
     assert!(matches!(told.recv_timeout(LONG).unwrap(), LazyEvent::Failed { .. }));
     mend(&sealed, &whole);
     let mut accepted = false;
@@ -350,9 +349,9 @@ fn a_load_that_was_given_up_begins_again_when_it_is_asked_to() {
     assert!(!restore.retry(|| panic!("there is nothing to retry")).unwrap());
 }
 
-/// KVM touches some pages in the middle of a call; whoever makes it has to know before.
+/// KVM touches some pages within an ioctl, so its caller must learn of corruption beforehand.
 #[test]
-fn who_must_not_wait_for_ever_is_told_that_a_page_is_damaged() {
+fn wait_page_returns_an_error_for_a_corrupt_page() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, pages, regions) = damaged(directory.path());
     let (good, bad) = (*pages.keys().next().unwrap(), *pages.range(9 * MIB..).next().unwrap().0);
@@ -363,12 +362,12 @@ fn who_must_not_wait_for_ever_is_told_that_a_page_is_damaged() {
     assert!(page_at(&target, good) == pages[&good]);
     let refused = restore.wait_page(bad).unwrap_err().to_string();
     assert!(refused.contains("bad checksum"), "{refused}");
-    // What is no memory is nobody's wait.
+    // An address outside guest memory needs no wait.
     restore.wait_page(u64::MAX).unwrap();
 }
 
 #[test]
-fn damage_is_not_retried() {
+fn corrupt_chunk_is_not_retried() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _, regions) = damaged(directory.path());
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
@@ -379,7 +378,7 @@ fn damage_is_not_retried() {
 }
 
 #[test]
-fn damage_makes_an_eager_restore_an_error() {
+fn corrupt_chunk_fails_an_eager_restore() {
     let directory = tempfile::tempdir().unwrap();
     let (sealed, _, regions) = damaged(directory.path());
     let target = Arc::new(GuestRam::with_regions(&regions).unwrap());
@@ -389,13 +388,13 @@ fn damage_makes_an_eager_restore_an_error() {
 }
 
 #[test]
-fn memory_under_load_is_not_saved_and_not_loaded_twice() {
+fn memory_being_restored_cannot_be_saved_or_restored_again() {
     let directory = tempfile::tempdir().unwrap();
     let ram = GuestRam::new(16 * MIB).unwrap();
     let pages = populate(&ram, 8);
     let (sealed, _) = save(directory.path(), &ram, &SaveOptions::default());
     let target = Arc::new(GuestRam::new(16 * MIB).unwrap());
-    // So slow that it cannot end: 1 MiB comes at once, the next in a quarter of an hour.
+    // Too slow to finish: the first MiB loads immediately, and the next after a quarter of an hour.
     let options =
         LazyOptions { fill_bytes_per_s_max: Some(1024), fill_threads: 1, ..LazyOptions::default() };
     let restore = LazyRestore::start(Arc::clone(&target), open(&sealed), options).unwrap();
@@ -406,7 +405,7 @@ fn memory_under_load_is_not_saved_and_not_loaded_twice() {
     assert!(matches!(refused, Err(SaveError::StillLoading)));
     let twice = LazyRestore::start(Arc::clone(&target), open(&sealed), LazyOptions::default());
     assert!(matches!(twice.err(), Some(RestoreError::NotFresh { .. })));
-    // The cap holds back the fill, not the faults.
+    // The rate limit applies to the background fill, not to faults.
     assert_same(&target, &pages);
     restore.wait_done().unwrap();
 }

@@ -9,14 +9,14 @@ use bellwether_statefile::{PAGE_SIZE, PageVersion};
 pub(super) struct ChunkState {
     /// Not zero in the sealed file.
     pub(super) want: u64,
-    /// In memory, right or wrong.
+    /// Present in memory, whether valid or stale.
     pub(super) filled: u64,
-    /// In memory as in the sealed file.
+    /// Present in memory and equal to the sealed file.
     pub(super) good: u64,
 }
 
 impl ChunkState {
-    /// Looks at one page: its newest version in the sealed file, and the round in memory.
+    /// Updates the page at `bit`, given its newest version in the sealed file and the round that memory holds.
     pub(super) fn judge(
         &mut self,
         bit: u64,
@@ -39,7 +39,7 @@ impl ChunkState {
         }
     }
 
-    /// What has to be taken out of memory before anybody sees it.
+    /// The stale pages, which must be replaced or removed before the guest can access them.
     pub(super) fn stale(&self) -> u64 {
         self.filled & !self.good
     }
@@ -49,8 +49,8 @@ impl ChunkState {
     }
 }
 
-/// The states of all chunks. What is asked about them while the guest stands is kept up to date with each
-/// change, so that nobody goes through them all then.
+/// The states of all chunks. The summaries that are needed during the downtime are updated on every change, so that
+/// no full scan is necessary then.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct States {
     all: Vec<ChunkState>,
@@ -80,7 +80,8 @@ impl States {
         };
     }
 
-    /// The chunks that have such pages among their stale and missing ones, ascending, each with these pages.
+    /// Yields each chunk, in ascending order, with the stale or missing pages that `which` selects. Chunks without
+    /// such pages are skipped.
     pub(super) fn unsettled(
         &self,
         which: fn(&ChunkState) -> u64,
@@ -90,7 +91,7 @@ impl States {
         chunks.filter(|(_, pages)| *pages != 0)
     }
 
-    /// All memory that is not zero.
+    /// The total size of the non-zero pages.
     pub(super) fn wanted_bytes(&self) -> u64 {
         self.wanted_pages * PAGE_SIZE
     }

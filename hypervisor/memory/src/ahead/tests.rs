@@ -14,14 +14,14 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
 
-/// Pages by the byte that fills them; those of 0 are zero.
+/// Maps each page of a round to the byte that fills it.
 type Round = BTreeMap<u64, u8>;
 
 /// The last chunks of both regions are short.
 const REGION_PAGES: [u64; 2] = [70, 131];
 const PAGES: u64 = REGION_PAGES[0] + REGION_PAGES[1];
 
-/// A save by a source: round 0, then later rounds in segments of at most so many pages.
+/// The contents of a save: round 0, then later rounds in segments of at most `segment_pages` pages.
 #[derive(Clone, Debug)]
 struct Save {
     first: Vec<u8>,
@@ -29,16 +29,16 @@ struct Save {
     segment_pages: usize,
 }
 
-/// What a destination does with a piece of the right file, or of another one.
+/// One prefetch of a piece, from either the correct file or a foreign one.
 #[derive(Clone, Debug)]
 struct Placing {
     is_foreign: bool,
     piece: prop::sample::Index,
-    /// The memory takes only a part of it.
+    /// Only part of the piece is copied into memory.
     is_torn: bool,
 }
 
-/// Something that was read of a file, and waits to be put in its place.
+/// A piece that has been read from a file but not yet copied into memory.
 enum Read {
     Chunk(u64, ChunkEntry, Vec<u8>),
     Segment(Segment, Vec<u8>),
@@ -105,7 +105,7 @@ fn read(file: &TailFile, piece: &Piece) -> Read {
     }
 }
 
-/// Puts a piece in its place; of a segment that is torn, all pages but the last, which is only noted.
+/// Copies a piece into memory. For a torn segment, the last page is recorded but not copied.
 fn place(ahead: &Ahead, read: Read, is_torn: bool) {
     let placed = &mut *ahead.placed();
     match read {
@@ -129,7 +129,7 @@ fn place(ahead: &Ahead, read: Read, is_torn: bool) {
     }
 }
 
-/// What is in memory: of each page the byte that fills it.
+/// The byte that fills each page of memory.
 fn content(ram: &GuestRam) -> Vec<u8> {
     let mut bytes = vec![0; PAGE];
     let mut seed = |address| {
@@ -141,7 +141,8 @@ fn content(ram: &GuestRam) -> Vec<u8> {
     ram.regions().into_iter().flat_map(pages).map(&mut seed).collect()
 }
 
-/// Loads ahead, compares in both ways, then loads what is missing: this has to give the memory of the save.
+/// Prefetches, checks that the fast and the full comparison agree, loads the missing pages, and returns the
+/// resulting memory.
 fn check(
     sealed: &SealedFile,
     pieces: [&[Piece]; 2],
@@ -174,7 +175,7 @@ fn seed() -> impl Strategy<Value = u8> {
     prop_oneof![2 => Just(0u8), 3 => 1u8..]
 }
 
-/// Few pages are in many rounds, and many in none.
+/// Generates a round, biased so that a few pages occur in many rounds and many pages in none.
 fn round() -> impl Strategy<Value = Round> {
     let page = prop_oneof![(0..12u64), (60..76u64), (0..PAGES)];
     proptest::collection::btree_map(page, seed(), 1..20)
@@ -185,7 +186,7 @@ fn save() -> impl Strategy<Value = Save> {
         proptest::collection::vec(seed(), PAGES as usize),
         proptest::collection::vec(any::<bool>(), PAGES.div_ceil(CHUNK_PAGES) as usize),
     );
-    // Whole chunks of zeros are told of by nobody.
+    // Include all-zero chunks, which are never announced.
     let first = first.prop_map(|(seeds, in_use): (Vec<u8>, Vec<bool>)| {
         let seed = |(page, seed)| if in_use[page / CHUNK_PAGES as usize] { seed } else { 0 };
         seeds.into_iter().enumerate().map(seed).collect()
@@ -194,7 +195,7 @@ fn save() -> impl Strategy<Value = Save> {
         .prop_map(|(first, rounds, segment_pages)| Save { first, rounds, segment_pages })
 }
 
-/// Mostly what is right: one wrong piece is enough for the complete comparison.
+/// Generates mostly valid pieces, because a single bad one forces the full comparison.
 fn placings() -> impl Strategy<Value = Vec<Placing>> {
     let placing = |rarely: u32| {
         let wrong = move || prop_oneof![40 => Just(false), rarely => Just(true)];
@@ -207,7 +208,7 @@ fn placings() -> impl Strategy<Value = Vec<Placing>> {
 }
 
 proptest! {
-    // Files take long to write, and can be loaded many times.
+    // Writing a file is slow, so use few files and load each one many times.
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]

@@ -4,7 +4,7 @@ use std::io;
 
 use bellwether_memory::{DirtyLog, DirtyWords};
 
-/// Nobody but the VMM writes: what changed is in the bit map of guest memory.
+/// An always-empty dirty log. Only the VMM writes, and guest memory's own bitmap tracks those writes.
 pub struct NoGuest;
 
 impl DirtyLog for NoGuest {
