@@ -1,5 +1,5 @@
-//! The driver's part in backups: it cuts points, ends those that another command would spoil, and tells each disk's
-//! tracker who holds the claim.
+//! The driver's part in backups. It creates points, aborts those that another command would invalidate, and tells each
+//! disk's changed-block tracker who holds the claim.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ impl Driver {
         Ok((point, pause))
     }
 
-    /// Ends the checkpoint, the move and the points that are reading the disks. `why` completes "the point was interrupted".
+    /// Aborts the checkpoint, disk move and points that are reading the disks. `why` is the reason that follows
+    /// "the point was interrupted" in the error message.
     pub(super) fn end_copies(&mut self, why: &'static str) {
         self.taking = None;
         self.interrupt_move(why);
@@ -45,7 +46,7 @@ impl Driver {
         }
     }
 
-    /// Reads what the previous runner has left of disks that are being restored.
+    /// Reloads the restore maps that the previous runner left for disks under an instant restore.
     pub(super) fn reload_restore_maps(&self) -> Result<(), VmmError> {
         for unit in self.machine()?.writable_disks() {
             let disk = unit.device.disk();
@@ -58,7 +59,7 @@ impl Driver {
     }
 }
 
-/// Saves the tracking of all disks at intervals.
+/// Starts a thread that periodically saves the changed-block tracking of all writable disks.
 pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic> {
     let machine = Arc::downgrade(machine);
     Periodic::start("tracking", SAVE_PERIOD, move || {
@@ -70,7 +71,7 @@ pub(super) fn keep_tracking(machine: &Arc<Machine>) -> std::io::Result<Periodic>
     })
 }
 
-/// Leaves exact tracking to the next runner. The disks are drained, flushed and still locked.
+/// Saves exact changed-block tracking for the next runner. The disks must be drained, flushed and still locked.
 pub(super) fn settle_tracking(machine: &Machine, is_stopping: bool) {
     for unit in machine.writable_disks() {
         let disk = unit.device.disk();

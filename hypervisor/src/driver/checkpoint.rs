@@ -16,22 +16,22 @@ use crate::machine::Machine;
 use crate::snapshot::{LoadError, SaveError};
 use crate::status_cache::Sealed;
 
-/// What a checkpoint is asked for.
+/// The parameters of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckpointOptions {
-    /// One of its own, which is there.
+    /// An existing directory that only this checkpoint uses.
     pub directory: PathBuf,
     pub generation: u64,
     pub rate_bytes_per_s: Option<u64>,
 }
 
-/// A checkpoint whose guest has gone on.
+/// The state of a checkpoint after the guest has resumed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Taken {
     /// Memory and devices.
     pub saved: Sealed,
     pub disks: Copied,
-    /// What all files take; 0 while they are not complete.
+    /// The total size of the checkpoint's files, or 0 until they are complete.
     pub bytes: u64,
 }
 
@@ -40,8 +40,8 @@ fn host(what: &'static str) -> impl Fn(io::Error) -> VmmError {
 }
 
 impl Driver {
-    /// Keeps the VM as it is now, and answers when its guest resumes. Asked again, it tells how far the copy of
-    /// the disks is. Another generation ends one that is not complete.
+    /// Takes a checkpoint, and returns when the guest has resumed. A repeated call reports the progress of the disk
+    /// copy. A call with another generation aborts an incomplete checkpoint.
     pub(super) fn checkpoint(&mut self, options: &CheckpointOptions) -> Result<Taken, VmmError> {
         self.next(Verb::Checkpoint)?;
         if self.taking.as_ref().is_none_or(|it| it.generation != options.generation) {
@@ -84,8 +84,8 @@ impl Driver {
         Taking::start(copies, saved, *rate_bytes_per_s).map_err(host("checkpoint"))
     }
 
-    /// Makes the disks as they were at a checkpoint, and its state file known under another name. Asked again
-    /// it tells how far that is; until it is done, nothing else can be made of this machine.
+    /// Starts to revert the disks to a checkpoint, and makes its state file `from` available as `to`. A repeated
+    /// call reports the progress. Until the revert is done, the only other command allowed is a stop.
     pub(crate) fn bring_back(
         &mut self,
         from: &Path,
@@ -94,7 +94,7 @@ impl Driver {
     ) -> Result<Copied, VmmError> {
         self.next(Verb::BringBack)?;
         if !self.coming_back.as_ref().is_some_and(|it| it.is_from(from)) {
-            // Another runner may have come and gone between the claim and a disk's lock.
+            // Confirm the claim: another runner may have started and stopped between taking it and locking a disk.
             self.locks.as_ref().ok_or(VmmError::NotLocked)?.renew()?;
             self.coming_back = None;
             let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;
@@ -107,10 +107,11 @@ impl Driver {
         coming_back.copied().map_err(host("revert the disks"))
     }
 
-    /// No disk was written. Where no node could do better, the VM may be run on them as they are: then a late
-    /// repetition of the order must not begin after all, and finds no locks.
+    /// Handles a revert that failed before any disk was written. If it would fail on every node, the cluster may
+    /// run the VM on the unchanged disks. The locks are then released, so that a delayed retry of the command
+    /// cannot start the revert after all.
     fn not_begun<T>(&mut self, error: io::Error) -> Result<T, VmmError> {
-        // The claim that is held lies on the same storage: a file that is not there is nowhere.
+        // NotFound is final: we hold the claim on the same storage, so the file is missing on every node.
         if !matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) {
             return Err(host("revert the disks")(error));
         }
@@ -118,14 +119,14 @@ impl Driver {
         Err(VmmError::OtherDisks(error))
     }
 
-    /// Whether the disks are neither as they were nor as they are to be.
+    /// Whether a revert has started but not completed, which leaves the disks inconsistent.
     pub(super) fn is_half_back(&self) -> bool {
         let is_done = |it: &BringingBack| it.copied().is_ok_and(|copied| copied.is_done);
         self.coming_back.as_ref().is_some_and(|it| !is_done(it))
     }
 }
 
-/// Whether the memory of then could be loaded when the disks are back: without it they would be old for nothing.
+/// Checks that the checkpoint's state file can be loaded, so that the disks are not reverted in vain.
 fn check_file(
     machine: &Machine,
     vm_id: VmId,
@@ -141,8 +142,8 @@ fn check_file(
     })
 }
 
-/// Saves with the guest standing still, has its disks kept from that instant on, and lets it go on. Answers
-/// also how many microseconds it stood for the disks.
+/// Pauses the guest, saves it, starts to preserve its disks as of that instant, and resumes it. Also returns the
+/// microseconds of the pause that were spent on the disks.
 fn held<T>(
     machine: &Machine,
     copies: &Copies,

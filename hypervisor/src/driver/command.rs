@@ -20,12 +20,12 @@ use crate::machine::SerialOutput;
 pub struct CreateConfig {
     pub vm_id: VmId,
     pub spec: VmSpec,
-    /// For a VM without a kernel, instead of what is installed.
+    /// Overrides the installed firmware, for a VM without a kernel.
     pub firmware: Option<PathBuf>,
     pub claim_path: Option<PathBuf>,
-    /// Instead of what the claim's mount says: how long its server leaves locks to a silent host.
+    /// How long the claim's storage server keeps the locks of a silent host. Overrides the value from the mount.
     pub claim_lease: Option<Duration>,
-    /// What the VMM promises if the storage can shut it out; 0 for nothing.
+    /// The pause promise, which applies if the storage can shut this VMM out. 0 makes no promise.
     pub pause_ms: u32,
     pub node_id: NodeId,
     pub boot_id: BootId,
@@ -34,11 +34,11 @@ pub struct CreateConfig {
     pub serial: SerialOutput,
     /// The directory for the log of both consoles.
     pub console_log: Option<PathBuf>,
-    /// What its state files are encrypted with.
+    /// The encryption key for state files.
     pub state_key: Option<StateKey>,
     /// The guest's CPU model. By default it follows from the specification and the host.
     pub processor: Option<Processor>,
-    /// The most that is read a second in the background after a restore on demand.
+    /// The rate limit of the background load after an on-demand restore.
     pub fill_bytes_per_s_max: Option<u64>,
 }
 
@@ -47,11 +47,11 @@ pub struct CreateConfig {
 pub struct Activated {
     pub lock_us: u64,
     pub resume_us: u64,
-    /// CLOCK_BOOTTIME at the first `KVM_RUN`; 0 if the guest is held by something else.
+    /// CLOCK_BOOTTIME at the first `KVM_RUN`, or 0 if the guest is still paused for another reason.
     pub running_at_ns: u64,
 }
 
-/// Where an answer goes.
+/// The channel for a command's reply.
 pub struct Reply<T>(oneshot::Sender<Result<T, VmmError>>);
 
 impl<T> Reply<T> {
@@ -60,7 +60,7 @@ impl<T> Reply<T> {
         (Self(sender), receiver)
     }
 
-    /// Answers; whoever asked may have gone.
+    /// Sends the reply. It is not an error if the caller no longer waits for it.
     pub(super) fn send(self, answer: Result<T, VmmError>) {
         if let Err(error) = &answer {
             tracing::warn!(%error, "command failed");
@@ -75,7 +75,7 @@ type Call = Box<dyn FnOnce(&mut Driver) + Send>;
 /// A call, or an event of the machine.
 pub enum Command {
     Call(Call),
-    /// Answers with the reason, after the locks are released.
+    /// Stops the VM, and replies with the exit reason after the locks are released.
     Stop(Reply<String>),
     /// The locks of a paused guest may have to be released or taken again.
     ReviewLocks,
@@ -111,7 +111,7 @@ impl Handle {
         self.send(|reply| Command::Call(Box::new(move |driver| work(driver, reply)))).await
     }
 
-    /// Stops the VM, without waiting for locks that the driver may be waiting for. Returns the reason.
+    /// Stops the VM and returns the exit reason. It interrupts the driver if that is waiting for locks.
     pub async fn stop(&self) -> Result<String, CallError> {
         self.cancel.store(true, Ordering::SeqCst);
         self.send(Command::Stop).await

@@ -17,14 +17,14 @@ use bellwether_memory::{RateLimit, StopSignal};
 const STEP_BYTES: u64 = 64 << 20;
 const BYTES_PER_S: u64 = 2 << 30;
 
-/// A file that is going. When this is dropped, it is gone.
+/// A background removal of a file. Dropping it finishes the removal without the rate limit, and waits for it.
 pub struct Consumption {
     hurry: Arc<StopSignal>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Consumption {
-    /// Begins to remove a file that nobody reads any more.
+    /// Starts to remove a file that is no longer being read.
     pub fn start(path: PathBuf) -> io::Result<Self> {
         let hurry = Arc::new(StopSignal::default());
         let signal = Arc::clone(&hurry);
@@ -50,7 +50,7 @@ impl Drop for Consumption {
 
 fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     let file = open(path, Open::write())?;
-    // A checkpoint has the same file under its own name, and keeps what is in it.
+    // Do not truncate a file with another hard link: a checkpoint still needs its contents.
     if file.metadata()?.nlink() == 1 {
         let rate = RateLimit::new(BYTES_PER_S);
         shrink(&file, |freed| rate.take(freed, hurry))?;
@@ -60,7 +60,8 @@ fn give_back(path: &Path, hurry: &StopSignal) -> io::Result<()> {
     remove_file(path)
 }
 
-/// `go_on` hears how many bytes each step has freed: the holes of a large VM that uses little take no time.
+/// Truncates the file in steps until `go_on` returns false. `go_on` receives the bytes that each step freed, so the
+/// holes in a sparse file do not count against the rate limit.
 fn shrink(file: &File, mut go_on: impl FnMut(u64) -> bool) -> io::Result<()> {
     let room = || file.metadata().map(|metadata| metadata.blocks() * 512);
     for step in (0..file.metadata()?.len().div_ceil(STEP_BYTES)).rev() {
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_are_not_waited_for() {
+    fn holes_do_not_count_against_the_rate_limit() {
         let (file, mut counted) = (tempfile::tempfile().unwrap(), 0);
         io::Write::write_all(&mut &file, &[1; 8192]).unwrap();
         file.set_len(100 * STEP_BYTES).unwrap();
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_another_name_keeps_its_content() {
+    fn hard_linked_file_is_not_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let [path, other] = ["a.state", "checkpoint.state"].map(|name| directory.path().join(name));
         std::fs::write(&path, "memory").unwrap();

@@ -17,7 +17,7 @@ use crate::snapshot::SaveError;
 use crate::status_cache::Sealed;
 
 impl Driver {
-    /// Listens for the source. Returns the port and the source's ticket, the same when asked again.
+    /// Listens for the source. Returns the port and the ticket that the source must present. Idempotent.
     pub(crate) fn receive(&mut self, ports: Ports) -> Result<(u16, Ticket), VmmError> {
         self.next(Verb::LoadAhead)?;
         if let Some(incoming) = &self.incoming {
@@ -30,7 +30,7 @@ impl Driver {
         Ok((incoming.port, incoming.ticket.clone()))
     }
 
-    /// Waits for the state that this reference names. After an error the memory is of no use.
+    /// Waits until the state that `state` identifies has been received. After an error the memory is unusable.
     pub(super) fn take_received(&mut self, state: &StateFileRef) -> Result<Received, VmmError> {
         let not_received = || DirectError::NotReceived(state.path.display().to_string());
         let incoming = self.incoming.as_ref().ok_or_else(not_received)?;
@@ -41,14 +41,14 @@ impl Driver {
         Ok(received?)
     }
 
-    /// Makes memory fresh again that was received for a state which is not loaded after all.
+    /// Frees the memory of an incoming migration that will not be loaded.
     pub(super) fn discard_incoming(&mut self) -> Result<(), VmmError> {
         let discarded = self.incoming.take().map_or(Ok(()), Incoming::discard);
         Ok(discarded.inspect_err(|_| self.is_spoiled = true)?)
     }
 
-    /// Sends what is left of a VM that was sealed for the network. A failure shows when the destination loads, and
-    /// the leader then has the VM claimed back.
+    /// Sends the remaining state of a VM that was sealed for the network. A failure surfaces in the destination's
+    /// load, and the leader then has the source claim the VM back.
     pub(super) fn send_unsent(&mut self) {
         let Some(warm) = self.unsent.take() else { return };
         let sealed = self.status_cache.view().sealed.clone();
@@ -68,7 +68,7 @@ impl Driver {
     }
 }
 
-/// Seals a paused VM without a file. Its reference has a random token in the place of a hash.
+/// Seals a paused VM without writing a file. The reference carries a random token instead of a hash.
 pub(super) fn seal_for_network(
     machine: &Machine,
     warm: &mut Warm,

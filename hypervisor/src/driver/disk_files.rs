@@ -26,7 +26,7 @@ use crate::units::DiskUnit;
 
 const WATCH_PERIOD: Duration = Duration::from_secs(2);
 
-/// A disk file is not the one that the guest knows.
+/// A disk file differs from the one that the guest has been using.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskFileError {
     #[error(
@@ -92,7 +92,7 @@ fn rescue_steps(vm: &str, disk: &Disk) -> String {
     }
 }
 
-/// Refuses if a disk is not as it was when `state_file` was sealed.
+/// Fails if a disk has changed since `state_file` was sealed.
 pub(super) fn check_unchanged(
     machine: &Machine,
     saved: &DiskFilesV1,
@@ -125,13 +125,13 @@ pub(super) fn watch(
 }
 
 fn update_warning(machine: &Machine, status_cache: &StatusCache) {
-    // A read-only image holds nothing of the guest's, and replacing it for the next boot is ordinary.
+    // A read-only image holds no guest writes, and replacing it for the next boot is normal.
     let units = machine.plugs.disks();
     let mut writable = units.iter().map(|it| it.device.disk()).filter(|disk| !disk.is_read_only());
     let warning = match writable.try_for_each(|disk| check_disk_named(machine, disk)) {
         Ok(()) => String::new(),
         Err(error @ DiskFileError::Unnamed { .. }) => error.to_string(),
-        // Failing storage is reported by the guest's own requests.
+        // Ignore storage errors here. The guest's own requests report them.
         Err(_) => return,
     };
     if status_cache.view().disk_warning != warning {
@@ -163,7 +163,7 @@ impl Driver {
             let (old, new) = (known.sectors(), new.sectors());
             return Err(DiskFileError::OtherSize { path: path.to_owned(), old, new }.into());
         }
-        // The guest takes its earlier writes as durable, and a fresh copy may be only in the page cache.
+        // The guest assumes that its earlier writes are durable, but a new copy may be only in the page cache.
         let flushed = if new.is_read_only() { Ok(()) } else { new.sync() };
         flushed.map_err(|error| VmmError::Host {
             what: "flush the new disk file",

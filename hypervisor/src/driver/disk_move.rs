@@ -24,9 +24,9 @@ use crate::locks::LockError;
 use crate::machine::MachineError;
 use crate::units::DiskUnit;
 
-/// How many moves are remembered, so that a late request does not begin one of them again.
+/// Number of ended moves to remember, so that a delayed request does not restart one.
 const ENDED_MAX: usize = 256;
-/// The longest that a command waits for the target's storage.
+/// The maximum time that a command waits for the target's storage.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum MoveError {
     Switched(PathBuf),
 }
 
-/// How far a copy is.
+/// The progress of a disk copy.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MoveProgress {
     pub is_ready: bool,
@@ -54,14 +54,14 @@ pub struct MoveProgress {
 #[derive(Default)]
 pub(super) struct Moves {
     current: Option<Moving>,
-    /// Their targets, and why they have ended.
+    /// The target path of each ended move, and the reason why it ended.
     ended: VecDeque<(PathBuf, String)>,
 }
 
 struct Moving {
     source: Arc<DiskUnit>,
     target: Target,
-    /// The source's, with the target's path.
+    /// The source disk's specification, with the target's path.
     spec: DiskSpec,
     mirror: Arc<Mirror>,
 }
@@ -72,7 +72,8 @@ impl Moves {
         self.current.as_ref().is_some_and(|it| it.mirror.stage() == Stage::Promised)
     }
 
-    /// The target of an undecided move may be the disk by now, so a successor needs its lock.
+    /// Releases the target's lock. The target of an undecided move may already be the VM's disk, so the next runner
+    /// must be able to lock it.
     pub fn unlock_target(&mut self) {
         self.current.iter_mut().for_each(|it| it.target.unlock());
     }
@@ -90,7 +91,7 @@ impl Moves {
 }
 
 impl Driver {
-    /// Begins to copy a disk, or reports how far that is.
+    /// Starts to copy a disk, or reports the progress of the running copy.
     pub(crate) fn copy_disk(
         &mut self,
         (from, to): (&Path, &Path),
@@ -147,9 +148,10 @@ impl Driver {
         Ok(())
     }
 
-    /// Continues on the target. The guest is paused while the device is exchanged, and does not notice.
+    /// Switches the guest to the target. The guest is paused while the device is replaced, and does not notice.
     pub(crate) fn switch_disk(&mut self, to: &Path) -> Result<(), VmmError> {
-        // `Verb::Plug` is refused while a move is undecided. A pause is possible in the same phases.
+        // Check for `Verb::Pause`, which is valid in the same phases as `Verb::Plug`. The latter is refused while a
+        // move is undecided.
         self.next(Verb::Pause)?;
         if self.machine()?.plugs.devices().has_disk(to) {
             return Ok(());
@@ -191,7 +193,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Continues on the source, also if the copy has not begun.
+    /// Aborts the move and keeps the guest on the source. It also succeeds if the copy has not started.
     pub(crate) fn abort_move(&mut self, to: &Path) -> Result<(), VmmError> {
         if self.machine()?.plugs.devices().has_disk(to) {
             return Err(MoveError::Switched(to.to_owned()).into());
@@ -227,7 +229,8 @@ impl Driver {
     }
 }
 
-/// Copies the source to the target, on the target's thread. Returns the target once the copy is promised.
+/// Copies the source to the target, on the target's thread. Returns the target once the copy has been reported as
+/// ready (`Stage::Promised`).
 fn fill(
     source: &Block,
     (spec, caching): (&DiskSpec, Caching),

@@ -21,20 +21,20 @@ use crate::machine::MachineError;
 use crate::precopy::JobError;
 use crate::snapshot::{DiskChange, LoadError, SaveError};
 
-/// Stable kinds; the API maps each to one status.
+/// The stable categories of errors. The API maps each to one gRPC status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The request is wrong, whatever the state.
+    /// The request is invalid in any state.
     Invalid,
-    /// A file that is named is not there.
+    /// A named file does not exist.
     NotFound,
-    /// Not possible now, in this state or while somebody else holds a lock.
+    /// The request is not possible in the current state, or another process holds a lock.
     Precondition,
     /// An older epoch: the command is out of date.
     Aborted,
-    /// No space, no memory.
+    /// Disk space or memory is exhausted.
     Exhausted,
-    /// A file's content is not what it must be.
+    /// A file's contents are corrupt or have changed.
     DataLoss,
     Internal,
 }
@@ -211,7 +211,8 @@ fn lock_kind(error: &LockError) -> Kind {
         LockError::OlderEpoch { .. } | LockError::Claim(ClaimError::Superseded { .. }) => {
             Kind::Aborted
         }
-        // Not a kind that means "held": waiting does not help, and only a new VMM can open the files again.
+        // Not `Precondition`, which would suggest a held lock. Waiting does not help here, because only a new VMM
+        // can reopen the files.
         LockError::Claim(ClaimError::ShutOut { .. })
         | LockError::Disk(DiskLockError::ShutOut { .. }) => Kind::Internal,
         LockError::Claim(ClaimError::Damaged { .. }) => Kind::DataLoss,

@@ -29,7 +29,7 @@ use crate::lifecycle::Phase;
 use crate::locks::{Host, LockError, Locks};
 
 impl Driver {
-    /// The locks are to be let go, or taken back; or neither, by now.
+    /// Releases or reacquires the locks, if the current state of the lease and the locks requires it.
     pub(super) fn review_locks(&mut self) {
         let Some(lease) = self.lease.clone() else { return };
         lease.heard();
@@ -57,12 +57,13 @@ impl Driver {
     fn let_go(&mut self, why: &str) {
         let (Some(machine), Phase::Running) = (self.machine.clone(), self.phase) else { return };
         machine.gate.hold(Hold::Unlocked);
-        // With that hold nobody comes in any more; who came in on a grant of this moment is seen.
+        // The hold keeps new threads from entering the gate. Check again, because one may have entered on a lease
+        // renewal just before the hold.
         if self.why_let_go().is_none() || !machine.gate.is_still() {
             machine.gate.release(Hold::Unlocked);
             return;
         }
-        // Whoever takes the disks may write them.
+        // The next holder of the locks may write to the disks, which would corrupt any running copy.
         self.end_copies("the VM has lost its locks");
         self.moves.unlock_target();
         self.unlocked = self.locks.take().map(|locks| locks.epoch());
@@ -70,7 +71,7 @@ impl Driver {
         tracing::warn!(epoch = self.unlocked, why, "locks released");
     }
 
-    /// Takes the locks back under the same epoch, and lets the guest go on as far as they are concerned.
+    /// Reacquires the locks under the same epoch, and releases the gate holds that their loss caused.
     pub(super) fn take_back(&mut self) -> Result<(), VmmError> {
         let (Some(epoch), Some(machine)) = (self.unlocked, self.machine.clone()) else {
             return Ok(());
@@ -86,14 +87,15 @@ impl Driver {
         }
         self.unlocked = None;
         self.status_cache.update(|view| view.locked = true);
-        // The record has just been written anew: an earlier failure to do so is over.
+        // Retaking the locks rewrote the claim record, which resolves any earlier failure to write it.
         machine.gate.release(Hold::Claim);
         machine.gate.release(Hold::Unlocked);
         tracing::info!(epoch, "locks reacquired");
         Ok(())
     }
 
-    /// The guest stays held. If a later runner has the claim or has shut this one out, nothing is tried any more.
+    /// Records a failure to reacquire the locks. The guest stays paused. If a later runner holds the claim or has
+    /// shut this one out, no further attempt is made.
     fn not_taken_back(&mut self, error: &LockError) {
         let is_final = error.is_final();
         let fault = claim_lost(error, is_final);

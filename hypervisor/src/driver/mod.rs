@@ -57,49 +57,50 @@ use crate::precopy::{Job, Spent, Warm};
 use crate::snapshot::DiskFilesV1;
 use crate::status_cache::{Sealed, StatusCache};
 
-/// How long an ending VMM waits for the storage to take the guest's last output.
+/// How long an exiting VMM waits for the guest's last console output to reach the storage.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The state that only the driver has.
+/// The state that the driver's thread owns.
 pub struct Driver {
     status_cache: Arc<StatusCache>,
     commands: Sender<Command>,
-    /// Set by whoever asks for a stop, so that a wait for locks ends early.
+    /// Set when a stop is requested, to interrupt a wait for locks.
     cancel: Arc<AtomicBool>,
-    /// Set by whoever asks for a load, so that loading ahead ends early: the guest stands still by then.
+    /// Set when a load is requested, to end a running prefetch early. The guest is already paused by then.
     load_waits: Arc<AtomicBool>,
     started: Arc<Notify>,
     phase: Phase,
     machine: Option<Arc<Machine>>,
     firmware: Option<PathBuf>,
-    /// For the machine that is created.
+    /// Passed to the machine when it is created.
     vsock_listener: Option<Listener>,
     lease: Option<Arc<LeaseGuard>>,
     claimant: Option<Claimant>,
     locks: Option<Locks>,
-    /// The epoch whose locks were let go, until they are taken back.
+    /// The epoch of the released locks, until they are reacquired.
     unlocked: Option<u64>,
-    /// The clock of a loaded machine, until it starts.
+    /// The saved clock state of a loaded machine, which is restored when it starts.
     loaded: Option<PlatformStateV1>,
-    /// The file that memory comes from.
+    /// The state file that memory is restored from.
     source: Source,
-    /// Memory that was loaded before its file was sealed.
+    /// Memory that was prefetched before its file was sealed.
     ahead: Option<Ahead>,
     /// Memory that is arriving over the network.
     incoming: Option<Incoming>,
-    /// What is left to send of a VM that was sealed for the network, until the save has been answered.
+    /// The remaining state of a VM that was sealed for the network. It is sent after the reply to the save.
     unsent: Option<Warm>,
     /// A pre-copy under way.
     job: Option<Job>,
-    /// Of a save or a checkpoint: dropped when the guest runs again and nobody waits for an answer.
+    /// The leftovers of a pre-copy after a save or checkpoint. Dropping them is slow, so it waits until the guest
+    /// runs again and the reply has been sent.
     spent: Option<Spent>,
-    /// The last sample of the dirty rate, over or not.
+    /// The last dirty rate sample, which may still be running.
     sample: Option<Sample>,
-    /// The last checkpoint, complete or not.
+    /// The last checkpoint, which may still be in progress.
     taking: Option<Taking>,
-    /// Disks on their way back to one.
+    /// A revert of the disks to a checkpoint.
     coming_back: Option<BringingBack>,
-    /// What ends the last point, while it exists.
+    /// Handles for aborting the points that still exist.
     points: Vec<Weak<Budget>>,
     moves: disk_move::Moves,
     /// Where the console log goes once the guest starts.
@@ -107,29 +108,29 @@ pub struct Driver {
     console_log: Option<Periodic>,
     disk_watch: Option<Periodic>,
     tracking: Option<Periodic>,
-    /// A load that failed half-way: this machine can only be stopped.
+    /// Set when an operation such as a load has failed half-way. The machine can then only be stopped.
     is_spoiled: bool,
 }
 
-/// What becomes of the file that a machine was loaded from.
+/// The state file that the machine was loaded from, and the progress of its removal.
 #[derive(Default)]
 struct Source {
     path: Option<PathBuf>,
-    /// The disks that it was saved with.
+    /// The identities of the disk files at the time of the save.
     disk_files: DiskFilesV1,
     is_complete: bool,
     consume: bool,
     going: Option<Consumption>,
 }
 
-/// How the others reach the driver.
+/// The handle through which other threads reach the driver.
 #[derive(Clone)]
 pub struct Handle {
     pub commands: Sender<Command>,
     pub status_cache: Arc<StatusCache>,
     pub cancel: Arc<AtomicBool>,
     pub load_waits: Arc<AtomicBool>,
-    /// Notified when the guest runs and its start has been answered.
+    /// Notified when the guest runs and the reply to its start has been sent.
     pub started: Arc<Notify>,
 }
 
@@ -191,8 +192,8 @@ impl Driver {
         reason
     }
 
-    /// Starts the guest services, the console log and the watch over the disk files once the guest runs,
-    /// which it does without them, too.
+    /// Starts the guest services, the console log and the disk file monitor once the guest runs. The guest does not
+    /// depend on them, so a failure is only logged.
     fn start_periodic_jobs(&mut self, epoch: u64) {
         let (Some(machine), Phase::Running) = (&self.machine, self.phase) else { return };
         self.started.notify_one();
@@ -206,7 +207,7 @@ impl Driver {
         }
     }
 
-    /// Starts the guest, and answers before doing what would only add to a migration's downtime.
+    /// Starts the guest, and replies before the follow-up work, which would otherwise add to a migration's downtime.
     pub(crate) fn start_and_reply(
         &mut self,
         epoch: u64,
@@ -258,14 +259,14 @@ impl Driver {
         None
     }
 
-    /// Switching off the log of dirty pages takes milliseconds, and more with more memory.
+    /// Turns off dirty logging at normal priority. That takes milliseconds, and longer with more memory.
     fn forget_spent(&mut self) {
         if let Some(spent) = self.spent.take() {
             at_leisure(|| drop(spent));
         }
     }
 
-    /// The phase after `verb`, if it is possible now.
+    /// Returns the phase after `verb`, or an error if `verb` is not allowed now.
     fn next(&self, verb: Verb) -> Result<Phase, VmmError> {
         if self.is_spoiled && verb != Verb::Stop {
             return Err(VmmError::Spoiled);
@@ -311,7 +312,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Memory that could not be read is asked for again; what is damaged stays so.
+    /// Retries a memory restore that failed with a read error. Corrupt memory cannot be recovered.
     fn retry_memory(&self) -> Result<(), VmmError> {
         let gate = &self.machine()?.gate;
         let memory = self.status_cache.view().memory.clone();
@@ -332,7 +333,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Memory of a restored VM is whole, or will never be.
+    /// Handles the completion or failure of a memory restore.
     fn memory_event(&mut self, event: LazyEvent) {
         match event {
             LazyEvent::Complete => {
@@ -342,7 +343,7 @@ impl Driver {
                 self.consume_source();
             }
             LazyEvent::Failed { chunk, error } => {
-                // The sink has closed the gate already.
+                // The callback from `memory_sink` has already closed the gate.
                 tracing::error!(
                     ?chunk,
                     error,
@@ -353,8 +354,8 @@ impl Driver {
         }
     }
 
-    /// Closes the file that memory came from: its room would stay taken after its removal. Not while the
-    /// guest waits for its start: the index of a large one takes 20 ms to free.
+    /// Closes the state file after the restore, because an open file keeps its space after removal. This is
+    /// deferred while the guest waits to start, because freeing the index of a large file takes 20 ms.
     fn close_source(&self) {
         if !self.source.is_complete || self.phase == Phase::Loaded {
             return;
@@ -364,7 +365,7 @@ impl Driver {
         at_leisure(|| drop(memory));
     }
 
-    /// Removes the file that memory came from, once nobody needs it.
+    /// Removes the state file once the restore is complete, if that was requested.
     fn consume_source(&mut self) {
         if !(self.source.is_complete && self.source.consume) {
             return;

@@ -25,7 +25,7 @@ type Locked = Result<(), DiskLockError>;
 /// The driver's handle. Dropping it does not wait for the thread.
 pub(super) struct Target {
     orders: Sender<Order>,
-    /// The reply to a `Lock` that has timed out.
+    /// The pending reply to a `Lock` request that has timed out.
     locking: Option<Receiver<Locked>>,
     /// Disconnects when the thread has closed the file.
     closed: Receiver<()>,
@@ -67,7 +67,7 @@ impl Target {
         locked
     }
 
-    /// Has the lock released as soon as the storage allows it.
+    /// Tells the thread to release the lock, without waiting for it.
     pub fn unlock(&mut self) {
         self.locking = None;
         self.order(Order::Unlock);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hung_target_is_handed_over_once_it_answers_and_is_locked_again_after_a_lapse() {
+    fn hung_target_is_relocked_and_handed_over_once_it_responds() {
         let directory = tempfile::tempdir().unwrap();
         let spec = DiskSpec::raw(directory.path().join("target"));
         let (mut target, hang) = hung(&spec);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_unlocks_the_target_and_does_not_wait_for_one_that_hangs() {
+    fn close_unlocks_the_target_unless_it_hangs() {
         for hangs in [true, false] {
             let directory = tempfile::tempdir().unwrap();
             let spec = DiskSpec::raw(directory.path().join("target"));

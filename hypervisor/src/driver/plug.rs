@@ -29,20 +29,20 @@ use crate::locks::Locks;
 use crate::machine::{Machine, MachineError};
 use crate::units::{Devices, DiskUnit, NicUnit, Unit};
 
-/// What came of it.
+/// The result of a hotplug request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plugged {
     pub disks: Vec<PathBuf>,
     pub nics: Vec<Mac>,
-    /// The guest was asked to release something and has not yet.
+    /// The guest has been asked to release a device and has not done so yet.
     pub waits: bool,
-    /// Why something else did not come or go, each as a sentence.
+    /// One error message for each device that could not be added or removed.
     pub problems: Vec<String>,
 }
 
 impl Driver {
-    /// Gives a running machine these devices and no others, as far as that can be at once. Without any, what
-    /// the guest was asked and has not done is taken back.
+    /// Adds and removes devices to match `wanted`, as far as that is possible without waiting for the guest. `None`
+    /// cancels the removal requests that the guest has not completed.
     pub(crate) fn plug(&mut self, wanted: Option<Devices>) -> Result<Plugged, VmmError> {
         self.next(Verb::Plug)?;
         let machine = Arc::clone(self.machine()?);
@@ -64,7 +64,7 @@ impl Driver {
         Ok(plugged)
     }
 
-    /// Makes a disk larger, if it is ours to change, and tells the guest.
+    /// Grows a disk and notifies the guest. The VMM must hold the locks.
     pub(crate) fn resize(&mut self, path: &Path, bytes: u64) -> Result<(), VmmError> {
         self.next(Verb::Resize)?;
         self.interrupt_move("a disk was resized");
@@ -83,7 +83,7 @@ struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// What goes makes room for what comes.
+    /// Applies the change. Removals come first, so that their slots are free for additions.
     fn make(&mut self, wanted: &Devices) {
         let plugs = &self.machine.plugs;
         let cd = self.eject_cd(wanted);
@@ -120,7 +120,7 @@ impl Change<'_> {
         }
     }
 
-    /// The lock is held before the guest can write, and the disk is there only if all went well.
+    /// Adds a disk. It is locked before the guest can write to it, and stays attached only if every step succeeds.
     fn add_disk(&mut self, spec: &DiskSpec) -> Result<(), VmmError> {
         if spec.options.bus != DiskBus::Virtio {
             return Err(VmmError::FixedBus { path: spec.path.clone(), bus: spec.options.bus });
@@ -142,7 +142,7 @@ impl Change<'_> {
         Ok(disk)
     }
 
-    /// Attaches a locked disk, or unlocks it.
+    /// Attaches a locked disk. On failure, releases its lock.
     fn attach_disk(&mut self, disk: Disk, spec: &DiskSpec) -> Result<Arc<DiskUnit>, VmmError> {
         let added = self.machine.plugs.add_disk(disk, spec.clone());
         Ok(added.inspect_err(|_| self.locks.let_go(&spec.path))?)
@@ -165,8 +165,8 @@ impl Change<'_> {
         }
     }
 
-    /// The lock is let go when nothing is under way any more, and all is on the storage. What is not then never
-    /// will be: the disk goes all the same, and whoever asked hears of it.
+    /// Removes a disk, and releases its lock after it is drained and flushed. A failed flush cannot be recovered,
+    /// so the disk is removed anyway and the error is returned.
     fn remove_disk(&mut self, unit: &DiskUnit) -> Result<(), VmmError> {
         let disk = unit.device.disk();
         let Some(virtio) = &unit.virtio else {
@@ -210,7 +210,7 @@ impl Change<'_> {
         Ok(is_released)
     }
 
-    /// Takes out what the guest has let go of, and asks it to where it has not.
+    /// Detaches a device that the guest has released. Otherwise asks the guest to release it.
     fn remove<D: VirtioDevice>(
         &mut self,
         unit: &Unit<D>,

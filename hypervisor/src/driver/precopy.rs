@@ -28,7 +28,7 @@ impl Driver {
             return Ok(Arc::clone(&job.watched));
         }
         let machine = self.owned()?;
-        // The file bears the epoch of the locks, which a lapsed lease has taken away for a while.
+        // The file records the epoch of the locks, so reacquire them if an expired lease has released them.
         self.take_back()?;
         self.abort_pre_copy();
         if options.with_disks {
@@ -48,7 +48,7 @@ impl Driver {
         Ok(watched)
     }
 
-    /// Ends a pre-copy, or a sample that has the log in its place; without either there is nothing to do.
+    /// Aborts the pre-copy or dirty rate sample that is using the dirty log, if there is one.
     pub(crate) fn abort_pre_copy(&mut self) {
         self.end_sample();
         if let Some(job) = self.job.take() {
@@ -56,11 +56,11 @@ impl Driver {
         }
     }
 
-    /// The file of a pre-copy for exactly this save; without one the save writes all memory. A
-    /// pre-copy for another save ends.
+    /// Finishes and returns the pre-copy for this save. Without one, the save writes all memory. A pre-copy for a
+    /// different save is aborted.
     ///
-    /// Whoever had a pre-copy made counts on a short downtime: where it has failed, so does the save, as often as
-    /// it is asked for, and the guest keeps running.
+    /// A caller that requested a pre-copy expects a short downtime. So if the pre-copy has failed, every attempt at
+    /// this save fails too, and the guest keeps running.
     pub(super) fn take_warm(
         &mut self,
         directory: &Path,
@@ -74,7 +74,7 @@ impl Driver {
         Ok(Some(job.finish(CANCEL_POLL_INTERVAL, || self.cancel.load(Ordering::SeqCst))?))
     }
 
-    /// Whose state a save of this generation is.
+    /// The identity (VM, epoch and generation) for a new state file.
     pub(super) fn save_identity(&self, generation: u64) -> Result<Identity, VmmError> {
         let epoch = Epoch(self.locks.as_ref().map_or(0, Locks::epoch));
         let vm_id = self.claimant.as_ref().ok_or(VmmError::NoMachine)?.vm_id;

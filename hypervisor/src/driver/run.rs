@@ -40,7 +40,7 @@ impl Driver {
         let phase = self.next(Verb::Create)?;
         let begun = clock::boottime_ns();
         let page = match (&config.lease_path, config.arbiter) {
-            // It tells its fencer over the page that its guest stands still.
+            // The VMM writes to the page, to tell the fencer that its guest is paused.
             (Some(path), Arbiter::Lease) => Some(LeasePage::open_for_runner(path)?),
             (Some(path), _) => Some(LeasePage::open(path)?),
             (None, Arbiter::Lease) => return Err(VmmError::NoLeasePage),
@@ -51,7 +51,7 @@ impl Driver {
             if config.arbiter == Arbiter::Lease { Caching::None } else { Caching::UntilFlush };
         let commands = self.commands.clone();
         let on_end: EndSink = Arc::new(move |end| {
-            // If nobody listens any more, the process is about to end anyway.
+            // If the driver is gone, the process is about to exit anyway.
             let _driver_gone = commands.send(Command::Ended(end));
         });
         let spec = with_names(config.spec, config.vm_id);
@@ -132,7 +132,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives back locks that were taken for what has failed.
+    /// Releases the locks after the operation that acquired them has failed.
     pub(super) fn release_locks(&mut self) {
         self.locks = None;
         if let Some(lease) = &self.lease {
@@ -170,7 +170,7 @@ impl Driver {
         if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
-        // Also before the locks are held: in a migration the source can still take its guest back.
+        // Check now, even without the locks, while the source of a migration can still resume its guest.
         let unchanged = check_unchanged(&machine, &loaded.disk_files, &file.path);
         unchanged.inspect_err(|_| self.is_spoiled = true)?;
         self.source.disk_files = loaded.disk_files;
@@ -184,8 +184,8 @@ impl Driver {
         Ok(took_us)
     }
 
-    /// Loads parts of a file that its writer has told of. For another file what was loaded before is
-    /// dropped. What is left out when a load comes meanwhile is read after it, on demand.
+    /// Prefetches the pieces that the source has announced. A call for a different file discards the earlier
+    /// prefetch. A load request interrupts this, and the skipped pieces are then read by the restore.
     pub(crate) fn load_ahead(
         &mut self,
         path: &Path,
@@ -210,7 +210,7 @@ impl Driver {
         Ok(stats)
     }
 
-    /// Makes memory fresh again that was loaded ahead.
+    /// Frees the prefetched memory.
     pub(super) fn discard_ahead(&mut self) -> Result<(), VmmError> {
         self.status_cache.update(|view| view.ahead_bytes = 0);
         match self.ahead.take() {
@@ -219,7 +219,7 @@ impl Driver {
         }
     }
 
-    /// Closes the gate at once when memory fails, and tells the driver.
+    /// Returns the callback for restore events. It closes the gate immediately on a failure, and notifies the driver.
     fn memory_sink(&self, gate: &Arc<Gate>) -> EventSink {
         let (commands, gate) = (self.commands.clone(), Arc::clone(gate));
         Box::new(move |event| {
@@ -258,11 +258,11 @@ impl Driver {
         let machine = Arc::clone(self.machine()?);
         if paused {
             machine.gate.hold(Hold::Administrator);
-            // Nobody here knows for how long it was paused before, so its clock is set when it resumes.
+            // The length of the earlier pause is unknown here, so have the guest's clock set when it resumes.
             machine.guest.restored(Duration::MAX);
         }
         machine.gate.release(Hold::NotStarted);
-        // A guest that is claimed back may be paused too.
+        // A guest that is claimed back may already be paused, even if `paused` is false.
         let running_at_ns = match machine.gate.is_held(Hold::Administrator) {
             true => 0,
             false => machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0),
@@ -274,7 +274,8 @@ impl Driver {
         Ok(Activated { lock_us, resume_us, running_at_ns })
     }
 
-    /// Before the first instruction, and after everything else that can fail.
+    /// Records in the claim that the guest is about to run. Call it before the guest's first instruction, and after
+    /// everything else that can fail.
     fn consume_handover(&self) -> Result<(), VmmError> {
         if let Some(locks) = &self.locks {
             locks.begin()?;
@@ -283,7 +284,7 @@ impl Driver {
         Ok(())
     }
 
-    /// A sealed VM needs a higher epoch: its file may have been promised to somebody else.
+    /// Requires a higher epoch to resume a sealed VM, because its file may have been assigned to another runner.
     fn check_epoch(&self, epoch: u64) -> Result<(), VmmError> {
         let held = self.locks.as_ref().map_or(0, Locks::epoch);
         if self.phase == Phase::Sealed && epoch <= held {
@@ -292,7 +293,7 @@ impl Driver {
         Ok(())
     }
 
-    /// What each way of starting needs right before the first instruction.
+    /// Does the final setup for a boot or a restore, just before the guest's first instruction.
     fn prepare_start(&mut self) -> Result<(), VmmError> {
         let machine = Arc::clone(self.machine()?);
         self.reload_restore_maps()?;
@@ -323,7 +324,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The VM runs, so the file from which it could have been resumed is worth nothing.
+    /// Forgets the sealed state, which is obsolete now that the VM runs. With `consume`, also removes the state file.
     fn forget_sealed(&mut self, consume: bool) {
         let mut sealed = None;
         self.status_cache.update(|view| sealed = view.sealed.take());

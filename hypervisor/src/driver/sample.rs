@@ -16,21 +16,21 @@ use super::{Driver, Reply, VmmError};
 use crate::lifecycle::Phase;
 use crate::machine::{Machine, MachineError};
 
-/// How long the guest is watched.
+/// The length of a sample.
 const SAMPLE_DURATION: Duration = Duration::from_secs(1);
-/// A page counts once in this time, as it does in one of the short rounds that decide a pre-copy. Counted once
-/// in all, a guest that rewrites the same pages fast would look calm.
+/// A dirty page counts once per interval, as it does in the short final rounds of a pre-copy. If it counted once
+/// per sample, a guest that rapidly rewrites the same pages would appear idle.
 const INTERVAL: Duration = Duration::from_millis(25);
 
-/// A sample that was begun.
+/// A running or finished sample.
 pub(super) struct Sample {
-    /// Set by the driver to end it, and by its thread before it answers.
+    /// Set by the driver to cancel the sample, and by the sample's thread before it replies.
     over: Arc<StopSignal>,
     thread: JoinHandle<()>,
 }
 
 impl Driver {
-    /// Begins a sample, which answers by itself.
+    /// Starts a sample on a separate thread, which sends the reply.
     pub(crate) fn sample(&mut self, reply: Reply<DirtyRate>) {
         let machine = match self.measurable() {
             Ok(machine) => machine,
@@ -49,7 +49,7 @@ impl Driver {
         }
     }
 
-    /// Ends a sample and waits until its log is off, which depends on no storage.
+    /// Cancels a sample and waits until dirty logging is off. The wait does not depend on any storage.
     pub(super) fn end_sample(&mut self) {
         if let Some(Sample { over, thread }) = self.sample.take() {
             over.set();
@@ -59,7 +59,8 @@ impl Driver {
 
     fn measurable(&self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.machine()?;
-        // Switching the log waits for a vCPU that waits for a page, and so would whoever ends the sample.
+        // During a restore, toggling dirty logging blocks on any vCPU that waits for a page, and `end_sample` would
+        // block with it.
         let is_loading = self.status_cache.view().memory.is_some();
         let why = if self.phase != Phase::Running || !machine.gate.is_open() {
             "the guest is not running"
@@ -76,12 +77,12 @@ impl Driver {
     }
 }
 
-/// The log is off again when this returns.
+/// Measures the dirty rate. Dirty logging is off again when this returns.
 fn measure(machine: &Machine, over: &StopSignal) -> Result<DirtyRate, VmmError> {
     let log = machine.vm.start_dirty_log().map_err(MachineError::Kvm)?;
     let failed = |source: io::Error| VmmError::Host { what: "sample the dirty rate", source };
     let take = || take_dirty(&machine.ram, &log, over).map_err(failed);
-    // At first all pages may count as dirty, and none is watched before it is cleared.
+    // Discard the first result: all pages may start out dirty, and a page is tracked only once it is cleared.
     take()?;
     let begun = Instant::now();
     let (mut pages, mut seen, mut seen_early) = (0, PageSet::empty(&machine.ram), 0);

@@ -18,11 +18,12 @@ use crate::machine::Machine;
 use crate::snapshot::Saved;
 use crate::status_cache::Sealed;
 
-/// How long one wait for restored memory is, before we look whether the VMM is to stop.
+/// How often a long wait checks whether a stop has been requested.
 pub(super) const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Driver {
-    /// Whether memory is compressed a pre-copy has decided, if there was one.
+    /// Seals the VM. `packed` enables compression. It is ignored after a pre-copy, which has already chosen the
+    /// format.
     pub(super) fn save(
         &mut self,
         directory: &Path,
@@ -37,7 +38,7 @@ impl Driver {
         check_named(&machine)?;
         self.end_copies("the VM is being migrated or saved");
         let identity = self.save_identity(generation)?;
-        // What is durable before the last rounds need not become so while the guest is paused.
+        // Sync the disks before the last rounds, so that less is left to sync while the guest is paused.
         machine.sync_disks()?;
         let sealed = match self.take_warm(directory, identity)? {
             Some(mut warm) if warm.output.is_network() => {
@@ -65,7 +66,7 @@ impl Driver {
         Ok(sealed)
     }
 
-    /// The machine, if nobody else may own its VM.
+    /// Returns the machine, or an error if another runner may own the VM.
     pub(super) fn owned(&self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.machine()?;
         let doubts = [Hold::Superseded, Hold::Claim, Hold::Promise, Hold::ShutOut];
@@ -75,7 +76,7 @@ impl Driver {
         }
     }
 
-    /// The same, if what it has is the VM's: all of its memory is there.
+    /// Like `owned`, but also reacquires the locks and waits until all memory is restored.
     pub(super) fn savable(&mut self) -> Result<Arc<Machine>, VmmError> {
         let machine = self.owned()?;
         self.take_back()?;
@@ -83,8 +84,8 @@ impl Driver {
         Ok(machine)
     }
 
-    /// Records in the claim that this runner has sealed the VM and releases it. The process still
-    /// holds the locks; they go with it.
+    /// Records in the claim that this runner has sealed the VM and hands it over. The process keeps the locks until
+    /// it exits.
     pub(crate) fn hand_over(&mut self) -> Result<(), VmmError> {
         self.next(Verb::HandOver)?;
         let sealed = self.status_cache.view().sealed.clone().ok_or(VmmError::NoMachine)?;
@@ -101,7 +102,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Asked again for the same, it answers the same.
+    /// Repeats the result of the earlier save, if `generation` matches it.
     fn sealed_as(&self, generation: u64) -> Result<Sealed, VmmError> {
         let sealed = self.status_cache.view().sealed.clone().ok_or(VmmError::NoMachine)?;
         if sealed.generation == generation {
@@ -111,8 +112,7 @@ impl Driver {
         Err(VmmError::OtherGeneration { sealed, asked: generation, path })
     }
 
-    /// A VM that was restored a moment ago is saved when its memory is here; the guest runs
-    /// meanwhile.
+    /// Waits until an on-demand restore is complete, so that the VM can be saved. The guest keeps running meanwhile.
     fn wait_memory_whole(&self) -> Result<(), VmmError> {
         let Some(memory) = self.status_cache.view().memory.clone() else { return Ok(()) };
         memory.hurry();
@@ -129,7 +129,8 @@ impl Driver {
     }
 }
 
-/// Without a pre-copy the seal takes long enough for a disk file to be deleted meanwhile.
+/// Checks the disk paths again after a save without a pre-copy, which takes long enough for a disk file to be
+/// deleted meanwhile. On failure, removes the state file.
 fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmError> {
     let Err(error) = check_named(machine) else { return Ok(saved) };
     if let Err(error) = bellwether_broker::fs::remove_file(&saved.file.path) {
@@ -138,7 +139,7 @@ fn with_disks_still_named(machine: &Machine, saved: Saved) -> Result<Saved, VmmE
     Err(error.into())
 }
 
-/// Closes the gate, saves, and leaves the guest stopped; after an error it goes on.
+/// Pauses the guest and saves it. The guest stays paused on success, and resumes after an error.
 fn stopped<T, E>(machine: &Machine, save: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     machine.gate.hold(Hold::Save);
     let outcome = save();

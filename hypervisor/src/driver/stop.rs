@@ -34,7 +34,7 @@ impl Driver {
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot drain the disks; keeping the locks until exit");
-                    // Dropping them would unlock; the end of the process does it at the right time.
+                    // Dropping the locks would release them now. Process exit releases them after the last request.
                     std::mem::forget(self.locks.take());
                     self.status_cache.update(|view| view.locked = true);
                 }
@@ -45,16 +45,17 @@ impl Driver {
         tracing::info!(reason, state = %self.phase, took_us = clock::us_since(begun), "VMM exiting");
         crate::exit::record(reason);
         self.enter(Phase::Exited);
-        // What is left is to give the memory back.
+        // Only freeing memory remains, which needs no raised priority.
         be_ordinary();
         self.source.going = None;
-        // The kernel ends the log of dirty pages with the VM, at no cost of its own.
+        // Skip turning off dirty logging. The kernel frees the log with the VM at no extra cost.
         std::mem::forget(self.spent.take());
         reason.to_owned()
     }
 
-    /// A sealed VM is left as one that is handed over. If whoever is to go on from its file is lost, the claim
-    /// tells whether it ever did (ADR 0037). Only where the lock keeps everybody else from writing it meanwhile.
+    /// Records a sealed VM as handed over in the claim. If the node that should resume the file is lost, the claim
+    /// then shows whether it ever did (ADR 0037). This applies only to the `storage` arbiter, where the lock
+    /// excludes other writers of the claim.
     fn leave_word(&mut self) {
         let is_locked = self.lease.as_ref().is_some_and(|it| it.arbiter() == Arbiter::Storage);
         let is_left = self.status_cache.view().handover.is_some();

@@ -10,8 +10,8 @@ use crate::machine::MachineError;
 use crate::units::Devices;
 
 impl Change<'_> {
-    /// Ejects a CD that is not wanted. If another one is wanted, it is opened and locked first, so that a bad image
-    /// leaves the drive as it is. It is returned, to be inserted once its disk slot is free.
+    /// Ejects the CD unless `wanted` includes it. A replacement is opened and locked first, so that a bad image
+    /// leaves the drive unchanged. Returns the replacement, to be inserted once its disk slot is free.
     pub(super) fn eject_cd(
         &mut self,
         wanted: &Devices,
